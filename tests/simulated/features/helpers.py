@@ -1,40 +1,93 @@
-"""Helpers that start auxiliary peers, and wait until all peers follow one chain."""
+"""Charters, peers and waits that several tests of features share. Peers are named by their numbers in a simulation."""
 
 import asyncio
 from collections.abc import Callable
 
-from swarm.chain.restarts import ballot_term
-from swarm.charter.restart import Restart
-from swarm.storage.history import History
-from tests.simulated.swarm_helpers import counted_peers
-from tests.simulation import Simulation
+from msgspec.structs import replace
 
+from swarm import events
+from swarm.chain.restarts import ballot_term
+from swarm.charter.manifest import Charter, Corpus, Governance, SecureSum
+from swarm.charter.restart import Restart
+from swarm.identity.peer_id import PeerId
+from swarm.storage.history import History
+from tests.simulated.swarm_helpers import counted_peers, round_context
+from tests.simulation import REGIONS, Simulation, make_charter
+
+HELD_OUT_CORPUS = Corpus(name="text", digest="ab" * 32, bytes=1, tokens=1, licences=("CC0-1.0",))
+"""A shared corpus, which a charter needs before its peers report held-out losses."""
 _PLENTY_BYTES = 10**9
+
+
+def secure_charter(ceiling_s: float = 10.0) -> Charter:
+    """Return a charter of three members that hide their updates in secure sums. Any two may amend it."""
+    secure_sum = SecureSum(block_elements=64, initial_rms=0.1)
+    charter = make_charter(genesis=3, members=3, aggregation=secure_sum, regions=REGIONS[:1], ceiling_s=ceiling_s)
+    return replace(charter, governance=Governance(amend_threshold=2))
+
+
+def number_of(sim: Simulation, peer_id: PeerId) -> int:
+    return next(number for number, peer in sim.peers.items() if peer.id == peer_id)
+
+
+def events_of_all_peers(sim: Simulation, kind: type[events.Event]) -> list:
+    all_events = []
+    for peer in sim.peers.values():
+        all_events += peer.events_of(kind)
+    return all_events
+
+
+def has_finished(sim: Simulation, number: int) -> bool:
+    """Return whether a peer has stopped by itself because the run is over. Raises the error that ended it, if any."""
+    task = sim.peers[number].task
+    return task is not None and task.done() and task.result() is None
 
 
 async def start_auxiliary(
     sim: Simulation, number: int = 0, states: int = 8, free_bytes: Callable[[], int] = lambda: _PLENTY_BYTES
 ) -> None:
+    """Start a peer that does not train, but keeps up to `states` old checkpoints for rollbacks."""
     peer = sim._machine(number)
-    peer.store.kept_snapshots, peer.store.keeps_initial_state = 2, True
+    peer.store.kept_snapshots = 2
+    peer.store.keeps_initial_state = True
     history = History(sim.run_info, peer.store, states * sim.run_info.state_bytes, free_bytes, peer.log_event)
     await sim.start(number, trains=False, history=history)
 
 
-async def assert_all_follow_restart(sim: Simulation, winner: Restart) -> None:
-    """Waits until all living trainers count in the winner's term, and checks that one model remains."""
-    living = [number for number in sim.peers if sim.is_alive(number)]
-    engines = [sim.peers[number].engine for number in living]
-    term = ballot_term(sim.run_info, winner)
-    every_s = sim.charter.training.round_seconds / 20
-    async with asyncio.timeout(40 * sim.charter.training.round_seconds):
+async def keep_reporting_loss(sim: Simulation, number: int, loss_at: Callable[[int], float]) -> None:
+    """Until cancelled, let a peer report `loss_at(round)` as the held-out loss of each round's model."""
+    while True:
+        scored_round = round_context(sim, number).head.round - 1  # a slow trainer's score comes after the next commit
+        sim.peers[number].engine.training.scored(scored_round, loss_at(scored_round))
+        await asyncio.sleep(0.5)
+
+
+async def wait_for_rounds_with_updates(sim: Simulation, count: int, number: int = 0, within_s: float = 120.0) -> None:
+    """Wait until a peer has committed `count` more rounds, not counting empty ones that only carry documents."""
+    peer = sim.peers[number]
+    goal = len(peer.events_of(events.RoundCommitted)) + count
+    async with asyncio.timeout(within_s):
+        while len(peer.events_of(events.RoundCommitted)) < goal:  # noqa: ASYNC110 - virtual time
+            await asyncio.sleep(0.1)
+
+
+async def assert_all_follow_restart(sim: Simulation, restart: Restart) -> None:
+    """Wait until a round after this restart counts all live trainers. End the run, and check that one chain remains."""
+    live_peers = [number for number in sim.peers if sim.is_alive(number)]
+    reference = live_peers[0]
+    engines = [sim.peers[number].engine for number in live_peers]
+    trainers = {number for number in live_peers if sim.peers[number].trains}
+    term = ballot_term(sim.run_info, restart)
+    round_s = sim.charter.training.round_seconds
+
+    async with asyncio.timeout(40 * round_s):
         while not all(engine and engine.ctx and engine.ctx.voter_set.term == term for engine in engines):  # noqa: ASYNC110
-            await asyncio.sleep(every_s)
-        trainers = {number for number in living if sim.peers[number].trains}
-        while sim.committed(living[0]) <= winner.round or counted_peers(sim, living[0]) != trainers:  # noqa: ASYNC110
-            await asyncio.sleep(every_s)
+            await asyncio.sleep(round_s / 20)
+        while sim.committed(reference) <= restart.round or counted_peers(sim, reference) != trainers:  # noqa: ASYNC110
+            await asyncio.sleep(round_s / 20)
     await sim.finish()
-    assert not sim.errors or all("no longer admits" in str(error) for error in sim.errors)
-    last = min(map(sim.committed, living))
-    assert len({sim.decided(number, last).digest for number in living}) == 1
-    assert sim.decided(living[0], winner.round + 1).value.previous.hex() == winner.record
+
+    assert all("no longer admits" in str(error) for error in sim.errors)  # only banned peers may have failed
+    last_common_round = min(sim.committed(number) for number in live_peers)
+    assert len({sim.decided(number, last_common_round).digest for number in live_peers}) == 1
+    assert sim.decided(reference, restart.round + 1).value.previous.hex() == restart.record

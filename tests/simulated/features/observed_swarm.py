@@ -1,4 +1,4 @@
-"""A simulated swarm that an observer watches."""
+"""A server that shows a simulated run to observers, who watch it without taking part, and a client that observes it."""
 
 from collections.abc import Sequence
 
@@ -29,65 +29,77 @@ HOST = Identity.from_seed(bytes([8] * 32))
 
 
 class ObservedServer:
-    """A server that shows the records of a run of three rounds, and a client that observes it."""
+    """Serves the records of the simulation's peer 0 up to round `head`, and the status of a peer with sample events.
+
+    `label` is that of the server's data, and decides what it may show.
+    """
 
     def __init__(self, simulation: Simulation, label: Label = Label.OPEN, head: int = 3) -> None:
         self.run = Run(simulation.charter)
         self.network = simulation.network
-        self.ledger = Ledger(None, lambda: 0.0)
-        self.dispatched: list[wire.Request] = []
-        self.refused: list[events.AnyEvent] = []
+        self.ledger = Ledger(path=None, clock=lambda: 0.0)
+        self.protocol_requests: list[wire.Request] = []
+        """The requests that got past admission, to the handlers that only participants may reach."""
+        self.server_events: list[events.AnyEvent] = []
+        self.facts = Facts()
+        """What the observer has learnt so far."""
+
+        self.status = PeerStatus(self.run, HOST)
+        for sample in make_run_events():
+            if not isinstance(sample.event, events.RoundCommitted):  # those would contradict the records
+                self.status.see(sample.at, sample.event)
+
         gate = Gate(region="eu", label=label, min_contributors=1)
-        portrait = self.portrait = PeerStatus(self.run, HOST)
-        for seen in make_run_events():
-            if not isinstance(seen.event, events.RoundCommitted):  # of other rounds than the records'
-                portrait.see(seen.at, seen.event)
         observer_service = ObserverService(
             run=self.run,
             gate=gate,
             head=lambda: head,
             load_record=simulation.peers[0].store.load_record,
-            status=portrait,
+            status=self.status,
             wall_clock=lambda: NOW_S,
         )
-        self.door = AuditedTransport(self.network.transport(HOST.peer_id), self.ledger, gate.protocol_permit)
+        self._transport = AuditedTransport(self.network.transport(HOST.peer_id), self.ledger, gate.protocol_permit)
         self.server = Server(
-            transport=self.door,
+            transport=self._transport,
             charter=simulation.charter,
             run_id=self.run.id,
             charter_bytes=b"",
             dispatch=self._dispatch,
-            sink=self.refused.append,
+            sink=self.server_events.append,
             wall_clock=lambda: NOW_S,
             observe=observer_service.answer,
         )
-        self.facts = Facts()
 
-    async def _dispatch(self, stream: AuditedStream, request: wire.Request, passport: Passport) -> None:
-        self.dispatched.append(request)
+    async def listen(self) -> None:
+        await self._transport.serve(self.server.handle)
 
-    def caller(self, shown: bytes) -> Caller:
+    def caller(self, passport: bytes) -> Caller:
+        """Return the observer's client, which shows this passport. An empty one makes it a stranger."""
         gate = Gate(region="", label=Label.PRIVATE, min_contributors=99)
-        transport = AuditedTransport(
-            self.network.transport(OBSERVER.peer_id), Ledger(None, lambda: 0.0), gate.protocol_permit
-        )
-        return Caller(transport, wire.Hello(self.run.id, shown))
+        ledger = Ledger(path=None, clock=lambda: 0.0)
+        transport = AuditedTransport(self.network.transport(OBSERVER.peer_id), ledger, gate.protocol_permit)
+        return Caller(transport, wire.Hello(self.run.id, passport))
 
-    def take(self, seen: Seen) -> None:
-        self.facts = apply(self.facts, seen)
+    async def observe(self, passport: bytes, polls: int = 3) -> View:
+        """Poll the server, and return what a dashboard would then show."""
 
-    async def look(self, shown: bytes, times: int = 3) -> View:
         async def connect(peer: PeerId, addresses: Sequence[str]) -> None:
-            return
+            """The in-memory network needs no connections."""
 
         watcher = Watcher(
             run=self.run,
-            caller=self.caller(shown),
+            caller=self.caller(passport),
             dht=MemoryDHT().of(OBSERVER.peer_id),
             entries=[HOST.peer_id],
-            on_observation=self.take,
+            on_observation=self._learn,
             wall_clock=lambda: NOW_S,
             connect=connect,
         )
-        await watcher.keep_watching(times)
+        await watcher.keep_watching(polls)
         return view(self.facts, NOW_S)
+
+    def _learn(self, observation: Seen) -> None:
+        self.facts = apply(self.facts, observation)
+
+    async def _dispatch(self, stream: AuditedStream, request: wire.Request, passport: Passport) -> None:
+        self.protocol_requests.append(request)

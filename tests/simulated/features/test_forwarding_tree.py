@@ -1,4 +1,9 @@
-"""Tests of large rounds, with compact roster entries and a tree of forwarders that may fail or lie."""
+"""Tests of large rounds, in which a leader's long messages travel along a tree of forwarders that may fail or lie.
+
+The leader sends rosters, proposals and records to a few dialable followers, the forwarders. Other peers fetch copies
+from these (`PassedIs`), and ask the leader last. The tests narrow the tree, so that a dozen peers need one. Peer 0 is
+the run's server.
+"""
 
 import asyncio
 from collections import Counter
@@ -11,7 +16,6 @@ import msgspec
 import pytest
 
 from benchmarks.memory_network import run_virtual
-from benchmarks.shared_work import memoised
 from swarm import events
 from swarm.chain.compact_entries import pack_entries
 from swarm.chain.participant import Participant
@@ -20,6 +24,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from tests.long import LAB, LONG
+from tests.simulated.features.helpers import events_of_all_peers, number_of
 from tests.simulated.swarm_helpers import (
     ROUND_S,
     counted_peers,
@@ -31,203 +36,216 @@ from tests.simulated.swarm_helpers import (
     voting_peers,
     wait_until,
 )
-from tests.simulation import REGIONS, Simulation, make_charter, peer_identity, with_timed_rounds
+from tests.simulation import REGIONS, Simulation, make_charter, with_timed_rounds
 
-_LONG_FRAMES = {"RosterClosed", "Propose", "Committed", "PushRecord", "RecordIs", "PassedIs", "FetchFrom", "JoinRound"}
+LONG_MESSAGES = {"RosterClosed", "Propose", "Committed", "PushRecord", "RecordIs", "PassedIs", "FetchFrom", "JoinRound"}
+DIRECT_COPIES = 4
+"""The most copies of a long message that a leader sends itself."""
+DIALABLE_OF_TWELVE = {0, 3, 6, 9, 12}
 
 
-class _Tag(msgspec.Struct):
-    t: str
+def message_type(frame: bytes) -> str:
+    return msgspec.msgpack.decode(frame)["t"]
 
 
-class Tap:
-    """The bytes of rosters, values, records and joins, from now on."""
+class TrafficMeter:
+    """Counts all messages by type from now on, and the bytes of `LONG_MESSAGES` by peer."""
 
     def __init__(self, sim: Simulation) -> None:
-        self.sent = Counter[PeerId]()
-        self.received = Counter[PeerId]()
-        self.frames = Counter[str]()
+        self.messages = Counter[str]()
+        self.sent_bytes = Counter[PeerId]()
+        self.received_bytes = Counter[PeerId]()
         sim.network.on_frame = self._on_frame
 
-    def _on_frame(self, source: PeerId, target: PeerId, frame: bytes) -> None:
-        kind = msgspec.msgpack.decode(frame, type=_Tag).t
-        self.frames[kind] += 1
-        if kind in _LONG_FRAMES:
-            self.sent[source] += len(frame)
-            self.received[target] += len(frame)
+    def _on_frame(self, sender: PeerId, receiver: PeerId, frame: bytes) -> None:
+        kind = message_type(frame)
+        self.messages[kind] += 1
+        if kind in LONG_MESSAGES:
+            self.sent_bytes[sender] += len(frame)
+            self.received_bytes[receiver] += len(frame)
 
 
-async def crowd(trainers: int, *, dialable_every: int = 3, kind: str = "committee") -> Simulation:
-    """A run in which all trainers have counted."""
-    made = make_charter(1, elements=512, ceiling_s=10.0, regions=REGIONS[:1])
-    behind_nat = {number for number in range(trainers + 1) if number % dialable_every}
-    sim = await start_timed_run(
-        trainers, behind_nat=behind_nat, rounds=2, charter=with_timed_rounds(made, ROUND_S, kind=kind)
-    )
+async def start_large_run(trainers: int, *, dialable_every: int = 3, quorum: str = "committee") -> Simulation:
+    """Start a run, and wait until a round has counted all trainers."""
+    plain = make_charter(genesis=1, elements=512, ceiling_s=10.0, regions=REGIONS[:1])
+    charter = with_timed_rounds(plain, ROUND_S, kind=quorum)
+    behind_nat = {number for number in range(trainers + 1) if number % dialable_every != 0}
+    sim = await start_timed_run(trainers, behind_nat=behind_nat, rounds=2, charter=charter)
     while len(counted_peers(sim, 0)) < trainers:
         await run_more_rounds(sim, 1)
     return sim
 
 
-def aborted(sim: Simulation) -> int:
-    return sum(
-        len(peer.events_of(events.RoundAborted)) + len(peer.events_of(events.RoundInDoubt))
-        for peer in sim.peers.values()
-    )
+def count_failed_attempts(sim: Simulation) -> int:
+    return len(events_of_all_peers(sim, events.RoundAborted)) + len(events_of_all_peers(sim, events.RoundInDoubt))
 
 
-@pytest.mark.parametrize("kind", [pytest.param("committee", marks=LONG), pytest.param("majority", marks=LAB)])
-def test_the_busiest_peers_bytes_grow_no_faster_than_the_peers(kind: str) -> None:
-    async def most_bytes(trainers: int) -> int:
-        sim = await crowd(trainers, dialable_every=4, kind=kind)
-        tap = Tap(sim)
-        await run_more_rounds(sim, 1)
-        assert len(counted_peers(sim, 0)) == trainers
-        assert tap.frames["PassedIs"] >= trainers // 2
-        await finish_and_check(sim)
-        return max(*tap.sent.values(), *tap.received.values())
+def kill_soon(sim: Simulation, number: int) -> None:
+    """Kill a peer as soon as the current task has yielded, unless it is dead by then."""
 
-    # A narrow tree has forwarders with all their children in the smaller run already.
-    with memoised(), narrow_broadcast_tree(2, few=4):
-        few = run_virtual(most_bytes(20))
-        many = run_virtual(most_bytes(40))
-    assert many < 2.1 * few
+    def kill() -> None:
+        if sim.is_alive(number):
+            sim.kill(number)
+
+    asyncio.get_running_loop().call_soon(kill)
 
 
-async def _dies(sim: Simulation, number: int, _: AuditedStream) -> None:
-    asyncio.get_running_loop().call_soon(lambda: sim.is_alive(number) and sim.kill(number))
-    await asyncio.sleep(600)
-
-
-async def _is_silent(*_: object) -> None:
-    await asyncio.sleep(600)
-
-
-async def _lies(_sim: Simulation, _number: int, stream: AuditedStream) -> None:
+async def send_false_copy(stream: AuditedStream, *_: object) -> None:
     await stream.send(wire.PassedIs(wire.encode(wire.Committed(b"another frame"))))
 
 
-@pytest.mark.parametrize("fault", [_lies, _is_silent, pytest.param(_dies, marks=LONG)])
-def test_a_bad_forwarder_costs_its_children_a_wait_and_no_round(fault: Any) -> None:
+@pytest.mark.parametrize("quorum", [pytest.param("committee", marks=LONG), pytest.param("majority", marks=LAB)])
+def test_the_busiest_peers_bytes_grow_no_faster_than_the_peers(quorum: str) -> None:
+    async def measure_busiest_peer(trainers: int) -> int:
+        sim = await start_large_run(trainers, dialable_every=4, quorum=quorum)
+        meter = TrafficMeter(sim)
+        await run_more_rounds(sim, 1)
+
+        assert len(counted_peers(sim, 0)) == trainers
+        assert meter.messages["PassedIs"] >= trainers // 2
+        await finish_and_check(sim)
+        return max(*meter.sent_bytes.values(), *meter.received_bytes.values())
+
+    # In so narrow a tree, some forwarders have all their children even in the smaller run.
+    with narrow_broadcast_tree(fan_out=2, few=DIRECT_COPIES):
+        bytes_with_20 = run_virtual(measure_busiest_peer(trainers=20))
+        bytes_with_40 = run_virtual(measure_busiest_peer(trainers=40))
+
+    assert bytes_with_40 < 2.1 * bytes_with_20
+
+
+@pytest.mark.parametrize("fault", ["lies", "is silent", pytest.param("dies", marks=LONG)])
+def test_a_bad_forwarder_costs_its_children_a_wait_and_no_round(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
-        sim = await crowd(12)
-        bad = min({3, 6, 9, 12} - voting_peers(sim, 0))
-        before = aborted(sim)
-        asked = []
+        sim = await start_large_run(trainers=12)
+        forwarder = min(DIALABLE_OF_TWELVE - {0} - voting_peers(sim, 0))
+        others = sim.peers.keys() - {forwarder}
+        failed_attempts_before = count_failed_attempts(sim)
+        children = []
 
-        async def give(stream: AuditedStream, *_: object) -> None:
-            asked.append(stream.remote)
-            await fault(sim, bad, stream)
+        async def serve_badly(stream: AuditedStream, *_: object) -> None:
+            children.append(stream.remote)
+            if fault == "lies":
+                await send_false_copy(stream)
+                return
+            if fault == "dies":
+                kill_soon(sim, forwarder)
+            await asyncio.sleep(600)
 
-        round_context(sim, bad).broadcast.cache.serve = give
+        monkeypatch.setattr(round_context(sim, forwarder).broadcast.cache, "serve", serve_badly)
         began_s = monotonic_s()
-        await run_more_rounds(sim, 1, *(sim.peers.keys() - {bad}))
-        assert asked
-        assert counted_peers(sim, 0) >= set(range(1, 13)) - {bad}
-        assert aborted(sim) == before
+        await run_more_rounds(sim, 1, *others)
+
+        assert children
+        assert counted_peers(sim, 0) >= others - {0}
+        assert count_failed_attempts(sim) == failed_attempts_before
         assert monotonic_s() - began_s < ROUND_S + 3
-        named = {event.peer for peer in sim.peers.values() for event in peer.events_of(events.FrameRefused)}
-        assert named == ({sim.peers[bad].id} if fault is _lies else set())
+        blamed = {event.peer for event in events_of_all_peers(sim, events.FrameRefused)}
+        assert blamed == ({sim.peers[forwarder].id} if fault == "lies" else set())
         await finish_and_check(sim)
 
-    with memoised(), narrow_broadcast_tree(2, few=4):
+    with narrow_broadcast_tree(fan_out=2, few=DIRECT_COPIES):
         run_virtual(main())
 
 
 @LONG
-def test_leader_serves_a_few_copies_if_all_forwarders_lie() -> None:
+def test_leader_serves_a_few_copies_if_all_forwarders_lie(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
-        sim = await crowd(12)
-        liars = [
-            number for number in (0, 3, 6, 9, 12) if sim.peers[number].id != round_context(sim, 0).ballot(1).leader
-        ]
-        for number in liars:
-            round_context(sim, number).broadcast.cache.serve = lambda stream, *_: _lies(sim, 0, stream)
-        leader = next(round_context(sim, number) for number in {0, 3, 6, 9, 12} - set(liars))
+        sim = await start_large_run(trainers=12)
+        leader_number = number_of(sim, round_context(sim, 0).ballot(1).leader)
+        leader = round_context(sim, leader_number)
         round_number = leader.round
+
+        for number in DIALABLE_OF_TWELVE - {leader_number}:
+            monkeypatch.setattr(round_context(sim, number).broadcast.cache, "serve", send_false_copy)
         await sim.until_round(round_number, *voting_peers(sim, 0))
+
         assert sim.decided(0, round_number).roster.ballot.leader == leader.me
-        assert max(len(frame.recipients) for frame in leader.broadcast.cache._frames.values()) == 4
+        assert max(len(message.recipients) for message in leader.broadcast.cache._frames.values()) == DIRECT_COPIES
+        # The peers that got no copy still catch up.
         await sim.until_round(round_number)
         await finish_and_check(sim)
 
-    with memoised(), narrow_broadcast_tree(2, few=4):
+    with narrow_broadcast_tree(fan_out=2, few=DIRECT_COPIES):
         run_virtual(main())
 
 
 @LONG
 def test_peers_outside_the_roster_get_the_record_from_participants() -> None:
     async def main() -> None:
-        sim = await crowd(12)
-        before = sim.committed(0)
+        sim = await start_large_run(trainers=12)
+        full_round = sim.committed(0) + 1
+
         with patch("swarm.net.wire.MAX_PEERS", 7):
-            await wait_until(lambda: sim.committed(0) > before, 0.001)
-            tap = Tap(sim)
-            await sim.until_round(before + 1)
-        assert len(sim.decided(0, before + 1).roster.participants) == 7
-        assert any(
-            "at most 7 peers" in event.reason
-            for peer in sim.peers.values()
-            for event in peer.events_of(events.RoundAborted)
-        )
-        assert tap.frames["PassedIs"] >= 5
-        assert not tap.frames["PushRecord"]
+            # Measure from the first commit of the round, when the record begins to spread.
+            await wait_until(lambda: sim.committed(0) >= full_round, every_s=0.001)
+            meter = TrafficMeter(sim)
+            await sim.until_round(full_round)
+
+        assert len(sim.decided(0, full_round).roster.participants) == 7
+        assert any("at most 7 peers" in event.reason for event in events_of_all_peers(sim, events.RoundAborted))
+        assert meter.messages["PassedIs"] >= 5
+        assert meter.messages["PushRecord"] == 0
         await finish_and_check(sim)
 
-    with memoised(), narrow_broadcast_tree(2, few=2):
+    with narrow_broadcast_tree(fan_out=2, few=2):
         run_virtual(main())
 
 
 @LONG
 def test_many_voters_report_votes_by_digest_and_the_value_is_proposed_again() -> None:
-    async def main() -> None:
-        sim = await crowd(9, dialable_every=2, kind="majority")
-        ctx = round_context(sim, 1)
-        round_number = ctx.round
-        first = ctx.ballot(1)
-        leader = next(number for number, peer in sim.peers.items() if peer.id == first.leader)
-        reported: list[bytes] = []
+    """The leader dies at the first vote. Joins for the next attempt report their votes without the long value."""
 
-        def on_frame(source: PeerId, target: PeerId, frame: bytes) -> None:
-            kind = msgspec.msgpack.decode(frame, type=_Tag).t
-            if kind == "CastVote" and target == first.leader:
-                asyncio.get_running_loop().call_soon(lambda: sim.is_alive(leader) and sim.kill(leader))
+    async def main() -> None:
+        sim = await start_large_run(trainers=9, dialable_every=2, quorum="majority")
+        round_number = round_context(sim, 1).round
+        first_ballot = round_context(sim, 1).ballot(1)
+        leader = number_of(sim, first_ballot.leader)
+        reported_votes: set[bytes] = set()
+
+        def on_frame(sender: PeerId, receiver: PeerId, frame: bytes) -> None:
+            kind = message_type(frame)
+            if kind == "CastVote" and receiver == first_ballot.leader:
+                kill_soon(sim, leader)
             elif kind == "JoinRound":
-                accepted = wire.decode(wire.decode(frame, wire.JoinRound).join.payload, wire.Join).accepted
-                reported.extend([] if accepted is None else [accepted.value])
+                join = wire.decode(wire.decode(frame, wire.JoinRound).join.payload, wire.Join)
+                if join.accepted is not None:
+                    reported_votes.add(join.accepted.value)
 
         sim.network.on_frame = on_frame
-        await sim.until_round(round_number, *(sim.peers.keys() - {leader}))
+        survivors = sim.peers.keys() - {leader}
+        await sim.until_round(round_number, *survivors)
+
         decided = sim.decided(1, round_number)
-        assert decided.roster.ballot == first
-        assert set(reported) == {decided.digest}
+        assert decided.roster.ballot == first_ballot
+        assert reported_votes == {decided.digest}
         await finish_and_check(sim)
 
-    with memoised(), narrow_broadcast_tree(2, few=4):
+    with narrow_broadcast_tree(fan_out=2, few=DIRECT_COPIES):
         run_virtual(main())
 
 
 @LONG
-@pytest.mark.parametrize("lie", [{"tokens": 1}, {"dialable": True}])
-def test_volunteer_sends_no_update_if_its_roster_entry_differs_from_its_join(lie: dict[str, Any]) -> None:
-    async def main() -> None:
-        sim = await start_timed_run(5, behind_nat={3, 4, 5})
-        victim = max({3, 4, 5} - voting_peers(sim, 0))
+@pytest.mark.parametrize("false_fields", [{"tokens": 1}, {"dialable": True}], ids=["tokens", "dialable"])
+def test_volunteer_sends_no_update_if_its_roster_entry_differs_from_its_join(false_fields: dict[str, Any]) -> None:
+    """In a large roster, the leader writes unsigned entries for the volunteers that do not vote."""
 
-        def forged(participants: Sequence[Participant]) -> bytes:
+    async def main() -> None:
+        sim = await start_timed_run(trainers=5, behind_nat={3, 4, 5})
+        victim = sim.peers[max({3, 4, 5} - voting_peers(sim, 0))]
+
+        def pack_false_entries(participants: Sequence[Participant]) -> bytes:
             return pack_entries(
-                replace(participant, **lie) if participant.peer == peer_identity(victim).peer_id else participant
-                for participant in participants
+                replace(entry, **false_fields) if entry.peer == victim.id else entry for entry in participants
             )
 
-        with patch("swarm.chain.voter_set.pack_entries", forged):
+        with patch("swarm.chain.voter_set.pack_entries", pack_false_entries):
             await run_more_rounds(sim, 1)
-        assert counted_peers(sim, 0) == {1, 2, 3, 4, 5} - {victim}
-        assert any(
-            "entry differs from its join" in each.reason for each in sim.peers[victim].events_of(events.FrameRefused)
-        )
+        assert counted_peers(sim, 0) == {1, 2, 3, 4, 5} - {victim.number}
+        assert any("entry differs from its join" in event.reason for event in victim.events_of(events.FrameRefused))
+
         await run_more_rounds(sim, 2)
-        assert victim in counted_peers(sim, 0)
+        assert victim.number in counted_peers(sim, 0)
         await finish_and_check(sim)
 
     run_virtual(main())

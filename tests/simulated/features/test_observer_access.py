@@ -1,7 +1,11 @@
-"""Tests of what peers show to observers and strangers, and that no update is among it."""
+"""Tests of what peers show to observers and strangers, and that no update is among it.
+
+An observer watches a run without taking part, and has a passport for that role from a member. A stranger has none.
+"""
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from typing import Any, Literal
 
 import pytest
@@ -20,101 +24,108 @@ from swarm.errors import ProtocolError
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.node.discovery.announcements import read_announcement
-from swarm.node.reporting import observer_service as watched
+from swarm.node.reporting.observer_service import MIN_INTERVAL_S, TOO_OFTEN
 from swarm.observer.peer_claims import summary_to_seen
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
-from swarm.sovereignty.permit import Kind
+from swarm.sovereignty.permit import Kind, Permit
 from tests.simulated.features.observed_swarm import HOST, NOW_S, OBSERVER, ObservedServer
 from tests.simulated.swarm_helpers import finish_and_check, start_timed_run
 from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation, make_charter, peer_identity
 
 LIMIT_S = 5.0
-FORBIDDEN = [
+MAX_BYTES = 10**6
+NO_PASSPORT = b""
+BALLOT = wire.Ballot(attempt=1, leader=HOST.peer_id)
+PARTICIPANTS_REQUESTS = [
     wire.GetStatus(),
-    wire.GetRecords(1),
-    wire.GetState(1, ()),
-    wire.GetResults(1, b"", (0,)),
-    wire.GetReduced(1, wire.Ballot(1, HOST.peer_id), (0,)),
-    wire.OpenReduce(1, wire.Ballot(1, HOST.peer_id)),
+    wire.GetRecords(first=1),
+    wire.GetState(round=1, wanted=()),
+    wire.GetResults(round=1, value_digest=b"", chunks=(0,)),
+    wire.GetReduced(round=1, ballot=BALLOT, chunks=(0,)),
+    wire.OpenReduce(1, BALLOT),
     wire.Park(),
 ]
 
 
-def credentials(charter: Charter, *, role: Literal["peer", "observer"] = "observer") -> bytes:
+def make_passport(charter: Charter, *, role: Literal["peer", "observer"] = "observer") -> bytes:
     expires_s = NOW_S + 1000
     return passports.encode(issue(MEMBER_KEYS[0], charter, OBSERVER.peer_id, "DE", expires_s, CREATED_S, role))
 
 
-def watching(
-    script: Callable[[ObservedServer], Coroutine[Any, Any, None]],
-    *,
-    charter: Charter | None = None,
-    label: Label = Label.OPEN,
-) -> None:
-    """Runs a script against the records of a run of three rounds."""
+MEMBERS_CHARTER = make_charter(genesis=3)
+OBSERVER_PASSPORT = make_passport(MEMBERS_CHARTER)
 
-    async def main() -> None:
-        simulation = Simulation(charter or make_charter(3), rounds=3)
-        for number in range(3):
-            await simulation.start(number)
-        await simulation.until_round(3)
-        door = ObservedServer(simulation, label)
-        await door.door.serve(door.server.handle)
-        await script(door)
-        await simulation.finish()
 
-    run_virtual(main())
+@asynccontextmanager
+async def server_after_three_rounds(
+    charter: Charter = MEMBERS_CHARTER, label: Label = Label.OPEN
+) -> AsyncIterator[ObservedServer]:
+    simulation = Simulation(charter, rounds=3)
+    for number in range(3):
+        await simulation.start(number)
+    await simulation.until_round(3)
+    server = ObservedServer(simulation, label)
+    await server.listen()
+    yield server
+    await simulation.finish()
 
 
 def test_an_observer_sees_verified_records_and_figures() -> None:
-    async def script(door: ObservedServer) -> None:
-        seen = await door.look(credentials(door.run.charter))
-        assert seen.head == 3
-        assert all(row.verified and not row.states_differ for row in seen.rounds)
-        assert all(row.votes is not None and row.votes >= 2 for row in seen.rounds)
-        host = next(row for row in seen.peers if row.peer == HOST.peer_id)
-        assert (host.isolation, host.refused) == ("confined", 1)
+    async def main() -> None:
+        async with server_after_three_rounds() as server:
+            view = await server.observe(OBSERVER_PASSPORT)
+
+        assert view.head == 3
+        for row in view.rounds:
+            assert row.verified
+            assert not row.states_differ
+            assert row.votes is not None
+            assert row.votes >= 2
+        assert view.links.names
+        assert not view.remarks
+
+        # These figures come from the server's sample events.
+        host = next(row for row in view.peers if row.peer == HOST.peer_id)
+        assert host.isolation == "confined"
+        assert host.refused == 1
         assert host.loss is not None
         assert host.sent_bytes > 0
-        assert seen.links.names
-        assert not seen.remarks
-        assert door.ledger.totals[Kind.OBSERVED] > 0
-        given = {kind for kind in door.ledger.totals if door.ledger.totals[kind]}
-        assert given == {Kind.OBSERVED, Kind.CONTROL, Kind.CHARTER}, "amendments and revocations count as the charter"
 
-    watching(script)
+        # The ledger shows that no model data has left. Amendments and revocations count as the charter.
+        sent_kinds = {kind for kind in server.ledger.totals if server.ledger.totals[kind] > 0}
+        assert sent_kinds == {Kind.OBSERVED, Kind.CONTROL, Kind.CHARTER}
+
+    run_virtual(main())
 
 
-@pytest.mark.parametrize("role", ["observer", "stranger"])
-@pytest.mark.parametrize("request_", FORBIDDEN, ids=lambda request: type(request).__name__)
-def test_observer_gets_no_training_results(request_: wire.Frame, role: str) -> None:
+@pytest.mark.parametrize("passport", [OBSERVER_PASSPORT, NO_PASSPORT], ids=["observer", "stranger"])
+@pytest.mark.parametrize("message", PARTICIPANTS_REQUESTS, ids=lambda message: type(message).__name__)
+def test_observer_gets_no_training_results(message: wire.Frame, passport: bytes) -> None:
     async def main() -> None:
-        simulation = Simulation(make_charter(3), rounds=1)
+        simulation = Simulation(MEMBERS_CHARTER, rounds=1)
         await simulation.start(0)
-        door = ObservedServer(simulation)
-        await door.door.serve(door.server.handle)
-        caller = door.caller(credentials(door.run.charter) if role == "observer" else b"")
+        server = ObservedServer(simulation)
+        await server.listen()
+
         with pytest.raises(ProtocolError, match=r"an observer takes no part|refused"):
-            await caller.ask(HOST.peer_id, request_, wire.Missing, 10**6, LIMIT_S)
-        assert not door.dispatched
-        assert len(door.refused) == 1
-        assert door.ledger.totals[Kind.OBSERVED] == 0
+            await server.caller(passport).ask(HOST.peer_id, message, wire.Missing, MAX_BYTES, LIMIT_S)
+
+        assert not server.protocol_requests
+        assert len(server.server_events) == 1  # the refusal
+        assert server.ledger.totals[Kind.OBSERVED] == 0
         await simulation.finish()
 
     run_virtual(main())
 
 
-@pytest.mark.parametrize("role", ["peer", "observer"])
-def test_observer_can_neither_join_a_round_nor_announce_itself(role: Literal["peer", "observer"]) -> None:
-    run = Run(make_charter(3))
-    shown = credentials(run.charter, role=role)
+def signed_join(run: Run, passport: bytes) -> wire.Sealed:
     join = wire.Join(
         run_id=run.id,
         round=1,
-        ballot=wire.Ballot(1, HOST.peer_id),
+        ballot=BALLOT,
         base_digest=bytes(32),
-        passport=shown,
+        passport=passport,
         contributes=True,
         dialable=True,
         tokens=1,
@@ -124,11 +135,15 @@ def test_observer_can_neither_join_a_round_nor_announce_itself(role: Literal["pe
         rules=run.rules.in_force,
         release=ONE_PROTOCOL,
     )
-    entry = wire.Announcement(
+    return wire.seal(OBSERVER, join)
+
+
+def make_announcement(run: Run, passport: bytes) -> wire.Announcement:
+    return wire.Announcement(
         run_id=run.id,
         peer=OBSERVER.peer_id,
         region="eu",
-        passport=shown,
+        passport=passport,
         addresses=(),
         round=1,
         tokens=0,
@@ -138,118 +153,145 @@ def test_observer_can_neither_join_a_round_nor_announce_itself(role: Literal["pe
         dialable=True,
         relays=(),
     )
-    announced = read_announcement(wire.encode(wire.seal(OBSERVER, entry)), run, NOW_S)
-    if role == "peer":
-        assert read_join(wire.seal(OBSERVER, join), run)[1].peer == OBSERVER.peer_id
-        assert announced == entry
-        return
-    assert announced is None
+
+
+def test_observer_can_neither_join_a_round_nor_announce_itself() -> None:
+    run = Run(MEMBERS_CHARTER)
+    announcement = make_announcement(run, OBSERVER_PASSPORT)
+
+    assert read_announcement(wire.encode(wire.seal(OBSERVER, announcement)), run, NOW_S) is None
     with pytest.raises(ProtocolError, match="an observer, who takes no part"):
-        read_join(wire.seal(OBSERVER, join), run)
+        read_join(signed_join(run, OBSERVER_PASSPORT), run)
+
+
+def test_same_identity_with_a_peer_passport_can_join_and_announce_itself() -> None:
+    run = Run(MEMBERS_CHARTER)
+    passport = make_passport(MEMBERS_CHARTER, role="peer")
+    announcement = make_announcement(run, passport)
+
+    assert read_announcement(wire.encode(wire.seal(OBSERVER, announcement)), run, NOW_S) == announcement
+    _, participant = read_join(signed_join(run, passport), run)
+    assert participant.peer == OBSERVER.peer_id
 
 
 def test_only_an_observer_with_a_passport_is_let_through_to_peers_behind_relays() -> None:
     """Peers behind relays do their own admission checks, which tests/unit/net/test_relayed_streams.py covers."""
 
-    async def script(door: ObservedServer) -> None:
-        asked = wire.RelayTo(peer_identity(2).peer_id)
-        (await door.caller(credentials(door.run.charter)).open(HOST.peer_id, asked, LIMIT_S)).close()
-        await asyncio.sleep(1.0)
-        assert door.dispatched == [asked]
-        assert not door.refused
-        with pytest.raises(ProtocolError, match="refused"):
-            await door.caller(b"").ask(HOST.peer_id, asked, wire.Missing, 10**6, LIMIT_S)
-        assert door.dispatched == [asked]
-        assert len(door.refused) == 1
+    async def main() -> None:
+        request = wire.RelayTo(peer_identity(2).peer_id)
+        async with server_after_three_rounds() as server:
+            stream = await server.caller(OBSERVER_PASSPORT).open(HOST.peer_id, request, LIMIT_S)
+            stream.close()
+            await asyncio.sleep(1.0)
+            assert server.protocol_requests == [request]
+            assert not server.server_events
 
-    watching(script)
+            with pytest.raises(ProtocolError, match="refused"):
+                await server.caller(NO_PASSPORT).ask(HOST.peer_id, request, wire.Missing, MAX_BYTES, LIMIT_S)
+            assert server.protocol_requests == [request]
+            assert len(server.server_events) == 1
+
+    run_virtual(main())
 
 
 def test_same_identity_with_a_peer_passport_is_served_as_a_peer() -> None:
     """Shows that the refusals above depend on the passport's role, and not on the identity."""
 
-    async def script(door: ObservedServer) -> None:
-        stream = await door.caller(credentials(door.run.charter, role="peer")).open(
-            HOST.peer_id, wire.GetStatus(), LIMIT_S
-        )
-        await asyncio.sleep(1.0)
-        stream.close()
-        assert door.dispatched == [wire.GetStatus()]
+    async def main() -> None:
+        async with server_after_three_rounds() as server:
+            caller = server.caller(make_passport(MEMBERS_CHARTER, role="peer"))
 
-    watching(script)
+            stream = await caller.open(HOST.peer_id, wire.GetStatus(), LIMIT_S)
+            await asyncio.sleep(1.0)
+            stream.close()
+
+            assert server.protocol_requests == [wire.GetStatus()]
+
+    run_virtual(main())
 
 
 def test_a_members_run_tells_a_stranger_why_it_sees_little() -> None:
-    async def script(door: ObservedServer) -> None:
-        seen = await door.look(b"")
-        assert seen.head == 0
-        assert not seen.rounds
-        assert not seen.links.names
-        assert any("--passport" in remark for remark in seen.remarks)
-        assert door.ledger.totals[Kind.OBSERVED] == 0
+    async def main() -> None:
+        async with server_after_three_rounds() as server:
+            view = await server.observe(NO_PASSPORT)
 
-    watching(script)
+        assert view.head == 0
+        assert not view.rounds
+        assert not view.links.names
+        assert any("--passport" in remark for remark in view.remarks)
+        assert server.ledger.totals[Kind.OBSERVED] == 0
+
+    run_virtual(main())
 
 
 def test_open_run_shows_strangers_everything_except_traffic_between_peers() -> None:
-    charter = replace(make_charter(3), admission=Admission(kind="open"))
+    async def main() -> None:
+        async with server_after_three_rounds(replace(MEMBERS_CHARTER, admission=Admission(kind="open"))) as server:
+            view = await server.observe(NO_PASSPORT)
 
-    async def script(door: ObservedServer) -> None:
-        seen = await door.look(b"")
-        assert seen.head == 3
-        assert seen.totals.sent_bytes > 0
-        assert not seen.links.names
+        assert view.head == 3
+        assert view.totals.sent_bytes > 0
+        assert not view.links.names
 
-    watching(script, charter=charter)
+    run_virtual(main())
 
 
 def test_the_loss_on_private_data_is_not_published() -> None:
-    async def script(door: ObservedServer) -> None:
-        seen = await door.look(credentials(door.run.charter))
-        host = next(row for row in seen.peers if row.peer == HOST.peer_id)
+    async def main() -> None:
+        async with server_after_three_rounds(label=Label.PRIVATE) as server:
+            view = await server.observe(OBSERVER_PASSPORT)
+
+        host = next(row for row in view.peers if row.peer == HOST.peer_id)
         assert host.loss is None
-        assert all(not row.loss for row in seen.rounds)
+        assert not any(row.loss for row in view.rounds)
         assert host.tokens_per_s > 0
 
-    watching(script, label=Label.PRIVATE)
+    run_virtual(main())
 
 
 def test_client_that_asks_too_often_is_told_to_wait() -> None:
-    async def script(door: ObservedServer) -> None:
-        caller = door.caller(credentials(door.run.charter))
-        answers: list[str] = []
-        began_s = monotonic_s()
-        for _ in range(20):
-            stream = await caller.open(HOST.peer_id, wire.Observe(0), LIMIT_S)
-            answer = await stream.receive(wire.Observed | wire.Refusal, 10**6)
-            answers.append(answer.code if isinstance(answer, wire.Refusal) else "")
-            stream.close()
-        served = answers.count("")
-        assert set(answers) == {"", watched.TOO_OFTEN}
-        assert served <= 1 + (monotonic_s() - began_s) / watched.MIN_INTERVAL_S
+    async def main() -> None:
+        async with server_after_three_rounds() as server:
+            caller = server.caller(OBSERVER_PASSPORT)
+            refusal_codes: list[str] = []
+            served = 0
+            began_s = monotonic_s()
 
-    watching(script)
+            for _ in range(20):
+                stream = await caller.open(HOST.peer_id, wire.Observe(0), LIMIT_S)
+                answer = await stream.receive(wire.Observed | wire.Refusal, MAX_BYTES)
+                stream.close()
+                if isinstance(answer, wire.Refusal):
+                    refusal_codes.append(answer.code)
+                else:
+                    served += 1
+
+            assert set(refusal_codes) == {TOO_OFTEN}
+            assert 1 <= served <= 1 + (monotonic_s() - began_s) / MIN_INTERVAL_S
+
+    run_virtual(main())
 
 
 def test_invalid_record_is_not_accepted() -> None:
-    async def script(door: ObservedServer) -> None:
-        shown = credentials(door.run.charter)
+    record_with_empty_value = b"\x81\xa5value\xc4\x01\x80"  # in msgpack
 
-        async def answer(stream: AuditedStream, request: wire.Observe, is_admitted: bool) -> None:
-            permit = Gate(region="eu", label=Label.OPEN, min_contributors=1).check_observation(
-                recipient=stream.remote, is_admitted=True, admission="open"
-            )
-            assert not hasattr(permit, "reason")
-            await stream.send(wire.Observed(None, 3), permit)
-            await stream.send(wire.ObservedRecord(b"\x81\xa5value\xc4\x01\x80"), permit)
-            await stream.send(wire.Missing())
+    async def send_invalid_record(stream: AuditedStream, request: wire.Observe, is_admitted: bool) -> None:
+        gate = Gate(region="eu", label=Label.OPEN, min_contributors=1)
+        permit = gate.check_observation(recipient=stream.remote, is_admitted=True, admission="open")
+        assert isinstance(permit, Permit)
+        await stream.send(wire.Observed(None, 3), permit)
+        await stream.send(wire.ObservedRecord(record_with_empty_value), permit)
+        await stream.send(wire.Missing())
 
-        door.server.observe = answer
-        seen = await door.look(shown)
-        assert seen.head == 0
-        assert any("sent something invalid" in remark for remark in seen.remarks)
+    async def main() -> None:
+        async with server_after_three_rounds() as server:
+            server.server.observe = send_invalid_record
+            view = await server.observe(OBSERVER_PASSPORT)
 
-    watching(script)
+        assert view.head == 0
+        assert any("sent something invalid" in remark for remark in view.remarks)
+
+    run_virtual(main())
 
 
 @pytest.mark.parametrize(
@@ -263,9 +305,10 @@ def test_invalid_record_is_not_accepted() -> None:
         {"epsilon": -0.5},
         {"round": 2**90},
     ],
+    ids=lambda changes: ", ".join(changes),
 )
-def test_impossible_figures_are_refused(changes: dict[str, Any]) -> None:
-    summary = wire.Summary(
+def test_impossible_figures_in_a_peers_summary_are_refused(changes: dict[str, Any]) -> None:
+    valid = wire.Summary(
         run_id="",
         at=1.0,
         round=1,
@@ -283,22 +326,26 @@ def test_impossible_figures_are_refused(changes: dict[str, Any]) -> None:
         rounds=(),
         links=(),
     )
-    summary_to_seen(HOST.peer_id, summary, 1.0)
+    summary_to_seen(HOST.peer_id, valid, now_s=1.0)
+
     with pytest.raises(ProtocolError):
-        summary_to_seen(HOST.peer_id, replace(summary, **changes), 1.0)
+        summary_to_seen(HOST.peer_id, replace(valid, **changes), now_s=1.0)
 
 
-def test_an_observer_of_a_home_run_is_warned() -> None:
+def test_an_observer_of_a_small_public_run_is_warned_of_its_troubles() -> None:
     async def main() -> None:
-        simulation = await start_timed_run(1)
-        watched = ObservedServer(simulation)
-        await watched.door.serve(watched.server.handle)
-        watched.portrait.see(NOW_S, events.TooSlow(round=2, step_s=90.0, limit_s=60.0))
-        watched.portrait.see(NOW_S, events.HardwareFault(round=2, peer=HOST.peer_id, reason="", is_repaired=True))
-        seen = await watched.look(b"")
+        simulation = await start_timed_run(trainers=1)
+        server = ObservedServer(simulation)
+        await server.listen()
+        server.status.see(NOW_S, events.TooSlow(round=2, step_s=90.0, limit_s=60.0))
+        server.status.see(NOW_S, events.HardwareFault(round=2, peer=HOST.peer_id, reason="", is_repaired=True))
+
+        view = await server.observe(NO_PASSPORT)
+
         for expected in ("only one peer votes", "a step takes 90.0 s", "round 2: faulty hardware"):
-            assert any(expected in remark for remark in seen.remarks), seen.remarks
-        assert {(row.peers, row.counted) for row in seen.rounds if row.verified} == {(2, 1)}
+            assert any(expected in remark for remark in view.remarks), view.remarks
+        # The run's server is in every roster, but only the trainer is counted.
+        assert {(row.peers, row.counted) for row in view.rounds if row.verified} == {(2, 1)}
         await finish_and_check(simulation)
 
     run_virtual(main())

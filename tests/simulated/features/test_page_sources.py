@@ -1,4 +1,7 @@
-"""Tests that the public page warns that it may be out of date when its source cannot know the latest round."""
+"""Tests that a run's public page warns that it may be out of date when its source cannot know the latest round.
+
+`tapestry page` mirrors records from the nodes that it reaches, and renders its figures as JSON and as HTML.
+"""
 
 import asyncio
 import json
@@ -13,59 +16,66 @@ from benchmarks.memory_network import run_virtual
 from peers.cli.app import app
 from peers.tools.page.markup import FIGURES, INDEX, render_files
 from peers.tools.page.mirror import Mirror
-from peers.tools.page.page import FigureTracker, SourceStatus
+from peers.tools.page.page import FigureTracker
 from swarm.charter import files
 from swarm.charter.signing import SignedCharter, sign_charter
 from swarm.identity.peer_id import PeerId
 from swarm.net.invite import Invite
 from swarm.observer.visitor_chain import VisitorChain
 from swarm.storage.memory_store import MemoryStore
-from tests.simulated.features.inline_threads import without_threads as without_threads
 from tests.simulated.steering import InMemoryEntrance
 from tests.simulation import CREATED_S, MEMBER_KEYS, REGIONS, Simulation, make_charter
 from tests.unit.peers.tools.export.visitor import VISITOR_ID, make_visitor_download, simulate_rounds
 
-NOTICE = "This page may be out of date"
+pytestmark = pytest.mark.usefixtures("without_threads")
+
+WARNING = "This page may be out of date"
 
 
-async def published(sim: Simulation, answering: list[PeerId], folder: Path) -> tuple[dict[str, Any], str]:
-    """Updates a mirror from some nodes. Returns the figures and the HTML of its page."""
+def ignore(text: str) -> None:
+    """Discard a progress message."""
+
+
+async def publish_page(sim: Simulation, reachable: list[PeerId], folder: Path) -> tuple[dict[str, Any], str]:
+    """Update the mirror in `folder` from some nodes, and return the figures and the HTML of its page."""
     run = sim.run_info
     caller = make_visitor_download(sim)._caller
     unused = cast(Any, None)
-    mirror = Mirror(Invite(run.id, (f"/ip4/127.0.0.1/tcp/1/p2p/{answering[0]}",)), folder, None, lambda text: None)
+    invite = Invite(run.id, (f"/ip4/127.0.0.1/tcp/1/p2p/{reachable[0]}",))
+    mirror = Mirror(invite, folder, member=None, report=ignore)
     mirror._next_dht_read_s = math.inf  # the in-memory network has no DHT
-    entrance = InMemoryEntrance(run, b"", answering, caller, {}, MemoryStore(), unused, unused)
-    await mirror._update(entrance, VisitorChain(run, caller, lambda text: None, mirror._store))
-    return await page_of(sim, folder, mirror.status)
+    entrance = InMemoryEntrance(run, b"", reachable, caller, {}, MemoryStore(), unused, unused)
+    await mirror._update(entrance, VisitorChain(run, caller, ignore, mirror._store))
 
-
-async def page_of(sim: Simulation, folder: Path, heard: SourceStatus) -> tuple[dict[str, Any], str]:
-    page = FigureTracker(sim.run_info, folder, folder / "sums", None, lambda: CREATED_S + 5000)
-    figures = await page.refresh(heard, lambda text: None)
+    tracker = FigureTracker(run, folder, sums_path=folder / "sums", invite=None, wall_clock=lambda: CREATED_S + 5000)
+    figures = await tracker.refresh(mirror.status, ignore)
     assert figures is not None
-    made = render_files(figures)
-    return json.loads(made[FIGURES]), made[INDEX].decode()
+    page_files = render_files(figures)
+    return json.loads(page_files[FIGURES]), page_files[INDEX].decode()
 
 
 def test_page_that_reaches_only_the_bootstrap_node_warns_and_keeps_its_rounds(tmp_path: Path) -> None:
     async def main() -> None:
-        sim = await simulate_rounds(make_charter(3, regions=REGIONS[:1]), 2)
-        peers = [peer.id for peer in sim.peers.values()]
-        server = await sim.start_witness(7)  # no voter, so it knows as little as a consortium's
+        sim = await simulate_rounds(make_charter(genesis=3, regions=REGIONS[:1]), 2)
+        training_peers = [peer.id for peer in sim.peers.values()]
+        # The charter does not name this witness, so it gets no records, like a consortium's bootstrap node.
+        bootstrap_node = await sim.start_witness(7)
 
-        figures, html = await published(sim, [server.id], tmp_path)
-        assert (figures["round"], figures["may_be_behind"]) == (0, True)
-        assert NOTICE in html
+        figures, html = await publish_page(sim, [bootstrap_node.id], tmp_path)
+        assert figures["round"] == 0
+        assert figures["may_be_behind"]
+        assert WARNING in html
         assert "State unknown" in html
         assert "Waiting for the first round" not in html
 
-        figures, html = await published(sim, peers, tmp_path)
-        assert (figures["round"], figures["may_be_behind"]) == (2, False)
-        assert NOTICE not in html
+        figures, html = await publish_page(sim, training_peers, tmp_path)
+        assert figures["round"] == 2
+        assert not figures["may_be_behind"]
+        assert WARNING not in html
 
-        figures, html = await published(sim, [server.id], tmp_path)
-        assert (figures["round"], figures["may_be_behind"]) == (2, True)
+        figures, html = await publish_page(sim, [bootstrap_node.id], tmp_path)
+        assert figures["round"] == 2
+        assert figures["may_be_behind"]
         assert "end at round 2" in html
         await sim.finish()
 
@@ -74,14 +84,16 @@ def test_page_that_reaches_only_the_bootstrap_node_warns_and_keeps_its_rounds(tm
 
 def test_page_that_reaches_only_a_partitioned_peer_warns(tmp_path: Path) -> None:
     async def main() -> None:
-        sim = Simulation(make_charter(3, regions=REGIONS[:1]))
-        late, *others = await asyncio.gather(*map(sim.start, range(3)))
+        sim = Simulation(make_charter(genesis=3, regions=REGIONS[:1]))
+        cut_off, second, third = await asyncio.gather(sim.start(0), sim.start(1), sim.start(2))
         await sim.until_round(2)
-        sim.network.partition([late.id, VISITOR_ID], [peer.id for peer in others])
-        await sim.until_round(5, 1, 2)
-        figures, html = await published(sim, [late.id], tmp_path)
+        sim.network.partition([cut_off.id, VISITOR_ID], [second.id, third.id])
+        await sim.until_round(5, second.number, third.number)
+
+        figures, html = await publish_page(sim, [cut_off.id], tmp_path)
+
         assert figures["round"] < 5
-        assert NOTICE in html
+        assert WARNING in html
         await sim.finish()
 
     run_virtual(main())
@@ -90,9 +102,12 @@ def test_page_that_reaches_only_a_partitioned_peer_warns(tmp_path: Path) -> None
 def test_page_built_from_a_consortiums_run_folder_warns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     (tmp_path / "run").mkdir()
-    files.write(tmp_path / "run/charter.toml", sign_charter(SignedCharter(charter=make_charter(3)), MEMBER_KEYS[0]))
+    charter = sign_charter(SignedCharter(charter=make_charter(genesis=3)), MEMBER_KEYS[0])
+    files.write(tmp_path / "run/charter.toml", charter)
+
     result = CliRunner().invoke(app, ["page", str(tmp_path / "run"), "--out", str(tmp_path / "site"), "--json"])
+
     assert result.exit_code == 0, result.output
     assert json.loads(result.stdout)["may_be_behind"]
     assert "further than round 0" in result.stderr
-    assert NOTICE in (tmp_path / "site" / INDEX).read_text()
+    assert WARNING in (tmp_path / "site" / INDEX).read_text()

@@ -1,4 +1,7 @@
-"""Passports in a run of months: volunteers renew their own, the server's lasts the run, and bans outlast renewals."""
+"""Tests of passports, which admit peers to a run, over months of skipped time.
+
+Volunteers sign and renew their own passports, the server's lasts as long as the run, and bans outlast renewals.
+"""
 
 import asyncio
 
@@ -22,47 +25,71 @@ from tests.simulated.swarm_helpers import (
 from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation, make_charter, with_timed_rounds
 
 DAY_S = 86_400
+SERVER = 0
+ALL_PEERS = range(4)
 
 
-async def run_of(days: int, round_s: float = ROUND_S) -> Simulation:
-    """A server and three volunteers, with the passports that `found` and `join` make."""
-    charter = with_timed_rounds(make_charter(1, ceiling_s=10.0), round_s)
+async def start_run(*, days: int, round_s: float = ROUND_S) -> Simulation:
+    """Start a server and three volunteers, with the passports that `found` and `join` make."""
+    charter = with_timed_rounds(make_charter(genesis=1, ceiling_s=10.0), round_s)
     sim = Simulation(change_charter(charter, run={"expires": CREATED_S + days * DAY_S}))
-    await sim.start(0, trains=False, expires_in_s=passports.RUN_END - CREATED_S)
+    await sim.start(SERVER, trains=False, expires_in_s=RUN_END - CREATED_S)
     for number in (1, 2, 3):
         await sim.start(number, dialable=number < 3, expires_in_s=VOLUNTEER_S)
     await sim.until_round(2)
     return sim
 
 
-def ended(sim: Simulation, number: int) -> BaseException | None:
+def extend_run(sim: Simulation, *, days: int) -> None:
+    """Give peer 1 an amendment that lets the run last this many days in all."""
+    amendment = make_amendment(sim.run_info.rules, MEMBER_KEYS[:1], run={"expires": CREATED_S + days * DAY_S})
+    receive_documents(round_context(sim, 1), [amendment])
+
+
+def current_passport(sim: Simulation, number: int) -> passports.SignedPassport:
+    return round_context(sim, number).peer.passport.signed()
+
+
+def fatal_error(sim: Simulation, number: int) -> BaseException | None:
+    """Return the error with which a background task has ended a peer's membership, if any."""
     engine = sim.peers[number].engine
     assert engine is not None
-    return next((task.exception() for task in engine.background_tasks if task.done()), None)
+    for task in engine.background_tasks:
+        if task.done():
+            return task.exception()
+    return None
 
 
 def test_volunteers_and_the_server_lose_no_round_in_a_run_that_is_extended() -> None:
     async def main() -> None:
-        sim = await run_of(40)
-        first = sim.committed(0) + 1
-        receive_documents(
-            round_context(sim, 1),
-            [make_amendment(sim.run_info.rules, MEMBER_KEYS[:1], run={"expires": CREATED_S + 99 * DAY_S})],
-        )
+        sim = await start_run(days=40)
+        first_round = sim.committed(SERVER) + 1
+        extend_run(sim, days=99)
+
+        # Eighty days pass, ten in the middle of each round.
         for _ in range(8):
             await run_more_rounds(sim, 1)
             await asyncio.sleep(ROUND_S / 4)
             sim.skipped_s += 10 * DAY_S
         await run_more_rounds(sim, 1)
-        rounds = [n for n in range(first, sim.committed(0) + 1) if not sim.decided(0, n).value.is_empty]
-        assert len(rounds) >= 8
-        assert all(counted_peers(sim, 0, number) == {1, 2, 3} for number in rounds)
-        assert min(served for _, served in sim.decided(0, rounds[-1]).value.service) >= len(rounds)
-        assert round_context(sim, 0).peer.passport.signed().payload.expires == RUN_END
-        assert not any(ended(sim, number) or sim.peers[number].events_of(events.FrameRefused) for number in range(4))
-        await wait_until(lambda: sim.peers[3].id in round_context(sim, 0).peer.announced())
-        announced = passports.decode(round_context(sim, 0).peer.announced()[sim.peers[3].id].passport).payload
-        assert announced.expires > CREATED_S + 80 * DAY_S
+
+        all_rounds = range(first_round, sim.committed(SERVER) + 1)
+        training_rounds = [number for number in all_rounds if not sim.decided(SERVER, number).value.is_empty]
+        assert len(training_rounds) >= 8
+        assert all(counted_peers(sim, SERVER, round_number) == {1, 2, 3} for round_number in training_rounds)
+        # Renewals have not reset anybody's count of the rounds in which it has helped.
+        rounds_served = dict(sim.decided(SERVER, training_rounds[-1]).value.service)
+        assert min(rounds_served.values()) >= len(training_rounds)
+        assert current_passport(sim, SERVER).payload.expires == RUN_END
+        for number in ALL_PEERS:
+            assert fatal_error(sim, number) is None
+            assert not sim.peers[number].events_of(events.FrameRefused)
+
+        # Volunteers announce their renewed passports.
+        server = round_context(sim, SERVER).peer
+        volunteer_id = sim.peers[3].id
+        await wait_until(lambda: volunteer_id in server.announced())
+        assert passports.decode(server.announced()[volunteer_id].passport).payload.expires > CREATED_S + 80 * DAY_S
         await finish_and_check(sim)
 
     run_virtual(main())
@@ -70,19 +97,20 @@ def test_volunteers_and_the_server_lose_no_round_in_a_run_that_is_extended() -> 
 
 def test_volunteer_that_slept_past_its_passports_expiry_counts_in_an_extended_run() -> None:
     async def main() -> None:
-        sim = await run_of(40)
-        sim.network.partition([sim.peers[3].id], [sim.peers[number].id for number in range(3)])
-        receive_documents(
-            round_context(sim, 1),
-            [make_amendment(sim.run_info.rules, MEMBER_KEYS[:1], run={"expires": CREATED_S + 99 * DAY_S})],
-        )
-        await run_more_rounds(sim, 2, 0, 1, 2)
+        sim = await start_run(days=40)
+        sleeper = 3
+        awake = (0, 1, 2)
+        sim.network.partition([sim.peers[sleeper].id], [sim.peers[number].id for number in awake])
+        extend_run(sim, days=99)
+        await run_more_rounds(sim, 2, *awake)
         sim.skipped_s += 50 * DAY_S
-        await run_more_rounds(sim, 1, 0, 1, 2)
+        await run_more_rounds(sim, 1, *awake)
+
         sim.network.heal()
-        await wait_until(lambda: 3 in counted_peers(sim, 0))
-        assert round_context(sim, 3).run.rules.epoch == 1
-        assert ended(sim, 3) is None
+
+        await wait_until(lambda: sleeper in counted_peers(sim, SERVER))
+        assert round_context(sim, sleeper).run.rules.epoch == 1  # it has learnt of the amendment
+        assert fatal_error(sim, sleeper) is None
         await finish_and_check(sim)
 
     run_virtual(main())
@@ -90,27 +118,31 @@ def test_volunteer_that_slept_past_its_passports_expiry_counts_in_an_extended_ru
 
 def test_ban_outlasts_passport_renewals_and_restarts() -> None:
     async def main() -> None:
-        sim = await run_of(90)
-        keys = [sim.peers[number].id for number in (2, 3)]
-        of_passport = passports.digest(round_context(sim, 3).peer.passport.signed())
-        bans = [
-            make_revocation(sim.run_info.id, keys[0], MEMBER_KEYS[:1]),
-            make_revocation(sim.run_info.id, keys[1], MEMBER_KEYS[:1], passport=of_passport),
-        ]
-        for number in range(4):
-            receive_documents(round_context(sim, number), bans[1:])
-        await run_more_rounds(sim, 2, 0, 1, 2)
+        sim = await start_run(days=90)
+
+        # Peer 3 does not renew a passport that has been revoked.
+        revoked_digest = passports.digest(current_passport(sim, 3))
+        passport_ban = make_revocation(sim.run_info.id, sim.peers[3].id, MEMBER_KEYS[:1], passport=revoked_digest)
+        for number in ALL_PEERS:
+            receive_documents(round_context(sim, number), [passport_ban])
+        remaining = (0, 1, 2)
+        await run_more_rounds(sim, 2, *remaining)
         sim.skipped_s += 20 * DAY_S
-        await run_more_rounds(sim, 1, 0, 1, 2)
-        assert passports.digest(round_context(sim, 3).peer.passport.signed()) == of_passport
-        receive_documents(round_context(sim, 2), bans[:1])
-        await wait_until(lambda: ended(sim, 2))
-        assert all(isinstance(ended(sim, number), PassportError) for number in (2, 3))
+        await run_more_rounds(sim, 1, *remaining)
+        assert passports.digest(current_passport(sim, 3)) == revoked_digest
+
+        # The ban of peer 2 covers all passports of its key, even a new one after a restart.
+        key_ban = make_revocation(sim.run_info.id, sim.peers[2].id, MEMBER_KEYS[:1])
+        receive_documents(round_context(sim, 2), [key_ban])
+        await wait_until(lambda: fatal_error(sim, 2))
+        assert isinstance(fatal_error(sim, 2), PassportError)
+        assert isinstance(fatal_error(sim, 3), PassportError)
+
         sim.kill(2)
         sim.skipped_s += 20 * DAY_S
         await sim.start(2)
-        await wait_until(lambda: ended(sim, 2))
-        assert "revoked" in str(ended(sim, 2))
+        await wait_until(lambda: fatal_error(sim, 2))
+        assert "revoked" in str(fatal_error(sim, 2))
         await sim.finish()
 
     run_virtual(main())
@@ -118,14 +150,16 @@ def test_ban_outlasts_passport_renewals_and_restarts() -> None:
 
 def test_all_peers_stop_when_the_run_expires_and_give_the_reason() -> None:
     async def main() -> None:
-        sim = await run_of(40, 100.0)
+        sim = await start_run(days=40, round_s=100.0)
+
         sim.skipped_s += 40 * DAY_S
+
         await asyncio.sleep(OVERTIME_S - 1)
-        assert not any(ended(sim, number) for number in range(4))
-        await wait_until(lambda: all(ended(sim, number) for number in range(4)), 1.0)
-        for error in (ended(sim, number) for number in range(4)):
-            assert isinstance(error, CharterError)
-            assert "ended on 2025-07-25, when its days" in str(error)
+        assert not any(fatal_error(sim, number) for number in ALL_PEERS)
+        await wait_until(lambda: all(fatal_error(sim, number) for number in ALL_PEERS), every_s=1.0)
+        for number in ALL_PEERS:
+            assert isinstance(fatal_error(sim, number), CharterError)
+            assert "ended on 2025-07-25, when its days" in str(fatal_error(sim, number))
         await sim.finish()
 
     run_virtual(main())

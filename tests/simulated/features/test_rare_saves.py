@@ -1,4 +1,8 @@
-"""Tests that a peer whose state exceeds the disk write budget saves rarely, and loses only its residual in a crash."""
+"""Tests that a peer whose state exceeds the disk write budget saves rarely, and loses only its residual in a crash.
+
+The budget spares a volunteer's SSD. The residual holds what rounds have not yet taken of the peer's updates. Peer 0 is
+the run's server, to which the budget does not apply.
+"""
 
 import asyncio
 
@@ -19,37 +23,56 @@ from tests.simulated.swarm_helpers import (
     start_timed_run,
     wait_until,
 )
-from tests.simulation import ELEMENTS
+from tests.simulation import ELEMENTS, SimPeer
 
-EVERY_ROUNDS = 12
+CHECKPOINT_INTERVAL = 12
+STATE_BYTES = 2 * 4 * ELEMENTS
+"""The Shared Base and the outer momentum, in float32."""
 
 
 @pytest.fixture(autouse=True)
 def small_budget(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The state has a base and a momentum."""
-    monkeypatch.setattr(
-        write_budget, "BYTES_A_DAY", 8 * ELEMENTS * write_budget.DAY_S / ((EVERY_ROUNDS - 0.5) * ROUND_S)
-    )
+    """Allow just over one checkpoint in `CHECKPOINT_INTERVAL` rounds."""
+    checkpoints_a_day = write_budget.DAY_S / ((CHECKPOINT_INTERVAL - 0.5) * ROUND_S)
+    monkeypatch.setattr(write_budget, "BYTES_A_DAY", STATE_BYTES * checkpoints_a_day)
+
+
+def newest_checkpoint(peer: SimPeer) -> int:
+    return max(peer.store.snapshots(), default=0)
+
+
+def checkpoint_interval(peer: SimPeer) -> int:
+    newest, previous = peer.store.snapshots()[:2]
+    return newest - previous
+
+
+def has_saved_residual(peer: SimPeer) -> bool:
+    return peer.store.load_residual(offset=0, length=1) is not None
 
 
 @LONG
 def test_checkpoints_keep_to_the_budget_and_a_crash_is_replayed_from_the_disk() -> None:
     async def main() -> None:
-        sim = await start_timed_run(2, behind_nat=[2], rounds=1)
-        server = sim.peers[0]
-        pc = sim.peers[2]
-        await wait_until(lambda: pc.store.snapshots()[:1] > [5])
-        newest = pc.store.snapshots()[0]
-        assert newest - pc.store.snapshots()[1] == EVERY_ROUNDS
-        await wait_until(lambda: sim.committed(2) == newest + EVERY_ROUNDS - 1)
-        assert (pc.store.snapshots()[0], pc.store.load_residual(0, 1)) == (newest, None)
-        assert server.store.snapshots()[0] - server.store.snapshots()[1] == 6, "others take old states from it"
+        sim = await start_timed_run(trainers=2, behind_nat=[2], rounds=1)
+        volunteer = sim.peers[2]
+        await wait_until(lambda: newest_checkpoint(volunteer) > 5)
+        checkpoint = newest_checkpoint(volunteer)
+        assert checkpoint_interval(volunteer) == CHECKPOINT_INTERVAL
+
+        # Nothing more is saved until the next checkpoint is due.
+        crash_round = checkpoint + CHECKPOINT_INTERVAL - 1
+        await wait_until(lambda: sim.committed(2) == crash_round)
+        assert newest_checkpoint(volunteer) == checkpoint
+        assert not has_saved_residual(volunteer)
+        assert checkpoint_interval(sim.peers[0]) == 6  # the server saves more often, since others need its old states
+
         sim.kill(2)
-        pc.event_log.clear()
+        volunteer.event_log.clear()
         await sim.start(2, dialable=False)
         await run_more_rounds(sim, 3)
-        assert pc.events_of(events.StateReady)[0].round >= newest + EVERY_ROUNDS - 1
-        assert not pc.events_of(events.StateProgress)
+
+        assert volunteer.events_of(events.StateReady)[0].round >= crash_round
+        assert not volunteer.events_of(events.StateProgress)  # it has downloaded nothing
         assert 2 in counted_peers(sim, 0)
         await finish_and_check(sim)
 
@@ -58,21 +81,24 @@ def test_checkpoints_keep_to_the_budget_and_a_crash_is_replayed_from_the_disk() 
 
 def test_a_clean_stop_saves_all_and_the_next_start_uses_the_residual_once() -> None:
     async def main() -> None:
-        sim = await start_timed_run(2, behind_nat=[2])
-        pc = sim.peers[2]
+        sim = await start_timed_run(trainers=2, behind_nat=[2])
+        volunteer = sim.peers[2]
+
         await say_goodbye(sim, 2)
-        left = await read_saved_residual(pc.store.load_residual, sim.run_info.fragments)
-        assert left is not None
-        assert left.round == pc.store.snapshots()[0] == sim.committed(2)
-        residual_N = await left.residual.values(0)
+        saved = await read_saved_residual(volunteer.store.load_residual, sim.run_info.fragments)
+        assert saved is not None
+        assert saved.round == newest_checkpoint(volunteer) == sim.committed(2)
+        residual_N = await saved.residual.values(0)
         assert residual_N.any()
+
+        # The next start loads the residual and removes its file, so that a crash cannot add it a second time.
         await sim.start(2, dialable=False)
-        await wait_until(lambda: pc.store.load_residual(0, 1) is None, every_s=0.01)
-        assert pc.engine is not None
-        assert pc.engine.training is not None
-        assert (await pc.engine.training.updates._residual.values(0) == residual_N).all()
+        await wait_until(lambda: not has_saved_residual(volunteer), every_s=0.01)
+        assert volunteer.engine is not None
+        assert volunteer.engine.training is not None
+        assert (await volunteer.engine.training.updates._residual.values(0) == residual_N).all()
         await run_more_rounds(sim, 2)
-        assert pc.store.load_residual(0, 1) is None, "a crash now finds nothing to add again"
+        assert not has_saved_residual(volunteer)
         await finish_and_check(sim)
 
     run_virtual(main())
@@ -80,18 +106,21 @@ def test_a_clean_stop_saves_all_and_the_next_start_uses_the_residual_once() -> N
 
 def test_a_node_that_leaves_waits_for_a_slow_disk() -> None:
     async def main() -> None:
-        sim = await start_timed_run(3, behind_nat=[3])
-        pc = sim.peers[3]
-        reported = list[events.AnyEvent]()
-        assert pc.engine is not None
-        assert pc.task is not None
-        pc.task.cancel()
-        await asyncio.wait([pc.task])
+        sim = await start_timed_run(trainers=3, behind_nat=[3])
+        volunteer = sim.peers[3]
+        assert volunteer.engine is not None
+        assert volunteer.task is not None
+        volunteer.task.cancel()
+        await asyncio.wait([volunteer.task])
         sim.write_s = lambda: 10.0
-        await leave(pc.engine, reported.append)
+        reported = list[events.AnyEvent]()
+
+        await leave(volunteer.engine, reported.append)
+
         assert [type(event) for event in reported] == [events.LastSaveBegan]
-        assert pc.store.load_residual(0, 1)
-        assert pc.store.snapshots()[0] == pc.engine.head.round
+        assert volunteer.store.load_residual(offset=0, length=1)
+        assert newest_checkpoint(volunteer) == volunteer.engine.head.round
+
         sim.write_s = lambda: 0.0
         sim.kill(3)
         await finish_and_check(sim)

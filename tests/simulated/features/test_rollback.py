@@ -1,4 +1,9 @@
-"""Tests that a founder can roll a run with timed rounds back, and that every peer ends on one chain."""
+"""Tests that a founder can roll a run with timed rounds back, and that every peer ends on one chain.
+
+A rollback is a restart: a document in which the founders name an earlier record and the peers that vote after it. It
+begins a new term. The founder's client first plans it, by asking which old states peers can restore, and then delivers
+it. Peers take a checkpoint every six rounds. Peer 0 is the run's auxiliary peer, which also keeps older ones.
+"""
 
 import asyncio
 from unittest.mock import patch
@@ -11,13 +16,17 @@ from benchmarks.memory_network import run_virtual
 from swarm import events
 from swarm.chain.restarts import ballot_term
 from swarm.charter import epochs, proposal
+from swarm.charter.manifest import Charter
+from swarm.charter.restart import Restart
 from swarm.charter.revocation import Revocation, SignedRevocation
 from swarm.errors import NetworkError, StateError
+from swarm.node.training.interface import Update
 from swarm.node.training.update_states import TAKEN_BACK
 from swarm.observer.model_download import ModelDownload
 from swarm.observer.rollback import GoneError
 from swarm.round.acceptor import Acceptor
 from swarm.round.polling import receive_documents
+from swarm.storage.head import Head
 from swarm.storage.history import bytes_needed_to_vote
 from swarm.storage.restorer import Restorer
 from swarm.sync.download_file import Target
@@ -30,9 +39,13 @@ from tests.simulated.swarm_helpers import ROUND_S, counted_peers, round_context,
 from tests.simulation import MEMBER_KEYS, FakeTrainer, Simulation, make_charter, peer_identity, with_timed_rounds
 
 
-async def long_run(trainers: int, rounds: int = 20, round_s: float = ROUND_S) -> Simulation:
-    """Only the auxiliary peer, number 0, can restore round 6 by then."""
-    sim = Simulation(with_timed_rounds(make_charter(1, ceiling_s=10.0), round_s))
+def public_charter(round_s: float = ROUND_S) -> Charter:
+    return with_timed_rounds(make_charter(genesis=1, ceiling_s=10.0), round_s)
+
+
+async def start_run(*, trainers: int, rounds: int, round_s: float = ROUND_S) -> Simulation:
+    """Start the auxiliary peer and some trainers, and wait for `rounds` rounds."""
+    sim = Simulation(public_charter(round_s))
     await start_auxiliary(sim)
     for number in range(1, trainers + 1):
         await sim.start(number)
@@ -40,49 +53,68 @@ async def long_run(trainers: int, rounds: int = 20, round_s: float = ROUND_S) ->
     return sim
 
 
-def govern(sim: Simulation, document: proposal.Document) -> None:
-    ctx = round_context(sim, 0)
-    assert receive_documents(ctx, [epochs.encode(proposal.add_signature(document, ctx.run.rules, MEMBER_KEYS[0]))])
+def sign_document(sim: Simulation, document: proposal.Document) -> bytes:
+    return epochs.encode(proposal.add_signature(document, round_context(sim, 0).run.rules, MEMBER_KEYS[0]))
 
 
-def ban(sim: Simulation, number: int) -> None:
+def sign_ban(sim: Simulation, number: int) -> bytes:
     peer = sim.peers[number].id
-    govern(sim, SignedRevocation(revocation=Revocation(run_id=sim.run_info.id, key=peer, peer=peer, reason="broken")))
+    revocation = Revocation(run_id=sim.run_info.id, key=peer, peer=peer, reason="broken")
+    return sign_document(sim, SignedRevocation(revocation=revocation))
+
+
+def amend_expiry(sim: Simulation, *, from_round: int) -> None:
+    """Give peer 0 an amendment, which begins epoch 1."""
+    longer = replace(sim.charter, run=replace(sim.charter.run, expires=sim.charter.run.expires + 1))
+    amendment = proposal.next_epoch(sim.run_info.rules, longer, "more days", from_round=from_round)
+    assert receive_documents(round_context(sim, 0), [sign_document(sim, amendment)])
+
+
+def damage_checkpoint(sim: Simulation, round_number: int) -> None:
+    base_N = sim.peers[0].store.load_snapshot(round_number)[0]
+    base_N[7] += 1
 
 
 @LONG
 def test_rollback_succeeds_while_half_of_the_peers_are_offline(monkeypatch: pytest.MonkeyPatch) -> None:
-    fresh = set[FakeTrainer]()
-    begin = FakeTrainer.begin
+    reset_trainers = set[FakeTrainer]()
+    real_begin = FakeTrainer.begin
 
-    def watched(trainer: FakeTrainer, *given: object, keeps_steps: bool = False, is_fresh: bool = False) -> object:
-        fresh.update([trainer] if is_fresh and not keeps_steps else [])
-        return begin(trainer, *given, keeps_steps=keeps_steps, is_fresh=is_fresh)
+    def begin(trainer: FakeTrainer, *args: object, keeps_steps: bool = False, is_fresh: bool = False) -> object:
+        if is_fresh and not keeps_steps:
+            reset_trainers.add(trainer)
+        return real_begin(trainer, *args, keeps_steps=keeps_steps, is_fresh=is_fresh)
 
-    monkeypatch.setattr(FakeTrainer, "begin", watched)
+    monkeypatch.setattr(FakeTrainer, "begin", begin)
 
     async def main() -> None:
-        sim = await long_run(4)
-        asleep = voting_peers(sim, 0) - {0}
-        for number in asleep:
+        sim = await start_run(trainers=4, rounds=20)
+        offline = voting_peers(sim, 0) - {0}
+        for number in offline:
             sim.kill(number)
-        old = sim.decided(0, 6).value.state_digest
+        digest_after_round_6 = sim.decided(0, 6).value.state_digest
+
         restart = await roll_back(sim, 8, or_earlier=True)
-        assert (restart.round, restart.peers, restart.undoes) == (6, (sim.peers[0].id,), 14)
-        assert sim.decided(0, 7).value.base_digest == old
-        # The offline peers are a quorum of the old committee, and continue by themselves.
-        sim.network.partition(
-            [sim.peers[n].id for n in asleep], [p.id for n, p in sim.peers.items() if n not in asleep]
-        )
-        for number in asleep:
+
+        assert restart.round == 6
+        assert restart.undoes == 20 - 6
+        assert restart.peers == (sim.peers[0].id,)
+        assert sim.decided(0, 7).value.base_digest == digest_after_round_6
+
+        # The offline peers are a quorum of the old committee, and at first continue the old chain by themselves.
+        offline_ids = [sim.peers[number].id for number in offline]
+        sim.network.partition(offline_ids, [peer.id for peer in sim.peers.values() if peer.id not in offline_ids])
+        for number in offline:
             await sim.start(number)
-        await sim.until_round(23, *asleep)
+        await sim.until_round(23, *offline)
         sim.network.heal()
+
         await assert_all_follow_restart(sim, restart)
         for peer in sim.peers.values():
-            reported = [(event.round, event.founders) for event in peer.events_of(events.RolledBack)]
-            assert reported == [(6, (MEMBER_KEYS[0].peer_id,))]
-        assert fresh == set(sim.trainers.values())
+            (event,) = peer.events_of(events.RolledBack)
+            assert event.round == 6
+            assert event.founders == (MEMBER_KEYS[0].peer_id,)
+        assert reset_trainers == set(sim.trainers.values())
         invariants.check_bugs(sim)
         invariants.check_replay(sim, invariants.check_records(sim))
 
@@ -92,48 +124,61 @@ def test_rollback_succeeds_while_half_of_the_peers_are_offline(monkeypatch: pyte
 @LONG
 def test_peer_stopped_while_catching_up_requests_no_rolled_back_state() -> None:
     async def main() -> None:
-        sim = await long_run(4)
-        (late, *_) = {1, 2, 3, 4} - voting_peers(sim, 0)
-        sim.kill(late)
-        head = sim.committed(late)
-        await sim.until_round(head + 2, 0)
-        for number in (head + 1, head + 2):  # it had verified these records, and had not got their results
-            await sim.peers[late].store.save_record(number, sim.peers[0].store.load_record(number))
-        lost = {sim.decided(0, number).value.state_digest for number in (head + 1, head + 2)}
+        # A peer has saved the records of two more rounds, but was stopped before it got their results.
+        sim = await start_run(trainers=4, rounds=20)
+        stopped = min({1, 2, 3, 4} - voting_peers(sim, 0))
+        sim.kill(stopped)
+        head_round = sim.committed(stopped)
+        await sim.until_round(head_round + 2, 0)
+        abandoned_digests = set[bytes]()
+        for round_number in (head_round + 1, head_round + 2):
+            await sim.peers[stopped].store.save_record(round_number, sim.peers[0].store.load_record(round_number))
+            abandoned_digests.add(sim.decided(0, round_number).value.state_digest)
+
         restart = await roll_back(sim, 8, or_earlier=True)
-        await sim.until_round(head + 5, 0)
-        with patch("swarm.sync.catchup.Target", wraps=Target) as wanted:
-            await sim.start(late)
+        await sim.until_round(head_round + 5, 0)
+        with patch("swarm.sync.catchup.Target", wraps=Target) as download_target:
+            await sim.start(stopped)
             await assert_all_follow_restart(sim, restart)
-        downloaded = {call.args[1] for call in wanted.call_args_list}
-        assert downloaded
-        assert not downloaded & lost
+
+        requested_digests = {Target(*call.args).state_digest for call in download_target.call_args_list}
+        assert requested_digests
+        assert requested_digests.isdisjoint(abandoned_digests)
 
     run_virtual(main())
 
 
 def test_no_update_made_on_a_rolled_back_base_is_counted(monkeypatch: pytest.MonkeyPatch) -> None:
-    """After one lost round the head is near enough for late updates to be carried."""
-    made = FakeTrainer.make_update
-    is_first_time = [True]
+    """After one lost round, the head is near enough that a late update would normally be carried into the next round.
 
-    def only_from_lost_bases(trainer: FakeTrainer, head: object) -> object:
-        update = made(trainer, head)
-        is_spoilt = head.state_digest.hex() != head.rules.charter.model.state_digest
-        update.update_N[:] *= is_spoilt or (head.round == 3 and is_first_time[0])
+    All updates are zero, except for those of the first round 4, and those that are made on its result.
+    """
+    make_random_update = FakeTrainer.make_update
+    has_rolled_back = False
+
+    def make_update(trainer: FakeTrainer, head: Head) -> Update:
+        update = make_random_update(trainer, head)
+        is_for_first_round_4 = head.round == 3 and not has_rolled_back
+        is_on_changed_base = head.state_digest.hex() != head.rules.charter.model.state_digest
+        if not (is_for_first_round_4 or is_on_changed_base):
+            update.update_N[:] *= 0
         return update
 
-    monkeypatch.setattr(FakeTrainer, "make_update", only_from_lost_bases)
+    monkeypatch.setattr(FakeTrainer, "make_update", make_update)
 
     async def main() -> None:
-        sim = await long_run(2, rounds=4)
+        nonlocal has_rolled_back
+        sim = await start_run(trainers=2, rounds=4)
         await asyncio.sleep(ROUND_S / 2)
         assert not np.array_equal(round_context(sim, 0).head.base_N[:], sim.initial_weights())
-        is_first_time[0] = False
+
+        has_rolled_back = True
         restart = await roll_back(sim, 3)
         await run_more_rounds(sim, 3)
+
         assert np.array_equal(round_context(sim, 0).head.base_N[:], sim.initial_weights())
-        assert all(TAKEN_BACK in [late.reason for late in sim.peers[n].events_of(events.UpdateLate)] for n in (1, 2))
+        for number in (1, 2):
+            assert TAKEN_BACK in [event.reason for event in sim.peers[number].events_of(events.UpdateLate)]
         await assert_all_follow_restart(sim, restart)
 
     run_virtual(main())
@@ -141,46 +186,65 @@ def test_no_update_made_on_a_rolled_back_base_is_counted(monkeypatch: pytest.Mon
 
 def test_only_sound_states_are_offered_and_exported() -> None:
     async def main() -> None:
-        sim = await long_run(1, rounds=26)
+        sim = await start_run(trainers=1, rounds=26)
         sim.kill(1)
-        store = sim.peers[0].store
-        store.load_snapshot(12)[0][7] += 1
-        founder = await begin_rollback(sim)
-        rounds = [past.round for past in await founder.states()]
-        assert rounds == [0, 6, *range(18, 26)]
-        assert any("round 12 is damaged" in note.text for note in sim.peers[0].events_of(events.Note))
-        assert founder.figures([6])[6].tokens == 1000 * sum(len(counted_peers(sim, 0, n)) for n in range(1, 7))
+        server = sim.peers[0]
+        damage_checkpoint(sim, 12)
+
+        # The offer has the intact checkpoints, and the recent rounds that can be replayed.
+        client = await begin_rollback(sim)
+        assert [state.round for state in await client.states()] == [0, 6, *range(18, 26)]
+        assert any("round 12 is damaged" in note.text for note in server.events_of(events.Note))
+        updates_until_round_6 = sum(len(counted_peers(sim, 0, round_number)) for round_number in range(1, 7))
+        assert client.figures([6])[6].tokens == 1000 * updates_until_round_6
+
+        # Other rounds are refused, with the nearest alternatives.
         with pytest.raises(StateError, match=r"restore round 12. The nearest: --round 6, --round 18. Nothing"):
-            await founder.plan(12)
+            await client.plan(12)
         with pytest.raises(StateError, match=r"stands at round 26.*nearest: --round 25"):
-            await founder.plan(40, or_earlier=True)
-        download = ModelDownload(sim.run_info, make_caller(sim, OTHER_FOUNDER), print)
-        await download.query_peers([sim.peers[0].id], 0)
-        assert np.array_equal((await download.fetch(6)).base_N[:], store.load_snapshot(6)[0])
-        restart = await founder.plan(6)
-        store.load_snapshot(6)[0][7] += 1
+            await client.plan(40, or_earlier=True)
+
+        # An offered state can be exported.
+        download = ModelDownload(sim.run_info, make_caller(sim, OTHER_FOUNDER), report=print)
+        await download.query_peers([server.id], announced_round=0)
+        assert np.array_equal((await download.fetch(6)).base_N[:], server.store.load_snapshot(6)[0])
+
+        # If a state is damaged between planning and delivery, the run stays as it is.
+        restart = await client.plan(6)
+        damage_checkpoint(sim, 6)
         with pytest.raises(GoneError, match="Nothing was changed"):
-            await founder.deliver(sign_as_founder(sim, restart))
-        assert (round_context(sim, 0).voter_set.term, sim.committed(0)) == (0, 26)
+            await client.deliver(sign_as_founder(sim, restart))
+        assert round_context(sim, 0).voter_set.term == 0
+        assert sim.committed(0) == 26
         await sim.finish()
 
     run_virtual(main())
 
 
 def test_later_signer_delivers_a_rollback_unless_it_would_suspend_a_new_amendment() -> None:
+    async def plan(sim: Simulation) -> Restart:
+        client = await begin_rollback(sim)
+        return await client.plan(0)
+
+    async def deliver_as_other_founder(sim: Simulation, restart: Restart) -> int:
+        client = await begin_rollback(sim, OTHER_FOUNDER)
+        return await client.deliver(sign_as_founder(sim, restart))
+
     async def main() -> None:
-        sim = await long_run(1, rounds=5)
-        stale = await (await begin_rollback(sim)).plan(0)
-        longer = replace(sim.charter, run=replace(sim.charter.run, expires=sim.charter.run.expires + 1))
-        govern(sim, proposal.next_epoch(sim.run_info.rules, longer, "more days", from_round=6))
+        sim = await start_run(trainers=1, rounds=5)
+        planned_before_amendment = await plan(sim)
+        amend_expiry(sim, from_round=6)
         await run_more_rounds(sim, 2)
         with pytest.raises(StateError, match=r"epoch 1 .* Nothing was changed"):
-            await (await begin_rollback(sim, OTHER_FOUNDER)).deliver(sign_as_founder(sim, stale))
-        restart = await (await begin_rollback(sim)).plan(0)
+            await deliver_as_other_founder(sim, planned_before_amendment)
+
+        planned_after_amendment = await plan(sim)
         await run_more_rounds(sim, 2)
-        assert await (await begin_rollback(sim, OTHER_FOUNDER)).deliver(sign_as_founder(sim, restart)) == 1
+        new_head_round = await deliver_as_other_founder(sim, planned_after_amendment)
+
+        assert new_head_round == 1
         assert round_context(sim, 0).head.rules.epoch == 1
-        await assert_all_follow_restart(sim, restart)
+        await assert_all_follow_restart(sim, planned_after_amendment)
 
     run_virtual(main())
 
@@ -188,74 +252,85 @@ def test_later_signer_delivers_a_rollback_unless_it_would_suspend_a_new_amendmen
 @LONG
 def test_bans_and_amendments_outlast_two_rollbacks_and_a_restart_of_all_peers() -> None:
     async def main() -> None:
-        sim = await long_run(3, rounds=14)
+        sim = await start_run(trainers=3, rounds=14)
         banned = min(voting_peers(sim, 0) - {0})
-        ban(sim, banned)
-        longer = replace(sim.charter, run=replace(sim.charter.run, expires=sim.charter.run.expires + 1))
-        govern(sim, proposal.next_epoch(sim.run_info.rules, longer, "more days", from_round=16))
+        assert receive_documents(round_context(sim, 0), [sign_ban(sim, banned)])
+        amend_expiry(sim, from_round=16)
         await sim.until_round(18, 0)
         sim.kill(banned)
-        in_force = round_context(sim, 0).head.rules.in_force
-        assert in_force.epoch == 1
-        assert in_force.revocations
+        rules = round_context(sim, 0).head.rules.in_force
+        assert rules.epoch == 1
+        assert rules.revocations
+
         await roll_back(sim, 12)
-        assert round_context(sim, 0).head.rules.in_force == in_force
+        assert round_context(sim, 0).head.rules.in_force == rules
+        client = await begin_rollback(sim)
         with pytest.raises(StateError, match="rollback to round 12 has given up the earlier round 17 for good"):
-            await (await begin_rollback(sim)).plan(17)
+            await client.plan(17)
+
         restart = await roll_back(sim, 0)
         assert restart.term == 2
+
+        # All peers start again, and peer 4 is new.
         for number in set(sim.peers) - {banned}:
             sim.kill(number)
         await start_auxiliary(sim)
         for number in {1, 2, 3, 4} - {banned}:
             await sim.start(number)
         await assert_all_follow_restart(sim, restart)
-        assert round_context(sim, 4).head.rules.in_force == in_force
-        assert sim.committed(0) < 16
+        assert round_context(sim, 4).head.rules.in_force == rules
+        assert sim.committed(0) < 16  # the amendment applies although its first round has not come again
 
     run_virtual(main())
 
 
-@pytest.mark.parametrize("is_killed", [False, True])
+@pytest.mark.parametrize("is_killed", [False, True], ids=["clean stop", "kill"])
 def test_a_voter_that_stops_with_the_restart_on_disk_keeps_its_state(
     is_killed: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Only the voter has the initial state, which a third checkpoint replaces at a clean stop or before a kill."""
-    begin_term = Acceptor.begin_term
-    prepare = Restorer.prepare
-    is_reached = asyncio.Event()
+    """The only peer stops in the middle of a rollback to round 0.
 
-    async def held_up(acceptor: Acceptor, *given: int) -> None:
-        if not is_reached.is_set():
-            is_reached.set()
+    It keeps two checkpoints, of rounds 0 and 6. A third, which it writes at a clean stop or just before the kill, must
+    not displace the one that the rollback needs.
+    """
+    sim = Simulation(public_charter())
+    real_begin_term = Acceptor.begin_term
+    real_prepare = Restorer.prepare
+    is_stuck = asyncio.Event()
+
+    async def get_stuck_the_first_time(acceptor: Acceptor, *args: int) -> None:
+        if not is_stuck.is_set():
+            is_stuck.set()
             await asyncio.Event().wait()
-        await begin_term(acceptor, *given)
+        await real_begin_term(acceptor, *args)
+
+    async def prepare_and_queue_checkpoint(restorer: Restorer, round_number: int, record: bytes) -> bool:
+        is_restored = await real_prepare(restorer, round_number, record)
+        if is_killed and not is_stuck.is_set():
+            engine = sim.peers[0].engine
+            engine.checkpoints.queue_head(engine.head)
+        return is_restored
 
     async def main() -> None:
-        sim = Simulation(with_timed_rounds(make_charter(1, ceiling_s=10.0), ROUND_S))
         voter = await sim.start(0)
         await sim.until_round(8)
         assert voter.store.snapshots() == [6, 0]
 
-        async def then_replaced(restorer: Restorer, number: int, record: bytes) -> bool:
-            is_restored = await prepare(restorer, number, record)
-            if is_killed and not is_reached.is_set():
-                voter.engine.checkpoints.queue_head(voter.engine.head)
-            return is_restored
-
-        monkeypatch.setattr(Acceptor, "begin_term", held_up)
-        monkeypatch.setattr(Restorer, "prepare", then_replaced)
-        founder = await begin_rollback(sim)
-        restart = await founder.plan(0)
-        delivery = asyncio.create_task(founder.deliver(sign_as_founder(sim, restart)))
-        await is_reached.wait()
+        monkeypatch.setattr(Acceptor, "begin_term", get_stuck_the_first_time)
+        monkeypatch.setattr(Restorer, "prepare", prepare_and_queue_checkpoint)
+        client = await begin_rollback(sim)
+        restart = await client.plan(0)
+        delivery = asyncio.create_task(client.deliver(sign_as_founder(sim, restart)))
+        await is_stuck.wait()
         assert voter.store.load_restarts()
+
         if is_killed:
             sim.kill(0)
         else:
             await say_goodbye(sim, 0)
         with pytest.raises(NetworkError, match="did not answer"):
             await delivery
+
         await sim.start(0)
         await assert_all_follow_restart(sim, restart)
 
@@ -264,38 +339,44 @@ def test_a_voter_that_stops_with_the_restart_on_disk_keeps_its_state(
 
 def test_a_banned_peer_is_no_voter_even_if_only_it_has_the_state() -> None:
     async def main() -> None:
-        sim = await long_run(2, rounds=3)
-        await start_auxiliary(sim, 3)
+        sim = await start_run(trainers=2, rounds=3)
+        await start_auxiliary(sim, number=3)
+        second_server = sim.peers[3].id
         await run_more_rounds(sim, 2)
         sim.kill(0)
-        founder = await begin_rollback(sim, through=1)
-        restart = await founder.plan(4)
-        assert restart.peers == (sim.peers[3].id,)
-        revocation = Revocation(run_id=sim.run_info.id, key=restart.peers[0], peer=restart.peers[0], reason="broken")
-        document = proposal.add_signature(SignedRevocation(revocation=revocation), sim.run_info.rules, MEMBER_KEYS[0])
-        round_context(sim, 1).replica.rulebook.document_store.hold([epochs.encode(document)])
-        await founder.refresh()
+        client = await begin_rollback(sim, through=1)
+        restart = await client.plan(4)
+        assert restart.peers == (second_server,)
+
+        round_context(sim, 1).replica.rulebook.document_store.hold([sign_ban(sim, 3)])
+        await client.refresh()
+
         with pytest.raises(NetworkError, match="away or banned"):
-            await founder.deliver(sign_as_founder(sim, restart))
-        assert sim.peers[3].id not in (await founder.plan(4)).peers
+            await client.deliver(sign_as_founder(sim, restart))
+        assert second_server not in (await client.plan(4)).peers
         await sim.finish()
 
     run_virtual(main())
 
 
-@pytest.mark.parametrize("wanted", [(0, 3), pytest.param((3, 0), marks=LAB)])
-def test_one_of_two_simultaneous_rollbacks_wins_and_the_other_reports_it(wanted: tuple[int, int]) -> None:
+@pytest.mark.parametrize(("first_round", "second_round"), [(0, 3), pytest.param(3, 0, marks=LAB)])
+def test_one_of_two_simultaneous_rollbacks_wins_and_the_other_reports_it(first_round: int, second_round: int) -> None:
     async def main() -> None:
-        sim = await long_run(2, rounds=5)
-        founders = [await begin_rollback(sim, FOUNDER), await begin_rollback(sim, OTHER_FOUNDER)]
-        plans = [await founder.plan(number) for founder, number in zip(founders, wanted, strict=True)]
-        deliveries = (
-            founder.deliver(sign_as_founder(sim, plan)) for founder, plan in zip(founders, plans, strict=True)
+        sim = await start_run(trainers=2, rounds=5)
+        first_client = await begin_rollback(sim, FOUNDER)
+        second_client = await begin_rollback(sim, OTHER_FOUNDER)
+        restarts = [await first_client.plan(first_round), await second_client.plan(second_round)]
+
+        outcomes = await asyncio.gather(
+            first_client.deliver(sign_as_founder(sim, restarts[0])),
+            second_client.deliver(sign_as_founder(sim, restarts[1])),
+            return_exceptions=True,
         )
-        ends = await asyncio.gather(*deliveries, return_exceptions=True)
-        (winner,) = (plan for plan, end in zip(plans, ends, strict=True) if isinstance(end, int))
-        (refusal,) = (str(end) for end in ends if isinstance(end, StateError))
-        assert f"another rollback has won (term 1): the run resumes after round {winner.round}" in refusal
+
+        # A successful delivery returns the new head's round.
+        (winner,) = [restart for restart, outcome in zip(restarts, outcomes, strict=True) if isinstance(outcome, int)]
+        (error,) = [outcome for outcome in outcomes if isinstance(outcome, StateError)]
+        assert f"another rollback has won (term 1): the run resumes after round {winner.round}" in str(error)
         await assert_all_follow_restart(sim, winner)
 
     run_virtual(main())
@@ -305,20 +386,27 @@ def test_one_of_two_simultaneous_rollbacks_wins_and_the_other_reports_it(wanted:
 @pytest.mark.parametrize("deeper_wins", [False, pytest.param(True, marks=LAB)])
 def test_two_rollbacks_on_both_sides_of_a_partition_end_in_one_model(deeper_wins: bool) -> None:
     async def main() -> None:
-        sim = await long_run(2, rounds=2)
-        await start_auxiliary(sim, 3)
+        sim = await start_run(trainers=2, rounds=2)
+        await start_auxiliary(sim, number=3)
         await sim.until_round(10)
-        ids = {number: peer_identity(number).peer_id for number in (*sim.peers, FOUNDER, OTHER_FOUNDER)}
-        sim.network.partition([ids[0], ids[1], ids[FOUNDER]], [ids[2], ids[3], ids[OTHER_FOUNDER]])
-        here = await begin_rollback(sim)
-        there = await begin_rollback(sim, OTHER_FOUNDER, through=3)
-        deep = await here.plan(0)
-        shallow = await there.plan(8)
+        sim.network.partition(
+            [peer_identity(number).peer_id for number in (0, 1, FOUNDER)],
+            [peer_identity(number).peer_id for number in (2, 3, OTHER_FOUNDER)],
+        )
+        first_client = await begin_rollback(sim, FOUNDER, through=0)
+        second_client = await begin_rollback(sim, OTHER_FOUNDER, through=3)
+        deep = await first_client.plan(0)
+        shallow = await second_client.plan(8)
+        # Two restarts of one term are ranked by their digests. Vary one until the ranking suits this case.
         while (ballot_term(sim.run_info, deep) > ballot_term(sim.run_info, shallow)) != deeper_wins:
-            deep = replace(deep, undoes=deep.undoes + 1)  # another digest
-        await asyncio.gather(here.deliver(sign_as_founder(sim, deep)), there.deliver(sign_as_founder(sim, shallow)))
+            deep = replace(deep, undoes=deep.undoes + 1)
+
+        await asyncio.gather(
+            first_client.deliver(sign_as_founder(sim, deep)), second_client.deliver(sign_as_founder(sim, shallow))
+        )
         await asyncio.sleep(3 * ROUND_S)
         sim.network.heal()
+
         winner = deep if deeper_wins else shallow
         await assert_all_follow_restart(sim, winner)
         assert {peer.events_of(events.RolledBack)[-1].round for peer in sim.peers.values()} == {winner.round}
@@ -330,38 +418,44 @@ def test_two_rollbacks_on_both_sides_of_a_partition_end_in_one_model(deeper_wins
 @pytest.mark.parametrize("trainers", [7, pytest.param(24, marks=LAB)])
 def test_more_peers_than_a_source_serves_at_once_all_download_the_old_state(trainers: int) -> None:
     async def main() -> None:
-        sim = await long_run(1, rounds=19, round_s=40.0)
+        sim = await start_run(trainers=1, rounds=19, round_s=40.0)
         for number in range(2, trainers + 1):
             await sim.start(number)
         await sim.until_round(21)
+
         restart = await roll_back(sim, 6)
+
         await assert_all_follow_restart(sim, restart)
-        assert sim.committed(0) <= 6 + 4
+        assert sim.committed(0) <= restart.round + 4
 
     run_virtual(main())
 
 
 @LONG
 def test_a_full_disk_costs_old_checkpoints_and_no_round() -> None:
+    sim = Simulation(public_charter())
+    store = sim._machine(0).store
+    capacity_in_states = 100
+
+    def free_bytes() -> int:
+        free_states = capacity_in_states - len(store.snapshots())
+        return bytes_needed_to_vote(sim.run_info) + free_states * sim.run_info.state_bytes
+
     async def main() -> None:
-        sim = Simulation(with_timed_rounds(make_charter(1, ceiling_s=10.0), ROUND_S))
-        store = sim._machine(0).store
-        size_bytes = sim.run_info.state_bytes
-        disk = {"states": 100}
-
-        def free_bytes() -> int:
-            return bytes_needed_to_vote(sim.run_info) + (disk["states"] - len(store.snapshots())) * size_bytes
-
+        nonlocal capacity_in_states
         await start_auxiliary(sim, free_bytes=free_bytes)
         await sim.start(1)
         await sim.until_round(25)
         assert store.snapshots() == [24, 18, 12, 6, 0]
-        disk["states"] = 5
+
+        # The disk has no space for the next checkpoint.
+        capacity_in_states = 5
         await run_more_rounds(sim, 2)
-        assert [(event.rounds, event.left) for event in sim.peers[0].events_of(events.CheckpointsGivenUp)] == [
-            ((6,), 4)
-        ]
-        disk["states"] = 100
+        (given_up,) = sim.peers[0].events_of(events.CheckpointsGivenUp)
+        assert given_up.rounds == (6,)
+        assert given_up.left == 4
+
+        capacity_in_states = 100
         await sim.until_round(32)
         assert store.snapshots() == [30, 24, 18, 12, 0]
         await sim.finish()
@@ -372,22 +466,29 @@ def test_a_full_disk_costs_old_checkpoints_and_no_round() -> None:
 
 @LONG
 def test_small_budget_keeps_hourly_checkpoints_and_the_last_before_damage(monkeypatch: pytest.MonkeyPatch) -> None:
+    """An hour lasts two rounds here, and the held-out loss jumps after round 6."""
+
+    def loss_at(round_number: int) -> float:
+        return 9.0 if round_number > 6 else 5 - round_number / 9
+
+    score_age = 0
     monkeypatch.setattr("swarm.storage.checkpoint_ranking.HOUR_S", 2 * ROUND_S)
-    monkeypatch.setattr(
-        "swarm.round.joining._held_out", lambda ctx, _: (9.0 if ctx.head.round > 6 else 5 - ctx.head.round / 9, 0)
-    )
+    monkeypatch.setattr("swarm.round.joining._held_out", lambda ctx, _: (loss_at(ctx.head.round), score_age))
 
     async def main() -> None:
-        sim = Simulation(with_timed_rounds(make_charter(1, ceiling_s=10.0), ROUND_S))
+        sim = Simulation(public_charter())
         await start_auxiliary(sim, states=4)
         await sim.start(1)
         await sim.until_round(17)
         await asyncio.sleep(ROUND_S - 0.5)
         assert sim.peers[0].store.snapshots() == [16, 14, 12, 10, 8, 6, 0]
+
         await sim.until_round(21)
         assert sim.peers[0].store.snapshots() == [20, 18, 16, 14, 12, 6, 0]
-        found = (await begin_rollback(sim)).figures([6, 12])
-        assert (found[6].held_out, found[12].held_out) == pytest.approx((5 - 6 / 9, 9.0))
+
+        figures = (await begin_rollback(sim)).figures([6, 12])
+        assert figures[6].held_out == pytest.approx(loss_at(6))
+        assert figures[12].held_out == pytest.approx(loss_at(12))
         await sim.finish()
 
     run_virtual(main())
@@ -395,16 +496,20 @@ def test_small_budget_keeps_hourly_checkpoints_and_the_last_before_damage(monkey
 
 @LONG
 def test_run_of_members_with_a_witness_rolls_back() -> None:
+    """A witness is a voter without a model."""
+
     async def main() -> None:
-        sim = Simulation(
-            with_timed_rounds(make_charter(3, witnesses=(peer_identity(9).peer_id,)), ROUND_S, kind="majority")
-        )
+        witness = peer_identity(9).peer_id
+        sim = Simulation(with_timed_rounds(make_charter(genesis=3, witnesses=(witness,)), ROUND_S, kind="majority"))
         await sim.start_witness(9)
         for number in range(3):
             await sim.start(number)
         await sim.until_round(4)
+
         restart = await roll_back(sim, 1)
-        assert restart.witnesses == (sim.peers.pop(9).id,)
+
+        assert restart.witnesses == (witness,)
+        del sim.peers[9]  # the checks below are for peers with a model
         await assert_all_follow_restart(sim, restart)
         assert voting_peers(sim, 0) == {0, 1, 2}
 

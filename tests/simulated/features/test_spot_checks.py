@@ -1,11 +1,17 @@
-"""Tests of spot checks between real engines.
+"""Tests of spot checks, in which volunteers verify that other volunteers have really trained, between real engines.
+
+Each volunteer claims the sequences of the shared corpus that it has trained on. The run's server picks a checker, which
+computes the gradients of some claimed sequences, and reports their cosines with the updates. From these, the server
+derives each volunteer's standing: unchecked, checked or failed. Only a checked one gets the full weight of its tokens.
+Events and charters still call a spot check an audit.
 
 The model is a stand-in: a sequence's gradient is a random vector, and an update is the sum of such gradients.
 """
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Sequence
+from enum import Enum, auto
 from random import Random
 
 import numpy as np
@@ -14,9 +20,9 @@ from msgspec.structs import replace
 
 from benchmarks.home.charters import TEXT
 from benchmarks.memory_network import run_virtual
-from benchmarks.shared_work import memoised
 from swarm import events
 from swarm.chain.roster import Roster
+from swarm.chain.run import Run
 from swarm.chain.verdicts import Standing
 from swarm.charter.manifest import Charter, Data, Quorum, Weights
 from swarm.charter.needs import with_needs
@@ -29,210 +35,308 @@ from swarm.node.training.interface import Update
 from swarm.storage.head import Head
 from swarm.storage.tokens import read_claims
 from tests.long import LONG
+from tests.simulated.features.helpers import number_of
+from tests.simulated.swarm_helpers import voting_peers, wait_until
 from tests.simulation import REGIONS, Simulation, make_charter, with_timed_rounds
 
 ELEMENTS = 3072
-LENGTH = 7
-READ = 40
+SEQUENCE_LENGTH = 7
+USUAL_SEQUENCES = 40
+"""How many sequences a volunteer trains on in a round."""
 ROUND_S = 5.0
-CHECKED = Standing.CHECKED
-UNCHECKED = Standing.UNCHECKED
-FAILED = Standing.FAILED
+USUAL_BUDGET_SHARE = coordinator.BUDGET_SHARE
 
 
-def charter() -> Charter:
-    made = with_timed_rounds(
-        make_charter(1, elements=ELEMENTS, ceiling_s=10.0, regions=REGIONS[:1]), ROUND_S, is_guarded=True
+class Conduct(Enum):
+    """How a volunteer behaves."""
+
+    HONEST = auto()
+    FAST = auto()
+    """Is honest, and trains on twice as many sequences."""
+    SLOW = auto()
+    """Is honest, and trains on only two sequences."""
+    PRIVATE_TEXT = auto()
+    """Claims no sequences, so that it cannot be checked."""
+    REPEATS = auto()
+    """Sends the same update in every round."""
+    BOASTS = auto()
+    """Trains, but states fifty times its tokens."""
+    IDLE = auto()
+    """Boasts too, and does not train at all."""
+    # These train honestly, but are faulty as checkers.
+    SLANDERS = auto()
+    REPORTS_NANS = auto()
+    REPORTS_TOO_LITTLE = auto()
+    NEVER_REPORTS = auto()
+
+
+HONEST = Conduct.HONEST
+
+
+@pytest.fixture(autouse=True)
+def generous_budget(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Raise the share of the swarm's work that may go into spot checks, which would otherwise be too rare here."""
+    monkeypatch.setattr(coordinator, "BUDGET_SHARE", 2.0)
+
+
+def spot_checked_charter() -> Charter:
+    plain = make_charter(genesis=1, elements=ELEMENTS, ceiling_s=10.0, regions=REGIONS[:1])
+    timed = with_timed_rounds(plain, ROUND_S, is_guarded=True)
+    charter = replace(
+        timed,
+        training=replace(timed.training, sequence_length=SEQUENCE_LENGTH),
+        data=Data(corpora=(TEXT,)),
+        weights=Weights(policy="tokens", audited=True),
+        quorum=Quorum(kind="committee", spread=True),
     )
-    made = replace(made, training=replace(made.training, sequence_length=LENGTH), data=Data(corpora=(TEXT,)))
-    weights = Weights(policy="tokens", audited=True)
-    quorum = Quorum(kind="committee", spread=True)
-    return with_needs(replace(made, weights=weights, quorum=quorum))
+    return with_needs(charter)
 
 
-def unit(x_n: np.ndarray) -> np.ndarray:
+def normalise(x_n: np.ndarray) -> np.ndarray:
     return x_n / (np.linalg.norm(x_n) or 1)
 
 
-def gradient(start: int) -> np.ndarray:
-    return np.random.default_rng(start).standard_normal(ELEMENTS, np.float32)
+def gradient_of(sequence_offset: int) -> np.ndarray:
+    return np.random.default_rng(sequence_offset).standard_normal(ELEMENTS, np.float32)
 
 
-class Text:
-    """A corpus in which each sequence encodes its own offset."""
+class FakeCorpus:
+    """A corpus of one huge shard, in which each sequence encodes its own offset."""
 
     def shard_bytes(self, corpus: str, shard: int) -> int:
-        return 0 if shard else 2**40
+        return 2**40 if shard == 0 else 0
 
     def read_shard(self, corpus: str, shard: int, start: int, count: int) -> bytes:
         return start.to_bytes(count)
 
 
-class Pc:
-    def __init__(self, sim: Simulation, number: int, fault: str) -> None:
-        self._sim = sim
-        self._number = number
-        self.fault = fault
-        self._answer = wire.Cosines()
+class Volunteer:
+    """The trainer of a volunteer. Its node calls `claim`, and if it is a checker, `give` and then `cosines`."""
 
-    def _starts(self, round_number: int) -> list[int]:
-        return Random(f"{self._number} {round_number}").sample(
-            range(2**39), {"fast": 2 * READ, "slow": 2}.get(self.fault, READ)
-        )
+    def __init__(self, run: Run, number: int, conduct: Conduct) -> None:
+        self.conduct = conduct
+        self._run = run
+        self._number = number
+        self._report = wire.Cosines()
 
     def make_update(self, head: Head) -> Update:
-        starts = self._starts(0 if self.fault == "repeats" else head.round + 1)
-        update_N = head.base_N[:] * np.float32(0.01) if self.fault == "idle" else sum(map(gradient, starts)) / 1000
-        return Update(update_N, len(starts) * LENGTH * (50 if self.fault in ("idle", "boasts") else 1))
+        offsets = self._sequence_offsets(0 if self.conduct is Conduct.REPEATS else head.round + 1)
+        if self.conduct is Conduct.IDLE:
+            update_N = head.base_N[:] * np.float32(0.01)
+        else:
+            update_N = sum(gradient_of(offset) for offset in offsets) / 1000
+        tokens = len(offsets) * SEQUENCE_LENGTH
+        if self.conduct in (Conduct.IDLE, Conduct.BOASTS):
+            tokens *= 50
+        return Update(update_N, tokens)
 
     def claim(self, round_number: int) -> wire.Claim:
-        if self.fault == "own text":
+        """Return the round's sequences, along with impossible ones that the server must ignore."""
+        if self.conduct is Conduct.PRIVATE_TEXT:
             return wire.Claim()
-        false = wire.Sequences("f" * 64, 0, 1, (1,)), wire.Sequences(TEXT.digest, 9, 4, (2**50,))
-        return wire.Claim((wire.Sequences(TEXT.digest, 0, 1, tuple(self._starts(round_number))), *false), True)
+        trained = wire.Sequences(
+            TEXT.digest, shard=0, token_bytes=1, starts=tuple(self._sequence_offsets(round_number))
+        )
+        in_unknown_corpus = wire.Sequences("f" * 64, shard=0, token_bytes=1, starts=(1,))
+        in_unknown_shard = wire.Sequences(TEXT.digest, shard=9, token_bytes=4, starts=(2**50,))
+        return wire.Claim((trained, in_unknown_corpus, in_unknown_shard), can_audit=True)
 
-    def give(self, audit: SpotCheck) -> None:
-        directions_Pn = np.stack([unit(update_n) for update_n in audit.updates(self._sim.run_info)])
-        places = np.r_[*audit.places(self._sim.run_info)]
-        rows = [
-            tuple((directions_Pn @ unit(gradient(int.from_bytes(data))[places])).tolist()) for data in audit.sequences
-        ]
-        spoilt = {"slanders": [(0.0, *row[1:]) for row in rows], "nan": [(math.nan,) * len(rows[0])] * len(rows)}
-        if self.fault != "hangs":
-            self._answer = wire.Cosines(audit.opened.id, tuple((spoilt | {"torn": rows[1:]}).get(self.fault, rows)))
+    def give(self, check: SpotCheck) -> None:
+        """Take a spot check, and compute for each of its sequences a row of cosines with the updates."""
+        directions = np.stack([normalise(update_n) for update_n in check.updates(self._run)])
+        checked_elements = np.r_[*check.places(self._run)]
+        rows = []
+        for sequence in check.sequences:
+            gradient_n = gradient_of(int.from_bytes(sequence))[checked_elements]
+            rows.append(tuple((directions @ normalise(gradient_n)).tolist()))
+
+        match self.conduct:
+            case Conduct.SLANDERS:
+                rows = [(0.0, *row[1:]) for row in rows]
+            case Conduct.REPORTS_NANS:
+                rows = [(math.nan,) * len(row) for row in rows]
+            case Conduct.REPORTS_TOO_LITTLE:
+                rows = rows[1:]
+            case Conduct.NEVER_REPORTS:
+                return
+        self._report = wire.Cosines(check.opened.id, tuple(rows))
 
     def cosines(self) -> wire.Cosines:
-        return self._answer
+        return self._report
+
+    def _sequence_offsets(self, round_number: int) -> list[int]:
+        count = {Conduct.FAST: 2 * USUAL_SEQUENCES, Conduct.SLOW: 2}.get(self.conduct, USUAL_SEQUENCES)
+        return Random(f"{self._number} {round_number}").sample(range(2**39), count)
 
 
-class Town:
-    """A simulated run in which peer 0 is the server, and the other peers are volunteers' PCs."""
+class CheckedRun:
+    """A simulated run in which peer 0 is the server, and the volunteers are numbered from 1."""
 
     def __init__(self) -> None:
-        self.sim = Simulation(charter())
-        self.pcs = dict[int, Pc]()
+        self.sim = Simulation(spot_checked_charter())
+        self.volunteers = dict[int, Volunteer]()
 
     async def start_server(self) -> None:
         engine = (await self.sim.start(0, trains=False)).engine
-        while engine.ctx is None or not engine.background_tasks:  # noqa: ASYNC110 - in virtual time
-            await asyncio.sleep(0.01)
-        engine.background_tasks.append(
-            asyncio.create_task(coordinator.SpotCheckCoordinator(engine.ctx, Text(), Random(0)).run())
+        await wait_until(lambda: engine.ctx is not None and engine.background_tasks, every_s=0.01)
+        self._coordinating = asyncio.create_task(
+            coordinator.SpotCheckCoordinator(engine.ctx, FakeCorpus(), Random(0)).run()
         )
-        self.examining = engine.background_tasks[-1]
+        engine.background_tasks.append(self._coordinating)
 
-    async def start(self, *faults: str) -> None:
-        await self.start_server()
-        for number, fault in enumerate(faults, 1):
-            pc = self.pcs[number] = Pc(self.sim, number, fault)
-            (await self.sim.start(number)).engine.checked_trainer = pc
-            while number not in self.sim.trainers:  # noqa: ASYNC110
-                await asyncio.sleep(0.01)
-            self.sim.trainers[number].make_update = pc.make_update
+    async def start_volunteer(self, number: int, conduct: Conduct) -> None:
+        volunteer = Volunteer(self.sim.run_info, number, conduct)
+        self.volunteers[number] = volunteer
+        peer = await self.sim.start(number)
+        peer.engine.checked_trainer = volunteer
+        await wait_until(lambda: number in self.sim.trainers, every_s=0.01)
+        self.sim.trainers[number].make_update = volunteer.make_update
 
-    async def after(self, rounds: int) -> list[Standing]:
-        """The PCs' standings. Rounds must keep their pace."""
+    async def run_rounds(self, rounds: int) -> None:
+        """Wait for more rounds, which spot checks must not slow down by more than a tenth."""
         await self.sim.until_round(self.sim.committed(0) + rounds, 0, within_s=(rounds + 2) * 1.1 * ROUND_S)
-        assert not self.examining.done(), self.examining.exception()
-        return [self.roster.standing[self.sim.peers[number].id] for number in self.pcs]
+        assert not self._coordinating.done(), self._coordinating.exception()
 
     @property
-    def roster(self) -> Roster:
+    def last_roster(self) -> Roster:
         return self.sim.decided(0, self.sim.committed(0)).roster
 
+    def with_standing(self, standing: Standing) -> set[int]:
+        return {
+            number for number in self.volunteers if self.last_roster.standing[self.sim.peers[number].id] is standing
+        }
+
     def weights(self) -> list[int]:
-        return [self.roster.weights[self.roster.index[self.sim.peers[n].id]] // (READ * LENGTH) for n in self.pcs]
+        """Return the volunteers' weights in the last round, as multiples of the usual one."""
+        roster = self.last_roster
+        usual_weight = USUAL_SEQUENCES * SEQUENCE_LENGTH
+        return [roster.weights[roster.index[self.sim.peers[number].id]] // usual_weight for number in self.volunteers]
 
-    def named(self, at: int = 0) -> set[int]:
-        failed = {event.peer for event in self.sim.peers[at].events_of(events.AuditVerdict) if not event.has_passed}
-        return {number for number in self.pcs if self.sim.peers[number].id in failed}
+    def failures_reported_by(self, reporter: int) -> set[int]:
+        verdicts = self.sim.peers[reporter].events_of(events.AuditVerdict)
+        return {number_of(self.sim, verdict.peer) for verdict in verdicts if not verdict.has_passed}
 
 
-def play(story: Callable[[Town], Awaitable[None]], share: float = 2.0) -> None:
-    """Run a scenario with a raised budget share, because the usual one would pay for hardly any spot check here."""
-
-    async def main() -> None:
-        await story(town := Town())
-        await town.sim.finish()
-
-    with memoised(), pytest.MonkeyPatch.context() as patch:
-        patch.setattr(coordinator, "BUDGET_SHARE", share)
-        run_virtual(main())
+async def start_checked_run(conducts: Sequence[Conduct]) -> CheckedRun:
+    run = CheckedRun()
+    await run.start_server()
+    for number, conduct in enumerate(conducts, start=1):
+        await run.start_volunteer(number, conduct)
+    return run
 
 
 @LONG
 def test_weight_and_votes_are_earned_lost_and_earned_again() -> None:
-    async def story(town: Town) -> None:
-        await town.start("", "", "", "fast", "idle")
-        await town.after(2)
-        assert town.weights() == [1] * 5
-        assert await town.after(10) == [CHECKED] * 4 + [FAILED]
-        assert town.weights() == [1, 1, 1, 2, 0]
-        server = town.sim.peers[0]
-        assert len(read_claims(charter(), server.engine.load_record, town.roster.round).tokens) == 4
-        voter = next(n for n in (1, 2, 3) if town.sim.peers[n].id in server.engine.head.voter_set.voters)
-        town.pcs[voter].fault, town.pcs[5].fault = "repeats", ""
-        assert await town.after(24) == [FAILED if number == voter else CHECKED for number in town.pcs]
-        assert town.sim.peers[voter].id not in server.engine.head.voter_set.voters
-        assert (town.named(), town.named(at=voter), town.named(at=4)) == ({voter, 5}, {voter}, set())
+    async def main() -> None:
+        run = await start_checked_run([HONEST, HONEST, HONEST, Conduct.FAST, Conduct.IDLE])
+        server = run.sim.peers[0].engine
+        await run.run_rounds(2)
+        assert run.weights() == [1, 1, 1, 1, 1]
 
-    play(story)
+        # The fast volunteer earns its double weight, and the idle one loses all weight and credit.
+        await run.run_rounds(10)
+        assert run.with_standing(Standing.CHECKED) == {1, 2, 3, 4}
+        assert run.with_standing(Standing.FAILED) == {5}
+        assert run.weights() == [1, 1, 1, 2, 0]
+        assert len(read_claims(run.sim.charter, server.load_record, run.last_roster.round).tokens) == 4
+
+        # A voter begins to cheat, and the idle volunteer to work.
+        cheater = min(voting_peers(run.sim, 0) & {1, 2, 3})
+        run.volunteers[cheater].conduct = Conduct.REPEATS
+        run.volunteers[5].conduct = HONEST
+        await run.run_rounds(24)
+        assert run.with_standing(Standing.FAILED) == {cheater}
+        assert run.with_standing(Standing.CHECKED) == {1, 2, 3, 4, 5} - {cheater}
+        assert cheater not in voting_peers(run.sim, 0)
+
+        # The server reports all failures, and a volunteer only its own.
+        assert run.failures_reported_by(0) == {cheater, 5}
+        assert run.failures_reported_by(cheater) == {cheater}
+        assert run.failures_reported_by(4) == set()
+        await run.sim.finish()
+
+    run_virtual(main())
 
 
 @LONG
-@pytest.mark.parametrize("fault", ["slanders", "nan", "torn", "hangs"])
-def test_household_of_broken_checkers_fails_nobody_and_delays_no_round(fault: str) -> None:
-    async def story(town: Town) -> None:
-        await town.start("", "", "", fault, fault)
-        ids = [town.sim.peers[number].id for number in (4, 5)]
-        town.sim.network.households = dict.fromkeys(ids, 1)
-        assert FAILED not in (found := await town.after(16))
-        assert found.count(CHECKED) >= 3
-        assert not town.named()
-        audits = [each for each in town.sim.peers[0].events_of(events.Audited) if each.auditor in ids]
-        assert bool(audits) == (fault == "slanders")
-        assert not any(each.t.keys() & ids for each in audits)
+@pytest.mark.parametrize(
+    "fault", [Conduct.SLANDERS, Conduct.REPORTS_NANS, Conduct.REPORTS_TOO_LITTLE, Conduct.NEVER_REPORTS]
+)
+def test_household_of_broken_checkers_fails_nobody_and_delays_no_round(fault: Conduct) -> None:
+    async def main() -> None:
+        run = await start_checked_run([HONEST, HONEST, HONEST, fault, fault])
+        household = {run.sim.peers[number].id for number in (4, 5)}
+        run.sim.network.households = dict.fromkeys(household, 1)
 
-    play(story)
+        await run.run_rounds(16)
+
+        assert not run.with_standing(Standing.FAILED)
+        assert len(run.with_standing(Standing.CHECKED)) >= 3
+        assert not run.failures_reported_by(0)
+        # Only a slanderer's reports are well-formed, and none has a score (`t`) for its own household.
+        reports = [event for event in run.sim.peers[0].events_of(events.Audited) if event.auditor in household]
+        assert bool(reports) == (fault is Conduct.SLANDERS)
+        assert all(household.isdisjoint(report.t) for report in reports)
+        await run.sim.finish()
+
+    run_virtual(main())
 
 
 @LONG
 def test_false_tokens_and_unknown_text_earn_nothing() -> None:
-    async def story(town: Town) -> None:
-        await town.start("", "slow", "", "", "boasts")
-        *honest, boaster = await town.after(8)
-        assert honest == [CHECKED] * 4
-        assert boaster is not CHECKED
-        assert max(town.weights()) == 1
-        town.pcs[4].fault = "own text"
-        assert (await town.after(24))[3] is UNCHECKED
-        assert town.named() <= {5}
+    async def main() -> None:
+        run = await start_checked_run([HONEST, Conduct.SLOW, HONEST, HONEST, Conduct.BOASTS])
+        await run.run_rounds(8)
+        assert run.with_standing(Standing.CHECKED) == {1, 2, 3, 4}
+        assert max(run.weights()) == 1
 
-    play(story)
+        run.volunteers[4].conduct = Conduct.PRIVATE_TEXT
+        await run.run_rounds(24)
+        assert 4 in run.with_standing(Standing.UNCHECKED)
+        assert run.failures_reported_by(0) <= {5}
+        await run.sim.finish()
+
+    run_virtual(main())
 
 
 @LONG
 def test_a_restarted_server_takes_its_verdicts_from_the_records() -> None:
-    async def story(town: Town) -> None:
-        await town.start("", "", "", "repeats")
-        assert (before := await town.after(12)) == [CHECKED] * 3 + [FAILED]
-        town.sim.kill(0)
-        await town.sim.until_round(town.sim.committed(1) + 3, 1)
-        await town.start_server()
-        assert await town.after(2) == before
+    async def main() -> None:
+        run = await start_checked_run([HONEST, HONEST, HONEST, Conduct.REPEATS])
+        await run.run_rounds(12)
+        assert run.with_standing(Standing.CHECKED) == {1, 2, 3}
+        assert run.with_standing(Standing.FAILED) == {4}
 
-    play(story)
+        run.sim.kill(0)
+        await run.sim.until_round(run.sim.committed(1) + 3, 1)
+        await run.start_server()
+        await run.run_rounds(2)
+
+        assert run.with_standing(Standing.CHECKED) == {1, 2, 3}
+        assert run.with_standing(Standing.FAILED) == {4}
+        await run.sim.finish()
+
+    run_virtual(main())
 
 
 @LONG
-@pytest.mark.parametrize(("pcs", "audits"), [(3, range(1)), (5, range(2, 4))])
-def test_spot_checks_keep_to_their_budget_and_skip_a_run_of_three(pcs: int, audits: range) -> None:
-    async def story(town: Town) -> None:
-        await town.start("boasts", *[""] * (pcs - 1))
-        await town.after(15)
-        assert len(town.sim.peers[0].events_of(events.Audited)) in audits
-        assert (town.weights()[0] == 1) == (pcs > 3)
-        with pytest.raises((StreamLostError, ProtocolError)):  # only the coordinator may ask for a claim
-            await town.sim.peers[2].engine.caller.ask(town.sim.peers[1].id, wire.GetClaim(9), wire.Claim, 2**20, 5)
+@pytest.mark.parametrize(("volunteers", "expected_checks"), [(3, {0}), (5, {2, 3})])
+def test_spot_checks_keep_to_their_budget_and_skip_a_run_of_three(
+    volunteers: int, expected_checks: set[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(coordinator, "BUDGET_SHARE", USUAL_BUDGET_SHARE)
 
-    play(story, coordinator.BUDGET_SHARE)
+    async def main() -> None:
+        run = await start_checked_run([Conduct.BOASTS] + [HONEST] * (volunteers - 1))
+        peers = run.sim.peers
+
+        await run.run_rounds(15)
+
+        assert len(peers[0].events_of(events.Audited)) in expected_checks
+        is_boaster_held_to_usual_weight = run.weights()[0] == 1
+        assert is_boaster_held_to_usual_weight == (volunteers > 3)
+        with pytest.raises((StreamLostError, ProtocolError)):  # only the server may ask for a claim
+            await peers[2].engine.caller.ask(peers[1].id, wire.GetClaim(9), wire.Claim, max_bytes=2**20, limit_s=5)
+        await run.sim.finish()
+
+    run_virtual(main())

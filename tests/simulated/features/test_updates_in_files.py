@@ -16,56 +16,55 @@ from swarm.storage.head import Head
 from swarm.storage.placement import IN_FILES, IN_MEMORY, Placement
 from swarm.vector.bfloat16 import Bfloat16FileVector
 from tests.simulated.chaos.invariants import check_all
+from tests.simulated.swarm_helpers import round_context
 from tests.simulation import FakeTrainer, Simulation, make_charter, with_timed_rounds
 
 ROUNDS = 5
 
 
-def with_fragments(charter: Charter) -> Charter:
+def with_two_fragments(charter: Charter) -> Charter:
     training = msgspec.structs.replace(charter.training, fragments=2)
     return needs.with_needs(msgspec.structs.replace(charter, training=training))
 
 
 CHARTERS = {
-    "plain": make_charter(3),
-    "secure": make_charter(3, aggregation=SecureSum(block_elements=64, initial_rms=0.1), min_contributors=3),
-    "auxiliary": with_fragments(with_timed_rounds(make_charter(3), is_guarded=True)),
+    "plain": make_charter(genesis=3),
+    "secure": make_charter(genesis=3, aggregation=SecureSum(block_elements=64, initial_rms=0.1), min_contributors=3),
+    "public": with_two_fragments(with_timed_rounds(make_charter(genesis=3), is_guarded=True)),
 }
 
 
-def moved_by_rounds(charter: Charter, placement: Placement = IN_MEMORY) -> np.ndarray:
-    """The change of the Shared Base. Under a committee, the first peer is an auxiliary one."""
+async def train_three_peers(charter: Charter, placement: Placement) -> np.ndarray:
+    """Return the change of the Shared Base. In a public run, peer 0 is a server that does not train."""
+    sim = Simulation(charter, seed=1, rounds=ROUNDS)
+    sim.placement = placement
+    await sim.start(0, trains=charter.quorum.kind != "committee")
+    await sim.start(1)
+    await sim.start(2)
 
-    async def main() -> np.ndarray:
-        sim = Simulation(charter, seed=1, rounds=ROUNDS)
-        sim.placement = placement
-        for number in range(3):
-            await sim.start(number, trains=number > 0 or charter.quorum.kind != "committee")
-        await sim.until_round(ROUNDS)
-        check_all(sim)
-        assert len(sim.peers[1].events_of(events.RoundCommitted)[-1].contributors) >= 2
-        engine = sim.peers[1].engine
-        assert engine is not None
-        return engine.head.base_N[:] - sim.initial_weights()
+    await sim.until_round(ROUNDS)
 
-    return run_virtual(main())
+    check_all(sim)
+    assert len(sim.peers[1].events_of(events.RoundCommitted)[-1].contributors) >= 2
+    return round_context(sim, 1).head.base_N[:] - sim.initial_weights()
 
 
-@pytest.mark.parametrize("name", CHARTERS)
+@pytest.mark.parametrize("kind", CHARTERS)
 def test_files_differ_from_memory_only_by_bfloat16_rounding_of_updates(
-    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    in_memory_N = moved_by_rounds(CHARTERS[name])
-    made = FakeTrainer.make_update
+    make_update_in_memory = FakeTrainer.make_update
 
-    def in_a_file(self: FakeTrainer, head: Head) -> Update:
-        update = made(self, head)
+    def make_update_in_file(trainer: FakeTrainer, head: Head) -> Update:
+        update = make_update_in_memory(trainer, head)
         with (tmp_path / "update").open("w+b") as file:
             update_N = Bfloat16FileVector(file.fileno(), update.update_N.size, tmp_path)
-        (tmp_path / "update").unlink()
+        (tmp_path / "update").unlink()  # the vector keeps its file open, and the next update gets a new one
         update_N[:] = update.update_N[:]
         return replace(update, update_N=update_N)
 
-    monkeypatch.setattr(FakeTrainer, "make_update", in_a_file)
-    in_files_N = moved_by_rounds(CHARTERS[name], IN_FILES)
+    in_memory_N = run_virtual(train_three_peers(CHARTERS[kind], IN_MEMORY))
+    monkeypatch.setattr(FakeTrainer, "make_update", make_update_in_file)
+    in_files_N = run_virtual(train_three_peers(CHARTERS[kind], IN_FILES))
+
     assert 0 < np.linalg.norm(in_files_N - in_memory_N) < 0.01 * np.linalg.norm(in_memory_N)

@@ -1,4 +1,8 @@
-"""Builders of signed joins, rosters, records and whole chains of rounds for tests."""
+"""Builders of signed joins, rosters, records and whole chains of rounds, without any network.
+
+Each peer signs a join for a ballot, which names an attempt at a round and its leader. The leader signs the roster of
+these joins. A value describes the round's outcome, and a record is a value with a quorum's votes.
+"""
 
 import asyncio
 from collections.abc import Sequence
@@ -30,15 +34,17 @@ from tests.simulation import CREATED_S, MEMBER_KEYS, initial_weights, make_chart
 ELEMENTS = 700
 CHUNK_ELEMENTS = 256
 STRANGER = peer_identity(77)
+"""A peer that is in no sample roster."""
 
 
 def small_charter(genesis: int = 3, *, witnesses: int = 0) -> Charter:
-    """Three chunks, the last one shorter."""
+    """Return a charter with three chunks, the last one shorter. The witnesses are `peer_identity(90)` and up."""
     keys = tuple(peer_identity(90 + number).peer_id for number in range(witnesses))
     return make_charter(genesis, elements=ELEMENTS, chunk_elements=CHUNK_ELEMENTS, witnesses=keys)
 
 
 def initial_head(run: Run) -> Head:
+    """Return the state before round 1."""
     base_N = StoredVector.of(run.fragments.whole, initial_weights(run.charter.model.parameters))
     leaves = initial_state_leaves(run, base_N)
     assert leaves is not None
@@ -46,6 +52,7 @@ def initial_head(run: Run) -> Head:
 
 
 def issue_passport(run: Run, identity: Identity, *, member: int = 0, jurisdiction: str = "DE") -> bytes:
+    """Return an encoded passport for a peer, signed by the charter's member with this number."""
     key = MEMBER_KEYS[member]
     signed = issue(key, run.charter, identity.peer_id, jurisdiction, CREATED_S + 10**7, CREATED_S, run=run.id)
     return passports.encode(signed)
@@ -56,6 +63,7 @@ def ballot_led_by(identity: Identity, attempt: int = 1) -> wire.Ballot:
 
 
 def make_join(run: Run, head: Head, identity: Identity, ballot: wire.Ballot, *, member: int = 0) -> wire.Join:
+    """Return a valid, unsigned join for the round after `head`."""
     return wire.Join(
         run_id=run.id,
         round=head.round + 1,
@@ -79,11 +87,14 @@ def sign_roster(
     return wire.seal(leader, wire.Roster(run.id, head.round + 1, ballot, tuple(joins), run.rules.in_force))
 
 
+def leader_of(ballot: wire.Ballot, fleet: Sequence[Identity]) -> Identity:
+    return next(peer for peer in fleet if peer.peer_id == ballot.leader)
+
+
 def make_signed_roster(run: Run, head: Head, fleet: Sequence[Identity], ballot: wire.Ballot) -> wire.Sealed:
     """Build a valid roster of `fleet`, which includes the ballot's leader. Each peer has its own member."""
-    joins = [wire.seal(one, make_join(run, head, one, ballot, member=n)) for n, one in enumerate(fleet)]
-    leader = next(one for one in fleet if one.peer_id == ballot.leader)
-    return sign_roster(run, joins, leader, ballot, head)
+    joins = [wire.seal(peer, make_join(run, head, peer, ballot, member=index)) for index, peer in enumerate(fleet)]
+    return sign_roster(run, joins, leader_of(ballot, fleet), ballot, head)
 
 
 @dataclass(frozen=True)
@@ -92,11 +103,14 @@ class SampleRound:
 
     before: Head
     fleet: tuple[Identity, ...]
+    """The peers in the roster."""
     ballot: wire.Ballot
     roster: Roster
     value: Value
     encoded: bytes
+    """The encoding of `value`."""
     results: tuple[bytes, ...]
+    """The encoded mean of each chunk."""
     record: bytes
     after: Head
 
@@ -105,18 +119,19 @@ class SampleRound:
         return value_digest(self.encoded)
 
 
-def vote_of(run: Run, identity: Identity, made: wire.Vote) -> wire.Sealed:
-    return wire.seal(identity, made)
-
-
-def vote_for(run: Run, round_number: int, ballot: wire.Ballot, digest: bytes) -> wire.Vote:
-    return wire.Vote(run.id, round_number, ballot, digest)
+def make_record(
+    run: Run, round_number: int, ballot: wire.Ballot, encoded_value: bytes, voters: Sequence[Identity]
+) -> bytes:
+    """Return a record in which `voters` vote for a value, however invalid that may be."""
+    vote = wire.Vote(run.id, round_number, ballot, value_digest(encoded_value))
+    return wire.encode(Record(encoded_value, tuple(wire.seal(voter, vote) for voter in voters)))
 
 
 def first_ballot_led_by(run: Run, head: Head, fleet: Sequence[Identity]) -> wire.Ballot:
     """Return the first ballot of the round after `head` that a peer of `fleet` leads."""
     ballots = (head.voter_set.ballot(run.id, head.round + 1, attempt) for attempt in count(1))
-    return next(ballot for ballot in ballots if ballot.leader in {one.peer_id for one in fleet})
+    fleet_ids = {peer.peer_id for peer in fleet}
+    return next(ballot for ballot in ballots if ballot.leader in fleet_ids)
 
 
 async def make_round(
@@ -132,11 +147,12 @@ async def make_round(
 
     `run` has the rules in force after the previous record, and `documents` take effect with this one.
     """
-    before = run
+    previous_run = run
     run = run.under(apply_record_documents(run.rules, documents, head.round + 1))
     ballot = first_ballot_led_by(run, head, fleet)
     sealed = make_signed_roster(run, head, fleet, ballot)
     roster = read_roster(sealed, run, head.state_digest)
+
     mean_N = np.random.default_rng(seed).standard_normal(run.grid.elements).astype(np.float32)
     results = tuple(run.codec.encode(mean_N[run.grid.bounds(chunk)]) for chunk in range(run.grid.chunks))
     everyone = roster.bitmap(set(range(len(fleet))))
@@ -144,6 +160,7 @@ async def make_round(
     tokens = [participant.tokens for participant in roster.participants]
     step = next_step(run, head.step_settings, head.round + 1, max(peers), tokens) if run.is_adaptive else None
     successor = await compute_successor(run, head, results, peers, step)
+
     value = Value(
         run_id=run.id,
         epoch=run.rules.epoch,
@@ -156,18 +173,18 @@ async def make_round(
         contributors=(everyone,) * run.grid.chunks,
         state_digest=successor.state_digest,
         documents=documents,
-        amended_in=before.rules.since,
+        amended_in=previous_run.rules.since,
         step=step,
         service=service_after(head.voter_set.origin.service, roster, (everyone,) * run.grid.chunks),
     )
     encoded = wire.encode(value)
-    vote = vote_for(run, value.round, ballot, value_digest(encoded))
-    record = wire.encode(
-        Record(encoded, tuple(wire.seal(one, vote) for one in voters or fleet), head.voter_set.restarts)
-    )
+    vote = wire.Vote(run.id, value.round, ballot, value_digest(encoded))
+    votes = tuple(wire.seal(voter, vote) for voter in voters or fleet)
+    record = wire.encode(Record(encoded, votes, head.voter_set.restarts))
+
     decided = verify_record(
         record,
-        before,
+        previous_run,
         head.voter_set,
         round_number=value.round,
         previous=head.record_digest,
@@ -178,27 +195,28 @@ async def make_round(
 
 
 def make_chain(run: Run, rounds: int, *, fleet: int = 3) -> list[SampleRound]:
-    """Rounds 1 to `rounds`, committed one on the other by the genesis peers."""
+    """Return rounds 1 to `rounds` of the first `fleet` peers."""
+    peers = [peer_identity(number) for number in range(fleet)]
 
     async def main() -> list[SampleRound]:
-        made: list[SampleRound] = []
+        chain: list[SampleRound] = []
         head = initial_head(run)
-        for number in range(rounds):
-            made.append(await make_round(run, head, [peer_identity(n) for n in range(fleet)], seed=number))
-            head = made[-1].after
-        return made
+        for seed in range(rounds):
+            chain.append(await make_round(run, head, peers, seed=seed))
+            head = chain[-1].after
+        return chain
 
     return asyncio.run(main())
 
 
-async def save_round(store: Store, made: SampleRound, *, snapshot: bool = True) -> None:
-    """Writes the files that a peer has on disk after a round in which it took part."""
-    await store.save_results(made.value.round, made.digest, made.results)
-    await store.save_record(made.value.round, made.record)
+async def save_round(store: Store, sample: SampleRound, *, snapshot: bool = True) -> None:
+    """Write the files that a peer has on disk after a round in which it took part."""
+    await store.save_results(sample.value.round, sample.digest, sample.results)
+    await store.save_record(sample.value.round, sample.record)
     if snapshot:
-        await store.save_snapshot(made.after.round, (made.after.base_N, *made.after.outer_VN))
+        await store.save_snapshot(sample.after.round, (sample.after.base_N, *sample.after.outer_VN))
 
 
 def encode_with_field(frame: wire.Frame, field: str, value: object) -> bytes:
-    """A frame with one field changed, encoded."""
+    """Encode a message with one field changed."""
     return wire.encode(msgspec.structs.replace(frame, **{field: value}))

@@ -1,4 +1,8 @@
-"""Tests a small version of the lab suite `age`'s chain, with committees, compact entries and signed joins."""
+"""Tests that the quick check of many records agrees with verifying each in full, on the chain of a public run.
+
+The chain is a short version of the one in the lab suite `age`. Of its `PEERS` participants, `ALWAYS_ON` form the voting
+committee. Only these have signed joins in a roster, unless `keeps_joins` is set.
+"""
 
 import pytest
 
@@ -7,13 +11,19 @@ from tests.lab.age.chain import ALWAYS_ON, PEERS, OldRun
 
 
 @pytest.mark.parametrize("keeps_joins", [False, True])
-def test_certificates_give_the_voters_that_full_verification_gives(keeps_joins: bool) -> None:
-    old = OldRun()
-    records = list(old.records([5], keeps_joins=keeps_joins))
-    verified = list(walk_stored_chain(old.run, dict(enumerate(records, 1)).get))
+def test_quick_check_gives_the_voters_that_full_verification_gives(keeps_joins: bool) -> None:
+    public_run = OldRun()
+    run = public_run.run
+    records = list(public_run.records(stops=[5], keeps_joins=keeps_joins))
+    record_by_round = dict(enumerate(records, start=1))
+
+    verified = list(walk_stored_chain(run, record_by_round.get))
+
     assert len(verified) == len(records)
-    for count, (position, decided) in enumerate(verified, 1):
-        assert check_batch(old.run, ChainPosition.genesis(old.run), records[:count]) == (position, ())
-        assert len(decided.roster.participants) == PEERS
+    for round_number, (position, decided) in enumerate(verified, start=1):
+        quick_position, documents = check_batch(run, ChainPosition.genesis(run), records[:round_number])
+        assert quick_position == position
+        assert documents == ()
         assert len(position.voter_set.voters) == ALWAYS_ON
+        assert len(decided.roster.participants) == PEERS
         assert len(decided.roster.signed.participants) == (PEERS if keeps_joins else ALWAYS_ON)

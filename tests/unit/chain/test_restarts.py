@@ -1,4 +1,8 @@
-"""Tests of founders' restarts of a chain: which record they follow, which term wins, and how records verify."""
+"""Tests of restarts, with which founders recover a run that has lost its quorum, or roll it back.
+
+A restart is a signed document that names a record and the voters of the round after it. It begins a new term, which
+outranks all earlier ones. The first record of that term carries the document.
+"""
 
 import asyncio
 from dataclasses import replace
@@ -20,115 +24,162 @@ from tests.simulation import MEMBER_KEYS, peer_identity
 from tests.unit.chain.samples import SampleRound, make_chain, make_round, small_charter
 
 RUN = Run(small_charter())
-CHAIN = make_chain(RUN, 2)
-FLEET = (peer_identity(1), peer_identity(5))
+ROUND_1, ROUND_2 = make_chain(RUN, rounds=2)
+AFTER_ROUND_1 = ROUND_1.after.position
+AFTER_ROUND_2 = ROUND_2.after.position
+NEW_VOTERS = (peer_identity(1), peer_identity(5))
 """One peer of the old voter set, and one outside it."""
 
 
-def document(mark: ChainPosition, *, term: int = 1, record: bytes | None = None, run: Run = RUN) -> bytes:
-    payload = Restart(
-        run_id=run.id,
+def restart_at(position: ChainPosition, *, term: int = 1) -> bytes:
+    restart = Restart(
+        run_id=RUN.id,
         term=term,
-        round=mark.round,
-        record=(mark.digest if record is None else record).hex(),
-        peers=tuple(one.peer_id for one in FLEET),
+        round=position.round,
+        record=position.digest.hex(),
+        peers=tuple(voter.peer_id for voter in NEW_VOTERS),
     )
-    return encode(sign_restart(SignedRestart(restart=payload), run.charter, MEMBER_KEYS[0]))
+    return encode(sign_restart(SignedRestart(restart=restart), RUN.charter, MEMBER_KEYS[0]))
 
 
-def after_restart(made: SampleRound, *, term: int = 1) -> SampleRound:
-    """Commit the next round with the peers that the founders named."""
-    position = made.after.position.restarted(RUN, (document(made.after.position, term=term),))
-    head = replace(made.after, voter_set=position.voter_set)
-    return asyncio.run(make_round(RUN, head, FLEET, seed=9))
+def first_record_after_restart(sample: SampleRound) -> bytes:
+    """Restart the run after this round, and let the new voters commit the next one."""
+    position = sample.after.position.restarted(RUN, (restart_at(sample.after.position),))
+    head = replace(sample.after, voter_set=position.voter_set)
+    return asyncio.run(make_round(RUN, head, NEW_VOTERS, seed=9)).record
 
 
-def carrying(made: SampleRound, *documents: bytes) -> bytes:
-    record = wire.decode(made.record, Record)
-    return wire.encode(msgspec.structs.replace(record, restarts=documents))
+def with_restarts(record: bytes, restarts: tuple[bytes, ...]) -> bytes:
+    return wire.encode(msgspec.structs.replace(wire.decode(record, Record), restarts=restarts))
 
 
-MARK = CHAIN[-1].after.position
-NEXT = after_restart(CHAIN[-1])
-INSTEAD = after_restart(CHAIN[0])
+def test_record_that_carries_its_restart_brings_in_the_new_voters() -> None:
+    record = with_restarts(first_record_after_restart(ROUND_2), (restart_at(AFTER_ROUND_2),))
+
+    voter_set = ChainPosition.after(RUN, AFTER_ROUND_2.verify(RUN, record)).voter_set
+
+    assert voter_set.term == 1
+    assert voter_set.peers == {voter.peer_id for voter in NEW_VOTERS}
+    assert voter_set.restarts == ()
+    assert voter_set.replaced is None
 
 
-def test_a_record_carries_its_restart_and_needs_it() -> None:
-    decided = MARK.verify(RUN, carrying(NEXT, document(MARK)))
-    after = ChainPosition.after(RUN, decided)
-    assert (after.voter_set.term, after.voter_set.peers) == (1, {one.peer_id for one in FLEET})
-    assert after.voter_set.restarts == ()
-    assert after.voter_set.replaced is None
-    for documents in ((), (document(MARK, term=2),), (document(CHAIN[0].after.position),)):
-        with pytest.raises(ProtocolError):
-            MARK.verify(RUN, carrying(NEXT, *documents))
+@pytest.mark.parametrize(
+    "restarts",
+    [(), (restart_at(AFTER_ROUND_2, term=2),), (restart_at(AFTER_ROUND_1),)],
+    ids=["none", "of another term", "at another round"],
+)
+def test_record_of_a_new_term_is_refused_without_its_own_restart(restarts: tuple[bytes, ...]) -> None:
+    record = with_restarts(first_record_after_restart(ROUND_2), restarts)
+
+    with pytest.raises(ProtocolError):
+        AFTER_ROUND_2.verify(RUN, record)
 
 
 def test_a_record_of_the_old_term_is_refused_once_the_founders_have_restarted() -> None:
-    old = asyncio.run(make_round(RUN, CHAIN[-1].after, CHAIN[-1].fleet))
-    assert MARK.verify(RUN, old.record).digest == old.digest
-    restarted = MARK.restarted(RUN, (document(MARK),))
+    old_round_3 = asyncio.run(make_round(RUN, ROUND_2.after, ROUND_2.fleet))
+    assert AFTER_ROUND_2.verify(RUN, old_round_3.record).digest == old_round_3.digest
+
+    restarted = AFTER_ROUND_2.restarted(RUN, (restart_at(AFTER_ROUND_2),))
+
     with pytest.raises(ProtocolError, match="which the founders' restart of term 1 has ended"):
-        restarted.verify(RUN, old.record)
+        restarted.verify(RUN, old_round_3.record)
 
 
-def test_terms_only_rise_and_each_has_one_restart() -> None:
-    first = MARK.restarted(RUN, (document(MARK, term=2),))
+TERM_1, TERM_2, TERM_3 = (restart_at(AFTER_ROUND_2, term=term) for term in (1, 2, 3))
+
+
+def test_terms_only_rise() -> None:
+    in_term_2 = AFTER_ROUND_2.restarted(RUN, (TERM_2,))
+
     with pytest.raises(ProtocolError, match="term 1, and term 2 is in force"):
-        first.restarted(RUN, (document(MARK, term=1),))
-    second = first.restarted(RUN, (document(MARK, term=2), document(MARK, term=3)))
-    assert [second.voter_set.of_term(term) is None for term in range(4)] == [False, True, False, False]
-    with pytest.raises(ProtocolError, match="unknown record"):
-        MARK.restarted(RUN, (document(MARK, record=bytes(32)),))
+        in_term_2.restarted(RUN, (TERM_1,))
     with pytest.raises(ProtocolError, match="order of their terms"):
-        MARK.restarted(RUN, (document(MARK, term=2), document(MARK, term=1)))
+        AFTER_ROUND_2.restarted(RUN, (TERM_2, TERM_1))
 
 
-def test_witness_follows_a_rollback_and_persists_the_chain() -> None:
+def test_voter_set_remembers_the_terms_that_it_has_replaced() -> None:
+    in_term_2 = AFTER_ROUND_2.restarted(RUN, (TERM_2,))
+
+    voter_set = in_term_2.restarted(RUN, (TERM_2, TERM_3)).voter_set
+
+    assert [term for term in range(4) if voter_set.of_term(term) is not None] == [0, 2, 3]
+
+
+def test_restart_at_an_unknown_record_is_refused() -> None:
+    on_another_chain = replace(AFTER_ROUND_2, digest=bytes(32))
+
+    with pytest.raises(ProtocolError, match="unknown record"):
+        AFTER_ROUND_2.restarted(RUN, (restart_at(on_another_chain),))
+
+
+def test_stored_chain_follows_a_rollback_and_persists_it() -> None:
+    rollback = (restart_at(AFTER_ROUND_1),)
+    new_round_2 = first_record_after_restart(ROUND_1)
+
     async def main() -> None:
         store = MemoryStore()
         chain = StoredChain(RUN, store)
-        for made in CHAIN:
-            await chain.advance(made.record)
-        first = CHAIN[0].after.position
-        back_to: list[ChainPosition] = []
+        await chain.advance(ROUND_1.record)
+        await chain.advance(ROUND_2.record)
+        announced: list[ChainPosition] = []
 
-        async def going_back(mark: ChainPosition) -> None:
-            assert store.load_record(2) is not None, "before anything is set aside"
-            back_to.append(mark)
+        async def on_rollback(position: ChainPosition) -> None:
+            assert store.load_record(2) is not None, "the call must come before any record is removed"
+            announced.append(position)
 
-        await chain.restart((document(first),), going_back)
-        assert (chain.position.round, chain.position.voter_set.term) == (1, 1)
+        await chain.restart(rollback, on_rollback)
+        assert chain.position.round == 1
+        assert chain.position.voter_set.term == 1
         assert store.load_record(2) is None
-        await chain.restart((document(first),), going_back)  # known already
-        assert back_to == [first.restarted(RUN, (document(first),))]
+
+        # The same restart again changes nothing, and another one of the same term is refused.
+        await chain.restart(rollback, on_rollback)
+        assert announced == [AFTER_ROUND_1.restarted(RUN, rollback)]
         with pytest.raises(ProtocolError, match="a second restart of term 1"):
-            await chain.restart((document(ChainPosition.genesis(RUN)),), going_back)
-        assert StoredChain(RUN, store).position == chain.position, "also after a crash"
-        await chain.advance(INSTEAD.record)
+            await chain.restart((restart_at(ChainPosition.genesis(RUN)),), on_rollback)
+
+        # The store gives the same position after a crash, both before and after the new term's first record.
+        assert StoredChain(RUN, store).position == chain.position
+        await chain.advance(new_round_2)
         assert chain.position.round == 2
         assert StoredChain(RUN, store).position == chain.position
-        assert stored_position(RUN, store.load_record, 2) == chain.position
-        assert stored_position(RUN, store.load_record, 3) is None
+        assert stored_position(RUN, store.load_record, round_number=2) == chain.position
+        assert stored_position(RUN, store.load_record, round_number=3) is None
 
     asyncio.run(main())
 
 
-def test_available_quorum_is_a_majority_of_the_voters_present() -> None:
+# With the quorum "available", a minority of the voters may continue a run if the others are absent.
+
+FIVE_VOTERS = frozenset(peer_identity(number).peer_id for number in range(5))
+A, B, C, D, E = sorted(FIVE_VOTERS)
+NEWCOMER = peer_identity(9).peer_id
+AVAILABLE = VoterSet(FIVE_VOTERS, witnesses=frozenset(), allows_minority=True)
+STRICT = VoterSet(FIVE_VOTERS, witnesses=frozenset())
+
+
+def test_first_round_needs_a_majority_even_with_the_available_quorum() -> None:
     charter = msgspec.structs.replace(
         small_charter(), quorum=Quorum(kind="available"), admission=Admission(kind="open")
     )
-    run = Run(charter)
-    assert not VoterSet.genesis(run).allows_minority, "a run begins together"
-    peers = frozenset(peer_identity(number).peer_id for number in range(5))
-    a, b, c, d, e = sorted(peers)
-    thin = VoterSet(peers, frozenset(), allows_minority=True)
-    strict = VoterSet(peers, frozenset())
-    assert thin.may_close({a})
-    assert not strict.may_close({a, b})
-    assert not thin.may_close({peer_identity(9).peer_id}), "somebody of the last round must be in it"
-    assert thin.decides({a, b}, {a, b})
-    assert not thin.decides({a}, {a, b})
-    assert thin.decides({a}, {a, peer_identity(9).peer_id}), "newcomers do not count"
-    assert not thin.decides({a, b}, {a, b, c}) and thin.decides({a, b, c}, {a, b, c, d, e}), "a majority where it is"
-    assert not strict.decides({a, b}, {a, b})
+
+    assert not VoterSet.genesis(Run(charter)).allows_minority
+
+
+def test_available_quorum_lets_a_roster_close_with_any_one_voter() -> None:
+    assert AVAILABLE.may_close({A})
+    assert not AVAILABLE.may_close({NEWCOMER})
+    assert not STRICT.may_close({A, B})
+
+
+def test_available_quorum_is_a_majority_of_the_voters_present() -> None:
+    assert AVAILABLE.decides(votes={A, B}, roster={A, B})
+    assert not AVAILABLE.decides(votes={A}, roster={A, B})
+    assert AVAILABLE.decides(votes={A}, roster={A, NEWCOMER})
+    assert not STRICT.decides(votes={A, B}, roster={A, B})
+
+
+def test_available_quorum_is_a_majority_of_all_voters_if_that_many_are_present() -> None:
+    assert not AVAILABLE.decides(votes={A, B}, roster={A, B, C})
+    assert AVAILABLE.decides(votes={A, B, C}, roster={A, B, C, D, E})

@@ -1,10 +1,14 @@
-"""Vote weights belong to members, not peers: any two quorums overlap, and extra passports give a member no weight."""
+"""Tests of vote weights: any two quorums overlap, and a member gains no weight by running more peers.
 
-from collections import Counter
-from collections.abc import Collection, Mapping
+Each member has one vote, which is split evenly among its peers. A witness, a voter without a model, has a vote of its
+own, as has a peer whose member is unknown. If there is only one member, its peers and the witnesses share one vote.
+"""
+
+from collections.abc import Mapping
 from fractions import Fraction
 from random import Random
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -12,114 +16,135 @@ from swarm.chain.vote_weights import VoteWeights, assign_vote_weights
 from swarm.chain.voter_set import VoterSet
 from swarm.identity.peer_id import PeerId
 
-sizes = st.dictionaries(st.sampled_from(["a", "b", "c", "d", "open"]), st.integers(1, 7), min_size=1)
-"""Members and how many peers each has."""
+PEER_COUNTS = st.dictionaries(st.sampled_from(["a", "b", "c", "d", "open"]), st.integers(1, 7), min_size=1)
+"""Draws some members, and how many peers each has."""
 
 
-def peers_of(members: Mapping[str, int]) -> dict[PeerId, str]:
-    return {PeerId(f"{member}{number}"): member for member, size in members.items() for number in range(size)}
+def member_by_peer(peer_counts: Mapping[str, int]) -> dict[PeerId, str]:
+    """Name the peers of member "a" as "a0", "a1" and so on, and return each peer's member."""
+    members: dict[PeerId, str] = {}
+    for member, count in peer_counts.items():
+        members |= dict.fromkeys(make_ids(member, count), member)
+    return members
 
 
-def made(members: Mapping[str, int], witnesses: int, alone: int = 0) -> tuple[VoteWeights, list[PeerId]]:
-    """Return the vote weights of members' peers, witnesses and `alone` peers of unknown members, and all these
-    voters.
-    """
-    known = peers_of(members)
-    unknown = [PeerId(f"unknown{number}") for number in range(alone)]
-    watching = [PeerId(f"witness{number}") for number in range(witnesses)]
-    return assign_vote_weights([*known, *unknown], watching, known), [*known, *unknown, *watching]
+def make_ids(prefix: str, count: int) -> list[PeerId]:
+    return [PeerId(f"{prefix}{number}") for number in range(count)]
 
 
-@given(sizes, st.integers(0, 3), st.integers(0, 3), st.data())
+def make_weights(peer_counts: Mapping[str, int], witnesses: int, unknown_peers: int = 0) -> VoteWeights:
+    members = member_by_peer(peer_counts)
+    peers = [*members, *make_ids("unknown", unknown_peers)]
+    return assign_vote_weights(peers, make_ids("witness", witnesses), members)
+
+
+def all_voters(peer_counts: Mapping[str, int], witnesses: int, unknown_peers: int = 0) -> list[PeerId]:
+    return [*member_by_peer(peer_counts), *make_ids("unknown", unknown_peers), *make_ids("witness", witnesses)]
+
+
+def make_voter_set(peer_counts: Mapping[str, int], witnesses: int) -> VoterSet:
+    members = member_by_peer(peer_counts)
+    return VoterSet(frozenset(members), frozenset(make_ids("witness", witnesses)), members=frozenset(members.items()))
+
+
+@given(PEER_COUNTS, st.integers(0, 3), st.integers(0, 3), st.data())
 def test_any_two_quorums_have_a_voter_in_common(
-    members: dict[str, int], witnesses: int, alone: int, data: st.DataObject
+    peer_counts: dict[str, int], witnesses: int, unknown_peers: int, data: st.DataObject
 ) -> None:
-    counted, everybody = made(members, witnesses, alone)
-    one = data.draw(st.sets(st.sampled_from(everybody)))
-    assert not (counted.is_majority(one) and counted.is_majority(set(everybody) - one))
-    assert counted.is_majority(everybody)
-    assert counted.count(everybody) == counted.total
+    weights = make_weights(peer_counts, witnesses, unknown_peers)
+    voters = all_voters(peer_counts, witnesses, unknown_peers)
+
+    one_side = data.draw(st.sets(st.sampled_from(voters)))
+    other_side = set(voters) - one_side
+
+    assert not (weights.is_majority(one_side) and weights.is_majority(other_side))
+    assert weights.is_majority(voters)
+    assert weights.count(voters) == weights.total
 
 
-@given(sizes.filter(lambda members: len(members) > 1), st.integers(0, 2), st.data())
+@given(PEER_COUNTS.filter(lambda counts: len(counts) > 1), st.integers(0, 2), st.data())
 def test_extra_peers_give_a_member_no_more_vote_weight(
-    members: dict[str, int], witnesses: int, data: st.DataObject
+    peer_counts: dict[str, int], witnesses: int, data: st.DataObject
 ) -> None:
-    """However many peers a member adds, its total vote weight stays one."""
-    member = data.draw(st.sampled_from(sorted(members)))
-    minted = {**members, member: members[member] + data.draw(st.integers(1, 50))}
-    before = made(members, witnesses)[0]
-    after = made(minted, witnesses)[0]
-    mine_before = [peer for peer in peers_of(members) if peer.startswith(member)]
-    mine_after = [peer for peer in peers_of(minted) if peer.startswith(member)]
+    member = data.draw(st.sampled_from(sorted(peer_counts)))
+    inflated_count = peer_counts[member] + data.draw(st.integers(1, 50))
+    peers_before = make_ids(member, peer_counts[member])
+    peers_after = make_ids(member, inflated_count)
+
+    before = make_weights(peer_counts, witnesses)
+    after = make_weights({**peer_counts, member: inflated_count}, witnesses)
+
     assert before.total == after.total
-    assert before.count(mine_before) == after.count(mine_after) == 1
-    for others in _subsets([peer for peer in peers_of(members) if not peer.startswith(member)]):
-        assert before.is_majority([*others, *mine_before]) == after.is_majority([*others, *mine_after])
-        assert before.is_majority(others) == after.is_majority(others), "nor can they block more than before"
+    assert before.count(peers_before) == after.count(peers_after) == 1
+    # The member can neither complete nor block a quorum that it could not before.
+    other_peers = sorted(set(member_by_peer(peer_counts)) - set(peers_before))
+    for count in range(len(other_peers) + 1):
+        allies = other_peers[:count]
+        assert before.is_majority(allies + peers_before) == after.is_majority(allies + peers_after)
+        assert before.is_majority(allies) == after.is_majority(allies)
 
 
-def _subsets(peers: Collection[PeerId]) -> list[list[PeerId]]:
-    ordered = sorted(peers)
-    return [ordered[:cut] for cut in range(len(ordered) + 1)]
+@given(PEER_COUNTS, st.integers(0, 3), st.data())
+def test_quorum_matches_a_naive_count(peer_counts: dict[str, int], witnesses: int, data: st.DataObject) -> None:
+    weights = make_weights(peer_counts, witnesses)
+    voters = all_voters(peer_counts, witnesses)
+    present = data.draw(st.sets(st.sampled_from(voters)))
 
-
-@given(sizes, st.integers(0, 3), st.data())
-def test_quorum_matches_a_naive_count(members: dict[str, int], witnesses: int, data: st.DataObject) -> None:
-    counted, everybody = made(members, witnesses)
-    some = data.draw(st.sets(st.sampled_from(everybody)))
-    if len(members) == 1:
-        assert counted.is_majority(some) == (2 * len(some) > len(everybody))
+    if len(peer_counts) == 1:
+        assert weights.is_majority(present) == (2 * len(present) > len(voters))
         return
-    here = Counter(peers_of(members).get(peer, peer) for peer in some)
-    total = sum((Fraction(count, members.get(name, 1)) for name, count in here.items()), Fraction(0))
-    assert counted.count(some) == total
-    assert counted.is_majority(some) == (2 * total > len(members) + witnesses)
+
+    members = member_by_peer(peer_counts)
+    votes = sum(Fraction(1, peer_counts[members[voter]]) if voter in members else 1 for voter in present)
+    assert weights.count(present) == votes
+    assert weights.is_majority(present) == (2 * votes > len(peer_counts) + witnesses)
 
 
-@given(sizes, st.integers(0, 3), st.randoms(use_true_random=False))
+@given(PEER_COUNTS, st.integers(0, 3), st.randoms(use_true_random=False))
 def test_first_quorum_is_the_shortest_prefix_that_is_a_quorum(
-    members: dict[str, int], witnesses: int, random: Random
+    peer_counts: dict[str, int], witnesses: int, random: Random
 ) -> None:
-    known = peers_of(members)
-    watching = frozenset(PeerId(f"witness{number}") for number in range(witnesses))
-    voter_set = VoterSet(frozenset(known), watching, members=frozenset(known.items()))
+    voter_set = make_voter_set(peer_counts, witnesses)
     order = [PeerId("a stranger"), *sorted(voter_set.voters)]
     random.shuffle(order)
-    found = voter_set.first_quorum(order)
-    assert voter_set.has_quorum(found)
-    assert not voter_set.has_quorum(found[:-1])
-    assert set(found) <= voter_set.voters
-    assert found == [peer for peer in order if peer in found]
+
+    quorum = voter_set.first_quorum(order)
+
+    assert voter_set.has_quorum(quorum)
+    assert not voter_set.has_quorum(quorum[:-1])
+    assert set(quorum) <= voter_set.voters
+    assert quorum == [peer for peer in order if peer in quorum]
 
 
 @given(st.integers(1, 9), st.integers(0, 3), st.data())
 def test_sole_members_vote_weight_is_split_evenly_and_needs_no_witness(
     peers: int, witnesses: int, data: st.DataObject
 ) -> None:
-    counted, everybody = made({"a": peers}, witnesses)
-    some = data.draw(st.sets(st.sampled_from(everybody)))
-    assert counted.total == 1
-    assert counted.count(some) == Fraction(len(some), peers + witnesses)
-    watching = {peer for peer in everybody if peer.startswith("witness")}
-    assert counted.is_majority(set(everybody) - watching) == (peers > witnesses)
+    weights = make_weights({"a": peers}, witnesses)
+    present = data.draw(st.sets(st.sampled_from(all_voters({"a": peers}, witnesses))))
+
+    assert weights.total == 1
+    assert weights.count(present) == Fraction(len(present), peers + witnesses)
+    assert weights.is_majority(make_ids("a", peers)) == (peers > witnesses)
 
 
 def test_one_dead_peer_of_a_two_peer_member_costs_half_a_vote() -> None:
-    counted, everybody = made({"a": 2, "b": 1, "c": 1}, 0)
-    assert counted.count([peer for peer in everybody if peer != "a0"]) == Fraction(5, 2)
-    assert not counted.is_majority([PeerId("a0"), PeerId("b0")])
-    assert counted.is_majority([PeerId("a0"), PeerId("a1"), PeerId("b0")])
+    a0, a1, b0, c0 = (PeerId(name) for name in ("a0", "a1", "b0", "c0"))
+
+    weights = make_weights({"a": 2, "b": 1, "c": 1}, witnesses=0)
+
+    assert weights.count([a1, b0, c0]) == Fraction(5, 2)
+    assert not weights.is_majority([a0, b0])
+    assert weights.is_majority([a0, a1, b0])
 
 
-def test_voter_set_is_thin_if_one_failure_can_cost_the_quorum() -> None:
-    def thin(members: dict[str, int], witnesses: int = 0) -> bool:
-        known = peers_of(members)
-        watching = frozenset(PeerId(f"witness{number}") for number in range(witnesses))
-        return VoterSet(frozenset(known), watching, members=frozenset(known.items())).is_thin
+@pytest.mark.parametrize("peer_counts", [{"a": 1}, {"a": 2}, {"a": 1, "b": 1}, {"a": 5, "b": 1}], ids=str)
+def test_voter_set_is_thin_if_one_failure_can_cost_the_quorum(peer_counts: dict[str, int]) -> None:
+    assert make_voter_set(peer_counts, witnesses=0).is_thin
 
-    assert thin({"a": 1})
-    assert thin({"a": 2})
-    assert thin({"a": 1, "b": 1})
-    assert thin({"a": 5, "b": 1})
-    assert not (thin({"a": 3}) or thin({"a": 1, "b": 1}, 1) or thin({"a": 2, "b": 2}) or thin({"a": 2}, 1))
+
+@pytest.mark.parametrize(
+    ("peer_counts", "witnesses"), [({"a": 3}, 0), ({"a": 1, "b": 1}, 1), ({"a": 2, "b": 2}, 0), ({"a": 2}, 1)], ids=str
+)
+def test_voter_set_is_not_thin_if_it_survives_any_one_failure(peer_counts: dict[str, int], witnesses: int) -> None:
+    assert not make_voter_set(peer_counts, witnesses).is_thin

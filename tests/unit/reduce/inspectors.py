@@ -1,4 +1,4 @@
-"""Builds an inspector for a small roster."""
+"""A round of four volunteers and four chunks, and the `Inspector` with which each of them signs and checks means."""
 
 from swarm.chain.lengths import Lengths, MeanLimits
 from swarm.chain.roster import Participant, Roster
@@ -8,31 +8,38 @@ from swarm.reduce.inspector import Inspector
 from swarm.reduce.plan import ReducePlan
 from tests.simulation import make_charter, peer_identity, with_timed_rounds
 
-KEYS = tuple(map(peer_identity, range(4)))
-IDS = tuple(key.peer_id for key in KEYS)
-RUN = Run(with_timed_rounds(make_charter(1, elements=2048)))
+KEYS = tuple(peer_identity(number) for number in range(4))
+PEER_IDS = tuple(key.peer_id for key in KEYS)
+CHUNKS = 4
+RUN = Run(with_timed_rounds(make_charter(genesis=1, elements=2048)))
 USUAL_LENGTHS = (0.01, 0.01, 0.01, 1e-7)
-"""The last chunk is idle."""
+"""The root mean square of each chunk's mean in the previous round. Nobody trained the last chunk."""
 
 
 def make_volunteer_roster(
     round_number: int = 9, tokens: int = 1024, statements: tuple[wire.Sealed, ...] = ()
 ) -> Roster:
-    """Four volunteers. The last one cannot be dialled."""
-    participants = tuple(Participant(peer, "open", "", True, peer != IDS[3], tokens) for peer in IDS)
-    return Roster(
-        round_number, wire.Ballot(1, IDS[0]), participants, (1,) * 4, bytes([round_number % 256]), (), statements
+    """Return a roster in which only the last peer is not dialable. `statements` are those of refused means."""
+    participants = tuple(
+        Participant(peer, member="open", region="", contributes=True, dialable=peer != PEER_IDS[-1], tokens=tokens)
+        for peer in PEER_IDS
     )
+    ballot = wire.Ballot(attempt=1, leader=PEER_IDS[0])
+    digest = bytes([round_number % 256])
+    return Roster(round_number, ballot, participants, weights=(1,) * 4, digest=digest, refused=statements)
 
 
 ROSTER = make_volunteer_roster()
 ALL_CONTRIBUTORS = ROSTER.bitmap(range(4))
-EARLIER_LENGTHS = MeanLimits(RUN, ROSTER, Lengths()).after([ALL_CONTRIBUTORS] * 4, USUAL_LENGTHS)
+EARLIER_LENGTHS = MeanLimits(RUN, ROSTER, Lengths()).after([ALL_CONTRIBUTORS] * CHUNKS, USUAL_LENGTHS)
+"""The previous record's summary of `USUAL_LENGTHS`, from which this round's limits follow."""
 
 
-def make_inspector(number: int, run: Run = RUN, roster: Roster = ROSTER, seen: list | None = None) -> Inspector:
-    statements = [] if seen is None else seen
+def make_inspector(
+    index: int, run: Run = RUN, roster: Roster = ROSTER, refused: list[wire.Sealed] | None = None
+) -> Inspector:
+    """Return a peer's inspector. It appends to `refused` the signed statement of each owner that it blames."""
+    statements = [] if refused is None else refused
+    plan = ReducePlan(roster, CHUNKS, levels=2)
     limits = MeanLimits(run, roster, EARLIER_LENGTHS)
-    return Inspector(
-        run, roster, ReducePlan(roster, 4, 2), limits, KEYS[number], lambda sealed, _: statements.append(sealed)
-    )
+    return Inspector(run, roster, plan, limits, KEYS[index], on_refused=lambda sealed, _: statements.append(sealed))

@@ -1,7 +1,8 @@
-"""Tests of `BranchSenders`, which decides whose sum counts for another region.
+"""Tests of `BranchSenders`, which decides whose sum of a chunk counts for another region.
 
-The sum of that region's owner counts. A fallback owner's sum counts once all before it are lost, or at the deadline
-if it is the first in order among those that arrived.
+The sum of that region's owner counts. A fallback owner's sum is deferred, and counts once all owners before it are
+lost, or at the deadline if it is the first in order among those that arrived. A `scope` is the set of peers whose
+updates the receiver is adding up.
 """
 
 from dataclasses import dataclass
@@ -18,111 +19,130 @@ from swarm.reduce.open_sums import OpenSums
 from swarm.reduce.plan import ReducePlan
 from tests.unit.round.hand_reduction import RUN, roster_with_weights
 
-HOME = frozenset({0, 1, 2})
-AWAY = frozenset({3, 4, 5})
-EVERYONE = HOME | AWAY
+OWN_REGION = frozenset({0, 1, 2})
+OTHER_REGION = frozenset({3, 4, 5})
+EVERYONE = OWN_REGION | OTHER_REGION
 CHUNK = 0
-ME = 0
+RECEIVER = 0
+
+ROSTER = roster_with_weights((1,) * 6, regions=("eu",) * 3 + ("asia",) * 3)
+PLAN = ReducePlan(ROSTER, RUN.grid.chunks, levels=2)
+OWNER, FIRST_FALLBACK, SECOND_FALLBACK = PLAN.branch_owners(RECEIVER, sender=min(OTHER_REGION), chunk=CHUNK)
 
 
 @dataclass
-class View:
-    """The parts of an attempt that `BranchSenders` reads."""
+class FakeAttempt:
+    """The fields of an attempt that `BranchSenders` reads."""
 
     roster: Roster
     plan: ReducePlan
-    index: int = ME
+    index: int = RECEIVER
     secure: None = None
 
 
-class Table:
-    """One peer's sum of one chunk, and the other region's owners of that chunk in fallback order."""
-
-    def __init__(self) -> None:
-        self.roster = roster_with_weights((1,) * 6, ("eu",) * 3 + ("asia",) * 3)
-        plan = ReducePlan(self.roster, RUN.grid.chunks, 2)
-        self.open_sums = OpenSums(RUN, self.roster)
-        self.speakers = BranchSenders(View(self.roster, plan), self.open_sums)  # type: ignore[arg-type]
-        self.order = list(plan.branch_owners(ME, 3, CHUNK))
-        assert set(self.order) == AWAY
-
-    def hear(self, participant: int, scope: frozenset[int] = EVERYONE) -> None:
-        """Receive a participant's sum over its whole region, in which every value is the participant's index."""
-        data = bytearray(encoded(participant))
-        self.speakers.receive(participant, CHUNK, wire.Sum(CHUNK, self.roster.bitmap(AWAY), memoryview(data)), scope)
-        data[:] = bytes(len(data))  # a lane reads the next frame into the same memory
-
-    def counted(self) -> int | None:
-        """Return the index of the participant whose sum was counted, or None if there was none."""
-        taken = self.open_sums.take(CHUNK, ME, goes_up=False)
-        assert taken.counted in (frozenset(), AWAY)
-        return round(float(taken.values_n[0])) if taken.counted else None
-
-
-def encoded(value: float) -> bytes:
+def encode_constant(value: float) -> bytes:
     return RUN.codec.encode(np.full(RUN.grid.length(CHUNK), value, np.float32))
 
 
-@pytest.mark.parametrize("places", list(permutations(range(3))))
-def test_owners_sum_counts_in_any_order_of_arrival(places: tuple[int, ...]) -> None:
-    table = Table()
-    for place in places:
-        table.hear(table.order[place])
-    assert table.counted() == table.order[0]
+class Receiver:
+    """The peer that adds up the sums of both regions."""
+
+    def __init__(self) -> None:
+        self.open_sums = OpenSums(RUN, ROSTER)
+        self.senders = BranchSenders(FakeAttempt(ROSTER, PLAN), self.open_sums)  # type: ignore[arg-type]
+
+    def receive_sum(self, sender: int, scope: frozenset[int] = EVERYONE) -> None:
+        """Receive a sum over the other region, in which every value is the sender's index."""
+        data = bytearray(encode_constant(sender))
+        self.senders.receive(sender, CHUNK, wire.Sum(CHUNK, ROSTER.bitmap(OTHER_REGION), memoryview(data)), scope)
+        data[:] = bytes(len(data))  # a stream reads its next message into the same memory
+
+    def counted_sender(self) -> int | None:
+        """Close the sum, and return the index of the peer whose sum was counted, if any."""
+        closed = self.open_sums.take(CHUNK, RECEIVER, goes_up=False)
+        if not closed.counted:
+            return None
+        assert closed.counted == OTHER_REGION
+        return round(float(closed.values_n[0]))
+
+
+def test_every_peer_of_the_other_region_is_an_owner_or_a_fallback() -> None:
+    assert {OWNER, FIRST_FALLBACK, SECOND_FALLBACK} == OTHER_REGION
+
+
+@pytest.mark.parametrize("arrival_order", list(permutations(OTHER_REGION)), ids=str)
+def test_owners_sum_counts_in_any_order_of_arrival(arrival_order: tuple[int, ...]) -> None:
+    receiver = Receiver()
+
+    for sender in arrival_order:
+        receiver.receive_sum(sender)
+
+    assert receiver.counted_sender() == OWNER
 
 
 def test_fallback_sum_counts_once_all_earlier_owners_are_lost() -> None:
-    table = Table()
-    first, second, third = table.order
-    table.hear(third)
-    for lost in (second, first):
-        table.speakers.count_deferred(CHUNK, EVERYONE)
-        assert table.open_sums.waits_for(CHUNK, AWAY)
-        table.open_sums.lose(lost)
-    table.speakers.count_deferred(CHUNK, EVERYONE)
-    assert table.counted() == third
+    receiver = Receiver()
+    receiver.receive_sum(SECOND_FALLBACK)
+
+    for earlier_owner in (FIRST_FALLBACK, OWNER):
+        receiver.senders.count_deferred(CHUNK, EVERYONE)
+        assert receiver.open_sums.waits_for(CHUNK, OTHER_REGION)
+        receiver.open_sums.lose(earlier_owner)
+    receiver.senders.count_deferred(CHUNK, EVERYONE)
+
+    assert receiver.counted_sender() == SECOND_FALLBACK
 
 
 def test_first_available_fallback_sum_counts_at_the_deadline() -> None:
-    table = Table()
-    for participant in reversed(table.order[1:]):
-        table.hear(participant)
-    table.speakers.count_deferred(CHUNK, EVERYONE, is_last=True)
-    assert table.counted() == table.order[1]
+    receiver = Receiver()
+    receiver.receive_sum(SECOND_FALLBACK)
+    receiver.receive_sum(FIRST_FALLBACK)
+
+    receiver.senders.count_deferred(CHUNK, EVERYONE, is_last=True)
+
+    assert receiver.counted_sender() == FIRST_FALLBACK
 
 
 def test_early_sum_is_deferred_until_this_peer_owns_the_chunk_for_both_regions() -> None:
-    table = Table()
-    table.hear(table.order[0], HOME)
-    table.speakers.count_deferred(CHUNK, HOME, is_last=True)
-    assert table.open_sums.waits_for(CHUNK, AWAY) == AWAY
-    table.speakers.count_deferred(CHUNK, EVERYONE)
-    assert table.counted() == table.order[0]
+    receiver = Receiver()
+    receiver.receive_sum(OWNER, scope=OWN_REGION)
+
+    receiver.senders.count_deferred(CHUNK, scope=OWN_REGION, is_last=True)
+    assert receiver.open_sums.waits_for(CHUNK, OTHER_REGION) == OTHER_REGION
+
+    receiver.senders.count_deferred(CHUNK, scope=EVERYONE)
+    assert receiver.counted_sender() == OWNER
 
 
 def test_request_from_a_fallback_owner_does_not_displace_the_owners_sum() -> None:
-    table = Table()
-    question = wire.GetReduced(1, table.roster.ballot, (CHUNK,))
-    for participant in table.order[1:]:
-        table.speakers.receive(participant, CHUNK, question, EVERYONE)
-    assert table.open_sums.waits_for(CHUNK, AWAY) == AWAY
-    table.hear(table.order[0])
-    assert table.counted() == table.order[0]
+    """From the owner, a request for the result would mean that no sum will come."""
+    receiver = Receiver()
+    request = wire.GetReduced(ROSTER.round, ROSTER.ballot, (CHUNK,))
+
+    for sender in (FIRST_FALLBACK, SECOND_FALLBACK):
+        receiver.senders.receive(sender, CHUNK, request, EVERYONE)
+    assert receiver.open_sums.waits_for(CHUNK, OTHER_REGION) == OTHER_REGION
+
+    receiver.receive_sum(OWNER)
+    assert receiver.counted_sender() == OWNER
 
 
-def test_invalid_fallback_sum_is_refused_on_arrival() -> None:
-    table = Table()
-    heir = table.order[1]
-    for participant, participants, data in (
-        (heir, AWAY, b""),
-        (heir, AWAY, encoded(3 * RUN.charter.reduce.max_rms)),
-        (heir, EVERYONE, encoded(1)),
-        (heir, frozenset[int](), encoded(1)),
-        (1, {1}, encoded(1)),
-    ):
-        with pytest.raises(ProtocolError):
-            table.speakers.receive(
-                participant, CHUNK, wire.Sum(CHUNK, table.roster.bitmap(participants), memoryview(data)), EVERYONE
-            )
-    table.speakers.count_deferred(CHUNK, EVERYONE, is_last=True)
-    assert table.counted() is None
+@pytest.mark.parametrize(
+    ("sender", "contributors", "data"),
+    [
+        pytest.param(FIRST_FALLBACK, OTHER_REGION, b"", id="no data"),
+        pytest.param(FIRST_FALLBACK, OTHER_REGION, encode_constant(3 * RUN.charter.reduce.max_rms), id="oversized"),
+        pytest.param(FIRST_FALLBACK, EVERYONE, encode_constant(1), id="includes the receiver's region"),
+        pytest.param(FIRST_FALLBACK, frozenset[int](), encode_constant(1), id="no contributors"),
+        pytest.param(1, frozenset({1}), encode_constant(1), id="from the receiver's own region"),
+    ],
+)
+def test_invalid_sum_is_refused_on_arrival(sender: int, contributors: frozenset[int], data: bytes) -> None:
+    receiver = Receiver()
+    invalid_sum = wire.Sum(CHUNK, ROSTER.bitmap(contributors), memoryview(data))
+
+    with pytest.raises(ProtocolError):
+        receiver.senders.receive(sender, CHUNK, invalid_sum, EVERYONE)
+
+    receiver.senders.count_deferred(CHUNK, EVERYONE, is_last=True)
+    assert receiver.counted_sender() is None

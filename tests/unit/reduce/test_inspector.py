@@ -1,4 +1,9 @@
-"""Tests of `Inspector`: owners sign their means, receivers check the limits, and a signed wrong mean is proof."""
+"""Tests of `Inspector`: owners sign their means, receivers check the limits, and a signed wrong mean is proof.
+
+The owner of a chunk signs a statement of its result's root mean square (RMS), which the previous round's results limit.
+A statement that breaks the limit is a proof, which bars its author from owning chunks for some rounds. Records track
+this in their service list, which counts the rounds that a volunteer has served, or if negative, is still barred.
+"""
 
 import math
 
@@ -12,7 +17,6 @@ from swarm.chain.lengths import MAX_REACHES, Lengths, MeanLimits, lengths_agree
 from swarm.chain.owner_statements import BARRED_ROUNDS, MAX_REFUSED, convicted_owners, read_statements
 from swarm.chain.run import Run
 from swarm.errors import ProtocolError
-from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.reduce.inspector import WrongMeanError, stated_length
 from swarm.reduce.open_sums import ClosedSum
@@ -22,9 +26,10 @@ from swarm.round.suspects import Suspects
 from tests.simulation import make_charter
 from tests.unit.reduce.inspectors import (
     ALL_CONTRIBUTORS,
+    CHUNKS,
     EARLIER_LENGTHS,
-    IDS,
     KEYS,
+    PEER_IDS,
     ROSTER,
     RUN,
     USUAL_LENGTHS,
@@ -32,161 +37,263 @@ from tests.unit.reduce.inspectors import (
     make_volunteer_roster,
 )
 
+# Roster indices.
+RECEIVER = 0
+OWNER = 1
+RELAY = 2
+UNDIALABLE = 3
 
-def result(rms: float, chunk: int = 0, by: int = 1) -> wire.ChunkResult:
-    data = RUN.codec.encode(np.full(512, rms, np.float32))
-    return make_inspector(by).sign(wire.ChunkResult(chunk, ALL_CONTRIBUTORS, memoryview(data)))
+OWNER_ID = PEER_IDS[OWNER]
+RELAY_ID = PEER_IDS[RELAY]
+CHUNK_ELEMENTS = RUN.grid.length(0)
+IDLE_CHUNK = 3
+USUAL_RMS = 0.01
+EXCESSIVE_RMS = 5.0
 
 
-def statement(rms: float, by: int = 1) -> wire.Sealed:
-    made = result(rms, by=by).made
-    assert made is not None
-    return made
+def signed_result(rms: float, chunk: int = 0, signer: int = OWNER) -> wire.ChunkResult:
+    data = RUN.codec.encode(np.full(CHUNK_ELEMENTS, rms, np.float32))
+    return make_inspector(signer).sign(wire.ChunkResult(chunk, ALL_CONTRIBUTORS, memoryview(data)))
 
 
-@pytest.mark.parametrize(("rms", "chunk"), [(0.01, 0), (0.15, 0), (1e-9, 0), (0.15, 3), (0.0, 3)])
+def signed_statement(rms: float, signer: int = OWNER) -> wire.Sealed:
+    """Return the statement that a result carries in its field `made`."""
+    statement = signed_result(rms, signer=signer).made
+    assert statement is not None
+    return statement
+
+
+@pytest.mark.parametrize(
+    ("rms", "chunk"), [(USUAL_RMS, 0), (0.15, 0), (1e-9, 0), (0.15, IDLE_CHUNK), (0.0, IDLE_CHUNK)]
+)
 def test_a_result_within_the_limits_passes_from_any_peer(rms: float, chunk: int) -> None:
-    make_inspector(0).check(result(rms, chunk), IDS[2])
+    make_inspector(RECEIVER).check(signed_result(rms, chunk), sender=RELAY_ID)
 
 
-@pytest.mark.parametrize(("rms", "chunk"), [(0.2, 0), (0.2, 3), (0.0, 0), (1e25, 0)])
+@pytest.mark.parametrize(
+    ("rms", "chunk"),
+    [(0.2, 0), (0.2, IDLE_CHUNK), (0.0, 0), (1e25, 0)],
+    ids=["too long", "too long in an idle chunk", "zeros in a busy chunk", "huge"],
+)
 def test_wrong_result_is_blamed_on_its_owner_and_not_on_the_relaying_peer(rms: float, chunk: int) -> None:
-    seen: list[wire.Sealed] = []
+    refused: list[wire.Sealed] = []
+
     with pytest.raises(WrongMeanError):
-        make_inspector(0, seen=seen).check(result(rms, chunk), IDS[2])
-    assert [sealed.author for sealed in seen] == [IDS[1]]
+        make_inspector(RECEIVER, refused=refused).check(signed_result(rms, chunk), sender=RELAY_ID)
+
+    assert [statement.author for statement in refused] == [OWNER_ID]
 
 
-def test_relaying_peer_cannot_frame_the_owner_of_a_result() -> None:
-    good = result(0.01)
-    seen = []
-    assert good.made is not None
-    for tampered in (
-        replace(good, made=None),
-        replace(good, data=result(5.0).data),
-        replace(good, chunk=1),
-        replace(good, contributors=ROSTER.bitmap([0])),
-        replace(good, made=replace(good.made, author=IDS[2])),
-        result(0.01, by=3),
-    ):
-        with pytest.raises(ProtocolError):
-            make_inspector(0, seen=seen).check(tampered, IDS[2])
+VALID_RESULT = signed_result(USUAL_RMS)
+RESULT_WITH_OTHER_DATA = replace(VALID_RESULT, data=signed_result(EXCESSIVE_RMS).data)
+TAMPERED_RESULTS = {
+    "no statement": replace(VALID_RESULT, made=None),
+    "other data": RESULT_WITH_OTHER_DATA,
+    "other chunk": replace(VALID_RESULT, chunk=1),
+    "other contributors": replace(VALID_RESULT, contributors=ROSTER.bitmap([0])),
+    "other author": replace(VALID_RESULT, made=replace(signed_statement(USUAL_RMS), author=RELAY_ID)),
+    "signed by a peer that owns nothing": signed_result(USUAL_RMS, signer=UNDIALABLE),
+    "passed off as a group's sum": wire.Sum(0, ALL_CONTRIBUTORS, VALID_RESULT.data, made=VALID_RESULT.made),
+}
+
+
+@pytest.mark.parametrize("case", TAMPERED_RESULTS)
+def test_relaying_peer_cannot_frame_the_owner_of_a_result(case: str) -> None:
+    refused: list[wire.Sealed] = []
+
     with pytest.raises(ProtocolError):
-        make_inspector(0, roster=make_volunteer_roster(10), seen=seen).check(good, IDS[2])
+        make_inspector(RECEIVER, refused=refused).check(TAMPERED_RESULTS[case], sender=RELAY_ID)
+
+    assert not refused
+
+
+def test_result_that_is_replayed_in_the_next_round_is_not_blamed_on_its_owner() -> None:
+    refused: list[wire.Sealed] = []
+    inspector = make_inspector(RECEIVER, roster=make_volunteer_roster(ROSTER.round + 1), refused=refused)
+
     with pytest.raises(ProtocolError):
-        make_inspector(0, seen=seen).check(wire.Sum(0, ALL_CONTRIBUTORS, good.data, made=good.made), IDS[2])
-    assert not seen
+        inspector.check(VALID_RESULT, sender=RELAY_ID)
+
+    assert not refused
+
+
+def test_owner_that_sends_other_data_than_it_signed_is_blamed_but_not_convicted() -> None:
+    refused: list[wire.Sealed] = []
+
     with pytest.raises(ProtocolError):
-        make_inspector(0, seen=seen).check(replace(good, data=result(5.0).data), IDS[1])
-    assert seen == [good.made]
-    assert not convicted_owners(seen, 10)
+        make_inspector(RECEIVER, refused=refused).check(RESULT_WITH_OTHER_DATA, sender=OWNER_ID)
+
+    assert refused == [VALID_RESULT.made]
+    assert not convicted_owners(refused, round_number=ROSTER.round + 1)
 
 
 @pytest.mark.parametrize("codec", ["bfloat16", "int8", "int4", "int3", "int2"])
 def test_no_updates_make_an_honest_owner_fail(codec: str) -> None:
     """Blocks of one large value and many small ones are those that quantising lengthens most."""
     run = Run(with_codec(RUN.charter, codec))
-    owner = make_inspector(1, run)
-    receiver = make_inspector(0, run)
-    for small in (0.0, *np.geomspace(1e-3, 1, 60)):
-        for scale in (0.0, 1e-30, 1e-14, 1e-12, 1e6):
-            mean_n = np.where(np.arange(512) % 256, small * scale, scale).astype(np.float32)
-            taken = owner.apply_limits(0, ClosedSum(frozenset(range(4)), mean_n), None)
-            data = memoryview(run.result_codec.encode(taken.values_n))
-            receiver.check(owner.sign(wire.ChunkResult(0, ROSTER.bitmap(taken.counted), data)), IDS[1])
+    owner = make_inspector(OWNER, run)
+    receiver = make_inspector(RECEIVER, run)
+    is_large_n = np.arange(CHUNK_ELEMENTS) % 256 == 0
+
+    for small_share in (0.0, *np.geomspace(1e-3, 1, 60)):
+        for large in (0.0, 1e-30, 1e-14, 1e-12, 1e6):
+            mean_n = np.where(is_large_n, large, small_share * large).astype(np.float32)
+            limited = owner.apply_limits(chunk=0, closed=ClosedSum(frozenset(range(4)), mean_n), residual=None)
+            data = memoryview(run.result_codec.encode(limited.values_n))
+            result = owner.sign(wire.ChunkResult(0, ROSTER.bitmap(limited.counted), data))
+
+            receiver.check(result, sender=OWNER_ID)
 
 
-def test_the_charters_rate_bounds_the_first_round_and_any_history() -> None:
+def test_the_charters_learning_rate_bounds_the_first_round_and_any_history() -> None:
     run = Run(replace(RUN.charter, model=replace(RUN.charter.model, config_json="{}")))
-    roster = make_volunteer_roster(tokens=100 * 1024)
-    rate = run.charter.training.inner_lr
-    grown = MeanLimits(run, roster, Lengths()).after([ALL_CONTRIBUTORS] * 4, [5.0] * 4)
-    for before in (Lengths(), grown):
-        assert MeanLimits(run, roster, before).max_rms(0, ALL_CONTRIBUTORS) == pytest.approx(MAX_REACHES * 100 * rate)
+    steps = 100
+    tokens_per_step = 1024
+    roster = make_volunteer_roster(tokens=steps * tokens_per_step)
+    no_history = Lengths()
+    excessive_history = MeanLimits(run, roster, no_history).after([ALL_CONTRIBUTORS] * CHUNKS, [EXCESSIVE_RMS] * CHUNKS)
+
+    for history in (no_history, excessive_history):
+        max_rms = MeanLimits(run, roster, history).max_rms(chunk=0, bitmap=ALL_CONTRIBUTORS)
+        assert max_rms == pytest.approx(MAX_REACHES * steps * run.charter.training.inner_lr)
 
 
-def test_voters_allow_for_rounding_in_a_summary_and_for_nothing_else() -> None:
-    limits = MeanLimits(RUN, ROSTER, Lengths())
-    assert lengths_agree(limits.after([ALL_CONTRIBUTORS] * 4, [rms * 1.1 for rms in USUAL_LENGTHS]), EARLIER_LENGTHS)
-    assert not lengths_agree(
-        limits.after([ALL_CONTRIBUTORS] * 4, [rms * 1.5 for rms in USUAL_LENGTHS]), EARLIER_LENGTHS
-    )
-    for tampered in (
-        replace(EARLIER_LENGTHS, reach=math.nan),
-        replace(EARLIER_LENGTHS, loose_until=99),
-        replace(EARLIER_LENGTHS, ratios=b""),
-    ):
-        assert not lengths_agree(tampered, EARLIER_LENGTHS)
+def test_voters_allow_for_rounding_in_the_leaders_summary_of_lengths() -> None:
+    def summarise(factor: float) -> Lengths:
+        lengths = [rms * factor for rms in USUAL_LENGTHS]
+        return MeanLimits(RUN, ROSTER, Lengths()).after([ALL_CONTRIBUTORS] * CHUNKS, lengths)
+
+    assert lengths_agree(summarise(factor=1.1), EARLIER_LENGTHS)
+    assert not lengths_agree(summarise(factor=1.5), EARLIER_LENGTHS)
+
+
+def test_voters_refuse_a_tampered_summary_of_lengths() -> None:
+    assert not lengths_agree(replace(EARLIER_LENGTHS, reach=math.nan), EARLIER_LENGTHS)
+    assert not lengths_agree(replace(EARLIER_LENGTHS, loose_until=99), EARLIER_LENGTHS)
+    assert not lengths_agree(replace(EARLIER_LENGTHS, ratios=b""), EARLIER_LENGTHS)
 
 
 def test_only_a_proof_bars_an_owner_and_the_bar_expires() -> None:
-    roster = make_volunteer_roster(10, statements=(statement(5.0), statement(0.01, by=2)))
-    service = service_after(((IDS[1], 500),), roster, [ALL_CONTRIBUTORS])
-    assert barred_owners(service) == {IDS[1]: BARRED_ROUNDS - 1}
-    assert refused_owners(roster, ()) == set(IDS[1:3])
+    proof = signed_statement(EXCESSIVE_RMS)
+    harmless = signed_statement(USUAL_RMS, signer=RELAY)
+    accusing_roster = make_volunteer_roster(ROSTER.round + 1, statements=(proof, harmless))
+    long_service = ((OWNER_ID, 500),)
+
+    # Both accused peers own nothing in that round, but only the proof has a lasting effect.
+    service = service_after(long_service, accusing_roster, [ALL_CONTRIBUTORS])
+    assert barred_owners(service) == {OWNER_ID: BARRED_ROUNDS - 1}
+    assert refused_owners(accusing_roster, service=()) == {OWNER_ID, RELAY_ID}
+
+    # When the bar expires, the owner has lost its earlier service.
     for _ in range(BARRED_ROUNDS - 1):
-        assert refused_owners(ROSTER, service) == {IDS[1]}
+        assert refused_owners(ROSTER, service) == {OWNER_ID}
         service = service_after(service, ROSTER, [ALL_CONTRIBUTORS])
     assert not barred_owners(service)
-    assert unproven_volunteers(ROSTER, service) == {IDS[1]}
-    assert not barred_owners(
-        service_after(service, make_volunteer_roster(9 + BARRED_ROUNDS, statements=roster.refused), [ALL_CONTRIBUTORS])
-    )
+    assert unproven_volunteers(ROSTER, service) == {OWNER_ID}
+
+    # The old proof cannot bar it again.
+    late_roster = make_volunteer_roster(ROSTER.round + BARRED_ROUNDS, statements=accusing_roster.refused)
+    assert not barred_owners(service_after(service, late_roster, [ALL_CONTRIBUTORS]))
 
 
 def test_leader_accepts_only_proofs_against_known_peers() -> None:
-    suspects = Suspects(RUN.id, lambda event: None)
-    proof = statement(5.0)
-    suspects.receive_proofs((statement(0.01), statement(5.0, by=2), proof), {IDS[1]})
+    suspects = Suspects(RUN.id, sink=lambda event: None)
+    harmless = signed_statement(USUAL_RMS)
+    proof_against_stranger = signed_statement(EXCESSIVE_RMS, signer=RELAY)
+    proof = signed_statement(EXCESSIVE_RMS)
+
+    suspects.receive_proofs((harmless, proof_against_stranger, proof), known={OWNER_ID})
+
     assert suspects.statements == (proof,)
-    for bad in ((replace(proof, author=IDS[0]),), (proof,) * (MAX_REFUSED + 1)):
-        with pytest.raises(ProtocolError):
-            suspects.receive_proofs(bad, set(IDS))
+
+
+def test_leader_refuses_forged_proofs_too_many_proofs_and_those_of_another_run() -> None:
+    suspects = Suspects(RUN.id, sink=lambda event: None)
+    proof = signed_statement(EXCESSIVE_RMS)
+    forged = replace(proof, author=PEER_IDS[RECEIVER])
+
+    with pytest.raises(ProtocolError):
+        suspects.receive_proofs((forged,), known=set(PEER_IDS))
+    with pytest.raises(ProtocolError):
+        suspects.receive_proofs((proof,) * (MAX_REFUSED + 1), known=set(PEER_IDS))
     with pytest.raises(ProtocolError, match="another run"):
-        read_statements((proof,), "other")
+        read_statements((proof,), run_id="other")
 
 
 def test_an_owner_cannot_shorten_its_bar_with_an_older_proof() -> None:
-    suspects = Suspects(RUN.id, lambda event: None)
-    proof = statement(5.0)
-    older = wire.seal(KEYS[1], replace(wire.decode(proof.payload, wire.MeanMade), round=1))
-    suspects.receive_proofs((proof, older), {IDS[1]})
+    suspects = Suspects(RUN.id, sink=lambda event: None)
+    proof = signed_statement(EXCESSIVE_RMS)
+    older_proof = wire.seal(KEYS[OWNER], replace(wire.decode(proof.payload, wire.MeanMade), round=1))
+
+    suspects.receive_proofs((proof, older_proof), known={OWNER_ID})
     assert suspects.statements == (proof,)
-    late = make_volunteer_roster(BARRED_ROUNDS, statements=(older,))
-    assert barred_owners(service_after(((IDS[1], -200),), late, [ALL_CONTRIBUTORS])) == {IDS[1]: 199}
+
+    # Even in a roster, a proof that is about to expire does not replace a longer bar.
+    barred_for_200_rounds = ((OWNER_ID, -200),)
+    late_roster = make_volunteer_roster(round_number=BARRED_ROUNDS, statements=(older_proof,))
+    assert barred_owners(service_after(barred_for_200_rounds, late_roster, [ALL_CONTRIBUTORS])) == {OWNER_ID: 199}
 
 
-def test_service_credit_requires_tokens_and_a_contribution_to_most_chunks() -> None:
-    few = [ROSTER.bitmap(participants) for participants in ((0, 1, 2), (0, 1, 2), (0, 1), (0,), (), ())]
-    assert dict(service_after((), ROSTER, few)).keys() == set(IDS[:2])
-    assert not service_after((), make_volunteer_roster(tokens=0), [ALL_CONTRIBUTORS])
+def test_service_credit_requires_a_contribution_to_most_chunks_that_have_any() -> None:
+    contributors_by_chunk = [(0, 1, 2), (0, 1, 2), (0, 1), (0,), (), ()]
+    bitmaps = [ROSTER.bitmap(contributors) for contributors in contributors_by_chunk]
+
+    service = service_after(before=(), roster=ROSTER, contributors=bitmaps)
+
+    assert dict(service).keys() == {PEER_IDS[0], PEER_IDS[1]}
 
 
-@pytest.mark.parametrize(("proven", "bad", "owners"), [("01", "", "01"), ("01", "0", "1"), ("0", "0", "12")])
-def test_fallback_owners_are_proven_and_not_refused_unless_nobody_else_is_left(
-    proven: str, bad: str, owners: str
-) -> None:
-    def ids(numbers: str) -> frozenset[PeerId]:
-        return frozenset(IDS[int(number)] for number in numbers)
-
-    service = tuple((peer, PROVEN_ROUNDS - (peer not in ids(proven))) for peer in IDS)
-    plan = ReducePlan(ROSTER, 4, 2, limits=OwnerLimits.for_run(RUN, unproven_volunteers(ROSTER, service), ids(bad)))
-    failed = set[int]()
-    while (participant := plan.owner(plan.root, 0, failed)) is not None:
-        failed.add(participant)
-    assert {IDS[participant] for participant in failed} == ids(owners)
+def test_service_credit_requires_tokens() -> None:
+    assert not service_after(before=(), roster=make_volunteer_roster(tokens=0), contributors=[ALL_CONTRIBUTORS])
 
 
 @pytest.mark.parametrize(
-    ("mean_times", "bytes_times", "is_raised"), [(1, 1, True), (1.2, 1.2, False), (1, 2, False), (0.5, 0.5, False)]
+    ("proven", "refused", "expected_owners"),
+    [
+        pytest.param({0, 1}, set[int](), {0, 1}, id="only proven peers"),
+        pytest.param({0, 1}, {0}, {1}, id="no refused peer"),
+        pytest.param({0}, {0}, {1, 2}, id="unproven peers as the last resort"),
+    ],
+)
+def test_fallback_owners_are_proven_and_not_refused_unless_nobody_else_is_left(
+    proven: set[int], refused: set[int], expected_owners: set[int]
+) -> None:
+    service = tuple(
+        (peer, PROVEN_ROUNDS if index in proven else PROVEN_ROUNDS - 1) for index, peer in enumerate(PEER_IDS)
+    )
+    refused_ids = frozenset(PEER_IDS[index] for index in refused)
+    limits = OwnerLimits.for_run(RUN, unproven_volunteers(ROSTER, service), refused_ids)
+    plan = ReducePlan(ROSTER, CHUNKS, levels=2, limits=limits)
+
+    # Let each owner of the first chunk fail in turn.
+    owners = set[int]()
+    owner = plan.owner(plan.root, chunk=0, failed=owners)
+    while owner is not None:
+        owners.add(owner)
+        owner = plan.owner(plan.root, chunk=0, failed=owners)
+
+    assert owners == expected_owners
+
+
+@pytest.mark.parametrize(
+    ("mean_factor", "encoding_factor", "is_raised"),
+    [
+        pytest.param(1, 1, True, id="only rounding lengthens it"),
+        pytest.param(1.2, 1.2, False, id="mean longer than its update"),
+        pytest.param(1, 2, False, id="faulty encoding"),
+        pytest.param(0.5, 0.5, False, id="short mean"),
+    ],
 )
 def test_a_sums_stated_length_covers_rounding_and_no_fault(
-    mean_times: float, bytes_times: float, is_raised: bool
+    mean_factor: float, encoding_factor: float, is_raised: bool
 ) -> None:
-    codec = Run(make_charter(1, codec="int4")).codec
-    update_n = np.full(64, 0.6, np.float32)
-    update_n[0] = 7.0
+    codec = Run(make_charter(genesis=1, codec="int4")).codec
+    # In a block whose largest value is 7, int4 rounds to whole numbers, so each 0.6 becomes 1.
+    update_n = np.array([7.0] + [0.6] * 63, np.float32)
+    rounded_length = math.sqrt(7**2 + 63)
     length = float(np.linalg.norm(update_n))
-    data = codec.encode(update_n * np.float32(bytes_times))
-    stated = stated_length(codec, update_n * np.float32(mean_times), data, length)
-    assert stated == (pytest.approx(math.sqrt(49 + 63)) if is_raised else length)
+    data = codec.encode(update_n * np.float32(encoding_factor))
+
+    stated = stated_length(codec, update_n * np.float32(mean_factor), data, length)
+
+    assert stated == (pytest.approx(rounded_length) if is_raised else length)

@@ -1,8 +1,17 @@
-"""Tests of `ReducePlan`: each part has one path, shares follow measured rates, and each owner has a fallback."""
+"""Tests of `ReducePlan`: each part has one path, shares follow measured rates, and each owner has a fallback.
+
+Peers average in a tree of groups: the root, its regions, and the cohorts into which a large region is divided. In each
+group, one dialable peer owns a chunk. It adds up the group's parts of that chunk, and sends the sum upstream to the
+owner in the parent group. A peer's scope is the largest group in which it owns the chunk, and a sender's branch is the
+largest group that contains it but not the receiver. Peers are named by their roster indices.
+"""
 
 import itertools
+import math
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Sequence, Set
+from dataclasses import dataclass
+from fractions import Fraction
 
 import pytest
 from hypothesis import assume, given, settings
@@ -16,334 +25,404 @@ from swarm.reduce.shares import MAX_RATE_BPS, interleave, owner_shares
 from tests.long import example_count
 from tests.unit.reduce.rosters import MBIT, roster_in_regions
 
-
-def leaves(group: Group) -> list[Group]:
-    return [leaf for child in group.children for leaf in leaves(child)] or [group]
+NOBODY = frozenset[int]()
 
 
-def inner(group: Group) -> list[Group]:
-    return [group, *(found for child in group.children for found in inner(child))] if group.children else []
+def leaf_groups(group: Group) -> list[Group]:
+    if not group.children:
+        return [group]
+    return list(itertools.chain.from_iterable(leaf_groups(child) for child in group.children))
+
+
+def parent_groups(group: Group) -> list[Group]:
+    """Return all groups in this tree that have children."""
+    if not group.children:
+        return []
+    parents = [group]
+    for child in group.children:
+        parents += parent_groups(child)
+    return parents
+
+
+def regions_in(group: Group, roster: Roster) -> set[str]:
+    return {roster.participants[index].region for index in group.indices}
+
+
+def root_owner(plan: ReducePlan, chunk: int, failed: Set[int] = NOBODY) -> int | None:
+    """Return the peer that computes the chunk's final result."""
+    return plan.owner(plan.root, chunk, failed)
+
+
+@dataclass
+class Scenario:
+    plan: ReducePlan
+    roster: Roster
+    chunks: range
+    failed: frozenset[int]
+
+    @property
+    def peers(self) -> range:
+        return range(len(self.roster.participants))
+
+    @property
+    def dialable(self) -> set[int]:
+        return {index for index in self.peers if self.roster.participants[index].dialable}
 
 
 @st.composite
-def plans(draw: st.DrawFn) -> tuple[ReducePlan, Roster, int, frozenset[int]]:
-    """A plan of up to 24 peers in up to 4 regions, with cohorts of any size, and a set of peers that have failed."""
+def scenarios(draw: st.DrawFn) -> Scenario:
+    """Draw a plan of up to 24 peers in up to 4 regions, with cohorts of any size, and some peers that have failed."""
     regions = draw(st.lists(st.sampled_from(("eu", "asia", "us", "af")), min_size=1, max_size=24))
     everyone = range(len(regions))
     undialable = draw(st.frozensets(st.sampled_from(everyone), max_size=len(regions) - 1))
-    rates = draw(st.lists(st.integers(0, 200), min_size=len(regions), max_size=len(regions)))
-    number = draw(st.integers(1, 50))
+    rates_mbit = draw(st.lists(st.integers(0, 200), min_size=len(regions), max_size=len(regions)))
+    round_number = draw(st.integers(1, 50))
     chunks = draw(st.integers(1, 20))
-    roster = roster_in_regions(regions, undialable=undialable, rates_bps=[rate * MBIT for rate in rates], number=number)
+
+    rates_bps = [rate * MBIT for rate in rates_mbit]
+    roster = roster_in_regions(regions, undialable=undialable, rates_bps=rates_bps, number=round_number)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(group_tree, "MAX_GROUP_PEERS", draw(st.sampled_from((2, 3, 5, 64))))
-        plan = ReducePlan(roster, chunks, draw(st.sampled_from((1, 2))))
-    failed = draw(st.frozensets(st.sampled_from(everyone)))
-    return plan, roster, chunks, failed
+        plan = ReducePlan(roster, chunks, levels=draw(st.sampled_from((1, 2))))
+    return Scenario(plan, roster, range(chunks), failed=draw(st.frozensets(st.sampled_from(everyone))))
 
 
 @settings(max_examples=example_count(200))
-@given(made=plans())
-def test_every_chunk_has_one_path_from_every_participant_to_one_root(
-    made: tuple[ReducePlan, Roster, int, frozenset[int]],
-) -> None:
-    plan, roster, chunks, failed = made
-    able = {number for number, participant in enumerate(roster.participants) if participant.dialable}
-    for chunk in range(chunks):
-        root = plan.owner(plan.root, chunk, failed)
-        assert (root is None) == (able <= failed)
-        for participant in range(len(roster.participants)):
-            at = participant
-            steps = 0
-            if root is None:
-                with pytest.raises(LookupError):
-                    plan.upstream(participant, chunk, failed)
-                continue
-            while (above := plan.upstream(at, chunk, failed)) is not None:
-                assert above not in failed
-                assert above in able
-                assert above != at
-                at = above
-                steps = steps + 1
-                assert steps <= plan.depth
-            assert at == root
+@given(scenario=scenarios())
+def test_every_chunk_has_one_path_from_every_participant_to_one_root(scenario: Scenario) -> None:
+    plan = scenario.plan
+    possible_owners = scenario.dialable - scenario.failed
+
+    for chunk, peer in itertools.product(scenario.chunks, scenario.peers):
+        root = root_owner(plan, chunk, scenario.failed)
+        assert (root is None) == (not possible_owners)
+        if root is None:
+            with pytest.raises(LookupError):
+                plan.upstream(peer, chunk, scenario.failed)
+            continue
+
+        path = [peer]
+        receiver = plan.upstream(peer, chunk, scenario.failed)
+        while receiver is not None:
+            assert receiver in possible_owners
+            assert receiver not in path
+            assert len(path) <= plan.depth
+            path.append(receiver)
+            receiver = plan.upstream(receiver, chunk, scenario.failed)
+        assert path[-1] == root
 
 
 @settings(max_examples=example_count(200))
-@given(made=plans())
-def test_owner_of_a_chunk_in_a_group_also_owns_it_in_its_subgroup(
-    made: tuple[ReducePlan, Roster, int, frozenset[int]],
-) -> None:
-    plan, _, chunks, failed = made
-    for group in inner(plan.root):
-        for chunk in range(chunks):
-            owner = plan.owner(group, chunk, failed)
-            if owner is None:
-                continue
-            (child,) = [child for child in group.children if owner in child.indices]
-            assert plan.owner(child, chunk, failed) == owner
-            found = plan.scope(owner, chunk, failed)
-            assert found is not None
-            assert group.indices <= found[1].indices
+@given(scenario=scenarios())
+def test_owner_of_a_chunk_in_a_group_also_owns_it_in_its_subgroup(scenario: Scenario) -> None:
+    plan = scenario.plan
+
+    for group, chunk in itertools.product(parent_groups(plan.root), scenario.chunks):
+        owner = plan.owner(group, chunk, scenario.failed)
+        if owner is None:
+            continue
+
+        (subgroup,) = [child for child in group.children if owner in child.indices]
+        assert plan.owner(subgroup, chunk, scenario.failed) == owner
+        scope = plan.scope(owner, chunk, scenario.failed)
+        assert scope is not None
+        assert group.indices <= scope.group.indices
 
 
 @settings(max_examples=example_count(200))
-@given(made=plans())
-def test_scope_and_branch_fit_what_is_sent(made: tuple[ReducePlan, Roster, int, frozenset[int]]) -> None:
-    """A participant's sum covers only the branch that the owner above assigns to it, without that owner."""
-    plan, roster, chunks, failed = made
-    for chunk in range(chunks):
-        for participant in range(len(roster.participants)):
-            if participant in failed or plan.owner(plan.root, chunk, failed) is None:
-                continue
-            above = plan.upstream(participant, chunk, failed)
-            scope = plan.scope(participant, chunk, failed)
-            if above is None:
-                assert scope is not None
-                assert scope[1] is plan.root
-            elif scope is not None:
-                assert scope[1].indices <= plan.branch(above, participant)
-                assert above not in scope[1].indices
-                if roster.participants[participant].dialable or plan.branch(above, participant) == {
-                    participant
-                }:  # no real cohort is one peer
-                    owners = plan.branch_owners(above, participant, chunk)
-                    assert participant == next(speaker for speaker in owners if speaker not in failed)
-            for other in range(len(roster.participants)):
-                granted = plan.branch(participant, other)
-                assert other in granted
-                assert participant == other or participant not in granted
+@given(scenario=scenarios())
+def test_a_senders_sum_covers_only_the_branch_that_its_receiver_expects(scenario: Scenario) -> None:
+    plan = scenario.plan
+
+    for chunk, sender in itertools.product(scenario.chunks, scenario.peers):
+        if sender in scenario.failed or root_owner(plan, chunk, scenario.failed) is None:
+            continue
+        receiver = plan.upstream(sender, chunk, scenario.failed)
+        scope = plan.scope(sender, chunk, scenario.failed)
+
+        if receiver is None:
+            assert scope is not None
+            assert scope.group is plan.root
+        elif scope is not None:
+            branch = plan.branch(receiver, sender)
+            assert scope.group.indices <= branch
+            assert receiver not in scope.group.indices
+            # Only this test's tiny cohorts can consist of one undialable peer within a larger branch.
+            if sender in scenario.dialable or branch == {sender}:
+                owners = plan.branch_owners(receiver, sender, chunk)
+                assert sender == next(owner for owner in owners if owner not in scenario.failed)
+
+
+@settings(max_examples=example_count(200))
+@given(scenario=scenarios())
+def test_a_branch_contains_the_sender_but_not_the_receiver(scenario: Scenario) -> None:
+    for receiver, sender in itertools.product(scenario.peers, repeat=2):
+        branch = scenario.plan.branch(receiver, sender)
+
+        assert sender in branch
+        if receiver != sender:
+            assert receiver not in branch
 
 
 @settings(max_examples=example_count(100))
-@given(made=plans())
-def test_every_dialable_peer_eventually_replaces_a_failed_owner(
-    made: tuple[ReducePlan, Roster, int, frozenset[int]],
-) -> None:
-    plan, roster, chunks, _ = made
-    able = {number for number, participant in enumerate(roster.participants) if participant.dialable}
-    for chunk in range(chunks):
+@given(scenario=scenarios())
+def test_every_dialable_peer_eventually_replaces_a_failed_owner(scenario: Scenario) -> None:
+    for chunk in scenario.chunks:
         failed: set[int] = set()
-        while (owner := plan.owner(plan.root, chunk, failed)) is not None:
+        owner = root_owner(scenario.plan, chunk)
+        while owner is not None:
             failed.add(owner)
-        assert failed == able
+            owner = root_owner(scenario.plan, chunk, failed)
+
+        assert failed == scenario.dialable
 
 
 @settings(max_examples=example_count(100))
-@given(made=plans())
-def test_groups_contain_every_participant_once_and_do_not_mix_regions(
-    made: tuple[ReducePlan, Roster, int, frozenset[int]],
-) -> None:
-    plan, roster, _, _ = made
-    for group in inner(plan.root):
-        assert sorted(participant for child in group.children for participant in child.indices) == sorted(group.indices)
-    if len({participant.region for participant in roster.participants}) > 1 and plan.root.children:
-        by_leaf = [
-            {roster.participants[participant].region for participant in leaf.indices} for leaf in leaves(plan.root)
-        ]
-        flat = [regions for regions in by_leaf if len(regions) > 1]
-        # With one level there are no regions, and cohorts of the one group may hold several.
-        assert not flat or all(not child.children for child in plan.root.children)
+@given(scenario=scenarios())
+def test_groups_contain_every_participant_once_and_do_not_mix_regions(scenario: Scenario) -> None:
+    root = scenario.plan.root
+
+    for group in parent_groups(root):
+        peers_of_children = itertools.chain.from_iterable(child.indices for child in group.children)
+        assert sorted(peers_of_children) == sorted(group.indices)
+
+    # Only a plan of one level ignores regions. Its cohorts hang directly below the root.
+    if any(len(regions_in(leaf, scenario.roster)) > 1 for leaf in leaf_groups(root)):
+        assert not any(child.children for child in root.children)
 
 
-def test_two_levels_never_put_two_regions_in_one_group_of_peers() -> None:
+def test_two_levels_separate_regions_and_one_level_does_not() -> None:
     roster = roster_in_regions(["eu", "asia"] * 5 + ["us"])
-    assert all(
-        len({roster.participants[participant].region for participant in leaf.indices}) == 1
-        for leaf in leaves(ReducePlan(roster, 4, 2).root)
-    )
-    assert (
-        leaves(ReducePlan(roster, 4, 1).root) == [ReducePlan(roster, 4, 1).root]
-        or len(leaves(ReducePlan(roster, 4, 1).root)) == 1
-    )
+
+    for leaf in leaf_groups(ReducePlan(roster, chunks=4, levels=2).root):
+        assert len(regions_in(leaf, roster)) == 1
+    assert len(leaf_groups(ReducePlan(roster, chunks=4, levels=1).root)) == 1
 
 
 @pytest.mark.parametrize("peers", [65, 128, 129, 200, 500, 1000])
 def test_large_regions_form_even_cohorts(peers: int) -> None:
     roster = roster_in_regions(["eu"] * peers, undialable=frozenset(range(0, peers, 3)))
-    plan = ReducePlan(roster, 7, 2)
-    groups = leaves(plan.root)
-    sizes = [len(group.indices) for group in groups]
-    assert len(groups) == -(-peers // MAX_GROUP_PEERS)
+
+    plan = ReducePlan(roster, chunks=7, levels=2)
+
+    cohorts = leaf_groups(plan.root)
+    assert len(cohorts) == math.ceil(peers / MAX_GROUP_PEERS)
+    assert sorted(itertools.chain.from_iterable(cohort.indices for cohort in cohorts)) == list(range(peers))
+    assert plan.depth == 2
+
+    sizes = [len(cohort.indices) for cohort in cohorts]
     assert max(sizes) <= MAX_GROUP_PEERS
     assert max(sizes) - min(sizes) <= 1
-    assert sorted(participant for group in groups for participant in group.indices) == list(range(peers))
-    owners_in = [len(group.candidates) for group in groups]
-    assert min(owners_in) > 0
-    assert max(owners_in) - min(owners_in) <= 1
-    assert plan.depth == (1 if len(groups) == 1 else 2)
+
+    owner_counts = [len(cohort.candidates) for cohort in cohorts]
+    assert min(owner_counts) > 0
+    assert max(owner_counts) - min(owner_counts) <= 1
 
 
 def test_cohorts_are_reshuffled_every_round() -> None:
-    def cohort_of_first(number: int) -> frozenset[int]:
-        plan = ReducePlan(roster_in_regions(["eu"] * 130, number=number), 3, 2)
-        return next(group.indices for group in leaves(plan.root) if 0 in group.indices)
+    def cohort_of_peer_0(round_number: int) -> frozenset[int]:
+        plan = ReducePlan(roster_in_regions(["eu"] * 130, number=round_number), chunks=3, levels=2)
+        return next(cohort.indices for cohort in leaf_groups(plan.root) if 0 in cohort.indices)
 
-    assert len({cohort_of_first(number) for number in range(1, 6)}) == 5
+    assert len({cohort_of_peer_0(round_number) for round_number in range(1, 6)}) == 5
 
 
 def test_cohorts_are_children_of_their_region() -> None:
-    plan = ReducePlan(roster_in_regions(["eu"] * 65 + ["asia"] * 3), 4, 2)
+    roster = roster_in_regions(["eu"] * (MAX_GROUP_PEERS + 1) + ["asia"] * 3)
+
+    plan = ReducePlan(roster, chunks=4, levels=2)
+
     assert plan.depth == 3
-    assert sorted(len(child.children) for child in plan.root.children) == [0, 2]
+    assert sorted(len(region.children) for region in plan.root.children) == [0, 2]
 
 
 def test_undialable_region_contributes_nothing_and_gets_results_from_the_root() -> None:
-    plan = ReducePlan(roster_in_regions(["eu", "eu", "asia", "asia"], undialable=frozenset({2, 3})), 6, 2)
+    asian_peers = frozenset({2, 3})
+    plan = ReducePlan(roster_in_regions(["eu", "eu", "asia", "asia"], undialable=asian_peers), chunks=6, levels=2)
+
     for chunk in range(6):
-        root = plan.owner(plan.root, chunk, set())
+        root = root_owner(plan, chunk)
         assert root in (0, 1)
-        for participant in (2, 3):
-            assert plan.upstream(participant, chunk, set()) == root
-            assert plan.scope(participant, chunk, set()) is None
-            assert root not in plan.neighbours(participant)
+        for peer in asian_peers:
+            assert plan.upstream(peer, chunk, failed=NOBODY) == root
+            assert plan.scope(peer, chunk, failed=NOBODY) is None
+            assert root not in plan.neighbours(peer)
 
 
-def test_lone_undialable_peer_of_a_region_sends_its_sum_and_owns_no_result() -> None:
-    plan = ReducePlan(roster_in_regions(["eu", "eu", "asia"], undialable=frozenset({2})), 6, 2)
+@pytest.mark.parametrize("failed", [set[int](), {0}, {1}], ids=str)
+def test_lone_undialable_peer_of_a_region_sends_its_sum_and_owns_no_result(failed: set[int]) -> None:
+    lone_peer = 2
+    plan = ReducePlan(roster_in_regions(["eu", "eu", "asia"], undialable=frozenset({lone_peer})), chunks=6, levels=2)
+
     for chunk in range(6):
-        for failed in (set[int](), {0}, {1}):
-            root = plan.owner(plan.root, chunk, failed)
-            assert root in {0, 1} - failed
-            assert plan.upstream(2, chunk, failed) == root
-            scope = plan.scope(2, chunk, failed)
-            assert scope is not None
-            assert scope[1].indices == {2}
-            assert plan.branch(root, 2) == {2}
+        root = root_owner(plan, chunk, failed)
+        assert root in {0, 1} - failed
+        assert plan.upstream(lone_peer, chunk, failed) == root
+        scope = plan.scope(lone_peer, chunk, failed)
+        assert scope is not None
+        assert scope.group.indices == {lone_peer}
+        assert plan.branch(root, lone_peer) == {lone_peer}
 
 
 def test_region_with_too_few_members_to_export_a_mean_owns_no_results() -> None:
     """A mean made there could not hold the region's own updates, so the region asks others for results."""
     roster = roster_in_regions(["eu"] * 3 + ["asia"] * 2)
-    plan = ReducePlan(roster, 12, 2, min_members=3)
-    least = 3
-    assert not roster.may_cross([0, 1, 2, 3, 4], least)
-    roots = {plan.owner(plan.root, chunk, set()) for chunk in range(12)}
-    assert roots == {0, 1, 2}
-    assert {
-        ReducePlan(roster, 12, 2).owner(ReducePlan(roster, 12, 2).root, chunk, set()) for chunk in range(12)
-    } > roots
-    assert plan.owner(plan.root, 0, {0, 1, 2}) in (3, 4), "nobody else is left, and zeros are better than nothing"
+    european_peers = {0, 1, 2}
+    assert not roster.may_cross([0, 1, 2, 3, 4], min_members=3)
+
+    plan = ReducePlan(roster, chunks=12, levels=2, min_members=3)
+    unrestricted_plan = ReducePlan(roster, chunks=12, levels=2)
+
+    assert {root_owner(plan, chunk) for chunk in range(12)} == european_peers
+    assert {root_owner(unrestricted_plan, chunk) for chunk in range(12)} > european_peers
+    # If nobody else is left, a result of zeros is better than none.
+    assert root_owner(plan, chunk=0, failed=european_peers) in (3, 4)
 
 
 def test_no_owner_is_left_when_all_dialable_peers_have_failed() -> None:
-    plan = ReducePlan(roster_in_regions(["eu"] * 3, undialable=frozenset({2})), 1, 2)
+    plan = ReducePlan(roster_in_regions(["eu"] * 3, undialable=frozenset({2})), chunks=1, levels=2)
+
     with pytest.raises(LookupError):
-        plan.upstream(2, 0, {0, 1})
+        plan.upstream(index=2, chunk=0, failed={0, 1})
 
 
-@pytest.mark.parametrize("regions", [["eu"] * 4, ["eu", "eu", "asia", "asia"]])
+@pytest.mark.parametrize("regions", [["eu"] * 4, ["eu", "eu", "asia", "asia"]], ids=["one region", "two regions"])
 def test_fallback_owners_share_the_chunks_of_a_failed_owner(regions: list[str]) -> None:
-    plan = ReducePlan(roster_in_regions(regions), 48, 2)
-    chunks = range(48)
-    lost = [chunk for chunk in chunks if plan.owner(plan.root, chunk, set()) == 0]
-    heirs = Counter(plan.owner(plan.root, chunk, {0}) for chunk in lost)
-    near = plan.neighbours(0) - {0}
-    assert set(heirs) == near
-    assert max(heirs.values()) - min(heirs.values()) <= len(near)
+    plan = ReducePlan(roster_in_regions(regions), chunks=48, levels=2)
+    orphaned_chunks = [chunk for chunk in range(48) if root_owner(plan, chunk) == 0]
+
+    chunks_by_fallback = Counter(root_owner(plan, chunk, failed={0}) for chunk in orphaned_chunks)
+
+    neighbours = plan.neighbours(0) - {0}
+    assert set(chunks_by_fallback) == neighbours
+    assert max(chunks_by_fallback.values()) - min(chunks_by_fallback.values()) <= len(neighbours)
 
 
-# --- shares -----------------------------------------------------------------------------------------------------------
+# An owner's share is the fraction of all chunks that it owns.
+
+UNKNOWN_RATE = 0
+MAX_RATE_MBIT = MAX_RATE_BPS // MBIT
+UNEQUAL_RATES_BPS = [100 * MBIT, 100 * MBIT, 60 * MBIT, 60 * MBIT]
 
 
-def of_all(rates: Sequence[int]) -> list[float]:
-    found = owner_shares([rate * MBIT for rate in rates], len(rates))
-    return [share / sum(found) for share in found]
+def shares_for(rates_mbit: Sequence[int]) -> list[float]:
+    weights = owner_shares([rate * MBIT for rate in rates_mbit], peers=len(rates_mbit))
+    return [weight / sum(weights) for weight in weights]
 
 
-def longest_s(rates: Sequence[int], part: Sequence[float]) -> float:
-    """Time of the slowest for N bytes at these rates, by the formula in plan.py; N = 1."""
-    return max((1 + (len(rates) - 2) * w) / rate for w, rate in zip(part, rates, strict=True))
+def longest_upload(rates: Sequence[int], shares: Sequence[float]) -> float:
+    """Return the slowest peer's time for updates of size 1.
+
+    A peer sends `1 - share` as parts, and `share` as results to each of the other peers.
+    """
+    return max((1 + (len(rates) - 2) * share) / rate for share, rate in zip(shares, rates, strict=True))
 
 
-def test_known_shares() -> None:
-    assert of_all([100, 100, 60, 60]) == pytest.approx([0.4375, 0.4375, 0.0625, 0.0625])
-    assert of_all([100, 100, 100, 20]) == pytest.approx([1 / 3, 1 / 3, 1 / 3, 0.0])
-    assert of_all([100, 100, 100, 100]) == [0.25] * 4
-    assert of_all([100, 90, 100, 95]) == [0.25] * 4, "what differs by the noise of measuring is equal"
-    assert of_all([0, 0, 0]) == pytest.approx([1 / 3] * 3)
-    assert of_all([100, 10]) == [0.5, 0.5], "with two peers the split makes no difference"
-    fast = MAX_RATE_BPS // MBIT
-    assert of_all([fast, 5 * fast, 40 * fast]) == pytest.approx([1 / 3] * 3)
+def test_faster_peers_own_more_so_that_all_finish_together() -> None:
+    assert shares_for([100, 100, 60, 60]) == pytest.approx([0.4375, 0.4375, 0.0625, 0.0625])
+
+
+def test_peer_that_is_the_slowest_even_without_chunks_owns_none() -> None:
+    assert shares_for([100, 100, 100, 20]) == pytest.approx([1 / 3, 1 / 3, 1 / 3, 0.0])
+
+
+@pytest.mark.parametrize(
+    "rates_mbit",
+    [
+        pytest.param([100, 100, 100, 100], id="equal rates"),
+        pytest.param([100, 90, 100, 95], id="within the noise of measuring"),
+        pytest.param([UNKNOWN_RATE] * 3, id="unknown rates"),
+        pytest.param([100, 10], id="two peers send the same whatever the split"),
+        pytest.param([MAX_RATE_MBIT, 5 * MAX_RATE_MBIT, 40 * MAX_RATE_MBIT], id="above the highest rate that counts"),
+    ],
+)
+def test_shares_are_equal(rates_mbit: list[int]) -> None:
+    assert shares_for(rates_mbit) == [1 / len(rates_mbit)] * len(rates_mbit)
 
 
 def test_unknown_rate_counts_as_the_median_of_the_known_rates() -> None:
-    assert of_all([100, 100, 60, 60, 0]) == of_all([100, 100, 60, 60, 60])
+    assert shares_for([100, 100, 60, 60, UNKNOWN_RATE]) == shares_for([100, 100, 60, 60, 60])
 
 
 @settings(max_examples=example_count(300))
 @given(rates=st.lists(st.integers(1, 1000), min_size=3, max_size=64))
 def test_shares_are_never_worse_than_an_equal_split(rates: list[int]) -> None:
-    part = of_all(rates)
-    equal = [1 / len(rates)] * len(rates)
-    assert sum(part) == pytest.approx(1)
-    assert min(part) >= 0
-    assert longest_s(rates, part) <= longest_s(rates, equal) * (1 + 1e-9)
+    shares = shares_for(rates)
+
+    equal_shares = [1 / len(rates)] * len(rates)
+    assert sum(shares) == pytest.approx(1)
+    assert min(shares) >= 0
+    assert longest_upload(rates, shares) <= longest_upload(rates, equal_shares) * (1 + 1e-9)
 
 
 @settings(max_examples=example_count(150))
 @given(rates=st.lists(st.integers(1, 1000), min_size=3, max_size=16), data=st.data())
 def test_moving_chunks_between_owners_never_improves_the_split(rates: list[int], data: st.DataObject) -> None:
-    """The shares minimise the longest time: moving any amount from one owner to another makes nothing faster."""
-    assume(max(rates) * 100 > min(rates) * 115)
-    part = of_all(rates)
-    giver, taker = data.draw(st.lists(st.integers(0, len(rates) - 1), min_size=2, max_size=2, unique=True))
-    moved = part[giver] * data.draw(st.floats(0, 1))
-    other = list(part)
-    other[giver], other[taker] = part[giver] - moved, part[taker] + moved
-    assert longest_s(rates, part) <= longest_s(rates, other) * (1 + 1e-9)
+    assume(max(rates) * 100 > min(rates) * 115)  # rates within 15 % count as equal
+    shares = shares_for(rates)
+    source, target = data.draw(st.lists(st.integers(0, len(rates) - 1), min_size=2, max_size=2, unique=True))
+    amount = shares[source] * data.draw(st.floats(0, 1))
+
+    moved_shares = list(shares)
+    moved_shares[source] -= amount
+    moved_shares[target] += amount
+
+    assert longest_upload(rates, shares) <= longest_upload(rates, moved_shares) * (1 + 1e-9)
 
 
 @settings(max_examples=example_count(200))
 @given(weights=st.lists(st.integers(0, 2**40), min_size=1, max_size=20).filter(any), turns=st.integers(1, 300))
 def test_interleaved_turns_match_the_weights_within_one_and_are_evenly_spread(weights: list[int], turns: int) -> None:
     sequence = interleave(weights, turns)
-    total = sum(weights)
-    counts = Counter(sequence)
+
+    turns_by_index = Counter(sequence)
     assert len(sequence) == turns
-    assert not any(weights[index] == 0 for index in counts)
+    assert not any(weights[index] == 0 for index in turns_by_index)
     for index, weight in enumerate(weights):
-        due = turns * weight  # in parts of the total; one that comes out even may get a turn more
-        assert due - total < counts[index] * total <= due + total
-        if counts[index] > 1:
+        fair_turns = Fraction(turns * weight, sum(weights))
+        assert fair_turns - 1 < turns_by_index[index] <= fair_turns + 1
+        if turns_by_index[index] > 1:
             # Between two turns of an index lies its fair gap, and at most one turn more for every index.
-            places = [place for place, who in enumerate(sequence) if who == index]
-            gaps = [later - earlier for earlier, later in itertools.pairwise(places)]
-            assert max(gaps) <= turns / counts[index] + len(counts)
+            positions = [position for position, chosen in enumerate(sequence) if chosen == index]
+            gaps = [later - earlier for earlier, later in itertools.pairwise(positions)]
+            assert max(gaps) <= turns / turns_by_index[index] + len(turns_by_index)
 
 
 def test_owners_with_unequal_rates_own_their_computed_shares() -> None:
-    plan = ReducePlan(roster_in_regions(["eu"] * 4, rates_bps=[100 * MBIT, 100 * MBIT, 60 * MBIT, 60 * MBIT]), 64, 2)
-    owned = Counter(plan.owner(plan.root, chunk, set()) for chunk in range(64))
-    assert owned == {0: 28, 1: 28, 2: 4, 3: 4}
+    plan = ReducePlan(roster_in_regions(["eu"] * 4, rates_bps=UNEQUAL_RATES_BPS), chunks=64, levels=2)
+
+    chunks_by_owner = Counter(root_owner(plan, chunk) for chunk in range(64))
+
+    assert chunks_by_owner == {0: 28, 1: 28, 2: 4, 3: 4}  # 0.4375 and 0.0625 of 64
 
 
 def test_owners_take_turns_from_round_to_round() -> None:
     """With fewer chunks than peers, a peer without a chunk gets one in a later round."""
-    firsts = {
-        plan.owner(plan.root, 0, set())
-        for plan in (ReducePlan(roster_in_regions(["eu"] * 3, number=n), 3, 2) for n in (1, 2, 3))
-    }
-    assert firsts == {0, 1, 2}
+    plans = [ReducePlan(roster_in_regions(["eu"] * 3, number=number), chunks=3, levels=2) for number in (1, 2, 3)]
+
+    assert {root_owner(plan, chunk=0) for plan in plans} == {0, 1, 2}
 
 
-def test_lane_rates_make_all_links_of_unequal_owners_finish_together() -> None:
-    rates_bps = [100 * MBIT, 100 * MBIT, 60 * MBIT, 60 * MBIT]
-    plan = ReducePlan(roster_in_regions(["eu"] * 4, rates_bps=rates_bps), 1600, 1)
-    owned = Counter(plan.root.first_owners)
-    for participant, rate_bps in enumerate(rates_bps):
-        parts = sum(plan.lane_rate_bps(participant, owned[other]) or 0 for other in range(4) if other != participant)
-        results = 3 * (plan.lane_rate_bps(participant, owned[participant]) or 0)
-        assert parts + results == pytest.approx(rate_bps, rel=0.01)  # pyright: ignore[reportUnknownMemberType]
+def test_planned_rates_of_a_peers_streams_add_up_to_its_link_rate() -> None:
+    plan = ReducePlan(roster_in_regions(["eu"] * 4, rates_bps=UNEQUAL_RATES_BPS), chunks=1600, levels=1)
+    chunks_by_owner = Counter(plan.root.first_owners)
+
+    for peer, link_bps in enumerate(UNEQUAL_RATES_BPS):
+        others = set(range(4)) - {peer}
+        parts_bps = sum(plan.lane_rate_bps(peer, chunks_by_owner[other]) or 0 for other in others)
+        results_bps = len(others) * (plan.lane_rate_bps(peer, chunks_by_owner[peer]) or 0)
+        assert parts_bps + results_bps == pytest.approx(link_bps, rel=0.01)  # pyright: ignore[reportUnknownMemberType]
 
 
-@pytest.mark.parametrize("rates_bps", [(), (100 * MBIT, 100 * MBIT, 90 * MBIT)])
-def test_lanes_of_equal_owners_are_not_limited(rates_bps: tuple[int, ...]) -> None:
-    plan = ReducePlan(roster_in_regions(["eu"] * 3, rates_bps=rates_bps), 100, 1)
-    assert plan.lane_rate_bps(0, 33) is None
+@pytest.mark.parametrize("rates_bps", [(), (100 * MBIT, 100 * MBIT, 90 * MBIT)], ids=["unknown", "nearly equal"])
+def test_streams_of_equal_owners_are_not_limited(rates_bps: tuple[int, ...]) -> None:
+    plan = ReducePlan(roster_in_regions(["eu"] * 3, rates_bps=rates_bps), chunks=100, levels=1)
+
+    assert plan.lane_rate_bps(index=0, chunks=33) is None
 
 
 def test_links_above_a_gigabit_count_only_if_the_charter_says_so() -> None:
     roster = roster_in_regions(["eu"] * 4, rates_bps=[10_000 * MBIT, 10_000 * MBIT, 1000 * MBIT, 1000 * MBIT])
-    assert ReducePlan(roster, 64, 2).root.owned == dict.fromkeys(range(4), 16)
-    assert ReducePlan(roster, 64, 2, fastest_bps=10_000 * MBIT).root.owned == {0: 32, 1: 32}
+
+    assert ReducePlan(roster, chunks=64, levels=2).root.owned == {0: 16, 1: 16, 2: 16, 3: 16}
+    assert ReducePlan(roster, chunks=64, levels=2, fastest_bps=10_000 * MBIT).root.owned == {0: 32, 1: 32}

@@ -1,6 +1,10 @@
-"""No sender can change another's share of the result: its own numbers enter with its own weight."""
+"""Tests that a sender can move a chunk's mean only by its own part, times its own weight, whatever it sends."""
+
+from collections.abc import Sequence
+from contextlib import suppress
 
 import numpy as np
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -10,74 +14,77 @@ from tests.long import example_count
 from tests.unit.round.hand_reduction import RUN, roster_with_weights
 
 PEERS = 4
+ROGUE = PEERS - 1
 CHUNK = 0
 LENGTH = RUN.grid.length(CHUNK)
+MAX_RMS = RUN.charter.reduce.max_rms
+WEIGHTS = st.lists(st.integers(1, 1000), min_size=PEERS, max_size=PEERS)
 
 
-def part(seed: int, scale: float = 1.0) -> np.ndarray:
-    return (scale * np.random.default_rng(seed).standard_normal(LENGTH)).astype(np.float32)
+def encoded_part(seed: int, scale: float = 1.0) -> bytes:
+    return RUN.codec.encode((scale * np.random.default_rng(seed).standard_normal(LENGTH)).astype(np.float32))
 
 
-def mean_of(
-    weights: tuple[int, ...], honest: list[np.ndarray], rogue: list[tuple[frozenset[int], bytes]]
-) -> np.ndarray:
-    """Return the mean when the last participant sends every frame of `rogue`, interleaved with the honest parts."""
+def mean_with_rogue(weights: Sequence[int], rogue_messages: Sequence[bytes], seed: int) -> np.ndarray:
+    """Return the mean when the last peer's messages arrive interleaved with one part from each honest peer."""
+    honest_peers = PEERS - 1
     open_sums = OpenSums(RUN, roster_with_weights(weights))
-    for participant, x_n in enumerate(honest):
-        for participants, data in rogue[participant :: len(honest)]:
-            try:
-                open_sums.add(CHUNK, participants, data)
-            except ProtocolError:
-                continue
-        open_sums.add(CHUNK, {participant}, RUN.codec.encode(x_n))
-    return open_sums.take(CHUNK, 0, goes_up=False).values_n.astype(np.float64)
+    for sender in range(honest_peers):
+        for data in rogue_messages[sender::honest_peers]:
+            with suppress(ProtocolError):
+                open_sums.add(CHUNK, {ROGUE}, data)
+        open_sums.add(CHUNK, {sender}, encoded_part(seed + sender))
+    return open_sums.take(CHUNK, own_index=0, goes_up=False).values_n.astype(np.float64)
 
 
 @settings(max_examples=example_count(60))
-@given(
-    weights=st.tuples(*[st.integers(1, 1000)] * PEERS),
-    scales=st.tuples(st.floats(0, 9), st.floats(0, 9)),
-    seed=st.integers(0, 100),
-)
+@given(weights=WEIGHTS, scale=st.floats(0, 9), other_scale=st.floats(0, 9), seed=st.integers(0, 100))
 def test_senders_part_enters_the_mean_only_with_its_own_weight(
-    weights: tuple[int, ...], scales: tuple[float, float], seed: int
+    weights: list[int], scale: float, other_scale: float, seed: int
 ) -> None:
-    honest = [part(seed + n) for n in range(PEERS - 1)]
-    me = frozenset({PEERS - 1})
-    sent = [RUN.codec.encode(part(seed + 50, scale)) for scale in scales]
-    means = [mean_of(weights, honest, [(me, data)]) for data in sent]
-    share = weights[-1] / sum(weights)
-    moved = share * (RUN.codec.decode(sent[0], LENGTH).astype(np.float64) - RUN.codec.decode(sent[1], LENGTH))
-    assert np.abs(means[0] - means[1] - moved).max() < 1e-4
-    bound = share * 2 * 1.05 * RUN.charter.reduce.max_rms
-    assert np.sqrt(np.mean((means[0] - means[1]) ** 2)) <= bound
+    part = encoded_part(seed + 50, scale)
+    other_part = encoded_part(seed + 50, other_scale)
+
+    mean_change_n = mean_with_rogue(weights, [part], seed) - mean_with_rogue(weights, [other_part], seed)
+
+    share = weights[ROGUE] / sum(weights)
+    part_change_n = RUN.codec.decode(part, LENGTH).astype(np.float64) - RUN.codec.decode(other_part, LENGTH)
+    assert np.abs(mean_change_n - share * part_change_n).max() < 1e-4
+    # Two valid parts differ by at most twice the charter's limit, plus 5 % for rounding.
+    assert np.sqrt(np.mean(mean_change_n**2)) <= share * 2 * 1.05 * MAX_RMS
 
 
 @settings(max_examples=example_count(60))
 @given(
-    weights=st.tuples(*[st.integers(1, 1000)] * PEERS),
-    junk=st.lists(st.binary(max_size=40) | st.integers(0, 5).map(lambda seed: RUN.codec.encode(part(seed)))),
+    weights=WEIGHTS,
+    further_messages=st.lists(st.binary(max_size=40) | st.integers(0, 5).map(encoded_part)),
     seed=st.integers(0, 100),
 )
-def test_further_frames_of_a_sender_do_not_change_the_mean(
-    weights: tuple[int, ...], junk: list[bytes], seed: int
+def test_further_messages_of_a_sender_do_not_change_the_mean(
+    weights: list[int], further_messages: list[bytes], seed: int
 ) -> None:
-    honest = [part(seed + n) for n in range(PEERS - 1)]
-    me = frozenset({PEERS - 1})
-    first = (me, RUN.codec.encode(part(seed + 50)))
-    alone = mean_of(weights, honest, [first])
-    assert np.abs(alone - mean_of(weights, honest, [first, *((me, data) for data in junk)])).max() < 1e-6
+    first_part = encoded_part(seed + 50)
+
+    mean_n = mean_with_rogue(weights, [first_part, *further_messages], seed)
+
+    assert np.abs(mean_n - mean_with_rogue(weights, [first_part], seed)).max() < 1e-6
 
 
-def test_a_part_above_the_norm_bound_is_refused_and_one_within_it_is_not() -> None:
-    largest = RUN.charter.reduce.max_rms
-    for factor, is_refused in ((0.99, False), (1.0, False), (1.1, True), (100.0, True)):
-        open_sums = OpenSums(RUN, roster_with_weights((1, 1)))
-        data = RUN.codec.encode(np.full(LENGTH, factor * largest, np.float32))
-        try:
-            assert open_sums.add(CHUNK, {1}, data)
-            assert not is_refused
-        except ProtocolError as error:
-            assert is_refused
-            assert "norm bound" in str(error)
-        assert open_sums.take(CHUNK, 0, goes_up=False).counted == (frozenset() if is_refused else {1})
+@pytest.mark.parametrize("factor", [0.99, 1.0])
+def test_a_part_within_the_norm_bound_is_counted(factor: float) -> None:
+    open_sums = OpenSums(RUN, roster_with_weights((1, 1)))
+    data = RUN.codec.encode(np.full(LENGTH, factor * MAX_RMS, np.float32))
+
+    assert open_sums.add(CHUNK, {1}, data)
+    assert open_sums.take(CHUNK, own_index=0, goes_up=False).counted == {1}
+
+
+@pytest.mark.parametrize("factor", [1.1, 100.0])
+def test_a_part_above_the_norm_bound_is_refused(factor: float) -> None:
+    open_sums = OpenSums(RUN, roster_with_weights((1, 1)))
+    data = RUN.codec.encode(np.full(LENGTH, factor * MAX_RMS, np.float32))
+
+    with pytest.raises(ProtocolError, match="norm bound"):
+        open_sums.add(CHUNK, {1}, data)
+
+    assert not open_sums.take(CHUNK, own_index=0, goes_up=False).counted

@@ -1,4 +1,8 @@
-"""The acceptor's rules across rounds and terms. A new term begins whenever the founders restart the run."""
+"""Tests of the Paxos acceptor's rules across rounds and terms.
+
+A new term begins whenever the founders restart the run, possibly from an earlier round. An acceptor remembers only its
+newest round and the one before. `promise` and `accept` return its new state, or None if it refuses.
+"""
 
 from benchmarks.memory_network import run_virtual
 from swarm.identity.peer_id import PeerId
@@ -14,17 +18,17 @@ SECOND_TERM = Ballot(attempt=1, leader=LEADER, term=1)
 def test_earlier_term_gets_no_promise_even_in_a_later_round() -> None:
     state = AcceptorState(round=5, promised=SECOND_TERM)
 
-    assert promise(state, 6, FIRST_TERM) is None
+    assert promise(state, round_number=6, ballot=FIRST_TERM) is None
 
 
 def test_later_term_gets_a_promise_even_in_a_forgotten_round() -> None:
     state = AcceptorState(round=9, promised=FIRST_TERM)
 
-    assert promise(state, 2, SECOND_TERM) == AcceptorState(round=2, promised=SECOND_TERM)
+    assert promise(state, round_number=2, ballot=SECOND_TERM) == AcceptorState(round=2, promised=SECOND_TERM)
 
 
 def test_previous_round_still_gets_a_vote() -> None:
-    state = accept(AcceptorState(round=8, promised=FIRST_TERM), 7, FIRST_TERM, b"value")
+    state = accept(AcceptorState(round=8, promised=FIRST_TERM), round_number=7, ballot=FIRST_TERM, value=b"value")
 
     assert state is not None
     assert state.accepted_in(7) == Accepted(FIRST_TERM, b"value")
@@ -32,7 +36,9 @@ def test_previous_round_still_gets_a_vote() -> None:
 
 
 def test_round_before_the_previous_one_gets_no_promise() -> None:
-    assert promise(AcceptorState(round=8, promised=FIRST_TERM), 6, FIRST_TERM) is None
+    state = AcceptorState(round=8, promised=FIRST_TERM)
+
+    assert promise(state, round_number=6, ballot=FIRST_TERM) is None
 
 
 def test_restart_durably_forgets_earlier_votes_and_refuses_the_earlier_term() -> None:

@@ -1,4 +1,8 @@
-"""Tests of the all-reduce's time limit, which depends on the plan's traffic and on the rates reported in joins."""
+"""Tests of the all-reduce's time limit, which depends on the plan's traffic and on what peers report when they join.
+
+Each peer reports its link rate, and a time limit that it has learnt from earlier rounds. A charter may also name the
+slowest link that it allows for, 10 Mbit/s in `MEASURED_DEADLINES`. A vector is the size of one update.
+"""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -6,6 +10,7 @@ from dataclasses import replace
 import msgspec
 import pytest
 
+from swarm.chain.roster import Roster
 from swarm.chain.run import Run
 from swarm.charter.manifest import MEASURED_DEADLINES, Deadlines
 from swarm.reduce.plan import ReducePlan
@@ -14,8 +19,8 @@ from tests.simulation import make_charter
 from tests.unit.reduce.rosters import MBIT, roster_in_regions
 
 PEERS = 4
-VECTORS = 1.5
-"""The number of vectors that cross each link, in each direction, among four equal peers."""
+VECTORS_PER_LINK = 1.5
+"""Each of four equal peers sends three quarters of its update, and its own quarter of the results to three others."""
 
 
 def run_with(deadlines: Deadlines) -> Run:
@@ -23,62 +28,76 @@ def run_with(deadlines: Deadlines) -> Run:
     return Run(msgspec.structs.replace(charter, deadlines=deadlines))
 
 
-MEASURED = run_with(MEASURED_DEADLINES)
+RUN = run_with(MEASURED_DEADLINES)
+SLOWEST_LINK_LIMIT_S = HEADROOM * VECTORS_PER_LINK * RUN.vector_transfer_s
 
 
-def limit_s(run: Run, learnt_s: float, rates_bps: Sequence[int] = ()) -> float:
+def time_limit_s(run: Run, *, learnt_s: float, rates_bps: Sequence[int] = ()) -> float:
     roster = roster_in_regions(["eu"] * PEERS, rates_bps=rates_bps)
-    roster = replace(
-        roster, participants=tuple(replace(participant, reduce_s=learnt_s) for participant in roster.participants)
-    )
-    return reduce_limit_s(run, roster, ReducePlan(roster, run.grid.chunks, 2))
+    participants = tuple(replace(participant, reduce_s=learnt_s) for participant in roster.participants)
+    roster = replace(roster, participants=participants)
+    return reduce_limit_s(run, roster, ReducePlan(roster, run.grid.chunks, levels=2))
 
 
 @pytest.mark.parametrize(
-    ("regions", "undialable", "rates", "least_members"),
+    ("roster", "min_members"),
     [
-        (("eu",) * 5, frozenset[int](), (), 1),
-        (("eu",) * 4, frozenset({1}), (), 1),
-        (("eu",) * 4, frozenset[int](), (100, 100, 60, 60), 1),
-        (("eu",) * 3 + ("asia",) * 4, frozenset[int](), (), 1),
-        (("eu",) * 3 + ("asia",) * 3 + ("us",) * 4, frozenset({0}), (), 1),
-        (("eu",) * 3 + ("asia",) * 2, frozenset[int](), (), 3),
+        pytest.param(roster_in_regions(["eu"] * 5), 1, id="equal peers"),
+        pytest.param(roster_in_regions(["eu"] * 4, undialable=frozenset({1})), 1, id="undialable peer"),
+        pytest.param(
+            roster_in_regions(["eu"] * 4, rates_bps=[100 * MBIT] * 2 + [60 * MBIT] * 2), 1, id="unequal rates"
+        ),
+        pytest.param(roster_in_regions(["eu"] * 3 + ["asia"] * 4), 1, id="two regions"),
+        pytest.param(
+            roster_in_regions(["eu"] * 3 + ["asia"] * 3 + ["us"] * 4, undialable=frozenset({0})), 1, id="three regions"
+        ),
+        pytest.param(roster_in_regions(["eu"] * 3 + ["asia"] * 2), 3, id="region too small to export its mean"),
     ],
 )
-def test_plan_predicts_the_traffic_of_each_link(
-    regions: tuple[str, ...], undialable: frozenset[int], rates: tuple[int, ...], least_members: int
-) -> None:
-    """Counted part by part: each goes up once, and its result comes back the same way."""
+def test_plan_predicts_the_traffic_of_each_link(roster: Roster, min_members: int) -> None:
     chunks = 840
-    roster = roster_in_regions(regions, undialable=undialable, rates_bps=[rate * MBIT for rate in rates])
-    plan = ReducePlan(roster, chunks, 2, least_members)
-    passed = [0] * len(regions)
-    for participant in range(len(regions)):
+    plan = ReducePlan(roster, chunks, levels=2, min_members=min_members)
+    peers = range(len(roster.participants))
+
+    # Each chunk goes up once, and its result comes back the same way.
+    sent_chunks = [0] * len(peers)
+    for sender in peers:
         for chunk in range(chunks):
-            above = plan.upstream(participant, chunk, frozenset())
-            if above is not None:
-                passed[participant] += 1
-                passed[above] += 1
-    for participant, count in enumerate(passed):
-        assert plan.vectors_through(participant) == pytest.approx(count / chunks, rel=0.05)
+            receiver = plan.upstream(sender, chunk, failed=frozenset())
+            if receiver is not None:
+                sent_chunks[sender] += 1
+                sent_chunks[receiver] += 1
+
+    for peer in peers:
+        assert plan.vectors_through(peer) == pytest.approx(sent_chunks[peer] / chunks, rel=0.05)
 
 
 def test_only_observed_durations_count_if_the_charter_names_no_slowest_link() -> None:
     run = run_with(Deadlines())
-    assert [limit_s(run, learnt_s, [MBIT] * PEERS) for learnt_s in (0.1, 7.0, 1e9)] == [2.0, 7.0, 60.0]
+    slow_links = [MBIT] * PEERS
+
+    assert time_limit_s(run, learnt_s=0.1, rates_bps=slow_links) == 2.0  # the default floor
+    assert time_limit_s(run, learnt_s=7.0, rates_bps=slow_links) == 7.0
+    assert time_limit_s(run, learnt_s=1e9, rates_bps=slow_links) == 60.0  # the default ceiling
     assert scaled_deadlines(run, Phase.VOTE) is run.charter.deadlines
 
 
 def test_links_that_nobody_has_measured_count_as_the_slowest() -> None:
-    assert limit_s(MEASURED, 0.1) == pytest.approx(HEADROOM * VECTORS * MEASURED.vector_transfer_s)
+    assert time_limit_s(RUN, learnt_s=0.1) == pytest.approx(SLOWEST_LINK_LIMIT_S)
 
 
 def test_observed_duration_is_used_if_it_suffices_for_the_traffic() -> None:
-    needed_s = HEADROOM * VECTORS * MEASURED.vector_transfer_s / 10
-    limits_s = [limit_s(MEASURED, learnt_s, [100 * MBIT] * PEERS) for learnt_s in (0.1, 2 * needed_s)]
-    assert limits_s == pytest.approx([needed_s, 2 * needed_s])
+    ten_times_faster_links = [100 * MBIT] * PEERS
+    needed_s = SLOWEST_LINK_LIMIT_S / 10
+
+    assert time_limit_s(RUN, learnt_s=0.1, rates_bps=ten_times_faster_links) == pytest.approx(needed_s)
+    assert time_limit_s(RUN, learnt_s=2 * needed_s, rates_bps=ten_times_faster_links) == pytest.approx(2 * needed_s)
 
 
 def test_no_claim_extends_the_deadline_beyond_what_the_slowest_link_needs() -> None:
-    longest_s = MEASURED.charter.deadlines.ceiling_s + HEADROOM * 2 * MEASURED.vector_transfer_s
-    assert limit_s(MEASURED, 1e9, [1, 100 * MBIT, 100 * MBIT, 100 * MBIT]) <= longest_s
+    absurd_rates_bps = [1, 100 * MBIT, 100 * MBIT, 100 * MBIT]
+
+    limit_s = time_limit_s(RUN, learnt_s=1e9, rates_bps=absurd_rates_bps)
+
+    # With equal shares, no link carries more than two vectors.
+    assert limit_s <= RUN.charter.deadlines.ceiling_s + HEADROOM * 2 * RUN.vector_transfer_s

@@ -1,5 +1,11 @@
-"""Tests of roster formation: when a roster closes, which peer leads an attempt, and how long each wait lasts."""
+"""Tests of roster formation: when a roster closes, which peer leads an attempt, and how long each wait lasts.
 
+A ballot names an attempt and its leader. A witness is a voter without a model. A phase's deadline is the median of its
+observed durations plus `mad_factor` times their median absolute deviation, which counts as at least a quarter of the
+median.
+"""
+
+from collections.abc import Iterable
 from statistics import median
 
 import pytest
@@ -13,13 +19,13 @@ from swarm.round.deadlines import AdaptiveDeadlines, Phase, deadline_s
 from swarm.round.forming import may_close
 
 RULE = Deadlines(floor_s=2.0, ceiling_s=60.0, mad_factor=6.0)
-NAMES = [PeerId(name) for name in "abcdefg"]
-crowds = st.frozensets(st.sampled_from(NAMES))
-seconds = st.floats(0.0, 1e6)
+PEERS = [PeerId(name) for name in "abcdefg"]
+PEER_SETS = st.frozensets(st.sampled_from(PEERS))
+DURATIONS_S = st.floats(0.0, 1e6)
 
 
-@given(joined=crowds, expected=crowds, has_quorum=st.booleans(), waited_s=seconds, limit_s=seconds)
-def test_a_roster_never_closes_without_a_quorum(
+@given(joined=PEER_SETS, expected=PEER_SETS, has_quorum=st.booleans(), waited_s=DURATIONS_S, limit_s=DURATIONS_S)
+def test_a_roster_closes_with_a_quorum_once_all_have_joined_or_the_time_is_up(
     joined: frozenset[PeerId],
     expected: frozenset[PeerId],
     has_quorum: bool,
@@ -27,6 +33,7 @@ def test_a_roster_never_closes_without_a_quorum(
     limit_s: float,
 ) -> None:
     closes = may_close(joined=joined, has_quorum=has_quorum, expected=expected, waited_s=waited_s, limit_s=limit_s)
+
     if not has_quorum:
         assert not closes
     elif expected <= joined or waited_s >= limit_s:
@@ -35,64 +42,81 @@ def test_a_roster_never_closes_without_a_quorum(
         assert not closes
 
 
-def voter_set(*names: PeerId, undialable: frozenset[PeerId] = frozenset()) -> VoterSet:
-    return VoterSet(frozenset(names), frozenset({PeerId("witness")}), undialable)
+def make_voter_set(peers: Iterable[PeerId], undialable: Iterable[PeerId] = ()) -> VoterSet:
+    return VoterSet(frozenset(peers), witnesses=frozenset({PeerId("witness")}), undialable=frozenset(undialable))
+
+
+def leaders_by_attempt(voter_set: VoterSet, run_id: str = "run", round_number: int = 5) -> list[PeerId]:
+    return [voter_set.ballot(run_id, round_number, attempt).leader for attempt in range(1, 60)]
 
 
 def test_leadership_rotates_between_attempts_and_skips_witnesses() -> None:
-    leaders = [voter_set(*NAMES).ballot("run", 5, attempt).leader for attempt in range(1, 60)]
-    assert set(leaders) == set(NAMES)
-    assert [voter_set(*reversed(NAMES)).ballot("run", 5, attempt).leader for attempt in range(1, 60)] == leaders
-    assert [voter_set(*NAMES).ballot("run", 6, attempt).leader for attempt in range(1, 60)] != leaders
-    assert [voter_set(*NAMES).ballot("nur", 5, attempt).leader for attempt in range(1, 60)] != leaders
+    assert set(leaders_by_attempt(make_voter_set(PEERS))) == set(PEERS)
+
+
+def test_order_of_leaders_depends_on_the_run_and_the_round_but_not_on_the_order_of_peers() -> None:
+    leaders = leaders_by_attempt(make_voter_set(PEERS))
+
+    assert leaders_by_attempt(make_voter_set(reversed(PEERS))) == leaders
+    assert leaders_by_attempt(make_voter_set(PEERS), round_number=6) != leaders
+    assert leaders_by_attempt(make_voter_set(PEERS), run_id="another run") != leaders
 
 
 def test_dialable_peers_are_preferred_as_leaders() -> None:
-    some = voter_set(*NAMES, undialable=frozenset(NAMES[1:]))
-    assert {some.ballot("run", 1, attempt).leader for attempt in range(1, 40)} == {NAMES[0]}
-    none = voter_set(*NAMES[:2], undialable=frozenset(NAMES[:2]))
-    assert none.ballot("run", 1, 1).leader in NAMES[:2]
+    voter_set = make_voter_set(PEERS, undialable=PEERS[1:])
+
+    assert set(leaders_by_attempt(voter_set, round_number=1)) == {PEERS[0]}
+
+
+def test_undialable_peer_leads_if_there_is_no_other() -> None:
+    voter_set = make_voter_set(PEERS[:2], undialable=PEERS[:2])
+
+    assert voter_set.ballot("run", round_number=1, attempt=1).leader in PEERS[:2]
 
 
 def test_ballots_order_by_attempt_first() -> None:
-    ballots = [voter_set(*NAMES).ballot("run", 1, attempt) for attempt in range(1, 30)]
+    ballots = [make_voter_set(PEERS).ballot("run", round_number=1, attempt=attempt) for attempt in range(1, 30)]
+
     assert ballots == sorted(ballots)
 
 
-@given(observed=st.lists(st.floats(0.0, 1e4), min_size=1, max_size=40))
-def test_a_deadline_is_median_plus_deviations_within_the_charters_bounds(observed: list[float]) -> None:
-    limit = deadline_s(observed, RULE)
-    middle = median(observed)
-    deviation = median(abs(value - middle) for value in observed)
-    wanted = middle + 6.0 * max(deviation, middle / 4)  # equal observations say little about the next
-    assert limit == min(max(wanted, 2.0), 60.0)
+@given(observed_s=st.lists(st.floats(0.0, 1e4), min_size=1, max_size=40))
+def test_a_deadline_is_median_plus_deviations_within_the_charters_bounds(observed_s: list[float]) -> None:
+    median_s = median(observed_s)
+    deviation_s = median(abs(duration_s - median_s) for duration_s in observed_s)
+    unbounded_s = median_s + RULE.mad_factor * max(deviation_s, median_s / 4)
+
+    assert deadline_s(observed_s, RULE) == min(max(unbounded_s, RULE.floor_s), RULE.ceiling_s)
 
 
 def test_deadline_without_observations_is_the_guess_or_the_ceiling() -> None:
-    assert deadline_s([], RULE) == 60.0
-    assert deadline_s([], RULE, 5.0) == 5.0
-    assert deadline_s([], RULE, 500.0) == 60.0
+    assert deadline_s([], RULE) == RULE.ceiling_s
+    assert deadline_s([], RULE, first_guess_s=5.0) == 5.0
+    assert deadline_s([], RULE, first_guess_s=500.0) == RULE.ceiling_s
 
 
 def test_phases_have_separate_deadlines_and_old_observations_fade() -> None:
     deadlines = AdaptiveDeadlines()
-    for _ in range(40):
-        deadlines.observe(Phase.REDUCE, 50.0)
-    for _ in range(32):
-        deadlines.observe(Phase.REDUCE, 3.0)
-    assert deadlines.limit_s(Phase.REDUCE, 1, RULE) == 7.5
-    assert deadlines.limit_s(Phase.JOIN, 1, RULE) == 60.0
+
+    for duration_s in [50.0] * 40 + [3.0] * 32:
+        deadlines.observe(Phase.REDUCE, duration_s)
+
+    assert deadlines.limit_s(Phase.REDUCE, attempt=1, rule=RULE) == 3.0 + RULE.mad_factor * 3.0 / 4
+    assert deadlines.limit_s(Phase.JOIN, attempt=1, rule=RULE) == RULE.ceiling_s
 
 
-def test_failed_attempts_wait_longer_up_to_the_ceiling() -> None:
+def test_each_failed_attempt_waits_half_as_long_again_up_to_the_ceiling() -> None:
     deadlines = AdaptiveDeadlines()
-    deadlines.observe(Phase.VOTE, 1.0)
-    limits = [deadlines.limit_s(Phase.VOTE, attempt, RULE) for attempt in range(1, 12)]
-    assert limits[:3] == [2.5, 3.75, 5.625]
-    assert limits == sorted(limits)
-    assert limits[-1] == 60.0
+    deadlines.observe(Phase.VOTE, seconds=1.0)
+    first_limit_s = 1.0 + RULE.mad_factor / 4
+
+    limits_s = [deadlines.limit_s(Phase.VOTE, attempt, RULE) for attempt in range(1, 12)]
+
+    assert limits_s[:3] == [first_limit_s, first_limit_s * 1.5, first_limit_s * 1.5**2]
+    assert limits_s == sorted(limits_s)
+    assert limits_s[-1] == RULE.ceiling_s
 
 
 @pytest.mark.parametrize("attempt", [1_000, 2_000, 2**40])
 def test_hours_of_failed_attempts_still_have_a_deadline(attempt: int) -> None:
-    assert AdaptiveDeadlines().limit_s(Phase.JOIN, attempt, RULE) == 60.0
+    assert AdaptiveDeadlines().limit_s(Phase.JOIN, attempt, RULE) == RULE.ceiling_s

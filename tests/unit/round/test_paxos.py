@@ -1,11 +1,15 @@
-"""Safety of the Paxos acceptor: whatever the network does and whoever crashes, a round never chooses two values.
+"""Tests that a round never chooses two values, whatever the network does and whoever crashes.
 
-Peers are acceptors and may lead. Messages are reordered, dropped and duplicated. A crash loses everything except what
-the acceptor made durable, and may happen between a write and the message that it allows. A leader that restarts may
-lead the same ballot again. A value counts as chosen as soon as a quorum has it on disk, even if no peer knows that.
+The tests run the real acceptor functions in a small model of Paxos. A leader begins an attempt under a ballot. Peers
+join it, which promises to refuse lower ballots and reports their latest vote. With a quorum of joins, the leader
+proposes the value of the highest reported vote, or a new one. A value is chosen once a quorum has a vote for it in
+one ballot on disk, even if no peer knows that.
 
-Quorums count the vote weights of members, so some peers in the model belong to the same member. A value may also be the
-rejection of a candidate, depending on the quality votes that reached its leader before it proposed.
+Messages are reordered, dropped and duplicated. A crash loses everything except what the acceptor made durable, and may
+happen between a write and the message that it allows. A leader that restarts may lead the same ballot again.
+
+Quorums count members, so some peers in the model belong to the same member. A new value either commits a new model or
+rejects it, depending on the peers' opinions of its quality that have reached the leader.
 
 Two drivers run the same model: a stateful machine, which shrinks the failures that it finds, and seeded random walks,
 which explore further.
@@ -13,7 +17,7 @@ which explore further.
 
 import random
 from collections.abc import Collection, Sequence, Set
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 import pytest
 from hypothesis import settings
@@ -27,283 +31,317 @@ from swarm.round.acceptor import AcceptorState, accept, highest, may_be_decided,
 from tests.long import example_count
 
 ROUND = 1
-NAMES = tuple(PeerId(name) for name in "abcde")
+LEADER_IDS = tuple(PeerId(name) for name in "abcde")
 NOBODY: frozenset[int] = frozenset()
 
 
 @dataclass(frozen=True)
-class Promised:
-    """A join on its way to its leader."""
-
+class Join:
     ballot: Ballot
-    by: int
-    accepted: Accepted | None
+    sender: int
+    latest_vote: Accepted | None
 
 
 @dataclass(frozen=True)
-class Proposed:
-    """A proposal on its way to everybody."""
-
+class Proposal:
     ballot: Ballot
     value: bytes
 
 
 @dataclass
-class Leading:
+class Attempt:
     """A leader's knowledge of its attempt, which is gone with its process."""
 
     ballot: Ballot
-    promises: dict[int, Accepted | None] = field(default_factory=dict)
+    reported_votes: dict[int, Accepted | None]
+    """The latest vote of each peer that has joined."""
     is_closed: bool = False
 
 
-class Model:
-    """Peers 0..count-1, their disks, and the messages on their way."""
+def voter_id(peer: int) -> PeerId:
+    return PeerId(str(peer))
 
-    def __init__(self, count: int, members: str = "") -> None:
-        """`members[n]` is the member of peer n. Without `members`, each peer is a member of its own."""
-        self.disks = [AcceptorState(0) for _ in range(count)]
-        self.leading: dict[int, Leading] = {}
-        self.network: list[Promised | Proposed] = []
-        self.votes: dict[tuple[Ballot, bytes], set[int]] = {}
+
+class PaxosModel:
+    """Numbered peers, their disks, and the messages on their way."""
+
+    def __init__(self, peers: int, members: str = "") -> None:
+        """The letter `members[n]` names the member of peer n. By default, each peer is a member of its own."""
+        self.disks = [AcceptorState(round=0) for _ in range(peers)]
+        self.attempts: dict[int, Attempt] = {}
+        """The attempts in progress, by leader."""
+        self.network: list[Join | Proposal] = []
+        self.voters: dict[Proposal, set[int]] = {}
+        """Everyone who has ever voted for each proposal."""
         self.proposed: dict[Ballot, bytes] = {}
-        peers = [PeerId(str(peer)) for peer in range(count)]
-        named = frozenset(zip(peers, members, strict=False))
-        self.voter_set = VoterSet(frozenset(peers), frozenset(), members=named)
-        self.is_against: dict[int, bool] = {}
-        """The peers' quality votes on the candidate. They are with the leader, or lost with it."""
-        self.passed_over = 0
-        """Values that leaders found, and did not propose again."""
+        self.dislikes_model: dict[int, bool] = {}
+        """Each peer's opinion of the new model's quality, as far as leaders know it."""
+        self.skipped_values = 0
+        """How often a leader did not propose the value of the highest reported vote."""
+        ids = [voter_id(peer) for peer in range(peers)]
+        memberships = frozenset(zip(ids, members, strict=False))
+        self.voter_set = VoterSet(frozenset(ids), witnesses=frozenset(), members=memberships)
 
-    def chosen(self) -> set[bytes]:
-        return {value for (_, value), voters in self.votes.items() if self.is_quorum(voters)}
+    def chosen_values(self) -> set[bytes]:
+        return {proposal.value for proposal, voters in self.voters.items() if self._is_quorum(voters)}
 
-    def is_quorum(self, peers: Collection[int]) -> bool:
-        return self.voter_set.has_quorum(PeerId(str(peer)) for peer in peers)
+    def assert_safe(self) -> None:
+        assert len(self.chosen_values()) <= 1, self.voters
 
-    def score(self, peer: int, is_against: bool) -> None:
-        """A quality vote reaches the current leader. It may come late or again, and may differ from an earlier one."""
-        self.is_against[peer] = is_against
+    def leaders_with_quorum(self) -> Sequence[int]:
+        """Return the leaders that may propose, including those that already have."""
+        return sorted(peer for peer, attempt in self.attempts.items() if self._is_quorum(attempt.reported_votes))
 
-    def value(self) -> bytes:
-        """A new candidate, or its rejection: every one of them is another value."""
-        against = sum(self.is_against.values())
-        kind = b"rejection" if 2 * against > len(self.disks) else b"value"
-        return b"%s %d" % (kind, len(self.votes))
-
-    def lead(self, peer: int, attempt: int, joining: Set[int], arriving: Set[int], dying: Set[int]) -> None:
-        """A peer leads an attempt; some join it. A join arrives now or later, or its author dies before sending it."""
-        ballot = Ballot(attempt, NAMES[peer])
-        if not self._promise(peer, ballot):
+    def lead(
+        self, leader: int, *, attempt: int, joining: Set[int], delayed: Set[int] = NOBODY, crashing: Set[int] = NOBODY
+    ) -> None:
+        """Begin an attempt. Joins of `delayed` peers stay in the network, and `crashing` peers die before sending."""
+        ballot = Ballot(attempt, LEADER_IDS[leader])
+        if not self._promise(leader, ballot):
             return
-        self.leading[peer] = Leading(ballot, {peer: self._vote_of(peer)})
-        for other in sorted(joining - {peer}):
-            if not self._promise(other, ballot):
+        self.attempts[leader] = Attempt(ballot, {leader: self._latest_vote(leader)})
+
+        for peer in sorted(joining - {leader}):
+            if not self._promise(peer, ballot):
                 continue
-            if other in dying:
-                self.crash(other)
+            if peer in crashing:
+                self.crash(peer)
                 continue
-            join = Promised(ballot, other, self._vote_of(other))
+            join = Join(ballot, peer, self._latest_vote(peer))
             self.network.append(join)
-            if other in arriving:
-                self._arrive(join)
+            if peer not in delayed:
+                self._receive_join(join)
 
-    def able(self) -> Sequence[int]:
-        """Leaders that may propose; one that did may do so again."""
-        return sorted(peer for peer, led in self.leading.items() if self.is_quorum(led.promises.keys()))
+    def propose(self, leader: int, *, voting: Set[int], crashes: bool = False, is_reluctant: bool = False) -> None:
+        """Let a leader with a quorum propose, and the `voting` peers receive its proposal at once.
 
-    def propose(self, peer: int, voting: Set[int], is_dying: bool, objects: bool = False) -> None:
-        """A leader with a quorum proposes the value of the highest vote among the promises, or a new one.
-
-        As in lead.py its own vote is on disk first; it may die before the proposal leaves. A leader that `objects` to
-        every value that it finds (it leaves quality votes out) proposes again only what may have been decided.
+        As in lead.py, the leader's own vote is on disk first, so it can crash before the proposal leaves. A reluctant
+        leader objects to all reported values, and proposes one again only if it may have been chosen.
         """
-        leading = self.leading[peer]
-        leading.is_closed = True
-        found = {PeerId(str(other)): vote for other, vote in (leading.promises | {peer: self._vote_of(peer)}).items()}
-        votes = {other: vote for other, vote in found.items() if vote is not None}
-        first = highest(list(votes.values()))
-        before = first
-        if objects:
-            possible = [v for v in votes.values() if may_be_decided(v.value, votes, found.keys(), self.voter_set)]
-            before = highest(possible)
-        self.passed_over += first != before
-        value = self.value() if before is None else before.value
-        if not self._vote(peer, leading.ballot, value):
-            del self.leading[peer]
+        attempt = self.attempts[leader]
+        attempt.is_closed = True
+        value = self._value_to_propose(leader, is_reluctant=is_reluctant)
+        proposal = Proposal(attempt.ballot, value)
+        if not self._vote(leader, proposal):
+            del self.attempts[leader]
             return
-        assert self.proposed.setdefault(leading.ballot, value) == value, "one ballot, two values"
-        if is_dying:
-            self.crash(peer)
-            return
-        self.network.append(Proposed(leading.ballot, value))
-        for other in sorted(voting):
-            self._vote(other, leading.ballot, value)
 
-    def deliver(self, message: Promised | Proposed, peer: int) -> None:
-        """Any message, in any order, and again later: it stays in the network until it is dropped."""
-        if isinstance(message, Promised):
-            self._arrive(message)
+        first_value = self.proposed.setdefault(attempt.ballot, value)
+        assert value == first_value, "one ballot, two values"
+        if crashes:
+            self.crash(leader)
+            return
+
+        self.network.append(proposal)
+        for peer in sorted(voting):
+            self._vote(peer, proposal)
+
+    def deliver(self, message: Join | Proposal, peer: int) -> None:
+        """Deliver a join to its leader, or a proposal to `peer`. The message stays in the network until dropped."""
+        if isinstance(message, Join):
+            self._receive_join(message)
         else:
-            self._vote(peer, message.ballot, message.value)
+            self._vote(peer, message)
 
     def crash(self, peer: int) -> None:
-        """The peer loses everything but its disk."""
-        self.leading.pop(peer, None)
+        """Let the peer lose everything but its disk."""
+        self.attempts.pop(peer, None)
 
-    def move_on(self, peer: int, rounds: int) -> None:
-        """Let a peer that learnt the result open a later round. One round later, it still answers for this one."""
-        moved = promise(self.disks[peer], ROUND + rounds, Ballot(1, NAMES[0]))
-        if moved is not None:
-            self.disks[peer] = moved
+    def open_later_round(self, peer: int, rounds_ahead: int) -> None:
+        """Let a peer that learnt the result move on. One round later, it still answers for this one."""
+        state = promise(self.disks[peer], ROUND + rounds_ahead, Ballot(1, LEADER_IDS[0]))
+        if state is not None:
+            self.disks[peer] = state
             self.crash(peer)
 
-    def check(self) -> None:
-        assert len(self.chosen()) <= 1, self.votes
+    def _value_to_propose(self, leader: int, *, is_reluctant: bool) -> bytes:
+        reports = self.attempts[leader].reported_votes | {leader: self._latest_vote(leader)}
+        joined = {voter_id(peer) for peer in reports}
+        votes = {voter_id(peer): vote for peer, vote in reports.items() if vote is not None}
 
-    def _arrive(self, join: Promised) -> None:
-        for leading in self.leading.values():
-            if leading.ballot == join.ballot and not leading.is_closed:
-                leading.promises[join.by] = join.accepted
+        candidates = list(votes.values())
+        if is_reluctant:
+            candidates = [vote for vote in candidates if may_be_decided(vote.value, votes, joined, self.voter_set)]
+        binding_vote = highest(candidates)
+        if binding_vote != highest(list(votes.values())):
+            self.skipped_values += 1
+        return self._new_value() if binding_vote is None else binding_vote.value
 
-    def _vote_of(self, peer: int) -> Accepted | None:
-        here = self.disks[peer].of(ROUND)
-        return None if here is None else here.accepted
+    def _new_value(self) -> bytes:
+        """Return a value that differs from all earlier ones."""
+        dislikes = sum(self.dislikes_model.values())
+        kind = b"rejection" if 2 * dislikes > len(self.disks) else b"commit"
+        return b"%s %d" % (kind, len(self.voters))
+
+    def _is_quorum(self, peers: Collection[int]) -> bool:
+        return self.voter_set.has_quorum(voter_id(peer) for peer in peers)
+
+    def _receive_join(self, join: Join) -> None:
+        for attempt in self.attempts.values():
+            if attempt.ballot == join.ballot and not attempt.is_closed:
+                attempt.reported_votes[join.sender] = join.latest_vote
+
+    def _latest_vote(self, peer: int) -> Accepted | None:
+        return self.disks[peer].accepted_in(ROUND)
 
     def _promise(self, peer: int, ballot: Ballot) -> bool:
-        promised = promise(self.disks[peer], ROUND, ballot)
-        if promised is not None:
-            self.disks[peer] = promised
-        return promised is not None
+        state = promise(self.disks[peer], ROUND, ballot)
+        if state is None:
+            return False
+        self.disks[peer] = state
+        return True
 
-    def _vote(self, peer: int, ballot: Ballot, value: bytes) -> bool:
-        voted = accept(self.disks[peer], ROUND, ballot, value)
-        if voted is not None:
-            self.disks[peer] = voted
-            self.votes.setdefault((ballot, value), set()).add(peer)
-        return voted is not None
+    def _vote(self, peer: int, proposal: Proposal) -> bool:
+        state = accept(self.disks[peer], ROUND, proposal.ballot, proposal.value)
+        if state is None:
+            return False
+        self.disks[peer] = state
+        self.voters.setdefault(proposal, set()).add(peer)
+        return True
 
 
-numbers = st.integers(0, len(NAMES) - 1)
-crowds = st.sets(numbers)
+# These draw from five peers. The machine maps them to the peers that its model has.
+PEER = st.integers(0, len(LEADER_IDS) - 1)
+PEER_SET = st.sets(PEER)
 
 
 class PaxosRound(RuleBasedStateMachine):
-    @initialize(count=st.integers(2, 5), members=st.text("xyz", min_size=5, max_size=5) | st.just(""))
-    def begin(self, count: int, members: str) -> None:
-        self.count = count
-        self.model = Model(count, members)
+    @initialize(peers=st.integers(2, 5), members=st.text("xyz", min_size=5, max_size=5) | st.just(""))
+    def begin(self, peers: int, members: str) -> None:
+        self.peers = peers
+        self.everyone = set(range(peers))
+        self.model = PaxosModel(peers, members)
 
-    @rule(peer=numbers, is_against=st.booleans())
-    def score(self, peer: int, is_against: bool) -> None:
-        self.model.score(peer % self.count, is_against)
+    @rule(peer=PEER, dislikes=st.booleans())
+    def judge_quality(self, peer: int, dislikes: bool) -> None:
+        self.model.dislikes_model[peer % self.peers] = dislikes
 
-    def crowd(self, drawn: Set[int]) -> Set[int]:
-        return {number for number in drawn if number < self.count}
+    @rule(leader=PEER, attempt=st.integers(1, 4), joining=PEER_SET, prompt=PEER_SET, crashing=PEER_SET)
+    def lead(self, leader: int, attempt: int, joining: Set[int], prompt: Set[int], crashing: Set[int]) -> None:
+        joining = joining & self.everyone
+        self.model.lead(
+            leader % self.peers, attempt=attempt, joining=joining, delayed=joining - prompt, crashing=crashing
+        )
+        self.model.assert_safe()
 
-    @rule(peer=numbers, attempt=st.integers(1, 4), joining=crowds, arriving=crowds, dying=crowds)
-    def lead(self, peer: int, attempt: int, joining: Set[int], arriving: Set[int], dying: Set[int]) -> None:
-        self.model.lead(peer % self.count, attempt, self.crowd(joining), arriving, dying)
-        self.model.check()
-
-    @precondition(lambda self: self.model.able())
-    @rule(data=st.data(), voting=crowds, is_dying=st.booleans(), objects=st.booleans())
-    def propose(self, data: st.DataObject, voting: Set[int], is_dying: bool, objects: bool) -> None:
-        self.model.propose(data.draw(st.sampled_from(self.model.able())), self.crowd(voting), is_dying, objects)
-        self.model.check()
+    @precondition(lambda self: self.model.leaders_with_quorum())
+    @rule(data=st.data(), voting=PEER_SET, crashes=st.booleans(), is_reluctant=st.booleans())
+    def propose(self, data: st.DataObject, voting: Set[int], crashes: bool, is_reluctant: bool) -> None:
+        leader = data.draw(st.sampled_from(self.model.leaders_with_quorum()))
+        self.model.propose(leader, voting=voting & self.everyone, crashes=crashes, is_reluctant=is_reluctant)
+        self.model.assert_safe()
 
     @precondition(lambda self: self.model.network)
-    @rule(data=st.data(), peer=numbers)
+    @rule(data=st.data(), peer=PEER)
     def deliver(self, data: st.DataObject, peer: int) -> None:
-        self.model.deliver(data.draw(st.sampled_from(self.model.network)), peer % self.count)
-        self.model.check()
+        self.model.deliver(data.draw(st.sampled_from(self.model.network)), peer % self.peers)
+        self.model.assert_safe()
 
     @precondition(lambda self: self.model.network)
     @rule(data=st.data())
     def drop(self, data: st.DataObject) -> None:
         self.model.network.remove(data.draw(st.sampled_from(self.model.network)))
 
-    @rule(peer=numbers)
+    @rule(peer=PEER)
     def crash(self, peer: int) -> None:
-        self.model.crash(peer % self.count)
+        self.model.crash(peer % self.peers)
 
-    @precondition(lambda self: self.model.chosen())
-    @rule(peer=numbers, rounds=st.integers(1, 2))
-    def move_on(self, peer: int, rounds: int) -> None:
-        self.model.move_on(peer % self.count, rounds)
+    @precondition(lambda self: self.model.chosen_values())
+    @rule(peer=PEER, rounds_ahead=st.integers(1, 2))
+    def open_later_round(self, peer: int, rounds_ahead: int) -> None:
+        self.model.open_later_round(peer % self.peers, rounds_ahead)
 
 
 TestPaxosRound = PaxosRound.TestCase
 TestPaxosRound.settings = settings(max_examples=example_count(100), stateful_step_count=30)
 
 
-def walk(random_: random.Random, steps: int) -> Model:
-    count = random_.randint(2, 5)
-    model = Model(count, random_.choice(("", "xxyyz", "xxxyz", "xyxyx")))
+def walk_randomly(rng: random.Random, steps: int) -> PaxosModel:
+    """Take random steps in a new model, checking its safety after each one."""
+    peers = rng.randint(2, 5)
+    model = PaxosModel(peers, members=rng.choice(("", "xxyyz", "xxxyz", "xyxyx")))
 
-    def some(share: float) -> Set[int]:
-        return {number for number in range(count) if random_.random() < share}
+    def draw_peers(share: float) -> Set[int]:
+        return {peer for peer in range(peers) if rng.random() < share}
 
     for _ in range(steps):
-        able = model.able()
-        action = random_.random()
-        model.score(random_.randrange(count), random_.random() < 0.6)
-        if able and action < 0.35:
-            model.propose(random_.choice(able), some(0.4), random_.random() < 0.2, random_.random() < 0.5)
+        leaders = model.leaders_with_quorum()
+        action = rng.random()
+        judging_peer = rng.randrange(peers)
+        model.dislikes_model[judging_peer] = rng.random() < 0.6
+
+        if leaders and action < 0.35:
+            leader = rng.choice(leaders)
+            model.propose(leader, voting=draw_peers(0.4), crashes=rng.random() < 0.2, is_reluctant=rng.random() < 0.5)
         elif model.network and action < 0.6:
-            model.deliver(random_.choice(model.network), random_.randrange(count))
+            model.deliver(rng.choice(model.network), rng.randrange(peers))
         elif model.network and action < 0.65:
-            model.network.remove(random_.choice(model.network))
+            model.network.remove(rng.choice(model.network))
         elif action < 0.7:
-            model.crash(random_.randrange(count))
-        elif model.chosen() and action < 0.75:
-            model.move_on(random_.randrange(count), random_.randint(1, 2))
+            model.crash(rng.randrange(peers))
+        elif model.chosen_values() and action < 0.75:
+            model.open_later_round(rng.randrange(peers), rounds_ahead=rng.randint(1, 2))
         else:
-            newest = max((ballot.attempt for ballot in model.proposed), default=0)
-            attempt = max(1, newest + random_.choice((-1, 0, 1, 1, 1)))
-            model.lead(random_.randrange(count), attempt, some(0.6), some(0.8), some(0.1))
-        model.check()
+            newest_attempt = max((ballot.attempt for ballot in model.proposed), default=0)
+            attempt = max(1, newest_attempt + rng.choice((-1, 0, 1, 1, 1)))
+            leader = rng.randrange(peers)
+            joining = draw_peers(0.6)
+            delayed = joining - draw_peers(0.8)
+            model.lead(leader, attempt=attempt, joining=joining, delayed=delayed, crashing=draw_peers(0.1))
+        model.assert_safe()
     return model
 
 
 @pytest.mark.parametrize("seed", range(20))
 def test_at_most_one_value_is_chosen_in_random_walks(seed: int) -> None:
-    random_ = random.Random(seed)
-    ends = [walk(random_, 40) for _ in range(60)]
-    kinds = {value.split()[0] for model in ends for value in model.chosen()}
-    assert kinds == {b"value", b"rejection"}, "both must have been chosen somewhere"
-    assert sum(bool(model.chosen()) for model in ends) > 20, "walks in which nothing is ever chosen prove nothing"
-    assert sum(model.passed_over for model in ends) > 20, "leaders must have passed over values that were not decided"
+    rng = random.Random(seed)
+
+    models = [walk_randomly(rng, steps=40) for _ in range(60)]
+
+    # The walks prove something only if they often reach the interesting states.
+    chosen_values = list[bytes]()
+    for model in models:
+        chosen_values += model.chosen_values()
+    assert len(chosen_values) > 20
+    assert {value.split()[0] for value in chosen_values} == {b"commit", b"rejection"}
+    assert sum(model.skipped_values for model in models) > 20
 
 
 def test_a_later_leader_finds_the_value_that_was_chosen() -> None:
-    model = Model(3)
-    model.lead(0, 1, {1}, {1}, NOBODY)
-    model.propose(0, {1}, is_dying=False)
-    (value,) = model.chosen()
+    model = PaxosModel(peers=3)
+    model.lead(leader=0, attempt=1, joining={1})
+    model.propose(leader=0, voting={1})
+    (value,) = model.chosen_values()
     model.crash(0)
-    model.lead(2, 2, {1}, {1}, NOBODY)
-    model.propose(2, {1}, is_dying=False)
-    assert model.proposed[Ballot(2, NAMES[2])] == value
+
+    model.lead(leader=2, attempt=2, joining={1})
+    model.propose(leader=2, voting={1})
+
+    assert model.proposed[Ballot(attempt=2, leader=LEADER_IDS[2])] == value
 
 
 def test_restarted_leader_proposes_the_same_value_in_its_ballot() -> None:
-    model = Model(3)
-    model.lead(0, 1, {1}, {1}, NOBODY)
-    model.propose(0, NOBODY, is_dying=True)
+    model = PaxosModel(peers=3)
+    model.lead(leader=0, attempt=1, joining={1})
+    model.propose(leader=0, voting=NOBODY, crashes=True)
     (value,) = model.proposed.values()
-    model.lead(0, 1, {1, 2}, {1, 2}, NOBODY)
-    model.propose(0, {1, 2}, is_dying=False)
-    assert model.chosen() == {value}
+
+    model.lead(leader=0, attempt=1, joining={1, 2})
+    model.propose(leader=0, voting={1, 2})
+
+    assert model.chosen_values() == {value}
 
 
 def test_of_two_votes_the_one_in_the_higher_ballot_counts() -> None:
-    model = Model(3)
-    model.lead(0, 1, {1}, {1}, NOBODY)
-    model.propose(0, NOBODY, is_dying=False)
-    model.lead(1, 2, {2}, {2}, NOBODY)
-    model.propose(1, {2}, is_dying=False)
-    (value,) = model.chosen()
-    model.lead(2, 3, {0}, {0}, NOBODY)
-    model.propose(2, {0}, is_dying=False)
-    assert model.chosen() == {value}
+    # Peer 0 votes alone in attempt 1, and the other two choose another value in attempt 2.
+    model = PaxosModel(peers=3)
+    model.lead(leader=0, attempt=1, joining={1})
+    model.propose(leader=0, voting=NOBODY)
+    model.lead(leader=1, attempt=2, joining={2})
+    model.propose(leader=1, voting={2})
+    (value,) = model.chosen_values()
+
+    model.lead(leader=2, attempt=3, joining={0})
+    model.propose(leader=2, voting={0})
+
+    assert model.chosen_values() == {value}

@@ -1,4 +1,7 @@
-"""Tests that bfloat16 momentum takes two bytes a parameter wherever a state is held, stored or sent."""
+"""Tests that bfloat16 momentum takes two bytes a parameter wherever a state is held, stored or sent.
+
+The state consists of the Shared Base, in float32, and the outer optimizer's vectors, here only its momentum.
+"""
 
 import asyncio
 from pathlib import Path
@@ -34,33 +37,46 @@ from tests.simulation import Simulation, initial_weights, make_charter, with_tim
 from tests.unit.chain.samples import make_chain, save_round
 
 ELEMENTS = 701
-"""Odd, so that the last chunk of the momentum ends within a word."""
-HALVED = Nesterov(lr=1.0, state_dtype="bfloat16", schedule="adaptive")
+"""Odd, so that the momentum's size is no multiple of four bytes."""
+CHUNK_ELEMENTS = 256
+BFLOAT16_NESTEROV = Nesterov(lr=1.0, state_dtype="bfloat16", schedule="adaptive")
+STATE_BYTES = (4 + 2) * ELEMENTS
 
 
-def charter_of(genesis: int) -> Charter:
-    run = Run(replace(make_charter(genesis, elements=ELEMENTS, chunk_elements=256, ceiling_s=10.0), outer=HALVED))
+def bfloat16_charter(genesis_peers: int) -> Charter:
+    plain = make_charter(genesis_peers, elements=ELEMENTS, chunk_elements=CHUNK_ELEMENTS, ceiling_s=10.0)
+    run = Run(replace(plain, outer=BFLOAT16_NESTEROV))
     digest = state_digest(run.grid, initial_weights(ELEMENTS), run.outer_optimizer.zero_state(ELEMENTS)).hex()
     return with_needs(replace(run.charter, model=replace(run.charter.model, state_digest=digest)))
 
 
-RUN = Run(charter_of(3))
-FIRST, SECOND = make_chain(RUN, 2)
+RUN = Run(bfloat16_charter(genesis_peers=3))
+ROUND_1, ROUND_2 = make_chain(RUN, rounds=2)
 
 
 @pytest.mark.parametrize(
-    ("outer", "size_bytes"), [(HALVED, 6), (replace(HALVED, momentum=0.0), 4), (Nesterov(), 8), (AdamW(), 12)]
+    ("outer", "bytes_per_parameter"),
+    [
+        pytest.param(BFLOAT16_NESTEROV, 4 + 2, id="bfloat16 momentum"),
+        pytest.param(replace(BFLOAT16_NESTEROV, momentum=0.0), 4, id="no momentum"),
+        pytest.param(Nesterov(), 4 + 4, id="float32 momentum"),
+        pytest.param(AdamW(), 4 + 4 + 4, id="two float32 moments"),
+    ],
 )
-def test_plans_and_simulations_count_the_bytes_of_a_state(outer: Outer, size_bytes: int) -> None:
-    scale = Scale(replace(founded_charter(10**9, 20.0), outer=outer), peers=8)
-    assert (state_bytes(outer), scale.real.state_bytes) == (size_bytes, size_bytes * 10**9)
+def test_plans_and_simulations_count_the_bytes_of_a_state(outer: Outer, bytes_per_parameter: int) -> None:
+    """`Scale` simulates a large run with a small one, and charges each message the size that it would really have."""
+    parameters = 10**9
+    scale = Scale(replace(founded_charter(parameters, link_mbit=20.0), outer=outer), peers=8)
+
+    assert state_bytes(outer) == bytes_per_parameter
+    assert scale.real.state_bytes == bytes_per_parameter * parameters
+
     grid = scale.run.grid
-    frames = [
-        wire.encode(wire.StateChunk(0, bytes(each.itemsize * grid.length(0))))
-        for each in scale.run.outer_optimizer.dtypes
-    ]
-    sent_bytes = grid.chunks * sum(scale.real_size(b"StateChunk", len(frame))[0] for frame in frames)
-    assert sent_bytes == pytest.approx(size_bytes * 1e9, rel=1e-3)
+    charged_bytes = 0
+    for dtype in scale.run.outer_optimizer.dtypes:
+        message = wire.encode(wire.StateChunk(index=0, data=bytes(dtype.itemsize * grid.length(0))))
+        charged_bytes += grid.chunks * scale.real_size(b"StateChunk", len(message))[0]
+    assert charged_bytes == pytest.approx(bytes_per_parameter * parameters, rel=1e-3)
 
 
 def test_the_charter_names_the_release_that_it_needs() -> None:
@@ -68,62 +84,79 @@ def test_the_charter_names_the_release_that_it_needs() -> None:
         check_needs(replace(RUN.charter, needs="0.9"))
 
 
-@pytest.mark.parametrize("placement", [IN_MEMORY, IN_FILES])
+@pytest.mark.parametrize("placement", [IN_MEMORY, IN_FILES], ids=["in memory", "in files"])
 def test_a_restart_replays_from_a_snapshot_that_torch_can_read(tmp_path: Path, placement: Placement) -> None:
     async def main() -> None:
         store = DiskStore(tmp_path, chunks=ChunkStores(placement, tmp_path))
-        await save_round(store, FIRST)
-        await save_round(store, SECOND, snapshot=False)
-        head = await resume(RUN, store, pytest.fail)
+        await save_round(store, ROUND_1)
+        await save_round(store, ROUND_2, snapshot=False)
+
+        head = await resume(RUN, store, report=pytest.fail)
+
         assert head is not None
-        assert head.state_digest == SECOND.after.state_digest
-        assert [each.version.store.slots.slot_bytes for each in head.vectors] == [4 * 256, 2 * 256]
-        assert await matches_checksums(RUN, head, range(3))
-        head.outer_VN[0].chunk(2)[-1] ^= 1
-        assert not await matches_checksums(RUN, head, range(3))
+        assert head.state_digest == ROUND_2.after.state_digest
+        bytes_per_chunk = [vector.version.store.slots.slot_bytes for vector in head.vectors]
+        assert bytes_per_chunk == [4 * CHUNK_ELEMENTS, 2 * CHUNK_ELEMENTS]
+
+        # The checksums cover the momentum up to its very last element.
+        all_chunks = range(RUN.grid.chunks)
+        assert await matches_checksums(RUN, head, all_chunks)
+        head.outer_VN[0].chunk(all_chunks[-1])[-1] ^= 1
+        assert not await matches_checksums(RUN, head, all_chunks)
 
     asyncio.run(main())
-    (m_N,) = (each for each in load_file(tmp_path / "snapshots" / "000000001").values() if each.dtype == torch.bfloat16)
-    assert m_N.any()
-    assert m_N.tolist() == from_bfloat16(FIRST.after.outer_VN[0][:]).tolist()
+
+    tensors = load_file(tmp_path / "snapshots" / "000000001").values()
+    (momentum,) = [tensor for tensor in tensors if tensor.dtype == torch.bfloat16]
+    assert momentum.any()
+    assert momentum.tolist() == from_bfloat16(ROUND_1.after.outer_VN[0][:]).tolist()
 
 
 def test_a_download_survives_its_process_follows_a_round_and_becomes_the_snapshot(tmp_path: Path) -> None:
     async def main() -> None:
-        store = DiskStore(tmp_path)
-        target = Target(1, FIRST.after.state_digest)
-        for index in (4, 0, 5, 2, 3, 1):
-            partials = DownloadStore(RUN, tmp_path / "download", pytest.fail)
-            piece_n = FIRST.after.vectors[index // 3].chunk(index % 3)
-            await partials.keep(await partials.open(target), index, chunk_bytes(piece_n))
-        decided = FIRST.after.position.verify(RUN, SECOND.record)
-        await partials.step(await partials.open(target), decided, dict(enumerate(SECOND.results)))
-        (file,) = (path.stat() for path in (tmp_path / "download").iterdir())
-        base_N, m_N = await partials.finish(store)
-        assert state_digest(RUN.grid, base_N, [m_N]) == SECOND.after.state_digest
-        assert (tmp_path / "snapshots" / "000000002").stat().st_ino == file.st_ino
-        assert file.st_size < 6 * ELEMENTS + 256
+        folder = tmp_path / "download"
+        target = Target(round=1, state_digest=ROUND_1.after.state_digest)
+
+        # Each of the six pieces arrives in a new process, in no particular order.
+        for piece in (4, 0, 5, 2, 3, 1):
+            downloads = DownloadStore(RUN, folder, notify=pytest.fail)
+            vector, chunk = divmod(piece, RUN.grid.chunks)
+            data = chunk_bytes(ROUND_1.after.vectors[vector].chunk(chunk))
+            await downloads.keep(await downloads.open(target), piece, data)
+
+        decided = ROUND_1.after.position.verify(RUN, ROUND_2.record)
+        await downloads.step(await downloads.open(target), decided, dict(enumerate(ROUND_2.results)))
+        (download_file,) = [path.stat() for path in folder.iterdir()]
+        base_N, momentum_N = await downloads.finish(DiskStore(tmp_path))
+
+        assert state_digest(RUN.grid, base_N, [momentum_N]) == ROUND_2.after.state_digest
+        assert (tmp_path / "snapshots" / "000000002").stat().st_ino == download_file.st_ino
+        assert download_file.st_size < STATE_BYTES + 256  # the rest is the header
 
     asyncio.run(main())
 
 
 def test_bfloat16_file_is_refused_as_initial_weights(tmp_path: Path) -> None:
-    save_file({"base": torch.ones(ELEMENTS, dtype=torch.bfloat16)}, tmp_path / "zero")
+    save_file({"base": torch.ones(ELEMENTS, dtype=torch.bfloat16)}, tmp_path / "weights")
+
     with pytest.raises(StateError, match="no vector of float32"):
-        read_initial_weights(tmp_path / "zero")
+        read_initial_weights(tmp_path / "weights")
 
 
 def test_newcomer_and_rollback_reach_the_same_state_as_all_peers() -> None:
     async def main() -> None:
-        sim = Simulation(with_timed_rounds(charter_of(1)))
+        sim = Simulation(with_timed_rounds(bfloat16_charter(genesis_peers=1)))
         await start_auxiliary(sim)
         await sim.start(1)
         await sim.until_round(4)
+
         newcomer = await sim.start(2)
         await sim.until_round(8)
-        last = newcomer.events_of(events.StateProgress)[-1]
-        assert last.bytes_received == last.bytes_total == 6 * ELEMENTS
-        await assert_all_follow_restart(sim, await roll_back(sim, 3))
+        progress = newcomer.events_of(events.StateProgress)[-1]
+        assert progress.bytes_received == progress.bytes_total == STATE_BYTES
+
+        restart = await roll_back(sim, 3)
+        await assert_all_follow_restart(sim, restart)
         invariants.check_bugs(sim)
         invariants.check_replay(sim, invariants.check_records(sim))
 

@@ -1,4 +1,8 @@
-"""Tests of the outer step on a head, both in place and into a copy, in memory and in files."""
+"""Tests of the outer step on a head, the state after a committed round, both in place and into a copy.
+
+A state's vectors are kept in copy-on-write stores, in memory or in files, where each chunk takes one slot. Pinning a
+head keeps its version of the vectors unchanged. Replaying a round applies its committed results to the head.
+"""
 
 import asyncio
 import errno
@@ -6,6 +10,7 @@ import os
 import threading
 import tracemalloc
 from pathlib import Path
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -25,46 +30,57 @@ from tests.simulation import make_charter
 from tests.unit.chain.samples import make_chain, save_round, small_charter
 
 RUN = Run(small_charter())
-CHAIN = make_chain(RUN, 2)
-STATE_SLOTS = RUN.grid.chunks * (1 + RUN.outer_optimizer.vectors)
+ROUND_1, ROUND_2 = make_chain(RUN, rounds=2)
+SLOTS_PER_STATE = RUN.grid.chunks * (1 + RUN.outer_optimizer.vectors)
 
 
-async def first_head(chunks: ChunkStores) -> Head:
-    head = CHAIN[0].after
-    return Head.at(head.position, await chunks.copy_state(RUN.grid, head.vectors), head.leaves)
+async def copy_head(head: Head, stores: ChunkStores) -> Head:
+    return Head.at(head.position, await stores.copy_state(RUN.grid, head.vectors), head.leaves)
 
 
-def digest(head: Head) -> bytes:
+def hash_vectors(head: Head) -> bytes:
     return state_digest(head.base_N.grid, head.base_N, head.outer_VN)
 
 
-def taken_slots(chunks: ChunkStores) -> int:
-    return sum(store.used_slots + store.spare_slots for store in chunks.all)
+def used_slots(stores: ChunkStores) -> int:
+    return sum(store.used_slots for store in stores.all)
 
 
-@pytest.mark.parametrize("placement", [IN_MEMORY, IN_FILES])
+def allocated_slots(stores: ChunkStores) -> int:
+    return sum(store.used_slots + store.spare_slots for store in stores.all)
+
+
+@pytest.mark.parametrize("placement", [IN_MEMORY, IN_FILES], ids=["in memory", "in files"])
 @pytest.mark.parametrize("is_pinned", [False, True])
 def test_a_replay_writes_over_a_head_that_is_not_pinned(placement: Placement, is_pinned: bool, tmp_path: Path) -> None:
     async def main() -> None:
-        chunks = ChunkStores(placement, tmp_path)
-        head = await first_head(chunks)
+        stores = ChunkStores(placement, tmp_path)
+        head = await copy_head(ROUND_1.after, stores)
         pinned = head.pin() if is_pinned else None
-        after = await replay_round(RUN, head, head.position.verify(RUN, CHAIN[1].record), CHAIN[1].results)
-        assert after is not None
-        assert digest(after) == CHAIN[1].after.state_digest
+
+        new_head = await replay_round(RUN, head, head.position.verify(RUN, ROUND_2.record), ROUND_2.results)
+
+        assert new_head is not None
+        assert hash_vectors(new_head) == ROUND_2.after.state_digest
         assert head.base_N.version.is_released
-        assert taken_slots(chunks) == STATE_SLOTS * (1 + is_pinned)
-        assert pinned is None or digest(pinned) == CHAIN[0].after.state_digest
+        if pinned is None:
+            assert allocated_slots(stores) == SLOTS_PER_STATE
+        else:
+            assert allocated_slots(stores) == 2 * SLOTS_PER_STATE
+            assert hash_vectors(pinned) == ROUND_1.after.state_digest
 
     asyncio.run(main())
 
 
 def test_replay_of_wrong_results_returns_no_head_and_frees_its_slots() -> None:
     async def main() -> None:
-        chunks = ChunkStores()
-        head = await first_head(chunks)
-        assert await replay_round(RUN, head, head.position.verify(RUN, CHAIN[1].record), CHAIN[0].results) is None
-        assert not any(store.used_slots for store in chunks.all)
+        stores = ChunkStores()
+        head = await copy_head(ROUND_1.after, stores)
+
+        new_head = await replay_round(RUN, head, head.position.verify(RUN, ROUND_2.record), results=ROUND_1.results)
+
+        assert new_head is None
+        assert used_slots(stores) == 0
 
     asyncio.run(main())
 
@@ -72,83 +88,106 @@ def test_replay_of_wrong_results_returns_no_head_and_frees_its_slots() -> None:
 def test_stalled_disk_blocks_no_other_task(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Nor may a cancelled step free a slot that its thread still writes to."""
     is_writing = threading.Event()
-    may_go_on = threading.Event()
-    write_all = chunk_store.write_all
+    may_write = threading.Event()
+    real_write = chunk_store.write_all
 
-    def write(fd: int, data: memoryview, offset: int) -> None:
+    def stalled_write(fd: int, data: memoryview, offset: int) -> None:
         is_writing.set()
-        assert may_go_on.wait(30), "the event loop waited for the disk"
-        write_all(fd, data, offset)
+        assert may_write.wait(timeout=30), "the event loop waited for the disk"
+        real_write(fd, data, offset)
 
     async def main() -> None:
-        chunks = ChunkStores(IN_FILES, tmp_path)
-        head = await first_head(chunks)
-        monkeypatch.setattr(chunk_store, "write_all", write)
-        stepping = asyncio.create_task(compute_successor(RUN, head, CHAIN[1].results, [3.0] * RUN.grid.chunks))
-        await asyncio.to_thread(is_writing.wait, 30)
+        stores = ChunkStores(IN_FILES, tmp_path)
+        head = await copy_head(ROUND_1.after, stores)
+        monkeypatch.setattr(chunk_store, "write_all", stalled_write)
+        step = asyncio.create_task(
+            compute_successor(RUN, head, ROUND_2.results, effective_peers=[3.0] * RUN.grid.chunks)
+        )
+        await asyncio.to_thread(is_writing.wait, timeout=30)
+
         for _ in range(2):
-            stepping.cancel()
-            await asyncio.wait([stepping], timeout=0.01)
-        assert not stepping.done()
-        assert sum(store.used_slots for store in chunks.all) > STATE_SLOTS
-        may_go_on.set()
-        await asyncio.wait([stepping])
-        assert stepping.cancelled()
-        assert sum(store.used_slots for store in chunks.all) == STATE_SLOTS
-        assert digest(head) == head.state_digest
+            step.cancel()
+            await asyncio.wait([step], timeout=0.01)
+        assert not step.done()
+        assert used_slots(stores) > SLOTS_PER_STATE
+
+        may_write.set()
+        await asyncio.wait([step])
+        assert step.cancelled()
+        assert used_slots(stores) == SLOTS_PER_STATE
+        assert hash_vectors(head) == head.state_digest
 
     asyncio.run(main())
 
 
 def test_a_restart_on_files_holds_no_whole_vector(tmp_path: Path) -> None:
     elements = 2**20
-    run = Run(make_charter(3, elements=elements, chunk_elements=2**14))
-    chain = make_chain(run, 2)
+    vector_bytes = 4 * elements
+    run = Run(make_charter(genesis=3, elements=elements, chunk_elements=2**14))
+    first, second = make_chain(run, rounds=2)
 
     async def main() -> None:
         store = DiskStore(tmp_path, chunks=ChunkStores(IN_FILES, tmp_path))
-        await save_round(store, chain[0])
-        await save_round(store, chain[1], snapshot=False)
+        await save_round(store, first)
+        await save_round(store, second, snapshot=False)
+
         tracemalloc.start()
         try:
-            head = await resume(run, store, print)
+            head = await resume(run, store, report=print)
             _, peak_bytes = tracemalloc.get_traced_memory()
         finally:
             tracemalloc.stop()
+
         assert head is not None
         assert head.base_N.is_on_disk
-        assert digest(head) == chain[1].after.state_digest
-        assert peak_bytes < 4 * elements / 2
+        assert hash_vectors(head) == second.after.state_digest
+        assert peak_bytes < vector_bytes / 2
 
     asyncio.run(main())
 
 
-@pytest.mark.parametrize(("call", "code"), [("preadv", errno.EIO), ("pwrite", errno.ENOSPC)])
-def test_only_an_unreadable_checkpoint_is_set_aside(
-    call: str, code: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def refuse(*_: object) -> int:
-        raise OSError(code, os.strerror(code))
-
+@pytest.fixture
+def store_with_checkpoint(tmp_path: Path) -> DiskStore:
     store = DiskStore(tmp_path, chunks=ChunkStores(IN_FILES, tmp_path))
-    asyncio.run(save_round(store, CHAIN[0]))
-    monkeypatch.setattr(os, call, refuse)
-    if code == errno.EIO:
-        assert asyncio.run(resume(RUN, store, print)) is None
-        assert not store.snapshots()
-    else:
-        with pytest.raises(StateError, match="No space left"):
-            asyncio.run(resume(RUN, store, print))
-        assert store.snapshots() == [1]
+    asyncio.run(save_round(store, ROUND_1))
+    return store
 
 
-def test_zeros_take_no_space_and_negative_zeros_are_preserved() -> None:
-    chunks = ChunkStores()
-    zero = CHAIN[0].before
-    with Head.at(zero.position, asyncio.run(chunks.copy_state(RUN.grid, zero.vectors))) as head:
-        assert digest(head) == head.state_digest
-        assert taken_slots(chunks) == RUN.grid.chunks
+def failing_with(code: int) -> Mock:
+    return Mock(side_effect=OSError(code, os.strerror(code)))
+
+
+def test_unreadable_checkpoint_is_set_aside(store_with_checkpoint: DiskStore, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(os, "preadv", failing_with(errno.EIO))
+
+    assert asyncio.run(resume(RUN, store_with_checkpoint, report=print)) is None
+    assert not store_with_checkpoint.snapshots()
+
+
+def test_checkpoint_that_cannot_be_loaded_for_lack_of_space_is_kept(
+    store_with_checkpoint: DiskStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(os, "pwrite", failing_with(errno.ENOSPC))
+
+    with pytest.raises(StateError, match="No space left"):
+        asyncio.run(resume(RUN, store_with_checkpoint, report=print))
+
+    assert store_with_checkpoint.snapshots() == [1]
+
+
+def test_initial_momentum_of_zeros_takes_no_space() -> None:
+    stores = ChunkStores()
+    initial = ROUND_1.before
+
+    with Head.at(initial.position, asyncio.run(stores.copy_state(RUN.grid, initial.vectors))) as head:
+        assert hash_vectors(head) == head.state_digest
+        assert allocated_slots(stores) == RUN.grid.chunks  # only those of the base
+
+
+def test_chunk_with_a_negative_zero_is_stored() -> None:
     values_N = np.array([0.0, 0.0, 0.0, -0.0], np.float32)
-    stored = StoredVector.of(Grid(4, 2), values_N)
+
+    stored = StoredVector.of(Grid(elements=4, chunk_elements=2), values_N)
+
     assert stored[:].tobytes() == values_N.tobytes()
     assert stored.version.store.used_slots == 1

@@ -14,56 +14,65 @@ from swarm.storage.stored_chain import StoredChain
 from tests.unit.chain.samples import make_chain, small_charter
 
 RUN = Run(small_charter())
-MADE = make_chain(RUN, 3)
+SAMPLES = make_chain(RUN, rounds=3)
+RECORD_1, RECORD_2, RECORD_3 = (sample.record for sample in SAMPLES)
+HEADS = [SAMPLES[0].before] + [sample.after for sample in SAMPLES]
 
 
-def stands_at(chain: StoredChain, number: int) -> None:
-    head = MADE[number - 1].after if number else MADE[0].before
-    assert chain.position == ChainPosition(number, head.record_digest, head.voter_set, head.state_digest, head.rules)
+def assert_at_round(chain: StoredChain, round_number: int) -> None:
+    head = HEADS[round_number]
+    expected = ChainPosition(round_number, head.record_digest, head.voter_set, head.state_digest, head.rules)
+    assert chain.position == expected
 
 
-def test_chain_advances_record_by_record_and_ignores_other_rounds() -> None:
-    async def main() -> None:
-        chain = StoredChain(RUN, MemoryStore())
-        stands_at(chain, 0)
-        await chain.advance(MADE[1].record)
-        stands_at(chain, 0)
-        for number, made in enumerate(MADE, 1):
-            await chain.advance(made.record)
-            await chain.advance(MADE[0].record)
-            stands_at(chain, number)
-        assert [chain.record(number) for number in range(5)] == [None, *(made.record for made in MADE), None]
+def test_chain_ignores_a_record_that_is_too_far_ahead() -> None:
+    chain = StoredChain(RUN, MemoryStore())
+    assert_at_round(chain, 0)
 
-    asyncio.run(main())
+    asyncio.run(chain.advance(RECORD_2))
+
+    assert_at_round(chain, 0)
 
 
-def test_a_record_that_no_quorum_signed_is_refused() -> None:
-    async def main() -> None:
-        chain = StoredChain(RUN, MemoryStore())
-        for bad in (wire.encode(Record(MADE[0].encoded, ())), b"", b"\xc1"):
-            with pytest.raises(ProtocolError):
-                await chain.advance(bad)
-        stands_at(chain, 0)
-        assert chain.record(1) is None
+def test_chain_advances_record_by_record_and_ignores_old_ones() -> None:
+    chain = StoredChain(RUN, MemoryStore())
 
-    asyncio.run(main())
+    for round_number, record in enumerate([RECORD_1, RECORD_2, RECORD_3], start=1):
+        asyncio.run(chain.advance(record))
+        asyncio.run(chain.advance(RECORD_1))
+        assert_at_round(chain, round_number)
+
+    assert [chain.record(round_number) for round_number in range(5)] == [None, RECORD_1, RECORD_2, RECORD_3, None]
+
+
+@pytest.mark.parametrize(
+    "record",
+    [wire.encode(Record(SAMPLES[0].encoded, votes=())), b"", b"\xc1"],
+    ids=["no votes", "empty", "not msgpack"],
+)
+def test_a_record_that_no_quorum_signed_is_refused(record: bytes) -> None:
+    chain = StoredChain(RUN, MemoryStore())
+
+    with pytest.raises(ProtocolError):
+        asyncio.run(chain.advance(record))
+
+    assert_at_round(chain, 0)
+    assert chain.record(1) is None
 
 
 def test_chain_loads_its_stored_records_as_far_as_they_verify() -> None:
-    async def main() -> None:
-        store = MemoryStore()
-        for made in MADE:
-            await store.save_record(made.value.round, made.record)
-        stands_at(StoredChain(RUN, store), 3)
-        await store.save_record(2, MADE[1].record[:-1])
-        damaged = StoredChain(RUN, store)
-        stands_at(damaged, 1)
-        assert damaged.record(3) is None
-        await damaged.advance(MADE[1].record)
-        stands_at(damaged, 2)
+    store = MemoryStore()
+    asyncio.run(store.save_records(first=1, records=[RECORD_1, RECORD_2, RECORD_3]))
+    assert_at_round(StoredChain(RUN, store), 3)
 
-    asyncio.run(main())
+    asyncio.run(store.save_record(2, RECORD_2[:-1]))
+    chain = StoredChain(RUN, store)
+    assert_at_round(chain, 1)
+    assert chain.record(3) is None
+
+    asyncio.run(chain.advance(RECORD_2))
+    assert_at_round(chain, 2)
 
 
 def test_round_of_reads_the_round_number_of_a_record() -> None:
-    assert [round_of(made.record) for made in MADE] == [1, 2, 3]
+    assert [round_of(record) for record in (RECORD_1, RECORD_2, RECORD_3)] == [1, 2, 3]

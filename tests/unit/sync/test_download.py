@@ -1,8 +1,13 @@
-"""Tests of downloading a state from several source peers, of which some are faulty, slow or silent."""
+"""Tests of downloading a state from several source peers, of which some are faulty, slow or silent.
+
+A piece is one chunk of one of the state's vectors. A source first sends the hashes of all pieces (`StateIs`), and then
+the pieces that it is asked for. Time is virtual unless a test uses files.
+"""
 
 import asyncio
 from collections import Counter
 from collections.abc import Sequence
+from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
@@ -12,392 +17,431 @@ from benchmarks.memory_network import run_virtual
 from swarm import events
 from swarm.chain.run import Run
 from swarm.clock import monotonic_s
+from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.net.tasks import Signal
 from swarm.sync.download import Download
-from swarm.sync.download_file import Target
 from swarm.sync.download_slots import BUSY, KEEP_ALIVE_EVERY_S
 from swarm.sync.partial import DownloadStore
 from swarm.sync.state_server import MAX_NEWCOMERS
-from swarm.sync.upload import SHARE, Upload
-from swarm.vector.digest import chunk_bytes, state_leaves
+from swarm.vector.digest import state_leaves
 from tests.long import long_after
 from tests.simulation import make_charter, peer_identity
 from tests.unit.chain.samples import make_chain
+from tests.unit.sync.faulty_answers import only_for, reply_with, serve_changed_pieces
+from tests.unit.sync.pieces import pieces_of, target_of, throttled_upload
 from tests.unit.sync.source_peers import NEWCOMER, Answer, SourcePeers
 
-CHUNKS = 64
 CHUNK_ELEMENTS = 256
-RUN = Run(make_charter(3, elements=CHUNKS * CHUNK_ELEMENTS, chunk_elements=CHUNK_ELEMENTS))
-CHAIN = make_chain(RUN, 1)
-HEAD = CHAIN[0].after
-VECTORS = tuple(vector_N[:] for vector_N in HEAD.vectors)
-PIECES = len(VECTORS) * CHUNKS
 PIECE_BYTES = 4 * CHUNK_ELEMENTS
-LEAVES = state_leaves(RUN.grid, HEAD.base_N, HEAD.outer_VN)
-TARGET = Target(1, HEAD.state_digest)
-FEW = Run(make_charter(3, elements=2 * CHUNK_ELEMENTS, chunk_elements=CHUNK_ELEMENTS))
-"""A run with few pieces, for sources that take a long time over each."""
-FEW_CHAIN = make_chain(FEW, 1)
+RUN = Run(make_charter(genesis=3, elements=64 * CHUNK_ELEMENTS, chunk_elements=CHUNK_ELEMENTS))
+CHAIN = make_chain(RUN, rounds=1)
+HEAD = CHAIN[0].after
+PIECES = pieces_of(HEAD)
+PIECE_COUNT = len(PIECES)
+PIECE_HASHES = state_leaves(RUN.grid, HEAD.base_N, HEAD.outer_VN)
+
+PIECES_PER_S = 10.0
+"""The usual rate of an honest source."""
+ONE_SOURCE_S = PIECE_COUNT / PIECES_PER_S
+
+TINY_RUN = Run(make_charter(genesis=3, elements=2 * CHUNK_ELEMENTS, chunk_elements=CHUNK_ELEMENTS))
+"""A run with four pieces, for sources that take a long time over each."""
+TINY_CHAIN = make_chain(TINY_RUN, rounds=1)
 
 
-class PacedCrowd(SourcePeers):
-    """Honest sources that serve ten pieces a second, unless a test sets another rate."""
-
-    def __init__(self) -> None:
-        super().__init__(RUN, CHAIN)
-
-    async def add_paced(self, number: int, *, per_s: float = 10.0) -> PeerId:
-        return await self.add(number, upload=capped(per_s))
+async def add_honest(sources: SourcePeers, number: int, *, pieces_per_s: float = PIECES_PER_S) -> PeerId:
+    return await sources.add(number, upload=throttled_upload(piece_bytes=PIECE_BYTES, pieces_per_s=pieces_per_s))
 
 
-def capped(per_s: float) -> Upload:
-    """Return an uplink that stays in a round's data phase, and allows `per_s` pieces a second."""
-    upload = Upload(lambda: round(per_s * 8 * PIECE_BYTES / SHARE))
-    upload.on_event(events.RosterReady(round=2, attempt=1, leader="", peers=(), form_s=0.0))
-    return upload
+@dataclass
+class Outcome:
+    is_complete: bool
+    seconds: float
+    received_pieces: int
+    """All bytes that arrived, including duplicates and wrong ones, in units of a piece."""
+    banned: set[PeerId]
 
 
-def piece(index: int) -> bytes:
-    vector, chunk = divmod(index, CHUNKS)
-    return bytes(chunk_bytes(VECTORS[vector][RUN.grid.bounds(chunk)]))
+async def download_from(
+    sources: SourcePeers, peers: Sequence[PeerId], *, folder: Path | None = None, newcomer: Identity = NEWCOMER
+) -> Outcome:
+    """Download the sources' newest state, and compare it bit by bit if it is complete.
+
+    The download begins from nothing, or resumes from the pieces in `folder`.
+    """
+    head = sources.chain[-1].after
+    banned: set[PeerId] = set()
+    sources.downloads = DownloadStore(sources.run, folder, notify=print)
+    download = Download(
+        sources.run,
+        sources.caller(newcomer),
+        sources.downloads,
+        target_of(head),
+        banned,
+        sources.newcomer_events.append,
+    )
+    began_s = monotonic_s()
+
+    vectors = await download.run(peers)
+
+    if vectors is not None:
+        assert [vector[:].tobytes() for vector in vectors] == [vector[:].tobytes() for vector in head.vectors]
+    return Outcome(vectors is not None, monotonic_s() - began_s, download.received_bytes // PIECE_BYTES, banned)
 
 
-class Asker:
-    """A client that downloads the state from source peers, and measures the time."""
-
-    def __init__(self, crowd: SourcePeers, partials: DownloadStore | None = None) -> None:
-        self.crowd = crowd
-        self.bad_sources: set[PeerId] = set()
-        self.download = Download(
-            RUN, crowd.caller(), partials or crowd.partials, TARGET, self.bad_sources, crowd.seen.append
-        )
-        self.seconds = 0.0
-
-    async def run(self, source_peers: Sequence[PeerId]) -> bool:
-        """Downloads the state, and compares it bit by bit. False if it did not come."""
-        began_s = monotonic_s()
-        vectors = await self.download.run(source_peers)
-        self.seconds = monotonic_s() - began_s
-        if vectors is None:
-            return False
-        assert [vector_N[:].tobytes() for vector_N in vectors] == [vector_N.tobytes() for vector_N in VECTORS]
-        return True
-
-    @property
-    def received(self) -> int:
-        """The number of whole pieces that came."""
-        return self.download.received_bytes // PIECE_BYTES
+def progress_events(sources: SourcePeers) -> list[events.StateProgress]:
+    return [event for event in sources.newcomer_events if isinstance(event, events.StateProgress)]
 
 
-class Count:
-    """Counts the whole pieces that each source sends to the newcomer from now on."""
+class PieceCounter:
+    """Counts the pieces that each source sends to the newcomer from now on."""
 
-    def __init__(self, crowd: SourcePeers) -> None:
-        self.of = Counter[PeerId]()
+    def __init__(self, sources: SourcePeers) -> None:
+        self.sent_by = Counter[PeerId]()
         self._changed = Signal()
-        crowd.network.on_frame = self._on_frame
+        sources.network.on_frame = self._on_frame
 
-    def _on_frame(self, source: PeerId, target: PeerId, frame: bytes) -> None:
-        if target == NEWCOMER.peer_id and len(frame) > PIECE_BYTES:
-            self.of[source] += 1
+    def _on_frame(self, sender: PeerId, receiver: PeerId, frame: bytes) -> None:
+        if receiver == NEWCOMER.peer_id and len(frame) > PIECE_BYTES:
+            self.sent_by[sender] += 1
             self._changed.fire()
 
-    async def reaches(self, source_peer: PeerId, pieces: int) -> None:
-        while self.of[source_peer] < pieces:
+    async def wait_until_sent(self, source: PeerId, *, pieces: int) -> None:
+        while self.sent_by[source] < pieces:
             await self._changed.wait()
 
 
-def bending(bend: Answer | None = None, *, every: int = 1) -> Answer:
-    """Gives the right leaves, but one wrong bit in each piece whose index is a multiple of `every`."""
+# --- how faulty sources answer ----------------------------------------------------------------------------------------
 
+
+def corrupt_pieces(*, every: int = 1) -> Answer:
+    """Send the right hashes, but flip a bit in each piece whose index is a multiple of `every`."""
+
+    def corrupt(piece: wire.StateChunk) -> wire.StateChunk:
+        data = bytearray(piece.data)
+        if piece.index % every == 0:
+            data[17] ^= 4
+        return wire.StateChunk(piece.index, bytes(data))
+
+    return serve_changed_pieces(PIECE_HASHES, PIECES, corrupt)
+
+
+async def send_hashes_and_await_request(stream: AuditedStream) -> int:
+    """Send the right hashes, and return the first piece that the newcomer then asks for."""
+    await stream.send(wire.StateIs(PIECE_HASHES))
+    request = await stream.receive(wire.GetState, wire.MAX_REQUEST_BYTES)
+    return request.wanted[0]
+
+
+def send_piece_of_size(size_bytes: int) -> Answer:
     async def answer(stream: AuditedStream, request: wire.Request) -> bool:
-        if not isinstance(request, wire.GetState):
-            return False
-        await stream.send(wire.StateIs(LEAVES))
-        while True:
-            for index in request.wanted:
-                data = bytearray(piece(index))
-                data[17] ^= 4 if index % every == 0 else 0
-                await stream.send(wire.StateChunk(index, bytes(data)))
-            request = await stream.receive(wire.GetState, wire.MAX_REQUEST_BYTES)
+        index = await send_hashes_and_await_request(stream)
+        await stream.send(wire.StateChunk(index, PIECES[index][:size_bytes].ljust(size_bytes, b"\0")))
+        return True
 
     return answer
 
 
-async def stop_after_the_leaves(stream: AuditedStream, request: wire.Request) -> bool:
-    if not isinstance(request, wire.GetState):
-        return False
-    await stream.send(wire.StateIs(LEAVES))
+async def repeat_one_piece(stream: AuditedStream, request: wire.Request) -> bool:
+    index = await send_hashes_and_await_request(stream)
+    while True:
+        await stream.send(wire.StateChunk(index, PIECES[index]))
+
+
+async def fall_silent_after_hashes(stream: AuditedStream, request: wire.Request) -> bool:
+    await stream.send(wire.StateIs(PIECE_HASHES))
     await asyncio.sleep(100_000)
     return True
 
 
-async def give_without_end(stream: AuditedStream, request: wire.Request) -> bool:
-    """A good piece, again and again."""
-    if not isinstance(request, wire.GetState):
-        return False
-    await stream.send(wire.StateIs(LEAVES))
-    wanted = (await stream.receive(wire.GetState, wire.MAX_REQUEST_BYTES)).wanted
+async def send_keepalives(stream: AuditedStream, request: wire.Request) -> bool:
+    await stream.send(wire.StateIs(PIECE_HASHES))
     while True:
-        await stream.send(wire.StateChunk(wanted[0], piece(wanted[0])))
+        await stream.send(wire.Waiting(0, 0))
+        await asyncio.sleep(KEEP_ALIVE_EVERY_S)
 
 
-async def one_endless_frame(stream: AuditedStream, request: wire.Request) -> bool:
-    if not isinstance(request, wire.GetState):
-        return False
-    await stream.send(wire.StateIs(LEAVES))
-    wanted = (await stream.receive(wire.GetState, wire.MAX_REQUEST_BYTES)).wanted
-    await stream.send(wire.StateChunk(wanted[0], bytes(100 * PIECE_BYTES)))
-    return True
+async def flood_with_keepalives(stream: AuditedStream, request: wire.Request) -> bool:
+    await stream.send(wire.StateIs(PIECE_HASHES))
+    while True:
+        await stream.send(wire.Waiting(0, 0))
 
 
-async def leaves_without_end(stream: AuditedStream, request: wire.Request) -> bool:
-    if not isinstance(request, wire.GetState):
-        return False
-    await stream.send(wire.StateIs(LEAVES * 50))
-    return True
+FOREIGN_VECTOR = np.full(RUN.grid.elements, 3.0, np.float32)
+FOREIGN_HASHES = state_leaves(RUN.grid, FOREIGN_VECTOR, [FOREIGN_VECTOR])
 
 
-def sized(length: int) -> Answer:
-    async def answer(stream: AuditedStream, request: wire.Request) -> bool:
-        if not isinstance(request, wire.GetState):
-            return False
-        await stream.send(wire.StateIs(LEAVES))
-        wanted = (await stream.receive(wire.GetState, wire.MAX_REQUEST_BYTES)).wanted
-        await stream.send(wire.StateChunk(wanted[0], piece(wanted[0])[:length].ljust(length, b"\0")))
-        return True
-
-    return answer
-
-
-async def another_runs_state(stream: AuditedStream, request: wire.Request) -> bool:
-    """Consistent in itself: leaves and pieces of a state that this run never had."""
-    if not isinstance(request, wire.GetState):
-        return False
-    foreign = [np.full(RUN.grid.elements, 3.0, np.float32) for _ in VECTORS]
-    await stream.send(wire.StateIs(state_leaves(RUN.grid, foreign[0], foreign[1:])))
-    return True
+# --- the tests --------------------------------------------------------------------------------------------------------
 
 
 def test_rates_of_all_sources_add_up() -> None:
-    async def main(source_count: int) -> float:
-        crowd = PacedCrowd()
-        client = Asker(crowd)
-        assert await client.run([await crowd.add_paced(50 + number) for number in range(source_count)])
-        assert client.received <= PIECES + 2 * source_count
-        return client.seconds
+    async def measure_download_s(source_count: int) -> float:
+        sources = SourcePeers(RUN, CHAIN)
+        peers = [await add_honest(sources, 50 + index) for index in range(source_count)]
 
-    alone_s = run_virtual(main(1))
-    assert alone_s == pytest.approx(PIECES / 10, rel=0.05)
-    assert run_virtual(main(4)) == pytest.approx(alone_s / 4, rel=0.15)
+        outcome = await download_from(sources, peers)
+
+        assert outcome.is_complete
+        assert outcome.received_pieces <= PIECE_COUNT + 2 * source_count  # the last pieces are requested twice
+        return outcome.seconds
+
+    alone_s = run_virtual(measure_download_s(source_count=1))
+    assert alone_s == pytest.approx(ONE_SOURCE_S, rel=0.05)
+    assert run_virtual(measure_download_s(source_count=4)) == pytest.approx(alone_s / 4, rel=0.15)
 
 
 def test_work_shifts_from_slow_sources_to_fast_ones() -> None:
     async def main() -> None:
-        crowd = PacedCrowd()
-        slow = await crowd.add_paced(50, per_s=0.5)
-        fast = await crowd.add_paced(51)
-        count = Count(crowd)
-        client = Asker(crowd)
-        assert await client.run([slow, fast])
-        assert client.seconds < 1.1 * PIECES / 10
-        assert count.of[fast] > 0.9 * PIECES
-        assert count.of[slow] > 0
+        sources = SourcePeers(RUN, CHAIN)
+        slow = await add_honest(sources, 50, pieces_per_s=0.5)
+        fast = await add_honest(sources, 51)
+        counter = PieceCounter(sources)
+
+        outcome = await download_from(sources, [slow, fast])
+
+        assert outcome.is_complete
+        assert outcome.seconds < 1.1 * ONE_SOURCE_S
+        assert counter.sent_by[fast] > 0.9 * PIECE_COUNT
+        assert counter.sent_by[slow] > 0
 
     run_virtual(main())
 
 
-@pytest.mark.parametrize("bad_sources", [1, 2])
-def test_source_that_corrupts_every_piece_costs_one_piece_and_no_wrong_byte(bad_sources: int) -> None:
+@pytest.mark.parametrize("bad_count", [1, 2])
+def test_source_that_corrupts_every_piece_costs_one_piece_and_no_wrong_byte(bad_count: int) -> None:
     async def main() -> None:
-        crowd = PacedCrowd()
-        bad = [await crowd.add(50 + number, bending()) for number in range(bad_sources)]
-        good = [await crowd.add_paced(60 + number) for number in range(2)]
-        client = Asker(crowd)
-        assert await client.run([*bad, *good])
-        assert client.bad_sources == set(bad)
-        assert client.received <= PIECES + bad_sources + 4
-        assert client.seconds < 1.15 * PIECES / 20
-        assert all("not what its digest says" in crowd.lost()[peer] for peer in bad)
-        assert [crowd.asked.count(peer) for peer in bad] == [1] * bad_sources  # never asked again
+        sources = SourcePeers(RUN, CHAIN)
+        bad_peers = [await sources.add(50 + index, corrupt_pieces()) for index in range(bad_count)]
+        honest_peers = [await add_honest(sources, number) for number in (60, 61)]
+
+        outcome = await download_from(sources, bad_peers + honest_peers)
+
+        assert outcome.is_complete
+        assert outcome.banned == set(bad_peers)
+        assert outcome.received_pieces <= PIECE_COUNT + bad_count + 2 * len(honest_peers)
+        assert outcome.seconds < 1.15 * ONE_SOURCE_S / len(honest_peers)
+        for peer in bad_peers:
+            assert "not what its digest says" in sources.dropped()[peer]
+            assert sources.asked.count(peer) == 1
 
     run_virtual(main())
 
 
 def test_source_that_sometimes_corrupts_pieces_does_not_spoil_the_download() -> None:
     async def main() -> None:
-        crowd = PacedCrowd()
-        bad = await crowd.add(50, bending(every=40))
-        good = await crowd.add_paced(51)
-        client = Asker(crowd)
-        assert await client.run([bad, good])
-        assert client.bad_sources <= {bad}
+        sources = SourcePeers(RUN, CHAIN)
+        bad = await sources.add(50, corrupt_pieces(every=40))
+        honest = await add_honest(sources, 51)
+
+        outcome = await download_from(sources, [bad, honest])
+
+        assert outcome.is_complete
+        assert outcome.banned <= {bad}
 
     run_virtual(main())
 
 
 def test_silent_source_does_not_delay_the_others() -> None:
     async def main() -> None:
-        crowd = PacedCrowd()
-        silent = await crowd.add(50, stop_after_the_leaves)
-        good = await crowd.add_paced(51)
-        client = Asker(crowd)
-        assert await client.run([silent, good])
-        assert client.seconds < 1.1 * PIECES / 10
-        assert client.bad_sources == set()
+        sources = SourcePeers(RUN, CHAIN)
+        silent = await sources.add(50, fall_silent_after_hashes)
+        honest = await add_honest(sources, 51)
+
+        outcome = await download_from(sources, [silent, honest])
+
+        assert outcome.is_complete
+        assert outcome.seconds < 1.1 * ONE_SOURCE_S
+        assert not outcome.banned
 
     run_virtual(main())
 
 
-REFUSED: dict[str, tuple[Answer, str]] = {
-    "wrong size: short": (sized(PIECE_BYTES - 4), "not what its digest says"),
-    "wrong size: long": (sized(PIECE_BYTES + 4), "not what its digest says"),
-    "wrong size: none": (sized(0), "not what its digest says"),
-    "wrong digest": (bending(), "not what its digest says"),
-    "endless stream: pieces": (give_without_end, "which it was not asked for"),
-    "endless stream: one frame": (one_endless_frame, "bytes where at most"),
-    "endless stream: leaves": (leaves_without_end, "bytes where at most"),
-    "another run's state": (another_runs_state, "not the one that its quorum signed"),
-}
-
-
-@pytest.mark.parametrize("name", REFUSED)
-def test_source_that_violates_the_protocol_is_dropped_and_others_supply_the_state(name: str) -> None:
-    answer, reason = REFUSED[name]
-
+def test_silent_source_is_dropped_in_time() -> None:
     async def main() -> None:
-        crowd = PacedCrowd()
-        bad = await crowd.add(50, answer)
-        good = await crowd.add_paced(51)
-        client = Asker(crowd)
-        assert await client.run([bad, good])
-        assert client.bad_sources == {bad}
-        assert reason in crowd.lost()[bad]
-        assert client.received < PIECES + 110
-        lonely = Asker(crowd, DownloadStore(RUN, None, crowd.said.append))
-        assert not await lonely.run([bad])
+        sources = SourcePeers(RUN, CHAIN)
+
+        outcome = await download_from(sources, [await sources.add(50, fall_silent_after_hashes)])
+
+        assert not outcome.is_complete
+        assert outcome.seconds < 35
+
+    run_virtual(main())
+
+
+@pytest.mark.parametrize(
+    ("answer", "reason"),
+    [
+        pytest.param(send_piece_of_size(PIECE_BYTES - 4), "not what its digest says", id="short piece"),
+        pytest.param(send_piece_of_size(PIECE_BYTES + 4), "not what its digest says", id="long piece"),
+        pytest.param(send_piece_of_size(0), "not what its digest says", id="empty piece"),
+        pytest.param(corrupt_pieces(), "not what its digest says", id="corrupt piece"),
+        pytest.param(repeat_one_piece, "which it was not asked for", id="endless pieces"),
+        pytest.param(send_piece_of_size(100 * PIECE_BYTES), "bytes where at most", id="huge piece"),
+        pytest.param(reply_with(wire.StateIs(PIECE_HASHES * 50)), "bytes where at most", id="too many hashes"),
+        pytest.param(reply_with(wire.StateIs(FOREIGN_HASHES)), "not the one that its quorum signed", id="other state"),
+    ],
+)
+def test_source_that_violates_the_protocol_is_dropped_and_others_supply_the_state(answer: Answer, reason: str) -> None:
+    async def main() -> None:
+        sources = SourcePeers(RUN, CHAIN)
+        bad = await sources.add(50, only_for(wire.GetState, answer))
+        honest = await add_honest(sources, 51)
+
+        outcome = await download_from(sources, [bad, honest])
+        assert outcome.is_complete
+        assert outcome.banned == {bad}
+        assert reason in sources.dropped()[bad]
+        assert outcome.received_pieces < PIECE_COUNT + 110
+
+        without_honest_source = await download_from(sources, [bad])
+        assert not without_honest_source.is_complete
+
+    run_virtual(main())
+
+
+@pytest.mark.parametrize("answer", long_after(1, [send_keepalives, flood_with_keepalives]))
+def test_source_that_only_sends_keepalives_is_dropped_and_delays_nobody(answer: Answer) -> None:
+    async def main() -> None:
+        sources = SourcePeers(RUN, CHAIN)
+        bad = await sources.add(50, answer)
+        honest = await add_honest(sources, 51)
+
+        outcome = await download_from(sources, [bad, honest])
+        assert outcome.is_complete
+        assert outcome.seconds < 1.1 * ONE_SOURCE_S
+
+        without_honest_source = await download_from(sources, [bad])
+        assert not without_honest_source.is_complete
+        assert without_honest_source.seconds < 700
+        assert "gave no piece" in sources.dropped()[bad]
 
     run_virtual(main())
 
 
 def test_busy_source_is_asked_again() -> None:
-    async def main() -> None:
-        crowd = PacedCrowd()
-        until_s = 60.0
+    busy_until_s = 60.0
 
-        async def busy(stream: AuditedStream, request: wire.Request) -> bool:
-            if isinstance(request, wire.GetState) and monotonic_s() < until_s:
-                await stream.send(wire.Refusal(BUSY, "later"))
-                return True
+    async def refuse_while_busy(stream: AuditedStream, request: wire.Request) -> bool:
+        if monotonic_s() >= busy_until_s:
             return False
+        await stream.send(wire.Refusal(BUSY, "later"))
+        return True
 
-        client = Asker(crowd)
-        assert await client.run([await crowd.add(50, busy)])
-        assert until_s < client.seconds < until_s + 2 * PIECES / 10
+    async def main() -> None:
+        sources = SourcePeers(RUN, CHAIN)
+
+        outcome = await download_from(sources, [await sources.add(50, refuse_while_busy)])
+
+        assert outcome.is_complete
+        assert busy_until_s < outcome.seconds < busy_until_s + 2 * ONE_SOURCE_S
 
     run_virtual(main())
 
 
 def test_briefly_unreachable_source_is_used_again() -> None:
     async def main() -> None:
-        crowd = PacedCrowd()
-        count = Count(crowd)
-        source = await crowd.add_paced(50)
-        client = Asker(crowd)
-        running = asyncio.create_task(client.run([source]))
-        await count.reaches(source, 30)
-        crowd.network.partition([NEWCOMER.peer_id], [source])
+        sources = SourcePeers(RUN, CHAIN)
+        counter = PieceCounter(sources)
+        source = await add_honest(sources, 50)
+        downloading = asyncio.create_task(download_from(sources, [source]))
+        await counter.wait_until_sent(source, pieces=30)
+
+        sources.network.partition([NEWCOMER.peer_id], [source])
         await asyncio.sleep(1.0)
-        crowd.network.heal()
-        assert await running
-        assert client.received < PIECES + 5  # pieces from before the cut count
+        sources.network.heal()
+
+        outcome = await downloading
+        assert outcome.is_complete
+        assert outcome.received_pieces < PIECE_COUNT + 5  # the pieces from before the outage are not fetched again
 
     run_virtual(main())
 
 
-def test_interrupted_download_resumes(tmp_path: Path) -> None:
-    """The pieces survive on disk, as after SIGKILL. The loop is real, since files are written in threads."""
+async def interrupt_download(folder: Path) -> int:
+    """Cancel a download into `folder` about halfway, and return how many pieces it has kept."""
+    sources = SourcePeers(RUN, CHAIN)
+    counter = PieceCounter(sources)
+    source = await sources.add(50)
+    downloading = asyncio.create_task(download_from(sources, [source], folder=folder))
+    await counter.wait_until_sent(source, pieces=70)
+    downloading.cancel()
+    await asyncio.gather(downloading, return_exceptions=True)
+    return len((await sources.downloads.open(target_of(HEAD))).verified)
 
-    async def first() -> int:
-        crowd = SourcePeers(RUN, CHAIN)
-        count = Count(crowd)
-        source = await crowd.add(50)
-        partials = DownloadStore(RUN, tmp_path, print)
-        running = asyncio.create_task(Asker(crowd, partials).run([source]))
-        await count.reaches(source, 70)
-        running.cancel()
-        await asyncio.gather(running, return_exceptions=True)
-        return len((await partials.open(TARGET)).verified)
 
-    async def second() -> tuple[int, int]:
-        crowd = SourcePeers(RUN, CHAIN)
-        liar = await crowd.add(51, bending())
-        source = await crowd.add(50)
-        partials = DownloadStore(RUN, tmp_path, print)
-        assert partials.target() == TARGET
-        client = Asker(crowd, partials)
-        assert await client.run([liar, source])
-        progress = [event for event in crowd.seen if isinstance(event, events.StateProgress)]
-        assert progress[-1].pieces == progress[-1].pieces_total == PIECES
-        return progress[0].pieces, client.received
+def test_interrupted_download_resumes_and_fetches_a_damaged_piece_again(tmp_path: Path) -> None:
+    kept_pieces = asyncio.run(interrupt_download(tmp_path))
+    assert 20 < kept_pieces < PIECE_COUNT
 
-    kept = asyncio.run(first())
-    assert 20 < kept < PIECES
+    # Damage the file's header, which costs no piece, and its first piece.
     (path,) = tmp_path.iterdir()
     data = bytearray(path.read_bytes())
-    data[5] ^= 1  # in the header, which costs no piece
-    data[5 - 4 * len(VECTORS) * RUN.grid.elements] ^= 1  # a byte that the disk has changed: that piece is fetched again
+    header_bytes = len(data) - PIECE_COUNT * PIECE_BYTES
+    data[5] ^= 1
+    data[header_bytes + 5] ^= 1
     path.write_bytes(data)
-    begun, received = asyncio.run(second())
-    assert kept - 2 <= begun <= kept - 1  # one piece may have been on its way to the disk
-    assert received <= PIECES - begun + 4
+    assert DownloadStore(RUN, tmp_path, notify=print).target() == target_of(HEAD)
+
+    async def resume() -> None:
+        sources = SourcePeers(RUN, CHAIN)
+        peers = [await sources.add(51, corrupt_pieces()), await sources.add(50)]
+
+        outcome = await download_from(sources, peers, folder=tmp_path)
+
+        assert outcome.is_complete
+        progress = progress_events(sources)
+        assert progress[-1].pieces == progress[-1].pieces_total == PIECE_COUNT
+        # One piece is damaged, and another may have been on its way to the disk.
+        resumed_pieces = progress[0].pieces
+        assert kept_pieces - 2 <= resumed_pieces <= kept_pieces - 1
+        assert outcome.received_pieces <= PIECE_COUNT - resumed_pieces + 4
+
+    asyncio.run(resume())
 
 
 def test_progress_is_reported_periodically() -> None:
     async def main() -> None:
-        crowd = PacedCrowd()
-        assert await Asker(crowd).run([await crowd.add_paced(50), await crowd.add_paced(51)])
-        progress = [event for event in crowd.seen if isinstance(event, events.StateProgress)]
-        assert 8 <= len(progress) <= 20
-        assert (progress[-1].pieces, progress[-1].bytes_total) == (PIECES, PIECES * PIECE_BYTES)
-        middle = progress[len(progress) // 2]
-        assert middle.donors == 2
-        assert middle.bytes_per_s == pytest.approx(20 * PIECE_BYTES, rel=0.3)
+        sources = SourcePeers(RUN, CHAIN)
+
+        outcome = await download_from(sources, [await add_honest(sources, 50), await add_honest(sources, 51)])
+
+        assert outcome.is_complete
+        progress = progress_events(sources)
+        assert 8 <= len(progress) <= 20  # twice a second, for about six seconds
+        assert progress[-1].pieces == PIECE_COUNT
+        assert progress[-1].bytes_total == PIECE_COUNT * PIECE_BYTES
+        midway = progress[len(progress) // 2]
+        assert midway.donors == 2  # the event's name for sources
+        assert midway.bytes_per_s == pytest.approx(2 * PIECES_PER_S * PIECE_BYTES, rel=0.3)
 
     run_virtual(main())
 
 
 def test_download_fails_if_no_source_has_the_state() -> None:
-    async def nothing(stream: AuditedStream, request: wire.Request) -> bool:
-        await stream.send(wire.Missing())
-        return True
-
     async def main() -> None:
-        crowd = PacedCrowd()
-        assert not await Asker(crowd).run([])
-        assert not await Asker(crowd).run([await crowd.add(50, nothing)])
+        sources = SourcePeers(RUN, CHAIN)
+        empty_handed = await sources.add(50, reply_with(wire.Missing()))
+
+        assert not (await download_from(sources, [])).is_complete
+        assert not (await download_from(sources, [empty_handed])).is_complete
 
     run_virtual(main())
 
 
 def test_rate_limited_source_is_not_mistaken_for_a_stalled_one() -> None:
-    """The only source delays every piece by 40 s, which is longer than a source may stay silent."""
+    """The only source delays each of the four pieces by 40 s, which is longer than a source may stay silent."""
 
     async def main() -> None:
-        crowd = SourcePeers(FEW, FEW_CHAIN)
-        began_s = monotonic_s()
-        head = FEW_CHAIN[0].after
-        target = Target(1, head.state_digest)
-        bad_sources = set[PeerId]()
-        download = Download(FEW, crowd.caller(), crowd.partials, target, bad_sources, crowd.seen.append)
-        vectors = await download.run([await crowd.add(50, upload=capped(1 / 40))])
-        assert vectors is not None
-        assert vectors[0][:].tobytes() == head.base_N[:].tobytes()
-        assert monotonic_s() - began_s == pytest.approx(2 * FEW.grid.chunks * 40, rel=0.05)
-        assert crowd.lost() == {}
+        sources = SourcePeers(TINY_RUN, TINY_CHAIN)
+
+        outcome = await download_from(sources, [await add_honest(sources, 50, pieces_per_s=1 / 40)])
+
+        assert outcome.is_complete
+        assert outcome.seconds == pytest.approx(4 * 40, rel=0.05)
+        assert sources.dropped() == {}
 
     run_virtual(main())
 
@@ -406,64 +450,13 @@ def test_four_newcomers_all_finish_downloading_from_a_slow_source() -> None:
     """As on links that no round has measured, each of the four newcomers waits for 33.6 s for a piece."""
 
     async def main() -> None:
-        crowd = SourcePeers(FEW, FEW_CHAIN)
-        source = await crowd.add(50, upload=capped(per_s=4 / 33.6))
-        target = Target(1, FEW_CHAIN[0].after.state_digest)
-        done = list[bool]()
+        sources = SourcePeers(TINY_RUN, TINY_CHAIN)
+        source = await add_honest(sources, 50, pieces_per_s=4 / 33.6)
+        newcomers = [peer_identity(60 + index) for index in range(MAX_NEWCOMERS)]
 
-        async def come(number: int) -> None:
-            caller = crowd.caller(peer_identity(number))
-            partials = DownloadStore(FEW, None, crowd.said.append)
-            download = Download(FEW, caller, partials, target, set(), crowd.seen.append)
-            done.append(await download.run([source]) is not None)
+        outcomes = await asyncio.gather(*(download_from(sources, [source], newcomer=peer) for peer in newcomers))
 
-        await asyncio.gather(*(come(60 + number) for number in range(MAX_NEWCOMERS)))
-        assert done == [True] * MAX_NEWCOMERS
-        assert crowd.lost() == {}
-
-    run_virtual(main())
-
-
-async def wait_for_ever(stream: AuditedStream, request: wire.Request) -> bool:
-    """Send the right leaves, and then `Waiting` messages for ever."""
-    if not isinstance(request, wire.GetState):
-        return False
-    await stream.send(wire.StateIs(LEAVES))
-    while True:
-        await stream.send(wire.Waiting(0, 0))
-        await asyncio.sleep(KEEP_ALIVE_EVERY_S)
-
-
-async def wait_without_a_pause(stream: AuditedStream, request: wire.Request) -> bool:
-    if not isinstance(request, wire.GetState):
-        return False
-    await stream.send(wire.StateIs(LEAVES))
-    while True:
-        await stream.send(wire.Waiting(0, 0))
-
-
-@pytest.mark.parametrize("answer", long_after(1, [wait_for_ever, wait_without_a_pause]))
-def test_source_that_only_sends_keepalives_is_dropped_and_delays_nobody(answer: Answer) -> None:
-    async def main() -> None:
-        crowd = PacedCrowd()
-        bad = await crowd.add(50, answer)
-        good = await crowd.add_paced(51)
-        client = Asker(crowd)
-        assert await client.run([bad, good])
-        assert client.seconds < 1.1 * PIECES / 10
-        lonely = Asker(crowd, DownloadStore(RUN, None, crowd.said.append))
-        assert not await lonely.run([bad])
-        assert lonely.seconds < 700
-        assert "gave no piece" in crowd.lost()[bad]
-
-    run_virtual(main())
-
-
-def test_silent_source_is_dropped_in_time() -> None:
-    async def main() -> None:
-        crowd = PacedCrowd()
-        client = Asker(crowd)
-        assert not await client.run([await crowd.add(50, stop_after_the_leaves)])
-        assert client.seconds < 35
+        assert all(outcome.is_complete for outcome in outcomes)
+        assert sources.dropped() == {}
 
     run_virtual(main())

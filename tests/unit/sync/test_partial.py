@@ -1,15 +1,22 @@
-"""Tests of `DownloadStore`, which keeps a partial download across restarts and removes it when it is complete."""
+"""Tests of `DownloadStore`, which keeps a partial download of a state across restarts, until it is complete.
+
+A piece is one chunk of one of the state's vectors, and the target names the state by round and digest. Pieces are kept
+both in the peer's chunk stores and in one file, which finally becomes the state's snapshot. A piece is `verified` if it
+arrived in this process, and `unchecked` if it was read back from the file.
+"""
 
 import asyncio
+import errno
 import os
+import signal
 import subprocess
 import sys
 from collections.abc import Sequence
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
-from swarm.chain.run import Run
 from swarm.identity.peer_id import PeerId
 from swarm.storage.chunk_stores import ChunkStores
 from swarm.storage.placement import IN_FILES, IN_MEMORY, Placement
@@ -19,216 +26,217 @@ from swarm.sync.partial import MAX_BAD_SOURCES, DownloadStore, PartialState
 from swarm.vector.digest import chunk_bytes, state_digest
 from swarm.vector.grid import Readable
 from swarm.vector.stored import release_all
-from tests.simulation import peer_identity
-from tests.unit.chain.samples import make_chain, small_charter
+from tests.paths import ROOT
+from tests.unit.sync.killed_download import HEAD, PIECES_BEFORE_KILL, RUN
+from tests.unit.sync.pieces import keep_pieces, pieces_of, target_of
 
-RUN = Run(small_charter())
-MADE = make_chain(RUN, 1)[0]
-VECTORS = tuple(vector_N[:] for vector_N in MADE.after.vectors)
-TARGET = Target(1, MADE.after.state_digest)
-PIECES = len(VECTORS) * RUN.grid.chunks
-OTHER = Target(2, bytes(32))
+PIECES = pieces_of(HEAD)
+ALL_INDICES = range(len(PIECES))
+TARGET = target_of(HEAD)
+OTHER_TARGET = Target(round=2, state_digest=bytes(32))
 
 
-def piece(index: int) -> bytes:
+def open_downloads(folder: Path | None) -> DownloadStore:
+    """Return a new store, as after a restart. Without a folder, it keeps pieces only in memory."""
+    return DownloadStore(RUN, folder, notify=pytest.fail)
+
+
+def has_piece(partial: PartialState, index: int) -> bool:
     vector, chunk = divmod(index, RUN.grid.chunks)
-    return bytes(chunk_bytes(VECTORS[vector][RUN.grid.bounds(chunk)]))
+    return chunk_bytes(partial.vectors[vector][RUN.grid.bounds(chunk)]) == PIECES[index]
 
 
-async def keep(partials: DownloadStore, *indices: int) -> PartialState:
-    partial = await partials.open(TARGET)
-    for index in indices:
-        await partials.keep(partial, index, piece(index))
-    return partial
+def assert_is_target_state(vectors: Sequence[Readable] | None) -> None:
+    assert vectors is not None
+    assert state_digest(RUN.grid, vectors[0], vectors[1:]) == TARGET.state_digest
 
 
-def same(partial: PartialState, index: int) -> bool:
-    vector, chunk = divmod(index, RUN.grid.chunks)
-    return chunk_bytes(partial.vectors[vector][RUN.grid.bounds(chunk)]) == piece(index)
+def used_slots(stores: ChunkStores) -> int:
+    """Return how many chunks are stored."""
+    return sum(store.used_slots for store in stores.all)
 
 
-def is_the_state(vectors: Sequence[Readable] | None) -> bool:
-    return vectors is not None and state_digest(RUN.grid, vectors[0], vectors[1:]) == TARGET.state_digest
-
-
-@pytest.mark.parametrize("placement", [IN_MEMORY, IN_FILES])
+@pytest.mark.parametrize("placement", [IN_MEMORY, IN_FILES], ids=["in memory", "in files"])
 def test_a_download_becomes_head_and_snapshot_without_a_copy(tmp_path: Path, placement: Placement) -> None:
     async def main() -> None:
         store = DiskStore(tmp_path, chunks=ChunkStores(placement, tmp_path))
-        partials = DownloadStore(RUN, tmp_path / "download", pytest.fail, store.chunks)
-        tables = [vector_N.version.table for vector_N in (await keep(partials, *range(PIECES))).vectors]
-        (inode,) = (path.stat().st_ino for path in (tmp_path / "download").iterdir())
-        vectors = await partials.finish(store)
-        assert is_the_state(vectors)
-        assert [vector_N.version.table for vector_N in vectors] == tables
-        assert sum(each.used_slots for each in store.chunks.all) == PIECES
-        assert is_the_state(store.load_snapshot(1))
+        downloads = DownloadStore(RUN, tmp_path / "download", notify=pytest.fail, chunks=store.chunks)
+        partial = await keep_pieces(downloads, HEAD, ALL_INDICES)
+        chunk_locations = [vector.version.table for vector in partial.vectors]
+        (inode,) = [path.stat().st_ino for path in (tmp_path / "download").iterdir()]
+
+        vectors = await downloads.finish(store)
+
+        assert_is_target_state(vectors)
+        assert [vector.version.table for vector in vectors] == chunk_locations
+        assert used_slots(store.chunks) == len(PIECES)
+        assert_is_target_state(store.load_snapshot(1))
         assert (tmp_path / "snapshots" / "000000001").stat().st_ino == inode
-        assert partials.target() is None
+
+        # The download has kept nothing for itself.
+        assert downloads.target() is None
         release_all(vectors)
-        assert not any(each.used_slots for each in store.chunks.all)
+        assert used_slots(store.chunks) == 0
 
     asyncio.run(main())
 
 
 def test_a_file_that_lacks_a_piece_does_not_become_the_snapshot(tmp_path: Path) -> None:
     async def main() -> None:
-        partials = DownloadStore(RUN, tmp_path / "download", pytest.fail)
+        downloads = open_downloads(tmp_path / "download")
         store = DiskStore(tmp_path)
-        await keep(partials, *range(PIECES))
+        await keep_pieces(downloads, HEAD, ALL_INDICES)
         (path,) = (tmp_path / "download").iterdir()
         path.write_bytes(path.read_bytes()[:-8] + bytes(8))
-        await partials.finish(store)
-        assert is_the_state(store.load_snapshot(1))
+
+        await downloads.finish(store)
+
+        assert_is_target_state(store.load_snapshot(1))
         assert not path.exists()
 
     asyncio.run(main())
 
 
 def test_download_begun_by_an_earlier_release_resumes(tmp_path: Path) -> None:
-    """Its file has no header, and ends with the last piece that came."""
+    """Its file has no header, and ends with the last piece that came, here piece 1."""
 
     async def main() -> None:
-        (folder := tmp_path / "download").mkdir()
-        (folder / f"000000001-{TARGET.state_digest.hex()}").write_bytes(bytes(len(piece(0))) + piece(1))
-        await keep(DownloadStore(RUN, folder, pytest.fail), 2)
-        partials = DownloadStore(RUN, folder, pytest.fail)
-        store = DiskStore(tmp_path)
-        partial = await partials.open(TARGET)
-        assert same(partial, 1)
-        assert same(partial, 2)
+        folder = tmp_path / "download"
+        folder.mkdir()
+        (folder / f"000000001-{TARGET.state_digest.hex()}").write_bytes(bytes(len(PIECES[0])) + PIECES[1])
+        await keep_pieces(open_downloads(folder), HEAD, [2])
+
+        downloads = open_downloads(folder)
+        partial = await downloads.open(TARGET)
+        assert has_piece(partial, 1)
+        assert has_piece(partial, 2)
         assert partial.unchecked >= {1, 2}
-        await keep(partials, 0, *range(3, PIECES))
-        assert is_the_state(await partials.finish(store))
-        assert is_the_state(store.load_snapshot(1))
+
+        store = DiskStore(tmp_path)
+        await keep_pieces(downloads, HEAD, set(ALL_INDICES) - {1, 2})
+        assert_is_target_state(await downloads.finish(store))
+        assert_is_target_state(store.load_snapshot(1))
 
     asyncio.run(main())
 
 
 def test_same_target_resumes_in_memory_and_another_starts_afresh() -> None:
     async def main() -> None:
-        partials = DownloadStore(RUN, None, print)
-        assert partials.target() is None
-        partial = await keep(partials, 0, 4)
-        assert partials.target() == TARGET
-        assert await partials.open(TARGET) is partial
+        downloads = open_downloads(folder=None)
+        assert downloads.target() is None
+
+        partial = await keep_pieces(downloads, HEAD, [0, 4])
+        assert downloads.target() == TARGET
+        assert await downloads.open(TARGET) is partial
         assert partial.verified == {0, 4}
-        assert (await partials.open(OTHER)).verified == set()
-        await partials.clear()
-        assert partials.target() is None
+
+        assert (await downloads.open(OTHER_TARGET)).verified == set()
+
+        await downloads.clear()
+        assert downloads.target() is None
 
     asyncio.run(main())
 
 
 def test_pieces_survive_a_restart_and_are_removed_by_clear(tmp_path: Path) -> None:
     async def main() -> None:
-        await keep(DownloadStore(RUN, tmp_path / "download", print), 1, 5)
-        later = DownloadStore(RUN, tmp_path / "download", print)
-        assert later.target() == TARGET
-        partial = await later.open(TARGET)
-        # the caller compares them with their leaves
+        await keep_pieces(open_downloads(tmp_path), HEAD, [1, 5])
+
+        restarted = open_downloads(tmp_path)
+        assert restarted.target() == TARGET
+        partial = await restarted.open(TARGET)
         assert partial.unchecked >= {1, 5}
         assert partial.verified == set()
-        assert same(partial, 1)
-        assert same(partial, 5)
-        assert not same(partial, 0)
-        await later.clear()
-        assert os.listdir(tmp_path / "download") == []
+        assert [index for index in ALL_INDICES if has_piece(partial, index)] == [1, 5]
+
+        await restarted.clear()
+        assert os.listdir(tmp_path) == []
 
     asyncio.run(main())
 
 
-_WRITER = """
-import asyncio, os, signal, sys
-from pathlib import Path
-from tests.unit.sync.test_partial import RUN, keep
-from swarm.sync.partial import DownloadStore
-
-async def main():
-    await keep(DownloadStore(RUN, Path(sys.argv[1]), print), 0, 3)
-    os.kill(os.getpid(), signal.SIGKILL)
-
-asyncio.run(main())
-"""
-
-
 def test_sigkill_loses_nothing_that_was_kept(tmp_path: Path) -> None:
-    done = subprocess.run([sys.executable, "-c", _WRITER, str(tmp_path)], check=False, cwd=Path.cwd())
-    assert done.returncode == -9
-    partial = asyncio.run(DownloadStore(RUN, tmp_path, print).open(TARGET))
-    assert same(partial, 0)
-    assert same(partial, 3)
+    command = [sys.executable, "-m", "tests.unit.sync.killed_download", str(tmp_path)]
+    assert subprocess.run(command, check=False, cwd=ROOT).returncode == -signal.SIGKILL
+
+    partial = asyncio.run(open_downloads(tmp_path).open(TARGET))
+
+    for index in PIECES_BEFORE_KILL:
+        assert has_piece(partial, index)
 
 
-@pytest.mark.parametrize("size", [0, 7, 1001, 10**5])
-def test_a_torn_or_overlong_file_is_read_as_far_as_it_goes(tmp_path: Path, size: int) -> None:
+@pytest.mark.parametrize("file_bytes", [0, 7, 1001, 10**5])
+def test_a_torn_or_overlong_file_is_read_as_far_as_it_goes(tmp_path: Path, file_bytes: int) -> None:
     async def main() -> None:
-        await keep(DownloadStore(RUN, tmp_path, print), 0)
+        await keep_pieces(open_downloads(tmp_path), HEAD, [0])
         (name,) = os.listdir(tmp_path)
-        os.truncate(tmp_path / name, size)
-        partial = await DownloadStore(RUN, tmp_path, print).open(TARGET)
-        assert [vector_N[:].shape for vector_N in partial.vectors] == [(RUN.grid.elements,)] * len(VECTORS)
-        await keep(later := DownloadStore(RUN, tmp_path, print), *range(PIECES))
-        await later.finish(store := DiskStore(tmp_path / "state"))
-        assert is_the_state(store.load_snapshot(1))
+        os.truncate(tmp_path / name, file_bytes)
+
+        partial = await open_downloads(tmp_path).open(TARGET)
+        assert [vector[:].shape for vector in partial.vectors] == [(RUN.grid.elements,)] * len(HEAD.vectors)
+
+        # The download can still be completed.
+        downloads = open_downloads(tmp_path)
+        await keep_pieces(downloads, HEAD, ALL_INDICES)
+        store = DiskStore(tmp_path / "state")
+        await downloads.finish(store)
+        assert_is_target_state(store.load_snapshot(1))
 
     asyncio.run(main())
 
 
 def test_new_download_replaces_the_old_one_and_keeps_unrelated_files(tmp_path: Path) -> None:
     async def main() -> None:
-        await keep(DownloadStore(RUN, tmp_path, print), 0)
-        for name in ("notes.txt", "7-zz", "7"):
+        await keep_pieces(open_downloads(tmp_path), HEAD, [0])
+        unrelated_names = {"notes.txt", "7-zz", "7"}
+        for name in unrelated_names:
             (tmp_path / name).write_text("mine")
-        later = DownloadStore(RUN, tmp_path, print)
-        assert (await later.open(OTHER)).verified == set()
-        assert sorted(os.listdir(tmp_path)) == [f"000000002-{bytes(32).hex()}", "7", "7-zz", "notes.txt"]
+
+        partial = await open_downloads(tmp_path).open(OTHER_TARGET)
+
+        assert partial.verified == set()
+        assert set(os.listdir(tmp_path)) == {f"000000002-{OTHER_TARGET.state_digest.hex()}"} | unrelated_names
 
     asyncio.run(main())
 
 
 def test_unusable_disk_only_prevents_resuming(tmp_path: Path) -> None:
-    async def main() -> None:
-        messages: list[str] = []
-        (tmp_path / "download").write_text("a file where a folder should be")
-        partials = DownloadStore(RUN, tmp_path / "download", messages.append)
-        partial = await keep(partials, 0, 1)
-        assert partial.verified == {0, 1}
-        assert same(partial, 0)
-        assert len(messages) == 1
-        assert "a restart begins it anew" in messages[0]
+    warnings: list[str] = []
+    (tmp_path / "download").write_text("a file where a folder should be")
+    downloads = DownloadStore(RUN, tmp_path / "download", warnings.append)
 
-    asyncio.run(main())
+    partial = asyncio.run(keep_pieces(downloads, HEAD, [0, 1]))
+
+    assert partial.verified == {0, 1}
+    assert has_piece(partial, 0)
+    assert len(warnings) == 1
+    assert "a restart begins it anew" in warnings[0]
 
 
 def test_disk_that_fills_up_midway_is_reported_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
-        messages: list[str] = []
-        partials = DownloadStore(RUN, tmp_path, messages.append)
-        await keep(partials, 0)
+        warnings: list[str] = []
+        downloads = DownloadStore(RUN, tmp_path, warnings.append)
+        await keep_pieces(downloads, HEAD, [0])
 
-        def full(*_: object) -> int:
-            raise OSError(28, "No space left on device")
+        monkeypatch.setattr(os, "pwrite", Mock(side_effect=OSError(errno.ENOSPC, "No space left on device")))
+        partial = await keep_pieces(downloads, HEAD, [1, 2])
 
-        monkeypatch.setattr("swarm.storage.disk.os.pwrite", full)
-        partial = await keep(partials, 1, 2)
         assert partial.verified == {0, 1, 2}
-        assert same(partial, 2)
-        assert [text for text in messages if "No space left" in text] == messages
-        assert len(messages) == 1
+        assert has_piece(partial, 2)
+        assert len(warnings) == 1
+        assert "No space left" in warnings[0]
 
     asyncio.run(main())
 
 
 def test_list_of_bad_sources_is_bounded_and_keeps_the_newest() -> None:
-    partials = DownloadStore(RUN, None, print)
-    peers = [peer_identity(number).peer_id for number in range(2)]
-    partials.distrust(peers[0])
-    for number in range(MAX_BAD_SOURCES - 1):
-        partials.distrust(PeerId(f"peer {number}"))
-    assert peers[0] in partials.bad_sources
-    assert len(partials.bad_sources) == MAX_BAD_SOURCES
-    partials.distrust(peers[1])
-    assert peers[1] in partials.bad_sources
-    assert peers[0] not in partials.bad_sources
-    assert len(partials.bad_sources) == MAX_BAD_SOURCES
+    downloads = open_downloads(folder=None)
+    peers = [PeerId(f"peer {number}") for number in range(MAX_BAD_SOURCES + 1)]
+
+    for peer in peers[:-1]:
+        downloads.distrust(peer)
+    assert set(downloads.bad_sources) == set(peers[:-1])
+
+    downloads.distrust(peers[-1])
+    assert set(downloads.bad_sources) == set(peers[1:])

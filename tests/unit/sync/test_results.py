@@ -1,4 +1,7 @@
-"""Tests of fetching a round's means by digest, for catching up or voting, when holders are slow or lack some."""
+"""Tests of fetching a round's results, its averaged chunks, from peers that hold them but are slow or lack some.
+
+A peer needs them to replay a round that it has missed, or to vote on one whose all-reduce it did not complete.
+"""
 
 import asyncio
 from pathlib import Path
@@ -7,6 +10,7 @@ import pytest
 
 from benchmarks.memory_network import run_virtual
 from swarm.chain.run import Run
+from swarm.clock import monotonic_s
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.round.shared_steps import collect_results
@@ -17,33 +21,28 @@ from swarm.storage.stored_chain import Archive
 from swarm.sync.results import MAX_ASKED, fetch_results
 from tests.simulation import make_charter
 from tests.unit.chain.samples import make_chain, small_charter
+from tests.unit.sync.faulty_answers import result_of, send_result, stall
 from tests.unit.sync.source_peers import SourcePeers, assert_same_head
 
 RUN = Run(small_charter())
-CHAIN = make_chain(RUN, 2)
-MADE = CHAIN[1]
-CROWD = SourcePeers(RUN, CHAIN)
-
-
-async def lack_the_first(stream: AuditedStream, request: wire.Request) -> bool:
-    """One chunk is gone from this holder's disk."""
-    if not isinstance(request, wire.GetResults):
-        return False
-    made = CHAIN[request.round - 1]
-    for chunk in request.chunks:
-        given = wire.ChunkResult(chunk, made.value.contributors[chunk], made.results[chunk])
-        await stream.send(given if chunk else wire.Missing(), CROWD.permit(stream.remote) if chunk else None)
-    return True
+CHAIN = make_chain(RUN, rounds=2)
+ROUND_1, ROUND_2 = CHAIN
+ALL_CHUNKS = [0, 1, 2]
 
 
 def test_fetched_results_are_stored_on_disk_if_the_state_is(tmp_path: Path) -> None:
     async def main() -> None:
+        sources = SourcePeers(RUN, CHAIN)
+        holders = [await sources.add(49)]
         store = MemoryStore()
         store.chunks = ChunkStores(IN_FILES, tmp_path)
         archive = Archive(RUN, store)
-        holders = [await CROWD.add(49)]
-        found = await fetch_results(RUN, CROWD.caller(), holders, MADE.value, MADE.digest, [0, 1], hold=archive.hold)
-        assert found == {chunk: MADE.results[chunk] for chunk in (0, 1)}
+
+        fetched = await fetch_results(
+            RUN, sources.caller(), holders, ROUND_2.value, ROUND_2.digest, chunks=[0, 1], hold=archive.hold
+        )
+
+        assert fetched == {chunk: ROUND_2.results[chunk] for chunk in (0, 1)}
         assert archive.slots.slots.is_on_disk
         assert archive.slots.used_slots == 2
 
@@ -51,14 +50,28 @@ def test_fetched_results_are_stored_on_disk_if_the_state_is(tmp_path: Path) -> N
 
 
 def test_results_missing_at_one_holder_come_from_the_next() -> None:
+    async def lack_first_chunk(stream: AuditedStream, request: wire.Request) -> bool:
+        if not isinstance(request, wire.GetResults):
+            return False
+        for chunk in request.chunks:
+            if chunk == 0:
+                await stream.send(wire.Missing())
+            else:
+                await send_result(stream, result_of(ROUND_2, chunk))
+        return True
+
     async def main() -> None:
-        holders = [await CROWD.add(50, lack_the_first), await CROWD.add(51)]
-        found = await fetch_results(RUN, CROWD.caller(), holders[:1], MADE.value, MADE.digest, [0, 1, 2])
-        assert found == {chunk: MADE.results[chunk] for chunk in (1, 2)}
-        caught = await CROWD.catch_up(holders, CHAIN[0].after)
-        assert caught.replayed
-        assert_same_head(caught.head, MADE.after)
-        assert caught.bytes_received == len(MADE.record) + RUN.encoded_bytes_total
+        sources = SourcePeers(RUN, CHAIN)
+        incomplete = await sources.add(50, lack_first_chunk)
+        complete = await sources.add(51)
+
+        fetched = await fetch_results(RUN, sources.caller(), [incomplete], ROUND_2.value, ROUND_2.digest, ALL_CHUNKS)
+        assert fetched == {chunk: ROUND_2.results[chunk] for chunk in (1, 2)}
+
+        caught_up = await sources.catch_up([incomplete, complete], head=ROUND_1.after)
+        assert caught_up.replayed
+        assert_same_head(caught_up.head, ROUND_2.after)
+        assert caught_up.bytes_received == len(ROUND_2.record) + RUN.encoded_bytes_total
 
     run_virtual(main())
 
@@ -66,87 +79,99 @@ def test_results_missing_at_one_holder_come_from_the_next() -> None:
 def test_a_holder_that_stalls_is_not_waited_for_again_and_the_next_completes_a_vote(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("swarm.sync.results.MAX_ASKED", 1)
-    crowd = SourcePeers(RUN, CHAIN)
-
-    async def stall(stream: AuditedStream, request: wire.Request) -> bool:
-        await asyncio.sleep(10_000)
-        return True
+    monkeypatch.setattr("swarm.sync.results.MAX_ASKED", 1)  # one request for each chunk
 
     async def main() -> None:
+        sources = SourcePeers(RUN, CHAIN)
+
         results = await collect_results(
             run=RUN,
-            value=MADE.value,
-            digest=MADE.digest,
+            value=ROUND_2.value,
+            digest=ROUND_2.digest,
             reduction=None,
             archive=Archive(RUN, MemoryStore()),
-            caller=crowd.caller(),
-            holders=[await crowd.add(50, stall), await crowd.add(51)],
+            caller=sources.caller(),
+            holders=[await sources.add(50, stall), await sources.add(51)],
         )
-        assert results == list(MADE.results)
-        assert asyncio.get_running_loop().time() < 15.0
+
+        assert results == list(ROUND_2.results)
+        assert monotonic_s() < 15.0  # a stalled holder is given up after 10 s
 
     run_virtual(main())
 
 
 def test_a_holder_that_gets_the_results_later_relieves_a_slow_one() -> None:
-    crowd = SourcePeers(RUN, CHAIN)
-
-    async def be_slow(stream: AuditedStream, request: wire.Request) -> bool:
+    async def answer_after_nine_seconds(stream: AuditedStream, request: wire.Request) -> bool:
         await asyncio.sleep(9)
         return False
 
-    async def still_check(stream: AuditedStream, request: wire.Request) -> bool:
-        if not isinstance(request, wire.GetResults) or asyncio.get_running_loop().time() > 2:
+    async def lack_results_for_two_seconds(stream: AuditedStream, request: wire.Request) -> bool:
+        if not isinstance(request, wire.GetResults) or monotonic_s() > 2:
             return False
         for _ in request.chunks:
             await stream.send(wire.Missing())
         return True
 
     async def main() -> None:
-        holders = [await crowd.add(50, be_slow), await crowd.add(51, still_check)]
-        found = await fetch_results(RUN, crowd.caller(), holders, MADE.value, MADE.digest, [0, 1, 2])
-        assert found == dict(enumerate(MADE.results))
-        assert asyncio.get_running_loop().time() < 4
+        sources = SourcePeers(RUN, CHAIN)
+        holders = [
+            await sources.add(50, answer_after_nine_seconds),
+            await sources.add(51, lack_results_for_two_seconds),
+        ]
+
+        fetched = await fetch_results(RUN, sources.caller(), holders, ROUND_2.value, ROUND_2.digest, ALL_CHUNKS)
+
+        assert fetched == dict(enumerate(ROUND_2.results))
+        assert monotonic_s() < 4
 
     run_virtual(main())
 
 
+def test_largest_request_for_results_fits_into_one_message() -> None:
+    last_chunks_of_a_huge_model = tuple(range(2**20 - MAX_ASKED, 2**20))
+
+    request = wire.GetResults(wire.MAX_ROUND, bytes(32), last_chunks_of_a_huge_model)
+
+    assert len(wire.encode(request)) <= wire.MAX_REQUEST_BYTES
+
+
 def test_a_large_model_is_asked_for_in_several_requests(monkeypatch: pytest.MonkeyPatch) -> None:
-    largest = wire.GetResults(wire.MAX_ROUND, bytes(32), tuple(range(2**20 - MAX_ASKED, 2**20)))
-    assert len(wire.encode(largest)) <= wire.MAX_REQUEST_BYTES
     monkeypatch.setattr("swarm.sync.results.MAX_ASKED", 2)
-    crowd = SourcePeers(RUN, CHAIN)
 
     async def main() -> None:
-        holder = await crowd.add(50)
-        found = await fetch_results(RUN, crowd.caller(), [holder], MADE.value, MADE.digest, [0, 1, 2])
-        assert found == dict(enumerate(MADE.results))
-        assert len(crowd.asked) == 2
+        sources = SourcePeers(RUN, CHAIN)
+        holder = await sources.add(50)
+
+        fetched = await fetch_results(RUN, sources.caller(), [holder], ROUND_2.value, ROUND_2.digest, ALL_CHUNKS)
+
+        assert fetched == dict(enumerate(ROUND_2.results))
+        assert sources.asked == [holder, holder]
 
     run_virtual(main())
 
 
 def test_the_uplinks_of_several_holders_add_up() -> None:
-    run = Run(make_charter(3, elements=96 * 256, chunk_elements=256))
-    (made,) = make_chain(run, 1)
-    crowd = SourcePeers(run, [made])
-    sent = list[int]()
+    chunks = 96
+    run = Run(make_charter(genesis=3, elements=chunks * 256, chunk_elements=256))
+    (sample,) = make_chain(run, rounds=1)
+    sent_chunks = list[int]()
 
-    async def one_a_second(stream: AuditedStream, request: wire.Request) -> bool:
+    async def send_one_chunk_a_second(stream: AuditedStream, request: wire.Request) -> bool:
         assert isinstance(request, wire.GetResults)
         for chunk in request.chunks:
             await asyncio.sleep(1.0)
-            result = wire.ChunkResult(chunk, made.value.contributors[chunk], made.results[chunk])
-            await stream.send(result, crowd.permit(stream.remote))
-            sent.append(chunk)
+            await send_result(stream, result_of(sample, chunk))
+            sent_chunks.append(chunk)
         return True
 
     async def main() -> None:
-        holders = [await crowd.add(50 + number, one_a_second) for number in range(4)]
-        found = await fetch_results(run, crowd.caller(), holders, made.value, made.digest, range(96))
-        assert found == dict(enumerate(made.results))
-        assert asyncio.get_running_loop().time() < 1.2 * 96 / 4
-        assert len(sent) < 1.15 * 96
+        sources = SourcePeers(run, [sample])
+        holders = [await sources.add(50 + index, send_one_chunk_a_second) for index in range(4)]
+
+        fetched = await fetch_results(run, sources.caller(), holders, sample.value, sample.digest, range(chunks))
+
+        assert fetched == dict(enumerate(sample.results))
+        assert monotonic_s() < 1.2 * chunks / len(holders)
+        assert len(sent_chunks) < 1.15 * chunks
 
     run_virtual(main())
