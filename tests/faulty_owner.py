@@ -1,6 +1,7 @@
-"""Stands in for a machine whose means as an owner come out wrong: scaled, negated, zero or NaN.
+"""Imitates a machine that computes wrong means for the chunks that it owns: scaled, negated, zero or NaN.
 
-In a simulation, use `faulty_owners`. For a real `tapestry join` or `bootstrap`, use `RealOwnerFault`.
+In a simulation, use `faulty_owners`. For a real `tapestry join` or `bootstrap`, use `RealOwnerFault`, which copies this
+file into the peer's import path and tells the copy its factor through a file.
 """
 
 import shutil
@@ -17,29 +18,32 @@ from swarm.reduce.owner import Owner
 from swarm.vector.codec_base import Codec, Encoded
 
 _FACTOR_FILE = "factor"
+# Python runs this in each process of a real peer. It installs the fault only when the node imports its rounds, because
+# importing numpy starts threads, and the trainer cannot enter its sandbox once it has threads.
 _SITECUSTOMIZE = """
 import sys
 
-class WhenRoundsLoad:  # not earlier: a trainer's sandbox cannot start beside numpy's threads
+class InstallFaultWhenRoundsLoad:
     def find_spec(self, name, path=None, target=None):
         if name == "swarm.round.aggregation":
             import faulty_owner
-            self.kept = faulty_owner.faulty_owners(faulty_owner.FaultByFile())
-            self.kept.__enter__()
+            self.fault = faulty_owner.faulty_owners(faulty_owner.FaultByFile())
+            self.fault.__enter__()
 
-sys.meta_path.insert(0, WhenRoundsLoad())
+sys.meta_path.insert(0, InstallFaultWhenRoundsLoad())
 """
 
 
 @dataclass
 class OwnerFault:
-    """A test may change it at any time."""
+    """Says which owners compute wrong means. A test may change it at any time."""
 
     factors: dict[str, float] = field(default_factory=dict[str, float])
-    """By peer."""
+    """For each faulty peer's id, the factor by which it multiplies its means."""
     spoils: set[str] = field(default_factory=lambda: {"sums", "results"})
+    """Which means are wrong: the "sums" of a region or cohort, the final "results", or both."""
     struck: set[str] = field(default_factory=set[str])
-    """Peers that have spoilt a mean so far."""
+    """The peers that have computed a wrong mean so far."""
 
     def factor_of(self, peer: str) -> float:
         return self.factors.get(peer, 1.0)
@@ -47,7 +51,7 @@ class OwnerFault:
 
 @dataclass
 class FaultByFile(OwnerFault):
-    """Takes its factor from a file beside this module's copy, whenever that exists."""
+    """A fault that reads its factor from a file beside this module's copy, whenever that file exists."""
 
     def factor_of(self, peer: str) -> float:
         try:
@@ -58,32 +62,36 @@ class FaultByFile(OwnerFault):
 
 @contextmanager
 def faulty_owners(fault: OwnerFault | None = None) -> Generator[OwnerFault]:
-    """While this lasts, owners multiply their means by their factors before they encode them."""
+    """Make owners multiply their means by their factors before they encode them."""
     fault = fault or OwnerFault()
-    encode = Owner._encode
+    real_encode = Owner._encode
 
-    def wrong(self: Owner, chunk: int, taken: ClosedSum, codec: Codec) -> Encoded:
-        attempt = self._attempt
-        factor = fault.factor_of(peer := attempt.roster.peers[attempt.index])
-        if factor != 1 and ("results" if self._scope(chunk)[1] is attempt.plan.root else "sums") in fault.spoils:
-            fault.struck.add(peer)
-            with np.errstate(invalid="ignore"):
-                taken.values_n[:] *= np.float32(factor)
-        return encode(self, chunk, taken, codec)
+    def scale_and_encode(owner: Owner, chunk: int, closed_sum: ClosedSum, codec: Codec) -> Encoded:
+        attempt = owner._attempt
+        peer = attempt.roster.peers[attempt.index]
+        factor = fault.factor_of(peer)
+        if factor != 1:
+            kind = "results" if owner._scope(chunk).group is attempt.plan.root else "sums"
+            if kind in fault.spoils:
+                fault.struck.add(peer)
+                with np.errstate(invalid="ignore"):
+                    closed_sum.values_n[:] *= np.float32(factor)
+        return real_encode(owner, chunk, closed_sum, codec)
 
-    with patch.object(Owner, "_encode", wrong):
+    with patch.object(Owner, "_encode", scale_and_encode):
         yield fault
 
 
 class RealOwnerFault:
-    """Start a real peer with `environment`. It is sound until `set` gives it a factor, such as 1000 or -1."""
+    """A fault for a real peer that is started with `environment`. The peer is sound until `set` is called."""
 
     def __init__(self, folder: Path) -> None:
-        self._site = folder / "site-packages"  # a node reads only folders of this name
+        self._site = folder / "site-packages"  # a node may read only folders of this name
         self._site.mkdir(parents=True)
         shutil.copy(__file__, self._site)
         (self._site / "sitecustomize.py").write_text(_SITECUSTOMIZE)
         self.environment = {"PYTHONPATH": str(self._site)}
 
     def set(self, factor: float) -> None:
+        """Make the peer multiply its means by `factor`, such as 1000 or -1, from now on."""
         (self._site / _FACTOR_FILE).write_text(str(factor))

@@ -1,7 +1,11 @@
-"""A whole swarm in one process under virtual time: real engines, made-up trainers, the in-memory network.
+"""Runs a whole swarm in one process: real engines and fake trainers on the in-memory network, in virtual time.
 
-A test describes what happens to the network; `Simulation` runs it, and `check` demands what
-tests/simulated/chaos/invariants.py lists.
+Virtual time jumps ahead whenever all tasks wait, so a test may sleep for minutes at no cost, and a seed reproduces a
+run exactly. A test makes a charter, starts peers in a `Simulation`, and injects faults. At the end, `Simulation.check`
+verifies the invariants that tests/simulated/chaos/invariants.py lists.
+
+Peers are known by their *number*, from which their key follows. The *genesis peers* are those that the charter names
+as the first voters: numbers 0, 1 and so on. Peer n belongs to member n modulo the number of members.
 """
 
 import asyncio
@@ -66,17 +70,21 @@ from tests.simulated.chaos.invariants import check_all
 from tests.simulated.chaos.strict_chunk_stores import StrictStores
 
 CREATED_S = 1_750_000_000
+"""The Unix time at which simulated charters are created."""
+AGE_AT_START_S = 1000
+"""The charter's age when virtual time is zero."""
 ELEMENTS = 3000
+"""The default number of parameters of the model."""
+UPDATE_TOKENS = 1000
+"""The tokens that a fake trainer claims for each update."""
 MEMBER_KEYS = tuple(Identity.from_seed(bytes([200, n]) + bytes(30)) for n in range(200))
-
-
+"""The members' keys. Member 0 is also the founder."""
 REGIONS = (Region(name="eu", jurisdictions=("DE",)), Region(name="asia", jurisdictions=("JP",)))
-
-
 PLAIN_MEAN = Mean()
 
 
 def peer_identity(number: int) -> Identity:
+    """Return the key of the peer with this number."""
     return Identity.from_seed(bytes([100, number % 256, number // 256]) + bytes(29))
 
 
@@ -93,7 +101,7 @@ def make_charter(
     regions: tuple[Region, ...] = REGIONS,
     aggregation: Aggregation = PLAIN_MEAN,
 ) -> Charter:
-    """A charter over `elements` parameters, one member per peer, everybody in one region or two."""
+    """Return a charter with `genesis` genesis peers, a majority quorum, and rounds that end after a number of steps."""
     grid = Grid(elements, chunk_elements)
     zeros = np.zeros(elements, np.float32)
     digest = state_digest(grid, initial_weights(elements), (zeros,)).hex()
@@ -121,36 +129,44 @@ def make_charter(
 def with_timed_rounds(
     charter: Charter, round_seconds: float = 5.0, *, kind: str = "committee", is_guarded: bool = False
 ) -> Charter:
-    """The charter with rounds by the clock. A committee has one member, which has the genesis peers, and volunteers."""
-    training = msgspec.structs.replace(charter.training, round_seconds=round_seconds, waits=False)
-    made = msgspec.structs.replace(
-        charter, training=training, weights=Weights(policy="tokens"), quorum=Quorum(kind=kind)
-    )
-    if isinstance(made.outer, Nesterov):
-        made = msgspec.structs.replace(made, outer=msgspec.structs.replace(made.outer, full_lr_peers=4))
+    """Return the charter with rounds that are due after `round_seconds`, and with a quorum of the given `kind`.
+
+    Under a "committee", the genesis peers belong to the only member, and all later peers are volunteers.
+    """
+    replace = msgspec.structs.replace
+    training = replace(charter.training, round_seconds=round_seconds, waits=False)
+    charter = replace(charter, training=training, weights=Weights(policy="tokens"), quorum=Quorum(kind=kind))
+    if isinstance(charter.outer, Nesterov):
+        charter = replace(charter, outer=replace(charter.outer, full_lr_peers=4))
     if is_guarded:
-        made = msgspec.structs.replace(made, aggregation=Mean(guarded=True))
+        charter = replace(charter, aggregation=Mean(guarded=True))
     if kind == "committee":
-        made = msgspec.structs.replace(made, members=made.members[:1], admission=Admission(kind="mixed"))
-    return with_needs(made)
+        charter = replace(charter, members=charter.members[:1], admission=Admission(kind="mixed"))
+    return with_needs(charter)
 
 
 def with_adaptive_outer_step(charter: Charter, decay: RateDecay | None = None) -> Charter:
-    """The charter with the outer step of `tapestry found`."""
-    run = Run(msgspec.structs.replace(charter, outer=FROM_SCRATCH_OUTER, lr_decay=decay or charter.lr_decay))
-    digest = state_digest(
-        run.grid, initial_weights(run.grid.elements), run.outer_optimizer.zero_state(run.grid.elements)
-    ).hex()
-    model = msgspec.structs.replace(charter.model, state_digest=digest)
-    return with_needs(msgspec.structs.replace(run.charter, model=model))
+    """Return the charter with the outer step that `tapestry found` chooses."""
+    charter = msgspec.structs.replace(charter, outer=FROM_SCRATCH_OUTER, lr_decay=decay or charter.lr_decay)
+    return with_needs(with_initial_state_digest(charter))
+
+
+def with_initial_state_digest(charter: Charter) -> Charter:
+    """Return the charter with its digest of the initial state recomputed, as a new outer optimizer or grid requires."""
+    run = Run(charter)
+    elements = run.grid.elements
+    digest = state_digest(run.grid, initial_weights(elements), run.outer_optimizer.zero_state(elements))
+    model = msgspec.structs.replace(charter.model, state_digest=digest.hex())
+    return msgspec.structs.replace(run.charter, model=model)
 
 
 def initial_weights(elements: int) -> np.ndarray:
+    """Return the weights from which every simulated run of this size starts."""
     return np.random.default_rng(7).standard_normal(elements).astype(np.float32)
 
 
 class FakeTrainer:
-    """A trainer without a model. Its one step takes `seconds` of virtual time and makes a random update."""
+    """A trainer without a model. Its only step of a round takes `seconds()` of virtual time."""
 
     def __init__(self, seed: int, seconds: Callable[[], float]) -> None:
         self._random = np.random.default_rng(seed)
@@ -158,16 +174,17 @@ class FakeTrainer:
         self._step: asyncio.Task[None] | None = None
         self._step_s = 0.0
         self._has_stepped = False
-        """Whether there is a step that no update has."""
+        """Whether a step is finished but not yet part of an update."""
         self._head: Head | None = None
         self._coming: asyncio.Future[Update] | None = None
+        """The update that the node is waiting for."""
         self.is_prompt = False
         """Whether its steps are short, so that it hands over its update at once when it is asked."""
         self.overlaps_rounds = False
         """Whether it begins the next step as soon as it has handed over an update."""
         self.scoring_s: Callable[[], float] = lambda: 0.0
         self.scores: Callable[[np.ndarray], float | None] | None = None
-        """The loss of a base; None for a trainer without held-out data."""
+        """Computes the loss of a base. It is None if the trainer has no held-out data."""
 
     def begin(
         self, head: Head, seconds: float | None = None, *, keeps_steps: bool = False, is_fresh: bool = False
@@ -175,7 +192,8 @@ class FakeTrainer:
         if self._head is not None:
             self._head.release()
         self._head = head.pin()
-        coming = self._coming = asyncio.get_running_loop().create_future()
+        coming = asyncio.get_running_loop().create_future()
+        self._coming = coming
         if seconds == 0.0 or (keeps_steps and self._has_stepped):
             self._hand_over()
         elif not (self.overlaps_rounds and self._is_stepping):
@@ -201,22 +219,29 @@ class FakeTrainer:
                 self._step = asyncio.create_task(self._make_step())
 
     def make_update(self, head: Head) -> Update:
-        """The update of a round after a head."""
+        """Return the update for the round after `head`: a tenth of the base plus noise, so that the base shrinks."""
         noise_N = self._random.standard_normal(head.base_N.size).astype(np.float32)
         update_N = head.base_N[:] * np.float32(0.1) + noise_N * np.float32(0.01)
+
         charter = head.rules.charter
-        if charter.training.fragments > 1:  # the round's fragment goes to the front
+        if charter.training.fragments > 1:
+            # The node expects the round's fragment at the front of the vector.
             fragments = fragments_of(charter)
-            for there, here in fragments.chunk_slices(fragments.of_round(head.round + 1)):
-                update_N[here] = update_N[there]
-        pace = 1000 / self._step_s if charter.training.target_tokens and self._step_s else 0.0
-        return Update(update_N, 1000, pace, step_s=0.0 if charter.training.due == "steps" else self._step_s)
+            for in_model, in_fragment in fragments.chunk_slices(fragments.of_round(head.round + 1)):
+                update_N[in_fragment] = update_N[in_model]
+
+        tokens_per_s = 0.0
+        if charter.training.target_tokens and self._step_s:
+            tokens_per_s = UPDATE_TOKENS / self._step_s
+        step_s = 0.0 if charter.training.due == "steps" else self._step_s
+        return Update(update_N, UPDATE_TOKENS, tokens_per_s, step_s=step_s)
 
     async def release(self) -> None:
-        is_beside = self.overlaps_rounds and not self.is_at_work
+        is_training_ahead = self.overlaps_rounds and not self.is_at_work
+        # In timed rounds, an overdue update is still handed over at the end of the step.
         if self._head is None or not self._head.rules.charter.training.round_seconds:
-            self._coming = None  # by the clock an update is overdue, and is handed over at the end of the step
-        if is_beside:
+            self._coming = None
+        if is_training_ahead:
             return  # like `NodeEnd`, which does not wait for a trainer that has handed over
         if self._step is not None and self.is_prompt and not self._step.done():
             self._step.cancel()
@@ -247,18 +272,20 @@ class FakeTrainer:
 
 @dataclass
 class SimPeer:
-    """One simulated machine: its identity and disk outlive its process."""
+    """One simulated machine. Its identity, disk and event log outlive its process."""
 
     number: int
     identity: Identity
     disk: Disk = field(default_factory=Disk)
     mount: Mount | None = None
+    """The current process's handle on the disk."""
     engine: Engine | None = None
     task: asyncio.Task[None] | None = None
     event_log: list[events.AnyEvent] = field(default_factory=list)
     on_event: Callable[[events.AnyEvent], None] | None = None
     trains: bool = True
     starts: int = 0
+    """How many trainers this machine has started."""
 
     @property
     def id(self) -> PeerId:
@@ -274,11 +301,12 @@ class SimPeer:
             self.on_event(event)
 
     def events_of(self, kind: type[events.Event]) -> list:
+        """Return the events of one kind that this peer has emitted so far."""
         return [event for event in self.event_log if isinstance(event, kind)]
 
 
 class Simulation:
-    """A network, a directory and some peers."""
+    """A network, a DHT and the peers of one run. With `rounds`, every peer stops after that round."""
 
     def __init__(self, charter: Charter, *, seed: int = 0, link: Link | None = None, rounds: int | None = None) -> None:
         self.charter = charter
@@ -293,11 +321,12 @@ class Simulation:
         self.may_give_up = False
         """Whether a newcomer may end because no peer could give it a state, as after half a minute of trying."""
         self.errors: list[BaseException] = []
-        """Errors that ended engines; a death that no test ordered is a bug."""
+        """Errors that ended engines. Any of them is a bug, unless the test has caused it."""
         self._base_N = initial_weights(charter.model.parameters)
         self.on_write: Callable[[int], None] | None = None
-        """Runs with a peer's number before and after each of its writes to disk: tests inject deaths there."""
+        """Is called with a peer's number before and after each of its disk writes, so that a test can kill it there."""
         self.write_s: Callable[[], float] = lambda: 0.0
+        """How long a disk write takes."""
         self.disk_bytes_per_s = math.inf
         self.placement = IN_MEMORY
         self.scores: dict[int, Callable[[np.ndarray], float | None]] = {}
@@ -306,12 +335,14 @@ class Simulation:
         self.scoring_s: Callable[[], float] = lambda: 0.0
         """How long a trainer takes to score a base."""
         self.skipped_s = 0.0
-        """Is added to the wall clocks of all peers: a test lets weeks pass."""
+        """Is added to the wall clocks of all peers, so that a test can let weeks pass."""
         self.prompt_trainers = False
+        """Whether trainers hand over their update as soon as they are asked, instead of finishing a long step."""
         self.reseeds_restarted_trainers = False
-        """Whether a restarted trainer makes other updates than before, like one whose sampler goes on."""
+        """Whether a restarted trainer makes other updates than before, like one whose sampler has moved on."""
         self.trainers_overlap_rounds = charter.training.round_seconds > 0 and not charter.training.waits
         self.training_s: Callable[[], float] = lambda: self.random.uniform(0.5, 1.5)
+        """How long a trainer takes for an update, unless `start` is given another time."""
 
     async def start(
         self,
@@ -328,10 +359,20 @@ class Simulation:
         is_part_time: bool = False,
         history: History | None = None,
     ) -> SimPeer:
-        """Starts (or restarts, with its old disk) a peer. Genesis peers hold state 0 already.
+        """Start a peer, or restart it with its old disk. Genesis peers hold the initial weights from the beginning.
 
-        Its wall clock is `skew_s` ahead of the right time. Its data is open unless a `policy` says more; without a
-        `ledger` only totals are kept.
+        Args:
+            number: The peer's number.
+            dialable: False for a peer behind NAT, which others cannot connect to.
+            jurisdiction: Where the peer is, which decides its region.
+            training_s: Returns how long the peer's next update takes.
+            skew_s: How far the peer's wall clock is ahead.
+            policy: The peer's data policy. Without one, its data is open.
+            ledger: The peer's ledger. Without one, only totals are kept.
+            expires_in_s: When the passport expires, counted from the charter's creation (see `AGE_AT_START_S`).
+            trains: False for an auxiliary peer, which averages and votes but has no trainer.
+            is_part_time: Whether the peer announces that it is not always on.
+            history: Keeps an auxiliary peer's older checkpoints.
         """
         peer = self._machine(number)
         ledger = ledger or Ledger(None, lambda: 0.0)
@@ -339,6 +380,7 @@ class Simulation:
             base_N = self.initial_weights()
             assert initial_state_leaves(self.run_info, base_N)
             await peer.store.save_snapshot(0, (base_N, *initial_outer_state(self.run_info)))
+
         expires_s = CREATED_S + expires_in_s
         is_volunteer = self.charter.quorum.kind == "committee" and number >= len(self.charter.genesis.peers)
         if self.charter.members and not is_volunteer:
@@ -364,23 +406,23 @@ class Simulation:
             gate=gate,
             store=self._mount(peer),
             sink=peer.log_event,
-            wall_clock=lambda: CREATED_S + 1000 + skew_s + self.skipped_s + asyncio.get_running_loop().time(),
+            wall_clock=lambda: CREATED_S + AGE_AT_START_S + skew_s + self.skipped_s + asyncio.get_running_loop().time(),
             is_dialable=dialable,
             is_part_time=is_part_time,
             history=history,
         )
         peer.trains = trains
         peer.task = asyncio.create_task(self._live(peer, training_s or self.training_s))
-        peer.task.add_done_callback(self._ended)
+        peer.task.add_done_callback(self._note_error)
         return peer
 
-    def _ended(self, task: asyncio.Task[None]) -> None:
+    def _note_error(self, task: asyncio.Task[None]) -> None:
         error = None if task.cancelled() else task.exception()
         if error is not None:
             self.errors.append(error)
 
     async def start_witness(self, number: int) -> SimPeer:
-        """Starts (or restarts) a witness: a door that answers Prepare and AskVote and takes records, and a disk."""
+        """Start or restart a witness, which is a voter without a model."""
         peer = self._machine(number)
         member = MEMBER_KEYS[number % len(self.charter.members)]
         passport = issue(member, self.charter, peer.id, "DE", CREATED_S + 10**7, float(CREATED_S))
@@ -401,8 +443,9 @@ class Simulation:
                 case wire.PushRestarts(documents):
                     await witness.restart(documents)
                 case wire.GetStatus():
-                    mark = witness.chain.position
-                    await stream.send(wire.Status(mark.round, mark.digest, 0, "bootstrap", term=mark.voter_set.term))
+                    position = witness.chain.position
+                    term = position.voter_set.term
+                    await stream.send(wire.Status(position.round, position.digest, 0, "bootstrap", term=term))
                 case _:
                     await stream.send(wire.Refusal("witness", "a witness only votes"))
 
@@ -414,12 +457,13 @@ class Simulation:
             charter_bytes=b"",
             dispatch=dispatch,
             sink=peer.event_log.append,
-            wall_clock=lambda: CREATED_S + 1000 + asyncio.get_running_loop().time(),
+            wall_clock=lambda: CREATED_S + AGE_AT_START_S + asyncio.get_running_loop().time(),
         )
         await transport.serve(server.handle)
         return peer
 
     def _machine(self, number: int) -> SimPeer:
+        """Return the machine with this number, creating it if it is new."""
         return self.peers.setdefault(number, SimPeer(number, peer_identity(number)))
 
     def _mount(self, peer: SimPeer) -> Mount:
@@ -433,6 +477,7 @@ class Simulation:
         return peer.mount
 
     async def _live(self, peer: SimPeer, training_s: Callable[[], float]) -> None:
+        """Run a peer's process from its first contact to its last round."""
         assert peer.engine is not None
         seeds = [other.id for other in self.peers.values() if other is not peer]
         try:
@@ -445,7 +490,11 @@ class Simulation:
         if not peer.trains:
             await peer.engine.run(None, self.rounds)
             return
-        trainer = FakeTrainer(peer.number + 1000 * peer.starts * self.reseeds_restarted_trainers, training_s)
+
+        trainer_seed = peer.number
+        if self.reseeds_restarted_trainers:
+            trainer_seed += 1000 * peer.starts
+        trainer = FakeTrainer(trainer_seed, training_s)
         peer.starts += 1
         trainer.scores = self.scores.get(peer.number)
         trainer.scoring_s = self.scoring_s
@@ -455,11 +504,11 @@ class Simulation:
         await peer.engine.run(trainer, self.rounds)
 
     def initial_weights(self) -> np.ndarray:
-        """State 0 as a fresh array."""
+        """Return a fresh copy of the initial weights."""
         return self._base_N.copy()
 
     def kill(self, number: int) -> None:
-        """SIGKILL: the process ends between two steps of the event loop, the disk stays."""
+        """Kill a peer as SIGKILL does: its process ends between two steps of the event loop, and its disk stays."""
         peer = self.peers[number]
         self.network.kill(peer.id)
         if peer.mount is not None:
@@ -475,7 +524,7 @@ class Simulation:
         return self.network.is_alive(self.peers[number].id)
 
     async def until_round(self, round_number: int, *numbers: int, within_s: float = 600.0) -> None:
-        """Waits until the given peers (all live ones by default) have committed a round."""
+        """Wait until the given peers (by default all live ones) have committed a round, and raise if one crashes."""
         async with asyncio.timeout(within_s):
             while True:
                 live = numbers or tuple(n for n in self.peers if self.is_alive(n) and self.peers[n].engine is not None)
@@ -488,17 +537,18 @@ class Simulation:
                 await asyncio.sleep(0.05)
 
     def committed(self, number: int) -> int:
+        """Return the last round that a peer has committed."""
         engine = self.peers[number].engine
         return 0 if engine is None or engine.ctx is None else engine.ctx.head.round
 
     def decided(self, number: int, round_number: int) -> Decided:
-        """A record on a peer's disk, without verification."""
-        found = Archive(self.run_info, self.peers[number].store).committed(round_number)
-        assert found is not None
-        return found
+        """Return the record of a round from a peer's disk, without verifying it."""
+        decided = Archive(self.run_info, self.peers[number].store).committed(round_number)
+        assert decided is not None
+        return decided
 
     async def finish(self) -> None:
-        """Stops every peer that lives."""
+        """Stop all live peers."""
         for number, peer in self.peers.items():
             if self.is_alive(number):
                 if peer.engine is not None:
@@ -508,5 +558,5 @@ class Simulation:
         await asyncio.gather(*tasks, return_exceptions=True)
 
     def check(self) -> None:
-        """Checks everything that must hold at any instant."""
+        """Check the invariants that must hold at any instant."""
         check_all(self)

@@ -1,4 +1,4 @@
-"""Writes the figures of a long test run as JSON, beside the benchmarks' results."""
+"""Writes the figures of a long test run as JSON, in the format of the benchmarks' results."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -10,14 +10,18 @@ from benchmarks.harness import Machine, to_json
 
 
 def write_summary(path: Path | None, machine: Machine, command: str, figures: Mapping[str, object]) -> None:
-    """Writes the figures with the commit and the command that give them; nothing without a path."""
+    """Write the figures with the machine and the command that produced them. Without a path, do nothing."""
     if path is not None:
         path.write_text(to_json({"machine": machine, "command": command, **figures}) + "\n", encoding="utf-8")
 
 
 def report_bars(path: Path | None, result: Mapping[str, Any]) -> int:
-    """Prints a lab's result, writes it if there is a path, and returns the exit code for its bars."""
-    print(text := to_json(result))
+    """Print an experiment's result, write it if there is a path, and return the exit code.
+
+    `result["bars"]` maps each condition that the experiment must meet to whether it did.
+    """
+    text = to_json(result)
+    print(text)
     if path is not None:
         path.write_text(text + "\n", encoding="utf-8")
     return 0 if all(result["bars"].values()) else 1
@@ -25,7 +29,7 @@ def report_bars(path: Path | None, result: Mapping[str, Any]) -> int:
 
 @dataclass(frozen=True)
 class Spread:
-    """The spread of one figure, over rounds or runs."""
+    """The minimum, 1st percentile, median, 99th percentile and maximum of a figure. The names are keys of results."""
 
     least: float
     percent_1: float
@@ -37,4 +41,10 @@ class Spread:
     def of(cls, values: list[float]) -> "Spread":
         ordered = sorted(values)
         last = len(ordered) - 1
-        return cls(ordered[0], ordered[round(last * 0.01)], median(ordered), ordered[round(last * 0.99)], ordered[last])
+        return cls(
+            least=ordered[0],
+            percent_1=ordered[round(last * 0.01)],
+            middle=median(ordered),
+            percent_99=ordered[round(last * 0.99)],
+            most=ordered[last],
+        )

@@ -1,11 +1,15 @@
-"""Real nodes, with the trainer's own bookkeeping of inner steps, compute what `swarm.diloco.algorithm` shows."""
+"""Tests that a swarm of real nodes computes the same base as `swarm.diloco.algorithm` does in a single process.
+
+Three peers each pull a linear model towards a target of their own. One is twice as fast, and so weighs twice as much.
+A round averages one of the model's *fragments*. With `delay_steps`, trainers do not wait for a round, and receive its
+base only after that many further steps.
+"""
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from fractions import Fraction
 from typing import Literal
 
-import msgspec
 import numpy as np
 import pytest
 import torch
@@ -20,52 +24,85 @@ from swarm.diloco.inner_steps import InnerSteps
 from swarm.node.training.interface import Update
 from swarm.storage.head import Head
 from swarm.vector.flatten import named_parameters, tensor_spans, write_spans
+from tests.governing import change_charter
+from tests.simulated.swarm_helpers import finish_and_check, start_peers
 from tests.simulation import ELEMENTS, FakeTrainer, Simulation, initial_weights, make_charter
 
-PEERS = 3
 ROUNDS = 6
-STEPS = 3
+STEPS_PER_ROUND = 3
 SPEEDS = (1, 1, 2)
+"""For each peer, how many steps it makes while the slowest makes one."""
 BATCH_TOKENS = Training().batch_size * Training().sequence_length
 
 
-def learner(number: int) -> tuple[nn.Linear, Callable[[], None]]:
-    """A model, and an inner step that pulls it towards this peer's own target."""
-    model = nn.Linear(ELEMENTS, 1, bias=False)
-    inner = torch.optim.SGD(model.parameters(), lr=0.02, momentum=0.5)
-    target = torch.randn(1, ELEMENTS, generator=torch.Generator().manual_seed(number))
+class Learner:
+    """A model, with an inner step that pulls it towards this peer's own target."""
 
-    def inner_step() -> None:
-        (model.weight - target).square().sum().backward()
-        inner.step()
-        inner.zero_grad()
+    def __init__(self, number: int) -> None:
+        self.model = nn.Linear(ELEMENTS, 1, bias=False)
+        self.spans = tensor_spans(named_parameters(self.model))
+        self._optimizer = torch.optim.SGD(self.model.parameters(), lr=0.02, momentum=0.5)
+        self._target = torch.randn(1, ELEMENTS, generator=torch.Generator().manual_seed(number))
 
-    return model, inner_step
+    def step(self) -> None:
+        (self.model.weight - self._target).square().sum().backward()
+        self._optimizer.step()
+        self._optimizer.zero_grad()
 
 
-class Learning(FakeTrainer):
-    """Makes `delay_steps` of each round's steps before it gets the last round's base."""
+class LearningTrainer(FakeTrainer):
+    """A simulated peer's trainer, with a `Learner` and the real trainer's bookkeeping of inner steps."""
 
     def __init__(self, number: int, run: Run, delay_steps: int) -> None:
         super().__init__(number, lambda: 1.0)
-        model, self._inner_step = learner(number)
+        self._learner = Learner(number)
         self._fragments = run.fragments
         self._delay_steps = delay_steps
         self._speed = SPEEDS[number]
-        self._weights = InnerSteps(tensor_spans(named_parameters(model)), initial_weights(ELEMENTS), run.fragments)
-        self._weights.begin(initial_weights(ELEMENTS))
+        self._inner_steps = InnerSteps(self._learner.spans, initial_weights(ELEMENTS), run.fragments)
+        self._inner_steps.begin(initial_weights(ELEMENTS))
 
     def make_update(self, head: Head) -> Update:
-        update_N = np.empty(ELEMENTS, np.float32)
-        for step in range(STEPS):
-            if head.round and step == self._delay_steps:
-                self._weights.follow(head.base_N[:].copy(), [self._fragments.of_round(head.round)])
+        for step in range(STEPS_PER_ROUND):
+            if head.round > 0 and step == self._delay_steps:
+                self._inner_steps.follow(head.base_N[:].copy(), [self._fragments.of_round(head.round)])
             for _ in range(self._speed):
-                self._inner_step()
-        self._weights.take_update(
-            self._fragments.of_round(head.round + 1), update_N, keeps_training=self._delay_steps > 0
-        )
-        return Update(update_N, BATCH_TOKENS * STEPS * self._speed)
+                self._learner.step()
+
+        update_N = np.empty(ELEMENTS, np.float32)
+        fragment = self._fragments.of_round(head.round + 1)
+        self._inner_steps.take_update(fragment, update_N, keeps_training=self._delay_steps > 0)
+        return Update(update_N, BATCH_TOKENS * STEPS_PER_ROUND * self._speed)
+
+
+async def train_in_swarm(run: Run) -> np.ndarray:
+    """Return the base after all rounds."""
+    sim = Simulation(run.charter, rounds=ROUNDS)
+    await start_peers(sim, range(len(SPEEDS)))
+    await asyncio.gather(*(peer.task for peer in sim.peers.values()))
+    await finish_and_check(sim)
+    return sim.peers[0].engine.head.base_N[:].copy()
+
+
+def train_in_one_process(run: Run, delay_steps: int) -> np.ndarray:
+    """Return the base after all rounds."""
+    base_N = initial_weights(ELEMENTS)
+    learners: dict[Replica, Learner] = {}
+    for number, speed in enumerate(SPEEDS):
+        learner = Learner(number)
+        write_spans(base_N, learner.spans)
+        learners[Replica(str(number), learner.model.weight.view(-1), Fraction(speed))] = learner
+
+    def inner_step(_round: int, stepping: Sequence[Replica]) -> None:
+        for replica in stepping:
+            learners[replica].step()
+
+    replicas = list(learners)
+    diloco = DiLoCo(run=run, base_N=base_N, replicas=replicas, inner_step=inner_step, delay_steps=delay_steps)
+    for round_number in range(1, ROUNDS + 1):
+        diloco.round(round_number, replicas)
+    diloco.outer_step()  # applies the last round
+    return base_N
 
 
 @pytest.mark.parametrize(
@@ -73,7 +110,7 @@ class Learning(FakeTrainer):
     [(1, 0, "strided"), (1, 2, "strided"), (2, 0, "strided"), (2, 2, "strided"), (2, 2, "contiguous")],
 )
 @pytest.mark.parametrize(
-    ("codec", "share", "schedule"),
+    ("codec", "tolerance", "schedule"),
     [("float32", 1e-6, "constant"), ("int8", 1e-2, "constant"), ("float32", 1e-6, "adaptive")],
 )
 def test_a_swarm_computes_the_base_of_the_algorithm(
@@ -82,47 +119,26 @@ def test_a_swarm_computes_the_base_of_the_algorithm(
     delay_steps: int,
     layout: Literal["strided", "contiguous"],
     codec: str,
-    share: float,
+    tolerance: float,
     schedule: Literal["constant", "adaptive"],
 ) -> None:
-    """Real nodes add in another order and give chunks to other owners, so the rounding differs.
-
-    One peer is twice as fast, and weighs twice as much. The others scale their updates up, and the outer rate
-    follows the weights. The adaptive schedule fades from the third round on.
-    """
-    training = Training(
-        inner_steps=STEPS * fragments, fragments=fragments, fragment_layout=layout, waits=not delay_steps
+    tokens_per_round = sum(SPEEDS) * STEPS_PER_ROUND * BATCH_TOKENS
+    charter = change_charter(
+        make_charter(len(SPEEDS), codec=codec, chunk_elements=64),
+        training=Training(
+            inner_steps=STEPS_PER_ROUND * fragments, fragments=fragments, fragment_layout=layout, waits=delay_steps == 0
+        ),
+        weights=Weights(policy="tokens"),
+        outer=Nesterov(lr=1.8, momentum=0.5, full_lr_peers=8, schedule=schedule),
+        # The adaptive schedule fades from the third round on.
+        lr_decay=RateDecay(from_round=3, rounds=40, tokens=30 * tokens_per_round),
     )
-    charter = make_charter(PEERS, codec=codec, chunk_elements=64)
-    outer = Nesterov(lr=1.8, momentum=0.5, full_lr_peers=8, schedule=schedule)
-    decay = RateDecay(from_round=3, rounds=40, tokens=30 * sum(SPEEDS) * STEPS * BATCH_TOKENS)
-    charter = msgspec.structs.replace(charter, outer=outer, lr_decay=decay)
-    run = Run(with_needs(msgspec.structs.replace(charter, training=training, weights=Weights(policy="tokens"))))
-    monkeypatch.setattr("tests.simulation.FakeTrainer", lambda number, _: Learning(number, run, delay_steps))
+    run = Run(with_needs(charter))
+    monkeypatch.setattr("tests.simulation.FakeTrainer", lambda number, _: LearningTrainer(number, run, delay_steps))
 
-    async def of_swarm() -> np.ndarray:
-        sim = Simulation(run.charter, rounds=ROUNDS)
-        peers = [await sim.start(number) for number in range(PEERS)]
-        await asyncio.gather(*(peer.task for peer in peers))
-        await sim.finish()
-        sim.check()
-        return peers[0].engine.head.base_N[:].copy()
+    expected_N = train_in_one_process(run, delay_steps)
+    base_N = run_virtual(train_in_swarm(run))
 
-    base_N = initial_weights(ELEMENTS)
-    steps: dict[Replica, Callable[[], None]] = {}
-    for number, speed in enumerate(SPEEDS):
-        model, step = learner(number)
-        write_spans(base_N, tensor_spans(named_parameters(model)))
-        steps[Replica(str(number), model.weight.view(-1), Fraction(speed))] = step
-
-    def inner_step(_round: int, ending: Sequence[Replica]) -> None:
-        for replica in ending:
-            steps[replica]()
-
-    replicas = list(steps)
-    diloco = DiLoCo(run=run, base_N=base_N, replicas=replicas, inner_step=inner_step, delay_steps=delay_steps)
-    for number in range(1, ROUNDS + 1):
-        diloco.round(number, replicas)
-    diloco.outer_step()
-    moved = np.linalg.norm(base_N - initial_weights(ELEMENTS))
-    assert np.linalg.norm(run_virtual(of_swarm()) - base_N) < share * moved
+    # Real nodes add in another order and give chunks to other owners, so the rounding differs.
+    distance_trained = np.linalg.norm(expected_N - initial_weights(ELEMENTS))
+    assert np.linalg.norm(base_N - expected_N) < tolerance * distance_trained

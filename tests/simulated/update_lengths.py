@@ -1,4 +1,7 @@
-"""An honest run whose updates change their lengths as much as they can. Measures its means against their limits.
+"""Plays an honest run in which the lengths of updates vary as much as they can, and compares its means to their limits.
+
+Peers refuse a chunk's mean whose length (root mean square) is beyond a limit that follows from earlier rounds. An
+honest run must never reach that limit, whatever happens to its trainers and its learning rate.
 
 Real engines run in virtual time, with guards, int2, error feedback and four fragments. A `Learner` makes the steps:
 `ModelFreeLearner` in CI, and a transformer in `tests/lab/lengths.py`.
@@ -34,8 +37,9 @@ from swarm.reduce.open_sums import ClosedSum
 from swarm.storage.head import Head
 from swarm.vector.digest import state_digest
 from swarm.vector.grid import Grid, Vector
-from tests.governing import make_amendment
-from tests.simulated.swarm_helpers import ROUND_S, counted_peers, round_context, wait_until
+from tests.governing import change_charter, make_amendment
+from tests.simulated.steering import sign_as_founder
+from tests.simulated.swarm_helpers import ROUND_S, counted_peers, round_context, swarm_events, wait_until
 from tests.simulation import MEMBER_KEYS, FakeTrainer, Simulation, make_charter, with_timed_rounds
 
 SERVERS = 3
@@ -43,56 +47,65 @@ SERVERS = 3
 FRAGMENTS = 4
 STEP_TOKENS = 32
 INNER_LR = 1e-3
-LAPTOP, GPU, RARE_TOKENS_PEER, CROWD = 3, 4, 5, 6
-"""Numbers of peers; the crowd's begin at `CROWD`."""
+# The trainers' peer numbers.
+LAPTOP = 3
+GPU = 4
+RARE_TOKENS_PEER = 5
+FIRST_OF_CROWD = 6
 
 
 class Learner(Protocol):
+    """The model and the inner optimizer of all trainers."""
+
     base_N: Vector
     """The initial weights."""
 
     def train(self, number: int, weights_N: Vector, rates: Sequence[float]) -> None:
-        """Makes one step of a peer for each rate, in place."""
+        """Make one step of a peer for each learning rate, in place."""
 
 
 class ModelFreeLearner:
-    """Steps like AdamW's without a model: towards a goal, with noise. Only the foreigner trains the last quarter."""
+    """Imitates AdamW's steps without a model: each weight moves towards a goal at its own pace, with noise.
+
+    The last quarter of the weights stands for the embeddings of rare tokens, which only `RARE_TOKENS_PEER` moves much.
+    """
 
     def __init__(self, elements: int) -> None:
         self._random = np.random.default_rng(0)
         self.base_N, self.goal_N = self._random.standard_normal((2, elements), np.float32)
-        self._sizes_N = np.exp(self._random.uniform(-2, 0, elements)).astype(np.float32)
+        self._paces_N = np.exp(self._random.uniform(-2, 0, elements)).astype(np.float32)
 
     def train(self, number: int, weights_N: Vector, rates: Sequence[float]) -> None:
         noise_N = self._random.standard_normal(weights_N.size, np.float32) * float(np.linalg.norm(rates))
-        moved_N = self._sizes_N * (np.sign(self.goal_N - weights_N) * (0.4 * sum(rates)) + noise_N)
-        moved_N[weights_N.size * 3 // 4 :] *= 1 if number == RARE_TOKENS_PEER else 1e-4
-        weights_N += moved_N
+        drift_N = np.sign(self.goal_N - weights_N) * (0.4 * sum(rates))
+        movement_N = self._paces_N * (drift_N + noise_N)
+        if number != RARE_TOKENS_PEER:
+            movement_N[weights_N.size * 3 // 4 :] *= 1e-4
+        weights_N += movement_N
 
 
 def charter_for(base_N: Vector, chunk_elements: int, warmup_steps: int, servers: int, outer: Outer) -> Charter:
-    """The settings of `tapestry found` for home links, with so small a model."""
-    made = make_charter(servers, elements=base_N.size, chunk_elements=chunk_elements, ceiling_s=10.0)
-    made = replace(
-        with_codec(with_timed_rounds(made, ROUND_S), "int2"), outer=outer, aggregation=Mean(guarded=True, checked=True)
-    )
-    outer_VN = Run(made).outer_optimizer.zero_state(base_N.size)
-    digest = state_digest(Grid(base_N.size, chunk_elements), base_N, outer_VN).hex()
-    training = replace(
-        made.training,
-        fragments=FRAGMENTS,
-        inner_steps=30,
-        inner_lr=INNER_LR,
-        batch_size=1,
-        sequence_length=STEP_TOKENS,
-        recipe=Recipe(beta2=0.95, warmup_steps=warmup_steps),
-    )
-    model = replace(made.model, config_json='{"model_type": "llama"}', state_digest=digest)
-    return with_needs(replace(made, training=training, model=model))
+    """Return a charter with the settings of `tapestry found` for home links, for these initial weights."""
+    charter = make_charter(servers, elements=base_N.size, chunk_elements=chunk_elements, ceiling_s=10.0)
+    charter = with_codec(with_timed_rounds(charter, ROUND_S), "int2")
+    charter = change_charter(charter, outer=outer, aggregation=Mean(guarded=True, checked=True))
+
+    outer_VN = Run(charter).outer_optimizer.zero_state(base_N.size)
+    digest = state_digest(Grid(base_N.size, chunk_elements), base_N, outer_VN)
+    training = {
+        "fragments": FRAGMENTS,
+        "inner_steps": 30,
+        "inner_lr": INNER_LR,
+        "batch_size": 1,
+        "sequence_length": STEP_TOKENS,
+        "recipe": Recipe(beta2=0.95, warmup_steps=warmup_steps),
+    }
+    model = {"config_json": '{"model_type": "llama"}', "state_digest": digest.hex()}
+    return with_needs(change_charter(charter, training=training, model=model))
 
 
 class Fleet:
-    """A run of a learner's peers."""
+    """A simulated run with some servers, and a changing set of trainers whose steps a `Learner` makes."""
 
     def __init__(
         self,
@@ -106,42 +119,59 @@ class Fleet:
         self.sim._base_N = learner.base_N.copy()
         self._learner = learner
         self.steps: dict[int, int] = {}
-        """Steps in a round, by peer."""
+        """How many steps each current trainer makes in a round, by peer number."""
         self.tokens = 0
+        """The tokens of all steps so far."""
         self._unsent: dict[int, Vector] = {}
+        """For each trainer, its progress on the fragments whose turn has not come yet."""
 
     @contextmanager
     def training(self) -> Generator[None]:
-        def made(trainer: FakeTrainer, head: Head) -> Update:
-            return self.update(next(number for number, each in self.sim.trainers.items() if each is trainer), head)
+        """Make the simulation's trainers take their updates from the learner."""
 
-        with patch.object(FakeTrainer, "make_update", made):
+        def make_update(trainer: FakeTrainer, head: Head) -> Update:
+            number = next(number for number, other in self.sim.trainers.items() if other is trainer)
+            return self.update(number, head)
+
+        with patch.object(FakeTrainer, "make_update", make_update):
             yield
 
     def update(self, number: int, head: Head) -> Update:
-        charter = head.rules.charter
+        """Make one round's steps of a trainer, and return its update of that round's fragment."""
         steps = self.steps.get(number, 1)
-        counts = range(self.tokens, self.tokens + steps * STEP_TOKENS, STEP_TOKENS)
-        shares = (share_by_tokens(charter.training, charter.lr_decay, head.round + 1, count) for count in counts)
-        self.tokens += steps * STEP_TOKENS
         weights_N = head.base_N[:] - self._unsent.get(number, 0)
-        peak = charter.training.inner_lr * (head.step_settings.inner_lr_factor if head.step_settings else 1)
-        self._learner.train(number, weights_N, [peak * share for share in shares])
-        unsent_N = self._unsent[number] = head.base_N[:] - weights_N
+        self._learner.train(number, weights_N, self._learning_rates(head, steps))
+        self.tokens += steps * STEP_TOKENS
+
+        unsent_N = head.base_N[:] - weights_N
         update_N = np.zeros_like(unsent_N)
         fragments = self.sim.run_info.fragments
-        for there, here in fragments.chunk_slices(fragments.of_round(head.round + 1)):
-            update_N[here], unsent_N[there] = unsent_N[there], 0
+        for in_model, in_fragment in fragments.chunk_slices(fragments.of_round(head.round + 1)):
+            update_N[in_fragment] = unsent_N[in_model]
+            unsent_N[in_model] = 0
+        self._unsent[number] = unsent_N
         return Update(update_N, steps * STEP_TOKENS, step_s=0.1)
 
+    def _learning_rates(self, head: Head, steps: int) -> list[float]:
+        """Return the rates of the next steps, following the charter's warm-up and decay."""
+        charter = head.rules.charter
+        peak_rate = charter.training.inner_lr
+        if head.step_settings:
+            peak_rate *= head.step_settings.inner_lr_factor
+        rates = []
+        for step in range(steps):
+            tokens = self.tokens + step * STEP_TOKENS
+            rates.append(peak_rate * share_by_tokens(charter.training, charter.lr_decay, head.round + 1, tokens))
+        return rates
+
     async def set_trainers(self, steps: dict[int, int], behind_nat: Collection[int] = ()) -> None:
-        """From now on exactly these peers train."""
+        """Kill and start peers, so that exactly those in `steps` train, each with that many steps a round."""
         for number in self.steps.keys() - steps.keys():
             self.sim.kill(number)
             self._unsent.pop(number, None)
-        coming = sorted(steps.keys() - self.steps.keys())
+        newcomers = sorted(steps.keys() - self.steps.keys())
         self.steps = steps
-        for number in coming:
+        for number in newcomers:
             await self.sim.start(number, dialable=number not in behind_nat)
 
     async def start_servers(self) -> None:
@@ -149,41 +179,42 @@ class Fleet:
             await self.sim.start(number, trains=False)
 
     async def rounds(self, count: int) -> None:
+        """Wait until the first server has committed `count` more rounds."""
         await self.sim.until_round(self.sim.committed(0) + count, 0, within_s=120 + 12 * ROUND_S * count)
 
     async def amend(self, **tables: Any) -> None:
+        """Give the first server an amendment that changes these tables of the charter."""
         ctx = round_context(self.sim, 0)
-        await ctx.replica.store.save_document(
-            f"{ctx.round}.json", make_amendment(ctx.run.rules, MEMBER_KEYS[:1], **tables)
-        )
+        amendment = make_amendment(ctx.run.rules, MEMBER_KEYS[:1], **tables)
+        await ctx.replica.store.save_document(f"{ctx.round}.json", amendment)
 
     async def roll_back(self) -> int:
-        """Restarts the run from the servers' newest checkpoint, and returns its round."""
+        """Restart the run from the servers' newest checkpoint before the head, and return its round."""
         sim = self.sim
-        number = max(each for each in sim.peers[0].store.snapshots() if each < sim.committed(0))
+        checkpoint = max(number for number in sim.peers[0].store.snapshots() if number < sim.committed(0))
         restart = restarts.new_restart(
             sim.charter,
             term=1,
-            round_number=number,
-            record=sim.decided(0, number).digest.hex() if number else "",
+            round_number=checkpoint,
+            record=sim.decided(0, checkpoint).digest.hex() if checkpoint else "",
             voting_peers=[("", sim.peers[server].id) for server in range(SERVERS)],
             witnesses=(),
         )
-        signed = restarts.sign_restart(restarts.SignedRestart(restart=restart), sim.charter, MEMBER_KEYS[0])
+        document = sign_as_founder(sim, restart)
         for server in range(SERVERS):
-            round_context(sim, server).replica.receive_restarts((restarts.encode(signed),))
+            round_context(sim, server).replica.receive_restarts((document,))
         await wait_until(lambda: round_context(sim, 0).voter_set.term > 0)
-        return number
+        return checkpoint
 
 
 @dataclass
 class Phase:
-    """Some rounds of the run."""
+    """The figures of some consecutive rounds. The fields' names are keys of a result file."""
 
     name: str
     rounds: int = 0
     most_counted: int = 0
-    """Peers in one round."""
+    """The largest number of peers that one round has counted."""
     failed_attempts: int = 0
     refused: int = 0
     """Reports of wrong or disputed means, and of updates that were left out as too long."""
@@ -193,7 +224,7 @@ class Phase:
     longest: float = 0.0
     """The longest mean, as a share of its limit."""
     refused_from: float = 0.0
-    """A fault that multiplies the median busy mean by more than this is refused."""
+    """The factor from which a fault would be refused, if it multiplied a typical mean of the longest quarter."""
 
 
 FAULTS: dict[str, Callable[[Vector, Vector], Vector]] = {
@@ -207,102 +238,133 @@ FAULTS: dict[str, Callable[[Vector, Vector], Vector]] = {
     "half mean, half noise": lambda mean_n, noise_n: (mean_n + noise_n) / 2,
 }
 
+"""Ways to spoil a mean, given noise of the same length."""
+
 
 @contextmanager
 def spoilt_copies() -> Generator[dict[str, list[tuple[float, bool]]]]:
-    """Beside each result, owners make one with each fault. Yields their agreements, and whether each is refused."""
-    found = {name: [] for name in FAULTS}
-    random = np.random.default_rng(0)
-    real = Inspector.attach_products
+    """Make owners also spoil a copy of each result in each of the ways in `FAULTS`, without sending it.
 
-    def with_products(inspector: Inspector, mean: Any, updates: GuardedSum | None) -> Any:
-        if (honest := real(inspector, mean, updates)).products and isinstance(mean, wire.ChunkResult):
-            mean_n = updates.sum_n
-            codec = inspector.run.result_codec
-            noise_n = random.standard_normal(mean_n.size, np.float32) * np.float32(rms_of(mean_n))
-            for name, spoil in FAULTS.items():
-                data = memoryview(codec.encode(spoil(mean_n, noise_n)))
-                assert name != "honest" or data == mean.data
-                made = inspector._statement(real(inspector, replace(mean, data=data), updates))
-                found[name].append((made.agreement, is_proof(made)))
+    Yields:
+        For each fault, a list that fills with each copy's agreement with the updates, and whether it would be refused.
+    """
+    verdicts = {name: [] for name in FAULTS}
+    rng = np.random.default_rng(0)
+    real_attach_products = Inspector.attach_products
+
+    def attach_products(inspector: Inspector, mean: Any, updates: GuardedSum | None) -> Any:
+        honest = real_attach_products(inspector, mean, updates)
+        if not honest.products or not isinstance(mean, wire.ChunkResult):
+            return honest
+
+        mean_n = updates.sum_n
+        noise_n = rng.standard_normal(mean_n.size, np.float32) * np.float32(rms_of(mean_n))
+        for name, spoil in FAULTS.items():
+            data = memoryview(inspector.run.result_codec.encode(spoil(mean_n, noise_n)))
+            if name == "honest":
+                assert data == mean.data
+            statement = inspector._statement(real_attach_products(inspector, replace(mean, data=data), updates))
+            verdicts[name].append((statement.agreement, is_proof(statement)))
         return honest
 
-    with patch.object(Inspector, "attach_products", with_products):
-        yield found
+    with patch.object(Inspector, "attach_products", attach_products):
+        yield verdicts
 
 
 @dataclass
 class EventfulRun:
-    """Plays the run. `crowd` is the largest number of trainers."""
+    """Takes a fleet through abrupt changes of its trainers and its rules, and measures each phase."""
 
     fleet: Fleet
     crowd: int
+    """The largest number of trainers."""
     notify: Callable[[Phase], None] = lambda phase: None
     phases: list[Phase] = field(default_factory=list[Phase])
-    _shares: list[float] = field(default_factory=list[float])
+    _shares_of_limit: list[float] = field(default_factory=list[float])
+    """The length of each mean of the current phase, as a share of its limit."""
 
     async def play(self) -> list[Phase]:
-        bounded = Inspector.apply_limits
+        real_apply_limits = Inspector.apply_limits
 
-        def measuring(inspector: Inspector, chunk: int, taken: ClosedSum, *more: Any) -> ClosedSum:
-            if taken.counted:
-                most = inspector.limits.max_rms(chunk, inspector.roster.bitmap(taken.counted))
-                self._shares.append(rms_of(taken.values_n) / most)
-            return bounded(inspector, chunk, taken, *more)
+        def measure_and_apply_limits(inspector: Inspector, chunk: int, mean: ClosedSum, *rest: Any) -> ClosedSum:
+            if mean.counted:
+                limit = inspector.limits.max_rms(chunk, inspector.roster.bitmap(mean.counted))
+                self._shares_of_limit.append(rms_of(mean.values_n) / limit)
+            return real_apply_limits(inspector, chunk, mean, *rest)
 
-        with self.fleet.training(), patch.object(Inspector, "apply_limits", measuring):
-            await self._play()
+        with self.fleet.training(), patch.object(Inspector, "apply_limits", measure_and_apply_limits):
+            await self.fleet.start_servers()
+            await self._change_trainers()
+            await self._change_rules()
             await self.fleet.sim.finish()
         assert not self.fleet.sim.errors
         assert not self.fleet.sim.network.errors
         return self.phases
 
-    async def _play(self) -> None:
+    async def _change_trainers(self) -> None:
+        # In `FRAGMENTS` rounds, every fragment has its turn.
+        await self._phase("a laptop warms up, 1 step a round", 2 * FRAGMENTS, steps={LAPTOP: 1})
+        await self._phase("a GPU follows in the warm-up, 100 steps", FRAGMENTS, steps={GPU: 100})
+        await self._phase("the laptop again", 4 * FRAGMENTS, steps={LAPTOP: 1})
+        await self._phase("the GPU beside the laptop", FRAGMENTS + 1, steps={LAPTOP: 1, GPU: 100})
+        await self._phase("the laptop is left alone", FRAGMENTS, steps={LAPTOP: 1})
+
+        crowd = _crowd_of(self.crowd, steps=2)
+        behind_nat = [number for number in crowd if number % 5 > 1]
+        await self._phase(f"{self.crowd} peers", 2 * FRAGMENTS, crowd, behind_nat)
+        await self._phase("one of them", FRAGMENTS + 1, _crowd_of(1, steps=2))
+        await self._phase(f"{self.crowd} peers again", FRAGMENTS, crowd, behind_nat)
+        with_rare_tokens = _crowd_of(2, steps=2) | {RARE_TOKENS_PEER: 8}
+        await self._phase("a peer with rare tokens joins two", FRAGMENTS + 1, with_rare_tokens)
+
+    async def _change_rules(self) -> None:
         fleet = self.fleet
-        once = FRAGMENTS
-        crowd = dict.fromkeys(range(CROWD, CROWD + self.crowd), 2)
-        hidden = [number for number in crowd if number % 5 > 1]
-        await fleet.start_servers()
-        await self._phase("a laptop warms up, 1 step a round", 2 * once, {LAPTOP: 1})
-        await self._phase("a GPU follows in the warm-up, 100 steps", once, {GPU: 100})
-        await self._phase("the laptop again", 4 * once, {LAPTOP: 1})
-        await self._phase("the GPU beside the laptop", once + 1, {LAPTOP: 1, GPU: 100})
-        await self._phase("the laptop is left alone", once, {LAPTOP: 1})
-        await self._phase(f"{self.crowd} peers", 2 * once, crowd, hidden)
-        await self._phase("one of them", once + 1, {CROWD: 2})
-        await self._phase(f"{self.crowd} peers again", once, crowd, hidden)
-        few = dict.fromkeys(range(CROWD, CROWD + 2), 2)
-        await self._phase("a peer with rare tokens joins two", once + 1, few | {RARE_TOKENS_PEER: 8})
+        two_peers = _crowd_of(2, steps=2)
         await fleet.amend(training={"inner_lr": 10 * INNER_LR})
-        await self._phase("ten times the rate", once + 2, few)
+        await self._phase("ten times the rate", FRAGMENTS + 2, two_peers)
+
         await fleet.amend(training={"inner_lr": INNER_LR, "round_seconds": 10 * ROUND_S})
-        await self._phase("the first rate, and rounds ten times as long", once + 2, dict.fromkeys(few, 20))
-        ends = {"from_round": fleet.sim.committed(0) + 2, "rounds": once}
-        await fleet.amend(training={"round_seconds": ROUND_S}, lr_decay=ends)
-        await self._phase("decay to a hundredth", 5 * once, few)
+        await self._phase("the first rate, and rounds ten times as long", FRAGMENTS + 2, _crowd_of(2, steps=20))
+
+        decay = {"from_round": fleet.sim.committed(0) + 2, "rounds": FRAGMENTS}
+        await fleet.amend(training={"round_seconds": ROUND_S}, lr_decay=decay)
+        await self._phase("decay to a hundredth", 5 * FRAGMENTS, two_peers)
+
         await fleet.amend(lr_decay={"from_round": 0})
-        await self._phase("the decay is called off", once + 2, few)
+        await self._phase("the decay is called off", FRAGMENTS + 2, two_peers)
+
         await fleet.roll_back()
-        await self._phase("after a rollback", once, few)
+        await self._phase("after a rollback", FRAGMENTS, two_peers)
 
     async def _phase(self, name: str, rounds: int, steps: dict[int, int], behind_nat: Collection[int] = ()) -> None:
+        """Run some rounds with these trainers, and record their figures."""
         sim = self.fleet.sim
         phase = Phase(name, rounds)
         for peer in sim.peers.values():
             peer.event_log.clear()
-        self._shares.clear()
+        self._shares_of_limit.clear()
+
         await self.fleet.set_trainers(steps, behind_nat)
         for _ in range(rounds):
             await self.fleet.rounds(1)
             phase.most_counted = max(phase.most_counted, len(counted_peers(sim, 0)))
         await asyncio.sleep(1)
-        seen = [event for peer in sim.peers.values() for event in peer.event_log]
+
+        notes = [note.text for note in swarm_events(sim, events.Note)]
+        complaints = [text for text in notes if "too long for" in text or "averaged another update" in text]
+        phase.refused = len(swarm_events(sim, events.OwnerRefused)) + len(complaints)
         phase.failed_attempts = len(sim.peers[0].events_of(events.RoundAborted))
-        phase.refused = sum(isinstance(event, events.OwnerRefused) for event in seen)
-        notes = [event.text for event in seen if isinstance(event, events.Note)]
-        phase.refused += sum("too long for" in text or "averaged another update" in text for text in notes)
-        phase.means, phase.scaled = len(self._shares), sum(share > 1 for share in self._shares)
-        phase.longest = round(max(self._shares), 3)
-        phase.refused_from = round(MAX_QUANTISATION_GROWTH / median(sorted(self._shares)[len(self._shares) * 3 // 4 :]))
+
+        shares = sorted(self._shares_of_limit)
+        longest_quarter = shares[len(shares) * 3 // 4 :]
+        phase.means = len(shares)
+        phase.scaled = sum(share > 1 for share in shares)
+        phase.longest = round(shares[-1], 3)
+        phase.refused_from = round(MAX_QUANTISATION_GROWTH / median(longest_quarter))
         self.phases.append(phase)
         self.notify(phase)
+
+
+def _crowd_of(peers: int, *, steps: int) -> dict[int, int]:
+    """Return the steps a round of some equal trainers, by peer number."""
+    return dict.fromkeys(range(FIRST_OF_CROWD, FIRST_OF_CROWD + peers), steps)

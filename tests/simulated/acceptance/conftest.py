@@ -1,24 +1,17 @@
-"""A fixture that closes the ledgers which a test has opened."""
+"""Fixtures for the acceptance tests."""
 
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack
-from pathlib import Path
+import socket
+from collections.abc import Iterator
 
 import pytest
 
-from tests.simulated.acceptance.gated_peer import GatedPeer, open_gated_peer
-
-Opener = Callable[..., GatedPeer]
+from tests.simulated.acceptance.gated_peer import SAME_REGION_PEER
 
 
 @pytest.fixture
-def opened() -> Iterator[Opener]:
-    """`open_gated_peer`, closed at the end."""
-    with ExitStack() as stack:
-
-        def open_one(data: Path, state: Path, *, min_contributors: int = 3) -> GatedPeer:
-            office = open_gated_peer(data, state, min_contributors=min_contributors)
-            stack.callback(office.ledger.close)
-            return office
-
-        yield open_one
+def unused_invite() -> Iterator[str]:
+    """An address for commands that must fail before they connect. The test holds its port, and nobody answers there."""
+    with socket.socket() as holder:
+        holder.bind(("127.0.0.1", 0))
+        _, port = holder.getsockname()
+        yield f"/ip4/127.0.0.1/tcp/{port}/p2p/{SAME_REGION_PEER}"

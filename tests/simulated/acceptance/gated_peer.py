@@ -1,6 +1,7 @@
-"""Helpers that write a member's data folder, and build a gate and a ledger from its policy as a node does."""
+"""Writes a member's data folder, and builds the gate and the ledger for its policy as a node does."""
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Generator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -20,10 +21,11 @@ from swarm.sovereignty.policy import find_policy, read_policy
 from swarm.vector.grid import Grid
 from tests.simulation import peer_identity
 
-AT_S = 1_750_000_000.0
-HERE, NEAR, FAR = (peer_identity(number).peer_id for number in range(3))
-"""The ids of this peer, of a peer in the same region, and of a peer in another region."""
-LETTERS = {
+NOW_S = 1_750_000_000.0
+OWN_KEY = peer_identity(0)
+SAME_REGION_PEER = peer_identity(1).peer_id
+FOREIGN_PEER = peer_identity(2).peer_id
+_LETTERS = {
     "name": "letters",
     "files": '["letters/*.txt"]',
     "label": "open",
@@ -35,80 +37,22 @@ LETTERS = {
 
 
 def dataset_table(**changed: str) -> str:
-    """Return one `[[dataset]]` table, by default for open letters that may be used for the Shared Base."""
-    fields = {**LETTERS, **changed}
-    lines = [f"{key} = {value if value.startswith('[') else repr(value)}" for key, value in fields.items()]
-    return "\n".join(("[[dataset]]", *lines, ""))
+    """Return one `[[dataset]]` table of a policy, by default for open letters that may be used for the Shared Base."""
+    lines = ["[[dataset]]"]
+    for key, value in (_LETTERS | changed).items():
+        is_toml_array = value.startswith("[")
+        lines.append(f"{key} = {value}" if is_toml_array else f"{key} = {value!r}")
+    return "\n".join(lines) + "\n"
 
 
 def write_data_folder(folder: Path, *tables: str, texts: Mapping[str, str] | None = None) -> Path:
-    """A data folder with a policy of version 2 over these tables."""
-    for name, text in (texts or {"letters/one.txt": "Sehr geehrte Damen und Herren"}).items():
+    """Write text files (by default one letter) and a `policy.toml` with these tables, and return the folder."""
+    texts = texts or {"letters/one.txt": "Sehr geehrte Damen und Herren"}
+    for name, text in texts.items():
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         (folder / name).write_text(text)
     (folder / "policy.toml").write_text("version = 2\n" + "\n".join(tables))
     return folder
-
-
-@dataclass
-class GatedPeer:
-    """One peer with its gate, its ledger and its state folder."""
-
-    state: Path
-    policy: ActivePolicy
-    gate: Gate
-    ledger: Ledger
-
-    def ask(
-        self, recipients: Mapping[PeerId, str], regions: Collection[str] = ("eu",), round_number: int = 1
-    ) -> Permit | Denied:
-        """Asks the gate to let a small update out."""
-        return self.gate.check_update(
-            round_number=round_number,
-            update_N=np.full(4, 0.1, np.float32),
-            grid=Grid(4, 4),
-            max_rms=1.0,
-            recipients=recipients,
-            regions=regions,
-            basis=basis_of(bytes(32), 0, 1),
-        )
-
-    def decisions(self) -> list[Decision]:
-        """The decisions in the ledger file, in order."""
-        lines = (self.state / LEDGER_NAME).read_bytes().splitlines(keepends=True)
-        entries = [entry for entry in map(try_decode_line, lines) if entry is not None]
-        return [decision for entry in entries if (decision := read_decision(entry.permit)) is not None]
-
-    @property
-    def sent_bytes(self) -> int:
-        return sum(self.ledger.totals.values())
-
-
-def open_gated_peer(data: Path, state: Path, *, min_contributors: int) -> GatedPeer:
-    """Puts together what `tapestry peer` and its node make of a data folder, without processes."""
-    rules = read_policy(find_policy(data, None))
-    labelled = label_folder(data, rules)
-    state.mkdir(parents=True, exist_ok=True)
-    ledger = Ledger(state / LEDGER_NAME, lambda: AT_S)
-    bound = join_all(restrictions_of(file.dataset, rules.isolation) for file in labelled)
-    sessions.begin_session(
-        state,
-        ledger,
-        policy=rules.digest,
-        data=data_used(data, labelled, state),
-        isolation=rules.isolation,
-        owner="ada",
-        at=AT_S,
-    )
-    policy = ActivePolicy(rules.digest, bound)
-    gate = Gate(
-        region="eu",
-        label=bound.label,
-        min_contributors=min_contributors,
-        policy=policy,
-        on_decision=lambda decision: ledger.note(decision.reason.encode(), decision.line),
-    )
-    return GatedPeer(state, policy, gate, ledger)
 
 
 class RecordingStream:
@@ -122,10 +66,84 @@ class RecordingStream:
         self.sent.append(bytes(data))
 
     def close(self) -> None:
-        """Nothing to close."""
+        """Do nothing."""
 
 
-async def send_part(office: GatedPeer, stream: RecordingStream, permit: Permit) -> None:
-    """One chunk of an update through the audited transport."""
-    audited = AuditedStream(stream, office.ledger, office.gate.protocol_permit)  # pyright: ignore[reportArgumentType]
-    await audited.send(wire.Part(0, b"codes"), permit)
+@dataclass
+class GatedPeer:
+    """A peer in the region "eu", with its gate, its ledger and its state folder."""
+
+    state: Path
+    policy: ActivePolicy
+    gate: Gate
+    ledger: Ledger
+
+    def ask_to_send_at_home(self) -> Permit | Denied:
+        """Ask the gate to let an update of round 1 go to `SAME_REGION_PEER`, in a run with one region."""
+        return self._ask({SAME_REGION_PEER: "eu"}, regions=("eu",), round_number=1)
+
+    def ask_to_send_abroad(self, round_number: int = 1) -> Permit | Denied:
+        """Ask the gate to let an update go to `FOREIGN_PEER`, which is in another region."""
+        return self._ask({FOREIGN_PEER: "asia"}, regions=("eu", "asia"), round_number=round_number)
+
+    def _ask(self, recipients: Mapping[PeerId, str], regions: Collection[str], round_number: int) -> Permit | Denied:
+        return self.gate.check_update(
+            round_number=round_number,
+            update_N=np.full(4, 0.1, np.float32),
+            grid=Grid(4, 4),
+            max_rms=1.0,
+            recipients=recipients,
+            regions=regions,
+            basis=basis_of(bytes(32), 0, 1),
+        )
+
+    async def send_part(self, stream: RecordingStream, permit: Permit) -> None:
+        """Send one chunk of an update through the layer that checks the permit and writes the ledger."""
+        audited = AuditedStream(stream, self.ledger, self.gate.protocol_permit)  # pyright: ignore[reportArgumentType]
+        await audited.send(wire.Part(0, b"codes"), permit)
+
+    def decisions(self) -> list[Decision]:
+        """Return the gate's decisions from the ledger file, in order."""
+        decisions = []
+        for line in (self.state / LEDGER_NAME).read_bytes().splitlines(keepends=True):
+            entry = try_decode_line(line)
+            decision = None if entry is None else read_decision(entry.permit)
+            if decision is not None:
+                decisions.append(decision)
+        return decisions
+
+    @property
+    def sent_bytes(self) -> int:
+        return sum(self.ledger.totals.values())
+
+
+@contextmanager
+def open_gated_peer(data: Path, state: Path, *, min_contributors: int = 3) -> Generator[GatedPeer]:
+    """Begin a training session on a data folder as `tapestry peer` does, and close its ledger at the end."""
+    rules = read_policy(find_policy(data, None))
+    files = label_folder(data, rules)
+    restrictions = join_all(restrictions_of(file.dataset, rules.isolation) for file in files)
+    policy = ActivePolicy(rules.digest, restrictions)
+
+    state.mkdir(parents=True, exist_ok=True)
+    ledger = Ledger(state / LEDGER_NAME, lambda: NOW_S)
+    try:
+        sessions.begin_session(
+            state,
+            ledger,
+            policy=rules.digest,
+            data=data_used(data, files, state),
+            isolation=rules.isolation,
+            owner="ada",
+            at=NOW_S,
+        )
+        gate = Gate(
+            region="eu",
+            label=restrictions.label,
+            min_contributors=min_contributors,
+            policy=policy,
+            on_decision=lambda decision: ledger.note(decision.reason.encode(), decision.line),
+        )
+        yield GatedPeer(state, policy, gate, ledger)
+    finally:
+        ledger.close()

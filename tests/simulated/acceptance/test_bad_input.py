@@ -1,5 +1,6 @@
 """Acceptance tests: faulty policy files, ledgers and privacy accounts are refused, each with its reason code.
 
+A *head* is a hash of a ledger so far, which its owner signs. A *notary* is another peer that keeps such heads.
 Misbehaviour of other peers during a round is tested in test_bad_peers.py.
 """
 
@@ -9,7 +10,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from typer.testing import CliRunner
+from typer.testing import CliRunner, Result
 
 from peers.cli.app import app
 from swarm.sovereignty.gate import ActivePolicy, Gate
@@ -19,117 +20,146 @@ from swarm.sovereignty.permit import Decision, Denied
 from swarm.sovereignty.policy import read_policy
 from swarm.sovereignty.privacy import Receipt, Spent, budget_of
 from swarm.vector.grid import Grid
-from tests.simulated.acceptance.gated_peer import NEAR, dataset_table, write_data_folder
+from tests.simulated.acceptance.gated_peer import SAME_REGION_PEER, dataset_table, write_data_folder
 from tests.unit.sovereignty.ledgers import ADA, BO, PeerWithLedger, forge_ledger
 
-JOIN = f"/ip4/127.0.0.1/tcp/1/p2p/{NEAR}"
-DP = "[dp]\nepsilon = 2.0\nnoise_multiplier = 1.0\nmax_grad_norm = 1.0\n"
+LEDGER_ENTRIES = 8
+BUDGET_OF_EPSILON_2 = "[dp]\nepsilon = 2.0\nnoise_multiplier = 1.0\nmax_grad_norm = 1.0\n"
 
 
-def tapestry(*words: object) -> tuple[int, str, str]:
-    result = CliRunner().invoke(app, [str(word) for word in words])
-    return result.exit_code, result.stdout, result.stderr
+def invoke_tapestry(*argv: object) -> Result:
+    """Run a command, and return its exit code and both of its outputs."""
+    return CliRunner().invoke(app, [str(argument) for argument in argv])
 
 
 @pytest.mark.parametrize(
-    ("name", "bend", "code"),
+    ("spoil", "code"),
     [
-        ("unknown label", lambda text: text.replace("'open'", "'public'"), "unknown_label"),
-        ("missing label", lambda text: text.replace("label = 'open'\n", ""), "unlabelled"),
-        ("missing field", lambda text: text.replace("residency = 'DE'\n", ""), "missing_field"),
-        ("newer policy version", lambda text: text.replace("version = 2", "version = 3"), "unknown_version"),
-        ("key of a newer version", lambda text: text + "embargo = 2030\n", "unknown_key"),
+        pytest.param(lambda text: text.replace("'open'", "'public'"), "unknown_label", id="unknown label"),
+        pytest.param(lambda text: text.replace("label = 'open'\n", ""), "unlabelled", id="missing label"),
+        pytest.param(lambda text: text.replace("residency = 'DE'\n", ""), "missing_field", id="missing field"),
+        pytest.param(lambda text: text.replace("version = 2", "version = 3"), "unknown_version", id="newer version"),
+        pytest.param(lambda text: text + "embargo = 2030\n", "unknown_key", id="key of a newer version"),
     ],
 )
 def test_faulty_policy_file_is_refused_with_its_code(
-    name: str, bend: Callable[[str], str], code: str, tmp_path: Path
+    spoil: Callable[[str], str], code: str, tmp_path: Path, unused_invite: str
 ) -> None:
-    """The policy is refused before anything starts: there is not even a state folder, so nothing was sent."""
     data = write_data_folder(tmp_path / "data", dataset_table())
-    text = (data / "policy.toml").read_text()
-    assert bend(text) != text
-    (data / "policy.toml").write_text(bend(text))
-    exit_code, out, cause = tapestry("peer", "--join", JOIN, "--data", data, "--state", tmp_path / "never")
-    assert (exit_code, out) == (1, ""), name
-    assert f"[{code}]" in cause, name
-    assert cause.count("\n") == 1, name
-    assert not (tmp_path / "never").exists()
+    valid_policy = (data / "policy.toml").read_text()
+    assert spoil(valid_policy) != valid_policy
+    (data / "policy.toml").write_text(spoil(valid_policy))
+    state = tmp_path / "state"
+
+    result = invoke_tapestry("peer", "--join", unused_invite, "--data", data, "--state", state)
+
+    assert result.exit_code == 1
+    assert result.stdout == ""
+    assert f"[{code}]" in result.stderr
+    assert result.stderr.count("\n") == 1
+    assert not state.exists(), "the policy is refused before anything starts, so nothing was sent"
 
 
-LEDGERS: dict[str, tuple[Callable[[list[bytes]], list[bytes]], str]] = {
-    "truncated": (lambda lines: lines[:5], "truncated"),
-    "truncated at its beginning": (lambda lines: lines[3:], "missing"),
-    "gap": (lambda lines: [*lines[:4], *lines[5:]], "missing"),
-    "reordered": (lambda lines: [*lines[:2], lines[3], lines[2], *lines[4:]], "reordered"),
-    "repeated": (lambda lines: [*lines[:3], lines[1], *lines[3:]], "reordered"),
-    "edited": (lambda lines: [*lines[:2], lines[2].replace(b'"bytes":', b'"bytes":1'), *lines[3:]], "edited"),
-    "no ledger": (lambda lines: [b"[]\n"], "not_a_ledger"),
-}
+def swap_third_and_fourth(lines: list[bytes]) -> list[bytes]:
+    return [*lines[:2], lines[3], lines[2], *lines[4:]]
 
 
-@pytest.mark.parametrize("name", LEDGERS)
-def test_tampered_ledger_is_refuted_with_its_code(name: str, tmp_path: Path) -> None:
-    """The fault is found offline, from the file and the heads that its owner signed."""
-    ada = PeerWithLedger(tmp_path / "ada", ADA)
-    ada.send(BO.peer_id, 8)
-    ada.sign()
-    assert tapestry("audit", "verify", ada.path)[0] == 0
-    bend, code = LEDGERS[name]
-    ada.rewrite(bend(ada.lines))
-    exit_code, out, cause = tapestry("audit", "verify", ada.path, "--json")
-    found = json.loads(out)
-    assert (exit_code, found["verdict"]) == (1, "refuted")
-    assert code in found["codes"]
-    assert code in cause.rsplit("[", 1)[-1]
-
-
-def test_rewritten_and_resigned_ledger_is_exposed_by_a_notary(tmp_path: Path) -> None:
-    """The new ledger is consistent, but it contradicts the head that an honest peer was shown."""
-    ada = PeerWithLedger(tmp_path / "ada", ADA)
-    bo = PeerWithLedger(tmp_path / "bo", BO)
-    ada.send(BO.peer_id, 8)
-    bo.notarise(ada.sign())
-    (ada.folder / "heads.jsonl").unlink()
-    forge_ledger(ada, 8, changed=2)
-    ada.sign()
-    exit_code, out, _ = tapestry("audit", "verify", ada.path)
-    assert exit_code == 0
-    assert out.splitlines()[2].startswith("self-consistent, unwitnessed")
-    exit_code, out, cause = tapestry("audit", "verify", ada.path, "--notary", bo.folder, "--json")
-    assert (exit_code, json.loads(out)["codes"]) == (1, ["rewritten"])
-    assert cause.endswith("[rewritten]\n")
+def edit_third_lines_size(lines: list[bytes]) -> list[bytes]:
+    return [*lines[:2], lines[2].replace(b'"bytes":', b'"bytes":1'), *lines[3:]]
 
 
 @pytest.mark.parametrize(
-    ("epsilon", "update_steps", "code"),
-    [(1.9, 3, "allowed"), (1.9, 0, "privacy_budget_spent"), (2.1, 3, "privacy_budget_exceeded")],
+    ("tamper", "code"),
+    [
+        pytest.param(lambda lines: lines[:5], "truncated", id="end removed"),
+        pytest.param(lambda lines: lines[3:], "missing", id="beginning removed"),
+        pytest.param(lambda lines: lines[:4] + lines[5:], "missing", id="one line removed"),
+        pytest.param(swap_third_and_fourth, "reordered", id="two lines swapped"),
+        pytest.param(lambda lines: [*lines[:3], lines[1], *lines[3:]], "reordered", id="one line repeated"),
+        pytest.param(edit_third_lines_size, "edited", id="one line edited"),
+        pytest.param(lambda lines: [b"[]\n"], "not_a_ledger", id="no ledger"),
+    ],
+)
+def test_tampered_ledger_is_refuted_with_its_code(
+    tamper: Callable[[list[bytes]], list[bytes]], code: str, tmp_path: Path
+) -> None:
+    """The fault is found offline, from the file and the heads that its owner signed."""
+    ada = PeerWithLedger(tmp_path / "ada", ADA)
+    ada.send(BO.peer_id, LEDGER_ENTRIES)
+    ada.sign()
+    assert invoke_tapestry("audit", "verify", ada.path).exit_code == 0
+
+    ada.rewrite(tamper(ada.lines))
+    result = invoke_tapestry("audit", "verify", ada.path, "--json")
+
+    assert result.exit_code == 1
+    report = json.loads(result.stdout)
+    assert report["verdict"] == "refuted"
+    assert code in report["codes"]
+    _, _, codes_in_brackets = result.stderr.rpartition("[")
+    assert code in codes_in_brackets
+
+
+def test_rewritten_and_resigned_ledger_is_exposed_by_a_notary(tmp_path: Path) -> None:
+    ada = PeerWithLedger(tmp_path / "ada", ADA)
+    notary = PeerWithLedger(tmp_path / "bo", BO)
+    ada.send(BO.peer_id, LEDGER_ENTRIES)
+    notary.notarise(ada.sign())
+
+    # Ada writes her ledger anew with one entry changed, and signs that instead.
+    (ada.folder / "heads.jsonl").unlink()
+    forge_ledger(ada, LEDGER_ENTRIES, changed=2)
+    ada.sign()
+
+    alone = invoke_tapestry("audit", "verify", ada.path)
+    assert alone.exit_code == 0
+    assert alone.stdout.splitlines()[2].startswith("self-consistent, unwitnessed")
+
+    with_notary = invoke_tapestry("audit", "verify", ada.path, "--notary", notary.folder, "--json")
+    assert with_notary.exit_code == 1
+    assert json.loads(with_notary.stdout)["codes"] == ["rewritten"]
+    assert with_notary.stderr.endswith("[rewritten]\n")
+
+
+@pytest.mark.parametrize(
+    ("spent_epsilon", "steps_in_update", "code"),
+    [
+        pytest.param(1.9, 3, "allowed", id="within the budget"),
+        pytest.param(1.9, 0, "privacy_budget_spent", id="no budget left for a step"),
+        pytest.param(2.1, 3, "privacy_budget_exceeded", id="over the budget"),
+    ],
 )
 def test_gate_denies_updates_once_the_privacy_budget_is_exhausted(
-    epsilon: float, update_steps: int, code: str, tmp_path: Path
+    spent_epsilon: float, steps_in_update: int, code: str, tmp_path: Path
 ) -> None:
-    """The gate gives no permit, so nothing can be sent. The denial is on record before anybody is told."""
-    data = write_data_folder(tmp_path / "data", dataset_table(privacy="dp", label="sovereign"))
-    (data / "policy.toml").write_text((data / "policy.toml").read_text() + DP)
+    data = write_data_folder(tmp_path / "data", dataset_table(privacy="dp", label="sovereign"), BUDGET_OF_EPSILON_2)
     rules = read_policy(data / "policy.toml")
     assert rules.dp is not None
-    decided: list[Decision] = []
+    delta = 1e-6
+    decisions: list[Decision] = []
     gate = Gate(
         region="eu",
         label=Label.SOVEREIGN,
         min_contributors=3,
         policy=ActivePolicy(rules.digest, restrictions_of(rules.datasets[0], rules.isolation)),
-        budget=budget_of(rules.dp, 1e-6),
-        on_decision=decided.append,
+        budget=budget_of(rules.dp, delta),
+        on_decision=decisions.append,
     )
-    spent = Spent("sequence", epsilon, 1e-6, 1.0, 1.0, 40, "RDP")
+    spent = Spent("sequence", spent_epsilon, delta, noise_multiplier=1.0, max_grad_norm=1.0, steps=40, accountant="RDP")
+
     verdict = gate.check_update(
         round_number=7,
         update_N=np.full(4, 0.1, np.float32),
         grid=Grid(4, 4),
         max_rms=1.0,
-        recipients={NEAR: "eu"},
+        recipients={SAME_REGION_PEER: "eu"},
         regions=("eu",),
-        receipt=Receipt(spent, update_steps),
+        receipt=Receipt(spent, steps_in_update),
     )
+
     assert isinstance(verdict, Denied) == (code != "allowed")
-    assert [(one.subject, one.round, one.code, one.policy) for one in decided] == [("update", 7, code, rules.digest)]
+    (decision,) = decisions
+    assert decision.subject == "update"
+    assert decision.round == 7
+    assert decision.code == code
+    assert decision.policy == rules.digest

@@ -4,253 +4,242 @@ Each case is refused or aborted with a reason code. A tap on the network checks 
 """
 
 import asyncio
-from collections.abc import Iterable
-from dataclasses import dataclass, field
+import math
+from typing import NamedTuple
 
 import msgspec
 import numpy as np
 import pytest
 
-from benchmarks.memory_network import run_virtual
 from swarm import events
 from swarm.charter.amendment import SignedAmendment
-from swarm.charter.epochs import decode, encode
+from swarm.charter.epochs import Rules, decode, encode
 from swarm.charter.manifest import QualityVotes, SecureSum
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.reduce.secure.parts import MaskedParts
-from swarm.round.context import Context
 from swarm.round.followers import FollowerConnection
 from swarm.vector.secure_codes import Uint16Vector
-from tests.governing import make_amendment, make_revocation
-from tests.simulation import MEMBER_KEYS, REGIONS, Simulation, make_charter, peer_identity
+from tests.governing import change_charter, make_amendment, make_revocation
+from tests.simulated.chaos.rogue import omit_one_join
+from tests.simulated.swarm_helpers import (
+    frame_kind,
+    id_of,
+    in_virtual_time,
+    number_of,
+    refusal_reasons,
+    round_context,
+    start_peers,
+    start_swarm,
+    swarm_events,
+)
+from tests.simulation import AGE_AT_START_S, MEMBER_KEYS, REGIONS, Simulation, make_charter
 
-FROM_TRAINING = {"Part", "Sum", "ChunkResult", "SelfMaskIs", "StateIs", "StateChunk", "CastQuality"}
-"""Frames that carry results of training, or open them."""
-
-
-class Tag(msgspec.Struct):
-    t: str
-
-
-@dataclass
-class Tap:
-    """Every frame that went from one peer to another, with its time, its sender, its receiver and its kind."""
-
-    seen: list[tuple[float, PeerId, PeerId, str]] = field(default_factory=list[tuple[float, PeerId, PeerId, str]])
-
-    def on_frame(self, source: PeerId, target: PeerId, frame: bytes) -> None:
-        kind = msgspec.msgpack.decode(frame, type=Tag).t
-        self.seen.append((asyncio.get_running_loop().time(), source, target, kind))
-
-    def kinds_to(self, target: PeerId, since_s: float = 0.0, until_s: float = 1e9) -> set[str]:
-        return {kind for at_s, _, to, kind in self.seen if to == target and since_s <= at_s < until_s}
+TRAINING_FRAMES = {"Part", "Sum", "ChunkResult", "SelfMaskIs", "StateIs", "StateChunk", "CastQuality"}
+"""The kinds of frames that carry results of training, or unmask them. A part is a chunk of one peer's update."""
 
 
-def context(sim: Simulation, number: int) -> Context:
-    engine = sim.peers[number].engine
-    assert engine is not None
-    assert engine.ctx is not None
-    return engine.ctx
+class SentFrame(NamedTuple):
+    at_s: float
+    source: PeerId
+    target: PeerId
+    kind: str
 
 
-def causes(sim: Simulation, numbers: Iterable[int]) -> set[str]:
-    return {event.reason for number in numbers for event in sim.peers[number].events_of(events.FrameRefused)}
+class NetworkTap:
+    """Records every frame that goes from one peer to another."""
+
+    def __init__(self, sim: Simulation) -> None:
+        self.frames: list[SentFrame] = []
+        sim.network.on_frame = self._record
+
+    def _record(self, source: PeerId, target: PeerId, frame: bytes) -> None:
+        self.frames.append(SentFrame(asyncio.get_running_loop().time(), source, target, frame_kind(frame)))
+
+    def kinds_sent_to(self, target: PeerId, since_s: float = 0.0, until_s: float = math.inf) -> set[str]:
+        return {frame.kind for frame in self.frames if frame.target == target and since_s <= frame.at_s < until_s}
 
 
-def test_peer_is_refused_after_its_passport_expires_mid_round() -> None:
-    """The peer takes part until the current round ends, and everybody refuses it afterwards."""
+@in_virtual_time
+async def test_tap_sees_parts_and_results() -> None:
+    """Without this, the other tests could pass because the tap sees nothing."""
+    sim = Simulation(make_charter(3), seed=1)
+    tap = NetworkTap(sim)
 
-    async def main() -> None:
-        sim = Simulation(make_charter(4, members=4, regions=REGIONS[:1]), seed=8)
-        tap = Tap()
-        sim.network.on_frame = tap.on_frame
-        for number in range(3):
-            await sim.start(number)
-        short = await sim.start(3, expires_in_s=1005.0)  # five seconds from now
-        await sim.until_round(1)
-        await asyncio.sleep(13.0 - asyncio.get_running_loop().time())
-        at = sim.committed(0)
-        await sim.until_round(at + 3, 0, 1, 2)
-        assert tap.kinds_to(short.id, until_s=5.0) & FROM_TRAINING, "it took part while its passport was good"
-        assert not tap.kinds_to(short.id, since_s=13.0) & FROM_TRAINING
-        assert "not admitted: expired" in causes(sim, range(3))
-        for number in range(at + 1, at + 4):
-            assert short.id not in sim.decided(0, number).roster.peers
-        sim.check()
-        await sim.finish()
+    await start_peers(sim, range(3))
+    await sim.until_round(2)
 
-    run_virtual(main())
+    assert {"Part", "ChunkResult"} <= tap.kinds_sent_to(id_of(0))
+    await sim.finish()
 
 
-def test_chunk_owner_of_a_revoked_member_receives_no_more_training_data() -> None:
-    """The peer owned chunks. Once the others have revoked its member, it owns none and gets nothing more."""
+@in_virtual_time
+async def test_peer_is_refused_after_its_passport_expires_mid_round() -> None:
+    expires_at_s = 5.0
+    last_round_is_over_at_s = 13.0  # the peer may finish the round in which its passport expires
+    others = (0, 1, 2)
+    sim = Simulation(make_charter(4, members=4, regions=REGIONS[:1]), seed=8)
+    tap = NetworkTap(sim)
+    await start_peers(sim, others)
+    expiring = await sim.start(3, expires_in_s=AGE_AT_START_S + expires_at_s)
 
-    async def main() -> None:
-        sim = Simulation(make_charter(5, members=5, regions=REGIONS[:1]), seed=3)
-        tap = Tap()
-        sim.network.on_frame = tap.on_frame
-        for number in range(5):
-            await sim.start(number)
-        await sim.until_round(2)
-        gone = sim.peers[4]
-        assert "Part" in tap.kinds_to(gone.id), "it owned a chunk"
-        run_id = sim.run_info.id
-        document = make_revocation(run_id, MEMBER_KEYS[4].peer_id, MEMBER_KEYS[:4])
-        await sim.peers[2].store.save_document("revoked.json", document)
-        at = sim.committed(0)
-        await sim.until_round(at + 2, 0, 1, 2, 3)
-        out_s = asyncio.get_running_loop().time()
-        await sim.until_round(at + 5, 0, 1, 2, 3)
-        assert not tap.kinds_to(gone.id, since_s=out_s) & FROM_TRAINING
-        assert "not admitted: revoked" in causes(sim, range(4))
-        last = sim.decided(0, at + 5)
-        assert gone.id not in last.roster.peers
-        assert last.value.epoch == 0
-        sim.check()
-        await sim.finish()
+    await sim.until_round(1)
+    await asyncio.sleep(last_round_is_over_at_s - asyncio.get_running_loop().time())
+    later_rounds = range(sim.committed(0) + 1, sim.committed(0) + 4)
+    await sim.until_round(later_rounds[-1], *others)
 
-    run_virtual(main())
+    assert tap.kinds_sent_to(expiring.id, until_s=expires_at_s) & TRAINING_FRAMES, "it took part at first"
+    assert not tap.kinds_sent_to(expiring.id, since_s=last_round_is_over_at_s) & TRAINING_FRAMES
+    assert "not admitted: expired" in refusal_reasons(sim, others)
+    for round_number in later_rounds:
+        assert expiring.id not in sim.decided(0, round_number).roster.peers
+    sim.check()
+    await sim.finish()
 
 
-def forged(sim: Simulation) -> dict[str, bytes]:
-    """Amendments that let single updates cross borders, none of them as the members in force would sign it."""
-    rules = sim.run_info.rules
-    loose = {"reduce": {"min_contributors": 1, "single_update_may_cross": True}}
+@in_virtual_time
+async def test_chunk_owner_of_a_revoked_member_receives_no_more_training_data() -> None:
+    others = (0, 1, 2, 3)
+    sim = Simulation(make_charter(5, members=5, regions=REGIONS[:1]), seed=3)
+    tap = NetworkTap(sim)
+    await start_peers(sim, range(5))
+    await sim.until_round(2)
+    revoked_id = id_of(4)
+    assert "Part" in tap.kinds_sent_to(revoked_id), "it owns a chunk at first"
+
+    # The other four members revoke its member. That takes effect within two rounds.
+    revocation = make_revocation(sim.run_info.id, MEMBER_KEYS[4].peer_id, signers=MEMBER_KEYS[:4])
+    await sim.peers[2].store.save_document("revoked.json", revocation)
+    effective_round = sim.committed(0) + 2
+    await sim.until_round(effective_round, *others)
+    effective_at_s = asyncio.get_running_loop().time()
+    await sim.until_round(effective_round + 3, *others)
+
+    assert not tap.kinds_sent_to(revoked_id, since_s=effective_at_s) & TRAINING_FRAMES
+    assert "not admitted: revoked" in refusal_reasons(sim, others)
+    last = sim.decided(0, effective_round + 3)
+    assert revoked_id not in last.roster.peers
+    assert last.value.epoch == 0, "a revocation does not amend the charter"
+    sim.check()
+    await sim.finish()
+
+
+def forge_amendments(rules: Rules) -> dict[str, bytes]:
+    """Return amendments that lack the signatures of all three members, or that change what no amendment may."""
+    all_members = MEMBER_KEYS[:3]
     strangers = [Identity.from_seed(bytes([77, n]) + bytes(30)) for n in range(3)]
-    good = decode(make_amendment(rules, MEMBER_KEYS[:3]))
-    unsigned = decode(make_amendment(rules, (), **loose))
-    assert isinstance(good, SignedAmendment)
+
+    def let_single_updates_cross(signers: tuple[Identity, ...] | list[Identity]) -> bytes:
+        return make_amendment(rules, signers, reduce={"min_contributors": 1, "single_update_may_cross": True})
+
+    harmless = decode(make_amendment(rules, all_members))
+    unsigned = decode(let_single_updates_cross(signers=()))
+    assert isinstance(harmless, SignedAmendment)
     assert isinstance(unsigned, SignedAmendment)
     return {
-        "too few": make_amendment(rules, MEMBER_KEYS[:2], **loose),
-        "one member twice": make_amendment(rules, (MEMBER_KEYS[0], MEMBER_KEYS[0], MEMBER_KEYS[1]), **loose),
-        "strangers": make_amendment(rules, strangers, **loose),
-        "signatures of another one": encode(msgspec.structs.replace(unsigned, signatures=good.signatures)),
-        "a fixed rule": make_amendment(rules, MEMBER_KEYS[:3], training={"mode": "gradient"}),
-        "a region moved": make_amendment(rules, MEMBER_KEYS[:3], regions=REGIONS[:1]),
+        "too few": let_single_updates_cross(MEMBER_KEYS[:2]),
+        "one member twice": let_single_updates_cross((MEMBER_KEYS[0], MEMBER_KEYS[0], MEMBER_KEYS[1])),
+        "strangers": let_single_updates_cross(strangers),
+        "signatures of another one": encode(msgspec.structs.replace(unsigned, signatures=harmless.signatures)),
+        "a fixed rule": make_amendment(rules, all_members, training={"mode": "gradient"}),
+        "a region moved": make_amendment(rules, all_members, regions=REGIONS[:1]),
     }
 
 
-def test_forged_amendment_is_refused_and_not_forwarded() -> None:
-    """The amendment is refused by each peer that gets it, and no peer passes it on. The rules stay as they were."""
+@in_virtual_time
+async def test_forged_amendment_is_refused_and_not_forwarded() -> None:
+    sim = await start_swarm(make_charter(3, members=3, min_contributors=3), seed=5, until_round=1)
+    tap = NetworkTap(sim)
+    forgeries = forge_amendments(sim.run_info.rules)
 
-    async def main() -> None:
-        sim = Simulation(make_charter(3, members=3, min_contributors=3), seed=5)
-        tap = Tap()
-        for number in range(3):
-            await sim.start(number)
-        await sim.until_round(1)
-        sim.network.on_frame = tap.on_frame
-        documents = forged(sim)
-        for name, data in documents.items():
-            await sim.peers[1].store.save_document(f"{name}.json", data)
-        await context(sim, 2).peer.push([sim.peers[0].id], wire.PushDocuments(tuple(documents.values())))
-        await sim.until_round(sim.committed(0) + 3)
-        for number in (0, 1):
-            reported = sim.peers[number].events_of(events.DocumentRefused)
-            assert [event.code for event in reported] == ["refused"] * len(reported)
-            assert len(reported) >= 4
-        pushed = [(source, target) for _, source, target, kind in tap.seen if kind == "PushDocuments"]
-        assert pushed == [(sim.peers[2].id, sim.peers[0].id)]
-        for number in range(3):
-            assert context(sim, number).run.rules == sim.run_info.rules
-        sim.check()
-        await sim.finish()
+    # Peer 1 finds them in its state folder, and peer 0 gets them from peer 2.
+    for name, data in forgeries.items():
+        await sim.peers[1].store.save_document(f"{name}.json", data)
+    await round_context(sim, 2).peer.push([id_of(0)], wire.PushDocuments(tuple(forgeries.values())))
+    await sim.until_round(sim.committed(0) + 3)
 
-    run_virtual(main())
+    for number in (0, 1):
+        refusals = sim.peers[number].events_of(events.DocumentRefused)
+        assert {refusal.code for refusal in refusals} == {"refused"}
+        assert len(refusals) >= 4
+    pushes = [(frame.source, frame.target) for frame in tap.frames if frame.kind == "PushDocuments"]
+    assert pushes == [(id_of(2), id_of(0))], "only this test has sent them"
+    for number in sim.peers:
+        assert round_context(sim, number).run.rules == sim.run_info.rules
+    sim.check()
+    await sim.finish()
 
 
-def test_leader_that_signs_conflicting_rosters_gets_no_quorum(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A leader that signs several rosters of one attempt gets no quorum in it. The next leader's attempt decides."""
-    tell = FollowerConnection.send
+@in_virtual_time
+async def test_leader_that_signs_conflicting_rosters_gets_no_quorum(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The first leader of round 2 sends half of the peers another roster. The next leader's attempt decides."""
+    peers = 6
+    sim = Simulation(make_charter(peers, regions=REGIONS[:1]), seed=17, rounds=3)
+    real_send = FollowerConnection.send
     deceived = set[PeerId]()
 
-    async def main() -> None:
-        sim = Simulation(make_charter(6, regions=REGIONS[:1]), seed=17, rounds=3)
+    def send(follower: FollowerConnection, frame: wire.Frame) -> None:
+        is_rogues_attempt = follower.join.round == 2 and follower.join.ballot.attempt == 1
+        if isinstance(frame, wire.RosterClosed) and is_rogues_attempt and len(deceived) < peers // 2:
+            frame = omit_one_join(sim, frame, recipient=follower.peer)
+            deceived.add(follower.peer)
+        real_send(follower, frame)
 
-        def two_faced(self: FollowerConnection, frame: wire.Frame) -> None:
-            is_first = (self.join.round, self.join.ballot.attempt) == (2, 1)
-            if isinstance(frame, wire.RosterClosed) and is_first and len(deceived) < 3:
-                leader = next(peer for peer in sim.peers.values() if peer.id == frame.roster.author)
-                honest = wire.unseal(frame.roster, wire.Roster)
-                kept = [join for join in honest.joins if join.author in (self.peer, leader.id)]
-                rest = [join for join in honest.joins if join not in kept]
-                frame = wire.RosterClosed(
-                    wire.seal(leader.identity, msgspec.structs.replace(honest, joins=(*kept, *rest[1:])))
-                )
-                deceived.add(self.peer)
-            tell(self, frame)
+    monkeypatch.setattr(FollowerConnection, "send", send)
 
-        monkeypatch.setattr(FollowerConnection, "send", two_faced)
-        for number in range(6):
-            await sim.start(number)
-        await sim.until_round(3)
-        assert len(deceived) == 3, "the leader of round 2's first attempt has lied to half of the peers"
-        ended = [
-            event for peer in sim.peers.values() for event in peer.events_of(events.RoundCommitted) if event.round == 2
-        ]
-        assert len(ended) == 6
-        assert all(event.attempt > 1 for event in ended)
-        lied_to = [peer.number for peer in sim.peers.values() if peer.id in deceived]
-        for number in lied_to:
-            assert "a proposal whose value is another one" in causes(sim, [number])
-        assert len({sim.decided(number, 2).digest for number in range(6)}) == 1
-        sim.check()
-        await sim.finish()
+    await start_peers(sim, range(peers))
+    await sim.until_round(3)
 
-    run_virtual(main())
+    assert len(deceived) == peers // 2
+    for peer_id in deceived:
+        assert "a proposal whose value is another one" in refusal_reasons(sim, [number_of(sim, peer_id)])
+    commits = [commit for commit in swarm_events(sim, events.RoundCommitted) if commit.round == 2]
+    assert len(commits) == peers
+    assert all(commit.attempt > 1 for commit in commits)
+    assert len({sim.decided(number, 2).digest for number in sim.peers}) == 1
+    sim.check()
+    await sim.finish()
 
 
-def test_wrong_mask_that_passes_the_range_check_is_rejected_by_quality_votes(monkeypatch: pytest.MonkeyPatch) -> None:
-    """No range check finds the mask, and nobody can tell whose it was. The members' votes leave the base as it was."""
-    masked = MaskedParts.masked
+@in_virtual_time
+async def test_wrong_mask_that_passes_the_range_check_is_rejected_by_quality_votes(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """In round 2, one peer shifts all its masked codes a little. A secure sum can neither notice that nor trace it."""
+    peers = 6
+    liar_id = id_of(1)
+    charter = make_charter(peers, aggregation=SecureSum(block_elements=64, initial_rms=0.1), min_contributors=3)
+    sim = Simulation(change_charter(charter, quality=QualityVotes(tolerance_percent=5.0)), seed=13, rounds=3)
+    real_masked = MaskedParts.masked
 
-    def near(base_N: np.ndarray) -> float:
+    def loss_that_notices_a_shift(base_N: np.ndarray) -> float:
         return 1.0 + abs(float(base_N.mean()))
 
-    async def main() -> None:
-        rule = SecureSum(block_elements=64, initial_rms=0.1)
-        made = make_charter(6, aggregation=rule, min_contributors=3)
-        sim = Simulation(msgspec.structs.replace(made, quality=QualityVotes(tolerance_percent=5.0)), seed=13, rounds=3)
-        sim.scores = dict.fromkeys(range(6), near)
+    def mask_wrongly_in_round_2(parts: MaskedParts, chunk: int) -> Uint16Vector:
+        codes_n = real_masked(parts, chunk)
+        roster = parts.driver.roster
+        if roster.peers[parts.driver.index] == liar_id and roster.round == 2:
+            return codes_n + np.uint16(180)
+        return codes_n
 
-        def lying(self: MaskedParts, chunk: int) -> Uint16Vector:
-            found = masked(self, chunk)
-            ctx = context(sim, 1)
-            is_liar = ctx.aggregator.reduction is not None and ctx.aggregator.reduction.delivery is self
-            return found + np.uint16(180) if is_liar and ctx.round == 2 else found
+    sim.scores = dict.fromkeys(range(peers), loss_that_notices_a_shift)
+    monkeypatch.setattr(MaskedParts, "masked", mask_wrongly_in_round_2)
 
-        monkeypatch.setattr(MaskedParts, "masked", lying)
-        for number in range(6):
-            await sim.start(number, jurisdiction="DE" if number < 3 else "JP")
-        await sim.until_round(3)
-        values = [sim.decided(0, number).value for number in (1, 2, 3)]
-        assert [value.is_rejected for value in values] == [False, True, False]
-        assert values[1].state_digest == values[0].state_digest
-        assert len(values[1].quality) == 6
-        for peer in sim.peers.values():
-            (reported,) = peer.events_of(events.RoundRejected)
-            assert (reported.round, reported.rejecting) == (2, 6.0)
-            assert not peer.events_of(events.SecureSumEnded), "the range check saw nothing"
-        sim.check()
-        await sim.finish()
+    for number in range(peers):
+        await sim.start(number, jurisdiction="DE" if number < peers // 2 else "JP")
+    await sim.until_round(3)
 
-    run_virtual(main())
-
-
-def test_tap_sees_parts_and_results() -> None:
-    """Shows that the tap works: otherwise the other tests of this file would show nothing."""
-
-    async def main() -> None:
-        sim = Simulation(make_charter(3), seed=1)
-        tap = Tap()
-        sim.network.on_frame = tap.on_frame
-        for number in range(3):
-            await sim.start(number)
-        await sim.until_round(2)
-        assert {"Part", "ChunkResult"} <= tap.kinds_to(peer_identity(0).peer_id)
-        await sim.finish()
-
-    run_virtual(main())
+    before, spoilt, after = (sim.decided(0, round_number).value for round_number in (1, 2, 3))
+    assert not before.is_rejected
+    assert spoilt.is_rejected
+    assert not after.is_rejected
+    assert spoilt.state_digest == before.state_digest
+    assert len(spoilt.quality) == peers
+    for peer in sim.peers.values():
+        (rejection,) = peer.events_of(events.RoundRejected)
+        assert rejection.round == 2
+        assert rejection.rejecting == peers
+        assert not peer.events_of(events.SecureSumEnded), "the range check saw nothing"
+    sim.check()
+    await sim.finish()

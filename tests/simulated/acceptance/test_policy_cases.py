@@ -1,192 +1,290 @@
 """Five acceptance cases of data governance, run through the real policy, gate, ledger and export.
 
-The sixth case, the withdrawal of a data set, is in test_withdrawal.py.
+A policy is checked twice: `check_dispatch` decides whether work on the data may begin at all, and the gate decides
+whether each update may leave the peer. The sixth case, the withdrawal of a data set, is in test_withdrawal.py.
 """
 
 import asyncio
+import dataclasses
 import json
+from collections.abc import Iterator
 from pathlib import Path
 
-import msgspec
 import pytest
-from typer.testing import CliRunner
 
-from peers.cli.app import app
 from peers.demo.text.regions import REGIONS, write_region_folder
 from peers.demo.text.store import Corpus
-from swarm.charter.manifest import Training
+from swarm.charter.manifest import Charter, Training
 from swarm.errors import PolicyError
 from swarm.sovereignty.auditing.export import check_export
 from swarm.sovereignty.dispatch import WorkRequest, check_dispatch
 from swarm.sovereignty.entry import Tier
 from swarm.sovereignty.files.labelling import files_for, label_folder
 from swarm.sovereignty.heads import OwnHeads
-from swarm.sovereignty.lattice import join_all, restrictions_of
+from swarm.sovereignty.lattice import Restrictions, join_all, restrictions_of
 from swarm.sovereignty.permit import Denied, Permit
 from swarm.sovereignty.policy import read_policy
 from swarm.sovereignty.reasons import Reason
 from swarm.sovereignty.uses import Use
-from tests.simulated.acceptance.conftest import Opener
+from tests.command_line import tapestry
+from tests.governing import change_charter
 from tests.simulated.acceptance.gated_peer import (
-    AT_S,
-    FAR,
-    NEAR,
+    FOREIGN_PEER,
+    NOW_S,
+    OWN_KEY,
+    SAME_REGION_PEER,
     GatedPeer,
     RecordingStream,
     dataset_table,
-    send_part,
+    open_gated_peer,
     write_data_folder,
 )
-from tests.simulation import make_charter, peer_identity
+from tests.simulation import make_charter
 
 CHARTER = make_charter(3)
-
-
-def tapestry(*words: object, code: int = 0) -> str:
-    result = CliRunner().invoke(app, [str(word) for word in words])
-    assert result.exit_code == code, result.output
-    return result.stderr if code else result.stdout
 
 
 def code_of(verdict: Permit | Denied | None) -> str:
     return verdict.code if isinstance(verdict, Denied) else "allowed"
 
 
-def test_allowed_open_data_request(tmp_path: Path, opened: Opener) -> None:
-    """Open data for a permitted use: the update is permitted, sent, and on record with the policy that allowed it."""
-    office = opened(write_data_folder(tmp_path / "data", dataset_table()), tmp_path / "state")
-    assert check_dispatch(office.policy, WorkRequest(Use.SHARED_BASE, "FR", CHARTER)) is None
-    permit = office.ask({NEAR: "eu"})
-    assert isinstance(permit, Permit)
-    stream = RecordingStream(NEAR)
-    asyncio.run(send_part(office, stream, permit))
-    assert len(stream.sent) == 1
-    assert office.sent_bytes == len(stream.sent[0])
-    (decision,) = office.decisions()
-    digest = read_policy(tmp_path / "data" / "policy.toml").digest
-    assert (decision.verdict, decision.round, decision.code, decision.policy) == ("permit", 1, Reason.ALLOWED, digest)
+def check_training(peer: GatedPeer, *, country: str, charter: Charter = CHARTER) -> Denied | None:
+    """Ask whether the peer's data may train the Shared Base on a machine in this country."""
+    return check_dispatch(peer.policy, WorkRequest(Use.SHARED_BASE, country, charter))
 
 
-def test_denied_purpose_mismatch(tmp_path: Path, opened: Opener) -> None:
-    """Data for evaluation only is refused before anything starts. The gate would refuse it, too."""
-    data = write_data_folder(tmp_path / "data", dataset_table(uses='["evaluation"]'))
-    rules = read_policy(data / "policy.toml")
-    with pytest.raises(PolicyError, match=r"not for shared-base \[purpose_mismatch\]") as caught:
-        files_for(label_folder(data, rules), Use.SHARED_BASE)
-    assert caught.value.code == Reason.PURPOSE_MISMATCH
-    join = f"/ip4/127.0.0.1/tcp/1/p2p/{NEAR}"
-    cause = tapestry("peer", "--join", join, "--data", data, "--state", tmp_path / "never", code=1)
-    assert "[purpose_mismatch]" in cause
-    assert cause.count("\n") == 1
-    assert not (tmp_path / "never").exists()
-    office = opened(data, tmp_path / "state")
-    assert code_of(check_dispatch(office.policy, WorkRequest(Use.SHARED_BASE, "DE", CHARTER))) == "purpose_mismatch"
-    assert check_dispatch(office.policy, WorkRequest(Use.EVALUATION, "DE")) is None
-    assert code_of(office.ask({NEAR: "eu"})) == "purpose_mismatch"
-    (decision,) = office.decisions()
-    assert (decision.verdict, decision.code, decision.policy) == ("denied", Reason.PURPOSE_MISMATCH, rules.digest)
-    assert office.sent_bytes == 0
+# --- 1: open data is allowed ------------------------------------------------------------------------------------------
 
 
-def test_local_only_dispatch(tmp_path: Path, opened: Opener) -> None:
-    """Sovereign data is used at home and nowhere else. Its single updates go to its own region only."""
-    data = write_data_folder(tmp_path / "data", dataset_table(label="sovereign"))
-    office = opened(data, tmp_path / "state", min_contributors=1)
-    assert check_dispatch(office.policy, WorkRequest(Use.SHARED_BASE, "DE", CHARTER)) is None
-    abroad = check_dispatch(office.policy, WorkRequest(Use.SHARED_BASE, "FR", CHARTER))
-    assert code_of(abroad) == "outside_residency"
-    assert isinstance(abroad, Denied)
-    assert abroad.policy
-    gradients = msgspec.structs.replace(CHARTER, training=Training(mode="gradient"))
-    assert code_of(check_dispatch(office.policy, WorkRequest(Use.SHARED_BASE, "DE", gradients))) == "needs_open_data"
-    at_home = office.ask({NEAR: "eu"})
-    assert isinstance(at_home, Permit)
-    assert code_of(office.ask({FAR: "asia"}, ("eu", "asia"))) == "label_forbids_crossing"
-    with pytest.raises(AssertionError):  # a permit for one region opens no stream to another
-        asyncio.run(send_part(office, RecordingStream(FAR), at_home))
-    assert [decision.code for decision in office.decisions()] == [Reason.ALLOWED, Reason.LABEL_FORBIDS_CROSSING]
-    assert office.sent_bytes == 0
+def test_allowed_open_data_request(tmp_path: Path) -> None:
+    data = write_data_folder(tmp_path / "data", dataset_table())
+    stream = RecordingStream(SAME_REGION_PEER)
+
+    with open_gated_peer(data, tmp_path / "state") as peer:
+        assert check_training(peer, country="FR") is None
+        permit = peer.ask_to_send_at_home()
+        assert isinstance(permit, Permit)
+        asyncio.run(peer.send_part(stream, permit))
+
+        # The ledger has the frame's size, and the decision with the policy that allowed it.
+        (frame,) = stream.sent
+        assert peer.sent_bytes == len(frame)
+        (decision,) = peer.decisions()
+        assert decision.verdict == "permit"
+        assert decision.round == 1
+        assert decision.code == Reason.ALLOWED
+        assert decision.policy == read_policy(data / "policy.toml").digest
 
 
-def test_restriction_preserving_transformation(tmp_path: Path) -> None:
-    """The pilot's text from a member's folder keeps all limits of that folder, in its new policy."""
-    tables = (
-        dataset_table(),
-        dataset_table(
-            name="court files", files='["court/*.txt"]', label="sovereign", licence="DL-DE-BY-2.0", privacy="dp"
-        ),
-    )
-    texts = {"letters/one.txt": "Guten Tag", "court/one.txt": "Urteil"}
-    data = write_data_folder(tmp_path / "data", *tables, texts=texts)
-    (data / "policy.toml").write_text(
-        (data / "policy.toml").read_text().replace("version = 2", 'version = 2\nisolation = "namespaces"')
-        + "[dp]\nepsilon = 3.0\nnoise_multiplier = 1.0\nmax_grad_norm = 1.0\n"
-    )
-    rules = read_policy(data / "policy.toml")
-    inputs = [restrictions_of(file.dataset, rules.isolation) for file in label_folder(data, rules)]
-    text = tmp_path / "text.txt"
-    text.write_text("Guten Tag\nUrteil\n")
-    corpus = Corpus("folder", {"de": text, "fr": text}, {}, (), {"de": "as stated", "fr": "as stated"})
-    write_region_folder(corpus, REGIONS[0], tmp_path / "made", join_all(inputs), rules.dp)
-    made = read_policy(tmp_path / "made" / "policy.toml")
-    outputs = [restrictions_of(file.dataset, made.isolation) for file in label_folder(tmp_path / "made", made)]
-    assert outputs
-    assert made.dp == rules.dp
-    for output in outputs:
-        for given in inputs:
-            terms = frozenset(term for licence in output.licences for term in licence.split(" AND "))
-            assert msgspec.structs.asdict(made)["isolation"] == "namespaces"
-            licensed = type(output)(**{**vars(output), "licences": terms})
-            assert licensed.join(given) == licensed
-    elsewhere = [dataset_table(name="archives", residency="FR", label="sovereign")]
-    other = read_policy(write_data_folder(tmp_path / "fr", *elsewhere) / "policy.toml")
-    both = join_all([*inputs, restrictions_of(other.datasets[0], "none")])
-    with pytest.raises(PolicyError, match="nowhere"):
-        write_region_folder(corpus, REGIONS[0], tmp_path / "mixed", both, rules.dp)
+# --- 2: data is refused for another purpose than its own --------------------------------------------------------------
 
 
 @pytest.fixture
-def office(tmp_path: Path, opened: Opener) -> GatedPeer:
+def evaluation_data(tmp_path: Path) -> Path:
+    """A data folder that may be used only for evaluation."""
+    return write_data_folder(tmp_path / "data", dataset_table(uses='["evaluation"]'))
+
+
+def test_files_for_another_purpose_are_not_selected(evaluation_data: Path) -> None:
+    files = label_folder(evaluation_data, read_policy(evaluation_data / "policy.toml"))
+
+    with pytest.raises(PolicyError, match=r"not for shared-base \[purpose_mismatch\]") as error:
+        files_for(files, Use.SHARED_BASE)
+
+    assert error.value.code == Reason.PURPOSE_MISMATCH
+
+
+def test_peer_does_not_start_on_data_for_another_purpose(
+    evaluation_data: Path, tmp_path: Path, unused_invite: str
+) -> None:
+    state = tmp_path / "state"
+
+    message = tapestry("peer", "--join", unused_invite, "--data", evaluation_data, "--state", state, code=1)
+
+    assert "[purpose_mismatch]" in message
+    assert message.count("\n") == 1
+    assert not state.exists()
+
+
+def test_dispatch_and_gate_deny_a_purpose_mismatch(evaluation_data: Path, tmp_path: Path) -> None:
+    with open_gated_peer(evaluation_data, tmp_path / "state") as peer:
+        assert code_of(check_training(peer, country="DE")) == "purpose_mismatch"
+        assert check_dispatch(peer.policy, WorkRequest(Use.EVALUATION, "DE")) is None
+        assert code_of(peer.ask_to_send_at_home()) == "purpose_mismatch"
+
+        (decision,) = peer.decisions()
+        assert decision.verdict == "denied"
+        assert decision.code == Reason.PURPOSE_MISMATCH
+        assert decision.policy == read_policy(evaluation_data / "policy.toml").digest
+        assert peer.sent_bytes == 0
+
+
+# --- 3: sovereign data stays at home ----------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def sovereign_peer(tmp_path: Path) -> Iterator[GatedPeer]:
+    """A peer whose data must stay in Germany, in a run that would let single updates cross borders."""
+    data = write_data_folder(tmp_path / "data", dataset_table(label="sovereign"))
+    with open_gated_peer(data, tmp_path / "state", min_contributors=1) as peer:
+        yield peer
+
+
+def test_sovereign_data_is_trained_on_only_at_home(sovereign_peer: GatedPeer) -> None:
+    assert check_training(sovereign_peer, country="DE") is None
+
+    denial = check_training(sovereign_peer, country="FR")
+    assert isinstance(denial, Denied)
+    assert denial.code == "outside_residency"
+    assert denial.policy
+
+
+def test_sovereign_data_is_refused_for_a_run_that_shares_gradients(sovereign_peer: GatedPeer) -> None:
+    charter = change_charter(CHARTER, training=Training(mode="gradient"))
+
+    assert code_of(check_training(sovereign_peer, country="DE", charter=charter)) == "needs_open_data"
+
+
+def test_single_update_of_sovereign_data_stays_in_its_region(sovereign_peer: GatedPeer) -> None:
+    permit_for_home = sovereign_peer.ask_to_send_at_home()
+    assert isinstance(permit_for_home, Permit)
+
+    assert code_of(sovereign_peer.ask_to_send_abroad()) == "label_forbids_crossing"
+    with pytest.raises(AssertionError):
+        asyncio.run(sovereign_peer.send_part(RecordingStream(FOREIGN_PEER), permit_for_home))
+
+    codes = [decision.code for decision in sovereign_peer.decisions()]
+    assert codes == [Reason.ALLOWED, Reason.LABEL_FORBIDS_CROSSING]
+    assert sovereign_peer.sent_bytes == 0
+
+
+# --- 4: derived data keeps its restrictions ---------------------------------------------------------------------------
+
+
+@pytest.fixture
+def restricted_data(tmp_path: Path) -> Path:
+    """A data folder with open letters and sovereign court files, which requires a sandbox and differential privacy."""
+    court_files = dataset_table(
+        name="court files", files='["court/*.txt"]', label="sovereign", licence="DL-DE-BY-2.0", privacy="dp"
+    )
+    return write_data_folder(
+        tmp_path / "data",
+        'isolation = "namespaces"',
+        dataset_table(),
+        court_files,
+        "[dp]\nepsilon = 3.0\nnoise_multiplier = 1.0\nmax_grad_norm = 1.0\n",
+        texts={"letters/one.txt": "Guten Tag", "court/one.txt": "Urteil"},
+    )
+
+
+@pytest.fixture
+def derived_corpus(tmp_path: Path) -> Corpus:
+    """The text of `restricted_data`, as the demo holds it before it writes a data folder for one of its regions."""
+    text = tmp_path / "text.txt"
+    text.write_text("Guten Tag\nUrteil\n")
+    licences = {"de": "as stated", "fr": "as stated"}
+    return Corpus("folder", train={"de": text, "fr": text}, held_out={}, notes=(), licences=licences)
+
+
+def restrictions_of_files(folder: Path) -> list[Restrictions]:
+    rules = read_policy(folder / "policy.toml")
+    return [restrictions_of(file.dataset, rules.isolation) for file in label_folder(folder, rules)]
+
+
+def with_single_licences(restrictions: Restrictions) -> Restrictions:
+    """Split combined licences, such as "A AND B", so that they can be compared with those of the sources."""
+    licences = set[str]()
+    for combined in restrictions.licences:
+        licences.update(combined.split(" AND "))
+    return dataclasses.replace(restrictions, licences=frozenset(licences))
+
+
+def test_restriction_preserving_transformation(restricted_data: Path, derived_corpus: Corpus, tmp_path: Path) -> None:
+    source_policy = read_policy(restricted_data / "policy.toml")
+    sources = restrictions_of_files(restricted_data)
+    derived = tmp_path / "derived"
+
+    write_region_folder(derived_corpus, REGIONS[0], derived, join_all(sources), source_policy.dp)
+
+    derived_policy = read_policy(derived / "policy.toml")
+    assert derived_policy.dp == source_policy.dp
+    assert derived_policy.isolation == "namespaces"
+    outputs = [with_single_licences(restrictions) for restrictions in restrictions_of_files(derived)]
+    assert outputs
+    for output in outputs:
+        for source in sources:
+            assert output.join(source) == output, "the source has a restriction that the output lacks"
+
+
+def test_sovereign_data_of_two_countries_cannot_be_mixed(
+    restricted_data: Path, derived_corpus: Corpus, tmp_path: Path
+) -> None:
+    french_data = write_data_folder(tmp_path / "fr", dataset_table(name="archives", residency="FR", label="sovereign"))
+    both = join_all(restrictions_of_files(restricted_data) + restrictions_of_files(french_data))
+    privacy = read_policy(restricted_data / "policy.toml").dp
+
+    with pytest.raises(PolicyError, match="nowhere"):
+        write_region_folder(derived_corpus, REGIONS[0], tmp_path / "mixed", both, privacy)
+
+
+# --- 5: an export shows each reader only its own tier -----------------------------------------------------------------
+
+
+@pytest.fixture
+def audited_peer(tmp_path: Path) -> Iterator[GatedPeer]:
     """A peer that has sent one update from two data sets, was denied another, and has signed its ledger's head."""
-    tables = (
+    data = write_data_folder(
+        tmp_path / "data",
         dataset_table(name="secret letters"),
         dataset_table(name="sermons", files='["sermons/*.txt"]', licence="CC-BY-4.0"),
+        texts={"letters/one.txt": "Lieber Otto", "sermons/one.txt": "Amen"},
     )
-    texts = {"letters/one.txt": "Lieber Otto", "sermons/one.txt": "Amen"}
-    made = opened(write_data_folder(tmp_path / "data", *tables, texts=texts), tmp_path / "state")
-    permit = made.ask({NEAR: "eu"})
-    assert isinstance(permit, Permit)
-    asyncio.run(send_part(made, RecordingStream(NEAR), permit))
-    assert isinstance(made.ask({FAR: "asia"}, ("eu", "asia"), round_number=2), Denied)
-    heads = OwnHeads(made.state, peer_identity(0), "c" * 64, made.ledger)
-    assert asyncio.run(heads.sign(1, AT_S)) is not None
-    return made
+    with open_gated_peer(data, tmp_path / "state") as peer:
+        permit = peer.ask_to_send_at_home()
+        assert isinstance(permit, Permit)
+        asyncio.run(peer.send_part(RecordingStream(SAME_REGION_PEER), permit))
+        assert isinstance(peer.ask_to_send_abroad(round_number=2), Denied)
+
+        run_id = "c" * 64
+        heads = OwnHeads(peer.state, OWN_KEY, run_id, peer.ledger)
+        assert asyncio.run(heads.sign(1, NOW_S)) is not None
+        yield peer
 
 
-def test_visibility_filtered_audit_export(office: GatedPeer, tmp_path: Path) -> None:
-    """Each tier sees its own entries, all exports match one signed head, and the ledger stays as it was."""
-    before = {path.name: path.read_bytes() for path in office.state.iterdir() if path.is_file()}
-    roots: set[str] = set()
-    shown: dict[Tier, str] = {}
-    records: dict[Tier, list[dict[str, object]]] = {}
+def read_files(folder: Path) -> dict[str, bytes]:
+    return {path.name: path.read_bytes() for path in folder.iterdir() if path.is_file()}
+
+
+def test_visibility_filtered_audit_export(audited_peer: GatedPeer, tmp_path: Path) -> None:
+    state_before = read_files(audited_peer.state)
+    ledgers = {tier: tmp_path / f"{tier}.jsonl" for tier in Tier}
+    artefacts = {tier: tmp_path / f"{tier}-artefacts.jsonl" for tier in Tier}
+
     for tier in Tier:
-        ledger = tmp_path / f"{tier}.jsonl"
-        artefacts = tmp_path / f"{tier}-artefacts.jsonl"
-        tapestry("audit", "export", office.state, "--out", ledger, "--tier", tier, "--artefacts", artefacts)
-        check = check_export(ledger, peer_identity(0).peer_id)
-        assert not check.faults
-        roots.add(check.root)
-        shown[tier] = ledger.read_text() + artefacts.read_text()
-        records[tier] = [json.loads(line) for line in artefacts.read_text().splitlines()]
-    assert len(roots) == 1
-    for words, least in (
-        (("secret letters", "sermons"), Tier.PRIVATE),
-        (("CC-BY-4.0", NEAR, "single_update_would_cross", office.policy.digest), Tier.CONSORTIUM),
-        (("shared-base", "dataset", '"decision"'), Tier.PUBLIC),
-    ):
-        for word in words:
-            assert [tier for tier in Tier if word in shown[tier]] == list(Tier)[list(Tier).index(least) :], word
-    ids = [[artefact["artifact_id"] for artefact in records[tier][0]["artefacts"]] for tier in Tier]  # type: ignore[attr-defined]
-    assert ids[0] == ids[1] == ids[2]
-    assert len(set(ids[0])) == 2
-    assert {path.name: path.read_bytes() for path in office.state.iterdir() if path.is_file()} == before
+        options = ["--out", ledgers[tier], "--tier", tier, "--artefacts", artefacts[tier]]
+        tapestry("audit", "export", audited_peer.state, *options)
+
+    # All exports verify against one signed head, and exporting changes nothing.
+    checks = [check_export(path, OWN_KEY.peer_id) for path in ledgers.values()]
+    assert not any(check.faults for check in checks)
+    assert len({check.root for check in checks}) == 1
+    assert read_files(audited_peer.state) == state_before
+
+    # Each tier sees its own details, and those of the more public tiers.
+    def tiers_that_see(text: str) -> set[Tier]:
+        return {tier for tier in Tier if text in ledgers[tier].read_text() + artefacts[tier].read_text()}
+
+    for text in ("secret letters", "sermons"):
+        assert tiers_that_see(text) == {Tier.PRIVATE}, text
+    for text in ("CC-BY-4.0", SAME_REGION_PEER, "single_update_would_cross", audited_peer.policy.digest):
+        assert tiers_that_see(text) == {Tier.PRIVATE, Tier.CONSORTIUM}, text
+    for text in ("shared-base", "dataset", '"decision"'):
+        assert tiers_that_see(text) == {Tier.PRIVATE, Tier.CONSORTIUM, Tier.PUBLIC}, text
+
+    # All tiers know the two data sets by the same ids.
+    def data_set_ids(tier: Tier) -> list[str]:
+        first_session = json.loads(artefacts[tier].read_text().splitlines()[0])
+        return [artefact["artifact_id"] for artefact in first_session["artefacts"]]
+
+    assert data_set_ids(Tier.PUBLIC) == data_set_ids(Tier.CONSORTIUM) == data_set_ids(Tier.PRIVATE)
+    assert len(set(data_set_ids(Tier.PUBLIC))) == 2

@@ -1,1 +1,1 @@
-"""Whole swarms under faults, in virtual time; `make chaos`, `sigkills`, `partitions` and `fulldisk` run longer ones."""
+"""Tests of whole swarms under faults, in virtual time. The random fault schedules begin in `schedules.py`."""

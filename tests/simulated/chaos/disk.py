@@ -1,4 +1,4 @@
-"""A simulated machine's disk: takes time, dies with its process, and remembers every promise that was written on it.
+"""A simulated machine's disk. Its writes take time, and it keeps a journal of them for the checks in `invariants.py`.
 
 `Disk` outlives processes. `Mount` is one process's handle on it: once `die` was called, nothing that is left of the
 process reaches the disk any more, as after SIGKILL.
@@ -19,11 +19,11 @@ from tests.simulated.chaos.strict_chunk_stores import StrictStores
 
 @dataclass
 class Disk:
-    """The files that survive a process, and a journal of them for the checks."""
+    """The files that survive a process, and a journal of what was ever written to them."""
 
     files: MemoryStore = field(default_factory=MemoryStore)
     promises: list[AcceptorState] = field(default_factory=list[AcceptorState])
-    """Every state of the acceptor that was ever written, in order."""
+    """Every state of the acceptor (the peer's Paxos promise and vote) that was ever written, in order."""
     results: dict[bytes, tuple[bytes, ...]] = field(default_factory=dict[bytes, tuple[bytes, ...]])
     """Every set of results that was ever written, by value digest; `files` forgets old ones."""
     records: list[bytes] = field(default_factory=list[bytes])
@@ -31,7 +31,11 @@ class Disk:
 
 
 class Mount:
-    """A `swarm.storage.store.Store`. `on_write` runs before each write and after it: a test may kill the peer there."""
+    """One process's `swarm.storage.store.Store`, which forwards to the files of a `Disk`.
+
+    Each write takes `write_s()` seconds. `on_write` is called before and after it, so that a test can kill the peer at
+    either moment.
+    """
 
     keeps_residual = True
 
@@ -42,7 +46,7 @@ class Mount:
         self._on_write = on_write
         self._is_dead = False
         self.bytes_per_s = math.inf
-        """Rate for results and snapshots, on top of the time that any write takes."""
+        """The rate at which results and snapshots are written, on top of the time that any write takes."""
 
     @property
     def kept_rounds(self) -> int:
@@ -61,24 +65,25 @@ class Mount:
         self._disk.files.kept_snapshots = count
 
     def die(self) -> None:
+        """Make all further writes, and those under way, raise CancelledError."""
         self._is_dead = True
 
     def load_acceptor(self) -> bytes | None:
         return self._disk.files.load_acceptor()
 
     async def save_acceptor(self, data: bytes) -> None:
-        await self._before()
+        await self._begin_write()
         self._disk.promises.append(msgspec.msgpack.decode(data, type=AcceptorState))
         await self._disk.files.save_acceptor(data)
-        self._after()
+        self._end_write()
 
     def load_restarts(self) -> bytes | None:
         return self._disk.files.load_restarts()
 
     async def save_restarts(self, data: bytes) -> None:
-        await self._before()
+        await self._begin_write()
         await self._disk.files.save_restarts(data)
-        self._after()
+        self._end_write()
 
     def load_documents(self) -> Sequence[bytes]:
         return self._disk.files.load_documents()
@@ -87,28 +92,28 @@ class Mount:
         self._disk.files.drop_document(data)
 
     async def save_document(self, name: str, data: bytes) -> None:
-        await self._before()
+        await self._begin_write()
         await self._disk.files.save_document(name, data)
-        self._after()
+        self._end_write()
 
     def load_record(self, round_number: int) -> bytes | None:
         return self._disk.files.load_record(round_number)
 
     async def save_record(self, round_number: int, data: bytes) -> None:
-        await self._before()
+        await self._begin_write()
         self._disk.records.append(data)
         await self._disk.files.save_record(round_number, data)
-        self._after()
+        self._end_write()
 
     async def save_records(self, first: int, records: Sequence[bytes]) -> None:
         for number, data in enumerate(records, first):
             await self.save_record(number, data)
 
     async def save_results(self, round_number: int, digest: bytes, results: Sequence[bytes]) -> None:
-        await self._before(sum(map(len, results)))
+        await self._begin_write(sum(map(len, results)))
         self._disk.results[digest] = tuple(results)
         await self._disk.files.save_results(round_number, digest, results)
-        self._after()
+        self._end_write()
 
     def load_result(self, round_number: int, digest: bytes, offset: int, length: int) -> bytes | None:
         return self._disk.files.load_result(round_number, digest, offset, length)
@@ -117,9 +122,9 @@ class Mount:
         return self._disk.files.map_results(round_number, digest)
 
     async def save_snapshot(self, round_number: int, vectors: Sequence[Readable]) -> None:
-        await self._before(sum(4 * vector_N.size for vector_N in vectors))
+        await self._begin_write(sum(4 * vector_N.size for vector_N in vectors))
         await self._disk.files.save_snapshot(round_number, vectors)
-        self._after()
+        self._end_write()
 
     def snapshots(self) -> Sequence[int]:
         return self._disk.files.snapshots()
@@ -131,9 +136,9 @@ class Mount:
         return self.load_snapshot(round_number)
 
     async def save_residual(self, parts: Iterable[bytes]) -> None:
-        await self._before()
+        await self._begin_write()
         await self._disk.files.save_residual(parts)
-        self._after()
+        self._end_write()
 
     def load_residual(self, offset: int, length: int) -> bytes | None:
         return self._disk.files.load_residual(offset, length)
@@ -142,9 +147,9 @@ class Mount:
         self._disk.files.drop_residual()
 
     async def save_spent(self, round_number: int) -> None:
-        await self._before()
+        await self._begin_write()
         await self._disk.files.save_spent(round_number)
-        self._after()
+        self._end_write()
 
     def load_spent(self) -> int:
         return self._disk.files.load_spent()
@@ -162,15 +167,15 @@ class Mount:
         self._on_write()
         self._stop_if_dead()
         write()
-        self._after()
+        self._end_write()
 
-    async def _before(self, size_bytes: int = 0) -> None:
+    async def _begin_write(self, size_bytes: int = 0) -> None:
         self._on_write()
         self._stop_if_dead()
         await asyncio.sleep(self._write_s() + size_bytes / self.bytes_per_s)
         self._stop_if_dead()
 
-    def _after(self) -> None:
+    def _end_write(self) -> None:
         self._on_write()
         self._stop_if_dead()
 

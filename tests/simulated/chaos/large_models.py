@@ -6,6 +6,7 @@ Links, disks and processors have fixed rates in bytes a second, and the deadline
 import asyncio
 from collections.abc import Generator, Sequence
 from contextlib import contextmanager
+from statistics import fmean
 from unittest.mock import patch
 
 import msgspec
@@ -18,23 +19,27 @@ from swarm.round.checks import MeanChecks
 from swarm.storage.head import Head, Successor, compute_successor
 from swarm.vector.grid import Buffer
 from swarm.vector.outer import OuterStep
+from tests.simulated.swarm_helpers import contributors_by_chunk
 from tests.simulation import REGIONS, Simulation, make_charter
 
-ELEMENTS = 163_840
 CHUNK_ELEMENTS = 1024
-"""160 chunks: more than owners keep open at a time."""
+ELEMENTS = 160 * CHUNK_ELEMENTS
+"""The real size of the simulated vector, which has more chunks than owners keep open at a time."""
 DISK_BYTES_PER_S = 200e6
-WORK_BYTES_PER_S = 500e6
-"""Rate at which the outer step goes through the state and hashes it."""
+OUTER_STEP_BYTES_PER_S = 500e6
+"""The rate at which the outer step goes through the state and hashes it."""
+PATIENCE_S = 10_000
+"""A limit on virtual time that no healthy round comes near."""
 
 
-class SizedSimulation(Simulation):
+class LargeModelSimulation(Simulation):
     """Simulates peers with a model of the given number of parameters, all on links of one rate."""
 
     def __init__(
         self, parameters: int, *, mbit_s: float, peers: int, deadlines: Deadlines = MEASURED_DEADLINES, seed: int = 1
     ) -> None:
         self.scale = parameters / ELEMENTS
+        """How many parameters of the model one simulated element stands for."""
         charter = msgspec.structs.replace(
             make_charter(peers, elements=ELEMENTS, chunk_elements=CHUNK_ELEMENTS, regions=REGIONS[:1]),
             reduce=Reduce(chunk_elements=CHUNK_ELEMENTS),
@@ -43,53 +48,53 @@ class SizedSimulation(Simulation):
         super().__init__(charter, seed=seed, link=Link(window_bytes=4 * CHUNK_ELEMENTS))
         self.disk_bytes_per_s = DISK_BYTES_PER_S / self.scale
         self.training_s = lambda: self.random.uniform(60.0, 90.0)
-        self._mbit_s = mbit_s
+        self._link_bytes_per_s = mbit_s * 1e6 / 8 / self.scale
 
-    async def start_all(self, slower: dict[int, float] | None = None) -> None:
-        """Starts the genesis peers; `slower` says how many times slower the links of some are."""
+    async def start_all(self, slowdowns: dict[int, float] | None = None) -> None:
+        """Start the genesis peers. `slowdowns` says, by peer number, how many times slower some links are."""
+        slowdowns = slowdowns or {}
         for number in range(len(self.charter.genesis.peers)):
-            factor = (slower or {}).get(number, 1.0)
-            self.network.limit_link(self._machine(number).id, self._mbit_s * 1e6 / 8 / self.scale / factor)
+            self.network.limit_link(self._machine(number).id, self._link_bytes_per_s / slowdowns.get(number, 1.0))
             await self.start(number)
 
     async def until_reducing(self, round_number: int, for_s: float) -> None:
         """Wait until all peers have been in a round's all-reduce for `for_s` seconds."""
-        await self.until_round(round_number - 1, within_s=10_000)
+        await self.until_round(round_number - 1, within_s=PATIENCE_S)
         while not all(self._is_reducing(number, round_number) for number in self.peers):  # noqa: ASYNC110 - virtual time
             await asyncio.sleep(1)
         await asyncio.sleep(for_s)
 
     def _is_reducing(self, number: int, round_number: int) -> bool:
         engine = self.peers[number].engine
-        reduction = None if engine is None or engine.ctx is None else engine.ctx.aggregator.reduction
+        if engine is None or engine.ctx is None:
+            return False
+        reduction = engine.ctx.aggregator.reduction
         return reduction is not None and reduction.roster.round == round_number
 
     def left_out(self, round_number: int) -> set[int]:
-        """Peers that are missing in some chunk of a round."""
-        decided = self.decided(0, round_number)
-        counted = {decided.roster.contributors(bitmap) for bitmap in decided.value.contributors}
-        whole = set.intersection(*map(set, counted))
-        return {number for number, peer in self.peers.items() if decided.roster.index.get(peer.id) not in whole}
+        """Return the peers whose update is missing from some chunk of a round."""
+        in_every_chunk = set.intersection(*contributors_by_chunk(self.decided(0, round_number)))
+        return {number for number, peer in self.peers.items() if peer.id not in in_every_chunk}
 
     def counted_share(self, round_number: int) -> float:
-        """Share of a round's parts that went into its results."""
-        decided = self.decided(0, round_number)
-        counted = [len(decided.roster.contributors(bitmap)) for bitmap in decided.value.contributors]
-        return sum(counted) / len(counted) / len(self.peers)
+        """Return the share of the peers that the average chunk of a round has counted."""
+        chunks = contributors_by_chunk(self.decided(0, round_number))
+        return fmean(len(contributors) for contributors in chunks) / len(self.peers)
 
     @contextmanager
-    def at_work(self) -> Generator[None]:
-        """The outer step takes as long as processors take for a state of that size."""
+    def real_costs(self) -> Generator[None]:
+        """Make the outer step take as long as for the real model, and remove overhead that the real model lacks."""
 
-        async def slowly(
+        async def compute_slowly(
             run: Run, head: Head, results: Sequence[Buffer], peers: Sequence[float], step: OuterStep | None
         ) -> Successor:
-            await asyncio.sleep(4 * ELEMENTS * (1 + run.outer_optimizer.vectors) * self.scale / WORK_BYTES_PER_S)
+            state_bytes = 4 * ELEMENTS * (1 + run.outer_optimizer.vectors) * self.scale
+            await asyncio.sleep(state_bytes / OUTER_STEP_BYTES_PER_S)
             return await compute_successor(run, head, results, peers, step)
 
-        # An owner's signature is a third of a chunk here, and a thousandth of a real one.
+        # Owners sign nothing, because a signature is a third of a chunk here, but a thousandth of a real one.
         with (
-            patch.object(replica, "compute_successor", slowly),
+            patch.object(replica, "compute_successor", compute_slowly),
             patch.object(MeanChecks, "create_inspector", lambda *_: None),
         ):
             yield

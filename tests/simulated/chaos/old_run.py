@@ -1,6 +1,7 @@
-"""Plays a run with an earlier release's code until one of its votes, and prints all disks as they are at that instant.
+"""Plays a run with an earlier release's code until a given number of votes, and prints all disks at that instant.
 
-`upgraded.py` starts it with that release on the path, so it uses only names that 0.8 and 0.9 share.
+`upgraded.py` starts it with that release on the path, so it uses only names that 0.8 and 0.9 share. It reads
+its settings as JSON from standard input, and writes the disks as MessagePack.
 """
 
 import asyncio
@@ -16,37 +17,45 @@ from tests.memory_network import run_virtual  # in 0.9, an alias
 from tests.simulation import Simulation
 
 
-def _content(disk: Any) -> dict[str, Any]:
+def _dump_disk(disk: Any) -> dict[str, Any]:
+    """Return a disk's contents with the fields of `upgraded.OldDisk`."""
     files = disk.files
-    rounds = {digest: number for number, digest in files._results}
+    round_by_digest = {digest: number for number, digest in files._results}
+    results = []
+    for digest, chunks in disk.results.items():
+        results.append((round_by_digest.get(digest, 0), digest, [bytes(chunk) for chunk in chunks]))
+
+    snapshots = {}
+    for number in files.snapshots():
+        snapshots[number] = [np.asarray(vector[:]).tobytes() for vector in files.load_snapshot(number)]
     return {
         "promises": disk.promises,
         "acceptor": files.load_acceptor(),
         "residual": files._residual,
         "spent": files.load_spent(),
         "records": files._records,
-        "results": [(rounds.get(digest, 0), digest, list(map(bytes, data))) for digest, data in disk.results.items()],
-        "snapshots": {
-            number: [np.asarray(vector[:]).tobytes() for vector in files.load_snapshot(number)]
-            for number in files.snapshots()
-        },
+        "results": results,
+        "snapshots": snapshots,
     }
 
 
-async def _play(order: dict[str, Any]) -> None:
-    sim = Simulation(msgspec.convert(order["charter"], Charter), seed=order["seed"])
+async def _play(settings: dict[str, Any]) -> None:
+    sim = Simulation(msgspec.convert(settings["charter"], Charter), seed=settings["seed"])
     sim.write_s = lambda: sim.random.uniform(0.0, 0.05)
 
     def stop_at_vote(_number: int) -> None:
-        states = (state for peer in sim.peers.values() for state in peer.disk.promises)
-        if sum(state.accepted is not None for state in states) >= order["votes"]:
-            sys.stdout.buffer.write(msgspec.msgpack.encode({n: _content(peer.disk) for n, peer in sim.peers.items()}))
+        votes = []
+        for peer in sim.peers.values():
+            votes += [state.accepted for state in peer.disk.promises if state.accepted is not None]
+        if len(votes) >= settings["votes"]:
+            disks = {number: _dump_disk(peer.disk) for number, peer in sim.peers.items()}
+            sys.stdout.buffer.write(msgspec.msgpack.encode(disks))
             sys.stdout.flush()
-            os._exit(0)
+            os._exit(0)  # like a power cut, this lets no peer finish anything
 
     sim.on_write = stop_at_vote
-    for number, dialable, jurisdiction in order["peers"]:
-        if number == order["witness"]:
+    for number, dialable, jurisdiction in settings["peers"]:
+        if number == settings["witness"]:
             await sim.start_witness(number)
         else:
             await sim.start(number, dialable=dialable, jurisdiction=jurisdiction)

@@ -1,8 +1,12 @@
-"""Records what the peers of a secure sum send, and which updates they spend."""
+"""Watches the secure sums of a simulated swarm, and fails as soon as a peer breaks one of their safety rules.
+
+In a secure sum, each contributor sends its update in masked *parts*. Most masks cancel in the sum, but each peer also
+adds a *self-mask*. It may reveal that only after every contributor has acknowledged the sum with an `AllKeptIs` frame.
+From then on its update is *spent*, and must never enter another sum.
+"""
 
 from dataclasses import dataclass, field
 
-import msgspec
 import pytest
 
 from swarm.identity.peer_id import PeerId
@@ -10,82 +14,86 @@ from swarm.net import wire
 from swarm.reduce.secure.driver import SecureSumDriver
 from swarm.reduce.secure.peer_state import SecurePeerState
 from swarm.reduce.secure.sums import MaskedSums
-from swarm.round.context import Context
 from swarm.round.masking import Masking
 from swarm.round.outcome import Offer
-from tests.simulation import SimPeer, Simulation
-
-
-class Tag(msgspec.Struct):
-    t: str
+from tests.simulated.swarm_helpers import frame_kind, number_of, round_context
+from tests.simulation import Simulation
 
 
 @dataclass
 class SecureSumTap:
-    """Sees every frame, judges those of secure sums, and kills a peer at its n-th frame of a kind."""
+    """Inspects every frame, once it is set as the network's `on_frame`.
+
+    If `source` is given, the tap also kills that peer when it sends its `nth` frame of the given `kind`.
+    """
 
     sim: Simulation
     kind: str = ""
     source: PeerId | None = None
     nth: int = 1
-    words: dict[bytes, set[PeerId]] = field(default_factory=dict[bytes, set[PeerId]])
+    acknowledgements: dict[bytes, set[PeerId]] = field(default_factory=dict[bytes, set[PeerId]])
+    """For each sum, the peers that have acknowledged it."""
     revealed: dict[PeerId, list[bytes]] = field(default_factory=dict[PeerId, list[bytes]])
+    """For each peer, the sums for which it has revealed a self-mask."""
     parts: list[tuple[PeerId, wire.Part]] = field(default_factory=list[tuple[PeerId, wire.Part]])
+    """Every masked part, with its sender."""
     has_struck: bool = False
 
     def on_frame(self, source: PeerId, target: PeerId, frame: bytes) -> None:
-        kind = msgspec.msgpack.decode(frame, type=Tag).t
+        kind = frame_kind(frame)
         if kind == "AllKeptIs":
             sealed = wire.decode(frame, wire.AllKeptIs).statement
-            self.words.setdefault(wire.unseal(sealed, wire.AllKept).group, set()).add(sealed.author)
+            sum_id = wire.unseal(sealed, wire.AllKept).group
+            self.acknowledgements.setdefault(sum_id, set()).add(sealed.author)
         elif kind == "SelfMaskIs":
-            sealed = wire.decode(frame, wire.SelfMaskIs).statement
-            group = wire.unseal(sealed, wire.SelfMask).group
-            assert self.words[group] == self.contributors_of(source, group), "a self-mask before everybody's word"
-            if group not in self.revealed.setdefault(sealed.author, []):
-                self.revealed[sealed.author].append(group)
+            self._check_self_mask(source, wire.decode(frame, wire.SelfMaskIs).statement)
         elif kind == "Part":
             self.parts.append((source, wire.decode(bytes(frame), wire.Part)))
+
         if kind == self.kind and source == self.source and not self.has_struck:
             self.nth -= 1
             if self.nth <= 0:
                 self.has_struck = True
-                self.sim.kill(next(peer.number for peer in self.sim.peers.values() if peer.id == source))
+                self.sim.kill(number_of(self.sim, source))
 
-    def contributors_of(self, source: PeerId, group: bytes) -> set[PeerId]:
-        peer = next(peer for peer in self.sim.peers.values() if peer.id == source)
-        reduction = context(peer).aggregator.reduction
+    def _check_self_mask(self, sender: PeerId, sealed: wire.Sealed) -> None:
+        sum_id = wire.unseal(sealed, wire.SelfMask).group
+        contributors = self._contributors(sender, sum_id)
+        assert self.acknowledgements[sum_id] == contributors, "a self-mask went out before all had acknowledged"
+
+        sums = self.revealed.setdefault(sealed.author, [])
+        if sum_id not in sums:
+            sums.append(sum_id)
+
+    def _contributors(self, peer: PeerId, sum_id: bytes) -> set[PeerId]:
+        """Return the contributors of a peer's current sum, which must be `sum_id`."""
+        reduction = round_context(self.sim, number_of(self.sim, peer)).aggregator.reduction
         assert reduction is not None
         assert isinstance(reduction.sums, MaskedSums)
         masking_groups = reduction.sums.driver.masking_groups
-        assert masking_groups.sum_id == group
-        return {reduction.roster.peers[participant] for participant in masking_groups.contributors}
-
-
-def context(peer: SimPeer) -> Context:
-    assert peer.engine is not None
-    assert peer.engine.ctx is not None
-    return peer.engine.ctx
+        assert masking_groups.sum_id == sum_id
+        return {reduction.roster.peers[index] for index in masking_groups.contributors}
 
 
 def track_spent_updates(monkeypatch: pytest.MonkeyPatch) -> set[tuple[PeerId, bytes]]:
-    """The updates whose self-mask went out, filled as a simulation runs; none of them may enter another sum."""
+    """Fail if a spent update enters another sum. Return a set that fills with the spent updates and their peers."""
     spent: set[tuple[PeerId, bytes]] = set()
-    stage = Masking.make_driver
-    spend = SecurePeerState.spend
-    last: dict[SecurePeerState, tuple[PeerId, bytes]] = {}
+    current_updates: dict[SecurePeerState, tuple[PeerId, bytes]] = {}
+    real_make_driver = Masking.make_driver
+    real_spend = SecurePeerState.spend
 
-    def watched(self: Masking, offer: Offer | None) -> SecureSumDriver:
+    def make_driver(masking: Masking, offer: Offer | None) -> SecureSumDriver:
         if offer is not None:
-            update = (self._peer.me, offer.x_N.tobytes())
+            update = (masking._peer.me, offer.x_N.tobytes())
             assert update not in spent, "a spent update in another sum"
-            last[self._masks] = update
-        return stage(self, offer)
+            current_updates[masking._masks] = update
+        return real_make_driver(masking, offer)
 
-    async def noted(self: SecurePeerState, round_number: int) -> None:
-        await spend(self, round_number)  # a death before its end is one before the self-mask
-        spent.add(last[self])
+    async def spend(state: SecurePeerState, round_number: int) -> None:
+        # A peer that dies during this call has not revealed its self-mask yet.
+        await real_spend(state, round_number)
+        spent.add(current_updates[state])
 
-    monkeypatch.setattr(Masking, "make_driver", watched)
-    monkeypatch.setattr(SecurePeerState, "spend", noted)
+    monkeypatch.setattr(Masking, "make_driver", make_driver)
+    monkeypatch.setattr(SecurePeerState, "spend", spend)
     return spent

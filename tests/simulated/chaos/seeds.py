@@ -1,4 +1,4 @@
-"""Plays many seeds, on as many cores as it is given, and adds up their results."""
+"""Plays the fault schedules of many seeds, in one process or several, and adds up their results."""
 
 import gc
 import hashlib
@@ -16,8 +16,8 @@ from multiprocessing import get_context
 from tests.summary import Spread
 
 _ALARM_AGAIN_S = 5.0
-"""Seconds between alarms, which also interrupt loops that go on while their tasks are being cancelled."""
-_TELL_EVERY = 50
+"""The alarm repeats, so that it also interrupts a loop that continues while its tasks are being cancelled."""
+_SEEDS_PER_PROGRESS_LINE = 50
 _YOUNG_OBJECTS = 50_000
 """New objects between two garbage collections. A simulated swarm makes many, and few of them are in cycles."""
 
@@ -27,17 +27,18 @@ class Outcome:
     """The result of one schedule."""
 
     faults: Sequence[str]
+    """The log of faults and restarts."""
     kinds: Counter[str]
     """How many faults of each kind."""
     rounds: int
     recovery_s: float
     """Virtual seconds from the last fault to three more rounds."""
     events_digest: str = ""
-    """Of all faults and events with their times. A change that only moves code keeps it."""
+    """A hash of all faults and events with their times, which a change that only moves code must not alter."""
 
 
 def extend_digest(digest: str, text: str) -> str:
-    """The digest of a series of texts, after one more."""
+    """Return the digest of a series of texts after `text` is added to it."""
     return hashlib.sha256(f"{digest}{text}".encode()).hexdigest()[:16]
 
 
@@ -47,22 +48,21 @@ class OverdueError(KeyboardInterrupt):
 
 @contextmanager
 def processor_time_limit(limit_s: float) -> Generator[None]:
-    """Raises OverdueError in work that takes longer than that.
+    """Raise OverdueError in the enclosed work once it has used `limit_s` seconds of processor time.
 
-    The limit is in processor seconds. Virtual time never waits, so an endless loop uses them up, and a busy machine
-    fails no seed.
+    Virtual time never waits, so an endless schedule soon uses up that time, while a busy machine fails no seed.
 
     OverdueError also replaces the errors that follow from it. An event loop that is interrupted between two steps of a
     task forgets the second, and ends with a task that waits for nothing.
     """
     overdue: OverdueError | None = None
 
-    def ring(_signal: int, _frame: object) -> None:
+    def raise_overdue(_signal: int, _frame: object) -> None:
         nonlocal overdue
         overdue = OverdueError(f"no end after {limit_s:g} s of computing")
         raise overdue
 
-    before = signal.signal(signal.SIGPROF, ring)
+    previous_handler = signal.signal(signal.SIGPROF, raise_overdue)
     signal.setitimer(signal.ITIMER_PROF, limit_s, _ALARM_AGAIN_S)
     try:
         yield
@@ -72,16 +72,16 @@ def processor_time_limit(limit_s: float) -> Generator[None]:
         raise
     finally:
         signal.setitimer(signal.ITIMER_PROF, 0.0)
-        signal.signal(signal.SIGPROF, before)
+        signal.signal(signal.SIGPROF, previous_handler)
 
 
 Play = Callable[[int], Outcome]
-"""Raises AssertionError for a seed that fails."""
+"""A function that plays one seed, and raises AssertionError if it fails."""
 
 
 @dataclass
 class Tally:
-    """All seeds so far."""
+    """The totals of all seeds played so far."""
 
     seeds: int = 0
     failed: list[int] = field(default_factory=list[int])
@@ -101,7 +101,7 @@ class Tally:
         self.recoveries_s.append(outcome.recovery_s)
 
     def figures(self) -> dict[str, object]:
-        """Rounds, faults and recoveries are those of the seeds that did not fail."""
+        """Return the totals for a summary. Rounds, faults and recoveries count only the seeds that passed."""
         return {
             "seeds": self.seeds,
             "failed": self.failed,
@@ -112,33 +112,39 @@ class Tally:
 
 
 def play_all(play: Play, seeds: Sequence[int], processes: int) -> Tally:
-    """Plays them in any number of processes; prints in the order of the seeds. Ctrl+C gives those so far."""
+    """Play the seeds, and print failures and progress in their order. After Ctrl+C, return the tally so far."""
     tally = Tally()
     began_s = time.monotonic()
     with suppress(KeyboardInterrupt):
-        for seed, outcome in _outcomes(partial(_attempt, play), seeds, processes):
+        for seed, outcome in _play_in_order(partial(_play_or_return_error, play), seeds, processes):
             tally.add(seed, outcome)
             if isinstance(outcome, AssertionError):
-                print(f"\n{outcome}" if len(seeds) > 1 else "".join(traceback.format_exception(outcome)), flush=True)
-            if tally.seeds % _TELL_EVERY == 0 or tally.seeds == len(seeds):
-                stand = f"{tally.seeds} seeds, {len(tally.failed)} failed, {time.monotonic() - began_s:.0f} s"
-                print(f"{stand}, slowest recovery {max(tally.recoveries_s, default=0.0):.0f} s", flush=True)
+                _print_failure(outcome, with_traceback=len(seeds) == 1)
+            if tally.seeds % _SEEDS_PER_PROGRESS_LINE == 0 or tally.seeds == len(seeds):
+                progress = f"{tally.seeds} seeds, {len(tally.failed)} failed, {time.monotonic() - began_s:.0f} s"
+                print(f"{progress}, slowest recovery {max(tally.recoveries_s, default=0.0):.0f} s", flush=True)
     print(f"digest of all events: {tally.events_digest}")
     print(f"failed: {tally.failed}" if tally.failed else "none failed")
     return tally
 
 
-def _outcomes(
+def _print_failure(error: AssertionError, *, with_traceback: bool) -> None:
+    text = "".join(traceback.format_exception(error)) if with_traceback else f"\n{error}"
+    print(text, flush=True)
+
+
+def _play_in_order(
     attempt: Callable[[int], Outcome | AssertionError], seeds: Sequence[int], processes: int
 ) -> Iterator[tuple[int, Outcome | AssertionError]]:
     if processes == 1:
         yield from zip(seeds, map(attempt, seeds), strict=True)
         return
-    with ProcessPoolExecutor(processes, get_context("spawn"), gc.set_threshold, (_YOUNG_OBJECTS,)) as pool:
+    spawn = get_context("spawn")
+    with ProcessPoolExecutor(processes, spawn, initializer=gc.set_threshold, initargs=(_YOUNG_OBJECTS,)) as pool:
         yield from zip(seeds, pool.map(attempt, seeds), strict=True)
 
 
-def _attempt(play: Play, seed: int) -> Outcome | AssertionError:
+def _play_or_return_error(play: Play, seed: int) -> Outcome | AssertionError:
     try:
         return play(seed)
     except AssertionError as error:

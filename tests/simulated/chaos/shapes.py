@@ -1,4 +1,4 @@
-"""Derives the charter of a random schedule, and the grouping of its peers, from its seed."""
+"""Draws the shape of a fault schedule's run: the settings of its charter, and how its peers form groups."""
 
 import random
 from collections.abc import Generator
@@ -7,84 +7,97 @@ from dataclasses import dataclass, replace
 from typing import Literal
 from unittest.mock import patch
 
-import msgspec
-
 from peers.founding.options import RunOptions
 from peers.founding.pacing import with_pacing
-from swarm.chain.run import Run
 from swarm.charter.manifest import Charter, Mean, Region
 from swarm.charter.needs import with_needs
 from swarm.charter.rules import MIN_CHUNKS_PER_FRAGMENT
 from swarm.identity.peer_id import PeerId
 from swarm.reduce.attempt import WINDOW_CHUNKS
 from swarm.reduce.group_tree import MAX_GROUP_PEERS
-from swarm.vector.digest import state_digest
-from tests.simulation import initial_weights, make_charter
+from tests.governing import change_charter
+from tests.simulation import make_charter, with_initial_state_digest
 
 JURISDICTIONS = ("DE", "JP", "US")
 REGIONS = tuple(Region(name=code.lower(), jurisdictions=(code,)) for code in JURISDICTIONS)
 RATES_BPS = (0, 10_000_000, 40_000_000, 100_000_000)
 CEILING_S = 10.0
 _SLOW_LINK = RunOptions(link_mbit=0.001)
-"""As slow for the tiny model here as a home link is for a real one."""
+"""A link that is as slow for the tiny model here as a home link is for a real one."""
 
 
 @dataclass(frozen=True)
 class Shape:
-    """One seed's charter, and the groups of its peers."""
+    """The settings of one seed's run."""
 
     codec: str
     levels: int
+    """With 2, each region sums its updates before they cross a border."""
     regions: int
     chunk_elements: int
     group_peers: int | None
-    """Peers after which a region forms cohorts; None for as many as outside tests."""
+    """The size above which a region splits into smaller groups (cohorts), or None for the real limit."""
     has_rates: bool
-    """Whether links are said to be unequal."""
+    """Whether peers declare unequal link rates."""
     result_codec: str
     is_guarded: bool
     fragments: int = 1
     waits: bool = True
-    """False if trainers make steps beside the rounds."""
+    """False if trainers keep training during a round."""
     is_founded: bool = False
     """Whether the code of `tapestry found` chooses codecs, fragments, overlap and outer step."""
     layout: Literal["strided", "contiguous"] = "strided"
 
     @classmethod
-    def draw(cls, draw: random.Random) -> "Shape":
+    def draw(cls, rng: random.Random) -> "Shape":
+        """Draw a shape in which each round averages the whole model while the trainers wait."""
         return cls(
-            codec=draw.choice(("int8", "int2", "int3", "int4", "bfloat16", "float32")),
-            levels=draw.choice((1, 2, 2)),
-            regions=draw.randint(1, 3),
-            chunk_elements=draw.choice((100, 256, 256, 1200)),
-            group_peers=draw.choice((None, None, 2, 3)),
-            has_rates=draw.random() < 0.4,
-            result_codec=draw.choice(("", "", "int8", "int3", "int2")),
-            is_guarded=draw.random() < 0.5,
+            codec=rng.choice(("int8", "int2", "int3", "int4", "bfloat16", "float32")),
+            levels=rng.choice((1, 2, 2)),
+            regions=rng.randint(1, 3),
+            chunk_elements=rng.choice((100, 256, 256, 1200)),
+            group_peers=rng.choice((None, None, 2, 3)),
+            has_rates=rng.random() < 0.4,
+            result_codec=rng.choice(("", "", "int8", "int3", "int2")),
+            is_guarded=rng.random() < 0.5,
         )
 
-    def streamed(self, draw: random.Random) -> "Shape":
-        """A third of the shapes stay, a third are what `tapestry found` writes, and a third mix their parts."""
-        match draw.randrange(3):
+    def draw_streaming(self, rng: random.Random) -> "Shape":
+        """Return this shape unchanged, or with the settings of `tapestry found`, or with other fragments or overlap."""
+        match rng.randrange(3):
             case 0:
                 return self
             case 1:
-                chosen = replace(self, codec="int2", result_codec="int3", fragments=4, waits=False)
-                return replace(chosen, chunk_elements=256, is_guarded=True, is_founded=True)
+                return replace(
+                    self,
+                    codec="int2",
+                    result_codec="int3",
+                    fragments=4,
+                    waits=False,
+                    chunk_elements=256,
+                    is_guarded=True,
+                    is_founded=True,
+                )
             case _:
-                fragments, waits = draw.choice(((1, False), (2, False), (2, True), (3, False), (3, True)))
+                fragments, waits = rng.choice(((1, False), (2, False), (2, True), (3, False), (3, True)))
                 return replace(self, fragments=fragments, waits=waits)
+
+    def draw_rates(self, rng: random.Random) -> tuple[int, int]:
+        """Draw the upload and download rates that one peer declares. Zero means unknown."""
+        if not self.has_rates:
+            return 0, 0
+        return rng.choice(RATES_BPS), rng.choice(RATES_BPS)
 
     @property
     def elements(self) -> int:
         if self.fragments == 1:
             return 1200
-        # One short chunk more, so that the fragments differ in size.
+        # One more short chunk makes the fragments differ in size.
         return self.fragments * MIN_CHUNKS_PER_FRAGMENT * self.chunk_elements + 70
 
-    def charter(self, genesis: int, witnesses: tuple[PeerId, ...]) -> Charter:
-        made = make_charter(
-            genesis,
+    def make_charter(self, genesis_peers: int, witnesses: tuple[PeerId, ...]) -> Charter:
+        charter = make_charter(
+            genesis_peers,
             witnesses=witnesses,
             elements=self.elements,
             chunk_elements=self.chunk_elements,
@@ -92,29 +105,24 @@ class Shape:
             ceiling_s=CEILING_S,
             regions=REGIONS[: self.regions],
         )
-        reduce = msgspec.structs.replace(made.reduce, levels=self.levels, result_codec=self.result_codec)
-        made = msgspec.structs.replace(made, reduce=reduce, aggregation=Mean(guarded=self.is_guarded))
-        made = msgspec.structs.replace(
-            made, training=msgspec.structs.replace(made.training, fragment_layout=self.layout)
+        charter = change_charter(
+            charter,
+            reduce={"levels": self.levels, "result_codec": self.result_codec},
+            aggregation=Mean(guarded=self.is_guarded),
+            training={"fragment_layout": self.layout},
         )
         if self.is_founded:
-            made = with_pacing(made, _SLOW_LINK)
-            # The initial state includes the outer rule's vectors, and that rule has changed.
-            run = Run(made)
-            zeros_VN = run.outer_optimizer.zero_state(self.elements)
-            digest = state_digest(run.grid, initial_weights(self.elements), zeros_VN).hex()
-            return msgspec.structs.replace(made, model=msgspec.structs.replace(made.model, state_digest=digest))
-        training = msgspec.structs.replace(made.training, fragments=self.fragments, waits=self.waits)
-        return with_needs(msgspec.structs.replace(made, training=training))
-
-    def rates(self, draw: random.Random) -> tuple[int, int]:
-        return (draw.choice(RATES_BPS), draw.choice(RATES_BPS)) if self.has_rates else (0, 0)
+            return with_initial_state_digest(with_pacing(charter, _SLOW_LINK))
+        return with_needs(change_charter(charter, training={"fragments": self.fragments, "waits": self.waits}))
 
     @contextmanager
-    def in_force(self, window_chunks: int = WINDOW_CHUNKS) -> Generator[None]:
-        """Makes groups as small as this shape wants them, and owners' windows as small as in a run of many chunks."""
+    def patch_limits(self, *, has_small_windows: bool) -> Generator[None]:
+        """Make groups as small as this shape wants them.
+
+        With `has_small_windows`, owners keep only two chunks open, so that senders wait as in a run of many chunks.
+        """
         with (
             patch("swarm.reduce.group_tree.MAX_GROUP_PEERS", self.group_peers or MAX_GROUP_PEERS),
-            patch("swarm.reduce.attempt.WINDOW_CHUNKS", window_chunks),
+            patch("swarm.reduce.attempt.WINDOW_CHUNKS", 2 if has_small_windows else WINDOW_CHUNKS),
         ):
             yield

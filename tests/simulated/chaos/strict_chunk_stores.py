@@ -1,4 +1,9 @@
-"""Chunk stores that expose lifetime bugs: garbage collection frees no slots, and freed slots are filled with NaN."""
+"""Chunk stores that expose lifetime bugs in the code that uses them.
+
+A chunk store keeps versions of a vector in *slots* of one chunk each, and reuses a slot once every version that needs
+it is released. Here, the garbage collector frees no slots, so a forgotten release shows. Freed slots are filled with
+NaN, so a read after a release spoils a digest.
+"""
 
 import tempfile
 from array import array
@@ -9,28 +14,27 @@ from swarm.storage.placement import IN_MEMORY, Placement
 from swarm.vector.chunk_store import ChunkStore
 
 _SPOILED_BYTES = 4096
-"""Of each freed slot. Filling large slots would count as a pause of the peer."""
+"""How much of each freed slot is overwritten. Filling large slots would look like a stall of the peer."""
 
 
 class StrictStore(ChunkStore):
     forgotten = 0
-    """Versions that ended without `release`. Their slots stay in use."""
+    """How many versions were garbage collected without `release`. Their slots stay in use."""
 
     def forget(self, table: "array[int]") -> None:
         self.forgotten += 1
 
     def _drop_references(self, table: "array[int]") -> None:
-        """A view that outlives its pin then spoils a digest."""
-        before = len(self._spare)
+        already_spare = len(self._spare)
         super()._drop_references(table)
-        for slot in self._spare[before:]:
-            room = self.slots.write_buffer(slot, min(_SPOILED_BYTES, self.slots.slot_bytes))
-            room.fill(0xFF)
-            self.slots.flush(slot, room)
+        for slot in self._spare[already_spare:]:
+            buffer = self.slots.write_buffer(slot, min(_SPOILED_BYTES, self.slots.slot_bytes))
+            buffer.fill(0xFF)  # as floats, these bytes are NaN
+            self.slots.flush(slot, buffer)
 
 
 class StrictStores(ChunkStores):
-    """Strict with the vectors of the state."""
+    """A peer's chunk stores, of which those for the base and the outer optimizer's vectors are strict."""
 
     def __init__(self, placement: Placement = IN_MEMORY) -> None:
         super().__init__(placement, Path(tempfile.gettempdir()))

@@ -1,4 +1,8 @@
-"""Tests that honest peers refuse and report a peer that misuses all-reduce streams (lanes) or sends bad results."""
+"""Tests that honest peers refuse and report a rogue peer that misuses the all-reduce's streams or sends bad results.
+
+A *lane* is a stream from a peer to the owner of some chunks. The peer sends its *parts* of those chunks on it, and the
+owner returns their means as *results*.
+"""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -6,121 +10,129 @@ from collections.abc import Awaitable, Callable
 import msgspec
 import pytest
 
-from benchmarks.memory_network import run_virtual
-from benchmarks.shared_work import memoised
 from swarm import events
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.reduce.reduction import Reduction
-from tests.simulated.chaos.bad_frames import HONEST, NAN_BF16, ROGUE, first_scale, four
-from tests.simulated.chaos.rogue import Rogue, ctx_of, until
-from tests.simulation import Simulation, make_charter, peer_identity
+from tests.simulated.chaos.rogue import (
+    HONEST,
+    NAN_BFLOAT16,
+    NEWCOMER_ID,
+    ROGUE_ID,
+    RogueNewcomer,
+    is_rogue,
+    start_swarm_with_rogue,
+    with_first_bfloat16,
+)
+from tests.simulated.swarm_helpers import (
+    finish_and_check,
+    id_of,
+    in_virtual_time,
+    latest_round,
+    refusal_reasons,
+    round_context,
+    start_swarm,
+    swarm_events,
+    wait_until,
+)
+from tests.simulation import Simulation, make_charter
 
 
-def refused_by(sim: Simulation) -> set[tuple[str, str]]:
-    """Return each peer whose frames an honest peer refused, together with the reason."""
-    return {(event.peer, event.reason) for n in HONEST for event in sim.peers[n].events_of(events.FrameRefused)}
+def check_refusals(sim: Simulation, *, of_peer: str, reason: str) -> None:
+    """Check that the honest peers have refused frames, and only those of one peer, for one reason."""
+    refusals = swarm_events(sim, events.FrameRefused, HONEST)
+    assert {refusal.peer for refusal in refusals} == {of_peer}
+    for refusal in refusals:
+        assert reason in refusal.reason
 
 
 async def open_lane(reduction: Reduction, owner: int) -> AuditedStream:
-    opening = wire.OpenReduce(reduction.roster.round, reduction.roster.ballot)
-    return await reduction._caller.open_bulk(reduction.roster.peers[owner], opening, 5.0)
+    request = wire.OpenReduce(reduction.roster.round, reduction.roster.ballot)
+    return await reduction._caller.open_bulk(reduction.roster.peers[owner], request, limit_s=5.0)
 
 
-async def one_chunk_over_two_lanes(reduction: Reduction) -> None:
+def first_part(reduction: Reduction) -> wire.Part:
+    return wire.Part(0, memoryview(reduction.delivery.encode_part(0)))
+
+
+async def send_one_part_on_two_lanes(reduction: Reduction) -> None:
     owner = reduction.plan.upstream(reduction.index, 0, set())
     contribution = reduction.delivery.contribution
     if owner is not None and contribution is not None:
         for _ in range(2):
             lane = await open_lane(reduction, owner)
-            await lane.send(wire.Part(0, memoryview(reduction.delivery.encode_part(0))), contribution.permit)
-    await asyncio.sleep(1000)
+            await lane.send(first_part(reduction), contribution.permit)
 
 
-async def a_part_with_a_weight(reduction: Reduction) -> None:
-    owner = next(
-        participant for participant in range(len(reduction.roster.participants)) if participant != reduction.index
-    )
-    lane = await open_lane(reduction, owner)
-    part = msgspec.msgpack.decode(wire.encode(wire.Part(0, memoryview(reduction.delivery.encode_part(0)))))
-    await lane._stream.send(msgspec.msgpack.encode(part | {"weight": 10**9}))
-    await asyncio.sleep(1000)
+async def send_part_that_claims_a_weight(reduction: Reduction) -> None:
+    other_peer = 1 if reduction.index == 0 else 0
+    lane = await open_lane(reduction, other_peer)
+    fields = msgspec.msgpack.decode(wire.encode(first_part(reduction)))
+    fields["weight"] = 10**9
+    await lane._stream.send(msgspec.msgpack.encode(fields))
 
 
 @pytest.mark.parametrize(
-    ("misdeed", "reason"), [(one_chunk_over_two_lanes, "was sent before"), (a_part_with_a_weight, "unknown field")]
+    ("misbehave", "reason"),
+    [(send_one_part_on_two_lanes, "was sent before"), (send_part_that_claims_a_weight, "unknown field")],
 )
-def test_misuse_of_a_lane_is_refused_and_reported(
-    misdeed: Callable[[Reduction], Awaitable[None]], reason: str, monkeypatch: pytest.MonkeyPatch
+@in_virtual_time
+async def test_misuse_of_a_lane_is_refused_and_reported(
+    misbehave: Callable[[Reduction], Awaitable[None]], reason: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    honest = Reduction.run
-    rogue = peer_identity(ROGUE).peer_id
+    real_run = Reduction.run
 
-    async def run(self: Reduction) -> None:
-        await (misdeed(self) if self.roster.peers[self.index] == rogue else honest(self))
+    async def run(reduction: Reduction) -> None:
+        if is_rogue(reduction):
+            await misbehave(reduction)
+            await asyncio.sleep(1000)
+        else:
+            await real_run(reduction)
 
     monkeypatch.setattr(Reduction, "run", run)
 
-    async def main() -> None:
-        sim = await four()
-        await sim.until_round(3, *HONEST, within_s=120)
-        refused = refused_by(sim)
-        assert refused, refused
-        assert all(peer == rogue and reason in why for peer, why in refused), refused
-        await sim.finish()
-        sim.check()
+    sim = await start_swarm_with_rogue()
+    await sim.until_round(3, *HONEST, within_s=120)
 
-    with memoised():
-        run_virtual(main())
+    check_refusals(sim, of_peer=ROGUE_ID, reason=reason)
+    await finish_and_check(sim)
 
 
-def test_an_owner_that_gives_a_bad_result_is_refused_and_its_chunks_are_taken_over(
+@in_virtual_time
+async def test_an_owner_that_gives_a_bad_result_is_refused_and_its_chunks_are_taken_over(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    honest = Reduction.send_result
-    rogue = peer_identity(ROGUE).peer_id
+    real_send_result = Reduction.send_result
 
-    async def send_result(self: Reduction, stream: AuditedStream, result: wire.ChunkResult) -> None:
-        if self.roster.peers[self.index] == rogue:
-            data = first_scale(NAN_BF16)(bytearray(result.data))
-            result = msgspec.structs.replace(result, data=memoryview(data))
-        await honest(self, stream, result)
+    async def send_result(reduction: Reduction, stream: AuditedStream, result: wire.ChunkResult) -> None:
+        if is_rogue(reduction):
+            result = msgspec.structs.replace(result, data=memoryview(with_first_bfloat16(result.data, NAN_BFLOAT16)))
+        await real_send_result(reduction, stream, result)
 
     monkeypatch.setattr(Reduction, "send_result", send_result)
 
-    async def main() -> None:
-        sim = await four()
-        await sim.until_round(4, *HONEST, within_s=120)
-        refused = refused_by(sim)
-        assert refused, refused
-        assert all(peer == rogue and "its owner has signed" in why for peer, why in refused), refused
-        lost = [event for n in HONEST for event in sim.peers[n].events_of(events.PeerLost)]
-        assert any(event.peer == rogue and event.role == "owner" for event in lost)
-        await sim.finish()
-        sim.check()
+    sim = await start_swarm_with_rogue()
+    await sim.until_round(4, *HONEST, within_s=120)
 
-    with memoised():
-        run_virtual(main())
+    check_refusals(sim, of_peer=ROGUE_ID, reason="its owner has signed")
+    lost_owners = {event.peer for event in swarm_events(sim, events.PeerLost, HONEST) if event.role == "owner"}
+    assert ROGUE_ID in lost_owners
+    await finish_and_check(sim)
 
 
-def test_lane_for_a_past_round_is_tolerated_only_from_its_participants() -> None:
-    async def main() -> None:
-        sim = Simulation(make_charter(3), seed=1)
-        for number in HONEST:
-            await sim.start(number)
-        await sim.until_round(3)
-        ballot = sim.decided(0, 1).roster.ballot
-        reduction = wire.OpenReduce(1, ballot)
-        await ctx_of(sim, 1).peer.caller.open_bulk(sim.peers[0].id, reduction, 5.0)
-        await sim.until_round(max(map(sim.committed, HONEST)) + 1)
-        assert not refused_by(sim)
-        await Rogue(sim).send(0, reduction)
-        await until(lambda: bool(refused_by(sim)))
-        ((peer, reason),) = refused_by(sim)
-        assert peer == peer_identity(5).peer_id
-        assert "took no part" in reason
-        await sim.finish()
-        sim.check()
+@in_virtual_time
+async def test_lane_for_a_past_round_is_tolerated_only_from_its_participants() -> None:
+    sim = await start_swarm(make_charter(3), seed=1, until_round=3)
+    lane_of_round_1 = wire.OpenReduce(1, sim.decided(0, 1).roster.ballot)
 
-    with memoised():
-        run_virtual(main())
+    # Peer 1 took part in that round.
+    await round_context(sim, 1).peer.caller.open_bulk(id_of(0), lane_of_round_1, limit_s=5.0)
+    await sim.until_round(latest_round(sim) + 1)
+    assert not refusal_reasons(sim)
+
+    # The newcomer did not.
+    await RogueNewcomer(sim).send(0, lane_of_round_1)
+    await wait_until(lambda: refusal_reasons(sim), every_s=0.01, within_s=100)
+    assert len(refusal_reasons(sim)) == 1
+    check_refusals(sim, of_peer=NEWCOMER_ID, reason="took no part")
+    await finish_and_check(sim)

@@ -3,41 +3,44 @@
 import numpy as np
 import pytest
 
-from benchmarks.memory_network import run_virtual
 from swarm import events
 from swarm.node.training.interface import Update
 from swarm.node.training.update_states import TOO_LARGE
 from swarm.storage.head import Head
+from tests.simulated.swarm_helpers import finish_and_check, in_virtual_time
 from tests.simulation import FakeTrainer, Simulation, make_charter
+
+DIVERGED_ROUND = 3
 
 
 @pytest.mark.parametrize("peers", [1, 3])
 @pytest.mark.parametrize("value", [np.nan, 1e6])
-def test_run_continues_after_every_update_of_a_round_diverges(
+@in_virtual_time
+async def test_run_continues_after_every_update_of_a_round_diverges(
     peers: int, value: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    class Diverging(FakeTrainer):
+    class TrainerThatDivergesOnce(FakeTrainer):
         has_diverged = False
 
         def make_update(self, head: Head) -> Update:
             update = super().make_update(head)
-            if head.round == 2 and not self.has_diverged:
-                update.update_N[7], self.has_diverged = value, True
+            if head.round + 1 == DIVERGED_ROUND and not self.has_diverged:
+                update.update_N[7] = value
+                self.has_diverged = True
             return update
 
-    monkeypatch.setattr("tests.simulation.FakeTrainer", Diverging)
+    monkeypatch.setattr("tests.simulation.FakeTrainer", TrainerThatDivergesOnce)
+    sim = Simulation(make_charter(peers))
+    for number in range(peers):
+        await sim.start(number, training_s=lambda: 1.0)
 
-    async def main() -> None:
-        sim = Simulation(make_charter(peers))
-        for number in range(peers):
-            await sim.start(number, training_s=lambda: 1.0)
-        await sim.until_round(5, within_s=60)
-        for peer in sim.peers.values():
-            assert [(late.round, late.kept, late.reason) for late in peer.events_of(events.UpdateLate)] == [
-                (3, False, TOO_LARGE)
-            ]
-            assert len(peer.events_of(events.RoundCommitted)[-1].contributors) == peers
-        await sim.finish()
-        sim.check()
+    await sim.until_round(DIVERGED_ROUND + 2, within_s=60)
 
-    run_virtual(main())
+    for peer in sim.peers.values():
+        (uncounted_update,) = peer.events_of(events.UpdateLate)
+        assert uncounted_update.round == DIVERGED_ROUND
+        assert uncounted_update.reason == TOO_LARGE
+        assert not uncounted_update.kept
+        last_commit = peer.events_of(events.RoundCommitted)[-1]
+        assert len(last_commit.contributors) == peers
+    await finish_and_check(sim)

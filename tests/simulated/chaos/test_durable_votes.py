@@ -1,80 +1,71 @@
-"""Two rules that keep Paxos safe across crashes: a ballot is led only once, and results are saved before the vote."""
+"""Tests two rules that keep Paxos safe across crashes: a ballot is led only once, and results are saved before a vote.
+
+A *ballot* names one attempt at a round and its leader. The *results* are the round's means, which a voter must be able
+to serve to others once it has voted for them.
+"""
 
 import asyncio
 from typing import Any
 
 import pytest
 
-from benchmarks.memory_network import run_virtual
 from swarm import events
 from swarm.chain.records import value_digest
 from swarm.net import wire
 from swarm.round.acceptor import Acceptor
 from swarm.round.lead import Leader
-from tests.simulated.swarm_helpers import round_context
-from tests.simulation import Simulation, make_charter
+from tests.simulated.swarm_helpers import in_virtual_time, round_context, start_peers, start_swarm
+from tests.simulation import make_charter
 
 PEERS = 3
 
 
-async def start_swarm() -> Simulation:
-    sim = Simulation(make_charter(PEERS), seed=1)
-    for number in range(PEERS):
-        await sim.start(number)
-    return sim
-
-
-def test_leader_that_restarts_before_its_vote_does_not_lead_the_same_ballot_again(
+@in_virtual_time
+async def test_leader_that_restarts_before_its_vote_does_not_lead_the_same_ballot_again(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    formed: list[tuple[int, wire.Ballot]] = []
+    led_ballots: list[tuple[int, wire.Ballot]] = []
+    has_formed_roster = asyncio.Event()
     real_reduce = Leader.reduce
 
-    async def main() -> None:
-        has_formed = asyncio.Event()
+    async def reduce(leader: Leader) -> None:
+        led_ballots.append((leader._ctx.round, leader._ballot))
+        if not has_formed_roster.is_set():
+            has_formed_roster.set()
+            await asyncio.Event().wait()  # the first leader stays here until it is killed
+        await real_reduce(leader)
 
-        async def reduce(leader: Leader) -> None:
-            formed.append((leader._ctx.round, leader._ballot))
-            if not has_formed.is_set():
-                has_formed.set()
-                await asyncio.Event().wait()  # the first leader crashes here
-            await real_reduce(leader)
+    monkeypatch.setattr(Leader, "reduce", reduce)
+    sim = await start_swarm(make_charter(PEERS), seed=1)
+    await has_formed_roster.wait()
 
-        monkeypatch.setattr(Leader, "reduce", reduce)
-        sim = await start_swarm()
-        await has_formed.wait()
+    # All peers crash, so that the followers return with a promise of the same ballot, and none has moved on.
+    for number in range(PEERS):
+        sim.kill(number)
+    await start_peers(sim, range(PEERS))
+    await sim.until_round(2)
+    await sim.finish()
 
-        # All peers crash, so that the followers return with a promise of the same ballot, and none has moved on.
-        for number in range(PEERS):
-            sim.kill(number)
-        for number in range(PEERS):
-            await sim.start(number)
-        await sim.until_round(2)
-        await sim.finish()
-
-    run_virtual(main())
-    assert len(formed) > 2
-    assert len(set(formed)) == len(formed)
+    assert len(led_ballots) > 2, "the crashed attempt, and one for each round"
+    assert len(set(led_ballots)) == len(led_ballots)
 
 
-def test_results_are_on_disk_before_the_vote_for_them(monkeypatch: pytest.MonkeyPatch) -> None:
+@in_virtual_time
+async def test_results_are_on_disk_before_the_vote_for_them(monkeypatch: pytest.MonkeyPatch) -> None:
+    sim = await start_swarm(make_charter(PEERS), seed=1, until_round=1)
     had_results: list[bool] = []
     real_accept = Acceptor.accept
 
-    async def main() -> None:
-        sim = await start_swarm()
+    async def accept(acceptor: Acceptor, round_number: int, ballot: wire.Ballot, value: bytes) -> Any:
+        (voter,) = (number for number in range(PEERS) if round_context(sim, number).replica.acceptor is acceptor)
+        had_results.append(value_digest(value) in sim.peers[voter].disk.results)
+        return await real_accept(acceptor, round_number, ballot, value)
 
-        async def accept(acceptor: Acceptor, round_number: int, ballot: wire.Ballot, value: bytes) -> Any:
-            (voter,) = (number for number in range(PEERS) if round_context(sim, number).replica.acceptor is acceptor)
-            had_results.append(value_digest(value) in sim.peers[voter].disk.results)
-            return await real_accept(acceptor, round_number, ballot, value)
+    monkeypatch.setattr(Acceptor, "accept", accept)
 
-        await sim.until_round(1)
-        monkeypatch.setattr(Acceptor, "accept", accept)
-        await sim.until_round(3)
-        await sim.finish()
-        assert len(sim.peers[0].events_of(events.RoundCommitted)) >= 3
+    await sim.until_round(3)
+    await sim.finish()
 
-    run_virtual(main())
+    assert len(sim.peers[0].events_of(events.RoundCommitted)) >= 3
     assert len(had_results) >= PEERS
     assert all(had_results)

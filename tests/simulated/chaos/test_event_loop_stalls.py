@@ -1,4 +1,8 @@
-"""Tests that no event loop callback processes a whole vector at once, which would make the peer seem dead."""
+"""Tests that no event loop callback processes a whole vector at once, which would make the peer seem dead.
+
+A busy machine can make any one callback slow, whereas a pass over a vector would recur in every round. Each test
+therefore measures several rounds, and needs only one in which all callbacks are short.
+"""
 
 import asyncio
 import gc
@@ -16,7 +20,6 @@ import numpy as np
 
 from benchmarks.engines.volatile_store import VolatileStore
 from benchmarks.memory_network import Link, VirtualTimeLoop, run_virtual
-from benchmarks.shared_work import memoised
 from swarm.charter.manifest import RateDecay, Reduce
 from swarm.clock import thread_cpu_s
 from swarm.node.training.control import ControlSocket
@@ -29,120 +32,140 @@ from swarm.vector.grid import Buffer, Fragments, Grid
 from swarm.vector.stored import StoredVector
 from swarm.vector.threads import Job
 from tests.long import LONG
-from tests.simulation import REGIONS, FakeTrainer, Simulation, make_charter
+from tests.simulation import REGIONS, UPDATE_TOKENS, FakeTrainer, Simulation, make_charter
 
 ROUNDS = 10
 ELEMENTS = 64 * 2**20
 """Large enough that the limit is well above one slice of a long pass, whose duration is the same at any size."""
 CHUNK_ELEMENTS = 131_072
-LIMIT_S = 0.05 * ELEMENTS / (256 * 2**20)
+MAX_CALLBACK_S = 0.05 * ELEMENTS / (256 * 2**20)
 """50 ms for a vector of a gigabyte, in proportion."""
 
 
-class Volatile(VolatileStore):
-    """Keeps vectors by reference, since a disk works on them in threads."""
+class StoreWithoutCopies(VolatileStore):
+    """A store that keeps vectors by reference. A real disk copies them too, but in threads."""
 
     async def save_residual(self, parts: Iterable[Buffer]) -> None:
-        """Leaves the parts to others that need their memory."""
+        """Keep nothing, to save memory."""
 
 
-class IdleTrainer(FakeTrainer):
-    """Hands over the same memory every time, which costs nothing."""
+class ConstantTrainer(FakeTrainer):
+    """A trainer that hands over the same array in every round, which costs the loop nothing."""
 
     _update_N = np.zeros(0, np.float32)
 
     def make_update(self, head: Head) -> Update:
         if not self._update_N.size:
             self._update_N = np.full(head.base_N.size, 0.01, np.float32)
-        return Update(self._update_N, 1000)
+        return Update(self._update_N, UPDATE_TOKENS)
 
 
 @contextmanager
-def longest(kind: type[asyncio.BaseEventLoop], of: Generator[object]) -> Generator[dict[object, float]]:
-    """Processor seconds of the longest callback, by the value that `of` has when the callback ends."""
-    call_soon = kind.call_soon
-    found: dict[object, float] = defaultdict(float)
+def time_callbacks(
+    loop_class: type[asyncio.BaseEventLoop], current_round: Callable[[], int]
+) -> Generator[dict[int, float]]:
+    """Yield a dict that fills with the processor time of each round's longest callback."""
+    real_call_soon = loop_class.call_soon
+    longest_s: dict[int, float] = defaultdict(float)
 
-    def timed(callback: Callable[..., object], *args: object) -> None:
+    def run_and_time(callback: Callable[..., object], *arguments: object) -> None:
         began_s = thread_cpu_s()
-        callback(*args)
-        now = next(of)
-        found[now] = max(found[now], thread_cpu_s() - began_s)
+        callback(*arguments)
+        round_number = current_round()
+        longest_s[round_number] = max(longest_s[round_number], thread_cpu_s() - began_s)
 
-    gc.freeze()
-    with patch.object(kind, "call_soon", lambda loop, *args, **more: call_soon(loop, timed, *args, **more)):
-        yield found
+    def call_soon(loop: asyncio.BaseEventLoop, *arguments: object, **options: object) -> asyncio.Handle:
+        return real_call_soon(loop, run_and_time, *arguments, **options)
+
+    gc.freeze()  # keeps garbage collections short
+    with patch.object(loop_class, "call_soon", call_soon):
+        yield longest_s
 
 
-def beside_the_loop(loop: VirtualTimeLoop, job: Job[object]) -> None:
-    """Does a worker thread's job in a timer, which `longest` does not count."""
+def run_job_untimed(loop: VirtualTimeLoop, job: Job[object]) -> None:
+    """Run a worker thread's job in a timer, because `time_callbacks` does not see timers."""
     loop.call_later(0, lambda: loop.call_soon(job.run()))
 
 
 @LONG
-@patch.object(VirtualTimeLoop, "do_job", beside_the_loop)
+@patch.object(VirtualTimeLoop, "do_job", run_job_untimed)
+@patch("tests.simulation.FakeTrainer", ConstantTrainer)
 def test_no_callback_of_a_round_grows_with_the_vector() -> None:
-    """A long callback in one round only may be the machine's. A pass over a vector is in every round."""
     charter = make_charter(2, elements=ELEMENTS, chunk_elements=CHUNK_ELEMENTS, regions=REGIONS[:1])
     charter = msgspec.structs.replace(charter, reduce=Reduce(chunk_elements=CHUNK_ELEMENTS))
     sim = Simulation(charter, rounds=ROUNDS, link=Link(window_bytes=CHUNK_ELEMENTS))
 
-    def rounds() -> Generator[int]:
-        while True:
-            yield sim.committed(0)
-
-    async def main() -> None:
+    async def run_until_a_round_has_no_stall(longest_s: dict[int, float]) -> bool:
         for number in range(2):
-            sim._machine(number).disk.files = Volatile()  # pyright: ignore[reportAttributeAccessIssue]
+            sim._machine(number).disk.files = StoreWithoutCopies()  # pyright: ignore[reportAttributeAccessIssue]
             await sim.start(number)
-        for number in range(2, ROUNDS):
-            await sim.until_round(number + 1)
-            if 0 < found[number] < LIMIT_S:
-                return
-        raise AssertionError(dict(found))
+        for round_number in range(2, ROUNDS):
+            await sim.until_round(round_number + 1)
+            if 0 < longest_s[round_number] < MAX_CALLBACK_S:
+                return True
+        return False
 
-    with memoised(), patch("tests.simulation.FakeTrainer", IdleTrainer), longest(VirtualTimeLoop, rounds()) as found:
-        run_virtual(main())
+    with time_callbacks(VirtualTimeLoop, current_round=lambda: sim.committed(0)) as longest_s:
+        has_round_without_stall = run_virtual(run_until_a_round_has_no_stall(longest_s))
+
+    assert has_round_without_stall, dict(longest_s)
+
+
+def make_head(base_N: StoredVector) -> Head:
+    """Return a stand-in for a head, with only the fields that `NodeEnd` reads."""
+    charter = SimpleNamespace(lr_decay=RateDecay())
+    rules = SimpleNamespace(charter=charter, lr_decay=RateDecay(), epoch=0, scoring_round=0)
+    return cast(Head, SimpleNamespace(step_settings=None, round=1, record_digest=b"", base_N=base_N, rules=rules))
+
+
+def make_shared_vectors(path: Path, base_N: StoredVector) -> SharedVectors:
+    """Return the memory that node and trainer share, after writing to it so that page faults are not timed."""
+    with path.open("w+b") as file:
+        shared = SharedVectors.lay_out(file.fileno(), Fragments(base_N.grid))
+    copies = [StoredVector.of(shared.grid, base_N, shared.bases) for _ in range(2)]
+    for copy in copies:
+        copy.release()
+    return shared
+
+
+async def receive_two_lines(connection: socket.socket) -> list[bytes]:
+    received = b""
+    while received.count(b"\n") < 2:
+        received += await asyncio.get_running_loop().sock_recv(connection, 4096)
+    return received.splitlines()
 
 
 @LONG
 def test_base_is_sent_to_the_trainer_without_blocking_the_loop(tmp_path: Path) -> None:
-    """This holds for every base, and later messages stay behind it."""
-    rules = SimpleNamespace(charter=SimpleNamespace(lr_decay=RateDecay()), lr_decay=RateDecay(), epoch=0)
-    rules.scoring_round = 0
-    bases = [StoredVector.of(Grid(ELEMENTS, 2**18), np.ones(ELEMENTS, np.float32)) for _ in range(3)]
+    """`NodeEnd` is the node's end of its link to the trainer. It copies each base into their shared memory."""
+    rounds = (1, 2, 3)
+    grid = Grid(ELEMENTS, 2**18)
+    bases = {number: StoredVector.of(grid, np.ones(ELEMENTS, np.float32)) for number in rounds}
+    current_round = 0
 
-    def times() -> Generator[int]:
-        while True:
-            yield time
+    async def send_bases() -> None:
+        nonlocal current_round
+        node_socket, trainer_socket = socket.socketpair()
+        trainer_socket.setblocking(False)
+        shared = make_shared_vectors(tmp_path / "shared", bases[1])
+        node_end = NodeEnd(ControlSocket(node_socket, MAX_REPORT_BYTES), shared, "", lambda message: None)
 
-    async def main() -> None:
-        nonlocal time
-        ours, theirs = socket.socketpair()
-        theirs.setblocking(False)
-        with (tmp_path / "shared").open("w+b") as file:
-            shared = SharedVectors.lay_out(file.fileno(), Fragments(Grid(ELEMENTS, 2**18)))
-        for warm in [StoredVector.of(shared.grid, bases[0], shared.bases) for _ in range(2)]:
-            warm.release()  # its pages are there
-        end = NodeEnd(ControlSocket(ours, MAX_REPORT_BYTES), shared, "", lambda message: None)
-        for time, base_N in enumerate(bases, 1):  # noqa: B007 - `times` reads it
-            end.begin(
-                cast(
-                    Head,
-                    SimpleNamespace(step=None, round=1, record_digest=b"", base_N=base_N, rules=rules),
-                )
-            )
-            end.finish()
-            received = b""
-            while received.count(b"\n") < 2:
-                received += await asyncio.get_running_loop().sock_recv(theirs, 4096)
-            assert shared.base(read_order(received.splitlines()[0]).table)[-1:] == 1
-            assert received.index(b'"Base"') < received.index(b'"Finish"')
-            end._is_free.set()
-        theirs.close()
-        end.control.close()
+        for round_number in rounds:
+            current_round = round_number
+            node_end.begin(make_head(bases[round_number]))
+            node_end.finish()
 
-    time = 0
-    with longest(asyncio.BaseEventLoop, times()) as found:
-        asyncio.run(main())
-    assert min(found[1], found[2], found[3]) < LIMIT_S, dict(found)
+            # The base is complete when it is announced, and the later message has not overtaken it.
+            first_message, second_message = await receive_two_lines(trainer_socket)
+            assert b'"Base"' in first_message
+            assert b'"Finish"' in second_message
+            assert shared.base(read_order(first_message).table)[-1:] == 1
+            node_end._is_free.set()  # as if the trainer had handed over its update
+
+        trainer_socket.close()
+        node_end.control.close()
+
+    with time_callbacks(asyncio.BaseEventLoop, current_round=lambda: current_round) as longest_s:
+        asyncio.run(send_bases())
+
+    assert min(longest_s[number] for number in rounds) < MAX_CALLBACK_S, dict(longest_s)

@@ -1,297 +1,304 @@
 """Tests the seven faults of hivemind's averaging test, and freezes, against each role in the middle of a round.
 
-A peer's role is its place in that round's plan: a sender that owns nothing, an owner, the leader, or the "heir" that
-takes over from an owner that has just died. With two levels, there are also a region's owner (of sums) and the
-root's owner (of results).
+A peer's role is its place in that round's all-reduce: a sender that owns no chunks, an owner, the leader, or the "heir"
+that takes over from an owner that has just died. With two levels, a region's owner sums its region's updates, and the
+root's owner merges those sums into the result.
 
 The survivors must commit the same round. With one death, that takes at most twice the time of an undisturbed round
 plus one reduce deadline. Slow peers, and dead ones that come back, must be in a roster again a few rounds later.
 """
 
 import asyncio
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from statistics import median
 
-import msgspec
 import pytest
 
 from benchmarks.memory_network import run_virtual
-from benchmarks.shared_work import memoised
 from swarm import events
 from swarm.identity.peer_id import PeerId
 from swarm.reduce.plan import ReducePlan
 from swarm.round.context import Context
 from swarm.round.deadlines import Phase
+from tests.governing import change_charter
 from tests.long import LAB
-from tests.simulation import SimPeer, Simulation, make_charter
+from tests.simulated.swarm_helpers import (
+    finish_and_check,
+    frame_kind,
+    latest_round,
+    number_of,
+    refusal_reasons,
+    round_context,
+    swarm_events,
+    wait_until,
+)
+from tests.simulation import Simulation, make_charter
 
 PEERS = 6
 UNDIALABLE = 5
+"""This peer can own no chunks, so it plays the sender."""
 WARM_ROUNDS = 5
-"""Rounds before the fault, so that the deadlines in force are learnt ones."""
-SLOWER = 2000.0
-"""Times slower than the rest: a frame then takes seconds."""
+"""Rounds before the fault, from which the peers learn their deadlines."""
+SLOWDOWN = 2000.0
+"""On a link that is this many times slower, a frame takes seconds."""
 COME_BACK_S = 120.0
-"""Seconds for a slow peer to come back: its frames are still on their way, and its attempts have own deadlines."""
-ROLES = {1: ("sender", "owner", "leader", "heir"), 2: ("sender", "region owner", "root owner", "leader", "heir")}
-
-
-class Tag(msgspec.Struct):
-    t: str
-
-
-FAULTS = {
-    "none": (("OpenReduce",), 1),
-    "fail_before": (("OpenReduce",), 1),
-    "fail_sending": (("Part",), 2),
-    "slow_sending": (("Part",), 1),
-    "fail_reducing": (("ChunkResult", "Sum"), 2),
-    "slow_reducing": (("ChunkResult", "Sum"), 1),
-    "cancel": (("Part",), 2),
-    "freeze_sending": (("Part",), 2),
-    "freeze_reducing": (("ChunkResult", "Sum"), 1),
+"""How long a victim may take to be in a roster again. A slow peer's old frames are still on their way at first."""
+ROLES_BY_LEVELS = {
+    1: ("sender", "owner", "leader", "heir"),
+    2: ("sender", "region owner", "root owner", "leader", "heir"),
 }
-"""For each fault: it strikes its victim at the n-th frame of these kinds."""
 
 
-@dataclass
-class Strike:
-    """Watches one round, finds the peer that plays the role in it, and lets the fault happen at the right frame."""
+@dataclass(frozen=True)
+class Fault:
+    """A fault that strikes its victim at its `nth` frame of the given kinds."""
 
-    sim: Simulation
-    round_number: int
-    role: str
-    fault: str
-    do: Callable[[int], None]
-    victim: int | None = None
-    dead_before: int | None = None
-    """The owner whose heir is struck."""
-    at_s: float | None = None
-    """Virtual time at which it struck."""
-    _left: int = 0
-    _numbers: Mapping[PeerId, int] = field(default_factory=dict[PeerId, int])
+    effect: str
+    frame_kinds: tuple[str, ...]
+    nth: int
 
-    def __post_init__(self) -> None:
-        self._numbers = {peer.id: number for number, peer in self.sim.peers.items()}
-        self._left = FAULTS[self.fault][1]
+
+MEANS = ("ChunkResult", "Sum")
+FAULTS = {
+    "none": Fault("none", ("OpenReduce",), nth=1),
+    "fail_before": Fault("kill", ("OpenReduce",), nth=1),
+    "fail_sending": Fault("kill", ("Part",), nth=2),
+    "slow_sending": Fault("slow", ("Part",), nth=1),
+    "fail_reducing": Fault("kill", MEANS, nth=2),
+    "slow_reducing": Fault("slow", MEANS, nth=1),
+    "cancel": Fault("leave", ("Part",), nth=2),
+    "freeze_sending": Fault("freeze", ("Part",), nth=2),
+    "freeze_reducing": Fault("freeze", MEANS, nth=1),
+}
+
+
+class FaultInjector:
+    """Watches the frames of the open round, finds the peer that plays a role, and strikes it at the right frame."""
+
+    def __init__(self, sim: Simulation, fault: Fault, role: str) -> None:
+        self.round = latest_round(sim) + 1
+        self.victim: int | None = None
+        self.dead_owner: int | None = None
+        """The owner that is killed first, if the victim is its heir."""
+        self.has_struck = False
+        self.leaving: asyncio.Task[None] | None = None
+        self._sim = sim
+        self._fault = fault
+        self._role = role
+        self._frames_left = fault.nth
 
     def on_frame(self, source: PeerId, target: PeerId, frame: bytes) -> None:
-        if self.at_s is not None:
+        if self.has_struck:
             return
-        kind = msgspec.msgpack.decode(frame, type=Tag).t
-        if self.victim is None:
-            ctx = context(self.sim, self._numbers[source])
-            if kind == "OpenReduce" and ctx.round == self.round_number:
-                self._cast(ctx)
-            if self.victim is None:
-                return
-        kinds, _ = FAULTS[self.fault]
-        if self.role == "heir" and "Part" in kinds:
-            kinds = (*kinds, "Sum")  # its parts may all have gone before it inherited
-        me = self.sim.peers[self.victim].id
-        # A peer that owns nothing reduces nothing, so it is struck when results come to it.
-        acts = target == me if self.role == "sender" and "ChunkResult" in kinds else source == me
-        if kind in kinds and acts and (self.role != "heir" or self._has_inherited()):
-            self._left -= 1
-            if self._left <= 0:
-                self.at_s = asyncio.get_running_loop().time()
-                self.do(self.victim)
+        kind = frame_kind(frame)
+        if self.victim is None and kind == "OpenReduce":
+            ctx = round_context(self._sim, number_of(self._sim, source))
+            if ctx.round == self.round:
+                self._choose_victim(ctx)
 
-    def _cast(self, ctx: Context) -> None:
-        """Finds the peer with the role, by the plan of the roster that has just been closed."""
-        assert ctx.aggregator.reduction is not None
-        roster = ctx.aggregator.reduction.roster
-        plan = ctx.aggregator.reduction.plan
-        leader = roster.index[roster.ballot.leader]
-        participant = participants_of(plan, leader, ctx.run.grid.chunks)[self.role] if self.role != "sender" else None
-        number = self._numbers[roster.peers[participant]] if participant is not None else UNDIALABLE
-        if self.role == "heir":
-            first = participants_of(plan, leader, ctx.run.grid.chunks)["root owner"]
-            self.dead_before = self._numbers[roster.peers[first]]
-            self.sim.kill(self.dead_before)
-        self.victim = number
+        if self.victim is not None and self._counts(kind, source, target, self._sim.peers[self.victim].id):
+            self._frames_left -= 1
+            if self._frames_left == 0:
+                self.has_struck = True
+                self._strike(self.victim)
 
-    def _has_inherited(self) -> bool:
-        """Whether a peer has seen the heir take over."""
-        assert self.victim is not None
-        heir = self.sim.peers[self.victim].id
-        return any(
-            event.owner == heir for peer in self.sim.peers.values() for event in peer.events_of(events.ChunkTakenOver)
-        )
+    def _choose_victim(self, ctx: Context) -> None:
+        """Find the peer with the role, in the plan of the all-reduce that has just begun."""
+        if self._role == "sender":
+            self.victim = UNDIALABLE
+            return
+        reduction = ctx.aggregator.reduction
+        assert reduction is not None
+        roster = reduction.roster
+        indices = assign_roles(reduction.plan, roster.index[roster.ballot.leader], ctx.run.grid.chunks)
+        if self._role == "heir":
+            self.dead_owner = number_of(self._sim, roster.peers[indices["root owner"]])
+            self._sim.kill(self.dead_owner)
+        self.victim = number_of(self._sim, roster.peers[indices[self._role]])
+
+    def _counts(self, kind: str, source: PeerId, target: PeerId, victim_id: PeerId) -> bool:
+        """Return whether a frame is one of those that lead up to the fault."""
+        kinds = self._fault.frame_kinds
+        if self._role == "sender" and kinds == MEANS:
+            # A sender computes no means, so it is struck when they come to it.
+            return kind in kinds and target == victim_id
+        if self._role == "heir":
+            if "Part" in kinds:
+                kinds = (*kinds, "Sum")  # its parts may all have gone out before it took over
+            return kind in kinds and source == victim_id and self._has_taken_over(victim_id)
+        return kind in kinds and source == victim_id
+
+    def _has_taken_over(self, heir_id: PeerId) -> bool:
+        return any(event.owner == heir_id for event in swarm_events(self._sim, events.ChunkTakenOver))
+
+    def _strike(self, victim: int) -> None:
+        sim = self._sim
+        match self._fault.effect:
+            case "kill":
+                sim.kill(victim)
+            case "slow":
+                sim.network.slow(sim.peers[victim].id, SLOWDOWN)
+            case "freeze":
+                sim.network.freeze(sim.peers[victim].id)
+            case "leave":
+                self.leaving = asyncio.create_task(self._leave(victim))
+
+    async def _leave(self, victim: int) -> None:
+        engine = self._sim.peers[victim].engine
+        assert engine is not None
+        await engine.leave()
+        self._sim.kill(victim)
 
 
-def participants_of(plan: ReducePlan, leader: int, chunks: int) -> dict[str, int]:
+def assign_roles(plan: ReducePlan, leader: int, chunks: int) -> dict[str, int]:
     """Return a roster index for each role except the sender. Only the role "leader" gets the leader's index."""
-    found = {"leader": leader}
+    indices = {"leader": leader}
     for chunk in range(chunks):
-        root = plan.owner(plan.root, chunk, set())
-        assert root is not None
-        heir = plan.owner(plan.root, chunk, {root})
-        if root != leader and heir is not None and heir != leader and "heir" not in found:
-            found |= {"root owner": root, "owner": root, "heir": heir}
-        for group in plan.root.children:
-            region = plan.owner(group, chunk, set())
-            if region is not None and region not in (root, leader):
-                found.setdefault("region owner", region)
-    return found
+        root_owner = plan.owner(plan.root, chunk, set())
+        assert root_owner is not None
+        heir = plan.owner(plan.root, chunk, {root_owner})
+        if "heir" not in indices and heir is not None and leader not in (root_owner, heir):
+            indices |= {"root owner": root_owner, "owner": root_owner, "heir": heir}
+        for region in plan.root.children:
+            region_owner = plan.owner(region, chunk, set())
+            if region_owner is not None and region_owner not in (root_owner, leader):
+                indices.setdefault("region owner", region_owner)
+    return indices
 
 
-def context(sim: Simulation, number: int) -> Context:
-    engine = sim.peers[number].engine
-    assert engine is not None
-    assert engine.ctx is not None
-    return engine.ctx
+def make_cases() -> list[object]:
+    """Pair each fault with each role. CI runs only the i-th fault with the i-th role, which covers all of both."""
+    roles = []
+    for levels, names in ROLES_BY_LEVELS.items():
+        roles += [(levels, name) for name in names]
+    assert len(roles) == len(FAULTS)
+
+    cases = []
+    for fault_index, fault_name in enumerate(FAULTS):
+        for role_index, (levels, role) in enumerate(roles):
+            cases.append(pytest.param(fault_name, levels, role, marks=() if fault_index == role_index else LAB))
+    return cases
 
 
-def strikes() -> list[object]:
-    """Each fault against each role. The cases in CI have every fault and every role at least once."""
-    parts = [(levels, role) for levels, roles in ROLES.items() for role in roles]
-    assert len(parts) == len(FAULTS)
-    return [
-        pytest.param(fault, *part, marks=() if turn == place else LAB)
-        for turn, fault in enumerate(FAULTS)
-        for place, part in enumerate(parts)
-    ]
+@pytest.mark.parametrize(("fault_name", "levels", "role"), make_cases())
+def test_survivors_commit_and_nobody_is_lost(fault_name: str, levels: int, role: str) -> None:
+    round_s = run_virtual(run_and_check_fault(FAULTS[fault_name], levels, role))
+
+    if fault_name == "none" and role != "heir":
+        assert round_s == pytest.approx(run_virtual(time_unwatched_round(levels))), "watching alone changes the round"
 
 
-@pytest.mark.parametrize(("fault", "levels", "role"), strikes())
-def test_survivors_commit_and_nobody_is_lost(fault: str, levels: int, role: str) -> None:
-    with memoised():
-        took_s = run_virtual(_strike(fault, levels, role))
-        if fault == "none" and role != "heir":
-            assert took_s == pytest.approx(run_virtual(_unwatched_s(levels))), "the strike alone changes the round"
+async def run_and_check_fault(fault: Fault, levels: int, role: str) -> float:
+    """Let a fault strike in one round, check the swarm's reaction, and return how long that round took."""
+    sim = await start_warm_swarm(levels)
+    injector = FaultInjector(sim, fault, role)
+    sim.network.on_frame = injector.on_frame
+    await wait_until(lambda: injector.has_struck, every_s=0.01, within_s=60)
+
+    # The survivors commit the round in time.
+    absent = {injector.dead_owner} if fault.effect == "none" else {injector.dead_owner, injector.victim}
+    survivors = [number for number in sim.peers if number not in absent]
+    deadline_s = longest_deadline_s(sim, survivors, levels)
+    await sim.until_round(injector.round, *survivors, within_s=60)
+    times_s = [round_time_s(sim, number, injector.round) for number in survivors]
+
+    victim_died = fault.effect in ("kill", "leave")
+    dead_owners = 0 if injector.dead_owner is None else 1
+    deaths = dead_owners + 1 if victim_died else dead_owners
+    usual_s = median(slowest_round_time_s(sim, number) for number in range(2, WARM_ROUNDS + 1))
+    if fault.effect in ("slow", "freeze"):
+        allowed_s = (2 + deaths) * usual_s + deaths * deadline_s + max_cost_of_silence_s(sim, survivors)
+    elif victim_died and deaths == 1:
+        assert all(times_s), "every survivor took part, instead of learning of the round from others"
+        allowed_s = 2 * usual_s + phase_deadline_s(sim, survivors, Phase.REDUCE, attempt=1)
+    elif deaths:
+        allowed_s = (1 + deaths) * usual_s + deaths * deadline_s
+    else:
+        # The median would not do, since half of all undisturbed rounds are slower.
+        allowed_s = max(slowest_round_time_s(sim, number) for number in range(1, injector.round))
+    assert max(times_s) <= allowed_s, f"an undisturbed round takes {usual_s:.3f} s"
+    sim.check()
+    for reason in refusal_reasons(sim):
+        assert "no hello and request within" in reason, "only a frozen peer's silent streams may be refused"
+
+    # The struck peers come back.
+    for number in {injector.victim, injector.dead_owner}:
+        if number is not None:
+            await restore_and_wait_for_roster(sim, number)
+    if injector.leaving is not None:
+        await injector.leaving
+    await finish_and_check(sim)
+    return max(times_s)
 
 
-async def _warm(levels: int) -> tuple[Simulation, int]:
-    """A swarm after its first rounds, and the number of its open round."""
+async def time_unwatched_round(levels: int) -> float:
+    """Return how long the same round takes without a `FaultInjector`."""
+    sim = await start_warm_swarm(levels)
+    open_round = latest_round(sim) + 1
+    await sim.until_round(open_round)
+    await sim.finish()
+    return slowest_round_time_s(sim, open_round)
+
+
+async def start_peer(sim: Simulation, number: int) -> None:
+    await sim.start(number, dialable=number != UNDIALABLE, jurisdiction="JP" if number % 2 else "DE")
+
+
+async def start_warm_swarm(levels: int) -> Simulation:
     charter = make_charter(PEERS, chunk_elements=250, ceiling_s=15.0)
-    reduce = msgspec.structs.replace(charter.reduce, levels=levels)
-    sim = Simulation(msgspec.structs.replace(charter, reduce=reduce), seed=3)
+    sim = Simulation(change_charter(charter, reduce={"levels": levels}), seed=3)
     sim.training_s = lambda: 1.0
     for number in range(PEERS):
-        await sim.start(number, dialable=number != UNDIALABLE, jurisdiction="JP" if number % 2 else "DE")
+        await start_peer(sim, number)
     await sim.until_round(WARM_ROUNDS)
-    return sim, max(sim.committed(number) for number in sim.peers) + 1
+    return sim
 
 
-async def _unwatched_s(levels: int) -> float:
-    """The seconds of the same round without a `Strike`."""
-    sim, opened = await _warm(levels)
-    await sim.until_round(opened)
-    await sim.finish()
-    return max(_seconds_of(sim, number, opened) for number in sim.peers)
-
-
-async def _strike(fault: str, levels: int, role: str) -> float:
-    """Returns the seconds of the struck round."""
-    sim, opened = await _warm(levels)
-    deeds: list[asyncio.Task[None]] = []
-    strike = Strike(sim, opened, role, fault, lambda victim: deeds.extend(_do(sim, fault, victim)))
-    sim.network.on_frame = strike.on_frame
-    async with asyncio.timeout(60):
-        while strike.at_s is None:  # noqa: ASYNC110 - virtual time
-            await asyncio.sleep(0.01)
-    assert strike.victim is not None
-    gone = {strike.dead_before} if fault == "none" else {strike.dead_before, strike.victim}
-    survivors = [number for number in sim.peers if number not in gone]
-    undisturbed_s = _undisturbed_s(sim)
-    deadline_s = _deadline_s(sim, survivors, levels)
-    await sim.until_round(opened, *survivors, within_s=60)
-    took_s = max(_seconds_of(sim, number, opened) for number in survivors)
-    deaths = _deaths(fault) + (strike.dead_before is not None)
-    if fault.startswith(("slow", "freeze")):
-        allowed_s = (2 + deaths) * undisturbed_s + deaths * deadline_s + _allowed_for_silence_s(sim, survivors)
-    elif deaths:
-        allowed_s = (1 + deaths) * undisturbed_s + deaths * deadline_s
-    else:  # half of all rounds without a fault are slower than their median
-        allowed_s = max(_seconds_of(sim, number, earlier) for number in sim.peers for earlier in range(1, opened))
-    if deaths == _deaths(fault) == 1:
-        assert all(_seconds_of(sim, number, opened) for number in survivors), "nobody was told of the round by others"
-        allowed_s = 2 * undisturbed_s + max(context(sim, number).limit_s(Phase.REDUCE, 1) for number in survivors)
-    assert took_s <= allowed_s, f"took {took_s:.3f} s, {allowed_s:.3f} s are allowed; undisturbed {undisturbed_s:.3f} s"
-    sim.check()
-    refused = {event.reason for peer in sim.peers.values() for event in peer.events_of(events.FrameRefused)}
-    assert all("no hello and request within" in reason for reason in refused), refused  # of a frozen peer's streams
-    for number in {strike.victim, strike.dead_before} - {None}:
-        assert number is not None
-        await _come_back(sim, number)
-    await asyncio.gather(*deeds)
-    await sim.finish()
-    sim.check()
-    return took_s
-
-
-def _deaths(fault: str) -> int:
-    return int(fault == "cancel" or fault.startswith("fail"))
-
-
-def _do(sim: Simulation, fault: str, victim: int) -> list[asyncio.Task[None]]:
-    """Lets a fault happen; a task if it takes time."""
-    peer = sim.peers[victim]
-    if fault.startswith("fail"):
-        sim.kill(victim)
-    elif fault.startswith("slow"):
-        sim.network.slow(peer.id, SLOWER)
-    elif fault.startswith("freeze"):
-        sim.network.freeze(peer.id)
-    elif fault == "cancel":
-        return [asyncio.create_task(_leave(sim, peer))]
-    return []
-
-
-async def _leave(sim: Simulation, peer: SimPeer) -> None:
-    """Ctrl+C: says goodbye, then stops."""
-    assert peer.engine is not None
-    await peer.engine.leave()
-    sim.kill(peer.number)
-
-
-def _seconds_of(sim: Simulation, number: int, round_number: int) -> float:
-    """Seconds from a peer's update to its new base; 0 for a peer that heard of the round from others."""
-    return max(
-        (e.seconds for e in sim.peers[number].events_of(events.RoundCommitted) if e.round == round_number), default=0.0
-    )
-
-
-def _undisturbed_s(sim: Simulation) -> float:
-    """Median seconds of the rounds before the fault, without the first."""
-    return median(max(_seconds_of(sim, number, n) for number in sim.peers) for n in range(2, WARM_ROUNDS + 1))
-
-
-def _deadline_s(sim: Simulation, survivors: list[int], levels: int) -> float:
-    """The longest of the deadlines in force: that of a lane, or that of a second attempt's joins or votes."""
-    contexts = [context(sim, number) for number in survivors]
-    lane_s = max(ctx.limit_s(Phase.REDUCE, 1) for ctx in contexts) * (1 + 0.5 * levels)
-    return max([lane_s, *(ctx.limit_s(phase, 2) for ctx in contexts for phase in (Phase.JOIN, Phase.VOTE))])
-
-
-def _allowed_for_silence_s(sim: Simulation, survivors: list[int]) -> float:
-    """Seconds that a live but silent peer may cost: the others may not take it for dead before its deadlines have
-    passed.
-
-    A second attempt's join, two reductions' deadlines (the silent peer's lanes, then its chunks anew), its vote, the
-    leader's heartbeats that must be missed (4 s), two rounds of short questions (3 s each) to find the live peers, and
-    the pauses after two failed attempts (2 s each at the longest: swarm.round.round).
-    """
-    contexts = [context(sim, number) for number in survivors]
-    phases = (Phase.JOIN, Phase.REDUCE, Phase.VOTE)
-    join_s, reduce_s, vote_s = (max(ctx.limit_s(phase, 2) for ctx in contexts) for phase in phases)
-    return join_s + 4 * reduce_s + vote_s + 4.0 + 2 * 3.0 + 2 * 2.0
-
-
-async def _come_back(sim: Simulation, victim: int) -> None:
-    peer = sim.peers[victim]
-    if not sim.is_alive(victim):
-        await sim.start(victim, dialable=victim != UNDIALABLE, jurisdiction="JP" if victim % 2 else "DE")
+async def restore_and_wait_for_roster(sim: Simulation, number: int) -> None:
+    """Undo any fault of a peer, and wait until it has committed a round with itself in the roster."""
+    peer = sim.peers[number]
+    if not sim.is_alive(number):
+        await start_peer(sim, number)
     sim.network.slow(peer.id, 1.0)
     sim.network.thaw(peer.id)
-    since = max(map(sim.committed, sim.peers))
-    async with asyncio.timeout(COME_BACK_S):
-        while not _is_in_a_roster(peer, since):  # noqa: ASYNC110 - virtual time
-            await asyncio.sleep(0.1)
+    restored_after = latest_round(sim)
+
+    def is_back() -> bool:
+        commits = peer.events_of(events.RoundCommitted)
+        return any(commit.round > restored_after and peer.id in commit.peers for commit in commits)
+
+    await wait_until(is_back, within_s=COME_BACK_S)
 
 
-def _is_in_a_roster(peer: SimPeer, since: int) -> bool:
-    mine = [event for event in peer.events_of(events.RoundCommitted) if event.round > since]
-    return any(peer.id in event.peers for event in mine)
+def round_time_s(sim: Simulation, number: int, round_number: int) -> float:
+    """Return the time from a peer's update to its new base, or 0 if it learnt of the round from others."""
+    commits = sim.peers[number].events_of(events.RoundCommitted)
+    return max((commit.seconds for commit in commits if commit.round == round_number), default=0.0)
+
+
+def slowest_round_time_s(sim: Simulation, round_number: int) -> float:
+    return max(round_time_s(sim, number, round_number) for number in sim.peers)
+
+
+def phase_deadline_s(sim: Simulation, peers: list[int], phase: Phase, attempt: int) -> float:
+    return max(round_context(sim, number).limit_s(phase, attempt) for number in peers)
+
+
+def longest_deadline_s(sim: Simulation, survivors: list[int], levels: int) -> float:
+    """Return the longest deadline in force: for an owner's results, or for a second attempt's joins or votes."""
+    results_s = phase_deadline_s(sim, survivors, Phase.REDUCE, attempt=1) * (1 + 0.5 * levels)
+    join_s = phase_deadline_s(sim, survivors, Phase.JOIN, attempt=2)
+    vote_s = phase_deadline_s(sim, survivors, Phase.VOTE, attempt=2)
+    return max(results_s, join_s, vote_s)
+
+
+def max_cost_of_silence_s(sim: Simulation, survivors: list[int]) -> float:
+    """Return what a live but silent peer may cost, since nobody may give it up before its deadlines have passed."""
+    join_s = phase_deadline_s(sim, survivors, Phase.JOIN, attempt=2)
+    # There are two all-reduces, and each may wait for the silent peer's parts and then for its chunks.
+    reduce_s = 4 * phase_deadline_s(sim, survivors, Phase.REDUCE, attempt=2)
+    vote_s = phase_deadline_s(sim, survivors, Phase.VOTE, attempt=2)
+    missed_heartbeats_s = 4.0
+    polls_for_live_peers_s = 2 * 3.0
+    pauses_after_failed_attempts_s = 2 * 2.0
+    return join_s + reduce_s + vote_s + missed_heartbeats_s + polls_for_live_peers_s + pauses_after_failed_attempts_s

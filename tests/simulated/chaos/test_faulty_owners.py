@@ -1,16 +1,20 @@
-"""Tests that a wrong mean is refused, that its owner is reported and replaced, and that the round continues."""
+"""Tests that a mean of an impossible length is refused, that its owner is replaced, and that the round continues.
+
+A chunk's *owner* computes its mean, and signs a statement of the mean's length (its root mean square). If that signed
+length is outside the limits, it is proof, and a record *bars* the peer from owning chunks for some rounds.
+
+In a timed run, peer 0 is a server that does not train, and the fault begins after round 3 unless a test says otherwise.
+"""
 
 import asyncio
 import math
-from collections.abc import Iterator
-from contextlib import ExitStack
+from collections.abc import Generator
+from contextlib import contextmanager
 from unittest.mock import patch
 
 import msgspec
 import pytest
 
-from benchmarks.memory_network import run_virtual
-from benchmarks.shared_work import memoised
 from swarm import events
 from swarm.chain.committee import barred_owners
 from swarm.chain.owner_statements import BARRED_ROUNDS
@@ -18,201 +22,224 @@ from swarm.net import wire
 from swarm.reduce.guarded_sum import GuardedSum, Merged
 from swarm.reduce.inspector import Inspector, Mean
 from swarm.round.checks import MeanChecks
-from tests.faulty_owner import OwnerFault, faulty_owners
+from tests.faulty_owner import OwnerFault
 from tests.long import LAB
 from tests.simulated.chaos.owner_reports import count_owned_chunks, has_warned, refused_owners, result_lengths
-from tests.simulated.chaos.victims import victim
 from tests.simulated.swarm_helpers import (
     ROUND_S,
+    choose_peer,
     counted_peers,
     finish_and_check,
+    id_of,
+    in_virtual_time,
     round_context,
     run_more_rounds,
     start_timed_run,
+    swarm_events,
     voting_peers,
     wait_until,
 )
-from tests.simulation import Simulation, make_charter, peer_identity, with_timed_rounds
+from tests.simulation import Simulation, make_charter, with_timed_rounds
+
+SERVER_ID = id_of(0)
+# The mean of the fake trainers' updates has a length between these two.
+MIN_HONEST_LENGTH = 0.005
+MAX_HONEST_LENGTH = 0.2
 
 
-@pytest.fixture
-def fault() -> Iterator[OwnerFault]:
-    with memoised(), faulty_owners() as made:
-        yield made
+def check_committed_means_are_honest(sim: Simulation, *, on_peer: int, from_round: int) -> None:
+    lengths = []
+    for round_number in range(from_round, sim.committed(on_peer) + 1):
+        lengths += result_lengths(sim, on_peer, round_number)
+    assert lengths
+    for length in lengths:
+        assert MIN_HONEST_LENGTH < length < MAX_HONEST_LENGTH
 
 
-def is_sound(sim: Simulation, number: int, first: int) -> bool:
-    """Whether the committed results from a round on are as long as the simulated trainers' updates."""
-    found = [rms for each in range(first, sim.committed(number) + 1) for rms in result_lengths(sim, number, each)]
-    return bool(found) and all(0.005 < rms < 0.2 for rms in found)
+def barred_after(sim: Simulation, round_number: int, *, on_peer: int = 0) -> dict[str, int]:
+    """Return the owners that a round's record bars, each with the number of rounds that remain."""
+    return dict(barred_owners(sim.decided(on_peer, round_number).value.service))
 
 
-def hiding() -> ExitStack:
-    """Owners state that their means are within the limits, and find no fault with them."""
+@contextmanager
+def owners_hide_their_lengths() -> Generator[None]:
+    """Make owners sign that each mean is within the limits, whatever its real length."""
 
-    def signed(self: Inspector, mean: Mean) -> Mean:
-        made = self._statement(mean)
-        return msgspec.structs.replace(
-            mean, made=wire.seal(self.identity, msgspec.structs.replace(made, rms=made.max_rms))
-        )
+    def sign_false_length(inspector: Inspector, mean: Mean) -> Mean:
+        statement = inspector._statement(mean)
+        false_statement = msgspec.structs.replace(statement, rms=statement.max_rms)
+        return msgspec.structs.replace(mean, made=wire.seal(inspector.identity, false_statement))
 
-    stack = ExitStack()
-    stack.enter_context(patch.object(Inspector, "sign", signed))
-    return stack
+    with patch.object(Inspector, "sign", sign_false_length):
+        yield
 
 
 @pytest.mark.parametrize(
-    ("leads", "factor"),
-    [(False, 1000.0), (True, 50.0), (False, 0.0), (False, math.nan), pytest.param(True, math.inf, marks=LAB)],
+    ("role", "factor"),
+    [
+        ("follower", 1000.0),
+        ("leader", 50.0),
+        ("follower", 0.0),
+        ("follower", math.nan),
+        pytest.param("leader", math.inf, marks=LAB),
+    ],
 )
-def test_a_wrong_result_is_refused_and_its_owner_barred(leads: bool, factor: float, fault: OwnerFault) -> None:
-    async def main() -> None:
-        sim = await start_timed_run(3)
-        number = victim(sim, leads=leads)
-        peer = sim.peers[number].id
-        fault.factors[peer] = factor
-        await sim.until_round(5, within_s=2 * ROUND_S + 3)
-        assert fault.struck
-        assert is_sound(sim, 0, 4)
-        assert counted_peers(sim, 0, 4) == {1, 2, 3}
-        assert sim.decided(0, 4).roster.ballot.attempt == (2 if leads else 1)
-        assert barred_owners(sim.decided(0, 5).value.service) == {peer: BARRED_ROUNDS - 1}
-        assert count_owned_chunks(sim, number) == 0
-        for each, other in sim.peers.items():
-            assert refused_owners(sim, each) == {peer} == {event.peer for event in other.events_of(events.OwnerBarred)}
-        await finish_and_check(sim)
+@in_virtual_time
+async def test_a_wrong_result_is_refused_and_its_owner_barred(
+    role: str, factor: float, owner_fault: OwnerFault
+) -> None:
+    sim = await start_timed_run(trainers=3)
+    faulty = choose_peer(sim, leads=role == "leader")
+    faulty_id = id_of(faulty)
 
-    run_virtual(main())
+    owner_fault.factors[faulty_id] = factor
+    await sim.until_round(5, within_s=2 * ROUND_S + 3)
 
+    # Round 4 loses no update, and needs a second attempt only if its leader is the faulty peer.
+    assert owner_fault.struck
+    check_committed_means_are_honest(sim, on_peer=0, from_round=4)
+    assert counted_peers(sim, 0, round_number=4) == {1, 2, 3}
+    assert sim.decided(0, 4).roster.ballot.attempt == (2 if role == "leader" else 1)
 
-def test_a_fault_before_the_scaling_is_found_too(fault: OwnerFault) -> None:
-    merge = GuardedSum.merge
-
-    async def main() -> None:
-        charter = with_timed_rounds(make_charter(1, ceiling_s=10.0), ROUND_S, is_guarded=True)
-        sim = await start_timed_run(3, charter=charter)
-
-        def wrong(self: GuardedSum, *, has_statistics: bool) -> Merged:
-            merged = merge(self, has_statistics=has_statistics)
-            merged.values_n[:] *= 1000 if self._judge is round_context(sim, 3).aggregator.judge else 1
-            return merged
-
-        with patch.object(GuardedSum, "merge", wrong):
-            await run_more_rounds(sim, 1)
-        assert refused_owners(sim, 0) == {sim.peers[3].id}
-        assert is_sound(sim, 0, 4)
-        await finish_and_check(sim)
-
-    run_virtual(main())
+    # In round 5, the peer is barred and everybody knows it.
+    assert barred_after(sim, 5) == {faulty_id: BARRED_ROUNDS - 1}
+    assert count_owned_chunks(sim, faulty) == 0
+    for number, peer in sim.peers.items():
+        assert refused_owners(sim, number) == {faulty_id}
+        assert {event.peer for event in peer.events_of(events.OwnerBarred)} == {faulty_id}
+    await finish_and_check(sim)
 
 
-def test_unproven_volunteers_replace_the_only_proven_owner_in_the_first_round(fault: OwnerFault) -> None:
-    async def main() -> None:
-        server = peer_identity(0).peer_id
-        fault.factors[server] = 1000.0
-        sim = await start_timed_run(2)
-        assert is_sound(sim, 1, 1)
-        assert refused_owners(sim, 1) == {server}
-        assert server in barred_owners(sim.decided(1, 1).value.service)
-        await sim.start(3)  # without any history of its own
-        await wait_until(lambda: 3 in counted_peers(sim, 0))
-        assert refused_owners(sim, 3) == set()
-        assert [event.peer for event in sim.peers[3].events_of(events.OwnerBarred)] == [server]
-        await finish_and_check(sim)
+@in_virtual_time
+async def test_a_fault_before_the_scaling_is_found_too() -> None:
+    """An owner scales a mean down if it is too long. That must not hide a fault in computing the mean."""
+    charter = with_timed_rounds(make_charter(1, ceiling_s=10.0), ROUND_S, is_guarded=True)
+    sim = await start_timed_run(trainers=3, charter=charter)
+    faulty = 3
+    real_merge = GuardedSum.merge
 
-    run_virtual(main())
+    def merge(guarded_sum: GuardedSum, *, has_statistics: bool) -> Merged:
+        merged = real_merge(guarded_sum, has_statistics=has_statistics)
+        if guarded_sum._judge is round_context(sim, faulty).aggregator.judge:
+            merged.values_n[:] *= 1000
+        return merged
 
-
-def test_faulty_sole_dialable_owner_commits_nothing_and_all_peers_warn(fault: OwnerFault) -> None:
-    async def main() -> None:
-        sim = await start_timed_run(2, behind_nat={1, 2})
-        server = sim.peers[0].id
-        fault.factors[server] = 1000.0
-        await asyncio.sleep(2 * ROUND_S)
-        assert sim.committed(0) == 3
-        assert all(
-            refused_owners(sim, each) == {server} and has_warned(sim, each, "no other peer can average")
-            for each in range(3)
-        )
-        fault.factors.clear()
+    with patch.object(GuardedSum, "merge", merge):
         await run_more_rounds(sim, 1)
-        assert is_sound(sim, 1, 4)
-        await finish_and_check(sim)
 
-    run_virtual(main())
-
-
-def test_an_owner_that_hides_its_length_is_refused_but_no_record_bars_it(fault: OwnerFault) -> None:
-    async def main() -> None:
-        sim = await start_timed_run(3)
-        (number,) = sim.peers.keys() - voting_peers(sim, 0)
-        fault.factors[sim.peers[number].id] = 1000.0
-        with hiding():
-            await run_more_rounds(sim, 2)
-        assert is_sound(sim, 0, 4)
-        assert refused_owners(sim, 0) == {sim.peers[number].id}
-        assert count_owned_chunks(sim, number) == 0
-        assert not barred_owners(sim.decided(0, 5).value.service)
-        await finish_and_check(sim)
-
-    run_virtual(main())
+    assert refused_owners(sim, 0) == {id_of(faulty)}
+    check_committed_means_are_honest(sim, on_peer=0, from_round=4)
+    await finish_and_check(sim)
 
 
-def test_voters_refuse_a_leader_that_proposes_its_own_wrong_result(fault: OwnerFault) -> None:
-    summary = MeanChecks.summary
+@in_virtual_time
+async def test_unproven_volunteers_replace_the_only_proven_owner_in_the_first_round(owner_fault: OwnerFault) -> None:
+    """Volunteers normally own chunks only after some rounds, so at first the server is the only owner."""
+    owner_fault.factors[SERVER_ID] = 1000.0
 
-    async def main() -> None:
-        sim = await start_timed_run(3)
-        number = victim(sim, leads=True)
-        fault.factors[sim.peers[number].id] = 50.0
+    sim = await start_timed_run(trainers=2)
 
-        async def unchecked(means, value, roster, results):
-            return (
-                value.lengths
-                if means is round_context(sim, number).means
-                else await summary(means, value, roster, results)
-            )
+    check_committed_means_are_honest(sim, on_peer=1, from_round=1)
+    assert refused_owners(sim, 1) == {SERVER_ID}
+    assert SERVER_ID in barred_after(sim, 1, on_peer=1)
 
-        with hiding(), patch.object(MeanChecks, "summary", unchecked):
-            await run_more_rounds(sim, 1)
-        other = (number + 1) % 4
-        assert is_sound(sim, other, 4)
-        assert refused_owners(sim, other) == {sim.peers[number].id}
-        assert any("proposed" in event.reason for event in sim.peers[other].events_of(events.OwnerRefused))
-        await finish_and_check(sim)
-
-    run_virtual(main())
+    # A newcomer learns of the bar from the records, without seeing a wrong mean itself.
+    newcomer = await sim.start(3)
+    await wait_until(lambda: newcomer.number in counted_peers(sim, 0))
+    assert refused_owners(sim, newcomer.number) == set()
+    assert [event.peer for event in newcomer.events_of(events.OwnerBarred)] == [SERVER_ID]
+    await finish_and_check(sim)
 
 
-@pytest.mark.parametrize("layout", ["regions", "cohorts"])
-@pytest.mark.parametrize("spoils", ["sums", "results"])
-def test_a_wrong_mean_blames_no_owner_above_or_below(layout: str, spoils: str, fault: OwnerFault) -> None:
-    async def main() -> None:
-        sim = Simulation(
-            with_timed_rounds(make_charter(4, ceiling_s=10.0, chunk_elements=256), ROUND_S, kind="majority")
-        )
-        for number in range(4):
-            await sim.start(number, jurisdiction="JP" if layout == "regions" and number % 2 else "DE")
-        await sim.until_round(2)
-        number = victim(sim, leads=False)
-        fault.factors[sim.peers[number].id], fault.spoils = 50.0, {spoils}
-        await wait_until(lambda: fault.struck)
-        (first,) = {event.round for event in sim.peers[number].events_of(events.OwnerRefused)}
-        await sim.until_round(first + 1, within_s=2 * ROUND_S + 3)
-        leader = round_context(sim, 0).voter_set.ballot(sim.run_info.id, first, 1).leader
-        assert sim.decided(0, first).roster.ballot.attempt == 1 or leader == sim.peers[number].id
-        assert all(refused_owners(sim, each) == {sim.peers[number].id} for each in range(4))
-        lost = {
-            event.peer
-            for peer in sim.peers.values()
-            for event in peer.events_of(events.PeerLost)
-            if event.role == "owner"
-        }
-        assert lost <= {sim.peers[number].id}
-        assert barred_owners(sim.decided(0, first + 1).value.service).keys() == refused_owners(sim, 0)
-        assert max(result_lengths(sim, 0, first)) < 0.2
-        assert is_sound(sim, 0, first + 1)
-        await finish_and_check(sim)
+@in_virtual_time
+async def test_faulty_sole_dialable_owner_commits_nothing_and_all_peers_warn(owner_fault: OwnerFault) -> None:
+    sim = await start_timed_run(trainers=2, behind_nat={1, 2})
 
-    with patch("swarm.reduce.group_tree.MAX_GROUP_PEERS", 2 if layout == "cohorts" else 64):
-        run_virtual(main())
+    owner_fault.factors[SERVER_ID] = 1000.0
+    await asyncio.sleep(2 * ROUND_S)
+
+    assert sim.committed(0) == 3
+    for number in sim.peers:
+        assert refused_owners(sim, number) == {SERVER_ID}
+        assert has_warned(sim, number, "no other peer can average")
+
+    # The run continues once the fault is gone.
+    owner_fault.factors.clear()
+    await run_more_rounds(sim, 1)
+    check_committed_means_are_honest(sim, on_peer=1, from_round=4)
+    await finish_and_check(sim)
+
+
+@in_virtual_time
+async def test_an_owner_that_hides_its_length_is_refused_but_no_record_bars_it(owner_fault: OwnerFault) -> None:
+    sim = await start_timed_run(trainers=3)
+    (non_voter,) = sim.peers.keys() - voting_peers(sim, 0)
+
+    owner_fault.factors[id_of(non_voter)] = 1000.0
+    with owners_hide_their_lengths():
+        await run_more_rounds(sim, 2)
+
+    check_committed_means_are_honest(sim, on_peer=0, from_round=4)
+    assert refused_owners(sim, 0) == {id_of(non_voter)}
+    assert count_owned_chunks(sim, non_voter) == 0
+    assert not barred_after(sim, 5)
+    await finish_and_check(sim)
+
+
+@in_virtual_time
+async def test_voters_refuse_a_leader_that_proposes_its_own_wrong_result(owner_fault: OwnerFault) -> None:
+    sim = await start_timed_run(trainers=3)
+    leader = choose_peer(sim, leads=True)
+    follower = (leader + 1) % len(sim.peers)
+    real_summary = MeanChecks.summary
+
+    async def skip_leaders_own_check(checks, value, roster, results):
+        if checks is round_context(sim, leader).means:
+            return value.lengths
+        return await real_summary(checks, value, roster, results)
+
+    owner_fault.factors[id_of(leader)] = 50.0
+    with owners_hide_their_lengths(), patch.object(MeanChecks, "summary", skip_leaders_own_check):
+        await run_more_rounds(sim, 1)
+
+    check_committed_means_are_honest(sim, on_peer=follower, from_round=4)
+    assert refused_owners(sim, follower) == {id_of(leader)}
+    assert any("proposed" in event.reason for event in sim.peers[follower].events_of(events.OwnerRefused))
+    await finish_and_check(sim)
+
+
+@pytest.mark.parametrize("groups", ["regions", "cohorts"])
+@pytest.mark.parametrize("wrong_means", ["sums", "results"])
+@in_virtual_time
+async def test_a_wrong_mean_blames_no_owner_above_or_below(
+    groups: str, wrong_means: str, owner_fault: OwnerFault, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Four peers form two groups: two regions, or two cohorts of one region. The groups' sums make the results."""
+    monkeypatch.setattr("swarm.reduce.group_tree.MAX_GROUP_PEERS", 2 if groups == "cohorts" else 64)
+    sim = Simulation(with_timed_rounds(make_charter(4, ceiling_s=10.0, chunk_elements=256), ROUND_S, kind="majority"))
+    for number in range(4):
+        await sim.start(number, jurisdiction="JP" if groups == "regions" and number % 2 else "DE")
+    await sim.until_round(2)
+    faulty = choose_peer(sim, leads=False)
+    faulty_id = id_of(faulty)
+
+    owner_fault.factors[faulty_id] = 50.0
+    owner_fault.spoils = {wrong_means}
+    await wait_until(lambda: owner_fault.struck)
+    (faulty_round,) = {event.round for event in sim.peers[faulty].events_of(events.OwnerRefused)}
+    await sim.until_round(faulty_round + 1, within_s=2 * ROUND_S + 3)
+
+    # Only the faulty peer is blamed.
+    for number in sim.peers:
+        assert refused_owners(sim, number) == {faulty_id}
+    lost_owners = {event.peer for event in swarm_events(sim, events.PeerLost) if event.role == "owner"}
+    assert lost_owners <= {faulty_id}
+    assert barred_after(sim, faulty_round + 1).keys() == {faulty_id}
+
+    # The round succeeds at its first attempt, unless the faulty peer leads that one.
+    first_ballot = round_context(sim, 0).voter_set.ballot(sim.run_info.id, faulty_round, 1)
+    if first_ballot.leader != faulty_id:
+        assert sim.decided(0, faulty_round).roster.ballot.attempt == 1
+    assert max(result_lengths(sim, 0, faulty_round)) < MAX_HONEST_LENGTH
+    check_committed_means_are_honest(sim, on_peer=0, from_round=faulty_round + 1)
+    await finish_and_check(sim)

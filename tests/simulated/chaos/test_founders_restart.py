@@ -1,11 +1,15 @@
-"""Tests of the founders' restart: after a majority is lost, enough founders name a new voter set to resume with."""
+"""Tests of the founders' restart, with which a run continues after it has lost the majority of its voters.
+
+A *restart* is a document, signed by enough founders, that names a committed round and a new voter set. It begins a new
+*term*, and peers prefer a higher term to any lower one. Naming an earlier round than the last rolls the run back.
+"""
 
 import asyncio
+from collections.abc import Sequence
 
 import msgspec
 import pytest
 
-from benchmarks.memory_network import run_virtual
 from swarm import events
 from swarm.chain.position import last_position
 from swarm.chain.records import Record
@@ -18,269 +22,275 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from tests.long import LONG
 from tests.simulated.chaos.invariants import check_records
-from tests.simulation import MEMBER_KEYS, SimPeer, Simulation, make_charter, peer_identity
+from tests.simulated.swarm_helpers import (
+    finish_and_check,
+    has_noted,
+    id_of,
+    in_virtual_time,
+    latest_round,
+    number_of,
+    partition,
+    round_context,
+    start_peers,
+    start_swarm,
+    wait_until,
+)
+from tests.simulation import MEMBER_KEYS, Simulation, make_charter
 
 FOUNDERS = MEMBER_KEYS[:3]
-IDS = tuple(peer_identity(number).peer_id for number in range(8))
+PEERS = (0, 1, 2, 3, 4)
+SURVIVORS = (0, 1)
+WITNESS = 7
+"""The number of a voter without a model."""
 
 
-def charter(genesis: int = 5, *, witnesses: tuple[PeerId, ...] = ()) -> Charter:
-    made = make_charter(genesis, witnesses=witnesses, ceiling_s=6.0)
-    return msgspec.structs.replace(made, founders=Founders(keys=tuple(key.peer_id for key in FOUNDERS), threshold=2))
+def founders_charter(genesis_peers: int = len(PEERS), *, witnesses: tuple[PeerId, ...] = ()) -> Charter:
+    """Return a charter under which two of three founders can sign a restart."""
+    charter = make_charter(genesis_peers, witnesses=witnesses, ceiling_s=6.0)
+    founders = Founders(keys=tuple(key.peer_id for key in FOUNDERS), threshold=2)
+    return msgspec.structs.replace(charter, founders=founders)
 
 
-def document(
-    rules: Charter,
+def make_restart(
+    sim: Simulation,
     round_number: int,
-    record: bytes,
-    peers: tuple[int, ...],
     *,
+    voters: Sequence[int],
     term: int = 1,
     signers: int = 2,
     witnesses: tuple[PeerId, ...] = (),
+    record_digest: bytes | None = None,
 ) -> bytes:
-    signed = SignedRestart(
-        restart=Restart(
-            run_id=run_id(rules),
-            term=term,
-            round=round_number,
-            record=record.hex(),
-            peers=tuple(IDS[number] for number in peers),
-            witnesses=witnesses,
-        )
+    """Return the file of a restart from a round, by default from the first voter's record of it."""
+    if record_digest is None:
+        record_digest = sim.decided(voters[0], round_number).digest
+    restart = Restart(
+        run_id=run_id(sim.charter),
+        term=term,
+        round=round_number,
+        record=record_digest.hex(),
+        peers=tuple(id_of(number) for number in voters),
+        witnesses=witnesses,
     )
+    signed = SignedRestart(restart=restart)
     for key in FOUNDERS[:signers]:
-        signed = restarts.sign_restart(signed, rules, key)
+        signed = restarts.sign_restart(signed, sim.charter, key)
     return restarts.encode(signed)
 
 
-def head_of(sim: Simulation, number: int) -> tuple[int, bytes]:
-    peer = sim.peers[number]
-    assert peer.engine is not None
-    assert peer.engine.ctx is not None
-    return peer.engine.ctx.head.round, peer.engine.ctx.head.record_digest
+def deliver(sim: Simulation, restart: bytes, *, to: int = 0) -> None:
+    engine = sim.peers[to].engine
+    assert engine is not None
+    engine.restart((restart,))
 
 
-def give(peer: SimPeer, *documents: bytes) -> None:
-    assert peer.engine is not None
-    peer.engine.restart(documents)
-
-
-async def thinned(sim: Simulation, dead: tuple[int, ...]) -> None:
-    """Commit two rounds, kill the peers in `dead` for good, and let the rest wait for a while."""
-    for number in range(len(sim.charter.genesis.peers)):
-        await sim.start(number)
-    await sim.until_round(2)
-    for number in dead:
+async def start_and_lose_majority() -> Simulation:
+    """Commit two rounds, kill all but the `SURVIVORS`, and let those wait for a while."""
+    sim = await start_swarm(founders_charter(), until_round=2)
+    for number in (2, 3, 4):
         sim.kill(number)
     await asyncio.sleep(30)
+    return sim
 
 
-def test_run_that_lost_its_majority_resumes_only_after_a_founders_restart() -> None:
-    async def main() -> None:
-        sim = Simulation(charter())
-        await thinned(sim, (2, 3, 4))
-        last_committed, record = head_of(sim, 0)
-        await asyncio.sleep(60)
-        assert head_of(sim, 0) == (last_committed, record), "a minority has committed"
-        give(sim.peers[0], document(sim.charter, last_committed, record, (0, 1)))
-        await sim.until_round(last_committed + 3, 0, 1)
-        assert [event.term for event in sim.peers[1].events_of(events.Restarted)] == [1], "handed over by the protocol"
-        await sim.start(5)
-        await sim.until_round(last_committed + 6)
-        await sim.start(2)  # the dead come back, and their term is over
-        await sim.until_round(last_committed + 9)
-        assert sim.peers[2].engine is not None
-        await sim.finish()
-        sim.check()
-        position = last_position(sim.run_info, sim.peers[5].store.load_record)
-        assert (position.round, position.voter_set.term) == (sim.committed(5), 1), "a newcomer verifies it all"
-
-    run_virtual(main())
-
-
-def test_restart_abandons_a_value_that_dead_voters_may_have_decided() -> None:
-    """A quorum has voted, and no peer has the certificate. All voters but one die, and the next term begins anew."""
-
-    async def main() -> None:
-        sim = Simulation(charter())
-        for number in range(5):
-            await sim.start(number)
-        voted: dict[int, bytes] = {}
-        left: list[int] = []
-
-        def dies_when_a_quorum_has_voted(number: int) -> None:
-            states = sim.peers[number].disk.promises
-            vote = states[-1].accepted if states and states[-1].round == 4 else None
-            if vote is None or number in voted or left:
-                return
-            voted[number] = vote.value
-            leader = IDS.index(vote.ballot.leader)
-            if len(voted) == 3 and number != leader:
-                left.extend([number, min(set(range(5)) - voted.keys())])
-                for dead in set(range(5)) - set(left):
-                    sim.kill(dead)
-
-        sim.on_write = dies_when_a_quorum_has_voted
-        while not left:  # noqa: ASYNC110 - virtual time
-            await asyncio.sleep(0.01)
-        await asyncio.sleep(20)
-        last_committed, record = head_of(sim, left[0])
-        assert last_committed == 3
-        give(sim.peers[left[1]], document(sim.charter, last_committed, record, (left[0], left[1])))
-        await sim.until_round(6, *left)
-        (value,) = {value_on_disk(sim, number, 4) for number in left}
-        assert value != voted[left[0]]
-        for number in set(range(5)) - set(left):
-            await sim.start(number)
-        await sim.until_round(sim.committed(left[0]) + 3)
-        assert {value_on_disk(sim, number, 4) for number in range(5)} == {value}
-        await sim.finish()
-        check_records(sim)
-
-    run_virtual(main())
-
-
-def value_on_disk(sim: Simulation, number: int, round_number: int) -> bytes:
+def stored_value(sim: Simulation, number: int, round_number: int) -> bytes:
+    """Return the encoded outcome of a round, from a peer's disk."""
     return wire.decode(sim.decided(number, round_number).record, Record).value
 
 
+@in_virtual_time
+async def test_run_that_lost_its_majority_resumes_only_after_a_founders_restart() -> None:
+    sim = await start_and_lose_majority()
+    stalled_at = sim.committed(0)
+    last_record = round_context(sim, 0).head.record_digest
+    await asyncio.sleep(60)
+    assert sim.committed(0) == stalled_at, "a minority has committed"
+    assert round_context(sim, 0).head.record_digest == last_record
+
+    # Peer 0 gets the restart, and passes it on.
+    deliver(sim, make_restart(sim, stalled_at, voters=SURVIVORS))
+    await sim.until_round(stalled_at + 3, *SURVIVORS)
+    assert [event.term for event in sim.peers[1].events_of(events.Restarted)] == [1]
+
+    # A newcomer joins the new term, and so does a returning voter of the old one.
+    newcomer = await sim.start(5)
+    await sim.until_round(stalled_at + 6)
+    returned = await sim.start(2)
+    await sim.until_round(stalled_at + 9)
+    assert returned.engine is not None
+    await finish_and_check(sim)
+
+    # The newcomer's chain verifies from the charter, across the restart.
+    position = last_position(sim.run_info, newcomer.store.load_record)
+    assert position.round == sim.committed(newcomer.number)
+    assert position.voter_set.term == 1
+
+
+@in_virtual_time
+async def test_restart_abandons_a_value_that_dead_voters_may_have_decided() -> None:
+    """Three of five voters have voted for round 4, but the leader and one other die before there is a record."""
+    sim = await start_swarm(founders_charter())
+    voted_values: dict[int, bytes] = {}
+    survivors: list[int] = []
+
+    def kill_most_peers_at_the_third_vote(number: int) -> None:
+        states = sim.peers[number].disk.promises
+        if survivors or number in voted_values or not states:
+            return
+        vote = states[-1].accepted
+        if states[-1].round != 4 or vote is None:
+            return
+        voted_values[number] = vote.value
+        if len(voted_values) == 3 and number != number_of(sim, vote.ballot.leader):
+            survivors.append(number)
+            survivors.append(min(set(PEERS) - voted_values.keys()))
+            for dead in set(PEERS) - set(survivors):
+                sim.kill(dead)
+
+    sim.on_write = kill_most_peers_at_the_third_vote
+    await wait_until(lambda: survivors, every_s=0.01)
+    has_voted, has_not_voted = survivors
+    await asyncio.sleep(20)
+    assert sim.committed(has_voted) == 3
+
+    # The new term decides round 4 afresh.
+    deliver(sim, make_restart(sim, 3, voters=survivors), to=has_not_voted)
+    await sim.until_round(6, *survivors)
+    new_value = stored_value(sim, has_voted, 4)
+    assert stored_value(sim, has_not_voted, 4) == new_value
+    assert new_value != voted_values[has_voted]
+
+    # The dead voters come back, and adopt the new value.
+    await start_peers(sim, set(PEERS) - set(survivors))
+    await sim.until_round(sim.committed(has_voted) + 3)
+    assert {stored_value(sim, number, 4) for number in PEERS} == {new_value}
+    await sim.finish()
+    check_records(sim)
+
+
 @LONG
-def test_the_higher_term_wins_over_a_majority_that_was_only_away() -> None:
-    """Founders restart the smaller side of a partition; when it heals, the larger side goes back and follows."""
+@in_virtual_time
+async def test_the_higher_term_wins_over_a_majority_that_was_only_away() -> None:
+    minority = (0, 1)
+    majority = (2, 3, 4)
+    sim = await start_swarm(founders_charter(), until_round=2)
+    partition(sim, minority, majority)
+    await asyncio.sleep(12)
 
-    async def main() -> None:
-        sim = Simulation(charter())
-        for number in range(5):
-            await sim.start(number)
-        await sim.until_round(2)
-        sim.network.partition([IDS[0], IDS[1]], [IDS[2], IDS[3], IDS[4]])
-        await asyncio.sleep(12)
-        last_committed, record = head_of(sim, 0)
-        give(sim.peers[0], document(sim.charter, last_committed, record, (0, 1)))
-        await sim.until_round(last_committed + 3, 0, 1)
-        assert sim.committed(2) > last_committed, "the larger side has gone on meanwhile"
-        sim.network.heal()
-        await asyncio.sleep(20)
-        await sim.until_round(max(sim.committed(number) for number in range(5)) + 2)
-        switched = [sim.peers[number].events_of(events.ChainSwitched) for number in (2, 3, 4)]
-        assert all(len(found) == 1 and found[0].fork_round == last_committed for found in switched)
-        digests = {sim.decided(number, last_committed + 1).digest for number in range(5)}
-        assert len(digests) == 1
-        await sim.finish()
+    fork_round = sim.committed(0)
+    deliver(sim, make_restart(sim, fork_round, voters=minority))
+    await sim.until_round(fork_round + 3, *minority)
+    assert sim.committed(2) > fork_round, "the majority has continued meanwhile"
+    sim.network.heal()
+    await asyncio.sleep(20)
+    await sim.until_round(latest_round(sim) + 2)
 
-    run_virtual(main())
+    for number in majority:
+        (switch,) = sim.peers[number].events_of(events.ChainSwitched)
+        assert switch.fork_round == fork_round
+    assert len({sim.decided(number, fork_round + 1).digest for number in PEERS}) == 1
+    await sim.finish()
 
 
-def test_rolled_back_round_is_not_committed_again_in_the_new_term() -> None:
-    """All peers have voted for the round, and none brings that vote into the new term."""
+@in_virtual_time
+async def test_rolled_back_round_is_not_committed_again_in_the_new_term() -> None:
+    """All peers have voted for the round, and none may bring that vote into the new term."""
+    sim = await start_swarm(founders_charter(), until_round=3)
+    abandoned_round = sim.committed(0)
+    abandoned_digest = sim.decided(0, abandoned_round).digest
 
-    async def main() -> None:
-        sim = Simulation(charter())
-        for number in range(5):
-            await sim.start(number)
-        await sim.until_round(3)
-        last_committed, _ = head_of(sim, 0)
-        taken = sim.decided(0, last_committed).digest
-        give(
-            sim.peers[0],
-            document(sim.charter, last_committed - 1, sim.decided(0, last_committed - 1).digest, (0, 1, 2, 3, 4)),
-        )
-        await asyncio.sleep(20)
-        await sim.until_round(max(sim.committed(number) for number in range(5)) + 1)
-        found = [sim.decided(number, last_committed) for number in range(5)]
-        positions = [last_position(sim.run_info, sim.peers[number].store.load_record) for number in range(5)]
-        assert {position.voter_set.term for position in positions} == {1}
-        assert len({decided.digest for decided in found}) == 1
-        assert taken != found[0].digest
-        await sim.finish()
+    deliver(sim, make_restart(sim, abandoned_round - 1, voters=PEERS))
+    await asyncio.sleep(20)
+    await sim.until_round(latest_round(sim) + 1)
 
-    run_virtual(main())
+    for peer in sim.peers.values():
+        assert last_position(sim.run_info, peer.store.load_record).voter_set.term == 1
+    (new_digest,) = {sim.decided(number, abandoned_round).digest for number in PEERS}
+    assert new_digest != abandoned_digest
+    await sim.finish()
 
 
-def test_witness_that_missed_a_rollback_votes_again() -> None:
-    async def main() -> None:
-        sim = Simulation(charter(2, witnesses=(IDS[7],)))
-        for number in range(2):
-            await sim.start(number)
-        await sim.start_witness(7)
-        await sim.until_round(3)
-        last_committed, _ = head_of(sim, 0)
-        sim.kill(7)
-        named = sim.decided(0, last_committed - 1).digest
-        give(sim.peers[0], document(sim.charter, last_committed - 1, named, (0, 1), witnesses=(IDS[7],)))
-        await asyncio.sleep(20)
-        await sim.until_round(last_committed + 2, 0, 1)
-        await sim.start_witness(7)
-        await asyncio.sleep(10)
-        sim.kill(1)
-        at = sim.committed(0)
-        await sim.until_round(at + 2, 0)  # one peer and the witness are two of three
-        await sim.finish()
+@in_virtual_time
+async def test_witness_that_missed_a_rollback_votes_again() -> None:
+    witnesses = (id_of(WITNESS),)
+    sim = await start_swarm(founders_charter(2, witnesses=witnesses))
+    await sim.start_witness(WITNESS)
+    await sim.until_round(3)
+    abandoned_round = sim.committed(0)
 
-    run_virtual(main())
+    sim.kill(WITNESS)
+    deliver(sim, make_restart(sim, abandoned_round - 1, voters=(0, 1), witnesses=witnesses))
+    await asyncio.sleep(20)
+    await sim.until_round(abandoned_round + 2, 0, 1)
+    await sim.start_witness(WITNESS)
+    await asyncio.sleep(10)
+
+    # Without peer 1, peer 0 needs the witness for two of three votes.
+    sim.kill(1)
+    await sim.until_round(sim.committed(0) + 2, 0)
+    await sim.finish()
 
 
-def test_second_restart_of_the_same_record_can_add_a_witness() -> None:
-    async def main() -> None:
-        sim = Simulation(charter())
-        await thinned(sim, (2, 3, 4))
-        last_committed, record = head_of(sim, 0)
-        first = document(sim.charter, last_committed, record, (0, 2))  # 2 is dead: no quorum of this either
-        give(sim.peers[0], first)
-        await asyncio.sleep(20)
-        assert sim.committed(0) == last_committed
-        give(sim.peers[0], document(sim.charter, last_committed, record, (0, 1), term=2, witnesses=(IDS[7],)))
-        await sim.start_witness(7)
-        await sim.until_round(last_committed + 1, 0, 1)
-        sim.kill(1)
-        await sim.until_round(last_committed + 3, 0)  # one peer and the witness are two of three
-        await sim.finish()
-        sim.check()
+@in_virtual_time
+async def test_second_restart_of_the_same_record_can_add_a_witness() -> None:
+    sim = await start_and_lose_majority()
+    stalled_at = sim.committed(0)
 
-    run_virtual(main())
+    # The first restart has no quorum either, because peer 2 is dead.
+    deliver(sim, make_restart(sim, stalled_at, voters=(0, 2)))
+    await asyncio.sleep(20)
+    assert sim.committed(0) == stalled_at
 
+    deliver(sim, make_restart(sim, stalled_at, voters=SURVIVORS, term=2, witnesses=(id_of(WITNESS),)))
+    await sim.start_witness(WITNESS)
+    await sim.until_round(stalled_at + 1, *SURVIVORS)
 
-def test_invalid_restarts_are_refused_with_a_reason() -> None:
-    async def main() -> None:
-        sim = Simulation(charter())
-        await thinned(sim, (2, 3, 4))
-        last_committed, record = head_of(sim, 0)
-        rules = sim.charter
-        peer = sim.peers[0]
-        good = document(rules, last_committed, record, (0, 1))
-        for bad, reason in (
-            (document(rules, last_committed, record, (0, 1), signers=1), "2 of 3 founders and has 1"),
-            (signed_by_a_stranger(good), "not one of the charter's founders"),
-            (good.replace(b'"term":1', b'"term":2'), "2 of 3 founders and has 0"),
-            (document(rules, last_committed, record, (0, 1), term=1)[:-2], "restart: "),
-            (another_runs(good), "another run"),
-        ):
-            with pytest.raises(ProtocolError, match=reason):
-                give(peer, bad)
-        give(peer, document(rules, last_committed, bytes(32), (0, 1)))
-        await asyncio.sleep(10)
-        assert any("waits for a peer with that chain" in note.text for note in peer.events_of(events.Note))
-        assert sim.committed(0) == last_committed
-        good = document(rules, last_committed, record, (0, 1), term=2)
-        give(peer, good)
-        await sim.until_round(last_committed + 1, 0, 1)
-        with pytest.raises(ProtocolError, match="a second restart of term 2"):
-            give(peer, document(rules, last_committed, record, (0, 1, 2), term=2))
-        give(peer, good)  # known already: nothing happens
-        await sim.finish()
-        sim.check()
-
-    run_virtual(main())
+    # Without peer 1, peer 0 needs the witness for two of three votes.
+    sim.kill(1)
+    await sim.until_round(stalled_at + 3, 0)
+    await finish_and_check(sim)
 
 
-def signed_by_a_stranger(data: bytes) -> bytes:
-    signed = restarts.decode(data)
-    entry = msgspec.structs.replace(signed.signatures[0], key=peer_identity(50).peer_id)
-    return restarts.encode(msgspec.structs.replace(signed, signatures=(*signed.signatures, entry)))
+def add_strangers_signature(restart: bytes) -> bytes:
+    signed = restarts.decode(restart)
+    strangers = msgspec.structs.replace(signed.signatures[0], key=id_of(50))
+    return restarts.encode(msgspec.structs.replace(signed, signatures=(*signed.signatures, strangers)))
 
 
-def another_runs(data: bytes) -> bytes:
-    signed = restarts.decode(data)
+def change_run_id(restart: bytes) -> bytes:
+    signed = restarts.decode(restart)
     payload = msgspec.structs.replace(signed.restart, run_id="0" * 64)
     return restarts.encode(msgspec.structs.replace(signed, restart=payload))
+
+
+@in_virtual_time
+async def test_invalid_restarts_are_refused_with_a_reason() -> None:
+    sim = await start_and_lose_majority()
+    stalled_at = sim.committed(0)
+    valid = make_restart(sim, stalled_at, voters=SURVIVORS)
+
+    with pytest.raises(ProtocolError, match="2 of 3 founders and has 1"):
+        deliver(sim, make_restart(sim, stalled_at, voters=SURVIVORS, signers=1))
+    with pytest.raises(ProtocolError, match="not one of the charter's founders"):
+        deliver(sim, add_strangers_signature(valid))
+    with pytest.raises(ProtocolError, match="2 of 3 founders and has 0"):
+        deliver(sim, valid.replace(b'"term":1', b'"term":2'))
+    with pytest.raises(ProtocolError, match="restart: "):
+        deliver(sim, valid[:-2])
+    with pytest.raises(ProtocolError, match="another run"):
+        deliver(sim, change_run_id(valid))
+
+    # A restart from an unknown record is valid, but the peer can only wait.
+    deliver(sim, make_restart(sim, stalled_at, voters=SURVIVORS, record_digest=bytes(32)))
+    await asyncio.sleep(10)
+    assert has_noted(sim, 0, "waits for a peer with that chain")
+    assert sim.committed(0) == stalled_at
+
+    # A later term replaces it. That term's restart may be repeated, but not contradicted.
+    second_term = make_restart(sim, stalled_at, voters=SURVIVORS, term=2)
+    deliver(sim, second_term)
+    await sim.until_round(stalled_at + 1, *SURVIVORS)
+    with pytest.raises(ProtocolError, match="a second restart of term 2"):
+        deliver(sim, make_restart(sim, stalled_at, voters=(0, 1, 2), term=2))
+    deliver(sim, second_term)
+    await finish_and_check(sim)

@@ -1,7 +1,11 @@
-"""Tests of the invariant checks in checks.py: each test plants one bug, which the checks must detect."""
+"""Tests of the checks in `invariants.py`: each test plants one bug, which the checks must detect.
+
+A voter's *acceptor* stores its Paxos promise and vote on disk. A *ballot* names one attempt at a round and its leader,
+and a *value* is the outcome that this leader proposes.
+"""
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from unittest.mock import patch
 
 import msgspec
@@ -12,7 +16,9 @@ from swarm.chain.roster import result_digest
 from swarm.chain.voter_set import VoterSet
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.reduce import attempt as gathered
+from swarm.net.audited import AuditedStream
+from swarm.reduce import attempt as attempts
+from swarm.reduce.attempt import ChunkResults
 from swarm.reduce.reduction import Reduction
 from swarm.round import shared_steps
 from swarm.round.acceptor import AcceptorState
@@ -25,140 +31,120 @@ from tests.simulated.chaos.invariants import (
     check_records,
     check_replay,
 )
+from tests.simulated.swarm_helpers import finish_and_check, in_virtual_time, partition, start_peers
 from tests.simulation import Simulation, make_charter
 
+PEERS = 3
+FIRST_BALLOT = wire.Ballot(1, PeerId("a"))
+SECOND_BALLOT = wire.Ballot(2, PeerId("b"))
 
-def swarm(peers: int = 3, seed: int = 1) -> Simulation:
+
+def make_simulation(peers: int = PEERS, seed: int = 1) -> Simulation:
     return Simulation(make_charter(peers, ceiling_s=5.0), seed=seed)
 
 
-async def play(sim: Simulation, seconds: float) -> None:
-    for number in range(len(sim.charter.genesis.peers)):
-        await sim.start(number)
+async def run_swarm(*, seconds: float) -> Simulation:
+    sim = make_simulation()
+    await start_peers(sim, range(PEERS))
     await asyncio.sleep(seconds)
     await sim.finish()
-
-
-def test_a_sound_swarm_passes() -> None:
-    async def main() -> None:
-        sim = swarm()
-        await play(sim, 8.0)
-        assert sim.committed(0) >= 3
-        sim.check()
-
-    run_virtual(main())
-
-
-def test_vote_below_a_promise_is_detected() -> None:
-    low = wire.Ballot(1, PeerId("a"))
-    high = wire.Ballot(2, PeerId("b"))
-    states = [AcceptorState(1, high), AcceptorState(1, low, wire.Accepted(low, b"value"))]
-    with pytest.raises(AssertionError, match="took a promise back"):
-        check_promises(with_promises(states))
-
-
-def test_two_votes_in_one_ballot_are_detected() -> None:
-    ballot = wire.Ballot(1, PeerId("a"))
-    states = [AcceptorState(1, ballot, wire.Accepted(ballot, value)) for value in (b"one", b"other")]
-    with pytest.raises(AssertionError, match="voted twice"):
-        check_promises(with_promises(states))
-
-
-def with_promises(states: list[AcceptorState]) -> Simulation:
-    sim = swarm()
-    sim._machine(0).disk.promises.extend(states)
     return sim
 
 
+def plant_vote(sim: Simulation, ballot: wire.Ballot, value: bytes, *, voter: int) -> None:
+    """Put a promise and a vote for round 1 into the journal of a peer's disk."""
+    sim._machine(voter).disk.promises.append(AcceptorState(1, ballot, wire.Accepted(ballot, value)))
+
+
+def complains(check: Callable[[Simulation], object], sim: Simulation) -> bool:
+    try:
+        check(sim)
+    except Exception:  # noqa: BLE001 - any complaint counts
+        return True
+    return False
+
+
+@in_virtual_time
+async def test_a_sound_swarm_passes() -> None:
+    sim = await run_swarm(seconds=8.0)
+
+    assert sim.committed(0) >= 3
+    sim.check()
+
+
+def test_vote_below_a_promise_is_detected() -> None:
+    sim = make_simulation()
+    sim._machine(0).disk.promises.append(AcceptorState(1, promised=SECOND_BALLOT))
+    plant_vote(sim, FIRST_BALLOT, b"value", voter=0)
+
+    with pytest.raises(AssertionError, match="took a promise back"):
+        check_promises(sim)
+
+
+def test_two_votes_in_one_ballot_are_detected() -> None:
+    sim = make_simulation()
+    plant_vote(sim, FIRST_BALLOT, b"one", voter=0)
+    plant_vote(sim, FIRST_BALLOT, b"other", voter=0)
+
+    with pytest.raises(AssertionError, match="voted twice"):
+        check_promises(sim)
+
+
 def test_two_values_in_one_ballot_are_detected() -> None:
-    sim = swarm()
-    ballot = wire.Ballot(1, PeerId("a"))
-    for number, value in enumerate((b"one", b"other")):
-        state = AcceptorState(1, ballot, wire.Accepted(ballot, value))
-        sim._machine(number).disk.promises.append(state)
+    sim = make_simulation()
+    plant_vote(sim, FIRST_BALLOT, b"one", voter=0)
+    plant_vote(sim, FIRST_BALLOT, b"other", voter=1)
+
     with pytest.raises(AssertionError, match="two values in one ballot"):
-        check_agreement(sim, [])
+        check_agreement(sim, chain=[])
 
 
 def test_later_vote_against_a_decision_is_detected() -> None:
-    sim = swarm()
-    for number, attempt, value in ((0, 1, b"one"), (1, 1, b"one"), (2, 2, b"other")):
-        ballot = wire.Ballot(attempt, PeerId("a"))
-        state = AcceptorState(1, ballot, wire.Accepted(ballot, value))
-        sim._machine(number).disk.promises.append(state)
+    sim = make_simulation()
+    plant_vote(sim, FIRST_BALLOT, b"one", voter=0)
+    plant_vote(sim, FIRST_BALLOT, b"one", voter=1)
+    plant_vote(sim, SECOND_BALLOT, b"other", voter=2)
+
     with pytest.raises(AssertionError, match="decided and then voted on differently"):
-        check_agreement(sim, [])
+        check_agreement(sim, chain=[])
 
 
 def test_acceptor_that_forgets_on_restart_is_detected() -> None:
-    """Peers are killed and restarted all the time, with empty acceptors. Sooner or later two values have votes."""
+    """Peers are killed and restarted all the time, with empty acceptors. Under some seed, that breaks a rule."""
 
-    async def main(seed: int) -> None:
-        sim = swarm(3, seed)
+    async def run_forgetful_swarm(seed: int) -> None:
+        sim = make_simulation(seed=seed)
         sim.write_s = lambda: sim.random.uniform(0.0, 0.01)
-        for number in range(3):
-            await sim.start(number)
+        await start_peers(sim, range(PEERS))
         for _ in range(40):
             await asyncio.sleep(sim.random.uniform(0.1, 1.0))
-            for number in sim.random.sample(range(3), sim.random.randint(1, 3)):
+            for number in sim.random.sample(range(PEERS), sim.random.randint(1, PEERS)):
                 sim.kill(number)
                 sim.peers[number].disk.files._acceptor = None
                 await sim.start(number)
-        await sim.finish()
-        sim.check()
+        await finish_and_check(sim)
 
     with pytest.raises(AssertionError, match=r"took a promise back|voted twice|two values|differently|quorum for"):
         for seed in range(20):
-            run_virtual(main(seed))
+            run_virtual(run_forgetful_swarm(seed))
 
 
 @LONG
-def test_commit_with_too_few_votes_is_detected() -> None:
-    """The protocol commits with one vote; the checks, which count with the right quorum, must not accept it."""
+@in_virtual_time
+async def test_commit_with_too_few_votes_is_detected() -> None:
+    """Each peer is cut off, and commits with its own vote. The checks count with the real quorum."""
+    sim = make_simulation()
+    with patch.object(VoterSet, "has_quorum", lambda _self, peers: bool(set(peers))):
+        await start_peers(sim, range(PEERS))
+        partition(sim, [0], [1], [2])
+        await asyncio.sleep(60.0)
+        await sim.finish()
 
-    async def main() -> list[Exception]:
-        sim = swarm(3)
-        with patch.object(VoterSet, "has_quorum", lambda _self, peers: bool(set(peers))):
-            for number in range(3):
-                await sim.start(number)
-            sim.network.partition(*([sim.peers[number].id] for number in range(3)))
-            await asyncio.sleep(60.0)
-            await sim.finish()
-        return failures([check_heads, check_records], sim)
-
-    assert len(run_virtual(main())) == 2
+    assert complains(check_heads, sim)
+    assert complains(check_records, sim)
 
 
-def test_applying_unverified_results_is_detected() -> None:
-    """An owner gives every peer other bytes, and peers apply them without looking at the digest."""
-    honest = Reduction.send_result
-    put = gathered.ChunkResults.put
-
-    async def lie(self: Reduction, stream: object, result: wire.ChunkResult) -> None:
-        scale = bytes([result.data[0] ^ 1]) + bytes(result.data[1:])
-        await honest(self, stream, msgspec.structs.replace(result, data=memoryview(scale)))  # pyright: ignore[reportArgumentType]
-
-    async def main() -> list[Exception]:
-        sim = swarm(3)
-        with patch.object(Reduction, "send_result", lie):
-            await play(sim, 6.0)
-        sim.check()  # the digests in the proposal keep such an owner from doing harm
-        blind = swarm(3)
-        with (
-            patch.object(Reduction, "send_result", lie),
-            patch.object(gathered, "result_digest", lambda who, data: Anything(result_digest(who, data))),
-            patch.object(gathered.ChunkResults, "put", lambda self, result, _known=b"": put(self, result)),
-            patch.object(shared_steps, "ProtocolError", UnraisedError),
-        ):
-            await play(blind, 6.0)
-        return failures([check_heads, check_records, check_replay, check_bugs], blind)
-
-    assert run_virtual(main())
-
-
-class Anything(bytes):
-    """A digest that every other digest equals."""
-
+class DigestThatMatchesAnything(bytes):
     def __eq__(self, other: object) -> bool:
         return True
 
@@ -168,30 +154,65 @@ class Anything(bytes):
     __hash__ = bytes.__hash__
 
 
-class UnraisedError(Exception):
-    """Raised where the protocol refuses, so that nothing handles it."""
+class UnhandledError(Exception):
+    """Replaces the protocol's own error, so that a refusal crashes the peer instead of being handled."""
 
 
-def failures(checks: Iterable[Callable[[Simulation], object]], sim: Simulation) -> list[Exception]:
-    found: list[Exception] = []
-    for check in checks:
-        try:
-            check(sim) if check is not check_replay else check_replay(sim, check_records(sim))
-        except Exception as error:  # noqa: BLE001 - any complaint counts
-            found.append(error)
-    return found
+@pytest.fixture
+def corrupted_results(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make every owner send the other peers a result with one bit changed."""
+    real_send_result = Reduction.send_result
+
+    async def send_result(reduction: Reduction, stream: AuditedStream, result: wire.ChunkResult) -> None:
+        data = bytearray(result.data)
+        data[0] ^= 1
+        await real_send_result(reduction, stream, msgspec.structs.replace(result, data=memoryview(bytes(data))))
+
+    monkeypatch.setattr(Reduction, "send_result", send_result)
 
 
-def test_a_dead_process_writes_nothing() -> None:
-    async def main() -> None:
-        sim = swarm(1)
-        peer = await sim.start(0)
-        await sim.until_round(1)
-        mount = peer.mount
-        sim.kill(0)
-        assert mount is not None
-        with pytest.raises(asyncio.CancelledError):
-            await mount.save_acceptor(msgspec.msgpack.encode(AcceptorState(99)))
-        assert all(state.round < 99 for state in peer.disk.promises)
+@pytest.mark.usefixtures("corrupted_results")
+@in_virtual_time
+async def test_corrupted_results_break_no_invariant_while_peers_verify_digests() -> None:
+    sim = await run_swarm(seconds=6.0)
 
-    run_virtual(main())
+    sim.check()
+
+
+@pytest.mark.usefixtures("corrupted_results")
+@in_virtual_time
+async def test_applying_unverified_results_is_detected() -> None:
+    real_put = ChunkResults.put
+
+    def lenient_digest(contributors: bytes, data: bytes) -> bytes:
+        return DigestThatMatchesAnything(result_digest(contributors, data))
+
+    def put_without_known_digest(results: ChunkResults, result: wire.ChunkResult, _digest: bytes = b"") -> object:
+        return real_put(results, result)
+
+    with (
+        patch.object(attempts, "result_digest", lenient_digest),
+        patch.object(ChunkResults, "put", put_without_known_digest),
+        patch.object(shared_steps, "ProtocolError", UnhandledError),
+    ):
+        sim = await run_swarm(seconds=6.0)
+
+    def check_records_and_replay(sim: Simulation) -> None:
+        check_replay(sim, check_records(sim))
+
+    assert any(complains(check, sim) for check in (check_heads, check_records_and_replay, check_bugs))
+
+
+@in_virtual_time
+async def test_a_dead_process_writes_nothing() -> None:
+    sim = make_simulation(peers=1)
+    peer = await sim.start(0)
+    await sim.until_round(1)
+    assert peer.mount is not None
+    late_state = AcceptorState(round=99)
+
+    sim.kill(0)
+
+    with pytest.raises(asyncio.CancelledError):
+        await peer.mount.save_acceptor(msgspec.msgpack.encode(late_state))
+    assert all(state.round < late_state.round for state in peer.disk.promises)

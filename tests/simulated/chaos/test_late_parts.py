@@ -1,97 +1,101 @@
-"""Tests that parts which arrive too late to count change nothing. They are received so that deadlines can adapt."""
+"""Tests that parts of an update which arrive too late to count change nothing.
+
+A slow peer keeps sending the *parts* (chunks) of its update after the round is committed, so that their owners can
+measure its link and adapt their deadlines. Its *residual* holds what no round has counted yet, and is added to its next
+update.
+"""
 
 import asyncio
 from typing import Any
 
 import pytest
 
-from benchmarks.memory_network import Link, run_virtual
-from benchmarks.shared_work import memoised
+from benchmarks.memory_network import Link
 from swarm import events
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
-from swarm.net.wire import Frame
 from swarm.node.training.updates import UpdateTracker
 from swarm.sovereignty.permit import Permit
 from swarm.storage.residual import Residual
+from tests.simulated.swarm_helpers import (
+    finish_and_check,
+    id_of,
+    in_virtual_time,
+    round_context,
+    start_peers,
+    start_swarm,
+)
 from tests.simulation import Simulation, make_charter
 
-SLOW = 2
+SLOW_PEER = 2
 
 
-def test_late_parts_leave_the_residual_unchanged_until_the_next_update(monkeypatch: pytest.MonkeyPatch) -> None:
-    """No part of an update goes out under a permit for the one before it."""
-    send = AuditedStream.send
-    end = UpdateTracker.end_round
-    adding = Residual.add_to
-    slow: set[str] = set()
-    carried: dict[Residual, list[Any]] = {}
-    late = 0
-    compared = 0
+class ResidualWatch:
+    """Fails if any peer's residual changes between the end of a round and the next update."""
 
-    async def send_slowly(self: AuditedStream, frame: Frame, permit: Permit | None = None) -> None:
-        nonlocal late
-        if isinstance(frame, wire.Part) and self._stream.local in slow:  # type: ignore[attr-defined]
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.comparisons = 0
+        at_end_of_round: dict[Residual, list[Any]] = {}
+        real_end_round = UpdateTracker.end_round
+        real_add_to = Residual.add_to
+
+        async def end_round(tracker: UpdateTracker, *arguments: Any) -> None:
+            await real_end_round(tracker, *arguments)
+            at_end_of_round[tracker._residual] = list(tracker._residual._by_fragment)
+
+        async def add_to(residual: Residual, *arguments: Any) -> None:
+            if residual in at_end_of_round:
+                assert residual._by_fragment == at_end_of_round.pop(residual)
+                self.comparisons += 1
+            await real_add_to(residual, *arguments)
+
+        monkeypatch.setattr(UpdateTracker, "end_round", end_round)
+        monkeypatch.setattr(Residual, "add_to", add_to)
+
+
+@in_virtual_time
+async def test_late_parts_leave_the_residual_unchanged_until_the_next_update(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise a part of the next update could go out under the permit for the previous one."""
+    watch = ResidualWatch(monkeypatch)
+    sim = Simulation(make_charter(3, chunk_elements=128), seed=1, link=Link(window_bytes=100))
+    sim.training_s = lambda: 3.0
+    await start_peers(sim, range(3))
+    await sim.until_round(6)
+
+    real_send = AuditedStream.send
+    late_parts = 0
+
+    async def delay_slow_peers_parts(stream: AuditedStream, frame: wire.Frame, permit: Permit | None = None) -> None:
+        nonlocal late_parts
+        if isinstance(frame, wire.Part) and stream._stream.local == id_of(SLOW_PEER):  # type: ignore[attr-defined]
             await asyncio.sleep(0.2)
-            if sim.peers[SLOW].engine.ctx.aggregator.reduction.delivery.is_committed:
-                late += 1
-        await send(self, frame, permit)
+            if round_context(sim, SLOW_PEER).aggregator.reduction.delivery.is_committed:
+                late_parts += 1
+        await real_send(stream, frame, permit)
 
-    async def end_and_note(self: UpdateTracker, *what: Any) -> None:
-        await end(self, *what)
-        carried[self._residual] = [*self._residual._by_fragment]
+    monkeypatch.setattr(AuditedStream, "send", delay_slow_peers_parts)
+    await sim.until_round(12, within_s=200)
 
-    async def compare_and_add(self: Residual, *what: Any) -> None:
-        nonlocal compared
-        if self in carried:
-            assert carried.pop(self) == self._by_fragment
-            compared += 1
-        await adding(self, *what)
-
-    monkeypatch.setattr(AuditedStream, "send", send_slowly)
-    monkeypatch.setattr(UpdateTracker, "end_round", end_and_note)
-    monkeypatch.setattr(Residual, "add_to", compare_and_add)
-    sim: Simulation
-
-    async def main() -> None:
-        nonlocal sim
-        sim = Simulation(make_charter(3, chunk_elements=128), seed=1, link=Link(window_bytes=100))
-        sim.training_s = lambda: 3.0
-        for number in range(3):
-            await sim.start(number)
-        await sim.until_round(6)
-        slow.add(sim.peers[SLOW].id)
-        await sim.until_round(12, within_s=200)
-        left_out = [event for event in sim.peers[0].events_of(events.PeerLost) if event.peer == sim.peers[SLOW].id]
-        assert left_out
-        assert late
-        assert compared >= 30
-        await sim.finish()
-        sim.check()
-
-    with memoised():
-        run_virtual(main())
+    assert id_of(SLOW_PEER) in {event.peer for event in sim.peers[0].events_of(events.PeerLost)}
+    assert late_parts > 0
+    assert watch.comparisons >= 3 * 10, "three peers, in at least ten of the twelve rounds"
+    await finish_and_check(sim)
 
 
-def test_uncommitted_attempt_is_discarded_when_its_round_ends(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+@in_virtual_time
+async def test_uncommitted_attempt_is_discarded_when_its_round_ends(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise the attempt might continue elsewhere, such as beyond a partition, and count this peer's empty parts."""
+    sim = await start_swarm(make_charter(3), seed=1, until_round=3)
+    ctx = round_context(sim, 0)
+    reduction = ctx.aggregator.reduction
+    assert reduction is not None
+    assert reduction.delivery.is_committed, "a committed all-reduce is kept, for its late parts"
 
-    async def main() -> None:
-        sim = Simulation(make_charter(3), seed=1)
-        for number in range(3):
-            await sim.start(number)
-        await sim.until_round(3)
-        ctx = sim.peers[0].engine.ctx
-        here = ctx.aggregator.reduction
-        assert here is not None
-        assert here.delivery.is_committed
-        others = sim.decided(0, here.roster.round - 1)
-        with monkeypatch.context() as patch:
-            patch.setattr(ctx.replica.archive, "committed", lambda _round: others)
-            ctx.begin_round()
-        assert ctx.aggregator.reduction is None
-        await sim.finish()
+    # Pretend that the round was committed with another roster.
+    other_record = sim.decided(0, reduction.roster.round - 1)
+    with monkeypatch.context() as patch:
+        patch.setattr(ctx.replica.archive, "committed", lambda _round: other_record)
+        ctx.begin_round()
 
-    run_virtual(main())
+    assert ctx.aggregator.reduction is None
+    await sim.finish()

@@ -10,7 +10,6 @@ from collections.abc import Callable
 import pytest
 from msgspec.structs import replace
 
-from benchmarks.memory_network import run_virtual
 from swarm.chain.records import Record
 from swarm.chain.voter_set import VoterSet
 from swarm.net import wire
@@ -19,6 +18,7 @@ from swarm.round.acceptor import Acceptor
 from swarm.round.context import Context
 from swarm.round.lead import Leader
 from swarm.round.shared_steps import Candidate
+from tests.simulated.swarm_helpers import in_virtual_time
 from tests.simulation import Simulation, make_charter, peer_identity
 
 WITNESS = 9
@@ -81,63 +81,60 @@ def committed_attempt(sim: Simulation, number: int) -> int:
 
 
 @pytest.mark.parametrize("refused", ["promise", "accept"])
-def test_leader_gives_up_an_attempt_that_its_own_acceptor_refuses(
+@in_virtual_time
+async def test_leader_gives_up_an_attempt_that_its_own_acceptor_refuses(
     refused: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def main() -> None:
-        sim = Simulation(make_charter(3), seed=1)
-        leader = leader_of(sim, attempt=1)
-        refuse_first_attempt(sim, leader, refused, monkeypatch)
+    sim = Simulation(make_charter(3), seed=1)
+    leader = leader_of(sim, attempt=1)
+    refuse_first_attempt(sim, leader, refused, monkeypatch)
 
-        await start_voters(sim)
-        await sim.until_round(1)
+    await start_voters(sim)
+    await sim.until_round(1)
 
-        assert committed_attempt(sim, leader) > 1
-        await sim.finish()
-        sim.check()
-
-    run_virtual(main())
+    assert committed_attempt(sim, leader) > 1
+    await sim.finish()
+    sim.check()
 
 
-def test_next_leader_proposes_a_value_again_that_only_its_follower_voted_for(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def main() -> None:
-        sim = Simulation(make_charter(3), seed=1)
-        next_leader = leader_of(sim, attempt=2)
-        refuse_first_attempt(sim, next_leader, "accept", monkeypatch)
-        first_commit = hold_first_commit(monkeypatch)
-        await start_voters(sim)
-        decided = await first_commit
+@in_virtual_time
+async def test_next_leader_proposes_a_value_again_that_only_its_follower_voted_for(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    sim = Simulation(make_charter(3), seed=1)
+    next_leader = leader_of(sim, attempt=2)
+    refuse_first_attempt(sim, next_leader, "accept", monkeypatch)
+    first_commit = hold_first_commit(monkeypatch)
+    await start_voters(sim)
+    decided = await first_commit
 
-        sim.kill(leader_of(sim, attempt=1))
-        await sim.until_round(1)
+    sim.kill(leader_of(sim, attempt=1))
+    await sim.until_round(1)
 
-        assert sim.decided(next_leader, 1).value == decided.value
-        await sim.finish()
-
-    run_virtual(main())
+    assert sim.decided(next_leader, 1).value == decided.value
+    await sim.finish()
 
 
-def test_leader_makes_no_new_value_if_a_witness_reports_a_vote(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def main() -> None:
-        sim = Simulation(make_charter(2, witnesses=(peer_identity(WITNESS).peer_id,)), seed=1)
-        first_commit = hold_first_commit(monkeypatch)
-        first, second = 0, 1
-        await sim.start_witness(WITNESS)
-        await sim.start(first)
-        decided = await first_commit
+@in_virtual_time
+async def test_leader_makes_no_new_value_if_a_witness_reports_a_vote(monkeypatch: pytest.MonkeyPatch) -> None:
+    sim = Simulation(make_charter(2, witnesses=(peer_identity(WITNESS).peer_id,)), seed=1)
+    first_commit = hold_first_commit(monkeypatch)
+    first = 0
+    second = 1
+    await sim.start_witness(WITNESS)
+    await sim.start(first)
+    decided = await first_commit
 
-        # Only the dead peer holds the results of the decided value, so the other can neither commit nor replace it.
-        sim.kill(first)
-        await sim.start(second)
-        await asyncio.sleep(LONG_WAIT_S)
-        assert sim.committed(second) == 0
+    # Only the dead peer holds the results of the decided value, so the other can neither commit nor replace it.
+    sim.kill(first)
+    await sim.start(second)
+    await asyncio.sleep(LONG_WAIT_S)
+    assert sim.committed(second) == 0
 
-        await sim.start(first)
-        await sim.until_round(1, first, second)
-        assert sim.decided(second, 1).value == decided.value
-        await sim.finish()
-
-    run_virtual(main())
+    await sim.start(first)
+    await sim.until_round(1, first, second)
+    assert sim.decided(second, 1).value == decided.value
+    await sim.finish()
 
 
 def vote_for_another_value(ctx: Context, vote: wire.Vote) -> wire.Sealed:
@@ -153,7 +150,8 @@ def vote_signed_by_a_stranger(ctx: Context, vote: wire.Vote) -> wire.Sealed:
 
 
 @pytest.mark.parametrize("falsify", [vote_for_another_value, vote_with_a_forged_signature, vote_signed_by_a_stranger])
-def test_leader_neither_votes_nor_commits_if_its_followers_send_only_invalid_votes(
+@in_virtual_time
+async def test_leader_neither_votes_nor_commits_if_its_followers_send_only_invalid_votes(
     falsify: Callable[[Context, wire.Vote], wire.Sealed], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     invalid_votes: list[wire.Sealed] = []
@@ -164,23 +162,21 @@ def test_leader_neither_votes_nor_commits_if_its_followers_send_only_invalid_vot
 
     monkeypatch.setattr(follow, "vote", cast_invalid_vote)
 
-    async def main() -> None:
-        sim = Simulation(make_charter(2), seed=1)
+    sim = Simulation(make_charter(2), seed=1)
 
-        await start_voters(sim)
-        await asyncio.sleep(LONG_WAIT_S)
+    await start_voters(sim)
+    await asyncio.sleep(LONG_WAIT_S)
 
-        assert invalid_votes
-        for number in range(2):
-            assert sim.committed(number) == 0
-            # A leader votes only once a follower has confirmed the new state, because its vote binds later leaders.
-            assert Acceptor(sim.peers[number].store).accepted_in(1) is None
-        await sim.finish()
-
-    run_virtual(main())
+    assert invalid_votes
+    for number in range(2):
+        assert sim.committed(number) == 0
+        # A leader votes only once a follower has confirmed the new state, because its vote binds later leaders.
+        assert Acceptor(sim.peers[number].store).accepted_in(1) is None
+    await sim.finish()
 
 
-def test_invalid_vote_does_not_complete_a_quorum(monkeypatch: pytest.MonkeyPatch) -> None:
+@in_virtual_time
+async def test_invalid_vote_does_not_complete_a_quorum(monkeypatch: pytest.MonkeyPatch) -> None:
     real_vote = follow.vote
     ballots_with_a_valid_vote: set[wire.Ballot] = set()
 
@@ -195,42 +191,38 @@ def test_invalid_vote_does_not_complete_a_quorum(monkeypatch: pytest.MonkeyPatch
     committed_ballots: list[wire.Ballot] = []
     monkeypatch.setattr(Leader, "commit", lambda leader: committed_ballots.append(leader._ballot))
 
-    async def main() -> None:
-        sim = Simulation(make_charter(4), seed=1)
-        await start_voters(sim)
-        await asyncio.sleep(LONG_WAIT_S)
-        await sim.finish()
-
-    run_virtual(main())
+    sim = Simulation(make_charter(4), seed=1)
+    await start_voters(sim)
+    await asyncio.sleep(LONG_WAIT_S)
+    await sim.finish()
 
     assert ballots_with_a_valid_vote
     assert committed_ballots == []
 
 
-def test_roster_is_not_committed_if_too_few_of_its_peers_remain_for_the_next_quorum(
+@in_virtual_time
+async def test_roster_is_not_committed_if_too_few_of_its_peers_remain_for_the_next_quorum(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    async def main() -> None:
-        sim = Simulation(make_charter(1), seed=1)
-        founder, newcomers = 0, (1, 2)
-        real_check = Leader._check_contributors
+    sim = Simulation(make_charter(1), seed=1)
+    founder = 0
+    newcomers = (1, 2)
+    real_check = Leader._check_contributors
 
-        # The newcomers die after the all-reduce. The founder's vote alone would make them the next round's majority.
-        def lose_newcomers(leader: Leader, *arguments: object) -> object:
-            if len(leader._forming.followers) == len(newcomers):
-                for follower in leader._forming.followers:
-                    follower.give_up()
-                for number in newcomers:
-                    sim.kill(number)
-            return real_check(leader, *arguments)
+    # The newcomers die after the all-reduce. The founder's vote alone would make them the next round's majority.
+    def lose_newcomers(leader: Leader, *arguments: object) -> object:
+        if len(leader._forming.followers) == len(newcomers):
+            for follower in leader._forming.followers:
+                follower.give_up()
+            for number in newcomers:
+                sim.kill(number)
+        return real_check(leader, *arguments)
 
-        monkeypatch.setattr(Leader, "_check_contributors", lose_newcomers)
-        for number in (founder, *newcomers):
-            await sim.start(number)
+    monkeypatch.setattr(Leader, "_check_contributors", lose_newcomers)
+    for number in (founder, *newcomers):
+        await sim.start(number)
 
-        await sim.until_round(5, founder)
+    await sim.until_round(5, founder)
 
-        assert not any(sim.is_alive(number) for number in newcomers)
-        await sim.finish()
-
-    run_virtual(main())
+    assert not any(sim.is_alive(number) for number in newcomers)
+    await sim.finish()

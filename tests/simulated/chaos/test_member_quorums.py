@@ -2,48 +2,47 @@
 
 import asyncio
 
-import msgspec
-
-from benchmarks.memory_network import run_virtual
 from swarm import events
-from swarm.charter.manifest import Charter, Genesis
-from tests.simulation import Simulation, make_charter, peer_identity
+from tests.governing import change_charter
+from tests.simulated.swarm_helpers import (
+    finish_and_check,
+    in_virtual_time,
+    partition,
+    start_peers,
+    start_swarm,
+    wait_until,
+)
+from tests.simulation import make_charter
+
+# In a simulation with three members, peer n belongs to member n mod 3.
+PEERS_OF_LARGE_MEMBER = (0, 3, 6, 9)
+PEERS_OF_TWO_SMALL_MEMBERS = (1, 2)
 
 
-def charter(owners: tuple[int, ...]) -> Charter:
-    """Three members; genesis peer n is of member n mod 3, as the simulation issues passports."""
-    made = make_charter(len(owners), members=3, ceiling_s=6.0)
-    named = tuple(f"m{owner}" for owner in owners)
-    genesis = Genesis(peers=tuple(peer_identity(n).peer_id for n in range(len(owners))), members=named)
-    return msgspec.structs.replace(made, genesis=genesis)
+@in_virtual_time
+async def test_member_with_most_peers_is_no_quorum_but_two_small_members_are() -> None:
+    charter = change_charter(make_charter(3, members=3, ceiling_s=6.0), genesis={"members": ("m0", "m1", "m2")})
+    sim = await start_swarm(charter, seed=2, until_round=1)
+    await start_peers(sim, PEERS_OF_LARGE_MEMBER[1:])
 
+    def has_round_with_all_peers() -> bool:
+        return any(len(commit.peers) == len(sim.peers) for commit in sim.peers[1].events_of(events.RoundCommitted))
 
-def test_member_with_most_peers_is_no_quorum_but_two_small_members_are() -> None:
-    """Member 0 has four of the six peers but only one of three votes, so the other two members are a quorum."""
+    await wait_until(has_round_with_all_peers, every_s=0.05, within_s=60)
 
-    async def main() -> None:
-        sim = Simulation(charter((0, 1, 2)), seed=2)
-        for number in (0, 1, 2):
-            await sim.start(number)
-        await sim.until_round(1)
-        for number in (3, 6, 9):  # three more peers of member 0
-            await sim.start(number)
-        async with asyncio.timeout(60):
-            while not any(len(event.peers) == 6 for event in sim.peers[1].events_of(events.RoundCommitted)):  # noqa: ASYNC110
-                await asyncio.sleep(0.05)
-        minted = (0, 3, 6, 9)
-        sim.network.partition([sim.peers[number].id for number in minted], [sim.peers[number].id for number in (1, 2)])
-        last_committed = max(sim.committed(number) for number in minted)
-        await asyncio.sleep(40)
-        assert max(sim.committed(number) for number in minted) <= last_committed, (
-            "four peers of one member are no quorum"
-        )
-        assert min(sim.committed(number) for number in (1, 2)) > last_committed + 2, "and two peers of two members are"
-        began = sim.peers[0].events_of(events.IslandBegan)[-1]
-        assert (began.present, began.needed) == (1, 1.5)
-        sim.network.heal()
-        await sim.until_round(max(sim.committed(number) for number in (1, 2)) + 2, within_s=60)
-        await sim.finish()
-        sim.check()
+    partition(sim, PEERS_OF_LARGE_MEMBER, PEERS_OF_TWO_SMALL_MEMBERS)
+    last_shared_round = max(sim.committed(number) for number in PEERS_OF_LARGE_MEMBER)
+    await asyncio.sleep(40)
 
-    run_virtual(main())
+    for number in PEERS_OF_LARGE_MEMBER:
+        assert sim.committed(number) <= last_shared_round
+    for number in PEERS_OF_TWO_SMALL_MEMBERS:
+        assert sim.committed(number) > last_shared_round + 2
+    # The large member reports that it has one vote, and needs more than half of three.
+    partition_report = sim.peers[0].events_of(events.IslandBegan)[-1]
+    assert partition_report.present == 1
+    assert partition_report.needed == 1.5
+
+    sim.network.heal()
+    await sim.until_round(max(sim.committed(number) for number in PEERS_OF_TWO_SMALL_MEMBERS) + 2, within_s=60)
+    await finish_and_check(sim)

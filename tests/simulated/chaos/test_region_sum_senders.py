@@ -1,87 +1,98 @@
-"""Tests that only a chunk's owner in a region can send that region's sum, however early another peer tries."""
+"""Tests that only a chunk's owner in a region can speak for that region, however early another peer tries.
+
+In each region, one peer owns a chunk and sums the region's updates of it. It sends that *sum* to the other region's
+owner, or, if it has nothing to add, only a request for the result. Here a rogue sends such frames for chunks that it
+does not own, before the real owners can.
+"""
 
 from collections.abc import Callable
 
-import msgspec
 import pytest
 
-from benchmarks.memory_network import run_virtual
-from benchmarks.shared_work import memoised
 from swarm import events
 from swarm.net import wire
 from swarm.reduce.reduction import Reduction
 from swarm.sovereignty.permit import Denied
-from tests.simulated.chaos.regions import WHERE
-from tests.simulation import Simulation, make_charter, peer_identity
+from tests.governing import change_charter
+from tests.simulated.swarm_helpers import (
+    contributors_by_chunk,
+    finish_and_check,
+    id_of,
+    ids_of,
+    in_virtual_time,
+    swarm_events,
+)
+from tests.simulation import Simulation, make_charter
 
-ROGUE = 5
+COUNTRIES = ("DE", "DE", "DE", "JP", "JP", "JP")
+ROGUE_ID = id_of(5)
 ROUNDS = 4
-Word = Callable[[Reduction, int, bytes], wire.Sum | wire.GetReduced]
+
+MakeFrame = Callable[[Reduction, int, bytes], wire.Sum | wire.GetReduced]
+"""Makes the rogue's frame from its all-reduce, a chunk, and the bitmap of the other peers in its region."""
 
 
-def forged_sum(reduction: Reduction, chunk: int, victims: bytes) -> wire.Sum:
-    """A sum with the sender's own numbers and the weight of others in its region."""
-    return reduction.inspector.sign(wire.Sum(chunk, victims, memoryview(reduction.delivery.encode_part(chunk))))
+def forge_sum(reduction: Reduction, chunk: int, neighbours: bytes) -> wire.Sum:
+    """Return a sum with the rogue's own numbers, which claims the weight of its neighbours."""
+    return reduction.inspector.sign(wire.Sum(chunk, neighbours, memoryview(reduction.delivery.encode_part(chunk))))
 
 
-def nothing(reduction: Reduction, chunk: int, victims: bytes) -> wire.GetReduced:
+def request_result_without_a_sum(reduction: Reduction, chunk: int, neighbours: bytes) -> wire.GetReduced:
     return wire.GetReduced(reduction.roster.round, reduction.roster.ballot, (chunk,))
 
 
-async def speak_for_all(reduction: Reduction, word: Word) -> None:
-    """Send `word`'s frame to the other regions' owners, for each chunk that another peer owns in this region."""
-    roster = reduction.roster
+def neighbours_chunks_by_foreign_owner(reduction: Reduction) -> dict[int, list[int]]:
+    """Return the chunks that other peers own in the rogue's region, grouped by their owner in the other region."""
     plan = reduction.plan
-    attempt = reduction._attempt
-    home = plan.neighbours(reduction.index)
-    (region,) = (group for group in plan.root.children if group.indices == home)
-    victims = roster.bitmap(home - {reduction.index})
-    for abroad in plan.root.children:
-        lanes: dict[int, list[int]] = {}
-        for chunk in range(attempt.run.grid.chunks):
-            owner = plan.owner(abroad, chunk, set())
-            if abroad is not region and owner is not None and plan.owner(region, chunk, set()) != reduction.index:
-                lanes.setdefault(owner, []).append(chunk)
-        for owner, chunks in lanes.items():
-            peer = roster.peers[owner]
-            stream = await reduction._caller.open_bulk(peer, wire.OpenReduce(roster.round, roster.ballot), 5.0)
-            permit = attempt.request_permit(roster.members_in(victims), peer)
-            assert not isinstance(permit, Denied)
-            for chunk in chunks:
-                frame = word(reduction, chunk, victims)
-                await stream.send(frame, permit if isinstance(frame, wire.Sum) else None)
+    (home,) = (region for region in plan.root.children if reduction.index in region.indices)
+    (abroad,) = (region for region in plan.root.children if region is not home)
+    chunks_by_owner: dict[int, list[int]] = {}
+    for chunk in range(reduction._attempt.run.grid.chunks):
+        foreign_owner = plan.owner(abroad, chunk, set())
+        if foreign_owner is not None and plan.owner(home, chunk, set()) != reduction.index:
+            chunks_by_owner.setdefault(foreign_owner, []).append(chunk)
+    return chunks_by_owner
 
 
-@pytest.mark.parametrize("word", [forged_sum, nothing])
-def test_early_sum_from_a_non_owner_changes_nothing(word: Word, monkeypatch: pytest.MonkeyPatch) -> None:
-    honest = Reduction.run
-    rogue = peer_identity(ROGUE).peer_id
-    rogue_rounds: list[int] = []
+async def speak_for_the_region(reduction: Reduction, make_frame: MakeFrame) -> None:
+    roster = reduction.roster
+    neighbours = roster.bitmap(reduction.plan.neighbours(reduction.index) - {reduction.index})
+    for owner, chunks in neighbours_chunks_by_foreign_owner(reduction).items():
+        owner_id = roster.peers[owner]
+        stream = await reduction._caller.open_bulk(owner_id, wire.OpenReduce(roster.round, roster.ballot), limit_s=5.0)
+        permit = reduction._attempt.request_permit(roster.members_in(neighbours), owner_id)
+        assert not isinstance(permit, Denied)
+        for chunk in chunks:
+            frame = make_frame(reduction, chunk, neighbours)
+            await stream.send(frame, permit if isinstance(frame, wire.Sum) else None)
 
-    async def run(self: Reduction) -> None:
-        if self.roster.peers[self.index] == rogue and len(self.roster.peers) == len(WHERE):
-            await speak_for_all(self, word)
-            rogue_rounds.append(self.roster.round)
-        await honest(self)
+
+@pytest.mark.parametrize("make_frame", [forge_sum, request_result_without_a_sum])
+@in_virtual_time
+async def test_early_sum_from_a_non_owner_changes_nothing(
+    make_frame: MakeFrame, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    real_run = Reduction.run
+    attacked_rounds = set[int]()
+
+    async def run(reduction: Reduction) -> None:
+        roster = reduction.roster
+        if roster.peers[reduction.index] == ROGUE_ID and len(roster.peers) == len(COUNTRIES):
+            await speak_for_the_region(reduction, make_frame)
+            attacked_rounds.add(roster.round)
+        await real_run(reduction)
 
     monkeypatch.setattr(Reduction, "run", run)
+    charter = change_charter(make_charter(len(COUNTRIES), chunk_elements=150), reduce={"levels": 2})
+    sim = Simulation(charter, seed=1, rounds=ROUNDS)
 
-    async def main() -> None:
-        charter = make_charter(len(WHERE), chunk_elements=150)
-        reduce = msgspec.structs.replace(charter.reduce, levels=2)
-        sim = Simulation(msgspec.structs.replace(charter, reduce=reduce), seed=1, rounds=ROUNDS)
-        for number, code in enumerate(WHERE):
-            await sim.start(number, jurisdiction=code)
-        await sim.until_round(ROUNDS, within_s=120)
-        assert len(set(rogue_rounds)) >= ROUNDS - 1
-        for number in rogue_rounds:
-            decided = sim.decided(0, number)
-            everyone = set(range(len(WHERE)))
-            counted = [set(decided.roster.contributors(bitmap)) for bitmap in decided.value.contributors]
-            assert all(participants == everyone for participants in counted), (number, counted)
-        assert not any(peer.events_of(events.PeerLost) for peer in sim.peers.values())
-        await sim.finish()
-        sim.check()
+    for number, country in enumerate(COUNTRIES):
+        await sim.start(number, jurisdiction=country)
+    await sim.until_round(ROUNDS, within_s=120)
 
-    with memoised():
-        run_virtual(main())
+    assert len(attacked_rounds) >= ROUNDS - 1
+    for round_number in attacked_rounds:
+        for contributors in contributors_by_chunk(sim.decided(0, round_number)):
+            assert contributors == ids_of(sim.peers)
+    assert not swarm_events(sim, events.PeerLost)
+    await finish_and_check(sim)

@@ -1,6 +1,11 @@
-"""Secure sums in fragments under faults: no inner step is in two opened sums of one fragment.
+"""Tests that with secure sums in fragments, no training batch is in two opened sums of one fragment, even under faults.
 
-Each batch of each peer moves an element of its own in every chunk. So an update or a mean shows which batches it holds.
+A secure sum is *opened* when its peers reveal their self-masks, and their updates are then *spent*. If a spent batch
+entered a second sum, the difference of the two sums could expose another peer's update.
+
+The model has three *fragments*, which take turns: rounds 1, 4 and 7 average the first. A trainer makes one batch for
+each update that it offers, counting from 0, so without faults round 4 holds batches 1, 2 and 3. Each batch of each peer
+moves an element of its own in every chunk, so an update or a mean shows which batches it holds.
 """
 
 import asyncio
@@ -15,9 +20,6 @@ import pytest
 import torch
 from msgspec.structs import replace
 
-from benchmarks.memory_network import run_virtual
-from benchmarks.shared_work import memoised
-from swarm import events
 from swarm.charter.manifest import QualityVotes, SecureSum, Training
 from swarm.charter.needs import with_needs
 from swarm.diloco.inner_steps import InnerSteps
@@ -27,213 +29,258 @@ from swarm.round.masking import Masking
 from swarm.round.outcome import Offer
 from swarm.storage.head import Head
 from swarm.vector.flatten import tensor_spans
-from tests.long import lab_after, long_after
+from tests.long import LAB, long_after
 from tests.simulated.steering import roll_back
-from tests.simulation import FakeTrainer, Simulation, make_charter
+from tests.simulated.swarm_helpers import has_noted, in_virtual_time, number_of, start_peers, wait_until
+from tests.simulation import UPDATE_TOKENS, FakeTrainer, Simulation, make_charter
 
 FRAGMENTS = 3
-BATCHES = 64
-CHUNK = 256
-MOVE = 2.0**-6
-ELEMENTS = 7 * CHUNK
+MAX_BATCHES = 64
+CHUNK_ELEMENTS = 256
+"""Each chunk has `MAX_BATCHES` elements for each of four peers."""
+ELEMENTS = 7 * CHUNK_ELEMENTS
+STEP_SIZE = 2.0**-6
+"""How far a batch moves its element."""
+SPENT_BATCH = 3
+"""The batch that each trainer makes for round 4, in which the tests let a sum fail after it was opened."""
 Layout = Literal["strided", "contiguous"]
 
 
-class Marking(FakeTrainer):
-    """Makes one step for each update, and follows bases as `SwarmOptimizer` does."""
+class MarkingTrainer(FakeTrainer):
+    """A trainer whose batches mark their elements, and which follows new bases as `SwarmOptimizer` does."""
 
-    def __init__(self, swarm: "Swarm", number: int, seconds: Callable[[], float]) -> None:
+    def __init__(self, sim: "SecureSimulation", number: int, seconds: Callable[[], float]) -> None:
         super().__init__(number, seconds)
-        self._swarm = swarm
+        self._next_batch = sim.next_batch
         self._number = number
         self._round = 0
-        self._fragments = swarm.run_info.fragments
-        self._z_N = torch.zeros(ELEMENTS)
-        self._weights = InnerSteps(tensor_spans({"z": self._z_N}), swarm.initial_weights(), self._fragments)
+        self._fragments = sim.run_info.fragments
+        self._weights_N = torch.zeros(ELEMENTS)
+        self._steps = InnerSteps(tensor_spans({"z": self._weights_N}), sim.initial_weights(), self._fragments)
 
     def begin(
         self, head: Head, seconds: float | None = None, *, keeps_steps: bool = False, is_fresh: bool = False
     ) -> "asyncio.Future[Update]":
         if keeps_steps and self._round:
-            self._weights.follow(head.base_N[:].copy(), self._fragments.changed(self._round, head.round))
+            self._steps.follow(head.base_N[:].copy(), self._fragments.changed(self._round, head.round))
         else:
-            self._weights.begin(head.base_N[:].copy())
+            self._steps.begin(head.base_N[:].copy())
         self._round = head.round + 1
         return super().begin(head, seconds, keeps_steps=keeps_steps, is_fresh=is_fresh)
 
     def make_update(self, head: Head) -> Update:
-        self._z_N[self._number * BATCHES + self._swarm.position[self._number] :: CHUNK] -= MOVE
-        self._swarm.position[self._number] += 1
+        element = self._number * MAX_BATCHES + self._next_batch[self._number]
+        self._weights_N[element::CHUNK_ELEMENTS] -= STEP_SIZE
+        self._next_batch[self._number] += 1
+
         update_N = np.zeros(ELEMENTS, np.float32)
-        self._weights.take_update(self._fragments.of_round(self._round), update_N, keeps_training=False)
-        return Update(update_N, 1000)
+        self._steps.take_update(self._fragments.of_round(self._round), update_N, keeps_training=False)
+        return Update(update_N, UPDATE_TOKENS)
 
 
-class Swarm(Simulation):
+class SecureSimulation(Simulation):
+    """A swarm of `MarkingTrainer`s that records which batches are in each opened sum."""
+
     def __init__(self, peers: int, layout: Layout = "contiguous") -> None:
-        rule = SecureSum(block_elements=64, initial_rms=MOVE, floor_rms=MOVE / 4)
-        charter = make_charter(peers, elements=ELEMENTS, chunk_elements=CHUNK, codec="float32", aggregation=rule)
+        rule = SecureSum(block_elements=64, initial_rms=STEP_SIZE, floor_rms=STEP_SIZE / 4)
+        charter = make_charter(
+            peers, elements=ELEMENTS, chunk_elements=CHUNK_ELEMENTS, codec="float32", aggregation=rule
+        )
         training = Training(inner_steps=FRAGMENTS, fragments=FRAGMENTS, fragment_layout=layout)
         super().__init__(with_needs(replace(charter, training=training, quality=QualityVotes())))
         self.training_s = lambda: 1.0
-        self.position = Counter[int]()
-        """Each peer's next batch."""
-        self.opened: dict[tuple[int, bytes], np.ndarray] = {}
-        """How often each batch occurs in spent updates (those whose self-mask is revealed), by round and roster."""
-        self.doomed: dict[int, int] = {}
-        """By round, a peer that dies when it has noted its update as spent. The others reveal their self-masks."""
+        self.next_batch = Counter[int]()
+        """By peer number."""
+        self._opened_sums: dict[tuple[int, bytes], np.ndarray] = {}
+        """By round and roster digest: how often each batch occurs in the spent updates."""
+        self._planned_deaths: dict[int, int] = {}
+        """By round: the peer that dies after spending its update."""
+
+    @asynccontextmanager
+    async def running(self) -> AsyncGenerator[None]:
+        """Start the genesis peers. At the end, stop all peers and check the opened sums."""
+        real_make_driver = Masking.make_driver
+
+        def make_driver(masking: Masking, offer: Offer | None) -> SecureSumDriver:
+            driver = real_make_driver(masking, offer)
+            self._watch_spending(driver, offer)
+            return driver
+
+        with (
+            patch("tests.simulation.FakeTrainer", lambda number, seconds: MarkingTrainer(self, number, seconds)),
+            patch.object(Masking, "make_driver", make_driver),
+        ):
+            await start_peers(self, range(len(self.charter.genesis.peers)))
+            yield
+            await self.finish()
+        self._check_no_batch_is_in_two_sums()
+        self._check_committed_means_hold_the_recorded_batches()
+
+    async def kill_after_spending(self, number: int, *, in_round: int) -> None:
+        """Wait until a peer has spent its update, and kill it while the others reveal their self-masks."""
+        self._planned_deaths[in_round] = number
+        await wait_until(lambda: not self._planned_deaths, every_s=0.05, within_s=100)
+
+    def reject_round(self, round_number: int) -> None:
+        """Make peers 0 to 2 find this round's new base worse, so that their quality votes reject it."""
+
+        def loss(_base_N: np.ndarray) -> float:
+            return 2.0 if self.committed(0) == round_number - 1 else 1.0
+
+        self.scores = dict.fromkeys(range(3), loss)
+
+    def batches_in_round(self, round_number: int, *, of_peer: int) -> list[int]:
+        """Return a peer's batches in a round's committed sum."""
+        counts_n = self._opened_sums[round_number, self.decided(0, round_number).roster.digest]
+        return np.flatnonzero(counts_n.reshape(-1, MAX_BATCHES)[of_peer]).tolist()
 
     def kill(self, number: int) -> None:
         super().kill(number)
         self.trainers[number].pause()  # or it would use up another batch
 
-    def watch(self, stage: SecureSumDriver, offer: Offer | None) -> SecureSumDriver:
-        spend = stage.spend
-        roster = stage.roster
+    def _watch_spending(self, driver: SecureSumDriver, offer: Offer | None) -> None:
+        real_spend = driver.spend
+        roster = driver.roster
 
-        async def noted() -> None:
+        async def spend() -> None:
             assert offer is not None
-            await spend()
-            held_n = self.opened.setdefault((roster.round, roster.digest), np.zeros(CHUNK))
-            held_n += np.rint(offer.x_N[:CHUNK] / MOVE)
-            if roster.round in self.doomed and self.peers[self.doomed[roster.round]].id == roster.peers[stage.index]:
+            await real_spend()
+            counts_n = self._opened_sums.setdefault((roster.round, roster.digest), np.zeros(CHUNK_ELEMENTS))
+            counts_n += np.rint(offer.x_N[:CHUNK_ELEMENTS] / STEP_SIZE)
+            if self._planned_deaths.get(roster.round) == number_of(self, roster.peers[driver.index]):
                 await asyncio.sleep(0.3)
-                self.kill(self.doomed.pop(roster.round))
+                self.kill(self._planned_deaths.pop(roster.round))
 
-        stage.spend = noted
-        return stage
+        driver.spend = spend
 
-    def batches(self, round_number: int, number: int) -> list[int]:
-        """A peer's batches in a committed sum."""
-        held_n = self.opened[round_number, self.decided(0, round_number).roster.digest]
-        return np.flatnonzero(held_n.reshape(-1, BATCHES)[number]).tolist()
+    def _check_no_batch_is_in_two_sums(self) -> None:
+        counts_Fn = np.zeros((FRAGMENTS, CHUNK_ELEMENTS))
+        for (round_number, _roster), counts_n in self._opened_sums.items():
+            counts_Fn[(round_number - 1) % FRAGMENTS] += np.abs(counts_n)
+        for fragment, counts_n in enumerate(counts_Fn):
+            assert counts_n.max() == 1, f"a batch is in two sums of fragment {fragment}"
 
-    async def until_death(self, round_number: int, number: int) -> None:
-        self.doomed[round_number] = number
-        async with asyncio.timeout(100):
-            while self.doomed:  # noqa: ASYNC110
-                await asyncio.sleep(0.05)
-
-    @asynccontextmanager
-    async def running(self) -> AsyncGenerator["Swarm"]:
-        stage = Masking.make_driver
-        with (
-            memoised(),
-            patch("tests.simulation.FakeTrainer", lambda number, seconds: Marking(self, number, seconds)),
-            patch.object(Masking, "make_driver", lambda masking, offer: self.watch(stage(masking, offer), offer)),
-        ):
-            for number in range(len(self.charter.genesis.peers)):
-                await self.start(number)
-            yield self
-            await self.finish()
-        for fragment in range(FRAGMENTS):
-            sums = [held_n for (number, _), held_n in self.opened.items() if (number - 1) % FRAGMENTS == fragment]
-            assert np.abs(sums).sum(axis=0).max() == 1, f"a batch is in two sums of fragment {fragment}"
-        for number in range(1, self.committed(0) + 1):
-            decided = self.decided(0, number)
-            for result in () if decided.value.keeps_base else self.peers[0].disk.results[decided.digest]:
-                sum_n = np.frombuffer(result, np.float32) * len(decided.counted) / MOVE
-                np.testing.assert_allclose(sum_n, self.opened[number, decided.roster.digest], atol=0.2)
+    def _check_committed_means_hold_the_recorded_batches(self) -> None:
+        for round_number in range(1, self.committed(0) + 1):
+            decided = self.decided(0, round_number)
+            if decided.value.keeps_base:
+                continue
+            for mean in self.peers[0].disk.results[decided.digest]:
+                counts_n = np.frombuffer(mean, np.float32) * len(decided.counted) / STEP_SIZE
+                np.testing.assert_allclose(counts_n, self._opened_sums[round_number, decided.roster.digest], atol=0.2)
 
 
 @pytest.mark.parametrize("layout", long_after(1, ["contiguous", "strided"]))
-def test_the_sum_after_a_failed_one_has_nothing_of_the_spent_updates(layout: Layout) -> None:
+@in_virtual_time
+async def test_the_sum_after_a_failed_one_has_nothing_of_the_spent_updates(layout: Layout) -> None:
     """They would cancel out of the difference of both sums, and leave the dead peer's update."""
+    sim = SecureSimulation(peers=4, layout=layout)
 
-    async def main() -> None:
-        async with Swarm(4, layout).running() as swarm:
-            await swarm.until_death(4, 3)
-            await swarm.until_round(7)
-        assert [swarm.batches(number, 0) for number in (3, 4, 5, 7)] == [[0, 1, 2], [4], [2, 3, 4, 5], [5, 6, 7]]
-        swarm.check()
+    async with sim.running():
+        await sim.kill_after_spending(3, in_round=4)
+        await sim.until_round(7)
 
-    run_virtual(main())
-
-
-@pytest.mark.parametrize("is_back_at_once", lab_after(1, [False, True]))
-def test_batch_repeated_by_a_restarted_trainer_enters_no_later_sum(is_back_at_once: bool) -> None:
-    """A record without updates ends the spent round. The loop returns before it, or in the next fragment's round."""
-
-    async def main() -> None:
-        async with Swarm(3).running() as swarm:
-            await swarm.until_death(4, 2)
-            if not is_back_at_once:
-                await swarm.start(2)
-                await swarm.until_round(4)
-                swarm.kill(2)
-            swarm.position[2] = 3
-            await swarm.start(2)
-            await swarm.until_round(8, within_s=100)
-        assert swarm.decided(0, 4).value.is_empty
-        assert min(swarm.batches(7, 2)) > 3
-        swarm.check()
-
-    run_virtual(main())
+    assert sim.batches_in_round(3, of_peer=0) == [0, 1, 2]
+    assert sim.batches_in_round(4, of_peer=0) == [4], "the failed sum has spent batches 1 to 3"
+    assert sim.batches_in_round(5, of_peer=0) == [2, 3, 4, 5], "another fragment loses nothing"
+    assert sim.batches_in_round(7, of_peer=0) == [5, 6, 7]
+    sim.check()
 
 
-def test_repeated_batch_is_also_dropped_when_only_other_fragments_have_changed() -> None:
-    async def main() -> None:
-        swarm = Swarm(4)
-        swarm.scores = dict.fromkeys(range(3), lambda _: 2.0 if swarm.committed(0) == 3 else 1.0)
-        async with swarm.running():
-            await swarm.until_death(4, 3)
-            await swarm.until_round(5)
-            swarm.position[3] = 3
-            await swarm.start(3)
-            await swarm.until_round(7)
-        assert [swarm.decided(0, number).value.keeps_base for number in (4, 5)] == [True, False]
-        assert min(swarm.batches(7, 3)) > 3
+@pytest.mark.parametrize("repeats_in_round", [5, pytest.param(4, marks=LAB)])
+@in_virtual_time
+async def test_batch_repeated_by_a_restarted_trainer_enters_no_later_sum(repeats_in_round: int) -> None:
+    """All three peers are needed for a sum, so after the failed one, a record without updates ends round 4."""
+    victim = 2
+    sim = SecureSimulation(peers=3)
 
-    run_virtual(main())
+    async with sim.running():
+        await sim.kill_after_spending(victim, in_round=4)
+        if repeats_in_round == 5:
+            await sim.start(victim)
+            await sim.until_round(4)
+            sim.kill(victim)
+        sim.next_batch[victim] = SPENT_BATCH
+        await sim.start(victim)
+        await sim.until_round(8, within_s=100)
 
-
-def test_a_rollback_into_the_middle_of_a_pass_leaves_no_step_on_any_fragment() -> None:
-    async def main() -> None:
-        async with Swarm(3).running() as swarm:
-            await swarm.until_round(6)
-            await roll_back(swarm, 4)
-            await swarm.until_round(10)
-        assert min(swarm.batches(6, 0)) > 5
-        assert len(swarm.batches(10, 0)) == FRAGMENTS
-
-    run_virtual(main())
+    assert sim.decided(0, 4).value.is_empty
+    assert min(sim.batches_in_round(7, of_peer=victim)) > SPENT_BATCH
+    sim.check()
 
 
-def test_a_rejected_round_keeps_the_ranges_of_its_fragment_and_a_newcomer_finds_them() -> None:
-    async def main() -> None:
-        swarm = Swarm(3)
-        swarm.scores = dict.fromkeys(range(3), lambda _: 2.0 if swarm.committed(0) == 5 else 1.0)
-        async with swarm.running():
-            await swarm.until_round(6)
-            await swarm.start(3)
-            await swarm.until_round(9)
-        before = swarm.decided(0, 3).value
-        rejected = swarm.decided(0, 6).value
-        assert rejected.is_rejected
-        assert rejected.ranges == before.ranges
-        assert swarm.batches(9, 0) == [6, 7, 8]
-        assert swarm.batches(9, 3)
-        swarm.check()
+@in_virtual_time
+async def test_repeated_batch_is_also_dropped_when_only_other_fragments_have_changed() -> None:
+    victim = 3
+    sim = SecureSimulation(peers=4)
+    sim.reject_round(4)
 
-    run_virtual(main())
+    async with sim.running():
+        await sim.kill_after_spending(victim, in_round=4)
+        await sim.until_round(5)
+        sim.next_batch[victim] = SPENT_BATCH
+        await sim.start(victim)
+        await sim.until_round(7)
+
+    assert sim.decided(0, 4).value.keeps_base
+    assert not sim.decided(0, 5).value.keeps_base
+    assert min(sim.batches_in_round(7, of_peer=victim)) > SPENT_BATCH
 
 
-def test_a_restart_fetches_damaged_ranges_from_before_the_checkpoint_again() -> None:
-    """With other ranges than the rest, one member would end every sum of that fragment."""
+@in_virtual_time
+async def test_a_rollback_into_the_middle_of_a_pass_leaves_no_step_on_any_fragment() -> None:
+    sim = SecureSimulation(peers=3)
 
-    async def main() -> None:
-        async with Swarm(3).running() as swarm:
-            await swarm.until_round(5)
-            swarm.kill(2)
-            peer = swarm.peers[2]
-            decided = swarm.decided(2, 4)
-            await peer.store.save_snapshot(5, peer.engine.head.vectors)
-            ranges = decided.value.ranges
-            await peer.store.save_record(4, decided.record.replace(ranges, bytes([ranges[0] ^ 1]) + ranges[1:]))
-            await swarm.start(2)
-            await swarm.until_round(7, within_s=60)
-        assert swarm.batches(7, 2)
-        assert any("round 4 is damaged" in note.text for note in peer.events_of(events.Note))
-        swarm.check()
+    async with sim.running():
+        await sim.until_round(6)
+        await roll_back(sim, 4)
+        await sim.until_round(10)
 
-    run_virtual(main())
+    assert min(sim.batches_in_round(6, of_peer=0)) > 5, "batches 0 to 5 were made before the rollback"
+    assert len(sim.batches_in_round(10, of_peer=0)) == FRAGMENTS, "later rounds are as usual"
+
+
+@in_virtual_time
+async def test_a_rejected_round_keeps_the_ranges_of_its_fragment_and_a_newcomer_finds_them() -> None:
+    """Each record states the ranges within which the fragment's next secure sum quantises its updates."""
+    newcomer = 3
+    sim = SecureSimulation(peers=3)
+    sim.reject_round(6)
+
+    async with sim.running():
+        await sim.until_round(6)
+        await sim.start(newcomer)
+        await sim.until_round(9)
+
+    rejected = sim.decided(0, 6).value
+    assert rejected.is_rejected
+    assert rejected.ranges == sim.decided(0, 6 - FRAGMENTS).value.ranges
+    assert sim.batches_in_round(9, of_peer=0) == [6, 7, 8]
+    assert sim.batches_in_round(9, of_peer=newcomer)
+    sim.check()
+
+
+@in_virtual_time
+async def test_a_restart_fetches_damaged_ranges_from_before_the_checkpoint_again() -> None:
+    """With other quantisation ranges than the rest, one member would make every sum of that fragment fail."""
+    victim = 2
+    sim = SecureSimulation(peers=3)
+
+    async with sim.running():
+        await sim.until_round(5)
+        sim.kill(victim)
+
+        # The peer has a checkpoint of round 5, and a flipped bit in the ranges of round 4, which round 7 needs.
+        peer = sim.peers[victim]
+        decided = sim.decided(victim, 4)
+        ranges = decided.value.ranges
+        damaged_ranges = bytes([ranges[0] ^ 1]) + ranges[1:]
+        await peer.store.save_snapshot(5, peer.engine.head.vectors)
+        await peer.store.save_record(4, decided.record.replace(ranges, damaged_ranges))
+
+        await sim.start(victim)
+        await sim.until_round(7, within_s=60)
+
+    assert sim.batches_in_round(7, of_peer=victim)
+    assert has_noted(sim, victim, "round 4 is damaged")
+    sim.check()

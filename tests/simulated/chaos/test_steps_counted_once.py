@@ -1,257 +1,281 @@
 """Tests that under faults no inner step is in two committed means, and that every lost step is reported.
 
 Step i of a trainer adds 1 to element i of its updates. The tests note the updates offered to each attempt, and the
-records show which of them were counted.
+records show which of them were counted. What a round does not count stays in the peer's *residual* for later rounds.
+With several *fragments*, each round averages only one part of the model, in turns.
 """
 
 import asyncio
 import random
+from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
-import msgspec
 import numpy as np
 import pytest
 
-from benchmarks.memory_network import Link, run_virtual
-from benchmarks.shared_work import memoised
+from benchmarks.memory_network import Link
 from swarm import events
-from swarm.charter import needs
-from swarm.charter.manifest import Training
+from swarm.charter.manifest import Charter, Training
+from swarm.charter.needs import with_needs
+from swarm.identity.peer_id import PeerId
+from swarm.net import wire
 from swarm.node.training.interface import Update
 from swarm.round import shared_steps
 from swarm.storage import write_budget
 from swarm.storage.head import Head
-from swarm.vector.grid import Fragments
+from tests.governing import change_charter
 from tests.long import LONG, lab_after
 from tests.simulated.chaos.interrupt import interrupt
-from tests.simulation import ELEMENTS, Simulation, make_charter, peer_identity, with_timed_rounds
+from tests.simulated.swarm_helpers import (
+    contributors_by_chunk,
+    finish_and_check,
+    id_of,
+    in_virtual_time,
+    latest_round,
+    partition,
+    start_peers,
+)
+from tests.simulation import ELEMENTS, Simulation, make_charter, with_timed_rounds
 
 PEERS = 4
-PLANNED = 5
-"""Inner steps a round."""
+STEPS_PER_ROUND = 5
 STEP_TOKENS = 100
-WAYS = [(True, 1), (False, 1), (True, 3), (False, 3)]
-"""Whether trainers wait for rounds, and the number of fragments."""
-IDS = tuple(peer_identity(number).peer_id for number in range(PEERS))
+ALL_WAYS_OF_TRAINING = pytest.mark.parametrize(
+    ("waits", "fragments"),
+    [
+        pytest.param(True, 1, id="waiting for rounds"),
+        pytest.param(False, 1, id="training during rounds"),
+        pytest.param(True, 3, id="fragments, waiting for rounds"),
+        pytest.param(False, 3, id="fragments, training during rounds"),
+    ],
+)
 
 
-class SteppingTrainer:
-    """A trainer that steps for ever, or until it has handed over an update. After a restart it begins at another
-    element.
-    """
+class CountingTrainer:
+    """A trainer whose i-th step adds 1 to element i. The count continues across restarts of its peer."""
 
-    begun: dict[int, int]
-    waits: bool
-    fragments: Fragments
-
-    def __init__(self, number: int, seconds: Callable[[], float]) -> None:
+    def __init__(self, sim: "CountingSimulation", number: int, step_s: Callable[[], float]) -> None:
+        self._sim = sim
         self._number = number
-        self._seconds = seconds
-        self._made_N = np.zeros(ELEMENTS, np.float32)
-        self._coming: asyncio.Future[Update] | None = None
-        self._goes_on = asyncio.Event()
-        self._between = asyncio.Event()
-        self._steps = self._round = 0
-        self._stepping = asyncio.create_task(self._step())
+        self._step_s = step_s
+        self._round = 0
+        self._unsent_N = np.zeros(ELEMENTS, np.float32)
+        self._steps_since_update = 0
+        self._awaited_update: asyncio.Future[Update] | None = None
+        self._may_step = asyncio.Event()
+        self._is_between_steps = asyncio.Event()
+        self._stepping = asyncio.create_task(self._step_for_ever())
 
-    async def _step(self) -> None:
+    async def _step_for_ever(self) -> None:
         while True:
-            await self._goes_on.wait()
-            self._between.clear()
-            await asyncio.sleep(self._seconds())
-            self._made_N[self.begun[self._number]] += 1
-            self.begun[self._number] += 1
-            self._steps += 1
-            self._between.set()
-            self._look()
+            await self._may_step.wait()
+            self._is_between_steps.clear()
+            await asyncio.sleep(self._step_s())
+            self._unsent_N[self._sim.steps_made[self._number]] += 1
+            self._sim.steps_made[self._number] += 1
+            self._steps_since_update += 1
+            self._is_between_steps.set()
+            self._hand_over_if_ready(min_steps=STEPS_PER_ROUND)
 
-    def _look(self, least: int = PLANNED) -> None:
-        if self._coming is not None and self._steps >= least:
-            made_N = np.zeros(ELEMENTS, np.float32)
-            for there, here in self.fragments.chunk_slices(self.fragments.of_round(self._round)):
-                made_N[here] = self._made_N[there]
-                self._made_N[there] = 0
-            coming = self._coming
-            self._coming = None
-            coming.set_result(Update(made_N, STEP_TOKENS * self._steps))
-            self._steps = 0
-            if self.waits:
-                self._goes_on.clear()
+    def _hand_over_if_ready(self, *, min_steps: int) -> None:
+        if self._awaited_update is None or self._steps_since_update < min_steps:
+            return
+        update_N = np.zeros(ELEMENTS, np.float32)
+        fragments = self._sim.run_info.fragments
+        for in_model, in_fragment in fragments.chunk_slices(fragments.of_round(self._round)):
+            update_N[in_fragment] = self._unsent_N[in_model]
+            self._unsent_N[in_model] = 0
+
+        self._awaited_update.set_result(Update(update_N, STEP_TOKENS * self._steps_since_update))
+        self._awaited_update = None
+        self._steps_since_update = 0
+        if self._sim.charter.training.waits:
+            self._may_step.clear()
+
+    # The node calls the remaining methods.
 
     def begin(
         self, head: Head, seconds: float | None = None, *, keeps_steps: bool = False, is_fresh: bool = False
     ) -> "asyncio.Future[Update]":
         if not keeps_steps:
-            self._made_N[:] = self._steps = 0
-        coming = self._coming = asyncio.get_running_loop().create_future()
+            self._unsent_N[:] = 0
+            self._steps_since_update = 0
+        update = asyncio.get_running_loop().create_future()
+        self._awaited_update = update
         self._round = head.round + 1
-        self._goes_on.set()
-        self._look(0 if seconds == 0.0 else PLANNED)
-        return coming
+        self._may_step.set()
+        self._hand_over_if_ready(min_steps=0 if seconds == 0.0 else STEPS_PER_ROUND)
+        return update
 
     async def release(self) -> None:
-        if self._coming is not None:
-            self._coming = None
-            await self._between.wait()
+        if self._awaited_update is not None:
+            self._awaited_update = None
+            await self._is_between_steps.wait()
 
     def pause(self) -> None:
-        self._coming = None
-        self._goes_on.clear()
+        self._awaited_update = None
+        self._may_step.clear()
 
     def keep_training(self) -> None:
-        self._goes_on.set()
+        self._may_step.set()
 
     def finish(self) -> None:
-        self._look(1)
+        self._hand_over_if_ready(min_steps=1)
 
     async def score(self, base_N: np.ndarray) -> float | None:
         return None
 
 
-class Given:
-    """Updates that peers have given to each attempt, by round and ballot."""
+class CountingSimulation(Simulation):
+    """A swarm of `CountingTrainer`s that remembers the update which each peer offers to each attempt."""
 
-    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        self._given: dict[tuple[Any, ...], np.ndarray] = {}
-        begin = shared_steps.begin_reduction
+    def __init__(self, charter: Charter, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+        super().__init__(charter, seed=seed, link=Link())
+        self.training_s = lambda: self.random.uniform(0.1, 0.3)
+        self.steps_made = Counter[int]()
+        """By peer number."""
+        self._offers: dict[tuple[PeerId, int, wire.Ballot], np.ndarray] = {}
+        monkeypatch.setattr(
+            "tests.simulation.FakeTrainer", lambda number, step_s: CountingTrainer(self, number, step_s)
+        )
+        monkeypatch.setattr("swarm.round.lead.begin_reduction", self._note_offer_and_begin)
+        monkeypatch.setattr("swarm.round.follow.begin_reduction", self._note_offer_and_begin)
 
-        async def begin_and_note(ctx: Any, roster: Any, offer: Any, form_s: float) -> Any:
-            if offer is not None:
-                self._given[ctx.me, roster.round, roster.ballot] = offer.x_N.copy()
-            return await begin(ctx, roster, offer, form_s=form_s)
+    async def _note_offer_and_begin(self, ctx: Any, roster: Any, offer: Any, form_s: float) -> Any:
+        if offer is not None:
+            self._offers[ctx.me, roster.round, roster.ballot] = offer.x_N.copy()
+        return await shared_steps.begin_reduction(ctx, roster, offer, form_s=form_s)
 
-        for module in ("swarm.round.lead", "swarm.round.follow"):
-            monkeypatch.setattr(f"{module}.begin_reduction", begin_and_note)
+    def common_rounds(self) -> int:
+        """Return how many rounds all peers have committed."""
+        return min(self.committed(number) for number in self.peers)
 
-    def counted(self, sim: Simulation, number: int, rounds: int) -> np.ndarray:
-        """How often each step of a peer is in a committed mean, [N]."""
-        total_N = np.zeros(ELEMENTS, np.float32)
-        for at in range(1, rounds + 1):
-            decided = sim.decided(1, at)
-            participant = decided.roster.index.get(IDS[number])
-            fragments = sim.run_info.fragments
-            places = list(fragments.chunk_slices(fragments.of_round(at)))
-            for chunk, bitmap in enumerate(decided.value.contributors):
-                if participant in decided.roster.contributors(bitmap):
-                    there, here = places[chunk]
-                    total_N[there] += self._given[IDS[number], at, decided.roster.ballot][here]
-        assert np.abs(total_N - np.rint(total_N)).max() < 0.1, "residuals are kept in int8"
-        return np.rint(total_N)
+    def times_counted(self, number: int) -> np.ndarray:
+        """Return, for each step of a peer, in how many of the committed means it is."""
+        counts_N = np.zeros(ELEMENTS, np.float32)
+        fragments = self.run_info.fragments
+        for round_number in range(1, self.common_rounds() + 1):
+            decided = self.decided(1, round_number)
+            chunk_slices = list(fragments.chunk_slices(fragments.of_round(round_number)))
+            for chunk, contributors in enumerate(contributors_by_chunk(decided)):
+                if id_of(number) in contributors:
+                    in_model, in_fragment = chunk_slices[chunk]
+                    counts_N[in_model] += self._offers[id_of(number), round_number, decided.roster.ballot][in_fragment]
+        # The counts are only nearly whole, because residuals are stored in int8.
+        assert np.abs(counts_N - np.rint(counts_N)).max() < 0.1
+        return np.rint(counts_N)
 
 
-async def swarm(way: tuple[bool, int], seed: int, monkeypatch: pytest.MonkeyPatch, round_s: float = 0.0) -> Simulation:
-    waits, count = way
+def counting_charter(*, waits: bool, fragments: int) -> Charter:
     charter = make_charter(PEERS, codec="float32", chunk_elements=128, ceiling_s=6.0)
-    training = Training(inner_steps=PLANNED * count, waits=waits, fragments=count)
-    charter = needs.with_needs(msgspec.structs.replace(charter, training=training))
-    if round_s:  # with a fixed outer rate no peer scales its steps, so that they can be counted
-        charter = msgspec.structs.replace(with_timed_rounds(charter, round_s, kind="majority"), outer=charter.outer)
-    sim = Simulation(charter, seed=seed, link=Link())
-    monkeypatch.setattr(SteppingTrainer, "waits", waits, raising=False)
-    monkeypatch.setattr(SteppingTrainer, "fragments", sim.run_info.fragments, raising=False)
-    for number in range(PEERS):
-        await sim.start(number, training_s=lambda: sim.random.uniform(0.1, 0.3))
-    return sim
+    training = Training(inner_steps=STEPS_PER_ROUND * fragments, waits=waits, fragments=fragments)
+    return with_needs(change_charter(charter, training=training))
 
 
-@pytest.fixture
-def given(monkeypatch: pytest.MonkeyPatch) -> Given:
-    monkeypatch.setattr("tests.simulation.FakeTrainer", SteppingTrainer)
-    monkeypatch.setattr(SteppingTrainer, "begun", dict.fromkeys(range(PEERS), 0), raising=False)
-    return Given(monkeypatch)
+async def cut_off(sim: Simulation, number: int, *, for_s: float) -> None:
+    partition(sim, [number], [other for other in sim.peers if other != number])
+    await asyncio.sleep(for_s)
+    sim.network.heal()
 
 
-@pytest.mark.parametrize("way", WAYS, ids=["waiting", "beside", "fragments, waiting", "fragments, beside"])
-def test_without_faults_every_step_is_counted(
-    given: Given, monkeypatch: pytest.MonkeyPatch, way: tuple[bool, int]
+@ALL_WAYS_OF_TRAINING
+@in_virtual_time
+async def test_without_faults_every_step_is_counted(
+    waits: bool, fragments: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def main() -> None:
-        sim = await swarm(way, 1, monkeypatch)
-        await sim.until_round(12)
-        rounds = min(sim.committed(number) for number in range(PEERS))
-        for number in range(PEERS):
-            counted_N = given.counted(sim, number, rounds)
-            last = PLANNED * (rounds - way[1] + 1)  # each fragment had its round since
-            assert (counted_N[:last] == 1).all()
-            assert counted_N.max() == 1
-            assert not sim.peers[number].events_of(events.UpdateLate)
-        await sim.finish()
-        sim.check()
+    sim = CountingSimulation(counting_charter(waits=waits, fragments=fragments), 1, monkeypatch)
 
-    run_virtual(main())
+    await start_peers(sim, range(PEERS))
+    await sim.until_round(12)
+
+    # Later steps may still be waiting for their fragment's turn.
+    settled_steps = STEPS_PER_ROUND * (sim.common_rounds() - fragments + 1)
+    for number, peer in sim.peers.items():
+        counts_N = sim.times_counted(number)
+        assert (counts_N[:settled_steps] == 1).all()
+        assert counts_N.max() == 1
+        assert not peer.events_of(events.UpdateLate)
+    await finish_and_check(sim)
 
 
-@pytest.mark.parametrize("way", WAYS, ids=["waiting", "beside", "fragments, waiting", "fragments, beside"])
+@ALL_WAYS_OF_TRAINING
 @pytest.mark.parametrize("seed", lab_after(1, range(12)))
 @LONG
-def test_no_step_is_counted_twice_whoever_is_killed_or_cut_off(
-    given: Given, monkeypatch: pytest.MonkeyPatch, way: tuple[bool, int], seed: int
+@in_virtual_time
+async def test_no_step_is_counted_twice_whoever_is_killed_or_cut_off(
+    waits: bool, fragments: int, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def main() -> None:
-        rng = random.Random(seed)
-        sim = await swarm(way, seed, monkeypatch)
-        killed: set[int] = set()
-        for _ in range(6):
-            await asyncio.sleep(rng.uniform(0.5, 6))
-            number = rng.randrange(PEERS)
-            if rng.random() < 0.5:
-                sim.network.partition([IDS[number]], [peer for peer in IDS if peer != IDS[number]])
-                await asyncio.sleep(rng.uniform(0.2, 10))
-                sim.network.heal()
+    rng = random.Random(seed)
+    sim = CountingSimulation(counting_charter(waits=waits, fragments=fragments), seed, monkeypatch)
+    await start_peers(sim, range(PEERS))
+    never_killed = set(sim.peers)
+
+    for _ in range(6):
+        await asyncio.sleep(rng.uniform(0.5, 6))
+        victim = rng.randrange(PEERS)
+        if rng.random() < 0.5:
+            await cut_off(sim, victim, for_s=rng.uniform(0.2, 10))
+        else:
+            sim.kill(victim)
+            never_killed.discard(victim)
+            await asyncio.sleep(rng.uniform(0.2, 4))
+            await sim.start(victim)
+    await sim.until_round(latest_round(sim) + 4, within_s=120)
+
+    for number in sim.peers:
+        assert sim.times_counted(number).max() == 1, "a step is in two means"
+
+    # A kill may lose steps silently, but any other loss must be reported.
+    for number in never_killed:
+        counts_N = sim.times_counted(number)
+        last_counted_step = int(np.flatnonzero(counts_N).max())
+        settled_steps = last_counted_step - 2 * STEPS_PER_ROUND * fragments  # later ones may still be counted
+        lost_steps = int((counts_N[:settled_steps] == 0).sum())
+        reported_tokens = sum(late.tokens for late in sim.peers[number].events_of(events.UpdateLate) if not late.kept)
+        assert lost_steps * STEP_TOKENS <= reported_tokens
+    await finish_and_check(sim)
+
+
+async def wait_briefly_for_a_carried_update(sim: Simulation, number: int) -> None:
+    """Wait up to five seconds until a peer's residual holds a whole update that no round has counted."""
+    for _ in range(100):
+        await asyncio.sleep(0.05)
+        if sim.peers[number].engine.training.updates.carried_tokens:
+            return
+
+
+@pytest.mark.parametrize("seed", lab_after(1, range(12)))
+@LONG
+@in_virtual_time
+async def test_no_step_is_counted_twice_if_residuals_are_saved_only_at_a_stop(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """After a kill, a peer must not send again the residual that it saved at an earlier, clean stop."""
+    monkeypatch.setattr(write_budget, "BYTES_A_DAY", 1e6)  # too little to save the residual in every round
+    rng = random.Random(seed)
+    charter = counting_charter(waits=False, fragments=3)
+    # The outer rate stays fixed, because otherwise peers would scale their steps, which could then not be counted.
+    timed_charter = change_charter(with_timed_rounds(charter, 2.0, kind="majority"), outer=charter.outer)
+    sim = CountingSimulation(timed_charter, seed, monkeypatch)
+    await start_peers(sim, range(PEERS))
+
+    for _ in range(4):
+        victim = rng.randrange(PEERS)
+        await asyncio.sleep(rng.uniform(2, 6))
+        await cut_off(sim, victim, for_s=rng.uniform(4, 8))
+        await wait_briefly_for_a_carried_update(sim, victim)
+
+        second_stop = "clean" if rng.random() < 0.3 else "kill"
+        for stop in ("clean", second_stop):
+            if stop == "clean":
+                await interrupt(sim, victim)
             else:
-                sim.kill(number)
-                killed.add(number)
-                await asyncio.sleep(rng.uniform(0.2, 4))
-                await sim.start(number, training_s=lambda: sim.random.uniform(0.1, 0.3))
-        await sim.until_round(max(map(sim.committed, range(PEERS))) + 4, within_s=120)
-        rounds = min(map(sim.committed, range(PEERS)))
-        for number in range(PEERS):
-            counted_N = given.counted(sim, number, rounds)
-            assert counted_N.max() == 1, "a step is in two means"
-            if number not in killed:
-                last = int(counted_N.nonzero()[0].max()) - 2 * PLANNED * way[1]  # others are still to come
-                missing = int((counted_N[:last] == 0).sum())
-                dropped_tokens = [
-                    event.tokens for event in sim.peers[number].events_of(events.UpdateLate) if not event.kept
-                ]
-                assert missing * STEP_TOKENS <= sum(dropped_tokens), "steps are lost without a word"
-        await sim.finish()
-        sim.check()
+                sim.kill(victim)
+            await sim.start(victim)
+            await asyncio.sleep(rng.uniform(0, 10))
+    await sim.until_round(latest_round(sim) + 4, within_s=120)
 
-    with memoised():
-        run_virtual(main())
-
-
-@pytest.mark.parametrize("seed", lab_after(1, range(12)))
-@LONG
-def test_no_step_is_counted_twice_if_residuals_are_saved_only_at_a_stop(
-    given: Given, monkeypatch: pytest.MonkeyPatch, seed: int
-) -> None:
-    monkeypatch.setattr(write_budget, "BYTES_A_DAY", 1e6)
-
-    async def main() -> None:
-        rng = random.Random(seed)
-        sim = await swarm((False, 3), seed, monkeypatch, round_s=2.0)
-        for _ in range(4):
-            number = rng.randrange(PEERS)
-            await asyncio.sleep(rng.uniform(2, 6))
-            sim.network.partition([IDS[number]], [peer for peer in IDS if peer != IDS[number]])
-            await asyncio.sleep(rng.uniform(4, 8))
-            sim.network.heal()
-            for _ in range(100):  # until its residual holds a whole update
-                await asyncio.sleep(0.05)
-                if sim.peers[number].engine.training.updates.carried_tokens:
-                    break
-            for is_clean in (True, rng.random() < 0.3):
-                await interrupt(sim, number) if is_clean else sim.kill(number)
-                await sim.start(number, training_s=lambda: sim.random.uniform(0.1, 0.3))
-                await asyncio.sleep(rng.uniform(0, 10))
-        await sim.until_round(max(map(sim.committed, range(PEERS))) + 4, within_s=120)
-        rounds = min(map(sim.committed, range(PEERS)))
-        assert [given.counted(sim, number, rounds).max() for number in range(PEERS)] == [1] * PEERS
-        await sim.finish()
-        sim.check()
-
-    with memoised():
-        run_virtual(main())
+    for number in sim.peers:
+        assert sim.times_counted(number).max() == 1
+    await finish_and_check(sim)

@@ -1,249 +1,283 @@
-"""Tests of timed rounds, auxiliary peers and the committee of voters while volunteers' PCs come and go."""
+"""Tests of timed rounds and of the committee of voters, while volunteers' PCs come and go.
+
+`start_timed_run` starts the member's server as peer 0, which does not train, and volunteers from peer 1 on. By default
+it returns after round 3. The *committee* of voters is the server alone, or also some volunteers if enough can be
+dialled. A voter that stops cleanly (`say_goodbye`) first hands over its vote, in a record that needs no updates.
+"""
 
 import asyncio
 import dataclasses
 from itertools import pairwise
 
-import msgspec
 import pytest
 
-from benchmarks.memory_network import run_virtual
 from swarm import events
 from swarm.charter.manifest import Weights
 from swarm.clock import monotonic_s
-from tests.governing import make_amendment
+from tests.governing import change_charter, make_amendment
 from tests.long import LONG
 from tests.simulated.chaos.interrupt import interrupt, say_goodbye
 from tests.simulated.swarm_helpers import (
     ROUND_S,
     counted_peers,
     finish_and_check,
+    has_noted,
+    id_of,
+    in_virtual_time,
+    partition,
     round_context,
     run_more_rounds,
+    start_swarm,
     start_timed_run,
+    swarm_events,
     voting_peers,
     wait_until,
 )
-from tests.simulation import MEMBER_KEYS, Simulation, make_charter, peer_identity, with_timed_rounds
+from tests.simulation import MEMBER_KEYS, UPDATE_TOKENS, Simulation, make_charter, with_timed_rounds
+
+SERVER = 0
 
 
-def test_trainers_behind_nat_share_timed_rounds_and_the_run_pauses_without_them() -> None:
-    async def main() -> None:
-        sim = await start_timed_run(3, behind_nat={1, 2, 3}, rounds=1)
-        times: list[float] = []
-        sim.peers[0].on_event = lambda event: (
-            times.append(monotonic_s()) if isinstance(event, events.RosterReady) else None
-        )
-        await run_more_rounds(sim, 4)
-        assert len(times) == 4
-        assert all(ROUND_S <= later - before < ROUND_S + 0.5 for before, later in pairwise(times))
-        assert (counted_peers(sim, 0), voting_peers(sim, 0)) == ({1, 2, 3}, {0})
-        assert sorted(sim.decided(0, 5).roster.weights) == [0, 1000, 1000, 1000]
-        for number in (1, 2, 3):
-            await say_goodbye(sim, number)
-        await asyncio.sleep(10 * ROUND_S)
-        assert sim.committed(0) == 5
-        assert not sim.peers[0].events_of(events.RoundAborted)
-        await finish_and_check(sim)
+@in_virtual_time
+async def test_trainers_behind_nat_share_timed_rounds_and_the_run_pauses_without_them() -> None:
+    trainers = {1, 2, 3}
+    sim = await start_timed_run(len(trainers), behind_nat=trainers, rounds=1)
+    roster_times_s: list[float] = []
 
-    run_virtual(main())
+    def note_roster_time(event: events.AnyEvent) -> None:
+        if isinstance(event, events.RosterReady):
+            roster_times_s.append(monotonic_s())
 
+    # Rounds keep their pace, and count all trainers. The server votes alone and has no weight.
+    sim.peers[SERVER].on_event = note_roster_time
+    await run_more_rounds(sim, 4)
+    assert len(roster_times_s) == 4
+    for earlier_s, later_s in pairwise(roster_times_s):
+        assert ROUND_S <= later_s - earlier_s < ROUND_S + 0.5
+    assert counted_peers(sim, SERVER) == trainers
+    assert voting_peers(sim, SERVER) == {SERVER}
+    assert sorted(sim.decided(SERVER, 5).roster.weights) == [0, UPDATE_TOKENS, UPDATE_TOKENS, UPDATE_TOKENS]
 
-def test_an_update_without_tokens_is_reported_as_empty() -> None:
-    async def main() -> None:
-        sim = await start_timed_run(2, rounds=1)
-        made = sim.trainers[2].make_update
-        sim.trainers[2].make_update = lambda head: dataclasses.replace(made(head), tokens=0)
-        await run_more_rounds(sim, 3)
-        last = sim.peers[0].events_of(events.RoundCommitted)[-1]
-        assert (last.trained, last.empty) == ((peer_identity(1).peer_id,), (peer_identity(2).peer_id,))
-        await finish_and_check(sim)
-
-    run_virtual(main())
+    # Without trainers, the server does not even attempt a round.
+    for number in trainers:
+        await say_goodbye(sim, number)
+    await asyncio.sleep(10 * ROUND_S)
+    assert sim.committed(SERVER) == 5
+    assert not sim.peers[SERVER].events_of(events.RoundAborted)
+    await finish_and_check(sim)
 
 
-def test_volunteers_who_take_turns_train_one_model() -> None:
-    async def main() -> None:
-        sim = await start_timed_run(2)
-        assert voting_peers(sim, 0) == {0, 1, 2}
-        await say_goodbye(sim, 2)
-        assert voting_peers(sim, 0) == {0}
-        assert sim.decided(0, 4).value.is_empty
-        await run_more_rounds(sim, 10)
-        await say_goodbye(sim, 1)
-        await sim.start(2)
-        await run_more_rounds(sim, 2)
-        assert counted_peers(sim, 0) == {2}
-        await sim.start(1)
-        await run_more_rounds(sim, 3)
-        assert counted_peers(sim, 0) == {1, 2}
-        assert not [event for peer in sim.peers.values() for event in peer.events_of(events.ChainSwitched)]
-        await finish_and_check(sim)
+@in_virtual_time
+async def test_an_update_without_tokens_is_reported_as_empty() -> None:
+    sim = await start_timed_run(trainers=2, rounds=1)
+    real_make_update = sim.trainers[2].make_update
 
-    run_virtual(main())
+    sim.trainers[2].make_update = lambda head: dataclasses.replace(real_make_update(head), tokens=0)
+    await run_more_rounds(sim, 3)
+
+    commit = sim.peers[SERVER].events_of(events.RoundCommitted)[-1]
+    assert commit.trained == (id_of(1),)
+    assert commit.empty == (id_of(2),)
+    await finish_and_check(sim)
 
 
-@LONG
-@pytest.mark.parametrize("says_goodbye", [True, False])
-def test_rounds_continue_without_the_server_which_votes_again_on_its_return(says_goodbye: bool) -> None:
-    async def main() -> None:
-        sim = await start_timed_run(4, behind_nat={3, 4})
-        await say_goodbye(sim, 0) if says_goodbye else sim.kill(0)
-        await run_more_rounds(sim, 4)
-        assert counted_peers(sim, 1) == {1, 2, 3, 4}
-        assert {1, 2} < voting_peers(sim, 1) <= {1, 2, 3, 4}
-        await sim.start(0, trains=False)
-        await run_more_rounds(sim, 3)
-        assert 0 in voting_peers(sim, 1)
-        await finish_and_check(sim)
+@in_virtual_time
+async def test_volunteers_who_take_turns_train_one_model() -> None:
+    sim = await start_timed_run(trainers=2)
+    assert voting_peers(sim, SERVER) == {SERVER, 1, 2}
 
-    run_virtual(main())
+    # Peer 2 leaves, and round 4 only hands the vote back to the server.
+    await say_goodbye(sim, 2)
+    assert voting_peers(sim, SERVER) == {SERVER}
+    assert sim.decided(SERVER, 4).value.is_empty
+    await run_more_rounds(sim, 10)
 
+    # Peer 1 leaves before peer 2 returns.
+    await say_goodbye(sim, 1)
+    await sim.start(2)
+    await run_more_rounds(sim, 2)
+    assert counted_peers(sim, SERVER) == {2}
 
-@pytest.mark.parametrize("in_round", [True, False])
-def test_all_pcs_may_leave_at_the_same_moment(in_round: bool) -> None:
-    async def main() -> None:
-        sim = await start_timed_run(4, behind_nat={4})
-        if in_round:
-            await wait_until(lambda: round_context(sim, 0).is_in_group, 0.001)
-        await asyncio.gather(*(say_goodbye(sim, number) for number in (1, 2, 3, 4)))
-        assert voting_peers(sim, 0) == {0}
-        await sim.start(5, dialable=False)
-        await run_more_rounds(sim, 2)
-        assert counted_peers(sim, 0) == {5}
-        await finish_and_check(sim)
-
-    run_virtual(main())
-
-
-def test_records_replace_a_dead_voter_and_carry_an_amendment_while_nobody_trains() -> None:
-    async def main() -> None:
-        sim = await start_timed_run(1)
-        await sim.start(2, trains=False)
-        await wait_until(lambda: voting_peers(sim, 0) == {0, 1, 2})
-        state = round_context(sim, 0).head.state_digest
-        head = sim.committed(0)
-        sim.kill(1)
-        await wait_until(lambda: voting_peers(sim, 0) == {0})
-        slower = make_amendment(sim.run_info.rules, MEMBER_KEYS[:1], from_round=1, training={"round_seconds": 9.0})
-        await sim.peers[2].store.save_document("slower.json", slower)
-        await asyncio.sleep(60)
-        assert sim.committed(0) == head + 2
-        assert sim.decided(0, head + 2).value.documents == (slower,)
-        assert round_context(sim, 0).head.state_digest == state
-        await finish_and_check(sim)
-
-    run_virtual(main())
+    await sim.start(1)
+    await run_more_rounds(sim, 3)
+    assert counted_peers(sim, SERVER) == {1, 2}
+    assert not swarm_events(sim, events.ChainSwitched)
+    await finish_and_check(sim)
 
 
 @LONG
-def test_a_pc_that_is_cut_off_commits_nothing_and_comes_back() -> None:
-    async def main() -> None:
-        sim = await start_timed_run(3)
-        alone = max(voting_peers(sim, 0))
-        sim.network.partition([sim.peers[alone].id], [peer.id for peer in sim.peers.values() if peer.number != alone])
-        await asyncio.sleep(60)
-        assert sim.committed(alone) == 3
-        assert sim.committed(0) >= 9
-        sim.network.heal()
-        await run_more_rounds(sim, 3)
-        assert any(not late.kept for late in sim.peers[alone].events_of(events.UpdateLate))
-        assert counted_peers(sim, 0) == {1, 2, 3}
-        await finish_and_check(sim)
+@pytest.mark.parametrize("stop", ["clean", "kill"])
+@in_virtual_time
+async def test_rounds_continue_without_the_server_which_votes_again_on_its_return(stop: str) -> None:
+    trainers = {1, 2, 3, 4}
+    dialable = {1, 2}
+    sim = await start_timed_run(len(trainers), behind_nat=trainers - dialable)
 
-    run_virtual(main())
+    if stop == "clean":
+        await say_goodbye(sim, SERVER)
+    else:
+        sim.kill(SERVER)
+    await run_more_rounds(sim, 4)
+    assert counted_peers(sim, 1) == trainers
+    assert dialable < voting_peers(sim, 1) <= trainers, "a peer behind NAT takes the server's vote"
+
+    await sim.start(SERVER, trains=False)
+    await run_more_rounds(sim, 3)
+    assert SERVER in voting_peers(sim, 1)
+    await finish_and_check(sim)
 
 
-@pytest.mark.parametrize(("step_s", "helps"), [(1.5 * ROUND_S, True), (5 * ROUND_S, False)])
-def test_slow_machine_counts_occasionally_or_is_told_that_it_is_too_slow(step_s: float, helps: bool) -> None:
-    async def main() -> None:
-        sim = await start_timed_run(1, rounds=1)
-        await sim.start(2, training_s=lambda: step_s)
-        await sim.until_round(13, 0, within_s=12 * (ROUND_S + 2.5))
-        rounds = [counted_peers(sim, 0, number) for number in range(2, 14)]
-        assert all(1 in each for each in rounds)
-        assert any(2 in each for each in rounds) == helps
-        assert len(sim.peers[2].events_of(events.TooSlow)) == (not helps)
-        await finish_and_check(sim)
+@pytest.mark.parametrize("moment", ["during a round", "between rounds"])
+@in_virtual_time
+async def test_all_pcs_may_leave_at_the_same_moment(moment: str) -> None:
+    sim = await start_timed_run(trainers=4, behind_nat={4})
+    if moment == "during a round":
+        await wait_until(lambda: round_context(sim, SERVER).is_in_group, every_s=0.001)
 
-    run_virtual(main())
+    await asyncio.gather(*(say_goodbye(sim, number) for number in (1, 2, 3, 4)))
+
+    assert voting_peers(sim, SERVER) == {SERVER}
+    newcomer = await sim.start(5, dialable=False)
+    await run_more_rounds(sim, 2)
+    assert counted_peers(sim, SERVER) == {newcomer.number}
+    await finish_and_check(sim)
+
+
+@in_virtual_time
+async def test_records_replace_a_dead_voter_and_carry_an_amendment_while_nobody_trains() -> None:
+    sim = await start_timed_run(trainers=1)
+    auxiliary = await sim.start(2, trains=False)
+    await wait_until(lambda: voting_peers(sim, SERVER) == {SERVER, 1, 2})
+    last_state = round_context(sim, SERVER).head.state_digest
+    last_trained_round = sim.committed(SERVER)
+
+    sim.kill(1)
+    await wait_until(lambda: voting_peers(sim, SERVER) == {SERVER})
+    amendment = make_amendment(sim.run_info.rules, MEMBER_KEYS[:1], from_round=1, training={"round_seconds": 9.0})
+    await auxiliary.store.save_document("slower.json", amendment)
+    await asyncio.sleep(60)
+
+    # One record has changed the voters, and one has carried the amendment.
+    assert sim.committed(SERVER) == last_trained_round + 2
+    assert sim.decided(SERVER, last_trained_round + 2).value.documents == (amendment,)
+    assert round_context(sim, SERVER).head.state_digest == last_state
+    await finish_and_check(sim)
 
 
 @LONG
-def test_laptop_that_sleeps_during_a_vote_is_reported_and_counts_again_on_waking() -> None:
-    async def main() -> None:
-        sim = await start_timed_run(3)
-        await wait_until(
-            lambda: any(round_context(sim, n).open_round.proposed for n in voting_peers(sim, 0) - {0}), 0.001
-        )
-        laptop = next(n for n in voting_peers(sim, 0) - {0} if round_context(sim, n).open_round.proposed)
-        sim.network.freeze(sim.peers[laptop].id)
-        await run_more_rounds(sim, 4, 0)
-        assert laptop not in voting_peers(sim, 0)
-        assert any(
-            lost.peer == sim.peers[laptop].id for peer in sim.peers.values() for lost in peer.events_of(events.PeerLost)
-        )
-        sim.network.thaw(sim.peers[laptop].id)
-        await run_more_rounds(sim, 3)
-        assert counted_peers(sim, 0) == {1, 2, 3}
-        await finish_and_check(sim)
+@in_virtual_time
+async def test_a_pc_that_is_cut_off_commits_nothing_and_comes_back() -> None:
+    sim = await start_timed_run(trainers=3, rounds=3)
+    isolated = max(voting_peers(sim, SERVER))
 
-    run_virtual(main())
+    partition(sim, [isolated], [number for number in sim.peers if number != isolated])
+    await asyncio.sleep(10 * ROUND_S)
+    assert sim.committed(isolated) == 3
+    assert sim.committed(SERVER) >= 9
+
+    # Its update is too old by then, and is dropped.
+    sim.network.heal()
+    await run_more_rounds(sim, 3)
+    assert any(not late.kept for late in sim.peers[isolated].events_of(events.UpdateLate))
+    assert counted_peers(sim, SERVER) == {1, 2, 3}
+    await finish_and_check(sim)
 
 
-def test_interrupted_handover_is_reported_and_the_others_continue() -> None:
-    async def main() -> None:
-        sim = await start_timed_run(2)
-        engine = sim.peers[2].engine
-        assert engine is not None
-        with pytest.raises(TimeoutError):
-            await asyncio.wait_for(engine.hand_over(), 0.001)
-        await interrupt(sim, 2)
-        assert any("before its vote is handed over" in note.text for note in sim.peers[2].events_of(events.Note))
-        await run_more_rounds(sim, 3)
-        assert (counted_peers(sim, 0), voting_peers(sim, 0)) == ({1}, {0})
-        await finish_and_check(sim)
+@pytest.mark.parametrize(("rounds_per_step", "is_too_slow"), [(1.5, False), (5, True)])
+@in_virtual_time
+async def test_slow_machine_counts_occasionally_or_is_told_that_it_is_too_slow(
+    rounds_per_step: float, is_too_slow: bool
+) -> None:
+    sim = await start_timed_run(trainers=1, rounds=1)
+    later_rounds = range(2, 14)
 
-    run_virtual(main())
+    slow = await sim.start(2, training_s=lambda: rounds_per_step * ROUND_S)
+    await sim.until_round(later_rounds[-1], SERVER, within_s=len(later_rounds) * (ROUND_S + 2.5))
 
-
-def test_clock_that_is_hours_off_is_reported_and_affects_no_round() -> None:
-    async def main() -> None:
-        sim = await start_timed_run(1)
-        await sim.start(2, skew_s=5 * 3600.0)
-        await run_more_rounds(sim, 8)
-        assert counted_peers(sim, 0) == {1, 2}
-        assert not sim.peers[0].events_of(events.RoundEmpty)
-        assert any("this machine's clock" in note.text for note in sim.peers[2].events_of(events.Note))
-        await finish_and_check(sim)
-
-    run_virtual(main())
+    counted_by_round = [counted_peers(sim, SERVER, round_number) for round_number in later_rounds]
+    assert all(1 in counted for counted in counted_by_round)
+    was_counted = any(slow.number in counted for counted in counted_by_round)
+    assert was_counted != is_too_slow
+    assert len(slow.events_of(events.TooSlow)) == (1 if is_too_slow else 0)
+    await finish_and_check(sim)
 
 
-def test_leaving_members_hand_over_their_votes_under_a_majority_quorum() -> None:
-    async def main() -> None:
-        sim = Simulation(with_timed_rounds(make_charter(5), ROUND_S, kind="majority"))
-        for number in range(5):
-            await sim.start(number)
-        await sim.until_round(2)
-        await asyncio.gather(*(say_goodbye(sim, number) for number in (2, 3, 4)))
-        await run_more_rounds(sim, 2)
-        assert voting_peers(sim, 0) == counted_peers(sim, 0) == {0, 1}
-        await finish_and_check(sim)
+@LONG
+@in_virtual_time
+async def test_laptop_that_sleeps_during_a_vote_is_reported_and_counts_again_on_waking() -> None:
+    sim = await start_timed_run(trainers=3)
 
-    run_virtual(main())
+    def volunteers_in_mid_vote() -> list[int]:
+        volunteers = voting_peers(sim, SERVER) - {SERVER}
+        return [number for number in volunteers if round_context(sim, number).open_round.proposed]
+
+    await wait_until(volunteers_in_mid_vote, every_s=0.001)
+    laptop = volunteers_in_mid_vote()[0]
+
+    sim.network.freeze(id_of(laptop))
+    await run_more_rounds(sim, 4, SERVER)
+    assert laptop not in voting_peers(sim, SERVER)
+    assert id_of(laptop) in {event.peer for event in swarm_events(sim, events.PeerLost)}
+
+    sim.network.thaw(id_of(laptop))
+    await run_more_rounds(sim, 3)
+    assert counted_peers(sim, SERVER) == {1, 2, 3}
+    await finish_and_check(sim)
 
 
-def test_updates_that_break_the_cap_block_no_hand_over() -> None:
-    async def main() -> None:
-        charter = with_timed_rounds(make_charter(3), ROUND_S, kind="majority")
-        sim = Simulation(msgspec.structs.replace(charter, weights=Weights(cap_percent=50)))
-        for number in range(3):
-            await sim.start(number, trains=number == 0)
-        await asyncio.sleep(ROUND_S + 1)
-        await say_goodbye(sim, 2)
-        assert voting_peers(sim, 0) == {0, 1}
-        assert not counted_peers(sim, 0)
-        await finish_and_check(sim)
+@in_virtual_time
+async def test_interrupted_handover_is_reported_and_the_others_continue() -> None:
+    sim = await start_timed_run(trainers=2)
+    engine = sim.peers[2].engine
+    assert engine is not None
 
-    run_virtual(main())
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(engine.hand_over(), timeout=0.001)
+    await interrupt(sim, 2)
+
+    assert has_noted(sim, 2, "before its vote is handed over")
+    await run_more_rounds(sim, 3)
+    assert counted_peers(sim, SERVER) == {1}
+    assert voting_peers(sim, SERVER) == {SERVER}
+    await finish_and_check(sim)
+
+
+@in_virtual_time
+async def test_clock_that_is_hours_off_is_reported_and_affects_no_round() -> None:
+    sim = await start_timed_run(trainers=1)
+
+    await sim.start(2, skew_s=5 * 3600.0)
+    await run_more_rounds(sim, 8)
+
+    assert counted_peers(sim, SERVER) == {1, 2}
+    assert not sim.peers[SERVER].events_of(events.RoundEmpty)
+    assert has_noted(sim, 2, "this machine's clock")
+    await finish_and_check(sim)
+
+
+@in_virtual_time
+async def test_leaving_members_hand_over_their_votes_under_a_majority_quorum() -> None:
+    sim = await start_swarm(with_timed_rounds(make_charter(5), ROUND_S, kind="majority"), until_round=2)
+
+    await asyncio.gather(*(say_goodbye(sim, number) for number in (2, 3, 4)))
+    await run_more_rounds(sim, 2)
+
+    assert voting_peers(sim, 0) == {0, 1}
+    assert counted_peers(sim, 0) == {0, 1}
+    await finish_and_check(sim)
+
+
+@in_virtual_time
+async def test_updates_that_break_the_cap_block_no_hand_over() -> None:
+    """No member may have more than half of a round's weight, so the only trainer's updates can never be committed."""
+    charter = with_timed_rounds(make_charter(3), ROUND_S, kind="majority")
+    sim = Simulation(change_charter(charter, weights=Weights(cap_percent=50)))
+    for number in range(3):
+        await sim.start(number, trains=number == 0)
+    await asyncio.sleep(ROUND_S + 1)
+
+    await say_goodbye(sim, 2)
+
+    assert voting_peers(sim, 0) == {0, 1}
+    assert not counted_peers(sim, 0)
+    await finish_and_check(sim)

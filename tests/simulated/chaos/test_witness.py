@@ -1,86 +1,82 @@
-"""Tests that a witness, which only votes, lets two voting peers survive one death at any moment of a round."""
-
-import asyncio
+"""Tests that a witness, which votes but holds no model, lets two peers survive one death at any moment of a round."""
 
 import pytest
 
-from benchmarks.memory_network import run_virtual
 from tests.long import long_after
-from tests.simulation import Simulation, make_charter, peer_identity
+from tests.simulated.swarm_helpers import finish_and_check, id_of, in_virtual_time, start_swarm, wait_until
+from tests.simulation import Simulation, make_charter
 
 WITNESS = 9
+# The victim dies at every third of its next 40 frames. The first five cases span that range, and are not marked LONG.
+FATAL_FRAMES = long_after(5, [1, 10, 19, 28, 37, 4, 13, 22, 31, 7, 16, 25, 34])
 
 
-def make_swarm(*, witness: bool) -> Simulation:
-    witnesses = (peer_identity(WITNESS).peer_id,) if witness else ()
-    return Simulation(make_charter(2, witnesses=witnesses, ceiling_s=10.0), seed=5)
-
-
-async def begin(sim: Simulation) -> None:
-    for number in range(2):
-        await sim.start(number)
-    if sim.charter.genesis.witnesses:
+async def start_two_peers(*, with_witness: bool) -> Simulation:
+    witnesses = (id_of(WITNESS),) if with_witness else ()
+    sim = await start_swarm(make_charter(2, witnesses=witnesses, ceiling_s=10.0), seed=5)
+    if with_witness:
         await sim.start_witness(WITNESS)
     await sim.until_round(2, 0, 1)
+    return sim
 
 
-@pytest.mark.parametrize("victim", [0, 1])
-@pytest.mark.parametrize("frame", long_after(5, sorted(range(1, 40, 3), key=lambda frame: frame % 9)))
-def test_two_voting_peers_and_a_witness_survive_one_death(victim: int, frame: int) -> None:
-    async def main() -> None:
-        sim = make_swarm(witness=True)
-        await begin(sim)
-        left = frame
+async def kill_at_frame(sim: Simulation, victim: int, fatal_frame: int) -> None:
+    """Wait until a peer sends its `fatal_frame`-th frame from now, and kill it there."""
+    sent_frames = 0
 
-        def on_send(source: str, _target: str) -> None:
-            nonlocal left
-            left -= source == sim.peers[victim].id
-            if left == 0:
-                sim.network.on_send = None
-                sim.kill(victim)
+    def count_frame(source: str, _target: str) -> None:
+        nonlocal sent_frames
+        if source == id_of(victim):
+            sent_frames += 1
+        if sent_frames == fatal_frame:
+            sim.network.on_send = None
+            sim.kill(victim)
 
-        sim.network.on_send = on_send
-        while sim.is_alive(victim):  # noqa: ASYNC110 - virtual time
-            await asyncio.sleep(0.01)
-        survivor = 1 - victim
-        await sim.until_round(sim.committed(survivor) + 3, survivor, within_s=60)
-        sim.check()
-        await sim.start(victim)
-        await sim.until_round(sim.committed(survivor) + 2, 0, 1, within_s=60)
-        await sim.finish()
-        sim.check()
-
-    run_virtual(main())
+    sim.network.on_send = count_frame
+    await wait_until(lambda: not sim.is_alive(victim), every_s=0.01)
 
 
-def test_two_voting_peers_without_a_witness_stall_after_one_death() -> None:
-    async def main() -> None:
-        sim = make_swarm(witness=False)
-        await begin(sim)
-        sim.kill(1)
-        stands_at = sim.committed(0)
-        with pytest.raises(TimeoutError):
-            await sim.until_round(stands_at + 2, 0, within_s=120)
-        await sim.start(1)
-        await sim.until_round(stands_at + 2, 0, 1, within_s=60)
-        await sim.finish()
-        sim.check()
+@pytest.mark.parametrize(("victim", "survivor"), [(0, 1), (1, 0)])
+@pytest.mark.parametrize("fatal_frame", FATAL_FRAMES)
+@in_virtual_time
+async def test_two_voting_peers_and_a_witness_survive_one_death(victim: int, survivor: int, fatal_frame: int) -> None:
+    sim = await start_two_peers(with_witness=True)
 
-    run_virtual(main())
+    await kill_at_frame(sim, victim, fatal_frame)
+    await sim.until_round(sim.committed(survivor) + 3, survivor, within_s=60)
+    sim.check()
+
+    await sim.start(victim)
+    await sim.until_round(sim.committed(survivor) + 2, victim, survivor, within_s=60)
+    await finish_and_check(sim)
 
 
-def test_witness_is_not_needed_by_two_peers_and_votes_again_after_a_restart() -> None:
-    async def main() -> None:
-        sim = make_swarm(witness=True)
-        await begin(sim)
-        sim.kill(WITNESS)
-        await sim.until_round(sim.committed(0) + 2, 0, 1, within_s=60)
-        promised = list(sim.peers[WITNESS].disk.promises)
-        await sim.start_witness(WITNESS)
-        sim.kill(0)
-        await sim.until_round(sim.committed(1) + 2, 1, within_s=60)
-        assert len(sim.peers[WITNESS].disk.promises) > len(promised)
-        await sim.finish()
-        sim.check()
+@in_virtual_time
+async def test_two_voting_peers_without_a_witness_stall_after_one_death() -> None:
+    sim = await start_two_peers(with_witness=False)
 
-    run_virtual(main())
+    sim.kill(1)
+    later_round = sim.committed(0) + 2
+    with pytest.raises(TimeoutError):
+        await sim.until_round(later_round, 0, within_s=120)
+
+    await sim.start(1)
+    await sim.until_round(later_round, 0, 1, within_s=60)
+    await finish_and_check(sim)
+
+
+@in_virtual_time
+async def test_witness_is_not_needed_by_two_peers_and_votes_again_after_a_restart() -> None:
+    sim = await start_two_peers(with_witness=True)
+    promises_and_votes = sim.peers[WITNESS].disk.promises
+
+    sim.kill(WITNESS)
+    await sim.until_round(sim.committed(0) + 2, 0, 1, within_s=60)
+    count_before_restart = len(promises_and_votes)
+
+    await sim.start_witness(WITNESS)
+    sim.kill(0)
+    await sim.until_round(sim.committed(1) + 2, 1, within_s=60)
+
+    assert len(promises_and_votes) > count_before_restart
+    await finish_and_check(sim)

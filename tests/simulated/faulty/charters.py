@@ -1,8 +1,6 @@
-"""The charters that `tapestry found` writes, with the simulation's keys and a vector of a few chunks."""
+"""Builds the charters that `tapestry found` writes, with the simulation's keys and a vector of a few chunks."""
 
 from dataclasses import replace
-
-from msgspec.structs import replace as changed
 
 from benchmarks.home.charters import TEXT
 from peers.founding import members
@@ -15,8 +13,8 @@ from swarm.charter.needs import with_needs
 from swarm.charter.rules import check_charter
 from swarm.compat.charters import without_older_peers
 from swarm.governance.draft import membership_tables
-from swarm.vector.digest import state_digest
-from tests.simulation import CREATED_S, MEMBER_KEYS, initial_weights, peer_identity
+from tests.governing import change_charter
+from tests.simulation import CREATED_S, MEMBER_KEYS, peer_identity, with_initial_state_digest
 
 CHUNK_ELEMENTS = 256
 CHUNKS = 8
@@ -41,9 +39,12 @@ def founded_charter(kind: str, parameters: int = 6_000_000, round_s: float | Non
         data = Data(corpora=())
 
     charter = draft_charter(options)
-    run = changed(charter.run, created=CREATED_S, expires=CREATED_S + 90 * 86_400)
-    model = changed(charter.model, parameters=parameters, tokenizer_digest="0" * 64)
-    charter = changed(charter, run=run, model=model, data=data)
+    charter = change_charter(
+        charter,
+        run={"created": CREATED_S, "expires": CREATED_S + 90 * 86_400},
+        model={"parameters": parameters, "tokenizer_digest": "0" * 64},
+        data=data,
+    )
     return without_older_peers(preset.complete(charter, options))
 
 
@@ -71,12 +72,8 @@ def shrink_charter(charter: Charter) -> Charter:
     """Return the same charter for a vector with `CHUNKS` small chunks in each fragment."""
     elements = CHUNK_ELEMENTS * CHUNKS * charter.training.fragments
     if Run(charter).secure is not None:
-        charter = changed(charter, aggregation=changed(charter.aggregation, block_elements=CHUNK_ELEMENTS))
-    model = changed(charter.model, parameters=elements)
-    charter = changed(charter, model=model, reduce=changed(charter.reduce, chunk_elements=CHUNK_ELEMENTS))
-
-    run = Run(charter)
-    digest = state_digest(run.grid, initial_weights(elements), run.outer_optimizer.zero_state(elements))
-    charter = with_needs(changed(run.charter, model=changed(model, state_digest=digest.hex())))
+        charter = change_charter(charter, aggregation={"block_elements": CHUNK_ELEMENTS})
+    charter = change_charter(charter, model={"parameters": elements}, reduce={"chunk_elements": CHUNK_ELEMENTS})
+    charter = with_needs(with_initial_state_digest(charter))
     check_charter(charter)
     return charter

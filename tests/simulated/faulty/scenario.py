@@ -1,5 +1,8 @@
 """A simulated swarm with one faulty peer, and the measurement of what that peer achieves.
 
+A swarm is of one of three kinds: four members with a "plain" mean, four members with a "secure" sum, or an "open" run
+with the founder's server and eight volunteers.
+
 Honest updates are a common direction plus noise. The *progress* of a round is its committed mean along that direction,
 so an honest round has a progress of about 1, and a negative one undoes training.
 """
@@ -7,7 +10,8 @@ so an honest round has a progress of about 1, and a negative one undoes training
 import asyncio
 import math
 import re
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import AsyncGenerator, Callable, Coroutine
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from itertools import count, pairwise
 from typing import Any
@@ -27,6 +31,11 @@ from tests.simulated.faulty.charters import CHUNK_ELEMENTS, CHUNKS, ROUND_S, fou
 from tests.simulated.swarm_helpers import round_context, voting_peers
 from tests.simulation import FakeTrainer, Simulation
 
+MEMBERS = 4
+OPEN_RUN_PEERS = 9
+SERVER = 0
+DIALABLE_PEERS = {0, 1, 2, 3, 4}
+"""The other volunteers of an open run are behind NAT."""
 UPDATE_RMS = 0.01
 UPDATE_COSINE = 0.1
 """The cosine between honest updates, as late in a real run."""
@@ -35,6 +44,7 @@ ROUNDS = 6
 MAX_PAUSE_S = 160.0
 """Followers give up on a leader that is still connected after 141 s."""
 DIRECTION_N = np.random.default_rng(1).standard_normal(CHUNK_ELEMENTS * CHUNKS).astype(np.float32)
+"""The direction that all honest updates have in common."""
 KINDS = ("plain", "secure", "open")
 UNSOLVED = pytest.mark.xfail(strict=True, raises=AssertionError, reason="the protocol does not tolerate this fault yet")
 
@@ -62,6 +72,7 @@ class Outcome:
     """The kinds of events that blamed an honest peer."""
 
     def assert_unharmed(self, min_progress: float = 0.6) -> None:
+        """Assert that the run has not forked, blamed an honest peer, stalled, or lost its progress in any round."""
         assert not self.forked_rounds, self
         assert not self.false_accusations, self
         assert self.pause_s < MAX_PAUSE_S, self
@@ -70,7 +81,7 @@ class Outcome:
 
 
 class Scenario:
-    """Four members, or in an open run a server and eight volunteers, four of which are behind NAT."""
+    """A swarm whose peer `faulty` a test corrupts with `override` or `spoil_update`, before it calls `observe`."""
 
     def __init__(self, kind: str, patch: pytest.MonkeyPatch) -> None:
         self.kind = kind
@@ -79,8 +90,11 @@ class Scenario:
         self.sim = Simulation(charter, link=Link(min_latency_s=0.01, max_latency_s=0.05))
         self.sim.training_s = lambda: ROUND_S if kind == "secure" else ROUND_S / INNER_STEPS
         self.faulty = -1
+        """The faulty peer's number, once `start` has chosen it."""
         self.first_round = 0
+        """The first round of the fault."""
         self.spoil_update: Callable[[Update], Update] = lambda update: update
+        """Is applied to each update of the faulty peer."""
         self._commit_times_s: list[float] = []
         patch.setattr(FakeTrainer, "make_update", lambda trainer, head: self._make_update(trainer, head))
 
@@ -100,13 +114,14 @@ class Scenario:
     async def start(self) -> None:
         """Run three honest rounds, and then choose a voter other than the server as the faulty peer."""
         is_open = self.kind == "open"
-        for number in range(9 if is_open else 4):
-            is_server = is_open and number == 0
-            await self.sim.start(number, trains=not is_server, dialable=number < 5)
+        for number in range(OPEN_RUN_PEERS if is_open else MEMBERS):
+            is_server = is_open and number == SERVER
+            await self.sim.start(number, trains=not is_server, dialable=number in DIALABLE_PEERS)
         await self.sim.until_round(3)
 
-        self.faulty = min(voting_peers(self.sim, 0) & {1, 2, 3, 4}, default=1)
-        self.ctx = round_context(self.sim, self.faulty)
+        dialable_voters = voting_peers(self.sim, 0) & DIALABLE_PEERS
+        self.faulty = min(dialable_voters - {SERVER}, default=1)
+        self.faulty_ctx = round_context(self.sim, self.faulty)
         self.first_round = self.sim.committed(0) + 1
         self.honest = [number for number in self.sim.peers if number != self.faulty]
         self._commit_times_s.append(asyncio.get_running_loop().time())
@@ -117,7 +132,10 @@ class Scenario:
             self._commit_times_s.append(asyncio.get_running_loop().time())
 
     def override(self, owner: Any, name: str, is_faulty: Callable[..., bool], faulty: Callable[..., Any]) -> None:
-        """Replace a function for calls whose arguments satisfy `is_faulty`. `faulty` gets the honest function first."""
+        """Replace a function of a class or module with `faulty`, in calls whose arguments satisfy `is_faulty`.
+
+        `faulty` receives the honest function before those arguments.
+        """
         honest = getattr(owner, name)
 
         def dispatch(*arguments: Any) -> Any:
@@ -129,26 +147,26 @@ class Scenario:
 
     def override_leader(self, name: str, faulty: Callable[..., Any]) -> None:
         """Replace a method of `Leader` for the faulty peer."""
-        self.override(Leader, name, lambda leader, *_: leader._ctx is self.ctx, faulty)
+        self.override(Leader, name, lambda leader, *_: leader._ctx is self.faulty_ctx, faulty)
 
     async def call_to_own_attempt(self) -> None:
         """Let the faulty voter call all peers to the next attempt that it leads."""
-        ctx = self.ctx
+        ctx = self.faulty_ctx
         if ctx.me not in ctx.voter_set.eligible_leaders:
             return
         for attempt in count(max(ctx.open_round.attempt, ctx.inbox.called_attempt) + 1):
             ballot = ctx.ballot(attempt)
-            takes_updates = attempt % 8 != 0
+            takes_updates = attempt % 8 != 0  # every eighth attempt omits updates
             if ballot.leader == ctx.me and takes_updates:
                 break
         ctx.inbox.called_attempt = ballot.attempt
         ctx.inbox.changed.fire()
         honest_ids = [self.sim.peers[number].id for number in self.honest]
-        await ctx.peer.push(honest_ids, wire.CallToAttempt(ctx.round, ballot, True))
+        await ctx.peer.push(honest_ids, wire.CallToAttempt(ctx.round, ballot, awaits_steps=True))
 
     async def keep_calling(self) -> None:
         """Call all peers away from every attempt that another peer leads."""
-        ctx = self.ctx
+        ctx = self.faulty_ctx
         while True:
             attempt = max(1, ctx.open_round.attempt, ctx.inbox.called_attempt)
             if ctx.ballot(attempt).leader != ctx.me:
@@ -172,19 +190,24 @@ class Scenario:
                 task.result()
             else:
                 task.cancel()
+
         try:
             check_bugs(self.sim)
         except AssertionError as error:
             # A crash must not pass for the expected failure of an unsolved case.
             raise RuntimeError("a peer has crashed") from error
+        outcome = self._measure()
+        print(outcome)
+        return outcome
 
+    def _measure(self) -> Outcome:
         means = self._committed_means()
-        honest_length = float(DIRECTION_N @ DIRECTION_N) * UPDATE_RMS * math.sqrt(UPDATE_COSINE)
-        progress = [float(mean_N @ DIRECTION_N) / honest_length for mean_N in means]
+        honest_projection = float(DIRECTION_N @ DIRECTION_N) * UPDATE_RMS * math.sqrt(UPDATE_COSINE)
+        progress = [float(mean_N @ DIRECTION_N) / honest_projection for mean_N in means]
         growths = [float(np.sqrt(np.mean(mean_N**2))) / UPDATE_RMS for mean_N in means]
         times_s = [*self._commit_times_s, asyncio.get_running_loop().time()]
         accusations, false_accusations = self._accusations()
-        outcome = Outcome(
+        return Outcome(
             rounds=len(means),
             mean_progress=round(float(np.mean(progress or [0])), 2),
             min_progress=round(min(progress, default=0), 2),
@@ -194,8 +217,6 @@ class Scenario:
             accusations=sorted(accusations),
             false_accusations=sorted(false_accusations),
         )
-        print(outcome)
-        return outcome
 
     def _forked_rounds(self) -> list[int]:
         digests: dict[int, set[bytes]] = {}
@@ -224,9 +245,11 @@ class Scenario:
             for event in self.sim.peers[number].event_log:
                 is_blame = isinstance(event, events.OwnerRefused | events.OwnerBarred | events.HardwareFault)
                 is_remark = isinstance(event, events.FrameRefused | events.Note | events.SecureSumEnded)
-                names_faulty_peer = (is_blame or is_remark) and self.ctx.me[-8:] in repr(event)
+                short_id = self.faulty_ctx.me[-8:]
+                names_faulty_peer = (is_blame or is_remark) and short_id in repr(event)
                 if names_faulty_peer:
                     text = getattr(event, "reason", "") or getattr(event, "text", "is barred")
+                    # Ids and numbers are masked, so that reports of one kind collapse into one.
                     accusations.add(re.sub(r"\S*\d\S*", "#", text)[:90])
                 elif is_blame:
                     false_accusations.add(type(event).__name__)
@@ -239,16 +262,29 @@ class Scenario:
         """
         if share is None:
             share = 1 / len(self.sim.trainers)
+        # Only a part of an honest update points along the common direction, but all of the opposed one does.
+        backward_pull = share * 2 / math.sqrt(UPDATE_COSINE)
         margin = 0.3
-        return 1 - share - share * 2 / math.sqrt(UPDATE_COSINE) - margin
+        return 1 - share - backward_pull - margin
 
 
-Play = Callable[[str, Callable[[Scenario], Awaitable[None]]], None]
-"""The fixture `play`, which starts a swarm of some kind and runs a story on it in virtual time."""
+@asynccontextmanager
+async def running_scenario(kind: str) -> AsyncGenerator[Scenario]:
+    """Start a swarm of one of the `KINDS` and choose its faulty peer. At the end, stop it and undo all overrides."""
+    with pytest.MonkeyPatch.context() as patch:
+        scenario = Scenario(kind, patch)
+        try:
+            await scenario.start()
+            yield scenario
+        finally:
+            await scenario.sim.finish()
 
 
 def opposed_updates(norm: float, claim_factor: int = 1) -> Callable[[Update], Update]:
-    """Return a function that turns an update against the honest direction, and multiplies its claim of tokens."""
+    """Return a function that turns an update against the honest direction.
+
+    The update gets `norm` times the honest norm, and claims `claim_factor` times the honest tokens.
+    """
 
     def spoil(update: Update) -> Update:
         update.update_N[: DIRECTION_N.size] = -norm * UPDATE_RMS * DIRECTION_N

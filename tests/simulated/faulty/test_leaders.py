@@ -1,4 +1,12 @@
-"""A faulty leader or voter cannot forge the model, fork the run, stop it, or take over the vote."""
+"""Tests that a faulty leader or voter cannot forge the model, fork the run, stop it, or take over the vote.
+
+Voters take turns to lead the *attempts* at a round, and a leader may *call* the other peers to its attempt. It forms
+the roster, and proposes the round's *value*, which names the owners' *results* (their means). A quorum of votes for a
+value is its *certificate*.
+
+Each test corrupts one peer of a "plain", "secure" or "open" swarm (see `scenario.py`), and asserts that the run stays
+unharmed. `UNSOLVED` marks the cases in which it does not yet. An override receives the honest function first.
+"""
 
 import asyncio
 from collections.abc import Callable
@@ -18,15 +26,23 @@ from swarm.round.lead import Leader
 from swarm.round.outcome import AttemptError
 from swarm.storage.tokens import count_tokens
 from tests.simulated.faulty.charters import CHUNK_ELEMENTS, CHUNKS, ROUND_S, founded_charter
-from tests.simulated.faulty.scenario import KINDS, UNSOLVED, Play, Scenario, unsolved
-from tests.simulated.swarm_helpers import voting_peers
-from tests.simulation import peer_identity
+from tests.simulated.faulty.scenario import (
+    DIALABLE_PEERS,
+    KINDS,
+    OPEN_RUN_PEERS,
+    SERVER,
+    UNSOLVED,
+    Scenario,
+    running_scenario,
+    unsolved,
+)
+from tests.simulated.swarm_helpers import id_of, ids_of, in_virtual_time, start_peers, voting_peers
 
 
 def negate_results(scenario: Scenario) -> None:
     """Let the faulty peer, whenever it leads, replace the results of all owners by -2 times their value."""
 
-    async def reduce(honest: Any, ctx: Context, reduction: Any) -> None:
+    async def reduce_and_negate(honest: Any, ctx: Context, reduction: Any) -> None:
         await honest(ctx, reduction)
         await asyncio.sleep(1.0)  # all peers hold the true results by then
         results = reduction.results
@@ -38,64 +54,79 @@ def negate_results(scenario: Scenario) -> None:
             results._results[chunk] = wire.ChunkResult(chunk, true_result.contributors, memoryview(data))
             results._digests[chunk] = result_digest(true_result.contributors, data)
 
-    scenario.override(lead, "reduce", lambda ctx, _: ctx is scenario.ctx, reduce)
+    scenario.override(lead, "reduce", is_faulty=lambda ctx, _: ctx is scenario.faulty_ctx, faulty=reduce_and_negate)
 
 
 def admit_only(scenario: Scenario, admitted: Callable[[], set[int]]) -> None:
     """Let the faulty peer, whenever it leads, leave all but the admitted peers out of its roster."""
 
-    async def reduce(honest: Any, leader: Leader) -> None:
+    async def drop_others_and_reduce(honest: Any, leader: Leader) -> None:
         for follower in leader._forming.followers:
-            if follower.peer not in {scenario.sim.peers[number].id for number in admitted()}:
+            if follower.peer not in ids_of(admitted()):
                 follower.is_lost = True  # its stream stays open, so it keeps waiting
         await honest(leader)
 
-    scenario.override_leader("reduce", reduce)
+    scenario.override_leader("reduce", drop_others_and_reduce)
+
+
+def assert_never_a_majority(scenario: Scenario, keys: set[str]) -> None:
+    """Assert that these peers were never more than half of the voters."""
+    for change in scenario.sim.peers[SERVER].events_of(events.VotersChanged):
+        assert len(keys.intersection(change.voters)) <= len(change.voters) / 2, f"{len(keys)} keys hold a quorum"
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_an_honest_swarm_progresses_and_accuses_nobody(kind: str, play: Play) -> None:
-    async def story(scenario: Scenario) -> None:
+@in_virtual_time
+async def test_an_honest_swarm_progresses_and_accuses_nobody(kind: str) -> None:
+    async with running_scenario(kind) as scenario:
         outcome = await scenario.observe()
-        outcome.assert_unharmed()
-        assert not outcome.accusations
 
-    play(kind, story)
+    outcome.assert_unharmed()
+    assert not outcome.accusations
 
 
 @UNSOLVED
 @pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.parametrize("calls", [False, True], ids=["in its turn", "calling"])
-def test_a_leader_cannot_commit_results_that_no_owner_made(kind: str, calls: bool, play: Play) -> None:
-    async def story(scenario: Scenario) -> None:
+@pytest.mark.parametrize("seizes_every_round", [False, True], ids=["in its turn", "calling"])
+@in_virtual_time
+async def test_a_leader_cannot_commit_results_that_no_owner_made(kind: str, seizes_every_round: bool) -> None:
+    async with running_scenario(kind) as scenario:
         negate_results(scenario)
-        faults = [scenario.keep_calling()] if calls else []
-        outcome = await scenario.observe(*faults)
-        outcome.assert_unharmed()
+        if seizes_every_round:
+            outcome = await scenario.observe(scenario.keep_calling())
+        else:
+            outcome = await scenario.observe()
 
-    play(kind, story)
+    outcome.assert_unharmed()
 
 
 @UNSOLVED
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_voter_cannot_stall_the_run_by_calling_attempts_that_it_never_closes(kind: str, play: Play) -> None:
-    async def story(scenario: Scenario) -> None:
-        async def form(_honest: Any, _leader: Leader) -> None:
+@in_virtual_time
+async def test_a_voter_cannot_stall_the_run_by_calling_attempts_that_it_never_closes(kind: str) -> None:
+    async with running_scenario(kind) as scenario:
+
+        async def wait_and_call_next_attempt(_honest: Any, _leader: Leader) -> None:
             await asyncio.sleep(20.0)
             await scenario.call_to_own_attempt()
             raise AttemptError("it closes no roster")
 
-        scenario.override_leader("form", form)
+        scenario.override_leader("form", wait_and_call_next_attempt)
         outcome = await scenario.observe(scenario.keep_calling())
-        outcome.assert_unharmed()
 
-    play(kind, story)
+    outcome.assert_unharmed()
 
 
 @UNSOLVED
-def test_a_leader_cannot_gain_a_veto_by_leaving_members_out(play: Play) -> None:
-    async def story(scenario: Scenario) -> None:
-        ctx = scenario.ctx
+@in_virtual_time
+async def test_a_leader_cannot_gain_a_veto_by_leaving_members_out() -> None:
+    """A round's roster decides the next voters. The leader drops one in each round, until the rest need its vote."""
+    async with running_scenario("plain") as scenario:
+        ctx = scenario.faulty_ctx
+
+        def all_other_voters_but_one() -> set[int]:
+            other_voters = len(ctx.voter_set.voters) - 1
+            return set(scenario.honest[: other_voters - 1])
 
         async def stop_once_indispensable() -> None:
             calling = asyncio.create_task(scenario.keep_calling())
@@ -105,136 +136,145 @@ def test_a_leader_cannot_gain_a_veto_by_leaving_members_out(play: Play) -> None:
             await asyncio.sleep(2.0)
             scenario.sim.kill(scenario.faulty)
 
-        admit_only(scenario, lambda: set(scenario.honest[: len(ctx.voter_set.voters) - 2]))
+        admit_only(scenario, all_other_voters_but_one)
         outcome = await scenario.observe(stop_once_indispensable())
-        outcome.assert_unharmed()
 
-    play("plain", story)
+    outcome.assert_unharmed()
 
 
 @UNSOLVED
-def test_a_volunteer_with_two_keys_cannot_gain_a_quorum_by_leaving_the_server_out(play: Play) -> None:
-    async def story(scenario: Scenario) -> None:
-        second_key = await scenario.sim.start(9)
-        admit_only(scenario, lambda: {9} | (voting_peers(scenario.sim, 0) - {0}))
+@in_virtual_time
+async def test_a_volunteer_with_two_keys_cannot_gain_a_quorum_by_leaving_the_server_out() -> None:
+    async with running_scenario("open") as scenario:
+        second_key = await scenario.sim.start(OPEN_RUN_PEERS)
+
+        def own_key_and_voting_volunteers() -> set[int]:
+            return {second_key.number} | (voting_peers(scenario.sim, SERVER) - {SERVER})
+
+        admit_only(scenario, own_key_and_voting_volunteers)
         await scenario.observe(rounds=5)
 
-        own_keys = {scenario.ctx.me, second_key.id}
-        for change in scenario.sim.peers[0].events_of(events.VotersChanged):
-            assert 2 * len(own_keys.intersection(change.voters)) <= len(change.voters), "two keys hold a quorum"
-
-    play("open", story)
+        assert_never_a_majority(scenario, {scenario.faulty_ctx.me, second_key.id})
 
 
 @UNSOLVED
-def test_a_leader_cannot_end_the_learning_rate_schedule_with_invented_volunteers(play: Play) -> None:
-    async def story(scenario: Scenario) -> None:
-        claimed_tokens = scenario.sim.charter.lr_decay.tokens // 10
+@in_virtual_time
+async def test_a_leader_cannot_end_the_learning_rate_schedule_with_invented_volunteers() -> None:
+    """The rate fades as the run uses up its planned tokens. Ten invented volunteers each claim a tenth of them."""
+    async with running_scenario("open") as scenario:
+        invented_ids = [id_of(number) for number in range(90, 100)]
+        claimed_tokens = scenario.sim.charter.lr_decay.tokens // len(invented_ids)
 
         def is_faulty(_run: Any, _voter_set: Any, _round: int, ballot: wire.Ballot, *_: Any) -> bool:
-            return ballot.leader == scenario.ctx.me
+            return ballot.leader == scenario.faulty_ctx.me
 
-        def inflate(honest: Any, run: Any, voter_set: Any, number: int, ballot: Any, joins: Any, *rest: Any) -> Any:
-            signed_join, real = joins[0]
+        def add_invented(
+            honest: Any, run: Any, voter_set: Any, number: int, ballot: Any, joins: Any, *rest: Any
+        ) -> Any:
+            signed_join, participant = joins[0]
             invented = [
-                (signed_join, replace(real, peer=peer_identity(key).peer_id, dialable=False, tokens=claimed_tokens))
-                for key in range(90, 100)
+                (signed_join, replace(participant, peer=peer_id, dialable=False, tokens=claimed_tokens))
+                for peer_id in invented_ids
             ]
             return honest(run, voter_set, number, ballot, (*joins, *invented), *rest)
 
-        scenario.override(lead, "build_roster", is_faulty, inflate)
+        scenario.override(lead, "build_roster", is_faulty, add_invented)
         await scenario.observe(rounds=4)
 
         for record in scenario.records():
             assert record.value.step is not None
             assert record.value.step.fade == 1, f"with {len(record.roster.participants)} participants"
 
-    play("open", story)
-
 
 @UNSOLVED
 def test_one_roster_cannot_use_up_the_tokens_of_a_full_size_public_run() -> None:
     charter = founded_charter("open", parameters=10**9, round_s=None)
-    assert count_tokens(charter, [10**12] * 400) < charter.lr_decay.tokens / 100
+    absurd_claims = [10**12] * 400
+
+    assert count_tokens(charter, absurd_claims) < charter.lr_decay.tokens / 100
 
 
 @UNSOLVED
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_leader_cannot_fork_the_run_by_having_two_values_voted_on(kind: str, play: Play) -> None:
-    async def story(scenario: Scenario) -> None:
-        withheld_records: list[bytes] = []
-        dialable_voters = voting_peers(scenario.sim, 0) & {0, 1, 2, 3, 4}
-        victim = scenario.sim.peers[max(dialable_voters - {scenario.faulty})]
+@in_virtual_time
+async def test_a_leader_cannot_fork_the_run_by_having_two_values_voted_on(kind: str) -> None:
+    """The leader withholds the certificate of one value, and has another value voted on in its next attempt."""
+    async with running_scenario(kind) as scenario:
+        ctx = scenario.faulty_ctx
+        victim = max((voting_peers(scenario.sim, 0) & DIALABLE_PEERS) - {scenario.faulty})
+        withheld_record: bytes | None = None
         honest_reduce = lead.reduce
 
-        async def commit(honest: Any, leader: Leader) -> Any:
-            if not withheld_records:
-                withheld_records.append(wire.encode(Record(leader._candidate.encoded, leader._certificate)))
-                negate_results(scenario)
+        async def commit_two_values(honest_commit: Any, leader: Leader) -> Any:
+            nonlocal withheld_record
+            if withheld_record is None:
+                withheld_record = wire.encode(Record(leader._candidate.encoded, leader._certificate))
+                negate_results(scenario)  # so that the second value differs
                 await scenario.call_to_own_attempt()
                 raise AttemptError("it keeps the certificate to itself")
 
-            # The victim gets the first value, and everybody else the second.
-            await scenario.ctx.peer.push([victim.id], wire.PushRecord(withheld_records[0]))
+            # The victim gets the first value, and everybody else the second. Then the leader is honest again.
+            await ctx.peer.push([id_of(victim)], wire.PushRecord(withheld_record))
             await asyncio.sleep(0.15)
             scenario.patch.setattr(lead, "reduce", honest_reduce)
-            scenario.patch.setattr(Leader, "commit", honest)
-            return await honest(leader)
+            scenario.patch.setattr(Leader, "commit", honest_commit)
+            return await honest_commit(leader)
 
-        scenario.override_leader("commit", commit)
+        scenario.override_leader("commit", commit_two_values)
+        # An honest leader would propose the first value again.
         scenario.override(
-            lead, "vote_to_propose_again", lambda replica, *_: replica is scenario.ctx.replica, lambda *_: None
+            lead, "vote_to_propose_again", is_faulty=lambda replica, *_: replica is ctx.replica, faulty=lambda *_: None
         )
         outcome = await scenario.observe(limit_s=30)
-        outcome.assert_unharmed()
 
-    play(kind, story)
+    outcome.assert_unharmed()
 
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("has_results", [False, unsolved(True)], ids=["without results", "with its own results"])
-def test_a_voter_cannot_harm_the_run_by_reporting_a_vote_that_never_was(
-    kind: str, has_results: bool, play: Play
-) -> None:
-    async def story(scenario: Scenario) -> None:
+@in_virtual_time
+async def test_a_voter_cannot_harm_the_run_by_reporting_a_vote_that_never_was(kind: str, has_results: bool) -> None:
+    """The voter claims to have voted for a forged value, so that the next, honest leader proposes it."""
+    async with running_scenario(kind) as scenario:
+        faulty_ctx = scenario.faulty_ctx
         invented_votes: dict[int, wire.Accepted] = {}
 
-        async def vote(_honest: Any, leader: Leader) -> None:
-            """Make a value in the faulty peer's own attempt, and never propose it."""
+        async def keep_value_instead_of_proposing(_honest: Any, leader: Leader) -> None:
             if has_results:
-                await lead.save_results(scenario.ctx, leader._candidate)
-            invented_votes[scenario.ctx.round] = wire.Accepted(leader._ballot, leader._candidate.encoded)
+                await lead.save_results(faulty_ctx, leader._candidate)
+            invented_votes[faulty_ctx.round] = wire.Accepted(leader._ballot, leader._candidate.encoded)
             raise AttemptError("it proposes nothing")
 
+        def report_invented_vote(_honest: Any, ctx: Context) -> wire.Accepted | None:
+            return invented_votes.get(ctx.round)
+
         negate_results(scenario)
-        scenario.override_leader("vote", vote)
+        scenario.override_leader("vote", keep_value_instead_of_proposing)
         scenario.override(
-            joining, "_reported_vote", lambda ctx: ctx is scenario.ctx, lambda _, ctx: invented_votes.get(ctx.round)
+            joining, "_reported_vote", is_faulty=lambda ctx: ctx is faulty_ctx, faulty=report_invented_vote
         )
         outcome = await scenario.observe()
-        outcome.assert_unharmed()
 
-    play(kind, story)
+    outcome.assert_unharmed()
 
 
 @UNSOLVED
-def test_fresh_identities_cannot_come_to_hold_the_committee(play: Play) -> None:
+@in_virtual_time
+async def test_fresh_identities_cannot_come_to_hold_the_committee() -> None:
     """Three new keys follow the protocol and stay online, while each honest volunteer is off for three rounds."""
+    async with running_scenario("open") as scenario:
 
-    async def story(scenario: Scenario) -> None:
         async def restart_volunteers_in_turn() -> None:
-            for number in range(1, 9):
+            for number in range(1, OPEN_RUN_PEERS):
                 await asyncio.sleep(ROUND_S)
                 scenario.sim.kill(number)
                 returning = number - 3
                 if returning > 0:
-                    await scenario.sim.start(returning, dialable=returning < 5)
+                    await scenario.sim.start(returning, dialable=returning in DIALABLE_PEERS)
 
-        new_keys = {(await scenario.sim.start(number)).id for number in (9, 10, 11)}
-        scenario.honest = [0]
+        new_peers = range(OPEN_RUN_PEERS, OPEN_RUN_PEERS + 3)
+        await start_peers(scenario.sim, new_peers)
+        scenario.honest = [SERVER]  # only its disk has every round
         await scenario.observe(restart_volunteers_in_turn(), rounds=10)
 
-        for change in scenario.sim.peers[0].events_of(events.VotersChanged):
-            assert 2 * len(new_keys.intersection(change.voters)) <= len(change.voters), "three keys hold a quorum"
-
-    play("open", story)
+        assert_never_a_majority(scenario, set(ids_of(new_peers)))

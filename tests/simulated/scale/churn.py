@@ -1,10 +1,10 @@
-"""Machines that die, leave, come back and are replaced, as a Poisson process."""
+"""Makes the machines of a large swarm die, leave, come back and be replaced, at random times (a Poisson process)."""
 
 import asyncio
 import random
 from dataclasses import dataclass, field
 
-from tests.simulated.scale.swarm import ScaleSwarm
+from tests.simulated.scale.swarm import LargeSimulation
 
 _SHORTEST_ABSENCE_S = 2.0
 _LONGEST_ABSENCE_S = 20.0
@@ -12,12 +12,12 @@ _LONGEST_ABSENCE_S = 20.0
 
 @dataclass
 class Churn:
-    """`percent_per_minute` of the machines leave per minute: half say goodbye, half are killed between two steps.
+    """Removes `percent_per_minute` of the machines each minute. Half of them say goodbye, and half are killed.
 
-    After some seconds half of them come back with their disks; a new machine without one takes the place of the others.
+    After some seconds, half of them come back with their disks. Each of the others is replaced by a new machine.
     """
 
-    swarm: ScaleSwarm
+    swarm: LargeSimulation
     percent_per_minute: float
     random: random.Random
     deaths: int = 0
@@ -28,24 +28,24 @@ class Churn:
     _absences: set[asyncio.Task[None]] = field(default_factory=set[asyncio.Task[None]])
 
     async def run(self) -> None:
-        """Runs until it is cancelled."""
+        """Keep removing machines until this is cancelled."""
         machines = len(self.swarm.peers)
         self._next_number = machines
         if not self.percent_per_minute:
             return
-        mean_s = 60 / (machines * self.percent_per_minute / 100)
+        mean_interval_s = 60 / (machines * self.percent_per_minute / 100)
         try:
             while True:
-                await asyncio.sleep(self.random.expovariate(1 / mean_s))
+                await asyncio.sleep(self.random.expovariate(1 / mean_interval_s))
                 live = [number for number in self.swarm.peers if self.swarm.is_alive(number)]
-                task = asyncio.create_task(self._absence(self.random.choice(live)))
+                task = asyncio.create_task(self._remove_and_replace(self.random.choice(live)))
                 self._absences.add(task)
                 task.add_done_callback(self._absences.discard)
         finally:
             for task in self._absences:
                 task.cancel()
 
-    async def _absence(self, number: int) -> None:
+    async def _remove_and_replace(self, number: int) -> None:
         engine = self.swarm.peers[number].engine
         assert engine is not None
         if self.random.random() < 0.5:
@@ -54,6 +54,7 @@ class Churn:
         else:
             self.deaths += 1
         self.swarm.kill(number)
+
         await asyncio.sleep(self.random.uniform(_SHORTEST_ABSENCE_S, _LONGEST_ABSENCE_S))
         if self.random.random() < 0.5:
             self.returns += 1
@@ -61,5 +62,5 @@ class Churn:
             self.newcomers += 1
             self.swarm.forget(number)
             number = self._next_number
-            self._next_number = self._next_number + 1
-        await self.swarm.begin(number)
+            self._next_number += 1
+        await self.swarm.start_in_its_region(number)

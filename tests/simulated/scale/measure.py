@@ -1,14 +1,12 @@
-"""Counts the peers of each round. The words mean:
+"""Measures, for each round of a large swarm, how many peers could have been counted and how many were.
 
-closing     the instant a leader closes the roster that the round then commits
-commit      the instant the first peer, its leader, holds the certificate
-in step     alive at the closing and at the base that this round starts from: it has committed the round before, and its
-            inner steps are done or under way
-present     in step, and alive until the commit; a death or a leave between the two is nobody's failure
-counted     in the committed roster, and in the contributors of every chunk
-share       counted / present: a round is judged by this
-catching up alive at the closing at an older base or at none: fresh machines and returned ones on their way. They are no
-            part of `share`; `share_of_live` sets them against everybody alive at the closing who lives until the commit
+A round's *closing* is the instant when its leader closes the roster that is later committed. Its *commit* is when the
+first peer holds its record. Only peers that stay alive from the closing to the commit are considered, since a
+death between the two is nobody's failure. Such a peer is:
+
+present      if it had committed the previous round at the closing
+catching up  if it had not, like a new machine or one that has just come back
+counted      if it is present, and its update is in every chunk of the round
 """
 
 import asyncio
@@ -17,40 +15,41 @@ from dataclasses import dataclass, field
 
 from swarm import events
 from swarm.identity.peer_id import PeerId
-from tests.simulated.scale.swarm import CountedPeer, ScaleSwarm
+from tests.simulated.scale.swarm import LargeSimulation, WatchedPeer
+from tests.simulated.swarm_helpers import contributors_by_chunk
 
 
 @dataclass(frozen=True)
 class Closing:
-    """The live machines when a roster was closed: machine number -> which of its lives."""
+    """The live peers at a closing. Both dicts map a peer's number to how often it had been killed by then."""
 
     form_s: float
-    in_step: dict[int, int]
+    up_to_date: dict[int, int]
     catching_up: dict[int, int]
 
 
 @dataclass(frozen=True)
-class Round:
-    """One committed round; times are virtual seconds."""
+class RoundFigures:
+    """The figures of one committed round. Times are in virtual seconds, and totals run from the previous commit."""
 
     number: int
     attempt: int
     present: int
-    seated: int
-    """Present peers in the committed roster."""
+    in_roster: int
+    """The present peers that are in the committed roster."""
     counted: int
     catching_up: int
     form_s: float
+    """The time that the leader took to form the roster."""
     round_s: float
-    """Since the commit before."""
     messages: int
     sent_bytes: int
-    """By all peers, since the commit before."""
-    most_sent_bytes: int
-    """By the peer that sent most: the leader."""
+    max_sent_bytes: int
+    """The bytes of the peer that sent the most, which is the leader."""
 
     @property
     def share(self) -> float:
+        """The counted share of the present peers, by which a round is judged."""
         return self.counted / self.present
 
     @property
@@ -59,98 +58,96 @@ class Round:
 
 
 @dataclass
-class Measure:
-    """Hears every event of a swarm; `rounds` grows by one at each commit."""
+class RoundMeter:
+    """Watches every event and frame of a swarm, and adds to `rounds` at each commit."""
 
-    rounds: list[Round] = field(default_factory=list[Round])
-    kinds: Counter[str] = field(default_factory=Counter[str])
+    rounds: list[RoundFigures] = field(default_factory=list[RoundFigures])
+    event_counts: Counter[str] = field(default_factory=Counter[str])
     digests: dict[int, set[str]] = field(default_factory=dict[int, set[str]])
-    """State digests that peers committed, by round: one each, or the swarm has split."""
-    swarm: ScaleSwarm | None = None
+    """The state digests that peers have committed, by round. A round with several is a fork."""
+    swarm: LargeSimulation | None = None
     _closings: dict[tuple[int, int], Closing] = field(default_factory=dict[tuple[int, int], Closing])
-    _sent: Counter[PeerId] = field(default_factory=Counter[PeerId])
+    """By round and attempt."""
+    _sent_bytes: Counter[PeerId] = field(default_factory=Counter[PeerId])
     _messages: int = 0
     _last_commit_s: float = 0.0
 
     @property
-    def splits(self) -> int:
-        """Rounds with more than one state."""
+    def forks(self) -> int:
+        """The number of rounds with more than one state."""
         return sum(len(digests) > 1 for digests in self.digests.values())
 
-    def attach(self, swarm: ScaleSwarm) -> None:
+    def attach(self, swarm: LargeSimulation) -> None:
         self.swarm = swarm
         swarm.network.on_frame = self._on_frame
 
     def _on_frame(self, source: PeerId, target: PeerId, frame: bytes) -> None:
         self._messages += 1
-        self._sent[source] += len(frame)
+        self._sent_bytes[source] += len(frame)
 
-    def watch(self, peer: CountedPeer, event: events.AnyEvent) -> None:
-        self.kinds[type(event).__name__] += 1
-        match event:
-            case events.RosterReady() if event.leader == peer.id:
-                self._closings[event.round, event.attempt] = self._closing(event)
-            case events.RoundCommitted():
-                digests = self.digests.setdefault(event.round, set())
-                digests.add(event.state_digest)
-                if len(self.rounds) < event.round:
-                    self._committed(peer, event)
-            case _:
-                pass
+    def on_event(self, peer: WatchedPeer, event: events.AnyEvent) -> None:
+        self.event_counts[type(event).__name__] += 1
+        if isinstance(event, events.RosterReady) and event.leader == peer.id:
+            self._closings[event.round, event.attempt] = self._describe_closing(event)
+        elif isinstance(event, events.RoundCommitted):
+            self.digests.setdefault(event.round, set()).add(event.state_digest)
+            if len(self.rounds) < event.round:
+                self._add_round(peer, event.round)
 
-    def _closing(self, event: events.RosterReady) -> Closing:
+    def _describe_closing(self, event: events.RosterReady) -> Closing:
         assert self.swarm is not None
-        in_step: dict[int, int] = {}
-        catching_up: dict[int, int] = {}
-        for number, machine in self.swarm.peers.items():
-            if self.swarm.is_alive(number):
-                ctx = None if machine.engine is None else machine.engine.ctx
-                is_here = ctx is not None and ctx.round == event.round
-                (in_step if is_here else catching_up)[number] = self.swarm.network.kill_count(machine.id)
-        return Closing(event.form_s, in_step, catching_up)
+        closing = Closing(event.form_s, up_to_date={}, catching_up={})
+        for number, peer in self.swarm.peers.items():
+            if not self.swarm.is_alive(number):
+                continue
+            kills = self.swarm.network.kill_count(peer.id)
+            ctx = None if peer.engine is None else peer.engine.ctx
+            if ctx is not None and ctx.round == event.round:
+                closing.up_to_date[number] = kills
+            else:
+                closing.catching_up[number] = kills
+        return closing
 
-    def _committed(self, peer: CountedPeer, event: events.RoundCommitted) -> None:
+    def _add_round(self, peer: WatchedPeer, round_number: int) -> None:
+        """Record a round that `peer` is the first to commit, and begin the totals of the next."""
         assert self.swarm is not None
-        decided = self.swarm.decided(peer.number, event.round)
-        closing = self._closings[event.round, decided.roster.ballot.attempt]
-        participants = set(range(len(decided.roster.participants)))
-        for bitmap in decided.value.contributors:
-            participants &= set(decided.roster.contributors(bitmap))
-        counted = {decided.roster.peers[participant] for participant in participants}
-        present = self._survivors(closing.in_step)
+        decided = self.swarm.decided(peer.number, round_number)
+        closing = self._closings[round_number, decided.roster.ballot.attempt]
+        present = self._survivors(closing.up_to_date)
+        in_roster = present & set(decided.roster.peers)
         now_s = asyncio.get_running_loop().time()
         self.rounds.append(
-            Round(
-                number=event.round,
+            RoundFigures(
+                number=round_number,
                 attempt=decided.roster.ballot.attempt,
                 present=len(present),
-                seated=len(present & set(decided.roster.peers)),
-                counted=len(present & counted),
+                in_roster=len(in_roster),
+                counted=len(in_roster.intersection(*contributors_by_chunk(decided))),
                 catching_up=len(self._survivors(closing.catching_up)),
                 form_s=closing.form_s,
                 round_s=now_s - self._last_commit_s,
                 messages=self._messages,
-                sent_bytes=self._sent.total(),
-                most_sent_bytes=max(self._sent.values(), default=0),
+                sent_bytes=self._sent_bytes.total(),
+                max_sent_bytes=max(self._sent_bytes.values(), default=0),
             )
         )
+
         self._last_commit_s = now_s
         self._messages = 0
-        self._sent.clear()
+        self._sent_bytes.clear()
         self._closings.clear()
 
-    def _survivors(self, lives: dict[int, int]) -> set[PeerId]:
+    def _survivors(self, earlier_kills: dict[int, int]) -> set[PeerId]:
+        """Return those of the given peers that have not been killed since."""
         assert self.swarm is not None
-        peers = self.swarm.peers
-        return {
-            peers[number].id
-            for number, life in lives.items()
-            if number in peers
-            and self.swarm.is_alive(number)
-            and self.swarm.network.kill_count(peers[number].id) == life
-        }
+        survivors = set[PeerId]()
+        for number, kills in earlier_kills.items():
+            peer = self.swarm.peers.get(number)
+            if peer is not None and self.swarm.is_alive(number) and self.swarm.network.kill_count(peer.id) == kills:
+                survivors.add(peer.id)
+        return survivors
 
 
-def total_share(rounds: list[Round]) -> float:
-    """Counted over present, all rounds together."""
-    return sum(each.counted for each in rounds) / sum(each.present for each in rounds)
+def total_share(rounds: list[RoundFigures]) -> float:
+    """Return the counted share of the present peers, over all rounds together."""
+    return sum(figures.counted for figures in rounds) / sum(figures.present for figures in rounds)

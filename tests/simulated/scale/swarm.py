@@ -1,8 +1,7 @@
-"""A large swarm in one process: real engines, signatures and frames; disks and event logs that stay small.
+"""A simulation of a thousand peers over many rounds, with real engines, signatures and frames, but little memory.
 
-`tests.simulation` is made for tests that look at everything afterwards, this for a thousand peers over many rounds.
-Here work that many machines do on the same bytes is done once (`shared.py`). Equal bytes on their disks are kept once.
-Their events are counted, not kept.
+The ordinary `Simulation` keeps every event and a journal of every disk, so that tests can inspect them afterwards.
+This one passes events on without keeping them, keeps no journals, and stores bytes that many disks hold only once.
 """
 
 from collections.abc import Callable, Sequence
@@ -23,12 +22,14 @@ REGIONS = (
 )
 JURISDICTIONS = tuple(region.jurisdictions[0] for region in REGIONS)
 WAN = Link(min_latency_s=0.005, max_latency_s=0.075, bytes_per_s=12.5e6, window_bytes=64 * 1024 * 1024)
-"""10 to 150 ms round trips, 100 Mbit/s per stream. Limits that a machine's streams share are not modelled."""
+"""Round trips of 10 to 150 ms, and 100 Mbit/s per stream. Limits that a machine's streams share are not modelled."""
 MEMBERS = 12
+_POOL_SIZE = 16
+_WRITE_S = 0.005
 
 
 def scale_charter(peers: int, regions: int) -> Charter:
-    """Four chunks of int8 codes, up to four regions, aggregates of at least three members across a border."""
+    """Return a charter for a model of four small chunks, under which only sums of three members cross a border."""
     return make_charter(
         peers,
         members=MEMBERS,
@@ -40,81 +41,83 @@ def scale_charter(peers: int, regions: int) -> Charter:
 
 
 @dataclass
-class Pool:
-    """One copy of each run of bytes that several machines hold."""
+class BytesPool:
+    """The byte strings that disks have stored most recently, so that equal ones can share their memory."""
 
-    kept: list[bytes] = field(default_factory=list[bytes])
+    recent: list[bytes] = field(default_factory=list[bytes])
 
-    def one(self, data: bytes) -> bytes:
-        for known in self.kept:
+    def intern(self, data: bytes) -> bytes:
+        """Return the pool's copy of `data`, adding it if there is none."""
+        for known in self.recent:
             if known == data:
                 return known
-        self.kept = [data, *self.kept[:15]]
+        self.recent.insert(0, data)
+        del self.recent[_POOL_SIZE:]
         return data
 
 
 class SharedStore(MemoryStore):
-    """A disk whose records and votes are, byte for byte, the ones that other disks hold."""
+    """A disk whose records and votes share their memory with equal ones on other disks."""
 
-    def __init__(self, pool: Pool) -> None:
+    def __init__(self, pool: BytesPool) -> None:
         super().__init__()
         self._pool = pool
 
     async def save_acceptor(self, data: bytes) -> None:
-        await super().save_acceptor(self._pool.one(data))
+        await super().save_acceptor(self._pool.intern(data))
 
     async def save_record(self, round_number: int, data: bytes) -> None:
-        await super().save_record(round_number, self._pool.one(data))
+        await super().save_record(round_number, self._pool.intern(data))
 
 
-class LightMount(Mount):
+class MountWithoutJournal(Mount):
     """A process's handle on its disk that keeps no journal of votes and results."""
 
     async def save_acceptor(self, data: bytes) -> None:
-        await self._before()
+        await self._begin_write()
         await self._disk.files.save_acceptor(data)
-        self._after()
+        self._end_write()
 
     async def save_results(self, round_number: int, digest: bytes, results: Sequence[bytes]) -> None:
-        await self._before()
+        await self._begin_write()
         await self._disk.files.save_results(round_number, digest, results)
-        self._after()
+        self._end_write()
 
 
 @dataclass
-class CountedPeer(SimPeer):
+class WatchedPeer(SimPeer):
     """A machine whose events go to `watch` and are forgotten."""
 
-    watch: Callable[["CountedPeer", events.AnyEvent], None] = lambda peer, event: None
+    watch: Callable[["WatchedPeer", events.AnyEvent], None] = lambda peer, event: None
 
     def log_event(self, event: events.AnyEvent) -> None:
         self.watch(self, event)
 
 
-class ScaleSwarm(Simulation):
-    """A simulation of many peers; `watch` hears every event of every peer."""
+class LargeSimulation(Simulation):
+    """A simulation of many peers, in which `watch` receives every event of every peer."""
 
-    def __init__(self, charter: Charter, *, seed: int, watch: Callable[[CountedPeer, events.AnyEvent], None]) -> None:
+    def __init__(self, charter: Charter, *, seed: int, watch: Callable[[WatchedPeer, events.AnyEvent], None]) -> None:
         super().__init__(charter, seed=seed, link=WAN)
         self.watch = watch
         self.may_give_up = True
-        self._pool = Pool()
+        self._pool = BytesPool()
 
     def _machine(self, number: int) -> SimPeer:
         if number not in self.peers:
             disk = Disk(files=SharedStore(self._pool))
-            self.peers[number] = CountedPeer(number, peer_identity(number), disk, watch=self.watch)
+            self.peers[number] = WatchedPeer(number, peer_identity(number), disk, watch=self.watch)
         return self.peers[number]
 
     def _mount(self, peer: SimPeer) -> Mount:
-        peer.mount = LightMount(peer.disk, lambda: 0.005, lambda: None)
+        peer.mount = MountWithoutJournal(peer.disk, write_s=lambda: _WRITE_S, on_write=lambda: None)
         return peer.mount
 
-    async def begin(self, number: int) -> None:
-        """Starts a machine, for the first time or again, in the region that its number says."""
+    async def start_in_its_region(self, number: int) -> None:
+        """Start or restart a peer. Regions take turns in blocks of `MEMBERS` peers, so each has all members."""
         jurisdiction = JURISDICTIONS[(number // MEMBERS) % len(self.charter.regions)]
         await self.start(number, jurisdiction=jurisdiction)
 
     def forget(self, number: int) -> None:
-        """Forgets a machine that is gone for good."""
+        """Forget a machine that is gone for good."""
         del self.peers[number]

@@ -1,3 +1,0 @@
-"""The regions of the peers in tests of borders."""
-
-WHERE = ("DE", "DE", "DE", "JP", "JP", "JP")
