@@ -6,6 +6,7 @@ if the leader dies before anybody learns of that. A *witness* is a voter that ho
 
 import asyncio
 from collections.abc import Callable
+from typing import Any
 
 import pytest
 from msgspec.structs import replace
@@ -13,7 +14,7 @@ from msgspec.structs import replace
 from swarm.chain.records import Record
 from swarm.chain.voter_set import VoterSet
 from swarm.net import wire
-from swarm.round import follow
+from swarm.round import follow, vote_collection
 from swarm.round.acceptor import Acceptor
 from swarm.round.context import Context
 from swarm.round.lead import Leader
@@ -88,10 +89,19 @@ async def test_leader_gives_up_an_attempt_that_its_own_acceptor_refuses(
     sim = Simulation(make_charter(3), seed=1)
     leader = leader_of(sim, attempt=1)
     refuse_first_attempt(sim, leader, refused, monkeypatch)
+    ballots_with_a_quorum: list[wire.Ballot] = []
+    real_commit = Leader.commit
+
+    async def commit(committing: Leader) -> object:
+        ballots_with_a_quorum.append(committing._ballot)
+        return await real_commit(committing)
+
+    monkeypatch.setattr(Leader, "commit", commit)
 
     await start_voters(sim)
     await sim.until_round(1)
 
+    assert ballot_of(sim, attempt=1) not in ballots_with_a_quorum
     assert committed_attempt(sim, leader) > 1
     await sim.finish()
     sim.check()
@@ -134,6 +144,49 @@ async def test_leader_makes_no_new_value_if_a_witness_reports_a_vote(monkeypatch
     await sim.start(first)
     await sim.until_round(1, first, second)
     assert sim.decided(second, 1).value == decided.value
+    await sim.finish()
+
+
+@in_virtual_time
+async def test_witness_is_asked_about_a_new_value_only_with_the_votes_of_most_of_the_roster(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    sim = Simulation(make_charter(2, witnesses=(peer_identity(WITNESS).peer_id,)), seed=1)
+    await sim.start_witness(WITNESS)
+    await start_voters(sim)
+    await sim.until_round(2, 0, 1)
+    evidence_sizes: list[int] = []
+    real_ask = vote_collection.VoteCollection._ask_witnesses
+
+    def ask_witnesses(collection: Any, evidence: tuple[wire.Sealed, ...]) -> None:
+        evidence_sizes.append(len(evidence))
+        real_ask(collection, evidence)
+
+    monkeypatch.setattr(vote_collection.VoteCollection, "_ask_witnesses", ask_witnesses)
+
+    await sim.until_round(4, 0, 1)
+
+    assert set(evidence_sizes) == {2}
+    await sim.finish()
+
+
+@in_virtual_time
+async def test_leader_does_not_vote_if_its_follower_confirms_nothing_in_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    was_asked = asyncio.Event()
+
+    async def vote_too_late(ctx: Context, ballot: wire.Ballot, candidate: Candidate) -> None:
+        was_asked.set()
+        await asyncio.sleep(LONG_WAIT_S)
+
+    monkeypatch.setattr(follow, "vote", vote_too_late)
+    sim = Simulation(make_charter(2), seed=1)
+
+    await start_voters(sim)
+    await asyncio.sleep(LONG_WAIT_S)
+
+    assert was_asked.is_set()
+    for number in range(2):
+        assert Acceptor(sim.peers[number].store).accepted_in(1) is None
     await sim.finish()
 
 
