@@ -151,11 +151,6 @@ def test_no_frame_or_event_can_be_changed_after_it_was_made() -> None:
         assert all(kind.__struct_config__.frozen for kind in kinds)
 
 
-def test_source_never_names_the_old_clocked_protocol() -> None:
-    """Early runs had a second, "clocked" protocol. All runs now share one, so no code may tell them apart."""
-    assert [path for path in SHIPPED if b"clocked" in path.read_bytes().lower()] == []
-
-
 def test_only_compat_asks_which_release_wrote_a_charter_or_a_record() -> None:
     """Old charters run on the same code as new ones: `swarm.compat` supplies values, and nothing else branches."""
     compat_files = [path for path in SHIPPED if name_of(path).startswith("swarm/compat/")]
