@@ -118,9 +118,9 @@ def test_three_regions_sum_private_adapters_under_masks(cleanup: ExitStack, tmp_
     masked_update_bytes = UINT16.itemsize * files.read(charter).charter.model.parameters
     for peer in peers:
         # Every round has summed three masked updates, and nothing smaller than a masked update has left the peer.
-        for event in peer.events_of(events.RoundCommitted):
-            assert len(event.trained) == 3
-            assert event.crossed == "masked"
+        commits = peer.events_of(events.RoundCommitted)
+        assert {len(event.trained) for event in commits} == {3}
+        assert {event.crossed for event in commits} == {"masked"}
         assert peer.round == ROUNDS
         sent_bytes = [entry["bytes"] for entry in peer.ledger() if entry["kind"] in ("update", "sum")]
         assert sent_bytes
