@@ -36,10 +36,12 @@ Swarm = Callable[[int], dict[int, int]]
 
 
 def _speed(pc: int) -> int:
+    """Return a PC's sequences a round, from 1 to 10."""
     return round(10 ** random.Random(pc).random())
 
 
 def _at_night(number: int) -> dict[int, int]:
+    """Return the PCs of a round: 15 for nine hours of each day, and otherwise 3."""
     return {pc: _speed(pc) for pc in range(15 if number % _ROUNDS_A_DAY < 9 * 12 else 3)}
 
 

@@ -43,7 +43,10 @@ _LOOK_EVERY_S = 0.02
 
 
 def _measure_command(name: str, folder: Path, *arguments: str) -> dict[str, Any]:
-    """The peak of a command's anonymous and shared memory. Pages of files do not count: the kernel can drop them."""
+    """Run a command, and return its CPU time and its peak of anonymous and shared memory.
+
+    Pages of files do not count, because the kernel can drop them.
+    """
     before = sum(getrusage(RUSAGE_CHILDREN)[:2])
     peak_kib = 0
     command = [Path(sys.executable).with_name("tapestry"), *arguments]
@@ -71,7 +74,7 @@ def _as_checkpoint(run: Path, folder: Path) -> None:
 
 
 def _as_state(run: Path, state: Path) -> None:
-    """The state folder of the run's first peer."""
+    """Turn a freshly founded run into the state folder of its first peer, and delete the run."""
     charter = files.read(run / "charter.toml").charter
     weights_file = run / "charter.state0.safetensors"
     base_N = read_initial_weights(weights_file)

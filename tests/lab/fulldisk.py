@@ -78,9 +78,9 @@ class Ballast:
 
 def play(folder: Path, notify: Callable[[str], None]) -> None:
     """Fill and empty the disk of a training peer. Raises AssertionError if a check fails."""
-    credentials = Credentials(folder / "papers", model=WIDE_MODEL, chunk_elements=CHUNK_ELEMENTS)
+    credentials = Credentials(folder / "credentials", model=WIDE_MODEL, chunk_elements=CHUNK_ELEMENTS)
     bootstrap = Bootstrap(credentials, folder / "bootstrap")
-    fleet = Fleet(credentials, bootstrap, folder / "crew")
+    fleet = Fleet(credentials, bootstrap, folder / "fleet")
     try:
         fleet.start_all()
         fleet[SMALL].wait_for_round(ROUNDS_BEFORE)
@@ -101,7 +101,7 @@ def _fill(fleet: Fleet, ballast: Ballast, notify: Callable[[str], None]) -> None
     assert "No space left on device" in failed.reason, failed
     assert 0 < failed.newest < failed.round, failed
     small.wait_for_round(failed.round + ROUNDS_ON)
-    notify(f"no room for a checkpoint: that of round {failed.newest} stays, rounds go on to {small.round}")
+    notify(f"no room for a checkpoint: that of round {failed.newest} stays, rounds continue to {small.round}")
 
     ballast.leave(0)
     wait_for("the end of a peer whose disk is full", lambda: not small.is_running)
@@ -115,7 +115,7 @@ def _fill(fleet: Fleet, ballast: Ballast, notify: Callable[[str], None]) -> None
     newest_round = max(fleet[name].round for name in OTHERS)
     for name in OTHERS:
         fleet[name].wait_for_round(newest_round + ROUNDS_ON)
-    notify(f"no room for anything: it ends after round {last} with {error_lines[-1]!r}, the others go on")
+    notify(f"no room for anything: it ends after round {last} with {error_lines[-1]!r}, the others continue")
 
     ballast.drop()
     on_disk = max(int(path.name) for path in (small.state / "records").iterdir() if path.name.isdecimal())
@@ -235,7 +235,7 @@ def main() -> None:
         as_root = () if os.geteuid() == 0 else ("--user", "--map-root-user")
         python = (sys.executable, "-m", "tests.lab.fulldisk", "--inside")
         os.execvp("unshare", ["unshare", *as_root, "--mount", "--", *python])
-    with tempfile.TemporaryDirectory(prefix="tapestry-disk-") as folder, _mounted(Path(folder) / "crew" / SMALL):
+    with tempfile.TemporaryDirectory(prefix="tapestry-disk-") as folder, _mounted(Path(folder) / "fleet" / SMALL):
         try:
             play(Path(folder), lambda text: print(text, flush=True))
             play_auxiliary(Path(folder) / "founded", lambda text: print(text, flush=True))

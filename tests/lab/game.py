@@ -67,7 +67,7 @@ class Game:
 
 
 def measure(folder: Path) -> dict[str, Any]:
-    credentials = Credentials(folder / "papers", model=WIDE, training=TRAINING, chunk_elements=2**16)
+    credentials = Credentials(folder / "credentials", model=WIDE, training=TRAINING, chunk_elements=2**16)
     alone = replace(credentials.charter.genesis, peers=(credentials.peers["ada"].peer_id,))
     credentials.charter = replace(credentials.charter, genesis=alone)
     credentials.run_id = run_id(credentials.charter)
@@ -116,6 +116,7 @@ def measure(folder: Path) -> dict[str, Any]:
 
 
 def _play(peer: Peer, game: Game, wanted_bytes: int, percent: int) -> dict[str, float]:
+    """Play one game, and return how long the peer took to give way, and to count again afterwards."""
     time.sleep(PLAYS_S)  # the peer must not pause without a game
     figures = {"trainer_share": round(game.trainer_bytes / CARD.memory_bytes, 2)}
     game.wanted_bytes = wanted_bytes

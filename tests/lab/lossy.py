@@ -103,6 +103,7 @@ async def run_endpoint(direction: str, address: str = "") -> None:
 
 
 def mbit_s(bbr: str, loss: float, direction: str, seed: int) -> float:
+    """Build a link, start both ends on it, and return the rate that the PC measures."""
     from benchmarks.wan import lab  # it loads torch, which the two ends do not need
 
     hosts = Host(rate_bps=10**9), Host(rate_bps=LINK_BPS)

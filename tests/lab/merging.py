@@ -58,7 +58,7 @@ LONGEST = 128
 
 
 def _write_zeros(layers: int, folder: Path) -> Model:
-    """A checkpoint in one sparse file."""
+    """Write a checkpoint of zeros as one sparse file, and return the charter's table for it with an adapter."""
     config = json.dumps(LLAMA_8B | {"num_hidden_layers": layers})
     model = Model(config_json=config, parameters=0, schema_digest="", state_digest="", dtype="bfloat16")
     hollow_model = build_hollow_model(model)
@@ -78,6 +78,7 @@ def _write_zeros(layers: int, folder: Path) -> Model:
 
 
 def _peak(layers: int) -> dict[str, Any]:
+    """Merge an adapter into a model with this many layers, and return this process's peak memory."""
     with tempfile.TemporaryDirectory() as scratch:
         model = _write_zeros(layers, Path(scratch))
         began_s = time.process_time()
@@ -113,6 +114,7 @@ def _loss(model: Any, rows: list[torch.Tensor]) -> float:
 
 
 def _rounding(scratch: Path, text: Path) -> dict[str, Any]:
+    """Train an adapter, and compare its held-out loss with that of the merged model after each of `STEPS`."""
     frozen = resolve(MODEL).folder
     adopted = adopt(frozen, Nesterov(momentum=0.0), Reduce(), LORA)
     template = ChatTemplate(frozen)

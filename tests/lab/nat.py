@@ -83,7 +83,7 @@ class NatFleet:
 def start_nat_fleet(folder: Path, *more: str) -> Generator[NatFleet]:
     """Peers with `more` options, until the block ends. Raises BenchError where no network can be built."""
     with lab.start_lab(TOPOLOGY) as network:
-        fleet = NatFleet(network, Credentials(folder / "papers"), folder)
+        fleet = NatFleet(network, Credentials(folder / "credentials"), folder)
         try:
             fleet.start_all(*more)
             yield fleet

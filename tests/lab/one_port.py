@@ -94,6 +94,7 @@ def run_in(where: Path, *argv: str) -> None:
 
 
 def reachability(peer: Peer) -> events.Reachable:
+    """Return the peer's latest report of how it can be reached."""
     return peer.events_of(events.Reachable)[-1]
 
 
@@ -106,6 +107,7 @@ def assert_lanes_to(target: Peer, peer: Peer) -> None:
 
 
 def behind_nat(world: World, ada: Peer) -> None:
+    """Check that two trainers behind NAT count through the server's one port, and measure their own traffic."""
     bo = world.join(BO, "bo")
     world.count_together(ada, bo)
     for peer in (ada, bo):
@@ -130,6 +132,7 @@ def behind_nat(world: World, ada: Peer) -> None:
 
 
 def forwarded(world: World, ada: Peer) -> None:
+    """Check that a router forwards a peer's port on request, by NAT-PMP and by UPnP."""
     nat = world.lab.nat_of(BO)
     port = reachability(world.peers[-1]).port
 
@@ -158,6 +161,7 @@ def forwarded(world: World, ada: Peer) -> None:
 
 
 def on_the_server(world: World, ada: Peer) -> None:
+    """Check that a peer on the server learns that its port is closed, and later that it is open."""
     cy = world.join(SERVER, "cy")
     cy.wait_for(events.Reachable, lambda event: event.how == "behind NAT")
     assert "direct" not in [event.how for event in cy.events_of(events.Reachable)]
@@ -170,6 +174,7 @@ def on_the_server(world: World, ada: Peer) -> None:
 
 
 def over_ipv6(world: World) -> None:
+    """Check that a peer without IPv4 counts, by the same invite and port."""
     dee = world.join(IPV6_ONLY, "dee")
     world.count_together(dee)
     assert (reachability(dee).how, reachability(dee).host) == ("direct", "fd77::2")

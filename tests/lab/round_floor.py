@@ -135,6 +135,7 @@ class NativeLoops(Worker):
 
 @contextmanager
 def engine(name: str, chunk_elements: int = CHUNK) -> Generator[Play]:
+    """Start an engine's workers, and yield a function that plays one round on them."""
     sites = (Site(),) * PEERS
     elements = MB * ELEMENTS_PER_MB
     plan = Plan(worker=WORKERS[name], sites=sites, codec="int8", elements=elements, chunk_elements=chunk_elements)

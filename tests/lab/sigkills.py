@@ -124,7 +124,7 @@ class Watch:
 
 
 class Killer:
-    """The kills of one run."""
+    """Kills random processes of the fleet, starts their peers again, and times their recovery."""
 
     def __init__(self, fleet: Fleet, watch: Watch, seed: int) -> None:
         self._fleet = fleet
@@ -214,10 +214,10 @@ def _kill(pid: int) -> None:
 
 def run(count: int, seed: int, folder: Path, stand_ins: Sequence[str] = ()) -> dict[str, object]:
     """Sends all kills. Raises AssertionError if a check fails."""
-    credentials = Credentials(folder / "papers")
+    credentials = Credentials(folder / "credentials")
     bootstrap = Bootstrap(credentials, folder / "bootstrap")
-    fleet = Fleet(credentials, bootstrap, folder / "crew", stand_ins)
-    watch = Watch(folder / "crew")
+    fleet = Fleet(credentials, bootstrap, folder / "fleet", stand_ins)
+    watch = Watch(folder / "fleet")
     began_s = time.monotonic()
     try:
         for name in NAMES:

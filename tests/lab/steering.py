@@ -45,6 +45,8 @@ RATES = (0.039, 0.38)
 
 
 class SteeredRun:
+    """A server, two honest volunteers, and one whose means can be made faulty."""
+
     def __init__(self, stack: ExitStack) -> None:
         self._stack = stack
         self.fault = RealOwnerFault(Path("fault").absolute())
@@ -87,6 +89,7 @@ def score(model: str) -> float:
 
 
 def play(run: SteeredRun) -> dict[str, Any]:
+    """Ban the faulty owner, ruin and roll back the run, and finish it. Return the figures and the bars."""
     first = run.honest[0]
     staying = (run.server, *run.honest)
     for peer in (*run.honest, run.faulty):

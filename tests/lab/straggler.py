@@ -28,6 +28,7 @@ LONGEST_PAUSE_S = 900
 
 
 def measure(slow: int, up_mbit: float, down_mbit: float) -> dict[str, float]:
+    """Simulate the run with PC number `slow` on the given rates, and return the figures after its link slows down."""
     hosts = [Host(kind="server", up_bps=1e9, down_bps=1e9, stays=(Stay(0.0, math.inf),))]
     for number in range(1, PCS + 1):
         stays = (Stay(30.0 * number, math.inf),)

@@ -30,7 +30,7 @@ TIMES = 4
 
 def train_on_a_small_card(folder: Path, rounds: int) -> dict[str, Any]:
     """The peer chooses its memory mode by itself. The card refuses every allocation beyond its memory."""
-    credentials = Credentials(folder / "papers", model=DEEP, training=TRAINING, chunk_elements=2**16)
+    credentials = Credentials(folder / "credentials", model=DEEP, training=TRAINING, chunk_elements=2**16)
     alone = replace(credentials.charter.genesis, peers=(credentials.peers["ada"].peer_id,))
     credentials.charter = replace(credentials.charter, genesis=alone)
     credentials.run_id = run_id(credentials.charter)

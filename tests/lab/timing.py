@@ -35,14 +35,14 @@ ROUND_TRIP_S = 0.04
 def pilot(tmp_path: Path) -> Iterator[Fleet]:
     """Two peers of the pilot's run (with the witness a quorum) that have committed a few rounds."""
     credentials = Credentials(
-        tmp_path / "papers",
+        tmp_path / "credentials",
         model=PILOT_MODEL,
         training=manifest.Training(inner_steps=10),
         chunk_elements=manifest.Reduce().chunk_elements,
         admission="mixed",
     )
     bootstrap = Bootstrap(credentials, tmp_path / "bootstrap")
-    fleet = Fleet(credentials, bootstrap, tmp_path / "crew")
+    fleet = Fleet(credentials, bootstrap, tmp_path / "fleet")
     try:
         for name in ("ada", "bo"):
             fleet.start(name)

@@ -1,1 +1,1 @@
-"""The memory of adapter runs, beside the prediction."""
+"""Measures the memory of adapter runs, and compares it with the prediction: `make lab NAME=frozen`."""

@@ -48,7 +48,8 @@ def main() -> int:
     for row in MEASURED:
         with tempfile.TemporaryDirectory() as folder:
             # Float32 files are the hardest to load. They also make the 16-bit weights the process's own memory.
-            real.write_checkpoint(row, checkpoint := Path(folder, "model"), torch.float32)
+            checkpoint = Path(folder, "model")
+            real.write_checkpoint(row, checkpoint, torch.float32)
             add_row("founder", row.like, peak=real.measure_founder(checkpoint))
             for case in (Case(row, "nf4", precision), Case(row, "bf16", precision)):
                 loading, step = real.measure_trainer(checkpoint, case)

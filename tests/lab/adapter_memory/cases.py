@@ -21,6 +21,8 @@ _TARGETS = ("down_proj", "gate_proj", "k_proj", "o_proj", "q_proj", "up_proj", "
 
 @dataclass(frozen=True)
 class Case:
+    """A model with an adapter on all linear layers, whose frozen weights are stored in the format `form`."""
+
     row: Row
     form: FrozenFormat
     precision: Precision = "bf16"
@@ -30,6 +32,7 @@ class Case:
     def charter(self) -> Charter:
         row = self.row
         charter = self.row.charter
+        # An adapter of rank 1 has one parameter for each input and each output of a layer's seven matrices.
         sides = 7 * row.width + 2 * (row.heads + row.key_heads) * row.head_width + 3 * row.inner_width
         adapter = Adapter(rank=RANK, alpha=2 * RANK, targets=_TARGETS, frozen_parameters=row.parameters)
         model = replace(charter.model, parameters=RANK * row.layers * sides, adapter=adapter, dtype="bfloat16")

@@ -40,7 +40,7 @@ class Peak:
 
 
 def write_checkpoint(row: Row, folder: Path, dtype: torch.dtype) -> None:
-    """A model folder whose matrices repeat a million random weights."""
+    """Write a model folder whose matrices repeat a million random weights."""
     config_json = row.charter.model.config_json
     random_N = (0.02 * torch.randn(_RANDOM_WEIGHTS, generator=torch.Generator().manual_seed(0))).to(dtype)
     tensors = {
@@ -70,7 +70,7 @@ def measure_founder(checkpoint: Path) -> Peak:
 
 
 def measure_trainer(checkpoint: Path, case: Case) -> tuple[Peak, Peak]:
-    """The peaks until the weights are in place, and until the end of the first step."""
+    """Return a trainer's peak memory until its weights are in place, and until the end of its first step."""
     (checkpoint / _LOADED).unlink(missing_ok=True)
     return _watch(
         [sys.executable, "-m", __name__, checkpoint, json.dumps(msgspec.to_builtins(case))], checkpoint / _LOADED

@@ -52,7 +52,7 @@ MORE_BYTES = 200 * 10**6
 _LISTEN = ("--listen", "/ip4/127.0.0.1/tcp/0")
 _LIMIT_S = 1800.0
 _RESTARTS = 3
-"""The quickest counts: a start that just misses a roster waits for the next."""
+"""The quickest of these restarts counts, because a start that just misses a roster waits for the next."""
 
 
 def _read_usage(pid: int) -> dict[str, float]:
@@ -155,6 +155,7 @@ class Swarm:
 
 
 def _measure_chain(old: OldRun, folder: Path, records: Path, rounds: int) -> dict[str, Any]:
+    """Measure every kind of start on a chain of this many rounds."""
     with ExitStack() as stack:
         swarm = Swarm(old, folder, records, rounds, stack)
         figures = {"server": swarm.server_start, "visitor": swarm.visit(), "visitor_again": swarm.visit()}
@@ -190,7 +191,9 @@ def main() -> int:
         and added_by_age("newcomer", "seconds") <= NEWCOMER_S
         and max(added_by_age(case, "peak_bytes") for case in ("server", "newcomer", "restart")) <= MORE_BYTES
     )
-    command = f"python -m tests.lab.age --rounds {options.rounds}" + " --joins" * options.joins
+    command = f"python -m tests.lab.age --rounds {options.rounds}"
+    if options.joins:
+        command += " --joins"
     shape = {"peers": PEERS, "chunks": old.run.of_round(1).grid.chunks, "record_bytes": size_bytes // options.rounds}
     write_summary(options.out, machine, command, {**shape, "short": short, "long": long, "is_met": is_met})
     return int(not is_met)

@@ -39,7 +39,7 @@ from tests.processes.credentials import write_labelled_text
 BARS_GB = {"bootstrap": 2, "join": 10}
 ROUNDS = 2
 _LIMIT_S = 900.0
-"""For each stage."""
+"""The time limit for each stage."""
 _MIN_FREE_BYTES = 10**9
 """With less free memory or disk the lab ends itself. Otherwise the kernel would kill some process."""
 _LARGE_BYTES = 5 * 10**8
@@ -162,6 +162,8 @@ class Lab:
         return running.stdout
 
     def _wait(self, is_there: Callable[[], bool]) -> None:
+        """Wait for a condition, and fail early if a peer has ended or the machine is running out of memory or disk."""
+
         def look() -> bool:
             free_bytes = min(available_memory_bytes(), shutil.disk_usage(self._folder).free)
             assert free_bytes > _MIN_FREE_BYTES, "this machine runs out of memory or disk: try fewer --parameters"
@@ -193,7 +195,7 @@ def _predict_needs(charter: Charter, command: str) -> dict[str, object]:
 
 
 def measure(folder: Path, parameters: float, round_s: float) -> dict[str, Any]:
-    """Raises AssertionError if a stage fails."""
+    """Run all stages in `folder`, and return their figures. Raises AssertionError if a stage fails."""
     with ExitStack() as stack:
         lab = Lab(folder, stack)
         charter = lab.found(parameters, round_s)
@@ -224,9 +226,9 @@ def measure(folder: Path, parameters: float, round_s: float) -> dict[str, Any]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--parameters", type=float, default=1e9, help="at least so many; 2e7 takes a minute")
+    parser.add_argument("--parameters", type=float, default=1e9, help="at least this many; 2e7 takes a minute")
     parser.add_argument("--round-seconds", type=float, default=20.0)
-    parser.add_argument("--folder", type=Path, help="where 40 bytes a parameter have room; not in memory")
+    parser.add_argument("--folder", type=Path, help="needs 40 bytes of disk a parameter; not in memory")
     parser.add_argument("--out", type=Path, help="the result file")
     options = parser.parse_args()
     current_commit()  # the code may change meanwhile

@@ -15,7 +15,7 @@ _BLOCK_BYTES = 512
 
 
 class Used(msgspec.Struct, kw_only=True):
-    """A command's figures, as of the last look."""
+    """The resources that a command has used, as of the last sample."""
 
     peak_bytes: int = 0
     """RssAnon of all processes, and their shared memory once."""
@@ -28,7 +28,7 @@ class Used(msgspec.Struct, kw_only=True):
 
 
 class Watch:
-    """Looks at a process and all its descendants, in a thread of its own, until `end`."""
+    """Samples a process and all its descendants in a background thread, until `end` is called."""
 
     def __init__(self, pid: int, stage: str) -> None:
         self.used = Used()
@@ -74,7 +74,7 @@ def _fields(pid: int, name: str) -> dict[str, str]:
 
 
 def _bytes(status: dict[str, str], name: str) -> int:
-    """A process that has just ended has no such lines."""
+    """Return a size from /proc/PID/status in bytes, or 0 for a process that has just ended and lacks the line."""
     return 1024 * int(status.get(name, "0").split()[0])
 
 

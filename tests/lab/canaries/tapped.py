@@ -39,7 +39,7 @@ class TappedFleet:
         self.folder = folder
         self._lab = network
         self._credentials = Credentials(
-            folder / "papers",
+            folder / "credentials",
             model={**TINY_MODEL, "hidden_size": 64, "max_position_embeddings": 128},
             training=TRAINING,
         )

@@ -181,6 +181,7 @@ def twenty_rounds(name: str, gateways: Collection[str]) -> dict[str, Any]:
 
 
 def quality() -> dict[str, Any]:
+    """Compare the loss of three clusters and one machine with that of four built-in trainers."""
     clusters = twenty_rounds("clusters", MESHES)
     machines = twenty_rounds("machines", ())
     ratio = clusters["unseen_loss"] / machines["unseen_loss"]
@@ -193,6 +194,7 @@ def quality() -> dict[str, Any]:
 
 
 def requeue() -> dict[str, Any]:
+    """Check that a gateway stays in the run without a job, and counts again with a job of another mesh."""
     with Run() as run:
         run.begin("requeue", ["berlin"], "--secure")
         gateway = run.peers["berlin"]
@@ -230,7 +232,8 @@ def requeue() -> dict[str, Any]:
             ]
             print_progress(f"a job with the mesh {mesh} counts after {waits[-1]} rounds")
         run.agree("set", "--inner-lr=0.001")
-        other.wait_for_round((saved := other.events_of(events.CheckpointSaved)[-1].round) + 1)
+        saved = other.events_of(events.CheckpointSaved)[-1].round
+        other.wait_for_round(saved + 1)
         run.agree("rollback", "--round", saved)
         gateway.wait_for(events.ChainSwitched)
         switched = len(gateway.events_of(events.RoundCommitted))
@@ -249,6 +252,7 @@ def requeue() -> dict[str, Any]:
 
 
 def fragments() -> dict[str, Any]:
+    """Check that the guards accept all of the clusters' updates, when each round has one contiguous fragment."""
     # With the usual chunks, so small a model would have one fragment.
     with Run() as run, patch("peers.founding.presets.usual_chunk_elements", return_value=4096):
         gateways = "berlin", "paris"
@@ -298,6 +302,7 @@ def fragments() -> dict[str, Any]:
 
 
 def write_inputs() -> None:
+    """Write the model's config, and each member's text and policy, into the current folder."""
     wider = {"hidden_size": 96, "intermediate_size": 256, "num_hidden_layers": 2}
     Path("model.json").write_text(json.dumps(TINY_MODEL | wider))
     debian = Path("debian").absolute()

@@ -41,7 +41,11 @@ MOMENTS = ("at a random time", "inside a write of tensors", "inside a write of a
 
 
 def rank_of_job(folder: Path, rank: int, start: int, steps: Any, fatal: Any) -> None:
-    """`fatal` holds the index in MOMENTS of the write in which this job dies."""
+    """Run one rank of a job until it is killed.
+
+    `start` counts the job's starts. `steps` and `fatal` are shared with the parent: the number of steps of all starts,
+    and the index in `MOMENTS` of the write in which this job dies.
+    """
     dist.init_process_group("gloo", f"file://{folder}/store-{start}", rank=rank, world_size=2)
     mesh = init_device_mesh("cpu", (2,))
     write = shared_files.write_atomically
@@ -70,6 +74,7 @@ def rank_of_job(folder: Path, rank: int, start: int, steps: Any, fatal: Any) -> 
 
 
 def measure(folder: Path, kills: int) -> dict[str, Any]:
+    """Kill and restart the job this many times, and count the steps that the gateway's updates hold."""
     context = multiprocessing.get_context("forkserver")
     draws = random.Random(SEED)
     context.set_forkserver_preload(["benchmarks.harness", "tests.unit.peers.gateway.scripted_node"])

@@ -57,7 +57,7 @@ main()
 
 
 def found_run(folder: Path, parameters: float, keys: list[Path]) -> Charter:
-    """These keys replace the bootstrap node in genesis, which would need one more copy of the state."""
+    """Found a run with these keys as its genesis peers. A bootstrap node would need one more copy of the state."""
     config = folder / "model.json"
     config.write_text(json.dumps(config_of(parameters)))
     plan = "--tflops", gateway.TFLOPS, "--link-mbit", 10_000, "--peers", len(keys), "--round-seconds", 30
@@ -82,6 +82,7 @@ def _read_cpu_s(peer: Peer) -> tuple[float, float]:
 
 
 def measure(folder: Path, parameters: float, count: int) -> dict[str, Any]:
+    """Run `count` peers for some rounds, and return their memory and CPU time beside `doctor`'s prediction."""
     keys = [folder / f"{number}.key" for number in range(count)]
     charter = found_run(folder, parameters, keys)
     fragments = charter.training.fragments

@@ -26,6 +26,7 @@ _CORES = 2
 
 
 def measure(folder: Path, model: str, rounds: int | None, scored: int, pooled_batches: list[int]) -> dict[str, Any]:
+    """Train the shared adapter and its rivals, and return the scores of all."""
     changed: dict[str, object] = {"--adopt": model, "--max-tokens": 10**6}
     tutorial = Tutorial(changed | ({"--rounds": rounds, "--max-rounds": rounds} if rounds else {}))
     os.chdir(folder)
@@ -80,6 +81,7 @@ def _falls(models: dict[str, Any]) -> dict[str, float]:
 
 
 def bars(result: dict[str, Any]) -> dict[str, bool]:
+    """Return for each target whether the result meets it."""
     models = result["models"]
     run = result["run"]
     ours = result["commands"]["eval"]

@@ -28,6 +28,8 @@ _SIGNS = {r"\-": "-", "\\ ": " ", r"\~": " ", r"\(aq": "'", r"\(dq": '"', r"\(em
 
 @dataclass(frozen=True)
 class Pair:
+    """A question about a term of a manual page, and its answer."""
+
     page: str
     term: str
     question: str
@@ -48,6 +50,8 @@ def _alpaca(pair: Pair) -> object:
 
 @dataclass(frozen=True)
 class Member:
+    """A member, with the template of its questions and the function that formats its rows."""
+
     name: str
     country: str
     language: str
@@ -115,16 +119,19 @@ def _is_held_out(pair: Pair) -> bool:
 
 
 def _gist(pair: Pair) -> str:
+    """Return the normalised beginning of an answer, by which copies are recognised."""
     return re.sub(r"\W", "", pair.answer.lower())[:40]
 
 
 def _distinct(pairs: list[Pair]) -> list[Pair]:
+    """Return the pairs without copies, shuffled."""
     distinct = list({_gist(pair): pair for pair in pairs}.values())
     random.Random(0).shuffle(distinct)
     return distinct
 
 
 def _pairs(manuals: Path, member: Member) -> Iterator[Pair]:
+    """Yield a pair for each entry of suitable length in the member's manual pages."""
     for path in sorted((manuals / member.language).glob("man*/*.gz")):
         if path.is_symlink():
             continue
@@ -137,7 +144,7 @@ def _pairs(manuals: Path, member: Member) -> Iterator[Pair]:
 
 
 def _strip_roff(roff: str) -> str:
-    """Rare escapes stay, and their backslash keeps the entry out."""
+    """Return the text without roff markup. Rare escapes stay, and their backslash keeps the entry out."""
     text = _FONTS_AND_HINTS.sub("", roff)
     for escape, sign in _SIGNS.items():
         text = text.replace(escape, sign)
@@ -145,13 +152,13 @@ def _strip_roff(roff: str) -> str:
 
 
 def _shorten(paragraph: str) -> str:
-    """As many whole sentences as an answer holds."""
+    """Return as many whole sentences of the paragraph as fit an answer."""
     ends = [match.end() for match in re.finditer(r"\w{3}\W?\.(?= [A-ZÀ-Ý])|$", paragraph)]
     return paragraph[: max((end for end in ends if end < _ANSWER_CHARACTERS.stop), default=0)]
 
 
 def _policy(member: Member, use: str) -> str:
-    """`sovereign` text stays in its country, and only sums of updates cross a border."""
+    """Return a member's policy. `sovereign` text stays in its country, and only sums of updates cross a border."""
     return (
         f'version = 2\n\n[[dataset]]\nname = "{member.name} conversations"\nfiles = ["*.jsonl"]\nlabel = "sovereign"\n'
         f'residency = "{member.country}"\nlicence = "GPL-3.0-or-later"\nlanguage = "{member.language}"\n'

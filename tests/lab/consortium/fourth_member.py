@@ -64,6 +64,7 @@ class Terminals:
 
 
 def add_a_fourth_member(tutorial: Tutorial, terminals: Terminals, round_s: float = LIMIT_S) -> dict[str, Any]:
+    """Type the tutorial's last commands, check each outcome, and return the rounds in which they took effect."""
     start = terminals.start
     people = terminals.people
 

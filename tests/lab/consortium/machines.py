@@ -24,11 +24,14 @@ TOPOLOGY = Topology(hosts=(Host(rate_bps=10**9),) * (_CLUSTER + 1), round_trip_s
 IMITATIONS = {"berlin": "container", "paris": "Slurm", "madrid": "proxy"}
 HOMES = Path("machines")
 _LOW_PORTS = "echo 0 > /proc/sys/net/ipv4/ip_unprivileged_port_start"
-"""As Docker sets it."""
+"""Lets ordinary users listen on every port, as Docker does."""
 
 
 class Institutions:
-    """`stack` ends the network and all that was started. Screens stay in the home folders."""
+    """Starts the tutorial's commands on the members' imitated machines.
+
+    `stack` ends the network and all that was started. Each command's output is saved in its machine's home folder.
+    """
 
     def __init__(self, stack: ExitStack, model: str) -> None:
         self._adopt = ("--adopt", model) if Path(model).is_dir() else ()

@@ -66,7 +66,7 @@ def _load(name: str) -> tuple[Any, Any]:
 
 
 def _example(tokenizer: Any, pair: Pair) -> Example:
-    """The labels are the answer and the token that ends it."""
+    """Tokenise a conversation. Only the answer and the token that ends it get labels."""
     question = [{"role": "user", "content": pair.question}]
     prompt = tokenizer.apply_chat_template(question, add_generation_prompt=True, return_dict=True)["input_ids"]
     answer = [*tokenizer.encode(pair.answer, add_special_tokens=False), tokenizer.eos_token_id]
@@ -85,7 +85,7 @@ def _sequences(examples: Sequence[Example], capacity: int) -> Iterator[list[Exam
 
 
 def _batch(sequences: Sequence[Sequence[Example]]) -> dict[str, Tensor]:
-    """Transformers keeps attention within each conversation, since its positions begin at 0."""
+    """Pad sequences to a batch. Attention stays within each conversation, since its positions begin at 0."""
     longest = max(sum(len(ids) for ids, _ in sequence) for sequence in sequences)
     rows: dict[str, list[list[int]]] = {"input_ids": [], "labels": [], "position_ids": []}
     for sequence in sequences:

@@ -13,7 +13,7 @@ from tests.processes.commands import Peer, digests_by_round, run_in_process
 
 
 def train(tutorial: Tutorial, model: str) -> dict[str, Any]:
-    """Begins anew in the current folder, and changes into the tutorial's."""
+    """Train the tutorial's run from the start, and return its figures. This changes into the tutorial's folder."""
     shutil.rmtree(tutorial.folder, ignore_errors=True)
     tutorial.prepare()
     with ExitStack() as stack:
@@ -31,7 +31,7 @@ def train(tutorial: Tutorial, model: str) -> dict[str, Any]:
 
 
 def use(tutorial: Tutorial) -> dict[str, Any]:
-    """The tutorial's last lines, and those of their fields that name no path."""
+    """Run the tutorial's export, eval and sample commands, and return those of their fields that name no path."""
     shutil.rmtree("model", ignore_errors=True)
     documents = tutorial.use()
     fields = {"export": ("round", "state_digest"), "eval": ("loss", "round0", "tokens"), "sample": ("prompt", "text")}
@@ -39,6 +39,7 @@ def use(tutorial: Tutorial) -> dict[str, Any]:
 
 
 def _facts(peer: Peer, peers: dict[str, Peer]) -> dict[str, Any]:
+    """Return what the events and ledgers of all peers show about one of them."""
     others = [other for other in peers.values() if other is not peer]
     counted = {
         event.round for other in others for event in other.events_of(events.RoundCommitted) if peer.id in event.trained

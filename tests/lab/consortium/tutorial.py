@@ -31,10 +31,13 @@ class Tutorial:
             text, count = re.subn(rf"(?<={option} )\S+", shlex.quote(str(value)), text)
             assert count, f"the tutorial has no {option}"
         lines = text.splitlines()
-        node, export, audit = (
-            next(at for at, line in enumerate(lines) if line.startswith(f"tapestry {command} "))
-            for command in ("bootstrap", "export", "audit")
-        )
+
+        def line_of(command: str) -> int:
+            return next(index for index, line in enumerate(lines) if line.startswith(f"tapestry {command} "))
+
+        node = line_of("bootstrap")
+        export = line_of("export")
+        audit = line_of("audit")
         self._before = lines[:node]
         self._training = lines[node:export]
         self._after = lines[export : audit + 1]
@@ -47,7 +50,7 @@ class Tutorial:
         return next(line.removeprefix("cd ") for line in self._before if line.startswith("cd "))
 
     def prepare(self) -> None:
-        """From the text to the draft. Changes into `folder`."""
+        """Run the page's commands up to the draft of the charter. This changes into `folder`."""
         _type(self._before)
 
     def train(self, start: Start) -> dict[str, Peer]:
@@ -85,7 +88,11 @@ def value_of(option: str, argv: Sequence[str]) -> str:
 
 
 def _type(lines: Sequence[str]) -> dict[str, Any]:
-    """Bash only expands the words of a single `tapestry` command. It runs in this process, which has torch already."""
+    """Run command lines, and return the JSON documents of the `tapestry` commands by name.
+
+    For a `tapestry` command, Bash only expands the arguments. The command runs in this process, which has imported
+    torch already.
+    """
     documents: dict[str, Any] = {}
     for line in lines:
         print("$", line, file=sys.stderr, flush=True)

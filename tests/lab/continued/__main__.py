@@ -92,7 +92,8 @@ def main() -> int:
     parser.add_argument("--folder", type=Path, help="an empty folder that keeps the run")
     parser.add_argument("--out", type=Path, help="a file for the result")
     options = parser.parse_args()
-    argv = f"--model {options.model} --tokens {options.tokens}{' --no-replay' * options.no_replay}"
+    argv = f"--model {options.model} --tokens {options.tokens}"
+    argv += " --no-replay" if options.no_replay else ""
     argv += f" --scored {' '.join(options.scored)}" if options.scored else ""
     argv += f" --scored-tokens {options.scored_tokens}" if options.scored_tokens != TOKENS else ""
     result = {

@@ -60,7 +60,7 @@ def train(tokens: int) -> dict[str, Any]:
 
 
 def _await_tokens(peers: list[Peer], tokens: int) -> None:
-    """Rounds go by the clock, so their number says nothing about the work on a busy machine."""
+    """Wait until the model holds this many tokens. On a busy machine, the number of timed rounds would not tell."""
     last = 0
     fragments = files.read(Path("run/charter.toml")).charter.training.fragments
 
@@ -83,6 +83,7 @@ def _await_tokens(peers: list[Peer], tokens: int) -> None:
 
 
 def _tokens(peer: Peer, last: int) -> int:
+    """Return the tokens of a peer's updates up to round `last`."""
     return sum(event.tokens for event in peer.events_of(events.UpdateReady) if event.round <= last)
 
 

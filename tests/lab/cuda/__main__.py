@@ -31,6 +31,7 @@ SLOWER_BAR = 0.05
 
 
 def cases() -> Iterator[Case]:
+    """Yield the combinations of memory mode, optimizer, precision and adapter whose steps are run."""
     yield Case(is_compiled=True, memory_mode="lean")
     for form in ("bf16", "nf4"):
         yield Case(layers=1, frozen=form, optimizer="adamw")
@@ -48,6 +49,7 @@ def cases() -> Iterator[Case]:
 
 
 def count_case(case: Case) -> dict[str, Any]:
+    """Run one case's step, and return its row of the result."""
     print(case, file=sys.stderr)
     counts = count(case)
     kernels = counts.first + counts.later + counts.optimizer

@@ -20,6 +20,8 @@ CACHE_SPEEDUP = 3
 
 
 class Card(NamedTuple):
+    """A graphics card's data sheet, and the memory of a PC that typically has it."""
+
     name: str
     memory_gib: float
     """As torch reports it."""
@@ -63,10 +65,10 @@ def _smollm2() -> Charter:
 
 
 RUNS = {"default": _default(), "SmolLM2-135M": _smollm2()}
-"""As `tapestry found` writes them."""
+"""The charters of the predicted runs, as `tapestry found` writes them."""
 
 
 def operations_per_token(run: Charter) -> int:
-    """The useful ones: nothing that is computed twice, and only the causal half of attention."""
+    """Return the useful operations: nothing that is computed twice, and only the causal half of attention."""
     shape = shape_of(run.model)
     return 6 * (run.model.parameters + shape.layers * shape.width * run.training.sequence_length)

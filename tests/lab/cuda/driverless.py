@@ -54,7 +54,10 @@ SOURCES: dict[str, str] = {}
 
 
 def install() -> None:
-    """It cannot be undone, and the process must end with `os._exit`, before torch's destructors run."""
+    """Patch torch to work without a GPU.
+
+    This cannot be undone, and the process must end with `os._exit`, before torch's destructors run.
+    """
     _allow_backward()
     _replace_driver()
     _replace_launches()
@@ -117,6 +120,7 @@ def _replace_launches() -> None:
 
 
 def _make_counting_kernel(_: Any, name: str, source: str, device_str: str = "cuda") -> Any:
+    """Stand in for Inductor's compiler: keep the kernel's source, and return a kernel that only counts its bytes."""
     SOURCES[source] = name
     parameters = re.search(rf"def {name}\((.*?)\)", source)[1].split(", ")
 

@@ -27,7 +27,7 @@ class Kernel(NamedTuple):
 
 
 def touched_bytes(tensor: Tensor) -> int:
-    """A broadcast dimension counts once."""
+    """Return the bytes of memory that a tensor covers. A broadcast dimension counts once."""
     size_bytes = tensor.element_size()
     for size, stride in zip(tensor.shape, tensor.stride(), strict=True):
         size_bytes *= size if stride else 1
@@ -35,7 +35,10 @@ def touched_bytes(tensor: Tensor) -> int:
 
 
 class Meter(TorchDispatchMode):
-    """Fake tensors have no values, so it answers every request for one with 1."""
+    """Records the kernels, memory and host waits of everything that torch dispatches while it is active.
+
+    Fake tensors have no values, so it answers every request for a value with 1.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -70,7 +73,8 @@ class Meter(TorchDispatchMode):
             return 1.0 if args[0].is_floating_point() else 1
         if name in _COMPOSITE:
             with self:
-                if (output := func.decompose(*args, **kwargs)) is not NotImplemented:
+                output = func.decompose(*args, **kwargs)
+                if output is not NotImplemented:
                     return output
         output = func(*args, **kwargs)
         read = _on_card((args, [value for key, value in kwargs.items() if key != "out"]))
@@ -107,6 +111,7 @@ def _on_card(tree: Any) -> list[Tensor]:
 
 
 def _operations(func: Any, name: str, args: Any, kwargs: Any, output: Any) -> tuple[str, float]:
+    """Return a kernel's kind, and its number of floating-point operations."""
     if name.startswith(("_varlen_attn", "_flash_attention")):  # causal, with one document in a sequence
         query, longest, products = (args[1], args[8], 5) if "backward" in name else (args[0], args[5], 2)
         return "attention", products * query.numel() * longest

@@ -23,6 +23,7 @@ _count = cache(count)
 
 
 def _at_full_depth(case: Case, figures: Callable[[Counts], dict[str, float]]) -> dict[str, float]:
+    """Extrapolate figures from models of `_LAYERS` and of one more layer to the run's real number of layers."""
     low, high = (figures(_count(replace(case, layers=layers))) for layers in (_LAYERS, _LAYERS + 1))
     further = shape_of(RUNS[case.run].model).layers - _LAYERS
     return {name: low[name] + further * (high[name] - low[name]) for name in low}
@@ -33,7 +34,7 @@ def peak_bytes(case: Case) -> float:
 
 
 def trainer_setup_for(card: Card) -> TrainerSetup:
-    """A volunteer's PC whose card is empty."""
+    """Return the setup of a volunteer's PC whose card is empty."""
     host_bytes = int(0.8 * card.host_gib * 2**30)
     return TrainerSetup(on_accelerator=True, device_bytes=card.memory_bytes, memory_bytes=host_bytes, is_shared=True)
 
@@ -70,6 +71,7 @@ def find_fitting_case(run: str, card: Card, memory_mode: MemoryMode) -> Case | N
 
 
 def predict_speed(case: Case, card: Card) -> dict[str, Any]:
+    """Return a row of the result: the predicted time of one step on this card, and its share of the card's peak."""
     run = RUNS[case.run]
     tokens = run.training.batch_size * run.training.sequence_length
     passes = run.training.batch_size // case.setting[0]

@@ -49,7 +49,7 @@ class Case:
 
 @dataclass(frozen=True)
 class Counts:
-    """Of a step with two micro-batches. The second one adds to gradients, like all later ones."""
+    """The kernels of a step with two micro-batches. The second one adds to gradients, like all later ones."""
 
     first: list[Kernel]
     later: list[Kernel]
@@ -61,6 +61,7 @@ class Counts:
 
 @contextmanager
 def step_of(case: Case) -> Generator[InnerStep]:
+    """Yield the trainer's step for a case, on a fake card and with the meter running."""
     run = RUNS[case.run]
     card = Device("cuda", "a fake card", case.memory_bytes, (case.precision,))
     recipe = replace(run.training.recipe, optimizer=case.optimizer or run.training.recipe.optimizer)
@@ -80,7 +81,7 @@ def step_of(case: Case) -> Generator[InnerStep]:
 
 
 def count(case: Case) -> Counts:
-    """Also scores held-out text, which is not counted."""
+    """Run one step, and return its counts. Held-out text is scored afterwards as a check, but not counted."""
     gc.collect()
     others_bytes = METER.live_bytes
     marks = list[tuple[int, int]]()

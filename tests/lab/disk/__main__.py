@@ -65,6 +65,7 @@ def start_pcs(swarm: Swarm) -> None:
 
 
 def measure(swarm: Swarm) -> dict[str, dict[str, Any]]:
+    """Measure a dialable PC and one behind NAT over `ROUNDS` rounds, and then stop them."""
     hosts = {"dialable": OWNER, "behind_nat": OTHER}
     before = {host: swarm.read(host) for host in hosts.values()}
     swarm.await_round(swarm.server.round + ROUNDS)

@@ -28,8 +28,10 @@ TOPOLOGY = Topology(
         *(Host(rate_bps=LINK_MBIT * 10**6, nat=True, silent=True) for _ in range(BEHIND_NAT)),
     )
 )
-OWNER, OTHER = 1, DIALABLE + BEHIND_NAT
-"""The measured hosts. Only the second has the built-in trainer."""
+OWNER = 1
+"""The measured host that is dialable, and so owns chunks. It has a stand-in trainer."""
+OTHER = DIALABLE + BEHIND_NAT
+"""The measured host behind NAT. It alone has the built-in trainer."""
 KEPT = ("heads.jsonl", "ledger.jsonl", "ledger.tree", "receipts", "records")
 """The files that grow for good. All others are bounded, and count in the size of the whole folder."""
 _MODEL = TINY_MODEL | {"hidden_size": 256, "intermediate_size": 1024, "num_hidden_layers": 4}
@@ -48,7 +50,7 @@ class Reading:
 
 
 class Swarm:
-    """The server and the PCs. `stack` ends them."""
+    """A server and its PCs, each in a network namespace. `stack` ends them."""
 
     def __init__(self, folder: Path, stack: ExitStack) -> None:
         self._lab = stack.enter_context(lab.start_lab(TOPOLOGY))
@@ -81,6 +83,7 @@ class Swarm:
         assert self.peers[host].end(signal.SIGTERM) == 0, self.peers[host].stderr
 
     def read(self, host: int) -> Reading:
+        """Return the current counters of a host's disk and network card."""
         peer = self.peers[host]
         sizes = Counter[str]()
         for path in peer.state.rglob("*"):

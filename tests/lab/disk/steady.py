@@ -13,7 +13,7 @@ TOLERANCE = 0.2
 
 
 def simulate_typical_costs(charter: Charter, *, pcs: int, dialable: int, seconds: float) -> TypicalCosts:
-    """Raises AssertionError if the PCs do not all take part."""
+    """Return the daily costs of typical simulated PCs. Raises AssertionError if they do not all take part."""
     links = {"up_mbit": 20, "down_mbit": 100, "server_mbit": 1000}
     setup = day.Setup(peers=pcs, days=seconds / day.DAY_S, seed=0, nat_share=1 - dialable / pcs, night_share=0, **links)
     hosts = [replace(host, stays=(day.Stay(number, math.inf),)) for number, host in enumerate(day.hosts(setup))]
@@ -25,4 +25,5 @@ def simulate_typical_costs(charter: Charter, *, pcs: int, dialable: int, seconds
 
 
 def cost_ratios(predicted: DailyCosts, measured: DailyCosts) -> dict[str, float]:
+    """Return each predicted cost divided by the measured one."""
     return {name: round(getattr(predicted, name) / getattr(measured, name), 3) for name in DailyCosts.__struct_fields__}

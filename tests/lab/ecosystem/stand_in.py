@@ -29,7 +29,7 @@ class Received:
 
 
 class StandIn:
-    """Serves while it is open; use as a context manager."""
+    """A stand-in for the servers of Weights & Biases and Trackio, which serves inside a `with` block."""
 
     def __init__(self) -> None:
         self.received: list[Received] = []
@@ -47,7 +47,7 @@ class StandIn:
         return f"http://127.0.0.1:{self._server.server_address[1]}"
 
     def at(self, path: str) -> list[Received]:
-        """Requests whose path has this end."""
+        """Return the requests whose path ends with `path`."""
         return [request for request in self.received if request.path.endswith(path)]
 
     def history(self) -> list[dict]:

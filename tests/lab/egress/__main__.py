@@ -48,7 +48,7 @@ _QUIET_BYTES_PER_S = 50_000
 
 @dataclass(frozen=True)
 class Reading:
-    """One instant."""
+    """The bytes that each host has sent up to one instant, by its interface and by its ledger."""
 
     at_s: float
     interface: dict[str, int]
@@ -60,7 +60,7 @@ class Reading:
 
 @dataclass(frozen=True)
 class Row:
-    """One host over the rounds."""
+    """One host's traffic over the measured rounds."""
 
     host: str
     interface: int
@@ -99,6 +99,7 @@ def main() -> None:
 
 
 def _measure(network: Lab, peers: dict[str, Peer], rounds: int) -> list[Row]:
+    """Measure the idle traffic, and then that of `rounds` rounds."""
     for peer in peers.values():
         peer.wait_for(events.RoundCommitted)  # by now all peers have met, and opened their lanes
     _signal_trainers(peers, signal.SIGSTOP)
@@ -125,7 +126,7 @@ def _row(name: str, idle_from: Reading, begin: Reading, end: Reading) -> Row:
 
 
 def _start(network: Lab, folder: Path, running: list[RunningCommand]) -> dict[str, Peer]:
-    credentials = Credentials(folder / "papers", model=_MODEL, training=_TRAINING, chunk_elements=262_144)
+    credentials = Credentials(folder / "credentials", model=_MODEL, training=_TRAINING, chunk_elements=262_144)
     bootstrap = RunningCommand(
         *("bootstrap", "--json", "--charter", credentials.charter_path, "--identity", credentials.bootstrap_key),
         *("--state", folder / "bootstrap", "--listen", _LISTEN),
@@ -189,6 +190,7 @@ def _signal_trainers(peers: dict[str, Peer], number: signal.Signals) -> None:
 
 
 def _count_every_packet(network: Lab, host: int) -> None:
+    """Turn off segmentation offload on a host, so that each packet is counted with its own headers."""
     command = _inside(network, host, "ip", "link", "set", "dev", "eth0", "gso_max_segs", "1")
     subprocess.run(command, check=True, capture_output=True)
 

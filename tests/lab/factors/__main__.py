@@ -29,7 +29,7 @@ MEAN = Nesterov(lr=1.0, momentum=0.0)
 
 
 def plan(rate: float, inner_steps: int = 10, steps: int = STEPS, batch: int = BATCH, **more: object) -> Plan:
-    """With the warm-up and the decay that `charter new --rounds` writes."""
+    """Return a training plan with the warm-up and the decay that `charter new --rounds` writes."""
     rounds = steps // inner_steps
     recipe = replace(usual_optimizer_settings("diloco", "adamw", inner_steps, rounds), warmup_steps=steps // 10)
     training = Training(inner_steps=inner_steps, batch_size=batch, inner_lr=rate, recipe=recipe)
@@ -37,7 +37,7 @@ def plan(rate: float, inner_steps: int = 10, steps: int = STEPS, batch: int = BA
 
 
 def rows(rate: float) -> Iterator[tuple[str, bool, Plan]]:
-    """Name, whether the text is pooled, and plan."""
+    """Yield each row's name, whether its text is pooled, and its plan."""
     yield "mean of factors", False, plan(rate)
     yield "mean of factors, outer rate 1.4", False, plan(rate, outer=Nesterov(lr=1.4, momentum=0.0))
     yield "mean of factors, outer momentum 0.5", False, plan(rate, outer=Nesterov(lr=1.0, momentum=0.5))

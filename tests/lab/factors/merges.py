@@ -10,6 +10,8 @@ from torch import Tensor
 
 
 class Factors(NamedTuple):
+    """The two matrices of one layer's LoRA adapter."""
+
     a_RI: Tensor
     b_OR: Tensor
 
@@ -24,7 +26,7 @@ def mean_of_factors(members: list[Factors]) -> Factors:
 
 
 def mean_of_products(members: list[Factors]) -> Tensor:
-    """[O, I], of up to M times the rank."""
+    """Return the mean of the members' weight changes, [O, I]. It has up to M times the rank."""
     return torch.stack([member.product_OI for member in members]).mean(0)
 
 

@@ -95,13 +95,13 @@ def train(model: Any, texts: Sequence[Sequence[Example]], plan: Plan, seed: int)
 
 @torch.no_grad()
 def score(model: Any, held_out: Sequence[Example]) -> float:
-    """Nats for each token of the answers."""
+    """Return the held-out loss, in nats for each token of the answers."""
     ordered = sorted(held_out, key=lambda example: len(example[0]))
     return float(torch.cat([_losses(model, ordered[at : at + 8]) for at in range(0, len(ordered), 8)]).mean())
 
 
 def _losses(model: Any, examples: Sequence[Example]) -> Tensor:
-    """[T]. The head is most of a small model, so it sees only the places that predict an answer."""
+    """Return the loss of each answer token, [T]. Only these pass the head, which is most of a small model."""
     tokens_BL = nn.utils.rnn.pad_sequence([torch.tensor(tokens) for tokens, _ in examples], batch_first=True)
     places_L = torch.arange(1, tokens_BL.shape[1])
     is_target_BL = torch.stack([(places_L >= first) & (places_L < len(tokens)) for tokens, first in examples])

@@ -16,7 +16,7 @@ _TURN_ROUNDS = 3
 
 
 def play(machines: Machines, round_s: float) -> dict[str, Any]:
-    """Ends with all PCs off, and the founder's export in the folder `model`."""
+    """Let the PCs take turns, and return the figures. At the end all are off, and `model` holds the export."""
     server = machines.server
     began_s = time.monotonic()
     steps: list[dict[str, Any]] = []
@@ -84,6 +84,7 @@ def _stop(*peers: Peer) -> None:
 
 
 def _start_of(peer: Peer, server: Peer) -> dict[str, Any]:
+    """Return how one start of a PC went: where its state came from, and how soon it counted."""
     ready = peer.events_of(events.StateReady)[0]
     bases = {event.state_digest for event in server.events_of(events.RoundCommitted)}
     return {

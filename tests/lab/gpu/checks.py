@@ -24,7 +24,8 @@ from swarm.clock import process_s
 from swarm.errors import DeviceError
 from tests.simulated_device import KIND
 
-ON_CPU, ON_ACCELERATOR = (1, 3), (125, 1000)
+ON_CPU = (1, 3)
+ON_ACCELERATOR = (125, 1000)
 """Million parameters in the layers of models. The embedding of a real vocabulary comes on top."""
 _SLOW = ("cpu", KIND)
 """Kinds of device that get tiny sizes."""
@@ -284,6 +285,8 @@ def rounds(target: Device) -> dict[str, Any]:
 
 @dataclass(frozen=True)
 class Check:
+    """One check of `make gpu`. Its function's name is its key in the report, where "rungs" are memory modes."""
+
     look: Callable[[Device], dict[str, Any]]
     limit_s: float
     is_needed: bool = False
@@ -310,6 +313,7 @@ CHECKS = (
 
 
 def _sizes(target: Device) -> list[int]:
+    """Return the sizes of the models that fit this device, in millions of parameters."""
     if target.kind in _SLOW:
         return list(ON_CPU)
     return [size for size in ON_ACCELERATOR if _BYTES_A_PARAMETER * size * 1e6 < target.memory_bytes]

@@ -11,9 +11,9 @@ COPIED_BYTES_PER_S = 10e9
 SEQUENCES = 32
 IN_A_PASSAGE = 4
 _PASSAGE_BYTES = 8
-"""Of a parameter, in bf16: weights up for each pass, and the sum of gradients up and down."""
+"""The bytes copied for a parameter, in bf16: weights up for each pass, and the sum of gradients up and down."""
 _OPTIMIZER_BYTES = 14
-"""Of a parameter: gradients up for their norm (2), all up for AdamW (7), and weights and states down (5)."""
+"""The bytes copied for a parameter: gradients up (2), all up for AdamW (7), and weights and states down (5)."""
 
 
 @dataclass(frozen=True)

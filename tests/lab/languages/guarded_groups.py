@@ -48,6 +48,7 @@ class Row:
 
     @property
     def holds(self) -> bool:
+        """Whether the guards kept all honest peers, caught the fault, and left a mean near the honest one."""
         is_missed = self.fault in ("negated", "noise") and self.without_broken[-1] < self.chunks
         return not any(self.without_honest) and not is_missed and max(self.error) < 1
 
@@ -75,6 +76,7 @@ def _apply_fault(x_N: Vector, fault: str, round_number: int, noise_N: Vector) ->
 
 
 def _add_round(row: Row, grid: Grid, x_PN: Sequence[Vector], judges: Sequence[Judge]) -> None:
+    """Merge one round's updates chunk by chunk, and add the round's figures to `row`."""
     codec = make_codec(row.codec, BLOCK_ELEMENTS[row.codec])
     honest = len(x_PN) - bool(row.fault)
     without_honest = 0

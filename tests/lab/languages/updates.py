@@ -37,7 +37,7 @@ class Training:
 
 
 def updates(training: Training, cache: Path) -> Vector:
-    """Shape (R, P, N), mapped from a file of 1 GB in `cache`."""
+    """Return the updates (R, P, N), mapped from a file of 1 GB in `cache`. The first call trains them."""
     path = cache / f"{training.inner_lr:g}-{'tied' if training.is_tied else 'untied'}.npy"
     if not path.exists():
         np.save(cache / "unfinished.npy", _train(training, cache))
@@ -80,6 +80,7 @@ def _tokens(peer: int, cache: Path) -> torch.Tensor:
 
 
 def fortunes(language: str, cache: Path) -> list[str]:
+    """Return Debian's fortunes of medium length in a language, shuffled. The package is kept in `cache`."""
     package = "fortunes" if language == "en" else f"fortunes-{language}"
     if not (cache / package).exists():
         subprocess.run(["apt-get", "download", package], cwd=cache, check=True)

@@ -38,6 +38,7 @@ class AdapterTask(AdoptedTask, frozen=True, kw_only=True):
 
 
 def scratch() -> Trials:
+    """Yield the trials for a model that is trained from scratch."""
     size = SIZES["long"]
     setting = Setting.for_new_model(size, [LANGUAGE], print_progress)
     jobs = {steps: setting.job(*setting.with_sync_interval(8, size.steps // 8, steps), SEED) for steps in (8, 16)}
@@ -51,6 +52,7 @@ def scratch() -> Trials:
 
 
 def adopted() -> Trials:
+    """Yield the trials for an open model whose weights are all trained."""
     setting = _open_setting(AdoptedTask)
     job = setting.job(*setting.with_sync_interval(4, _OPEN_STEPS, 8), SEED)
     yield from (("plain mean", _with_outer(job, PRETRAINED_OUTER, inner_lr=rate)) for rate in (3e-5, 6e-5))
@@ -58,6 +60,7 @@ def adopted() -> Trials:
 
 
 def adapter() -> Trials:
+    """Yield the trials for an adapter on an open model."""
     job = _members_job(_open_setting(AdapterTask), _OPEN_STEPS, 8)
     yield from (("rate 1.4", _with_outer(job, ADAPTER_OUTER, inner_lr=rate)) for rate in (5e-4, 1e-3))
     yield from (("adaptive", _with_outer(job, FROM_SCRATCH_OUTER, inner_lr=rate)) for rate in (1e-4, 2.5e-4, 1e-3))

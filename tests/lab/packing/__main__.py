@@ -66,6 +66,7 @@ CASES = (
 
 
 def _packed(text: Path, tokenizer: Path | None) -> dict[str, Any]:
+    """Run `tapestry corpus pack` on a folder, and return its time, peak memory and tokens."""
     out = text.with_name("packed")
     tokenizer_option = ("--tokenizer", tokenizer) if tokenizer else ()
     argv = [*_TAPESTRY, text, "--out", out, "--licence", "CC0-1.0", "--json", *tokenizer_option]
@@ -86,6 +87,7 @@ def _packed(text: Path, tokenizer: Path | None) -> dict[str, Any]:
 
 
 def _time_library(text: Path, tokenizer: Path, method: str) -> dict[str, float]:
+    """Return the time that a method of the `tokenizers` library takes for the same text."""
     argv = ["-m", "tests.lab.packing.baseline", tokenizer / "tokenizer.json", text / "text.jsonl", method]
     return json.loads(subprocess.run([sys.executable, *argv], stdout=subprocess.PIPE, check=True).stdout)
 

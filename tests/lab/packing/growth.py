@@ -22,8 +22,9 @@ BARS = {"cpu_s": 11, "peak_bytes": 1.25}
 
 
 def _lines(number: int, count: int, width: int) -> list[str]:
-    """Every tenth text is a duplicate."""
-    number -= number % 10 == 9
+    """Return text number `number` as `count` lines of `width` characters. Every tenth text is a duplicate."""
+    if number % 10 == 9:
+        number -= 1
     rows = _rows(True, 10**7)
     text = " ".join([str(number), *(rows[(7 * number + at) % len(rows)] for at in range(7))])
     return [text[at * width : (at + 1) * width] for at in range(count)]

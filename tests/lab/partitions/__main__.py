@@ -111,9 +111,7 @@ def available(swarm: Swarm, cable: Cable) -> None:
     for side in (swarm.west, swarm.east):
         swarm.wait_for_rounds(fork + 1 + ROUNDS_APART, *side)
     apart = swarm.newest_round(*swarm.names)
-    print(
-        f"cut: both sides have gone on from round {fork}, the west to {swarm.newest_round(*WEST)}, the east to {apart}"
-    )
+    print(f"cut: both sides continued from round {fork}, the west to {swarm.newest_round(*WEST)}, the east to {apart}")
     cable.mend()
     began_s = time.monotonic()
     wait_for("one side that goes over", lambda: any(_switches(peer) for peer in swarm.peers.values()))
@@ -131,7 +129,7 @@ def available(swarm: Swarm, cable: Cable) -> None:
     last = {_state_of(peer, whole) for peer in swarm.peers.values()}
     assert len(last) == 1, f"round {whole} has several states: {last}"
     print(
-        f"mended: {back_s:.1f} s later all five stand on one base; {', '.join(lost)} went over and said so: "
+        f"mended: {back_s:.1f} s later all five stand on one base; {', '.join(lost)} switched and reported it: "
         f"{switches[0].rounds_lost} rounds, weight {switches[0].weight_lost} against {switches[0].weight_won}; "
         f"all five counted in round +{whole - mended}"
     )
@@ -169,7 +167,7 @@ PLAYS: dict[str, Play] = {
 def play(name: str, folder: Path) -> None:
     """Plays one split and its healing. Raises AssertionError if a check fails."""
     credentials_of, east, then = PLAYS[name]
-    credentials = credentials_of(folder / "papers", (*WEST, *east))
+    credentials = credentials_of(folder / "credentials", (*WEST, *east))
     with Cable() as cable:
         swarm = Swarm(credentials, cable, folder, WEST, east)
         try:

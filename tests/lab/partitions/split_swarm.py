@@ -54,7 +54,7 @@ def _signed(credentials: Credentials, charter: manifest.Charter) -> Credentials:
 
 
 class Swarm:
-    """The process trees."""
+    """The processes of a bootstrap node, and of the peers on both sides of the cable."""
 
     def __init__(
         self, credentials: Credentials, cable: Cable, folder: Path, west: Sequence[str], east: Sequence[str]

@@ -75,6 +75,7 @@ def compare_epsilons(spent: Spent, rate: float) -> dict[str, float]:
 
 
 def measure(folder: Path, options: argparse.Namespace) -> dict[str, Any]:
+    """Tune the adapter without privacy and at each of `EPSILONS`, and return the held-out losses."""
     texts = fetch_conversations()
     frozen = found_run(folder, options)
     charter = files.read(folder / "charter.toml").charter

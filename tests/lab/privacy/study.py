@@ -49,6 +49,8 @@ class Tuned:
 
 @dataclass(frozen=True)
 class Study:
+    """Tunes one adapter from the weights `first_N`, with or without differential privacy."""
+
     charter: Charter
     rounds: int
     model: Any
@@ -64,7 +66,7 @@ class Study:
         return [sample_rate(len(examples), self.charter.training.batch_size) for examples in self.members]
 
     def budget(self, epsilon: float) -> Budget:
-        """With the least noise, in hundredths, that lets every member make all steps."""
+        """Return the budget with the least noise, in hundredths, that lets every member make all steps."""
         delta = self.charter.privacy.delta
         rate = max(self.rates)
         noises = [hundredths / 100 for hundredths in range(30, 1000)]
@@ -109,6 +111,7 @@ class Study:
         return {"loss": round(nats / targets, 4), "by_member": (sums_P2[:, 0] / sums_P2[:, 1]).round(4).tolist()}
 
     def _rounds(self, training: Training, gradients: Sequence[Callable[[], None]]) -> tuple[Vector, list[float]]:
+        """Train all rounds with one gradient function for each member. Return the last base and the means' errors."""
         rule = self.charter.aggregation
         outer = self.charter.outer
         assert isinstance(rule, SecureSum)

@@ -12,6 +12,8 @@ from swarm.vector.secure_codes import SecureCodes
 
 
 class SecureMeans:
+    """Averages updates round by round as a secure sum does, and records the error of its quantisation."""
+
     def __init__(self, rule: SecureSum) -> None:
         self._rule = rule
         self._codes = SecureCodes(rule.bits, rule.block_elements)

@@ -60,7 +60,7 @@ def found_on_443(world: World) -> str:
 
 
 def refusals(world: World) -> dict[str, str]:
-    """The message of `join` for each thing that can be wrong at the start."""
+    """Check and return the message of `join` for each thing that can be wrong at the start."""
     seen: dict[str, str] = {}
 
     def join(case: str, expected: str, *variables: str, to: str = world.invite) -> None:
@@ -102,6 +102,7 @@ class Volunteers:
         self._names = {world.server.id: "server"}
 
     def train(self) -> dict[str, Any]:
+        """Check that all four count in the same rounds, and how each is reached."""
         world = self._world
         ada = self.ada
         world.counted(*self.all, owner=self.bo)
@@ -217,6 +218,7 @@ class Volunteers:
         return {"rounds_with_all": len(rounds), "span": rounds[-1].round - rounds[0].round + 1}
 
     def end(self) -> dict[str, Any]:
+        """Stop all peers, and check that they had one model and never wrote down the proxy's password."""
         for peer in self.all:
             leave(peer)
         digests = digests_by_round(*self._world.peers)

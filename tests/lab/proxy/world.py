@@ -134,7 +134,7 @@ class World(Network):
 
 
 def sent_bytes(peer: Peer, kind: str, to: Peer) -> int:
-    """By the sender's ledger."""
+    """Return the bytes of one kind that `peer` has sent to another peer, by its ledger."""
     return sum(entry["bytes"] for entry in peer.ledger() if (entry["kind"], entry["peer"]) == (kind, to.id))
 
 
@@ -144,4 +144,5 @@ def screen_of(running: RunningCommand) -> str:
 
 
 def leave(peer: Peer) -> None:
+    """Stop a peer, and check that it ends cleanly."""
     assert peer.end(signal.SIGTERM) == 0, peer.stderr

@@ -51,6 +51,8 @@ _CONFIG = {
 
 @dataclass(frozen=True, kw_only=True)
 class Course:
+    """All that the contestants on one link speed share: charter, network and text."""
+
     link_mbit: int
     charter: Charter
     folder: Path
@@ -78,6 +80,7 @@ def lay_out(folder: Path) -> dict[int, Course]:
 
 
 def scaled_links(link_mbit: int, parameters: int) -> Topology:
+    """Return the network of a home link, with its rates and delay scaled to the small model and its short steps."""
     faster = step_seconds(founded_charter(_FULL_PARAMETERS, link_mbit)) / STEP_S
     up_bps = round(link_mbit * 1e6 * faster * parameters / _FULL_PARAMETERS)
     hosts = (Host(rate_bps=up_bps, down_bps=5 * up_bps),) * PEERS
@@ -105,6 +108,7 @@ def with_scaled_rounds(small: Charter, link_mbit: int) -> Charter:
 
 
 def _found(run: Path, link_mbit: int) -> Charter:
+    """Found the small run in the folder `run`, and sign its charter again with the scaled rounds."""
     config = run.with_suffix(".json")
     path = run / "charter.toml"
     config.write_text(json.dumps(_CONFIG))

@@ -57,6 +57,8 @@ def run(entries: Sequence[Entry], folder: Path) -> list[dict[str, Any]]:
 
 
 class _Heat:
+    """The four peer processes of one contestant, and their network."""
+
     def __init__(self, course: Course, setting: Setting | None, folder: Path, stack: ExitStack) -> None:
         self._folder = folder
         self._lab = stack.enter_context(lab.start_lab(course.topology))
@@ -82,9 +84,11 @@ class _Heat:
         messages = []
         for rank, pipe in enumerate(self._pipes):
             with suppress(EOFError):
-                if pipe.poll(_LIMIT_S) and not isinstance(message := pipe.recv(), Exception):
-                    messages.append(message)
-                    continue
+                if pipe.poll(_LIMIT_S):
+                    message = pipe.recv()
+                    if not isinstance(message, Exception):
+                        messages.append(message)
+                        continue
             raise self._failure(rank)
         return messages
 
@@ -118,6 +122,7 @@ class _Heat:
 
 
 def _peer(participant: Participant, setting: Setting | None, host: Path, pipe: Connection) -> None:
+    """Run one peer in its host's namespace: report ready, wait for the start, train, and send back the log."""
     os.setpgid(0, 0)
     namespace.enter_path(host)
     with (participant.folder / f"peer-{participant.rank}.log").open("w") as screen:
@@ -156,6 +161,7 @@ def _end(pid: int) -> None:
 
 
 def _figures(course: Course, logs: list[Log]) -> dict[str, Any]:
+    """Score the mean of the peers' weights at each instant, and return the curve with the heat's other figures."""
     model = build(course.charter.model.config_json)
     curve = []
     for at_s, *weights in zip(SCORED_AT_S, *(log.weights for log in logs), strict=True):

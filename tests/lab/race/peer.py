@@ -22,6 +22,8 @@ _OPTIMIZER_S = 0.1 * STEP_S
 
 @dataclass(frozen=True, kw_only=True)
 class Participant:
+    """One peer's place in a heat."""
+
     course: Course
     rank: int
     address: str
@@ -55,6 +57,7 @@ class Log:
 
 
 def train(participant: Participant, model: nn.Module, contestant: Contestant) -> Log:
+    """Step at the pace of `STEP_S` until the race ends, and keep the weights at each of `SCORED_AT_S`."""
     text = torch.frombuffer(bytearray(participant.course.train[participant.rank]), dtype=torch.uint8)
     windows = text.unfold(0, LENGTH + 1, LENGTH).long()
     order = torch.randperm(len(windows), generator=torch.Generator().manual_seed(participant.rank))

@@ -30,6 +30,7 @@ _MEMORY_MODES: tuple[Variant, ...] = ("lean", "streamed")
 
 
 def _measure(case: Case, memory_modes: tuple[Variant, ...]) -> dict[str, Any]:
+    """Train one case in float32 and in each memory mode, and return how much of float32's fall each reaches."""
     training = case.training
     is_open = case.model == OPEN_MODEL
     idle = dataclasses.replace(case, training=replace(training, inner_lr=0.0, inner_steps=2))
@@ -69,6 +70,7 @@ def _measure(case: Case, memory_modes: tuple[Variant, ...]) -> dict[str, Any]:
 
 
 def _faults(result: dict[str, Any]) -> list[str]:
+    """Return a message for each memory mode that misses the bar, and for a control that meets it."""
     faults: list[str] = []
     for row in result["rows"]:
         if (row["share"] >= BAR) == (row["rung"] == CONTROL):

@@ -33,7 +33,11 @@ _CLOSE_LIMIT_S = 20
 
 def find() -> str | None:
     """The executable, if there is one."""
-    return next((path for name in NAMES if (path := shutil.which(name)) is not None), None)
+    for name in NAMES:
+        path = shutil.which(name)
+        if path is not None:
+            return path
+    return None
 
 
 class Browser:

@@ -53,9 +53,9 @@ def small_swarm(folder: Path, archive: Sequence[str] = ()) -> Iterator[tuple[Fle
 
     `archive` names the peers that keep all means from the beginning.
     """
-    run_credentials = Credentials(folder / "papers", model=MODEL, training=TRAINING)
+    run_credentials = Credentials(folder / "credentials", model=MODEL, training=TRAINING)
     bootstrap = Bootstrap(run_credentials, folder / "bootstrap")
-    fleet = Fleet(run_credentials, bootstrap, folder / "crew")
+    fleet = Fleet(run_credentials, bootstrap, folder / "fleet")
     try:
         for name in archive:
             fleet.start(name, "--archive")

@@ -68,7 +68,7 @@ def check_output(result: CommandResult, *, fails: bool = False) -> str:
 
 
 def volunteer(pc: Container, server: Peer, install: str, line: str) -> dict[str, Any]:
-    """All that follows the install line."""
+    """Install the service, put it through kills, a reboot, a full disk and an upgrade, and return what was seen."""
     seconds: dict[str, int] = {}
     seen: dict[str, Any] = {"seconds_to_two_counted_rounds_after": seconds}
 
@@ -135,7 +135,7 @@ def volunteer(pc: Container, server: Peer, install: str, line: str) -> dict[str,
 
 
 def bars(seen: dict[str, Any], page: str) -> dict[str, bool]:
-    """A round that does not come has ended the lab before."""
+    """Return for each target whether it is met. Missing rounds need none, because they end the lab earlier."""
     full = seen["full_disk"]
     return {
         "the description stays text": html.escape(DESCRIPTION) in page and "<script" not in page,

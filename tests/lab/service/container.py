@@ -19,6 +19,7 @@ CommandResult = subprocess.CompletedProcess[str]
 
 
 def call(*argv: object, check: bool = True) -> CommandResult:
+    """Run a command to its end. Unless `check` is false, it must succeed."""
     line = list(map(str, argv))
     done = subprocess.run(line, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=1800, check=False)
     assert not (check and done.returncode), (line, done.stdout, done.stderr)
@@ -26,7 +27,10 @@ def call(*argv: object, check: bool = True) -> CommandResult:
 
 
 class Container:
-    """Its network has only loopback. `stack` removes all that it has made, except the pristine system in `debian`."""
+    """A booted Debian whose network has only loopback.
+
+    `stack` removes all that it has made, except the pristine system in the folder `debian`.
+    """
 
     def __init__(self, debian: Path, folder: Path, stack: ExitStack) -> None:
         if not (debian / "usr/bin/git").exists():
@@ -96,6 +100,7 @@ class Container:
         return [psutil.Process(int(pid)) for path in lists for pid in path.read_text().split()]
 
     def fill_disk(self) -> Path:
+        """Fill the disk of the home folders, and return the file that fills it."""
         filler = self.home.parent / "filler"
         call("fallocate", "-l", shutil.disk_usage(self.home).free - 10**7, filler)
         call("dd", "if=/dev/zero", f"of={filler}", "bs=4k", "oflag=append", "conv=notrunc", check=False)

@@ -13,6 +13,8 @@ from tests.lab.sizes.rows import MODELS
 
 @dataclass(frozen=True)
 class Case:
+    """An open model on a PC with this much GPU memory and host memory."""
+
     like: str
     gpu_gb: int
     memory_gb: int

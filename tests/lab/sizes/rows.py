@@ -16,8 +16,9 @@ LENGTH = 2048
 FRAGMENTS = 4
 PEERS = 8
 TOLERANCE = 0.1
+"""The largest allowed error of a memory prediction, as a share of the tracked memory."""
 _SEQUENCES = 32
-"""Of a batch, as `tapestry found` chooses for such models."""
+"""The sequences in a batch, as `tapestry found` chooses for such models."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -42,7 +42,7 @@ def trace(folder: Path) -> None:
 
 
 class Attribution:
-    """The driver's end."""
+    """Asks the traced nodes for snapshots of their memory, and reports what grew between them."""
 
     def __init__(self, folders: Mapping[str, Path]) -> None:
         """State folders of the traced, by name."""

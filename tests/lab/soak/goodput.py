@@ -51,5 +51,5 @@ def longest_gap_s(
 
 
 def overlap_s(stalls: Sequence[tuple[float, float]], from_s: float, to_s: float) -> float:
-    """How much of a span lies in stalls."""
+    """Return the seconds of a span that fall into stalls."""
     return sum(max(0.0, min(end, to_s) - max(begin, from_s)) for begin, end in stalls)

@@ -51,7 +51,7 @@ class Soak:
         self._draw = random.Random(plan.seed)
         genesis = [_name(number) for number in range(plan.nodes)]
         self._elders = frozenset(genesis[:ELDERS])
-        self._credentials = Credentials(folder / "papers", genesis)
+        self._credentials = Credentials(folder / "credentials", genesis)
         self._fleet = Fleet(folder, self._credentials, self._draw)
         self._attribution: Attribution | None = None
         if plan.attribute:
@@ -261,7 +261,10 @@ class Soak:
 
     def _tick_for(self, seconds: float) -> None:
         until_s = time.monotonic() + seconds
-        while (left_s := until_s - time.monotonic()) > 0:
+        while True:
+            left_s = until_s - time.monotonic()
+            if left_s <= 0:
+                return
             self._tick(min(TICK_S, left_s))
 
     def _undisturbed_s(self, since: float) -> float:

@@ -55,7 +55,7 @@ FromTemplate = Ready | Started | Ended
 
 
 class Template:
-    """The driver's end: starts the template, asks it for families, and hears of their ends."""
+    """Starts the template process, asks it to fork peers, and reads its reports of their starts and ends."""
 
     def __init__(self, scratch: Path) -> None:
         """`scratch` takes the daemons' control sockets: a short path, since a socket's may have 107 bytes."""

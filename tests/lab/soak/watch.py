@@ -77,7 +77,7 @@ class Watch:
                 new = Commit(stamped.at, _ids(event.peers), _ids(event.contributors), event.seconds)
                 known = self.commits.setdefault(event.round, new)
                 if known.contributors != new.contributors:
-                    raise DivergedError(f"round {event.round}: {name} says others contributed than who said it first")
+                    raise DivergedError(f"round {event.round}: {name} and the first report differ on who contributed")
             case events.UpdateReady():
                 self.tokens[name, event.round] = event.tokens
             case events.RoundAborted():

@@ -85,6 +85,7 @@ def _compare(gateway: ScriptedGateway, model: Any, weights: Tensors) -> dict[str
 
 
 def _case(start: StartJob, folder: Path, config: dict[str, Any], ranks: int, options: str) -> dict[str, Any]:
+    """Check one mesh: exact transfers of weights, the losses of transformers, and steps that scoring leaves alone."""
     torch.manual_seed(0)
     model = AutoModelForCausalLM.from_config(AutoConfig.for_model(**config))
     model.save_pretrained(folder / "model")

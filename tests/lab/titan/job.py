@@ -94,6 +94,7 @@ def _own_loader() -> Any:
 
 
 def _spec(hf: dict[str, Any], length: int) -> Any:
+    """Return torchtitan's model spec for a Hugging Face config."""
     width = hf["hidden_size"]
     vocabulary = hf["vocab_size"]
     heads = hf["num_attention_heads"]
