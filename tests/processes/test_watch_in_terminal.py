@@ -13,7 +13,7 @@ from pathlib import Path
 import pyte
 
 from tests.processes.commands import COMMAND, LIMIT_S, unwrap
-from tests.unit.telemetry.story import spent, story, write_logs
+from tests.unit.telemetry.sample_run import make_privacy_spent_event, make_run_events, write_logs
 
 COLUMNS = 150
 LINES = 45
@@ -40,7 +40,7 @@ def discard_output(controller: int) -> None:
 
 def test_watch_draws_in_a_terminal_and_q_quits(tmp_path: Path) -> None:
     # The logs tell of three peers in two regions, four rounds, one refused frame, and some spent privacy budget.
-    logs = write_logs(tmp_path, [*story(), spent()])
+    logs = write_logs(tmp_path, [*make_run_events(), make_privacy_spent_event()])
     start_of_last_digest = f"{4:064x}"[:12]  # in these logs, a state's digest is its round's number
     controller, terminal = pty.openpty()
     ioctl(terminal, termios.TIOCSWINSZ, struct.pack("HHHH", LINES, COLUMNS, 0, 0))

@@ -93,7 +93,7 @@ def test_majority_kill_is_impossible_if_the_elders_and_the_witness_are_a_quorum(
 
 
 def test_peer_of_a_crowded_member_is_picked_if_the_elders_are_a_majority() -> None:
-    """`pick_replaceable_peer` picks a peer of the member that has the most peers, and the last by name if there is a tie."""
+    """The member with the most peers loses one. If there is a tie, the last peer by name is picked."""
     members = {name: "first" if name in PEERS[:3] else "second" for name in PEERS}
     three_peers_each = swarm_with(alive=PEERS[:6], voting=PEERS[:6], members=members)
     only_elders = swarm_with(alive=PEERS[:2], voting=PEERS[:2], members=members)
