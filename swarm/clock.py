@@ -2,6 +2,10 @@
 
 Protocol code measures with `monotonic_s()` and waits with asyncio's own timers. Both read the running loop's clock, so
 a test that runs the code on a `VirtualTimeLoop` (benchmarks.memory_network) sees hours pass in milliseconds.
+
+    unix_s        the time of day, which can jump
+    monotonic_s   the event loop's clock, which is virtual in such tests
+    process_s     the system's monotonic clock, which is always real
 """
 
 import asyncio
@@ -61,7 +65,7 @@ def process_cpu_s() -> float:
 
 
 def pause_s(seconds: float) -> None:
-    """Blocks this thread. Only for synchronous supervisors, never inside a protocol."""
+    """Sleep for some seconds, blocking this thread. Only for synchronous supervisors, never inside a protocol."""
     time.sleep(seconds)
 
 

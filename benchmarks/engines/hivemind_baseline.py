@@ -56,7 +56,8 @@ class HivemindWorker(Worker):
         while not control.done():
             stage = control.stage
             polled_s = monotonic_s()
-            if stage is AveragingStage.RUNNING_ALLREDUCE and stage is not last_stage:
+            has_just_begun_allreduce = stage is AveragingStage.RUNNING_ALLREDUCE and last_stage is not stage
+            if has_just_begun_allreduce:
                 grouped_s = polled_s  # if hivemind retries, its last attempt counts
             last_stage = stage
             await asyncio.sleep(_STAGE_POLL_S)

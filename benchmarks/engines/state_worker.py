@@ -2,6 +2,8 @@
 
 A source peer is a whole engine, and also averages vectors as in the other benchmarks. The newcomer's `round` downloads
 the state as `Engine.start` does, by running `CatchUp` from nothing onto a real disk.
+
+Shape letter: N elements of the model.
 """
 
 import numpy as np
@@ -28,7 +30,7 @@ class SourcePeer(TapestryWorker):
     """An honest source of the state."""
 
     async def prepare(self, context: WorkerContext) -> None:
-        setup = await connect_peers(context, bench_charter, _base)
+        setup = await connect_peers(context, bench_charter, _make_initial_weights)
         await self._begin(context, setup, VolatileStore())
 
 
@@ -36,7 +38,7 @@ class Liar(TapestryWorker):
     """A source that serves only corrupt pieces of the state."""
 
     async def prepare(self, context: WorkerContext) -> None:
-        setup = await connect_peers(context, bench_charter, _base)
+        setup = await connect_peers(context, bench_charter, _make_initial_weights)
         await self._begin(context, setup, VolatileStore(), with_corruption(setup.transport))
 
 
@@ -46,7 +48,7 @@ class Newcomer(Worker):
     _complete_s = 0.0
 
     async def prepare(self, context: WorkerContext) -> None:
-        self._setup = await connect_peers(context, bench_charter, _base, is_late=True)
+        self._setup = await connect_peers(context, bench_charter, _make_initial_weights, is_late=True)
         self._folder = context.rendezvous.folder / "newcomer"
 
     async def round(self) -> JoinFigures:
@@ -60,18 +62,18 @@ class Newcomer(Worker):
             DiskStore(self._folder),
             Caller(transport, hello),
             setup.peers,
-            DownloadStore(run, self._folder / "download", lambda _: None),
+            DownloadStore(run, self._folder / "download", notify=lambda _: None),
             self._watch,
         )
         began_s = monotonic_s()
-        result = await catch_up.run(None)
+        result = await catch_up.run(head=None)  # a newcomer has no state to start from
         ready_s = monotonic_s()
 
         # Only the initial weights are known here. `CatchUp` has verified a later state against its signed record.
         head = result.head
         is_right = True
         if head.round == 0:
-            initial_N = _base(run.grid.elements)
+            initial_N = _make_initial_weights(run.grid.elements)
             is_right = bool(np.array_equal(head.base_N[:].view(np.uint32), initial_N.view(np.uint32)))
         return JoinFigures(
             download_s=self._complete_s - began_s,
@@ -91,7 +93,7 @@ class Newcomer(Worker):
             self._complete_s = monotonic_s()
 
 
-def _base(elements: int) -> np.ndarray:
+def _make_initial_weights(elements: int) -> np.ndarray:
     """Return the initial weights, which are the same for every peer and have no two equal pieces."""
     base_N = torch.empty(elements)
     sample.fill(base_N, round_index=0, rank=0)

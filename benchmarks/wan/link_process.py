@@ -1,12 +1,11 @@
 """The child process that builds the WAN lab's network and then delays its packets. `lab.py` starts it.
 
 The lab is an emulated network of Linux namespaces. Its central router, the *core*, sends packets to a TUN device, from
-which this process reads them and to which it writes them back after their delay. A *super packet* is one of up to 64 KB
-that the kernel has not yet cut to the size of the wire.
+which this process reads them and to which it writes them back after their delay.
 
-The namespaces have no names. Only this process's open descriptors keep them alive, so they disappear with it. A worker
-keeps its own namespace a moment longer, but workers also die with the parent. Nothing outside the new namespaces is
-changed.
+The namespaces have no names. Only this process's open descriptors keep them alive, so they disappear with it. A
+benchmark's worker process keeps the namespace that it runs in a moment longer, but workers also die with the parent.
+Nothing outside the new namespaces is changed.
 
 The parent writes the topology to standard input as one line of JSON, and the end of standard input means that the
 parent has exited. This process answers with one line of JSON on standard output: either its descriptor for each
@@ -117,7 +116,8 @@ def _build_network(topology: Topology) -> tuple[dict[str, int], int]:
         return f"/proc/{os.getpid()}/fd/{descriptors[name]}"
 
     namespace.enter(descriptors[plan.CORE])
-    # A lost super packet would be dozens of losses in a row. A lab with loss therefore has no super packets.
+    # A *super packet* is one of up to 64 KB that the kernel has not yet cut to the size of the wire. Losing one would
+    # be dozens of losses in a row, so a lab with loss has no super packets.
     tun = open_tun(plan.TUN, super_packets=topology.loss == 0)
 
     for step in plan.steps(topology, path_of):

@@ -56,7 +56,9 @@ def boxes_in(tensors: dict[str, Tensor], rows: RowRanges) -> Iterator[tuple[str,
         chunk = ChunkStorageMetadata(torch.Size([start] + [0] * len(row_shape)), torch.Size([stop - start, *row_shape]))
         stored = TensorStorageMetadata(TensorProperties(), torch.Size(tensor.shape or [1]), [chunk])
         for item in create_read_items_for_chunk_list(name, stored, [box_of(tensor)]):
-            yield name, shard[box_slices(item.dest_offsets, item.lengths)], item.storage_offsets
+            offsets_in_shard = item.dest_offsets
+            offsets_in_rows = item.storage_offsets
+            yield name, shard[box_slices(offsets_in_shard, item.lengths)], offsets_in_rows
 
 
 def box_slices(offsets: Sequence[int], lengths: Sequence[int]) -> tuple[slice, ...]:
@@ -102,9 +104,12 @@ def _tensor_views(content: bytearray | mmap.mmap) -> dict[str, Tensor]:
     The format has no checksum, so damage shows only in tensors that do not cover the data exactly once.
     """
     header, data_offset = _parse_header(content)
+    # Each extent is a tensor's (start, stop, name). In sorted order, the last one must stop where the data does.
     extents = sorted((*_byte_range(name, entry), name) for name, entry in header.items() if name != "__metadata__")
     data = torch.frombuffer(content, dtype=torch.uint8)[data_offset:]
-    named_bytes = extents[-1][1] if extents else 0
+    named_bytes = 0
+    if extents:
+        _, named_bytes, _ = extents[-1]
     if named_bytes != len(data):
         raise ValueError(f"it has {len(data)} bytes of data, and its header names {named_bytes}")
 
@@ -142,7 +147,7 @@ def _byte_range(name: str, entry: Any) -> tuple[int, int]:
             # Slices and `view` would give a meaning to negative numbers.
             are_counts = all(type(value) is int and value >= 0 for value in (start, stop, *shape))
             # torch's strides must fit 64 bits even in an empty tensor, so dimensions of size 0 are skipped.
-            if are_counts and math.prod(filter(None, shape)) < 2**63:
+            if are_counts and math.prod(size for size in shape if size != 0) < 2**63:
                 size_bytes = _DTYPES[dtype].itemsize * math.prod(shape)
                 if stop - start != size_bytes:
                     raise ValueError(f"{name} has {stop - start} bytes, and its shape needs {size_bytes}")

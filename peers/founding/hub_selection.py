@@ -74,7 +74,9 @@ def select_config(path: str, card: Mapping[str, Any], address: str) -> DatasetCo
     except msgspec.ValidationError:
         return None
 
-    if path or not configs:
+    if not configs:
+        return None
+    if path:
         for config in configs:
             if config.config_name == path:
                 return config
@@ -106,8 +108,10 @@ def select_files(sizes: Mapping[str, int], path: str, config: DatasetConfig | No
     if config is not None:
         covered = sorted(filter(config.covers, sizes))
     else:
-        matching = Patterns([[path or "**"]]).assign(sizes).matching
-        covered = sorted(name for name in sizes if matching[name])
+        # `Patterns` takes a list of patterns for each data set. Here there is one data set with one pattern.
+        patterns = Patterns([[path or "**"]])
+        matches_by_file = patterns.assign(sizes).matching
+        covered = sorted(name for name in sizes if matches_by_file[name])
 
     left_out: dict[str, LeftOut] = {}
     for name in covered:

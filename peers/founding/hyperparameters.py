@@ -6,6 +6,10 @@ depends on the speed that `throughput.py` predicts. Nothing here does I/O.
 A *draft* is a charter that is still being filled in, and each `with_...` function returns it with some more settings.
 `options` holds what the founder typed. A model is either new, pretrained (it has a `checkpoint_digest`), or a LoRA
 *adapter* on frozen weights. `model.parameters` counts the trained parameters, and `all_parameters` adds frozen ones.
+
+Every draft begins with the warm-up of `usual_optimizer_settings`. The command's preset (`presets.py`) then either
+chooses all hyperparameters anew (`with_hyperparameters`), or keeps the defaults and adjusts only those that do not suit
+an adopted model (`with_safe_rate`, `with_adapter_batch`).
 """
 
 import json
@@ -53,7 +57,7 @@ _SWARM_STEP_TOKENS = 2**21
 _SWARM_STEP_TOKENS_PRETRAINED = 2**19
 """The same if PCs train a pretrained model."""
 _MAX_STEP_TOKENS = 2**16
-"""With home links, a round then holds over seven steps of a gaming GPU at any model size. Slower machines make one."""
+"""The limit on one PC's step. A gaming GPU then makes over seven steps in a round, and slower machines still one."""
 _ADAPTER_STEP_TOKENS = 2**13
 """A few dozen conversations. Instruction data is small, and larger batches would leave few steps."""
 _CLUSTER_STEP_S = 15.0
@@ -112,46 +116,72 @@ def with_hyperparameters(charter: Charter, options: RunOptions) -> Charter:
     A value that the founder typed takes precedence, although the warm-up is always limited to a share of the run.
     """
     model = charter.model
-    length = options.sequence_length or _sequence_length_for(model)
-    # The number of tokens that a CPU gets through in `_CPU_STEP_S`, or None if the peers are faster than CPUs.
-    cpu_step_tokens = _CPU_STEP_S / peer_seconds(model, 1, options) if is_for_cpus(options) else None
-    if cpu_step_tokens and not options.sequence_length:
-        length = min(length, max(_MIN_CPU_SEQUENCE_LENGTH, _floor_power_of_two(cpu_step_tokens / 2)))
+    length = options.sequence_length or _affordable_sequence_length(model, options)
     tokens = options.tokens or _planned_tokens(charter, options)
+    affordable_batch_size = _affordable_batch_size(model, options, tokens, length)
+    batch_size = options.batch_size or affordable_batch_size
 
-    if model.all_parameters < TINY_MODEL_PARAMETERS:
-        batch_size = Training().batch_size
-        inner_steps = Training().inner_steps
-        warmup_steps = inner_steps // 5
-    else:
-        batch_size = _batch_size_for(model, options, tokens, length)
-        inner_steps = _INNER_STEPS
-        warmup_steps = _WARMUP_STEPS_PRETRAINED if model.checkpoint_digest else REFERENCE_PEERS * _WARMUP_STEPS_PER_PEER
+    usual_warmup_steps = _usual_warmup_steps(model)
+    wanted_warmup_steps = usual_warmup_steps if options.warmup_steps is None else options.warmup_steps
+    max_warmup_steps = int(WARM_UP_SHARE * tokens / (batch_size * length))
 
-    if cpu_step_tokens:
-        batch_size = min(batch_size, _floor_power_of_two(cpu_step_tokens / length))
-    batch_size = options.batch_size or batch_size
-
-    if options.warmup_steps is not None:
-        warmup_steps = options.warmup_steps
-    warmup_steps = min(warmup_steps, int(WARM_UP_SHARE * tokens / (batch_size * length)))
-
+    usual_inner_steps = Training().inner_steps if _is_tiny(model) else _INNER_STEPS
     rate = peak_learning_rate(model, charter.training.recipe.optimizer)
     training = replace(
         charter.training,
         sequence_length=length,
         batch_size=batch_size,
-        inner_steps=options.inner_steps or inner_steps,
+        inner_steps=options.inner_steps or usual_inner_steps,
         inner_lr=rate if options.inner_lr is None else options.inner_lr,
-        recipe=replace(charter.training.recipe, warmup_steps=warmup_steps),
+        recipe=replace(charter.training.recipe, warmup_steps=min(wanted_warmup_steps, max_warmup_steps)),
     )
-    charter = replace(charter, training=training)
+    return _with_decay(replace(charter, training=training), options, tokens)
 
+
+def _is_tiny(model: Model) -> bool:
+    return model.all_parameters < TINY_MODEL_PARAMETERS
+
+
+def _with_decay(charter: Charter, options: RunOptions, tokens: int) -> Charter:
+    """Return the draft with a learning rate that decays over the run's tokens."""
     if options.is_secure and not options.tokens:
-        # With secure sums, trainers wait for the links, so fewer tokens fit into the run.
+        # With secure sums, trainers wait for the links, so fewer tokens fit into the run than were planned.
         run_s = charter.run.expires - charter.run.created
         tokens = max(1, min(tokens, int(tokens_per_s(charter, options) * run_s)))
     return replace(charter, lr_decay=RateDecay(tokens=tokens))
+
+
+def _usual_warmup_steps(model: Model) -> int:
+    if _is_tiny(model):
+        return Training().inner_steps // 5  # a fifth of the first round
+    if model.checkpoint_digest:
+        return _WARMUP_STEPS_PRETRAINED
+    return REFERENCE_PEERS * _WARMUP_STEPS_PER_PEER
+
+
+def _cpu_step_tokens(model: Model, options: RunOptions) -> float:
+    """Return the number of tokens that a CPU gets through in its longest allowed step."""
+    return _CPU_STEP_S / peer_seconds(model, 1, options)
+
+
+def _affordable_sequence_length(model: Model, options: RunOptions) -> int:
+    """Return the model's usual sequence length, shortened for CPUs so that two sequences fit into a step."""
+    length = _sequence_length_for(model)
+    if not is_for_cpus(options):
+        return length
+    cpu_length = _floor_power_of_two(_cpu_step_tokens(model, options) / 2)
+    return min(length, max(_MIN_CPU_SEQUENCE_LENGTH, cpu_length))
+
+
+def _affordable_batch_size(model: Model, options: RunOptions, run_tokens: int, sequence_length: int) -> int:
+    """Return the model's usual batch size, reduced for CPUs to what fits into a step."""
+    if _is_tiny(model):
+        batch_size = Training().batch_size
+    else:
+        batch_size = _batch_size_for(model, options, run_tokens, sequence_length)
+    if not is_for_cpus(options):
+        return batch_size
+    return min(batch_size, _floor_power_of_two(_cpu_step_tokens(model, options) / sequence_length))
 
 
 def _batch_size_for(model: Model, options: RunOptions, run_tokens: int, sequence_length: int) -> int:
@@ -187,6 +217,7 @@ def _planned_tokens(charter: Charter, options: RunOptions) -> int:
     """Return as many tokens as the text is good for, but no more than the swarm can train on before the run expires."""
     model = charter.model
     tokens = possible_tokens(charter, options)
+    # With `--replay`, the last corpus is general text against forgetting, which does not decide the run's length.
     corpora = charter.data.corpora[:-1] if options.replays else charter.data.corpora
 
     if corpora:
@@ -194,7 +225,7 @@ def _planned_tokens(charter: Charter, options: RunOptions) -> int:
         main = max(corpora, key=lambda corpus: corpus.share)
         max_epochs = _MAX_EPOCHS_PRETRAINED if model.checkpoint_digest else MAX_EPOCHS
         useful_tokens = max_epochs * main.tokens / main.share
-        if model.all_parameters < TINY_MODEL_PARAMETERS and not model.checkpoint_digest:
+        if _is_tiny(model) and not model.checkpoint_digest:
             # The few pages of a toy model's corpus would otherwise end the run within seconds.
             useful_tokens = max(useful_tokens, TOKENS_PER_PARAMETER * model.all_parameters)
         tokens = min(tokens, useful_tokens)
@@ -211,8 +242,11 @@ def with_spare_days(charter: Charter, options: RunOptions) -> Charter:
     """
     if options.tokens or not (options.peers or options.tflops):
         return charter
-    planned_days = min(options.valid_days, charter.lr_decay.tokens / tokens_per_s(charter, options) / DAY_S)
-    days = max(options.valid_days, math.ceil(round((1 + SPARE_SHARE) * planned_days, 2)))
+    training_days = charter.lr_decay.tokens / tokens_per_s(charter, options) / DAY_S
+    planned_days = min(options.valid_days, training_days)
+    # Rounding to hundredths first keeps a tiny excess from adding a whole day.
+    days_with_spare = math.ceil(round((1 + SPARE_SHARE) * planned_days, 2))
+    days = max(options.valid_days, days_with_spare)
     return replace(charter, run=replace(charter.run, expires=charter.run.created + days * DAY_S))
 
 
@@ -238,7 +272,7 @@ def with_safe_rate(charter: Charter, options: RunOptions) -> Charter:
 def with_adapter_batch(charter: Charter, options: RunOptions) -> Charter:
     """Return the draft of an adapter run with a suitable sequence length and batch size, and nothing else changed."""
     length = options.sequence_length or _sequence_length_for(charter.model)
-    if charter.model.all_parameters < TINY_MODEL_PARAMETERS:
+    if _is_tiny(charter.model):
         batch_size = Training().batch_size
     else:
         batch_size = min(MAX_BATCH_SEQUENCES, max(1, _ADAPTER_STEP_TOKENS // length))

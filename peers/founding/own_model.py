@@ -25,10 +25,7 @@ _DEFAULT_RATE = 1e-3
 
 
 def _complete(draft: Charter, options: RunOptions) -> Charter:
-    """Complete the draft of the charter.
-
-    A small model travels in one fragment, because weights in `channels_last` cannot be cut.
-    """
+    """Return the draft of the charter with the model from the file, and with all remaining settings."""
     from peers.models.state_dict import read_state_dict  # imports torch
 
     file = options.adopt
@@ -44,8 +41,9 @@ def _complete(draft: Charter, options: RunOptions) -> Charter:
 
     training = replace(
         draft.training,
-        waits=False,
-        # A step counts as one token unless the loop reports more. The limits on means then grow with the steps.
+        waits=False,  # A loop continues to train while a round is in progress.
+        # A step counts as one token unless the loop reports more. The limit on the norm of a round's mean depends on
+        # its tokens, so it then grows with the number of steps.
         batch_size=options.batch_size or 1,
         sequence_length=options.sequence_length or 1,
         inner_lr=options.inner_lr or _DEFAULT_RATE,
@@ -55,20 +53,27 @@ def _complete(draft: Charter, options: RunOptions) -> Charter:
         draft,
         model=read_state_dict(file).named_in(draft.model),
         lr_decay=RateDecay(tokens=options.tokens or 0),
-        outer=PRETRAINED_OUTER,
+        outer=PRETRAINED_OUTER,  # the plain mean: an outer rate of 1, without momentum
         reduce=replace(draft.reduce, chunk_elements=usual_chunk_elements(draft.model.parameters)),
+        # Owners limit outlying updates. If volunteers may be owners, the receivers also check each mean.
         aggregation=Mean(guarded=True, checked=draft.admits_volunteers),
         weights=Weights(policy="tokens"),
-        quorum=Quorum(kind="committee", spread=True),
+        quorum=Quorum(kind="committee", spread=True),  # a few voters, preferably at different IP addresses
     )
 
+    # A small model gets a single fragment. That matters for weights in torch's `channels_last` layout, which cannot be
+    # cut into several.
     training = replace(training, fragments=usual_fragments(charter))
     charter = with_codec(replace(charter, training=training), options.codec or "int8")
+
+    # The time that a round needs on the links depends on the fragments and the codec.
     usual_s = min(MAX_ROUND_S, max(_MIN_ROUND_S, link_round_seconds(charter, options.link_mbit)))
-    return with_needs(replace(charter, training=replace(training, round_seconds=options.round_seconds or usual_s)))
+    training = replace(training, round_seconds=options.round_seconds or usual_s)
+    return with_needs(replace(charter, training=training))
 
 
 PRESET = Preset(_complete, tries_new_models=False, saves_corpus_locations=False)
+"""There is no trial step, because only the members' loops can run the model, and there are no corpora to note."""
 
 
 def report(charter: Charter, options: RunOptions) -> tuple[dict[str, Any], list[str]]:

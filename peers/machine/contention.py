@@ -6,6 +6,14 @@ and the rest must be other programs'. This module does not import torch.
 
 `Contention.watch` polls the machine about once a second. The supervisor reads `Contention.reason`, and pauses the peer
 while that is not empty. A *rank* is one of the trainer's processes, of which there is one for each GPU.
+
+A pause goes through these stages:
+
+1. While the trainer runs, the *other* memory is all that is in use minus the trainer's own. Its lowest level so far is
+   the *baseline*. The GPU is *wanted* if that memory has grown well above the baseline, or other programs keep it busy.
+2. If it is wanted in two polls in a row, the pause begins. Each further such poll moves the pause's end.
+3. A game that is idle but keeps its memory also moves the end, for at most `MAX_IDLE_GAME_S`. It shows as memory above
+   the *idle level*, which is what the machine uses with neither a trainer nor a game.
 """
 
 import math
@@ -61,12 +69,14 @@ class Contention:
             root: Where the system's files are looked for.
         """
         self.has_stepped = False
-        """Whether the trainer has made a step. Until then its libraries still take memory that torch does not count."""
+        """Set by the supervisor after the trainer's first step. Until then, its libraries take unreported memory."""
         self._card_bytes = card_bytes
         self._uuids = uuids
-        self._is_paused_anyway = is_paused_anyway
+        self._has_other_reason_to_pause = is_paused_anyway
         self._root = root
         self._nvml = Nvml(root)
+
+        # The state of polling, which `_poll` keeps.
         self._is_on_battery = False
         self._stale_reports: set[Path] = set()
         """The reports that a killed trainer has left behind."""
@@ -75,16 +85,19 @@ class Contention:
         self._polls_before_start = 0
         """The polls needed before a trainer may start, after a time in which a game could have begun unseen."""
 
+        # The levels of GPU memory, which the two `observe_...` methods keep. Each is infinite until it is measured.
         self._idle_bytes = math.inf
-        """The GPU memory in use while there is neither a trainer nor a game."""
+        """The idle level."""
         self._other_baseline_bytes = math.inf
-        """The smallest amount that was not torch's since the current trainer started."""
+        """The lowest level of the other memory since the current trainer started."""
         self._last_other_bytes = math.inf
-        """The amount that was not torch's at the previous poll."""
+        """The other memory at the previous poll."""
 
+        # The timing of the pause. Both times are minus infinity until the first pause.
         self._was_wanted = False
         """Whether another program wanted the GPU at the previous poll."""
         self._last_wanted_s = -math.inf
+        """The last time at which the GPU was wanted in two polls in a row."""
         self._paused_until_s = -math.inf
         """The time until which the peer stays paused."""
         self._pause_length_s = PAUSE_AFTER_GAME_S
@@ -99,7 +112,7 @@ class Contention:
             return "resting because NVIDIA's driver has stopped answering: restart the machine"
         if process_s() < self._paused_until_s:
             return "resting while another program uses the GPU"
-        if self._polls_before_start and not self._is_paused_anyway():
+        if self._polls_before_start and not self._has_other_reason_to_pause():
             return "checking whether another program uses the GPU"
         return ""
 
@@ -118,26 +131,26 @@ class Contention:
         """Check the battery and the GPU once. This takes at least `_POLL_INTERVAL_S`."""
         self._is_on_battery = is_on_battery(self._root)
         reports_before = _read_reports(reports)
-        is_paused = pause_file.exists()
-        if is_paused:
+        has_trainer = not pause_file.exists()
+        if not has_trainer:
             self._stale_reports = set(reports_before)
             self._forget_trainer()
-        if not self._card_bytes or self._is_on_battery or self._is_paused_anyway():
-            self._skip_poll(is_paused=is_paused)
+        if not self._card_bytes or self._is_on_battery or self._has_other_reason_to_pause():
+            self._skip_poll(has_trainer=has_trainer)
             pause_s(_POLL_INTERVAL_S)
             return
 
         if is_amd:
-            cards = drivers.amd_loads(self._root, has_trainer=not is_paused)
+            cards = drivers.amd_loads(self._root, has_trainer=has_trainer)
         else:
-            cards = self._nvidia_loads(has_trainer=not is_paused)
+            cards = self._nvidia_loads(has_trainer=has_trainer)
         pause_s(_POLL_INTERVAL_S)
-        if cards and is_paused:
-            self.observe_paused(cards)
-        elif cards:
+        if cards and has_trainer:
             before_bytes = _sum_reports(reports_before, self._stale_reports)
             after_bytes = _sum_reports(_read_reports(reports), self._stale_reports)
             self.observe_training(cards, [before_bytes, after_bytes])
+        elif cards:
+            self.observe_paused(cards)
         self._polls_before_start = max(0, self._polls_before_start - 1)
 
     def observe_paused(self, cards: list[Load]) -> None:
@@ -150,7 +163,7 @@ class Contention:
         # A game that has become idle still holds its memory, and extends the pause for a limited time.
         holds_memory = used_bytes - self._idle_bytes > _GAME_SHARE * self._card_bytes
         if holds_memory and process_s() < self._last_wanted_s + MAX_IDLE_GAME_S:
-            self._paused_until_s = process_s() + self._pause_length_s
+            self._extend_pause()
         elif not self._was_wanted:
             self._idle_bytes = used_bytes
 
@@ -161,25 +174,39 @@ class Contention:
         max_other_bytes = used_bytes - min(own_bytes)
         min_other_bytes = used_bytes - max(own_bytes)
 
-        # The reports may miss a change in the trainer's memory, so two polls must agree before the baseline falls.
-        confirmed_bytes = max(self._last_other_bytes, max_other_bytes)
-        self._last_other_bytes = max_other_bytes
-        if math.isinf(self._idle_bytes):  # the peer has not paused yet
-            self._idle_bytes = confirmed_bytes
-        expected_growth_bytes = 0 if self.has_stepped else len(cards) * DRIVER_BYTES
-        self._other_baseline_bytes = min(self._other_baseline_bytes, confirmed_bytes + expected_growth_bytes)
-
-        # On a nearly full card a game cannot take much, so less has to count as a sign of it.
-        free_bytes = min(card.free_bytes for card in cards)
-        threshold_bytes = min(_GAME_SHARE * self._card_bytes, max(_NOISE_SHARE * self._card_bytes, free_bytes))
+        # Each bound is used where it errs against seeing a game: the upper for the baseline, the lower for the growth.
+        self._update_baseline(max_other_bytes, card_count=len(cards))
         growth_bytes = min_other_bytes - self._other_baseline_bytes
-        self._note_demand(cards, has_grown=growth_bytes > threshold_bytes)
+        self._note_demand(cards, has_grown=growth_bytes > self._growth_threshold_bytes(cards))
 
-    def _skip_poll(self, *, is_paused: bool) -> None:
+    def _update_baseline(self, other_bytes: int, card_count: int) -> None:
+        """Lower the baseline if the other memory has been below it in this poll and the previous one."""
+        # The reports may miss a change in the trainer's memory, so a single low reading is not believed.
+        two_poll_max_bytes = max(self._last_other_bytes, other_bytes)
+        self._last_other_bytes = other_bytes
+
+        # Before the first step, leave space for what the trainer's libraries will still take.
+        expected_growth_bytes = 0 if self.has_stepped else card_count * DRIVER_BYTES
+        self._other_baseline_bytes = min(self._other_baseline_bytes, two_poll_max_bytes + expected_growth_bytes)
+
+        # The idle level is measured during pauses. Until there has been one, this is the best estimate.
+        if math.isinf(self._idle_bytes):
+            self._idle_bytes = two_poll_max_bytes
+
+    def _growth_threshold_bytes(self, cards: list[Load]) -> float:
+        """Return by how much the other memory must grow to be the sign of a game."""
+        usual_bytes = _GAME_SHARE * self._card_bytes
+        free_bytes = min(card.free_bytes for card in cards)
+        if free_bytes >= usual_bytes:
+            return usual_bytes
+        # On a nearly full card a game cannot take that much, so less has to count, as long as it is more than noise.
+        return max(_NOISE_SHARE * self._card_bytes, free_bytes)
+
+    def _skip_poll(self, *, has_trainer: bool) -> None:
         """Let the card sleep. A game could begin unseen meanwhile, so no trainer starts before new polls."""
         self._nvml.close()
         self._was_wanted = False
-        if self._card_bytes and is_paused:
+        if self._card_bytes and not has_trainer:
             self._polls_before_start = _POLLS_TO_DECIDE
 
     def _nvidia_loads(self, *, has_trainer: bool) -> list[Load]:
@@ -200,17 +227,25 @@ class Contention:
         """Begin or extend the pause if another program has wanted the GPU in this poll and the previous one."""
         is_wanted = has_grown or any(card.busy_percent >= _BUSY_PERCENT for card in cards)
         if is_wanted and self._was_wanted:
-            # The time since the last pause ended is negative while that pause lasts, whose length then stays.
-            worked_s = process_s() - self._paused_until_s
-            if worked_s >= MAX_IDLE_GAME_S:
-                self._pause_length_s = PAUSE_AFTER_GAME_S
-            elif worked_s > 0:
-                # Two users' peers mistake each other for a game. Without a random delay, they would leave and return
-                # together for ever.
-                self._pause_length_s = PAUSE_AFTER_GAME_S * random.uniform(1, 3)
+            self._pause_length_s = self._choose_pause_length_s()
             self._last_wanted_s = process_s()
-            self._paused_until_s = process_s() + self._pause_length_s
+            self._extend_pause()
         self._was_wanted = is_wanted
+
+    def _choose_pause_length_s(self) -> float:
+        """Return the length of the pause that begins or continues now."""
+        since_last_pause_s = process_s() - self._paused_until_s
+        if since_last_pause_s <= 0:  # That pause still lasts, and keeps its length.
+            return self._pause_length_s
+        if since_last_pause_s >= MAX_IDLE_GAME_S:
+            return PAUSE_AFTER_GAME_S
+        # A new pause so soon may mean that two users' peers mistake each other for a game. Without a random delay,
+        # they would leave and return together for ever.
+        return PAUSE_AFTER_GAME_S * random.uniform(1, 3)
+
+    def _extend_pause(self) -> None:
+        """Stay paused for one pause's length from now."""
+        self._paused_until_s = process_s() + self._pause_length_s
 
 
 def _read_reports(folder: Path) -> dict[Path, int]:

@@ -96,6 +96,7 @@ class StepCompiler:
         vocabulary_size = self._model.get_input_embeddings().weight.shape[0]
         tokens_BL = torch.randint(vocabulary_size, self._shape)
 
+        # Each of the two trials shrinks `accumulator.setting` until its kind of pass fits into memory.
         initial_setting = accumulator.setting
         plain_setting = self._find_plain_setting(tokens_BL)
         accumulator.setting = initial_setting  # compiled passes need less memory, so they search from the start
@@ -161,8 +162,8 @@ class StepCompiler:
             plain_times.append(plain_s)
             compiled_times.append(compiled_s)
 
-        plain_s = median(plain_times)
-        return _Timed(median(compiled_times) / max(plain_s, 1e-9))
+        median_plain_s = median(plain_times)
+        return _Timed(median(compiled_times) / max(median_plain_s, 1e-9))
 
     def _needs_another_timing(self, plain_times: list[float]) -> bool:
         if len(plain_times) < _MIN_TIMINGS:

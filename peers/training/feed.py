@@ -2,7 +2,7 @@
 
 Batches are pinned where the system allows it, so that no step waits for their copy. They take no accelerator memory.
 
-Shapes: b sequences of L tokens each, plus the token to predict.
+Shapes: a drawn batch has B sequences, and a step takes b. Each has L tokens, plus the token to predict.
 """
 
 import queue
@@ -64,6 +64,7 @@ class Feed:
             self._ready.append(self._next_batch())
         self.waited_s += process_s() - began_s
 
+        # Batches are joined, which copies them, only if the first is too short. Unused rows stay for the next step.
         if len(self._ready[0]) >= sequences:
             tokens_BL, *later = self._ready
         else:

@@ -44,7 +44,7 @@ class _ShrinkingScorer:
     def __call__(self, model: Any, score: Callable[[int], T], pass_size: int) -> T | None:
         """Return `score(size)` for the largest size that fits, or None if none does."""
         model.zero_grad(set_to_none=True)  # the last step has used them
-        scores: list[T] = []
+        scores: list[T] = []  # `attempt` returns only a failure, so the score comes back through this list
         while True:
             failure = attempt(lambda size=pass_size: scores.append(score(size)), self._ranks)
             if failure is None:
@@ -71,7 +71,7 @@ class HeldOutText:
         self._scorer = _ShrinkingScorer("no held-out loss is shown", step.options.ranks, warn)
 
     def loss_of(self, model: Any) -> Tensor | None:
-        """Return the mean loss [] in nats per target, or None if no text is held out or memory is too short."""
+        """Return the mean loss in nats per target as a scalar, or None if no text is held out or memory is short."""
         if not len(self._tokens_HL):
             return None
         pass_size = min(len(self._tokens_HL), self._step.accumulator.micro_batch)
@@ -81,6 +81,7 @@ class HeldOutText:
     def _mean_loss(self, model: Any, pass_size: int) -> Tensor:
         step = self._step
         total = torch.zeros((), device=step.device.kind)
+        # Each pass's mean loss is weighted by its targets, counted in sequences here and in the divisor alike.
         for piece_hL in self._tokens_HL.split(pass_size):
             weight = count_targets(piece_hL) / step.training.sequence_length
             with step.accumulator.autocast():

@@ -102,8 +102,8 @@ class Run:
 
     @cached_property
     def genesis_members(self) -> Mapping[PeerId, str]:
-        """The member of each peer that the charter names as a voter of round 1, as far as it names their members."""
-        first_voters = self.charter.genesis
+        """For each voter of round 1, the name of its member. Voters for which the charter names none are omitted."""
+        first_voters = self.charter.genesis  # the charter's table of those voters, which is unrelated to `Run.genesis`
         pairs = zip(first_voters.peers, first_voters.members, strict=False)
         return {peer: member for peer, member in pairs if member}
 
@@ -266,6 +266,7 @@ class Run:
         """
         vector_bits = 8 * max(self.encoded_bytes_total, self.part_bytes_total)
         round_ms = int(1000 * self.charter.training.round_seconds)
+        # The rate is vector_bits / (round_ms / 1000 / 2). Adding 1 makes up for rounding down.
         return 2 * 1000 * vector_bits // round_ms + 1
 
     @property
@@ -285,6 +286,7 @@ class Run:
     @property
     def chunk_transfer_s(self) -> float:
         """How long one chunk may take while a round shares the link."""
+        # The vector's average time per chunk, times the number of chunks that may be queued ahead on the link.
         return _CHUNKS_AHEAD * self.vector_transfer_s / self.grid.chunks
 
     @cached_property

@@ -116,7 +116,11 @@ def context_of(config: Config) -> int | None:
 
 
 def with_tokens(config: Config, tokens: Config) -> Config:
-    """Return a config with a tokenizer's fields (`tokens`), and without a pad token that is beyond its vocabulary."""
+    """Return a config with a tokenizer's fields, and without a pad token that is beyond its vocabulary.
+
+    Args:
+        tokens: The config fields that describe the tokenizer, such as `vocab_size`.
+    """
     pad_id = text_config(config).get("pad_token_id")
     is_pad_valid = isinstance(pad_id, int) and pad_id < tokens["vocab_size"]
     tokens = tokens | {"pad_token_id": pad_id if is_pad_valid else None}

@@ -43,16 +43,19 @@ class Restart(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     peers: tuple[PeerId, ...]
     """The voting peers of the round after `round`."""
     witnesses: tuple[PeerId, ...] = ()
-    """The witnesses from then on, which replace the charter's."""
+    """The witnesses from then on, which replace the charter's. A witness is a voter that keeps no model."""
     members: tuple[str, ...] = ()
-    """The member of each of `peers`, as in the charter's `genesis`, but including those that amendments have added.
+    """For each of `peers`, the name of the member that it belongs to, which may be one that an amendment has added.
 
-    From the next record onwards, each peer's passport names its member.
+    It is needed only for the first round after the restart. From then on, each peer's passport names its member.
     """
     undoes: int = 0
     """In a rollback, the number of rounds after `round` that the founders knew of."""
     epoch: int = 0
-    """In a rollback, the epoch that was in force. Amendments up to it apply at once, whatever their `from_round`."""
+    """In a rollback, the number of the amendment that was in force.
+
+    The amendments up to this one apply at once, even if the run goes back to a round before their `from_round`.
+    """
 
 
 class SignedRestart(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -1,14 +1,19 @@
 """Verifies the records that releases 0.1 to 0.9 made for charters without `round_seconds`.
 
-Every roster has a `RecordFormat`, which `swarm.chain` consults wherever such a record differs from today's:
+A round's *record* holds its outcome, the *value*, which includes the *roster* of participants. The roster consists of
+their *joins*, the signed requests to take part. Old records stay in a run's history, so they must still verify.
 
- 1. Its joins state no release and no role, and its roster has no compact entries and no refused owners.
- 2. Every participant has a weight, even one without an update, and the value lists the weights.
- 3. The value always has results, and has no packed fields, no service and no lengths.
- 4. An amendment never appears in a record before its `from_round`.
+`format_of` gives each roster a `RecordFormat`, which `swarm.chain` consults wherever old records differ from today's:
+
+                                                             today              releases 0.1 to 0.9
+    a participant without an update has a weight             no                 yes
+    the value lists the participants' weights                no                 yes
+    the value states service and lengths                     yes                no
+    a record may hold an amendment that applies only later   yes                no
 
 *Service* counts the rounds in which each peer has helped (`swarm.chain.committee`), and *lengths* summarise the norms
-of recent means (`swarm.chain.lengths`).
+of recent means (`swarm.chain.lengths`). An old value also always has results, and an old record has none of the fields
+that were added later, which `_OldFormat.check_value` and `_has_newer_fields` list.
 
 A value that was voted for before an upgrade keeps its bytes when it is proposed again, so these rules apply to it too.
 """
@@ -34,10 +39,13 @@ class _Value(msgspec.Struct):
     round: int
     weights: tuple[int, ...]
     documents: tuple[bytes, ...] = ()
+    """Encoded amendments and revocations."""
     service: tuple[msgspec.Raw, ...] = ()
     lengths: dict[str, msgspec.Raw] | None = None
     bitmap_of: tuple[int, ...] | None = None
+    """A short form in which newer releases encode each chunk's contributors."""
     seated_service: tuple[int, ...] | None = None
+    """A short form in which newer releases encode the participants' service."""
 
 
 class RecordFormat:
@@ -45,18 +53,27 @@ class RecordFormat:
 
     def has_weight(self, *, contributes: bool) -> bool:
         """Return whether a participant takes part in the computation of the weights."""
-        # One without an update would lower the median claim, and leave the others more room under the cap.
+        # A weight follows from the tokens that a peer claims, within limits that depend on all the others' claims.
+        # Counting a peer without an update would shift those limits.
         return contributes
 
     def check_value(self, data: bytes, weights: tuple[int, ...]) -> None:
-        """Raise `ProtocolError` if an encoded value has fields that do not fit this format or its roster's weights."""
+        """Check what only this format demands of an encoded value, whose roster has these weights.
+
+        Today's format demands nothing beyond the checks in `swarm.chain`. The old one may raise `ProtocolError`.
+        """
 
     def service(self, computed: tuple[T, ...]) -> tuple[T, ...]:
         """Return the service that a value must state, given the service by today's rules."""
         return computed
 
     async def lengths(self, before: T, measure: Callable[[], Awaitable[T]]) -> T:
-        """Return the lengths that a value must state. `measure` computes them, and checks the results' limits."""
+        """Return the lengths that a value must state.
+
+        Args:
+            before: The lengths as they were before this round.
+            measure: Computes the new lengths, and checks that the round's results are within their limits.
+        """
         return await measure()
 
 
@@ -101,8 +118,16 @@ def format_of(charter: Charter, roster: wire.Roster, joins: Sequence[wire.Join])
     if len(outdated) < len(joins):
         raise ProtocolError("a roster with peers from before and after release 0.10")
 
-    has_role = any(join.is_auxiliary or join.is_part_time or join.leaves or join.is_spent for join in joins)
-    has_score = any(join.held_out is not None for join in joins)
-    if has_role or has_score or roster.short_seats or roster.refused:
+    if _has_newer_fields(roster, joins):
         raise ProtocolError("a roster of an earlier release with fields that its run could not have")
     return _OldFormat()
+
+
+def _has_newer_fields(roster: wire.Roster, joins: Sequence[wire.Join]) -> bool:
+    """Return whether a roster or one of its joins uses a field that old records never have."""
+    # A role sets a peer apart from an ordinary trainer. A "spent" peer must stay out of this round's secure sums.
+    has_role = any(join.is_auxiliary or join.is_part_time or join.leaves or join.is_spent for join in joins)
+    has_held_out_loss = any(join.held_out is not None for join in joins)
+    lists_peers_without_joins = bool(roster.short_seats)
+    reports_faulty_means = bool(roster.refused)
+    return has_role or has_held_out_loss or lists_peers_without_joins or reports_faulty_means

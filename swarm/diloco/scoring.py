@@ -2,6 +2,9 @@
 
 A *base* is a version of the model that all peers share, as one flat vector. `SwarmOptimizer` needs this to vote on the
 quality of a candidate base, and for `evaluate_base`. Reusing the model saves the device memory of a second one.
+
+To save memory, the built-in trainer may keep *corrected* weights of 24 bits: a bfloat16 tensor, and beside it one
+*correction byte* of further precision for each weight (`swarm.vector.corrected`).
 """
 
 import math
@@ -24,8 +27,8 @@ def temporarily_load(
 ) -> Generator[nn.Module]:
     """Load a base into the model for the duration of a `with` block.
 
-    The correction bytes of 24-bit weights stay untouched, because no forward pass reads them. The gradients of such
-    weights serve as scratch memory, and may be lost.
+    Correction bytes stay untouched, because no forward pass reads them. The gradients of corrected weights serve as
+    scratch memory, and may be lost.
     """
     if buffers is None:
         buffers = Buffers()
@@ -33,8 +36,8 @@ def temporarily_load(
     try:
         without_corrections = [TensorSpan(span.name, span.tensor, span.start, span.stop) for span in weights]
         write_spans(base_N, without_corrections)
-        drop_gathered_weights(model)
-        with buffers.temporarily_written():
+        drop_gathered_weights(model)  # FSDP would otherwise reuse the old weights that it has gathered
+        with buffers.temporarily_written():  # gives the model the shared values of buffers such as BatchNorm's
             yield model
     finally:
         drop_gathered_weights(model)
@@ -77,7 +80,7 @@ def score_candidate(
 
 def _back_up(span: TensorSpan) -> Tensor:
     """Return a copy of a tensor's current values, without using any more device memory."""
-    gradient = span.whole.grad if span.is_corrected else None
+    gradient = span.whole.grad if span.is_corrected else None  # `whole` is the parameter that the span belongs to
     if gradient is not None and gradient.dtype == span.tensor.dtype:
         # Only the built-in trainer has corrections, and it begins each step with new gradients.
         return gradient.copy_(span.tensor)

@@ -60,11 +60,13 @@ class Applicant:
 
     @property
     def is_founder(self) -> bool:
-        """Whether the invitation is to a draft, which makes this member a founder.
+        """Whether the invitation is to a draft, which makes this member a founder."""
+        if self._founding_rules is None:
+            return True  # No node has sent a founding charter so far, so the run is taken to be a draft.
 
-        A draft's run id is computed without the members' keys, so it differs from the id of the run once that begins.
-        """
-        return self._founding_rules is None or self._founding_rules.run_id != self.invitation.invite.run_id
+        # The run has begun. A draft's run id is computed without the members' keys, so an invitation that was made
+        # for the draft names another id than the run now has.
+        return self._founding_rules.run_id != self.invitation.invite.run_id
 
     async def wait(self, ask: Ask, show: Callable[[wire.Signing], None]) -> Rules:
         """Poll until there are rules that need this member's consent, or until `is_member` is set, and return them.
@@ -77,36 +79,50 @@ class Applicant:
         """
         refusal = None
         while True:
+            # First see whether a running run has admitted this member, or needs its consent.
             running_rules = await self._fetch_rules(ask)
             if running_rules is not None:
-                self.is_member = self._has_agreed(running_rules) and self.member.peer_id in running_rules.member_keys
-                if self.is_member:
-                    return running_rules
-                if running_rules.revoked.has_key(self.member.peer_id):
-                    raise CharterError("this member key has left the run: give another --state for a new invitation")
-                if not self._has_agreed(running_rules):
+                self._update_membership(running_rules)
+                if self.is_member or not self._has_agreed(running_rules):
                     return running_rules
 
-            # Nodes forget an invitation once it has succeeded, and then refuse it too. So a refusal is raised only in
-            # the next iteration, after the rules above have shown that this member was not admitted.
+            # Nodes forget an invitation once it has succeeded, and then refuse it too. So the previous iteration's
+            # refusal is an error only now that the rules have shown that this member was not admitted.
             if refusal is not None:
                 raise self._refusal_error(refusal)
+
+            # Then send the keys and any consent, and learn how far the other members are.
             answer = await self._reply(ask)
             if isinstance(answer, wire.Refusal):
                 refusal = answer
                 continue
 
-            # A draft's node sends the charter once all members' keys are in it.
-            if running_rules is None and answer.charter:
-                draft_rules = self._read_draft(answer.charter)
-                if not self._is_own_signature(answer.signature, draft_rules):
-                    return draft_rules
-                self.agree(draft_rules)  # this member has signed it before, in an earlier process
+            if running_rules is None:
+                unsigned_draft = self._review_draft(answer)
+                if unsigned_draft is not None:
+                    return unsigned_draft
             show(answer)
             await asyncio.sleep(ASK_EVERY_S)
 
+    def _update_membership(self, running_rules: Rules) -> None:
+        """Set `is_member` from a running run's rules. Raises CharterError if they have revoked this member's key."""
+        key = self.member.peer_id
+        self.is_member = self._has_agreed(running_rules) and key in running_rules.member_keys
+        if not self.is_member and running_rules.revoked.has_key(key):
+            raise CharterError("this member key has left the run: give another --state for a new invitation")
+
+    def _review_draft(self, answer: wire.Signing) -> Rules | None:
+        """Return the draft's rules if this member has yet to sign them. If it has signed them, resume that consent."""
+        if not answer.charter:  # A draft's node sends the charter only once all members' keys are in it.
+            return None
+        draft_rules = self._read_draft(answer.charter)
+        if not self._is_own_signature(answer.signature, draft_rules):
+            return draft_rules
+        self.agree(draft_rules)  # The signature may be from an earlier process, which this one knows nothing of.
+        return None
+
     def _has_agreed(self, running_rules: Rules) -> bool:
-        """Return whether this member has consented to a running run, by founding it or to some version of its rules."""
+        """Return whether this member has founded the run, or has consented to its present or earlier rules."""
         # Anybody can put a public key into an amendment, so being named is not consent.
         return self.is_founder or self._agreed_digest in digests_of(running_rules)
 
@@ -154,7 +170,7 @@ class Applicant:
         """Raise CharterError unless this member is among the run's founders, and all of them have signed."""
         founder_keys = frozenset(founding.charter.founders.keys)
         if self.member.peer_id not in founder_keys:
-            raise self._refusal_error(USED)
+            raise self._refusal_error(USED)  # the refusal that a node sends if another key has used the invitation
         if valid_signers(founding) != founder_keys:
             raise CharterError("the run has begun with a charter that not all members signed: tell the others")
 
@@ -165,9 +181,11 @@ class Applicant:
         country = self.invitation.country
         members_with_peers = zip(charter.members, charter.genesis.peers, strict=False)
         keys = {member.name: (member.key, peer) for member, peer in members_with_peers}
+        # These tables say who votes and signs. They must be exactly those that equal members with these keys get.
+        drafted_tables = (charter.members, charter.founders, charter.genesis)
         if keys.get(name) != (self.member.peer_id, self.peer) or not charter.region_of(country):
             fault = f"does not have this machine's keys for {name} in {country}"
-        elif membership_tables(keys) != (charter.members, charter.founders, charter.genesis):
+        elif drafted_tables != membership_tables(keys):
             fault = "does not give every member one vote and one signature"
         else:
             return

@@ -73,11 +73,12 @@ class Daemon:
         """
         deadline = monotonic_s() + limit_s
         while True:
-            daemon, log = await cls._try_start(identity, listen, announce or listen)
+            daemon, log_tail = await cls._try_start(identity, listen, announce or listen)
             if daemon is not None:
                 return daemon
             if monotonic_s() + _RETRY_AFTER_S > deadline:
-                raise NetworkError(f"p2pd did not start within {limit_s:.0f} s; its log ends with: {log or 'nothing'}")
+                last_lines = log_tail or "nothing"
+                raise NetworkError(f"p2pd did not start within {limit_s:.0f} s; its log ends with: {last_lines}")
             notify("p2pd did not start, trying again")
             await asyncio.sleep(_RETRY_AFTER_S)
 
@@ -106,17 +107,17 @@ class Daemon:
             "-quic=0",
         ]
         # Kept open, because cleaners of /tmp remove files that were not touched for days.
-        log = (folder.path / _LOG).open("a+b")
+        log_file = (folder.path / _LOG).open("a+b")
         try:
             process = subprocess.Popen(  # noqa: ASYNC220 - returns at once; readiness is awaited below
-                arguments, stdin=subprocess.DEVNULL, stdout=log, stderr=log, preexec_fn=tie_to_parent()
+                arguments, stdin=subprocess.DEVNULL, stdout=log_file, stderr=log_file, preexec_fn=tie_to_parent()
             )
         except OSError as error:
-            log.close()
+            log_file.close()
             folder.remove()
             return None, f"{arguments[0]} cannot be run: {error.strerror}"
 
-        daemon = cls(process, folder, log)
+        daemon = cls(process, folder, log_file)
         deadline = monotonic_s() + _ATTEMPT_LIMIT_S
         try:
             while monotonic_s() < deadline and process.poll() is None:
@@ -177,6 +178,7 @@ class Daemon:
         watching = asyncio.create_task(self.watch())
         try:
             await asyncio.wait((working, watching), return_when=asyncio.FIRST_COMPLETED)
+            # `watch` ends only by raising, so its `result()` raises the NetworkError.
             return working.result() if working.done() else watching.result()
         finally:
             await cancel_all(working, watching)

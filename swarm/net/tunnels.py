@@ -4,8 +4,11 @@ p2pd, the libp2p daemon, does not support proxies. It therefore dials a loopback
 connection and copies it into a *tunnel*, a TCP connection through the proxy. libp2p's encryption still runs from end to
 end.
 
-A direct connection gets a head start over the proxy. Once one has worked, the machine evidently does not need its
-proxy, and stops using it.
+A machine with a proxy is in one of three modes:
+
+    undecided   At first, a direct connection gets a head start, and the proxy is tried after it.
+    dependent   Once a tunnel has worked, the proxy is tried at once. A direct route is still preferred if one answers.
+    direct      Once a direct connection has shown that the machine does not need its proxy, it stops using it.
 """
 
 import asyncio
@@ -66,20 +69,21 @@ class Tunnels:
         self._daemon = daemon
         self.warn: Callable[[str], None] = lambda text: None
         """Receives a message for the user when the last tunnel ends, and when one is open again."""
-        self._proxy: Proxy | None = None
+        self._configured_proxy: Proxy | None = None
+        """The proxy that the environment names, whether or not this machine needs it."""
         self._config_error = ""
         """What is wrong with the environment's proxy setting, if anything."""
         self._obstacles: dict[PeerId, _Obstacle] = {}
         try:
-            self._proxy = Proxy.from_environment()
+            self._configured_proxy = Proxy.from_environment()
         except ProxyError as error:  # This is not fatal, because the machine may be able to dial directly.
             self._config_error = str(error)
         self.proxy = ""
-        """The proxy's HOST:PORT while this machine depends on it, and otherwise an empty string."""
+        """The proxy's HOST:PORT in the dependent mode, and otherwise an empty string."""
         self.open: dict[PeerId, Target] = {}
         """The tunnels that carry libp2p now."""
         self._is_direct = False
-        """Whether a direct connection has worked, so that the proxy is no longer tried."""
+        """Whether this machine is in the direct mode."""
         self._tunnelled_before: dict[PeerId, Sequence[Multiaddr]] = {}
         """The addresses of the peers that a tunnel has reached, for reconnecting."""
         self._forbidden: dict[Target, tuple[float, ForbiddenError]] = {}
@@ -90,8 +94,16 @@ class Tunnels:
         """The last problem that was reported to the user. It is cleared once a tunnel works again."""
 
     @property
+    def _depends_on_proxy(self) -> bool:
+        """Whether this machine is in the dependent mode."""
+        return bool(self.proxy)
+
+    @property
     def forwarders(self) -> list[PeerId]:
-        """The peers with an open tunnel or, if all tunnels were cut, those that had one, the latest first."""
+        """The peers that could pass this machine's traffic on to those that the proxy does not reach.
+
+        They are the peers with an open tunnel or, if all tunnels were cut, those that had one, the latest first.
+        """
         if self.open:
             return list(self.open)
         return list(reversed(self._tunnelled_before))
@@ -111,14 +123,15 @@ class Tunnels:
 
     async def connect(self, addresses: Sequence[Multiaddr]) -> None:
         """Connect to one peer at these addresses. Raises StreamLostError."""
-        if self._proxy is None or self._is_direct or all(is_exempt(_target(address)) for address in addresses):
+        proxy = self._configured_proxy
+        if proxy is None or self._is_direct or all(is_exempt(_target(address)) for address in addresses):
             await self._daemon.dial(addresses)
             return
 
         # Connecting is a task of its own, which outlives an impatient caller, so that a slow proxy still gets there.
         peer = peer_of(addresses[0])
         if peer not in self._connecting:
-            self._connecting[peer] = spawn(self._tasks, self._connect(self._proxy, peer, addresses))
+            self._connecting[peer] = spawn(self._tasks, self._connect(proxy, peer, addresses))
             self._connecting[peer].add_done_callback(lambda _: self._connecting.pop(peer))
         failure = await asyncio.shield(self._connecting[peer])
         if failure:
@@ -126,7 +139,7 @@ class Tunnels:
 
     async def require(self, peer: PeerId) -> None:
         """Reopen a peer's tunnel if it has ended. Raises StreamLostError at once if p2pd would dial in vain."""
-        if not self.proxy or peer in self.open or await self._daemon.is_connected(peer):
+        if not self._depends_on_proxy or peer in self.open or await self._daemon.is_connected(peer):
             return
         if peer not in self._tunnelled_before:
             raise StreamLostError(f"{peer} cannot be reached through the proxy {self.proxy}")
@@ -134,9 +147,9 @@ class Tunnels:
 
     async def open_another(self, peer: PeerId) -> Streams:
         """Open an additional tunnel to a peer that already has one, for bulk data (a lane). Raises ProxyError."""
-        if self._proxy is None or peer not in self.open:
+        if self._configured_proxy is None or peer not in self.open:
             raise ProxyError(f"the tunnel to {peer} has ended")
-        return await self._proxy.tunnel(self.open[peer])
+        return await self._configured_proxy.tunnel(self.open[peer])
 
     async def close(self) -> None:
         await cancel_all(*self._tasks)
@@ -154,32 +167,38 @@ class Tunnels:
         """Probe the direct route in the background while trying the proxy, and prefer it at every step."""
         # A machine that depends on its proxy probes only IP addresses. It may have no DNS, and look-ups that hang
         # cannot be cancelled, so they would occupy the threads that resolve the proxy's own name.
-        candidates = [address for address in addresses if host_of(address) or not self.proxy]
+        candidates = [address for address in addresses if host_of(address) or not self._depends_on_proxy]
         probe = spawn(self._tasks, _find_direct_address(candidates))
         try:
-            # The probe gets a head start, unless this machine is already known to depend on its proxy.
-            await asyncio.wait([probe], timeout=0 if self.proxy else DIRECT_FIRST_S)
-            if await self._try_direct(addresses, probe):
-                return
-
-            try:
-                target = await self._find_target(proxy, peer, addresses)
-            except ProxyError as error:
-                if peer in self._tunnelled_before and not self.open:
-                    self._warn_once(f"{error}. This peer keeps trying")
-                # The proxy has failed, so the probe is the last chance.
-                await asyncio.wait([probe], timeout=DIRECT_FIRST_S if self.proxy else None)
-                if not await self._try_direct(addresses, probe):
-                    raise
-                return
-
-            # The proxy works, but the probe may have succeeded meanwhile.
+            head_start_s = 0 if self._depends_on_proxy else DIRECT_FIRST_S
+            await asyncio.wait([probe], timeout=head_start_s)
             if not await self._try_direct(addresses, probe):
-                await self._dial_by_tunnel(proxy, peer, target)
-                _remember(self._tunnelled_before, peer, addresses)
-                self._obstacles.pop(peer, None)
+                await self._connect_by_proxy(proxy, peer, addresses, probe)
         finally:
             probe.cancel()
+
+    async def _connect_by_proxy(
+        self, proxy: Proxy, peer: PeerId, addresses: Sequence[Multiaddr], probe: asyncio.Task[Multiaddr | None]
+    ) -> None:
+        """Connect through a tunnel, unless the `probe` of the direct route succeeds after all."""
+        try:
+            target = await self._find_target(proxy, peer, addresses)
+        except ProxyError as error:
+            if peer in self._tunnelled_before and not self.open:
+                self._warn_once(f"{error}. This peer keeps trying")
+            # The proxy has failed, so the probe is the last chance. A dependent machine waits only briefly for it.
+            last_wait_s = DIRECT_FIRST_S if self._depends_on_proxy else None
+            await asyncio.wait([probe], timeout=last_wait_s)
+            if await self._try_direct(addresses, probe):
+                return
+            raise
+
+        # The proxy works, but the probe may have succeeded meanwhile.
+        if await self._try_direct(addresses, probe):
+            return
+        await self._dial_by_tunnel(proxy, peer, target)
+        _remember(self._tunnelled_before, peer, addresses)
+        self._obstacles.pop(peer, None)
 
     async def _try_direct(self, addresses: Sequence[Multiaddr], probe: asyncio.Task[Multiaddr | None]) -> bool:
         """Dial directly if the probe has found an address that answers, and return whether that connected."""
@@ -191,11 +210,18 @@ class Tunnels:
         except StreamLostError:  # Another node answers there, as can happen with any private address.
             return False
 
-        # A machine that needs its proxy may still reach peers inside its own institution, which proves nothing.
-        needs_no_proxy = not self.proxy or (scope_of(address) == AddressScope.WORLD and not self.open)
-        if needs_no_proxy and not is_exempt(_target(address)):
+        if self._proves_proxy_needless(address):
             self.stay_direct()
         return True
+
+    def _proves_proxy_needless(self, address: Multiaddr) -> bool:
+        """Return whether a direct connection to this address shows that the machine can do without its proxy."""
+        if self._depends_on_proxy:
+            # Such a machine may still reach peers inside its own institution, which proves nothing.
+            is_internal = scope_of(address) != AddressScope.WORLD
+            if is_internal or self.open:
+                return False
+        return not is_exempt(_target(address))  # An exempt address never goes through the proxy anyway.
 
     async def _find_target(self, proxy: Proxy, peer: PeerId, addresses: Sequence[Multiaddr]) -> Target:
         """Return the first target at which a libp2p node answers through the proxy.
@@ -219,7 +245,7 @@ class Tunnels:
                     # Note the cause right away, because the caller may give up before the other probes end.
                     if preferred.done() and preferred.exception():
                         _remember(self._obstacles, peer, _Obstacle(has_port_443, str(preferred.exception())))
-            return preferred.result()
+            return preferred.result()  # All probes have failed, so this raises the preferred one's error.
         finally:
             await cancel_all(*probes)
 
@@ -257,6 +283,7 @@ class Tunnels:
             port: int = listener.sockets[0].getsockname()[1]
             await self._daemon.dial([Multiaddr(f"/ip4/{_LOOPBACK}/tcp/{port}/p2p/{peer}")], _DAEMON_LIMIT_S)
 
+        # While p2pd dialled, `_carry` has added the peer to `open` if the tunnel works. This machine is then dependent.
         if peer in self.open:
             self._is_direct = False
             self.proxy = str(proxy.at)

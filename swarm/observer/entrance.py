@@ -66,7 +66,7 @@ class Visitor:
     ledger: Path | None = None
     """The ledger file if the key also runs a peer, since every message that is sent under that key must be in it."""
     records: Store | None = None
-    """A separate store for the records, so that a long visit leaves the cache to the founder's commands."""
+    """A store for the records, instead of this machine's cache, which a long visit would keep locked."""
 
 
 @dataclass(frozen=True)
@@ -155,8 +155,8 @@ async def enter(network: Network, invite: Invite, visitor: Visitor) -> Entrance:
     """
     transport = network.transport
     addresses = [parse_join_address(text) for text in invite.addresses]
-    entries = await dial_all(transport, group_by_peer(addresses))
-    if not entries:
+    reached = await dial_all(transport, group_by_peer(addresses))
+    if not reached:
         raise unreachable_error(
             transport,
             addresses,
@@ -164,19 +164,20 @@ async def enter(network: Network, invite: Invite, visitor: Visitor) -> Entrance:
             "is the run's bootstrap node running? If it is lost, `tapestry invite` makes an invite to any other peer "
             "with an open port",
         )
-    seeds = [peer_of(address) for address in entries]
+    seeds = [peer_of(address) for address in reached]
 
     # The charter and its amendments are public. They come first, because the passport depends on them.
     ledger = network.stack.enter_context(Ledger(visitor.ledger, unix_s))
     direct = request_only_transport(transport, ledger)
-    charter_bytes, charter = await ask_charter(Caller(direct), entries, invite.run_id)
-    run = await apply_documents(Run(charter), await ask_documents(Caller(direct), entries), MemoryStore())
+    charter_bytes, charter = await ask_charter(Caller(direct), reached, invite.run_id)
+    run = await apply_documents(Run(charter), await ask_documents(Caller(direct), reached), MemoryStore())
     hello = wire.Hello(run.id, passports.encode(visitor.passport(run)))
 
     # This transport also reaches peers behind NAT, through the relays that they announce.
     relayed = RelayedTransport(transport, Caller(direct, hello), Identity.load(visitor.key), run.id)
     network.stack.push_async_callback(relayed.close)
     dht = await network.join_dht(lambda: run, seeds, is_dialable=False)
+    # The relays are looked up in this dictionary, which `read_dht` fills later.
     announcements: dict[PeerId, wire.Announcement] = {}
     relayed.announced = lambda: announcements
     caller = Caller(request_only_transport(relayed, ledger, min_release(charter)), hello)

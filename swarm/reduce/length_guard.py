@@ -1,11 +1,18 @@
 """Decides by how much an overlong update is scaled down before it enters the mean of a chunk (`guarded_sum.py`).
 
-The *length* of an update is its Euclidean norm. Normally, it may be twice that of the median update.
+An *input* of that mean is one peer's update, or the mean that a group of peers has already made of theirs. The guard
+knows two measures of an input, both in the same unit:
+
+- Its *length* is the Euclidean norm of the update in this chunk. For a group, it is the mean norm of their updates.
+- Its *peak* is the length that it would have if its values were as large as in its sender's largest recent chunk.
+
+Normally, an input may be twice as long as the median input.
 
 That rule fails in an *idle* chunk, which most peers do not train, such as the embedding of a language that only one of
-them has. The median there is nearly zero, and would silence the only peer that trained the chunk. Taking the median of
-the busy peers alone would let a liar set its own limit. But every peer trains somewhere, so in an idle chunk the same
-rule is applied to each peer's *peak* instead, which is the size of its largest recent chunk.
+them has. The median length there is nearly zero, so the only peer that trained the chunk would be scaled to nothing.
+Every peer trains some chunk, however, so the median peak is not near zero. In an idle chunk, an input therefore also
+passes if its peak is at most twice the median peak. (Comparing only the peers that did train the chunk would let a liar
+set its own limit.)
 """
 
 import math
@@ -19,7 +26,10 @@ MAX_MEDIAN_LENGTHS = 2.0
 _HARMLESS_SHIFT = 0.25
 """A longer update is still allowed if it moves the round's mean by at most this share of the median length."""
 IDLE_SHARE = 1 / 8
-"""Below this share of a trained length, a chunk counts as idle: it holds weight decay, old momentum or a few rows."""
+"""A chunk is idle if its median length is below this share of the median peak.
+
+Most updates to it then hold only weight decay, old momentum or a few trained rows.
+"""
 
 
 @dataclass(frozen=True)
@@ -47,12 +57,17 @@ class LengthGuard:
 
     def __init__(self, inputs: Collection[MeanInput], round_weight: int, presumed_peak: float) -> None:
         self._round_weight = round_weight
+        # In these medians, each input counts `MeanInput.votes` times, which no peer can raise by claiming more tokens.
         self.median_length = median_length(inputs)
         self._median_weight = median_by_votes(inputs, lambda mean_input: mean_input.weight)
 
         # A peak is presumed only if most inputs are all zeros, because the median length then gives no scale at all.
-        fallback_peak = presumed_peak if self.median_length == 0 else 0.0
-        self._median_peak = median_by_votes(inputs, lambda mean_input: mean_input.peak or fallback_peak)
+        def known_or_presumed_peak(mean_input: MeanInput) -> float:
+            if mean_input.peak == 0 and self.median_length == 0:
+                return presumed_peak
+            return mean_input.peak
+
+        self._median_peak = median_by_votes(inputs, known_or_presumed_peak)
         self.is_chunk_idle = self.median_length < IDLE_SHARE * self._median_peak
 
     def scaling_of(self, mean_input: MeanInput) -> Scaling:
@@ -71,17 +86,19 @@ class LengthGuard:
         """Return how many times as long as the median an input may be."""
         # An update with k times the usual weight has more steps, so it may be sqrt(k) times longer still. Otherwise,
         # many slow peers would scale down the updates of a few fast ones.
-        is_single_update = mean_input.author is not None
+        is_single_update = mean_input.author is not None  # a group's mean has no author
         relative_weight = max(1.0, mean_input.weight / self._median_weight) if is_single_update else 1.0
         usual_ratio = MAX_MEDIAN_LENGTHS * math.sqrt(relative_weight)
 
-        # An input moves the round's mean by its length x weight / round weight, which is little among many peers. This
-        # allows for a chunk's owner, whose update carries the quantisation error of a whole mean (`delivery.py`).
+        # An input moves the round's mean by its length x weight / round weight. Among many peers that is little, so a
+        # longer one does no harm. The chunk's owner needs this allowance: it adds the error from quantising its last
+        # mean to its own next update, which makes that update longer than the others.
         harmless_ratio = _HARMLESS_SHIFT * self._round_weight / mean_input.weight
         return max(usual_ratio, harmless_ratio)
 
     def _may_use_peak(self, mean_input: MeanInput) -> bool:
         """Return whether an input that is too long may be judged by its peak instead."""
-        # Noise for privacy fills all idle rows, and would drown the values that other peers have there.
+        # A peer with differential privacy adds noise to every value, even in rows that it has not trained. At full
+        # length, that noise would drown the small values of the other peers, unless those are all zero anyway.
         would_drown_others = mean_input.may_be_noise and self.median_length != 0
         return self.is_chunk_idle and not would_drown_others

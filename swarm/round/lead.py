@@ -5,11 +5,16 @@
     vote      propose the value, and collect a quorum of votes, which form the certificate                (phase 2)
     commit    store the record, which is the value with its certificate, and send it to everybody
 
-A *join* is a peer's signed request to take part, and the *value* is the round's outcome (`swarm.chain.records.Value`).
-The waiting in phase 1 is done by `forming.py`, and that in phase 2 by `vote_collection.py`.
+A *join* is a peer's signed request to take part, and a *follower* is a peer that has joined this leader. A *witness* is
+a voter without a model, which only promises and votes. The *value* is the round's outcome: its roster, the digests of
+its means, and the digest of the new state (`swarm.chain.records.Value`). The waiting in phase 1 is done by
+`forming.py`, and that in phase 2 by `vote_collection.py`.
 
 A leader that finds earlier votes among its promises must propose the value of the highest one again, because that value
 may already be decided. Only if there is no such vote may it make a value of its own.
+
+A plain "vote" is always one of Paxos. Some charters also ask for *quality votes*, in which the members score the new
+model on their own data. Those are cast before the proposal, become part of the value, and can reject the new model.
 """
 
 import asyncio
@@ -95,14 +100,8 @@ class Leader:
         )
         if earlier_vote is None:
             self._candidate = await self._make_value()
-            return
-
-        # This leader may object that the value omits members' quality votes. But the value may be decided, so the
-        # leader can only give up, and must not propose another.
-        objection = ctx.quality.objection(self._ballot, earlier_vote.value)
-        if objection is not None:
-            raise AttemptError(f"{objection}, and too few voters are present to show that it was not decided")
-        self._candidate = await verify_candidate(ctx, earlier_vote.value, follower_peers)
+        else:
+            self._candidate = await self._adopt_value(earlier_vote.value, follower_peers)
 
     async def vote(self) -> None:
         """Propose the value, and collect the votes of a quorum."""
@@ -111,20 +110,19 @@ class Leader:
         voting = VoteCollection(ctx, self._ballot, self._candidate)
         self._voting = voting
 
-        # A vote binds later leaders to its value. So before it votes for a new value, the leader waits for a second
-        # opinion on the state: one that a faulty processor has computed could be neither committed nor replaced.
+        # A value's roster names the ballot in which the value was made, and an adopted value keeps its old roster.
         is_new_value = voting.roster.ballot == self._ballot
         if is_new_value:
-            await save_results(ctx, self._candidate)
-            voting.send_proposal(self._have_roster)
-            if not await voting.wait_for_first_vote():
-                await self._confirm_state_alone(len(voting.recipients))
+            await self._propose_and_confirm(voting)
 
         own_vote = await vote(ctx, self._ballot, self._candidate)
         if own_vote is None:
             raise AttemptError("this peer has promised a later attempt")
         self.has_voted = True
-        if not voting.recipients:
+
+        # An adopted value is proposed only now. So is a new one that had no follower to go to before.
+        is_proposal_sent = bool(voting.recipients)
+        if not is_proposal_sent:
             voting.send_proposal(self._have_roster)
         self._certificate = await voting.collect(own_vote, drops_silent_followers=self._silence_watch is not None)
 
@@ -134,6 +132,7 @@ class Leader:
         ctx = self._ctx
         voter_set = ctx.voter_set
         record = wire.encode(records.Record(self._candidate.encoded, self._certificate, voter_set.restarts))
+        # `holders` are peers to fetch missing results from, and a leader already has those of its own candidate.
         outcome = await commit(ctx, record, self._candidate, holders=[])
 
         # Followers that were sent the proposal get the record without its value. That holds even for those that have
@@ -178,6 +177,19 @@ class Leader:
             votes[witness] = promise.accepted
         return {peer: accepted for peer, accepted in votes.items() if accepted is not None}
 
+    async def _adopt_value(self, encoded_value: bytes, follower_peers: list[PeerId]) -> Candidate:
+        """Verify a value from an earlier ballot, so that this leader can propose it again.
+
+        Raises:
+            AttemptError: This peer objects to the value, for example because it omits some members' quality votes.
+        """
+        # `vote_to_propose_again` has already discarded such a value if the promises prove that it was not decided. So
+        # this one may be decided, and a leader that objects can only give up. It must not propose another.
+        objection = self._ctx.quality.objection(self._ballot, encoded_value)
+        if objection is not None:
+            raise AttemptError(f"{objection}, and too few voters are present to show that it was not decided")
+        return await verify_candidate(self._ctx, encoded_value, follower_peers)
+
     async def _make_value(self) -> Candidate:
         """Close the roster and make a new value, by an all-reduce if the roster has any update."""
         ctx = self._ctx
@@ -219,9 +231,10 @@ class Leader:
     def _empty_value(self, roster: Roster, signed_roster: wire.Sealed) -> records.Value:
         """Return a value with this roster and no results, which leaves the state unchanged."""
         ctx = self._ctx
+        service_so_far = ctx.voter_set.origin.service  # in how many rounds each peer has helped
         return records.Value(
             run_id=ctx.run.id,
-            epoch=ctx.run.rules.epoch,
+            epoch=ctx.run.rules.epoch,  # the number of the amendment in force
             round=ctx.round,
             previous=ctx.head.record_digest,
             base_digest=ctx.head.state_digest,
@@ -230,12 +243,12 @@ class Leader:
             chunk_digests=(),
             contributors=(),
             state_digest=ctx.head.state_digest,
-            documents=ctx.replica.rulebook.unrecorded,
-            amended_in=ctx.head.rules.since,
-            service=service_after(ctx.voter_set.origin.service, roster, ()),
-            lengths=ctx.means.recorded_lengths(),
-            ranges=ctx.aggregator.current_ranges(),
-            step=ctx.head.step_settings,
+            documents=ctx.replica.rulebook.unrecorded,  # amendments and revocations that no record has yet
+            amended_in=ctx.head.rules.since,  # the last round whose record has such documents
+            service=service_after(service_so_far, roster, ()),
+            lengths=ctx.means.recorded_lengths(),  # the norms of recent means, which limit the next ones
+            ranges=ctx.aggregator.current_ranges(),  # the clipping ranges of secure sums
+            step=ctx.head.step_settings,  # the outer learning rate and momentum, if they adapt
         )
 
     def _send_roster(self, roster: Roster, signed_roster: wire.Sealed) -> None:
@@ -257,26 +270,29 @@ class Leader:
         contributors = tuple(result.contributors for result in chunk_results)
         service = self._check_contributors(roster, contributors)
 
+        # Take the outer step. `successor` is the state that it leads to.
         means = [result.data for result in chunk_results]
         digests = reduction.results.digests()
-        await ctx.hardware.ensure_unflipped()
+        await ctx.hardware.ensure_unflipped()  # checks the old state for bits that faulty memory has flipped
         run = ctx.replica.run_of(empty_value)  # the rules including the amendments that this value carries
-        step = ctx.replica.step_for(run, roster, contributors)
-        successor = await ctx.replica.compute(means, roster.effective_peers(contributors), step)
+        step_settings = ctx.replica.step_for(run, roster, contributors)
+        successor = await ctx.replica.compute(means, roster.effective_peers(contributors), step_settings)
 
+        # Quality votes may reject that state. The model then stays as it was, and the value states no new outer step.
         computed = ComputedState(digests, means, successor)
         quality = await ctx.quality.hold_quality_vote(roster, self._forming.followers, computed, self._trainer.scorer)
+        final_step_settings = ctx.replica.step_for(run, roster, contributors, is_rejected=quality.is_rejected)
         value = msgspec.structs.replace(
             empty_value,
             chunk_digests=digests,
             contributors=contributors,
             state_digest=quality.successor.state_digest,
-            candidate=quality.candidate,
+            candidate=quality.candidate,  # the digest of the state that the members have scored
             quality=quality.votes,
             is_rejected=quality.is_rejected,
             service=service,
             ranges=empty_value.ranges if quality.is_rejected else quality.successor.ranges,
-            step=ctx.replica.step_for(run, roster, contributors, is_rejected=quality.is_rejected),
+            step=final_step_settings,
         )
         value = msgspec.structs.replace(value, lengths=await ctx.means.summary(value, roster, means))
 
@@ -309,6 +325,17 @@ class Leader:
 
     # --- voting -------------------------------------------------------------------------------------------------------
 
+    async def _propose_and_confirm(self, voting: VoteCollection) -> None:
+        """Propose a new value, and wait for a second opinion on its state before this leader votes for it.
+
+        A vote binds later leaders to its value. If a faulty processor had computed the state, the value could then be
+        neither committed nor replaced.
+        """
+        await save_results(self._ctx, self._candidate)
+        voting.send_proposal(self._have_roster)
+        if not await voting.wait_for_first_vote():
+            await self._confirm_state_alone(len(voting.recipients))
+
     async def _confirm_state_alone(self, follower_count: int) -> None:
         """Compute the new state a second time, because none of the followers has confirmed it.
 
@@ -317,9 +344,7 @@ class Leader:
         """
         ctx = self._ctx
         candidate = self._candidate
-        # One faulty follower must not stop a sole voter that could train alone.
-        could_be_alone = follower_count == 1 and ctx.voter_set.voters <= {ctx.me} and self._offer is not None
-        may_confirm_itself = follower_count == 0 or (could_be_alone and self._ballot.attempt > 1)
+        may_confirm_itself = self._may_confirm_itself(follower_count)
 
         # Even a leader that may not confirm itself computes again, because that finds and repairs its own faults.
         recomputed = candidate.successor
@@ -328,10 +353,23 @@ class Leader:
         if not may_confirm_itself or recomputed.state_digest != candidate.value.state_digest:
             raise ProtocolError("the state that this leader has computed was not confirmed")
 
+    def _may_confirm_itself(self, follower_count: int) -> bool:
+        """Return whether this leader's own second computation may replace a follower's vote as the second opinion."""
+        if follower_count == 0:
+            return True
+
+        # One faulty follower must not stop a sole voter that could train alone. But the fault may be the leader's, so
+        # the round's first attempt fails, and only a later one overrules the follower.
+        is_sole_voter = self._ctx.voter_set.voters <= {self._ctx.me}
+        has_own_update = self._offer is not None
+        is_retry = self._ballot.attempt > 1
+        return follower_count == 1 and is_sole_voter and has_own_update and is_retry
+
     def _watch_for_silence(self) -> None:
         """Start probing the followers that owe a vote, so that a dead one is dropped before the deadline."""
         ctx = self._ctx
-        if self._silence_watch is not None or not ctx.run.charter.deadlines.are_scaled:
+        has_long_deadlines = ctx.run.charter.deadlines.are_scaled  # they grow with the model's size
+        if self._silence_watch is not None or not has_long_deadlines:
             return
         undialable = {follower.peer for follower in self._forming.followers if not follower.participant.dialable}
         silence = SilenceDetector(ctx.peer.caller, ctx.voter_set.undialable | undialable, self._drop_follower)

@@ -31,7 +31,7 @@ MAX_WAITING_FRAMES = 16 * MAX_RECEIPT_FRAMES
 MAX_TOTAL_WAITING_FRAMES = 4 * MAX_WAITING_FRAMES
 """The same limit for all peers together, which takes about 20 MB."""
 MAX_RECEIPTS_PER_FRAME = 16
-"""The number of receipts that one message delivers. `MAX_RECEIPT_FRAMES` limits the frames that each of them lists."""
+"""How many receipts one frame delivers. Conversely, `MAX_RECEIPT_FRAMES` is how many frames one receipt lists."""
 MAX_UNSENT_PEERS = 256
 """The number of peers whose undelivered receipts are kept in memory."""
 _DIGEST_BYTES = 32
@@ -126,7 +126,7 @@ class Receipts:
     """The receipts that one peer has signed and received. Methods that use the disk raise `StateError` if it fails."""
 
     def __init__(self, folder: Path, identity: Identity, run_id: str) -> None:
-        """Create the receipt folders in the state folder `folder`."""
+        """Create the receipt folders in the state folder `folder`: "given" for issued ones, "got" for received ones."""
         self._issued_folder = folder / RECEIPTS_NAME / "given"
         self._received_folder = folder / RECEIPTS_NAME / "got"
         self._identity = identity
@@ -170,7 +170,7 @@ class Receipts:
             last_number = 0
             for _, receipt in statements.newest_first(self._issued_folder / f"{sender}.jsonl", FrameReceipt.read):
                 last_number = receipt.number
-                break
+                break  # Only the newest receipt is needed, and there may be none.
             self._last_numbers[sender] = last_number
         self._last_numbers[sender] += 1
         return self._last_numbers[sender]
@@ -189,6 +189,7 @@ class Receipts:
             ProtocolError: The receipt is not for this peer, or counts more frames than were sent.
         """
         receipt = FrameReceipt.read(signed)
+        # A receipt's `sender` is the peer that sent the frames in it. Its author is the peer that received them.
         if receipt.sender != self._identity.peer_id or receipt.run_id != self._run_id:
             raise ProtocolError("a receipt for another peer or another run")
 

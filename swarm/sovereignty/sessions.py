@@ -1,13 +1,13 @@
 """Records which data a peer trained on in each *session*, which lasts from one start of its node to the next.
 
 Each line of `STATE/trained.jsonl` describes the data sets in use (as *artefacts*), and names their policy and the
-ledger entry at which the session began. Until the next line, every update in the ledger's decisions was made from these
-data sets alone. The line's digest is written to the ledger as a `policy` entry, so changing the line later would
-contradict the signed hashes of the ledger that other peers keep. Readers skip a line that a crash has torn, because its
-session never began.
+ledger entry at which the session began. Every update that the ledger lists from there until the next session was made
+from these data sets alone. The line's digest is written to the ledger as a `policy` entry, so changing the line later
+would contradict the signed hashes of the ledger that other peers keep. Readers skip a line that a crash has torn,
+because its session never began.
 
-The residual, which is the part of earlier updates that has not been sent yet, is derived from a session's data too. It
-is therefore dropped if the next session lacks one of the data sets.
+`begin_session` also reports which data sets of the previous session are gone. The node then drops its residual, the
+part of earlier updates that has not been sent yet, because that is derived from their data too.
 """
 
 import os
@@ -63,6 +63,9 @@ def begin_session(
 ) -> SessionStart:
     """Record a new session in the state folder and in the ledger. Call this before any of its updates can leave.
 
+    Args:
+        isolation: The level of isolation that the policy demands for the trainer.
+
     Raises:
         StateError: The session could not be recorded.
     """
@@ -84,7 +87,10 @@ def begin_session(
 def _make_artefacts(
     data: Sequence[DataUsed], earlier_sessions: Sequence[Session], isolation: str, owner: str
 ) -> tuple[Artefact, ...]:
-    """Describe each data set. Unchanged content reuses its earlier salt, so that it keeps its id across sessions."""
+    """Describe each data set as an artefact.
+
+    An artefact's id depends on a random *salt*. Unchanged content reuses its earlier salt, and so keeps its id.
+    """
     salts: dict[tuple[str, str], bytes] = {}
     for session in earlier_sessions:
         for artefact in session.data:
@@ -100,7 +106,7 @@ def _make_artefacts(
 
 
 def _append_line(path: Path, line: bytes) -> None:
-    """Append a line durably to a file that only its owner can read, because it contains the private tier."""
+    """Append a line durably to a file that only its owner can read, because it holds the artefacts' private details."""
     try:
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_APPEND, _OWNER_ONLY)
         with os.fdopen(descriptor, "ab+") as file:

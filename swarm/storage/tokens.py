@@ -25,10 +25,11 @@ from swarm.versioning import serialization
 # A claim counts for at most 16 times the tokens that the charter plans for a round, and 4 times the median claim.
 _MAX_TIMES_PLANNED = 16
 _MAX_TIMES_MEDIAN = 4
-# If the charter sets `round_seconds`, claims follow the peers' speeds, so both limits are wider. The first is what 200
-# gaming GPUs compute in a round. The second is three rounds' work of a peer with ten times the median speed.
+# If the charter sets `round_seconds`, claims follow the peers' speeds, so two wider limits apply instead.
 _MAX_FLOPS_PER_S = 2e15
+"""A claim counts for at most what this speed computes in a round. It is that of 200 gaming GPUs."""
 _MAX_TIMES_MEDIAN_IF_TIMED = 32
+"""This allows for three rounds' work of a peer with ten times the median speed."""
 _FLOPS_PER_PARAMETER_AND_TOKEN = 6
 """The usual estimate for training: 2 in the forward pass, and 4 in the backward pass."""
 TOKENS_NAME = "tokens"
@@ -55,7 +56,8 @@ def read_claims(charter: Charter, load_record: LoadRecord, number: int) -> Claim
         roster = wire.decode(value.roster.payload, wire.Roster)
         joins = {sealed.author: wire.decode(sealed.payload, wire.Join) for sealed in roster.joins}
         claims = {peer: join.tokens for peer, join in joins.items() if join.contributes}
-        claims |= claims_in(roster.short_seats)
+        claims |= claims_in(roster.short_seats)  # volunteers that the roster lists compactly, without their joins
+        # Joins also carry the verdicts of spot checks, which test whether a peer really trained on what it claims.
         standing = standings(claims, (join.verdicts for join in joins.values()))
     except (ProtocolError, StateError):
         return None
@@ -122,12 +124,17 @@ class TokensOnRecord:
         self._last_total = _Total(b"", 0, is_complete=True)
 
     def at(self, round_number: int, digest: bytes) -> int:
-        """Return the tokens of all rounds up to the record with this digest. Unreadable records count as 0."""
+        """Return the tokens of all rounds up to the record with this digest. Unreadable records count as 0.
+
+        This adds up the records from the newest backwards, until it meets one whose total is known: either from the
+        previous call, or from the cache. On the way it passes records whose totals belong in the cache. Each of those
+        totals is the final sum minus the tokens of the rounds after that record.
+        """
         total = 0
         is_complete = True
         tokens_after: dict[bytes, int] = {}  # for the records that will be cached, the tokens of the later rounds
 
-        # Walk back until a record's total is known. After an unreadable record, the next digest is unknown.
+        # Each record names the digest of the one before it, so after an unreadable record the next digest is unknown.
         current_digest: bytes | None = digest
         for number in range(round_number, 0, -1):
             if current_digest == self._last_total.digest:

@@ -58,6 +58,7 @@ class DownloadSlots:
                 done, _ = await asyncio.wait([turn], timeout=KEEP_ALIVE_EVERY_S)
                 if done:
                     return turn.result()
+                # This frame normally reports how many peers have joined a round. Here only its arrival matters.
                 await stream.send(wire.Waiting(joined=0, expected=0))
         finally:
             turn.cancel()

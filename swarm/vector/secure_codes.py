@@ -41,12 +41,12 @@ class SecureCodes:
 
     @property
     def zero(self) -> int:
-        """The code of the value 0, which is L."""
+        """The code of the value 0, which is L. It is also the number of steps from 0 to either end of the range."""
         return 2 ** (self.bits - 1) - 1
 
     @property
     def largest(self) -> int:
-        """The largest possible code."""
+        """The largest number that fits into `bits`, which bounds the codes. It is 2L + 1, one above the top code."""
         return 2**self.bits - 1
 
     def fits(self, total_weight: int) -> bool:
@@ -98,8 +98,10 @@ class SecureCodes:
         kernels.mean_squares(mean_N, self.block_elements, mean_squares_K)
         ranges_K = kappa * np.maximum(np.sqrt(mean_squares_K), floor_rms)
 
-        moves = np.abs(mean_N[:statistics])
-        np.maximum.at(ranges_K, np.arange(moves.size) // self.block_elements, 2 * moves)
+        # Raise each block's range to twice the largest change of a statistic in it. `maximum.at` does so in place.
+        changes = np.abs(mean_N[:statistics])
+        block_of_each_change = np.arange(changes.size) // self.block_elements
+        np.maximum.at(ranges_K, block_of_each_change, 2 * changes)
 
         packed = _RANGE_CODEC.encode(ranges_K.astype(np.float32))
         return _RANGE_CODEC.decode(packed, ranges_K.size)

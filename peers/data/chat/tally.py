@@ -75,7 +75,7 @@ class ConversationTally:
 
     @property
     def anonymous_lines(self) -> list[str]:
-        """A sentence for each cause that names no file, so that a trainer may send it to the node as a warning."""
+        """A sentence for each cause. None of them names a file, so a trainer may send them to the node as warnings."""
         return [self._summary(cause) for cause in Cause if self.counts[cause]]
 
     @property
@@ -91,8 +91,9 @@ class ConversationTally:
         files = self._counts_by_file[cause]
         first = self._first_location.get(cause)
         details: list[str] = []
+        has_named_file = any(name for name in files)
         # The first location names its file, so a single file need not be listed as well.
-        if any(files) and (len(files) > 1 or not first):
+        if has_named_file and (len(files) > 1 or not first):
             details.append(format_counts_by_file(files))
         if first:
             details.append(f"first: {first}")

@@ -4,6 +4,8 @@ Only the assistant's turns, the *answers*, are targets. The conversation's `form
 is a prompt and its completion without a chat template, "completion" is a rendered prompt with a single answer to learn,
 and "turns" may have any number of answers.
 
+Each piece of text, and then each token, has a *label*: the number of its answer, counted from 1, or 0 outside answers.
+
 A conversation that is longer than the context is cut after its last whole answer that fits. If none fits, it is cut
 inside the first answer. If no token of an answer remains, it is skipped.
 """
@@ -39,6 +41,9 @@ MAX_ANSWERS = 500
 """A conversation is cut after this many answers, because each may be rendered together with all turns before it."""
 _MAX_CHARACTERS_PER_TOKEN = 64
 """More than any text has on average. It bounds how much of a long conversation has to be tokenized."""
+_NO_ANSWER = 0
+"""The label of everything outside the answers."""
+_FIRST_ANSWER = 1
 
 
 @dataclass(frozen=True)
@@ -85,7 +90,7 @@ def detect_call_style(renderer: Renderer) -> ToolCallStyle | None:
 class _Compiled:
     """A compiled template, with what we have learnt about it."""
 
-    answers: AnswerFinder
+    finder: AnswerFinder
     call_style: ToolCallStyle | None
     forbidden_in_answers: re.Pattern[str]
     """Matches the strings that must not become tokens in an answer: special tokens, and those around turns."""
@@ -98,8 +103,8 @@ class _Encoded:
     """The tokens of a conversation, before they are cut to fit the context."""
 
     ids: list[int]
-    answers: list[int]
-    """For each token, the number of its answer, counted from 1. Tokens outside the answers have 0."""
+    labels: list[int]
+    """The label of each token."""
     is_complete: bool
     """False if only the beginning of a very long conversation was tokenized."""
 
@@ -112,6 +117,7 @@ class ChatTemplate:
         if folder is None:
             self._source = TemplateSource(CHAT_TEMPLATE, {"eos_token": END})
             self._tokenizer = TextTokenizer(byte_tokenizer())
+            # As with a tokenizer from a folder, treat a special token's spelling inside a text as ordinary text.
             self._tokenizer.tokenizer.encode_special_tokens = True
             self._eos = byte_vocabulary()[END]
         else:
@@ -154,22 +160,23 @@ class ChatTemplate:
         compiled = self._template_for(conversation)
         turns = _prepare_turns(conversation.turns, compiled)
         if conversation.form == "completion":
-            return compiled.answers.last_answer(turns, conversation.tools).text
-        return "".join(text for text, _ in compiled.answers.pieces(turns, conversation.answers, conversation.tools))
+            return compiled.finder.last_answer(turns, conversation.tools).text
+        pieces = compiled.finder.pieces(turns, conversation.answers, conversation.tools)
+        return "".join(text for text, _ in pieces)
 
     def prompt(self, turns: Sequence[Turn]) -> list[int]:
         """Return the tokens of some turns, followed by the beginning of an answer. Raises ModelError."""
         compiled = self._default_template
         try:
-            text = compiled.answers.renderer.render(_prepare_turns(turns, compiled), add_generation_prompt=True).text
+            text = compiled.finder.renderer.render(_prepare_turns(turns, compiled), add_generation_prompt=True).text
         except RefusedError as error:
             raise ModelError(f"the chat template refuses the prompt: {str(error)!r}") from None
-        ids, _ = self._controls.encode([(text, 0)])
+        ids, _ = self._controls.encode([(text, _NO_ANSWER)])
         return ids
 
     def end_of_turn(self) -> int | None:
         """Return the token that ends an answer, if the template has one. Raises ModelError."""
-        token = self._default_template.answers.end_token
+        token = self._default_template.finder.end_token
         return self._tokenizer.tokenizer.token_to_id(token) if token else None
 
     @cached_property
@@ -194,12 +201,12 @@ class ChatTemplate:
             variables["bos_token"] = self._token_string(self._bos)
         variables.update(self._source.named_tokens)
 
-        answers = AnswerFinder(Renderer(template, variables), pattern_of(self._controls.added))
-        turn_tokens = self._controls.special | answers.turn_tokens
+        finder = AnswerFinder(Renderer(template, variables), pattern_of(self._controls.added))
+        turn_tokens = self._controls.special | finder.turn_tokens
         template_tokens = {token for token in self._controls.added if token in template}
         return _Compiled(
-            answers=answers,
-            call_style=detect_call_style(answers.renderer),
+            finder=finder,
+            call_style=detect_call_style(finder.renderer),
             forbidden_in_answers=pattern_of(turn_tokens),
             forbidden_in_prompts=pattern_of(turn_tokens | template_tokens),
         )
@@ -209,15 +216,15 @@ class ChatTemplate:
 
     def _encode_to_fit(self, conversation: Conversation, max_tokens: int) -> tuple[Tokens | None, Cause | None]:
         """Return the tokens that fit, and the reason why the conversation was cut or skipped, if it was."""
-        answers = conversation.answers[:MAX_ANSWERS]
-        shortened = replace(conversation, turns=conversation.turns[: answers[-1] + 1], answers=answers)
+        answer_indices = conversation.answers[:MAX_ANSWERS]  # the positions of the answers among the turns
+        shortened = replace(conversation, turns=conversation.turns[: answer_indices[-1] + 1], answers=answer_indices)
         has_calls = any("tool_calls" in turn for turn in shortened.turns)
         if has_calls and self._template_for(shortened).call_style is None:
             return None, Cause.NO_TOOLS  # the template would drop the calls
 
         encoded = self._tokenize(shortened, max_tokens * _MAX_CHARACTERS_PER_TOKEN)
         tokens, cause = _fit_to_context(encoded, max_tokens)
-        if cause is None and answers != conversation.answers:
+        if cause is None and answer_indices != conversation.answers:
             cause = Cause.CUT_BEHIND
         return tokens, cause
 
@@ -227,20 +234,21 @@ class ChatTemplate:
             return self._tokenize_plain(conversation, max_characters)
 
         compiled = self._template_for(conversation)
-        finder = compiled.answers
-        if not finder.renders_answers:
+        finder = compiled.finder
+        if not finder.renders_answers:  # The template drops an answer's content, so there would be nothing to learn.
             raise ModelError(f"the model's chat template leaves answers in plain text out: {_REMEDY}")
         turns = _prepare_turns(conversation.turns, compiled)
         tools = escape_controls(conversation.tools, compiled.forbidden_in_prompts)
 
-        if conversation.form == "completion" and len(turns) > 1:
+        has_prompt = len(turns) > 1  # A single turn is the answer itself.
+        if conversation.form == "completion" and has_prompt:
             prompt = finder.renderer.render(turns[:-1], tools, add_generation_prompt=True).text
             answer = finder.last_answer(turns, tools)
             return self._tokenize_completion(prompt, answer.text, answer.start, max_characters)
 
         pieces, is_complete = _truncate(finder.pieces(turns, conversation.answers, tools), max_characters)
-        ids, answers = self._controls.encode(pieces)
-        return _Encoded(ids, answers, is_complete)
+        ids, labels = self._controls.encode(pieces)
+        return _Encoded(ids, labels, is_complete)
 
     def _tokenize_plain(self, conversation: Conversation, max_characters: int) -> _Encoded:
         """Tokenize a prompt and its completion without a template, between the BOS and EOS tokens."""
@@ -255,11 +263,12 @@ class ChatTemplate:
         encoded = self._tokenize_completion(prompt, text, len(prompt), max_characters)
 
         ids = [*encoded.ids, self._eos]
-        answers = [*encoded.answers, 1 if encoded.is_complete else 0]
+        eos_label = _FIRST_ANSWER if encoded.is_complete else _NO_ANSWER  # A truncated answer does not end here.
+        labels = [*encoded.labels, eos_label]
         if self._bos is not None:
             ids.insert(0, self._bos)
-            answers.insert(0, 0)
-        return _Encoded(ids, answers, encoded.is_complete)
+            labels.insert(0, _NO_ANSWER)
+        return _Encoded(ids, labels, encoded.is_complete)
 
     def _tokenize_completion(self, prompt: str, text: str, answer_start: int, max_characters: int) -> _Encoded:
         """Tokenize a text that consists of a prompt and a single answer.
@@ -267,13 +276,20 @@ class ChatTemplate:
         As in TRL, the targets are all tokens after those that the text shares with the prompt when that is tokenized
         alone.
         """
-        pieces, is_complete = _truncate([(text[:answer_start], 0), (text[answer_start:], 1)], max_characters)
-        ids, answers = self._controls.encode(pieces)
-        if 1 in answers and prompt.startswith(text[:answer_start]):
-            prompt_ids, _ = self._controls.encode([(prompt[:max_characters], 0)])
-            shared = _count_shared_tokens(ids, prompt_ids)
-            answers = [0] * shared + [1] * (len(ids) - shared)
-        return _Encoded(ids, answers, is_complete)
+        before_answer = text[:answer_start]
+        whole_pieces = [(before_answer, _NO_ANSWER), (text[answer_start:], _FIRST_ANSWER)]
+        pieces, is_complete = _truncate(whole_pieces, max_characters)
+        ids, labels_by_offset = self._controls.encode(pieces)
+
+        # TRL's rule does not apply if truncation has removed the answer, or if the template renders the earlier turns
+        # differently once an answer follows them. The answer's offset in the text then decides.
+        if _FIRST_ANSWER not in labels_by_offset or not prompt.startswith(before_answer):
+            return _Encoded(ids, labels_by_offset, is_complete)
+
+        prompt_ids, _ = self._controls.encode([(prompt[:max_characters], _NO_ANSWER)])
+        shared = _count_shared_tokens(ids, prompt_ids)
+        labels = [_NO_ANSWER] * shared + [_FIRST_ANSWER] * (len(ids) - shared)
+        return _Encoded(ids, labels, is_complete)
 
 
 def _prepare_turns(turns: Sequence[Turn], compiled: _Compiled) -> list[Turn]:
@@ -299,9 +315,9 @@ def _truncate(pieces: Iterable[Piece], max_characters: int) -> tuple[list[Piece]
     """Return the first `max_characters` characters of the pieces, and whether those are all."""
     kept: list[Piece] = []
     characters_left = max_characters
-    for text, answer in pieces:
+    for text, label in pieces:
         if text:
-            kept.append((text[:characters_left], answer))
+            kept.append((text[:characters_left], label))
         characters_left -= len(text)
         if characters_left < 0:
             return kept, False
@@ -310,27 +326,34 @@ def _truncate(pieces: Iterable[Piece], max_characters: int) -> tuple[list[Piece]
 
 def _fit_to_context(encoded: _Encoded, max_tokens: int) -> tuple[Tokens | None, Cause | None]:
     """Cut the tokens by the rule in this module's docstring. Also return the cause, unless all answers are kept."""
-    answers = encoded.answers
+    length, cause = _choose_cut(encoded, max_tokens)
     # The very first token is never a target, because nothing precedes it.
-    # Later tokens overwrite earlier ones here, so each answer's number maps to the offset after its last token.
-    answer_ends = {answer: index + 1 for index, answer in enumerate(answers) if answer and index > 0}
-    # In an incomplete encoding, an answer that reaches the last token may have been truncated.
-    fitting_ends = [
-        end for end in answer_ends.values() if end <= max_tokens and (encoded.is_complete or end < len(encoded.ids))
-    ]
-
-    length = max_tokens
-    if encoded.is_complete and len(fitting_ends) == len(answer_ends):
-        cause = None if answer_ends else Cause.NO_ANSWER
-    elif fitting_ends:
-        length = max(fitting_ends)
-        cause = Cause.CUT_BEHIND
-    elif any(answers[1:max_tokens]):
-        cause = Cause.CUT_INSIDE
-    else:
-        cause = Cause.TOO_LONG
-
-    is_target = [index > 0 and answer > 0 for index, answer in enumerate(answers[:length])]
+    is_target = [index > 0 and label != _NO_ANSWER for index, label in enumerate(encoded.labels[:length])]
     if not any(is_target):
         return None, cause
     return Tokens(encoded.ids[:length], is_target), cause
+
+
+def _choose_cut(encoded: _Encoded, max_tokens: int) -> tuple[int, Cause | None]:
+    """Return how many tokens to keep at most, and the cause unless all answers are kept."""
+    ends = _answer_ends(encoded.labels)
+    # In an incomplete encoding, an answer that reaches the last token may have been truncated.
+    whole_ends = [end for end in ends if encoded.is_complete or end < len(encoded.ids)]
+    fitting_ends = [end for end in whole_ends if end <= max_tokens]
+
+    do_all_answers_fit = encoded.is_complete and fitting_ends == ends
+    if do_all_answers_fit:
+        return max_tokens, None if ends else Cause.NO_ANSWER
+    if fitting_ends:
+        return max(fitting_ends), Cause.CUT_BEHIND
+    does_first_answer_begin = any(label != _NO_ANSWER for label in encoded.labels[1:max_tokens])
+    return max_tokens, Cause.CUT_INSIDE if does_first_answer_begin else Cause.TOO_LONG
+
+
+def _answer_ends(labels: Sequence[int]) -> list[int]:
+    """Return the offset after the last token of each answer that has a target. [0, 1, 1, 0, 2] gives [3, 5]."""
+    end_by_label: dict[int, int] = {}
+    for index, label in enumerate(labels):
+        if index > 0 and label != _NO_ANSWER:
+            end_by_label[label] = index + 1
+    return list(end_by_label.values())

@@ -77,7 +77,8 @@ class PackedSampler:
         self.warnings = self._conversations.warnings
         """Sentences about data that is cut or skipped."""
         has_only_conversations = bool(chat_paths) and not text_paths
-        if not self._text_sequences and not has_only_conversations:
+        expects_text = not has_only_conversations
+        if expects_text and self._text_sequences == 0:  # The plain text is too short for even one sequence.
             subject = "the text beside the conversations is left out: it" if chat_paths else "all text together"
             needed = f"a training sequence needs {sequence_length + 1:,}"
             self.warnings.append(f"{subject} has {self._text.tokens:,} tokens; {needed}")
@@ -94,7 +95,7 @@ class PackedSampler:
         while True:
             numbers_B = np.arange(self.drawn, self.drawn + self._batch_size)
             self.drawn += self._batch_size
-            self.starts = []
+            self.starts = []  # `_read_sequence` appends the address of each sequence in this batch
             yield np.stack([self._read_sequence(index, first_cut) for index, first_cut in self._shuffle(numbers_B)])
 
     def held_out(self) -> NDArray[np.int64]:
@@ -121,7 +122,8 @@ class PackedSampler:
         Args:
             numbers_B: the numbers of the draws, counted over all epochs. They may span the end of an epoch.
         """
-        # The first cut may use up the tokens that the sequences leave over, but moves by less than a whole sequence.
+        # The *first cut* is the offset at which an epoch's first sequence begins, so that epochs cut differently.
+        # It may use up the tokens that the sequences leave over, but moves by less than a whole sequence.
         spare_tokens = self._text.tokens - self._text_sequences * self._length
         possible_first_cuts = max(1, min(self._length, spare_tokens))
 
@@ -138,9 +140,9 @@ class PackedSampler:
             self.starts.append(None)
             return self._conversations.trained[index - self._text_sequences]
 
-        sequence_L, address = self._text.read_sequence(first_cut + index * self._length)
+        sequence, address = self._text.read_sequence(first_cut + index * self._length)
         self.starts.append(address)
-        return sequence_L
+        return sequence
 
 
 def _count_text_sequences(tokens: int, sequence_length: int) -> int:

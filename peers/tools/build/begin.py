@@ -78,16 +78,17 @@ def require_held_out(data: LabelledFolder, manifest: BuildManifest) -> None:
     """Refuse a policy under which no stage could pass the quality check for lack of held-out text.
 
     Raises:
-        BuildError: held-out text is missing whichever data set a stage trains on.
+        BuildError: every data set that a stage could train on lacks some held-out text.
     """
     trainable = [name for name in data.names if decide(data, [name], manifest).verdict == "permit"]
     gaps_by_dataset: list[tuple[str, ...]] = []
     for name in trainable:
         languages = own_languages(data, [name], manifest)
         held_out = held_out_files(data, [name], manifest)
-        gaps_by_dataset.append(missing_held_out(languages, held_out, before=()))
+        gaps_by_dataset.append(missing_held_out(languages, held_out, before=()))  # no stage has been trained before
 
-    if gaps_by_dataset and all(gaps_by_dataset):
+    does_every_dataset_have_gaps = all(gaps_by_dataset)
+    if trainable and does_every_dataset_have_gaps:
         fewest_gaps = min(gaps_by_dataset, key=len)
         raise BuildError("; ".join(fewest_gaps))
 

@@ -106,6 +106,8 @@ def train(
         os.environ["ACCELERATE_TORCH_DEVICE"] = job.device  # otherwise the Trainer would use the CPU
     torch.manual_seed(job.settings.seed)
 
+    # Both collect warnings while the data is read: about rows that the model would not learn, and about conversations
+    # that are cut or skipped.
     remarks = Remarks(ModelCheck(reading.folder))
     tally = ConversationTally()
     if job.stage == "cpt":
@@ -152,6 +154,7 @@ def _stop_token_warnings(job: TrainStage, trainer: Any, reading: Reading) -> lis
     """Warn if answers end with a token that the output layer never learnt, since an adapter leaves that frozen."""
     if (job.stage, job.method) != ("sft", "lora") or reading.folder is None:
         return []
+    # The output layer has a row of D values for each of the vocabulary's V tokens.
     head_VD = trainer.model.get_output_embeddings().weight.detach().cpu()
     for token in stop_tokens(reading.folder):
         is_taught = any(token in labels for labels in trainer.train_dataset["labels"])
@@ -181,8 +184,9 @@ def _make_text_trainer(job: TrainStage, model: Any, reading: Reading, ranks: Ran
     scratch = Path(job.out) if ranks.is_first else Path(job.out, f"rank-{ranks.number}")
     scratch.mkdir(exist_ok=True)
     count = settings.steps * settings.batch_size
+    duplicate_filter = Duplicates(remarks, job.scoring.files)
     data = Windows(
-        texts=gather(job.files, scratch, read=Duplicates(remarks, job.scoring.files).parts),
+        texts=gather(job.files, scratch, read=duplicate_filter.parts),
         encode=encode,
         bytes_per_token=1 if reading.tokenizer is None else _BYTES_PER_TOKEN,
         count=count,
@@ -228,6 +232,7 @@ def _make_example_trainer(
     _check_canary_fits(settings, longest_canary)
 
     canary_count = len(job.planted) * job.insertions
+    # Examples that are too long are reported in the returned count, so remove them from the tally's own report.
     too_long = tally.counts.pop(Cause.TOO_LONG, 0)
     too_long_message = f"no prompt leaves room for an answer in {settings.sequence_length} tokens (sequence_length)"
     if len(examples) <= canary_count:  # there is nothing but canaries
@@ -240,7 +245,8 @@ def _make_example_trainer(
     remaining = len(trainer.train_dataset)  # pyright: ignore[reportArgumentType]
     if remaining <= canary_count:
         raise DataError(too_long_message)
-    return trainer, too_long + len(examples) - remaining
+    dropped_by_trl = len(examples) - remaining
+    return trainer, too_long + dropped_by_trl
 
 
 def _make_trl_trainer(job: TrainStage, model: Any, tokenizer: Any, dataset: Any, ranks: Ranks) -> Trainer:

@@ -41,6 +41,7 @@ app = typer.Typer(
 
 Bundle = Annotated[Path, typer.Argument(help="A bundle that `tapestry exit` has written.")]
 RunId = Annotated[str, typer.Option(help="The run's id, from somebody you trust: 64 hexadecimal digits.")]
+# A ledger's *head* is the signed hash of its newest entry. Other peers keep heads, which expose a rewritten ledger.
 Notary = Annotated[
     list[Path] | None, typer.Option(help="Heads that other peers hold of this one's ledger: a file or folder. Repeat.")
 ]

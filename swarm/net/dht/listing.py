@@ -1,9 +1,9 @@
 """Decides which entries a DHT node keeps, and which few of them it gives to an ordinary peer in a large swarm.
 
-An entry is one peer's signed announcement (`sealed`). If each of n peers read all n entries, the 20 nodes that keep
-them would have to send n² entries. Most peers need only the auxiliary peers and a few download sources and relays,
-which a sample provides. When they are about to dial a particular peer, they ask for its entry by name. This module does
-no I/O.
+An entry is one peer's signed announcement (`sealed`). All of a run's entries are kept by the same 20 nodes of the DHT.
+If each of n peers read all n entries, those nodes would have to send n² entries. Most peers need only the auxiliary
+peers and a few download sources and relays, which a sample provides. When they are about to dial a particular peer,
+they ask for its entry by name. This module does no I/O.
 """
 
 import math
@@ -18,7 +18,8 @@ from swarm.net import wire
 
 MAX_SAMPLE_ENTRIES = 64
 """Up to this many entries, a sample contains all of them. No answer to an ordinary peer contains more."""
-# The kinds of entry. Peers that cannot be dialled or are leaving count as hidden.
+# The kinds of entry, which are indices into `_SAMPLE_SIZES` and `Listing._kinds`. Peers that cannot be dialled or are
+# leaving count as hidden.
 _AUXILIARY = 0
 _DIALABLE = 1
 _HIDDEN = 2
@@ -57,7 +58,10 @@ class Listing:
                 peers.pop(peer, None)
 
     def sample(self, asker: PeerId, named: Collection[PeerId], now_s: float) -> tuple[dict[PeerId, Entry], int]:
-        """Return the named peers' entries, or else a sample with the asker's own, and the number of all entries."""
+        """Return some entries, and the number of all entries at this node.
+
+        They are those of the `named` peers. If none is named, they are a sample that includes the asker's own entry.
+        """
         if abs(now_s - self._swept_s) >= _SWEEP_EVERY_S:
             self._swept_s = now_s
             self._drop_expired(now_s)

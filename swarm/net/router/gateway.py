@@ -18,11 +18,13 @@ from pathlib import Path
 
 _WAITS_S = (0.25, 0.5, 1.0)
 """How long to wait for an answer after each transmission of a request."""
+_ROUTE_COMMAND_LIMIT_S = 1.0
 _MAX_DATAGRAM_BYTES = 2048
+# NAT-PMP's operation codes.
 _GET_ADDRESS = 0
 _MAP_TCP = 2
 _ANSWER = 128
-"""NAT-PMP's operation codes. An answer carries the request's code plus `_ANSWER`."""
+"""An answer carries the request's operation code plus this."""
 _HEAD_BYTES = 8
 """The header of an answer: version, operation, result, and the router's uptime."""
 _REFUSALS = {1: "unknown version", 2: "switched off", 3: "the router is offline", 4: "the router has no port left"}
@@ -54,7 +56,8 @@ def default_router(routes: Path = Path("/proc/net/route")) -> Gateway:
     """Return the router of the best IPv4 default route. Raises RouterError if there is none."""
     if sys.platform == "darwin":
         with suppress(OSError, subprocess.SubprocessError, IndexError):
-            output = subprocess.check_output(["/sbin/route", "-n", "get", "default"], text=True, timeout=_WAITS_S[-1])
+            command = ["/sbin/route", "-n", "get", "default"]
+            output = subprocess.check_output(command, text=True, timeout=_ROUTE_COMMAND_LIMIT_S)
             return Gateway(re.findall(r"gateway: (\d+(?:\.\d+){3})\s", output)[0])
 
     rows: list[list[str]] = []
@@ -63,6 +66,7 @@ def default_router(routes: Path = Path("/proc/net/route")) -> Gateway:
 
     # A default route has the mask 0, and the one with the lowest metric is the best.
     default_routes: list[tuple[int, int]] = []
+    # The columns are Iface, Destination, Gateway, Flags, RefCnt, Use, Metric, Mask and a few more.
     for _, _, next_hop_hex, _, _, _, metric, mask_hex, *_ in rows:
         if int(mask_hex, 16) == 0:
             default_routes.append((int(metric), int(next_hop_hex, 16)))

@@ -10,8 +10,10 @@ about its link. Two kinds of round are ignored:
 - Rounds of half a second or a few megabytes are too short to measure. They need no rate either, because latency decides
   how long they last.
 - If a fast peer's processor was the limit, the rate reflects how many chunks it owned, and not its link. Counting that
-  rate would give it still more chunks. Even the quiet windows of such a round are ignored, because the peer was then
-  waiting for others, and all its lanes would be limited to that low rate in later rounds.
+  rate would give it still more chunks. The whole round is ignored, including the windows with an idle processor. In
+  those the peer was waiting for others, and their low rate would become the limit of all its lanes in later rounds.
+
+The functions after `LinkMeter` use the same kernel data to tell whether one connection is slowed by distance or loss.
 """
 
 import asyncio
@@ -42,7 +44,7 @@ _SENT = struct.Struct("=Q")
 _SENT_OFFSET = 200
 """The offset of tcpi_bytes_sent, which includes retransmissions (since 4.19)."""
 _PATH = struct.Struct("=16xI48xI4xII16xI44xI")
-"""The layout of the fields of `_PathInfo` in struct tcp_info (since 4.6)."""
+"""The layout of the fields of `_PathInfo` in struct tcp_info (since 4.6). `I` is a field, and `16x` skips 16 bytes."""
 _DISTANT_ROUND_TRIP_US = 10_000
 _SMALL_WINDOW_MBIT_S = 10
 _QUEUED_ROUND_TRIP_FACTOR = 1.4
@@ -98,7 +100,10 @@ class LinkMeter:
             self._closed_bytes += _read_sent_bytes(connection) - self._sent_before.pop(connection, 0)
 
     def take_closed_bytes(self) -> int:
-        """Return the bytes sent since the last call on connections that have closed since, with retransmissions."""
+        """Return the bytes sent since the last call on connections that have closed since, with retransmissions.
+
+        Benchmarks need this, because the kernel forgets a connection's counters when it closes.
+        """
         closed_bytes = self._closed_bytes
         self._closed_bytes = 0
         self._sent_before = {connection: _read_sent_bytes(connection) for connection in self._sockets}
@@ -129,9 +134,10 @@ class LinkMeter:
                 await asyncio.sleep(_SAMPLE_S)
                 up, down = self._take_new_bytes()
                 window.append(Sample(now_s(), busy_s(), window[-1].up + up, window[-1].down + down))
-                while _is_long_enough(window, 1):
+                # Shrink the window from the front for as long as it stays long enough without its first sample.
+                while _is_long_enough(window, start=1):
                     window.popleft()
-                if not _is_long_enough(window, 0):
+                if not _is_long_enough(window, start=0):
                     continue
 
                 first = window[0]
@@ -149,9 +155,13 @@ class LinkMeter:
     def _end_round(self, best_up: float, best_down: float, *, was_busy: bool) -> None:
         """Keep a round's best rates, unless a fast peer's processor was the limit."""
         is_fast = round(max(best_up, best_down)) > _SLOW_BYTES_PER_S
-        if not (was_busy and is_fast):
+        was_processor_the_limit = was_busy and is_fast
+        if not was_processor_the_limit:
             self._best_rates.append((best_up, best_down))
-        elif 8 * min(best_up, best_down) > _NOISE_FACTOR * min(self.rates_bps):
+            return
+
+        carried_bps = 8 * min(best_up, best_down)
+        if carried_bps > _NOISE_FACTOR * min(self.rates_bps):
             self._best_rates.clear()  # The link has just carried more than the known rates, so they are outdated.
 
     def _take_new_bytes(self) -> tuple[int, int]:

@@ -11,7 +11,7 @@ CHARTER_NAME = "charter.toml"
 INVITE_NAME = "invite"
 """The invite that `tapestry bootstrap` printed or `tapestry join` was given, which `tapestry page` shows."""
 LOCAL_WEIGHTS_NAME = "brought.safetensors"
-"""Initial weights that were found on this machine, until the node has checked and stored them."""
+"""Initial weights that the user brought along on this machine, until the node has checked and stored them."""
 IDENTITY_NAME = "identity.key"
 """The key of a peer that was started without a key file."""
 CORPORA_NAME = "corpora"
@@ -28,6 +28,9 @@ BOOTSTRAP_PASSPORT_NAME = "bootstrap.passport"
 """The passport with which the bootstrap node acts as an auxiliary peer."""
 
 BOOTSTRAP_ADDRESS = "/ip4/0.0.0.0/tcp/31337"
+"""The address at which a bootstrap node listens by default."""
+
+# A state folder that belongs to one run is named by this prefix and this many characters of the run's id.
 RUN_PREFIX = "run-"
 RUN_CHARACTERS = 16
 
