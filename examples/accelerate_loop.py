@@ -6,7 +6,7 @@ Start it as the trainer of a peer, once on each machine. It reads the peer's dat
         --trainer "python examples/accelerate_loop.py --config model.json --text text/"
 
 `model.json` is the config the charter was made with (`tapestry charter new --config model.json`); tokens are bytes.
-The script's output goes to `state-1/trainer/output.log`. After a restart it goes on with the optimizer's state.
+The script's output goes to `state-1/trainer/output.log`. After a restart it resumes with the optimizer's state.
 """
 
 import argparse
@@ -33,7 +33,7 @@ def main() -> None:
         rounds = run.wrap(model, torch.optim.AdamW(model.parameters(), lr=options.lr))  # (2) new: run.wrap(model, ...)
         if kept.exists():  # no weights are in it: run.wrap has loaded the Shared Base
             rounds.load_state_dict(torch.load(kept, weights_only=True))
-            print(f"going on with round {rounds.round}", flush=True)
+            print(f"resuming with round {rounds.round}", flush=True)
         optimizer, loader = accelerator.prepare(rounds, windows(options))
 
         while not rounds.is_finished:  # (3) new: the peer ends training, after --max-rounds or with Ctrl+C

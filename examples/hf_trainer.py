@@ -7,7 +7,7 @@ Start it as the trainer of a peer, once on each machine. It reads the peer's dat
 
 `model.json` is the config the charter was made with (`tapestry charter new --config model.json`). Tokens are bytes, as
 in the built-in trainer, so both kinds of trainers can take part in one run. The script's output goes to
-`state-1/trainer/output.log`. After a restart the script goes on with the optimizer's state and its place in the data.
+`state-1/trainer/output.log`. After a restart the script resumes with the optimizer's state and its place in the data.
 """
 
 import argparse

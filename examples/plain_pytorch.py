@@ -8,7 +8,7 @@ learns the map. Found a run for this model once, then start the loop on as many 
     tapestry bootstrap --charter regression/charter.toml
     python examples/plain_pytorch.py --bootstrap INVITE --state state-1
 
-Ctrl+C ends the loop after the step in progress. The same command goes on from there. The node keeps the Shared Base;
+Ctrl+C ends the loop after the step in progress. The same command resumes from there. The node keeps the Shared Base;
 this script keeps its optimizer's state and its place in the data.
 """
 
@@ -52,7 +52,7 @@ def main() -> None:
         kept = Path(options.state) / "loop.pt"  # no weights: run.wrap has loaded the Shared Base
         if kept.exists():
             go_on(kept, optimizer, points)
-            print(f"going on with round {optimizer.round}", flush=True)
+            print(f"resuming with round {optimizer.round}", flush=True)
 
         while not optimizer.is_finished:  # (3) new: ends after --rounds or with Ctrl+C; a `for` loop works as well
             inputs_BI = torch.randn(BATCH, INPUTS, generator=points)
@@ -66,7 +66,7 @@ def main() -> None:
                 keep(kept, {"optimizer": optimizer.state_dict(), "points": points.get_state()})
 
     save_file(dict(model.named_parameters()), options.out)
-    print(f"Shared Base of round {optimizer.final_round} in {options.out}; a higher --rounds goes on from it")
+    print(f"Shared Base of round {optimizer.final_round} in {options.out}; a higher --rounds continues from it")
 
 
 def keep(path: Path, state: dict) -> None:

@@ -79,7 +79,7 @@ def read_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description="Tune a shared LoRA adapter on preference pairs.")
     parser.add_argument("pairs", help="JSON lines file in the peer's data folder")
     parser.add_argument("--beta", type=float, default=0.1, help="higher values stay closer to the reference model")
-    parser.add_argument("--epochs", type=int, default=3, help="leave after so many passes, unless the run ends first")
+    parser.add_argument("--epochs", type=int, default=3, help="leave after this many passes, unless the run ends first")
     options = parser.parse_args()
     if "TAPESTRY_SCRATCH" not in os.environ:
         parser.error('let a peer start this script: tapestry join INVITATION --data DIR --trainer "python ..."')

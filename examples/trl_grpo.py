@@ -101,7 +101,7 @@ def read_options() -> argparse.Namespace:
     parser.add_argument("problems", help="JSON lines file in the peer's data folder")
     parser.add_argument("--beta", type=float, default=0.01, help="weight of the KL penalty against the reference")
     parser.add_argument("--max-new-tokens", type=int, default=256, help="length limit of a completion")
-    parser.add_argument("--epochs", type=int, default=3, help="leave after so many passes, unless the run ends first")
+    parser.add_argument("--epochs", type=int, default=3, help="leave after this many passes, unless the run ends first")
     options = parser.parse_args()
     if "TAPESTRY_SCRATCH" not in os.environ:
         parser.error('let a peer start this script: tapestry join INVITATION --data DIR --trainer "python ..."')

@@ -6,7 +6,7 @@ The founder types three lines, and the last one prints an invite:
     tapestry found stripes --name stripes --open --adopt net.safetensors
     tapestry bootstrap --charter stripes/charter.toml
 
-Each friend types one. Ctrl+C ends the loop after its step, and the same line goes on:
+Each friend types one. Ctrl+C ends the loop after its step, and the same line resumes it:
 
     python examples/vision.py INVITE
 

@@ -1,4 +1,4 @@
-"""Settings of every test: hypothesis reports faults, but not examples that take long on a busy machine."""
+"""Settings for all tests: hypothesis, isolation from the developer's machine, test order and garbage collection."""
 
 import gc
 import os
@@ -20,28 +20,30 @@ from tests.no_buses import NO_BUSES
 
 PROCESSES = Path(__file__).with_name("processes")
 LONGEST = ("test_continued", "test_resuming", "test_library", "test_several_ranks", "test_on_device", "test_schedules")
+"""The test files that take longest, and therefore run first."""
 
+# Hypothesis has no deadline, because any example can be slow on a busy machine.
 settings.register_profile("tapestry", deadline=None, derandomize=not IS_THOROUGH, max_examples=example_count(100))
 settings.load_profile("tapestry")
 
-# A node asks the proxy for every address that does not answer. Tests that want a proxy name their own.
+# A node would try the machine's proxy for every address that does not answer. Tests that need a proxy set their own.
 for name in [name for name in os.environ if name.lower().endswith("_proxy")]:
     del os.environ[name]
 
-# Tests share the processors, so a trainer of low priority would starve. On a laptop's battery it would rest.
+# Without this, a trainer would run at low priority and starve beside other tests, and would pause on battery power.
 os.environ["TAPESTRY_DEDICATED"] = "1"
 
-# A peer would inhibit sleep on the developer's own desktop. Tests of that start a bus of their own.
+# Hide D-Bus, or a peer would keep the developer's desktop from sleeping. Tests of that feature start their own bus.
 os.environ.update(NO_BUSES)
 
-# Visits of the tests' runs leave nothing in the user's cache.
+# Commands that inspect a run cache its commit records. Keep those of the tests out of the user's own cache.
 _RECORDS = tempfile.TemporaryDirectory()
 os.environ["TAPESTRY_RECORD_CACHE"] = _RECORDS.name
 
 
 @pytest.fixture
 def short_folder() -> Iterator[Path]:
-    """A folder for sockets: the kernel takes 107 bytes as a socket's path, and `tmp_path` may have more."""
+    """A temporary folder for sockets, whose paths are limited to 107 bytes. `tmp_path` can be longer than that."""
     with tempfile.TemporaryDirectory(dir="/tmp") as folder:
         yield Path(folder)
 
@@ -54,22 +56,23 @@ def pytest_unconfigure() -> None:
 
 @pytest.fixture(scope="session", autouse=True)
 def commands_built_once() -> Iterator[None]:
-    """Typer's test runner would build all commands for every call, which takes longer than most commands do."""
+    """Cache the command tree. Typer's test runner rebuilds it for every call, which is slower than most commands."""
     with patch("typer.testing._get_command", cache(get_command)):
         yield
 
 
 @pytest.fixture(scope="module", autouse=True)
 def survivors_frozen() -> None:
-    """Keeps the imports and caches of earlier files out of later garbage collections."""
+    """Exclude the imports and caches of earlier test files from later garbage collections, to keep those short."""
     gc.collect()
     gc.freeze()
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Fixes the hash seed, so that failures in virtual time repeat themselves, also when pytest is called by hand.
+    """Restore the default signal handlers, and fix the hash seed.
 
-    Restores Ctrl+C and hang-ups: a shell's background jobs ignore them, and so would all processes of the tests.
+    A shell's background jobs ignore Ctrl+C and hang-ups, and every process that a test starts would inherit that.
+    The fixed seed makes failures in virtual time reproducible, even when pytest is started by hand.
     """
     signal.signal(signal.SIGINT, signal.default_int_handler)
     signal.signal(signal.SIGHUP, signal.SIG_DFL)
@@ -79,7 +82,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.hookimpl(tryfirst=True)  # before `-m` selects
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Marks all tests of processes as long, but for one swarm, and orders the files."""
+    """Mark every test in tests/processes as long, except those of test_swarm.py, and put the slow files first."""
     for item in items:
         if item.path.parent == PROCESSES and item.path.stem != "test_swarm":
             item.add_marker(LONG)
@@ -88,11 +91,11 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 def pytest_collectstart() -> None:
-    gc.disable()  # imports make no garbage
+    gc.disable()  # Collecting tests mostly imports modules, which leaves little garbage.
 
 
 def pytest_collection_finish() -> None:
-    """Freezes the objects that imports have made, so that no garbage collection goes through those million again."""
+    """Freeze the million or so objects that imports have created, so that garbage collections skip them."""
     gc.collect()
     gc.freeze()
     gc.set_threshold(20_000)  # simulated swarms and parsers make many small objects

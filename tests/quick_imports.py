@@ -19,13 +19,13 @@ _MODELS = f"{_INSTALLED}.models"
 
 
 def _collect_less(_: ModuleType) -> None:
-    """Collections take a fifth of the imports' time, and up to two seconds at the exit."""
+    """Collect garbage less often, because it takes a fifth of the import time, and up to two seconds at exit."""
     gc.set_threshold(20_000)  # as in pytest's own process
     atexit.register(gc.freeze)
 
 
 def _name_callers_directly(module: ModuleType) -> None:
-    """Torch notes the file and line of each custom operator, and searches all modules for source text on the way."""
+    """Replace torch's lookup of the file and line of a custom operator, which searches all modules for source text."""
 
     def get_source(stacklevel: int) -> str:
         frame = sys._getframe(stacklevel)
@@ -35,7 +35,7 @@ def _name_callers_directly(module: ModuleType) -> None:
 
 
 def _list_models_once(module: ModuleType) -> None:
-    """Transformers reads the sources of all its models twice in every process, to list their names."""
+    """Use a stored list of transformers' models, for which it would read all their sources twice in every process."""
     scan = module.create_import_structure_from_path
     packages = os.path.dirname(__file__)
 
@@ -53,9 +53,12 @@ _AFTER: dict[str, Callable[[ModuleType], None]] = {
     "torch._library.utils": _name_callers_directly,
     "transformers.utils.import_utils": _list_models_once,
 }
+"""The patch to apply to each of these modules, right after it has been imported."""
 
 
 class _Importer(SourceFileLoader):
+    """An import hook that loads the modules in `_AFTER` as usual, and then patches them."""
+
     @classmethod
     def find_spec(cls, name: str, path: Sequence[str] | None, target: object = None) -> ModuleSpec | None:
         spec = PathFinder.find_spec(name, path) if name in _AFTER else None
@@ -69,6 +72,7 @@ class _Importer(SourceFileLoader):
 
 
 def _install() -> None:
+    """Store the list of models and a copy of this file in site-packages, with a .pth file that imports the copy."""
     import py_compile
     import shutil
     from pathlib import Path

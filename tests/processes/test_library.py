@@ -233,7 +233,7 @@ def test_ctrl_c_saves_a_model_and_the_next_start_resumes(cleanup: ExitStack, tmp
     next_round = saved_round + 1
     resumed = run.start_example("ada", PLAIN_LOOP, "--charter", run.charter, "--rounds", next_round)
     assert resumed.end() == 0, resumed.stderr
-    assert f"going on with round {next_round}" in resumed.stdout
+    assert f"resuming with round {next_round}" in resumed.stdout
     assert f"Shared Base of round {next_round} in" in resumed.stdout
 
 

@@ -6,8 +6,10 @@ from tests.reference.pages import FOLDER, generated
 
 def main() -> None:
     pages = generated()
-    for path in set(FOLDER.rglob("*.md")) - set(pages):
+    obsolete_paths = set(FOLDER.rglob("*.md")) - set(pages)
+    for path in obsolete_paths:
         path.unlink()
+
     for path, text in pages.items():
         if not path.exists() or path.read_text(encoding="utf-8") != text:
             path.parent.mkdir(parents=True, exist_ok=True)

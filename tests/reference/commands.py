@@ -1,5 +1,6 @@
 """Generates the page on commands from Typer's objects, since the text of `--help` depends on the terminal."""
 
+from collections.abc import Iterator
 from typing import Any
 
 import typer
@@ -7,8 +8,8 @@ from typer.core import TyperArgument, TyperGroup
 
 from peers.cli.app import COMMAND_GROUPS, MAIN_COMMANDS, app
 from peers.cli.output import FAILED, WRONG_USAGE
-from tests.reference.docstrings import prose
-from tests.reference.markdown import Blocks, bullets, escaped, fenced, grid
+from tests.reference.docstrings import format_docstring
+from tests.reference.markdown import Blocks, escape, format_bullets, format_code_block, format_table
 
 _INTRODUCTION = """\
 `tapestry COMMAND --help` shows the same descriptions in your terminal. `tapestry --version` prints the version, and
@@ -21,84 +22,137 @@ _EXIT_CODES = (
     (FAILED, "The command failed, a check found a problem, or Ctrl+C interrupted unfinished work."),
     (WRONG_USAGE, "The command line is wrong, or names a path that does not exist."),
 )
-_PLACEHOLDERS = {"str": "TEXT", "int": "N", "float": "X", "Path": "PATH"}
+_PLACEHOLDER_BY_TYPE = {"str": "TEXT", "int": "N", "float": "X", "Path": "PATH"}
+_ANY_NUMBER_OF_VALUES = -1
+"""The `nargs` of an argument that takes a list."""
 
 
-def _name(parameter: Any) -> str:
+def _format_name(parameter: Any) -> str:
+    """Return a parameter as it appears on a command line, such as `INVITE`, `--json` or `--state PATH`."""
     if isinstance(parameter, TyperArgument):
-        return (parameter.metavar or parameter.name.upper()).strip("[].")
-    names = ", ".join((*parameter.opts, *parameter.secondary_opts))
+        placeholder = parameter.metavar or parameter.name.upper()
+        return placeholder.strip("[].")
+
+    spellings = ", ".join((*parameter.opts, *parameter.secondary_opts))
     if parameter.is_flag:
-        return names
-    kind = parameter.bare_type().removeprefix("list[").removesuffix("]").removeprefix("pathlib.")
-    return f"{names} {parameter.metavar or _PLACEHOLDERS.get(kind, 'VALUE')}"
+        return spellings
+
+    type_name = parameter.bare_type().removeprefix("list[").removesuffix("]").removeprefix("pathlib.")
+    placeholder = parameter.metavar or _PLACEHOLDER_BY_TYPE.get(type_name, "VALUE")
+    return f"{spellings} {placeholder}"
 
 
-def _number(value: float) -> str:
+def _format_number(value: float) -> str:
     return f"{value:,}".removesuffix(".0")
 
 
-def _meaning(parameter: Any) -> Blocks:
-    yield (text := escaped(parameter.help or ""))
+def _describe_allowed_values(parameter: Any) -> Iterator[str]:
+    """Yield a sentence on a parameter's choices and one on its range, if it has them."""
     if parameter.type_descriptor.is_choice:
-        yield f"One of {', '.join(f'`{choice}`' for choice in parameter.type_descriptor.choices)}."
+        choices = ", ".join(f"`{choice}`" for choice in parameter.type_descriptor.choices)
+        yield f"One of {choices}."
+
     if parameter.min is not None and parameter.max is not None:
-        yield f"From {_number(parameter.min)} to {_number(parameter.max)}."
+        yield f"From {_format_number(parameter.min)} to {_format_number(parameter.max)}."
     elif parameter.min is not None:
-        yield f"At least {_number(parameter.min)}."
+        yield f"At least {_format_number(parameter.min)}."
     elif parameter.max is not None:
-        yield f"At most {_number(parameter.max)}."
-    if parameter.multiple and "repeat" not in text.lower():
-        yield "Repeatable."
+        yield f"At most {_format_number(parameter.max)}."
+
+
+def _describe_parameter(parameter: Any) -> str:
+    """Return a parameter's help text, followed by its allowed values and its default."""
+    help_text = escape(parameter.help or "")
+    sentences = [help_text, *_describe_allowed_values(parameter)]
+    if parameter.multiple and "repeat" not in help_text.lower():
+        sentences.append("Repeatable.")
     if parameter.envvar:
-        yield f"Also read from `{parameter.envvar}`."
+        sentences.append(f"Also read from `{parameter.envvar}`.")
+
     default = parameter.default
     if parameter.secondary_opts and default is not None:
-        default = (parameter.opts if default else parameter.secondary_opts)[0]
+        # For a pair such as `--color/--no-color`, name the flag that applies.
+        default = parameter.opts[0] if default else parameter.secondary_opts[0]
+    has_default = default is not False and default not in (None, "")
     if parameter.required:
-        yield "**Required.**"
-    elif parameter.show_default and default is not False and default not in (None, ""):
-        yield f"Default: `{default}`."
+        sentences.append("**Required.**")
+    elif parameter.show_default and has_default:
+        sentences.append(f"Default: `{default}`.")
+    return " ".join(sentences).strip()
 
 
-def _usage(path: str, parameters: list[Any]) -> Blocks:
-    yield path
+def _format_usage(full_name: str, parameters: list[Any]) -> str:
+    """Return a command's usage line, which spells out its arguments and its required options."""
+    parts = [full_name]
     for parameter in parameters:
-        name = _name(parameter) + "..." * (parameter.nargs == -1)
-        if parameter.required or isinstance(parameter, TyperArgument):
-            yield name if parameter.required else f"[{name}]"
-    yield "[OPTIONS]"
+        name = _format_name(parameter)
+        if parameter.nargs == _ANY_NUMBER_OF_VALUES:
+            name += "..."
+        if parameter.required:
+            parts.append(name)
+        elif isinstance(parameter, TyperArgument):
+            parts.append(f"[{name}]")
+    parts.append("[OPTIONS]")
+    return " ".join(parts)
 
 
-def _command(path: str, command: Any) -> Blocks:
-    yield f"{'#' * len(path.split())} `{path}`"
-    yield from prose(command.help)
+def _choose_panel(parameter: Any) -> str:
+    """Return the title under which `--help` lists a parameter."""
+    if isinstance(parameter, TyperArgument):
+        return "Arguments"
+    return parameter.rich_help_panel or "Options"
+
+
+def _document_parameters(full_name: str, command: Any) -> Blocks:
+    """Yield the usage line, and a table for each panel that `--help` shows."""
+    parameters = [parameter for parameter in command.params if not parameter.hidden]
+    yield format_code_block(_format_usage(full_name, parameters))
+
+    rows_by_panel: dict[str, list[tuple[str, str]]] = {"Arguments": []}  # The arguments always come first.
+    for parameter in parameters:
+        row = (f"`{_format_name(parameter)}`", _describe_parameter(parameter))
+        rows_by_panel.setdefault(_choose_panel(parameter), []).append(row)
+    for panel, rows in rows_by_panel.items():
+        yield format_table((panel, "Meaning"), rows)
+
+
+def _document_command(full_name: str, command: Any) -> Blocks:
+    """Yield the section of a command such as `tapestry run`, and those of its subcommands."""
+    heading_level = len(full_name.split())
+    yield f"{'#' * heading_level} `{full_name}`"
+    yield from format_docstring(command.help)
+
     is_group = isinstance(command, TyperGroup)
     if not is_group or command.invoke_without_command:
-        yield from _parameters(path, command)
+        yield from _document_parameters(full_name, command)
     if is_group:
-        for name, inner in command.commands.items():
-            if not inner.hidden:
-                yield from _command(f"{path} {name}", inner)
+        for name, subcommand in command.commands.items():
+            if not subcommand.hidden:
+                yield from _document_command(f"{full_name} {name}", subcommand)
 
 
-def _parameters(path: str, command: Any) -> Blocks:
-    shown = [parameter for parameter in command.params if not parameter.hidden]
-    yield fenced(" ".join(_usage(path, shown)))
-    panels: dict[str, list[tuple[str, str]]] = {"Arguments": []}
-    for parameter in shown:
-        panel = "Arguments" if isinstance(parameter, TyperArgument) else parameter.rich_help_panel or "Options"
-        panels.setdefault(panel, []).append((f"`{_name(parameter)}`", " ".join(_meaning(parameter)).strip()))
-    yield from (grid((panel, "Meaning"), rows) for panel, rows in panels.items())
+def _link_to_command(name: str) -> str:
+    return f"[`{name}`](#tapestry-{name.replace(' ', '-')})"
 
 
-def page() -> Blocks:
-    commands = {name: command for name, command in typer.main.get_group(app).commands.items() if not command.hidden}
-    yield from ("# Commands", "Most people need only these ten commands.")
-    rows = [(f"[`{name}`](#tapestry-{name.replace(' ', '-')})", purpose) for name, purpose in MAIN_COMMANDS.items()]
-    yield from (grid(("Command", "Use it to"), rows), _INTRODUCTION)
-    links = {name: f"[`{name}`](#tapestry-{name})" for name in commands}
-    yield bullets(f"{group}: {', '.join(links[name] for name in names)}" for group, names in COMMAND_GROUPS.items())
-    yield from ("## Exit codes", _OUTPUT, grid(("Code", "Meaning"), _EXIT_CODES))
+def generate_page() -> Blocks:
+    yield "# Commands"
+    yield "Most people need only these ten commands."
+    rows = [(_link_to_command(name), purpose) for name, purpose in MAIN_COMMANDS.items()]
+    yield format_table(("Command", "Use it to"), rows)
+
+    yield _INTRODUCTION
+    groups = []
+    for group, names in COMMAND_GROUPS.items():
+        links = ", ".join(_link_to_command(name) for name in names)
+        groups.append(f"{group}: {links}")
+    yield format_bullets(groups)
+
+    yield "## Exit codes"
+    yield _OUTPUT
+    yield format_table(("Code", "Meaning"), _EXIT_CODES)
+
+    commands = typer.main.get_group(app).commands
     for name in sorted(commands):
-        yield from _command(f"tapestry {name}", commands[name])
+        if not commands[name].hidden:
+            yield from _document_command(f"tapestry {name}", commands[name])

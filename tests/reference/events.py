@@ -9,20 +9,20 @@ from swarm.events import AnyEvent, Event, HeldOutLoss, encode_line
 from swarm.reduce.secure import phases
 from swarm.sovereignty import reasons
 from swarm.sovereignty.auditing import audit
-from tests.reference import docstrings
-from tests.reference.field_types import described
-from tests.reference.markdown import Blocks, fenced, grid
+from tests.reference.docstrings import format_docstring, format_enum, read_field_docstrings
+from tests.reference.field_types import describe_type
+from tests.reference.markdown import Blocks, format_code_block, format_table
 
 _INTRODUCTION = """\
 A peer reports what happens to it as events, which it appends to `events.jsonl` in its state folder. Your own training
 loop receives the same events from [`Swarm.events`](python.md#swarmevents). Each line of the file holds the Unix time
 and one event, whose `event` field is one of the names below:"""
-_SECTIONS = {
+_SECTION_BY_MODULE = {
     "swarm.events.rounds": "Training and rounds",
     "swarm.events.peers": "Peers and their state",
     "swarm.events.governance": "Governance",
 }
-_CODES = {
+_REASON_CODES_BY_TITLE = {
     "Policies and outgoing data": reasons.Reason,
     "Refused passports": admission.Reason,
     "Failed secure sums": phases.Code,
@@ -30,28 +30,38 @@ _CODES = {
 }
 
 
-def _event(event: type[Event]) -> Blocks:
+def _document_event(event: type[Event]) -> Blocks:
     yield f"### `{event.__name__}`"
-    yield from docstrings.prose(event.__doc__)
-    meanings = docstrings.of_fields(event)
+    yield from format_docstring(event.__doc__)
+
+    meanings = read_field_docstrings(event)
     rows = []
     for field in types.type_info(event).fields:
-        kind = described(field.type) + ("" if field.required else ", optional")
-        rows.append((f"`{field.encode_name}`", kind, meanings.get(field.name, "")))
-    yield grid(("field", "type", "meaning"), rows)
+        type_text = describe_type(field.type)
+        if not field.required:
+            type_text += ", optional"
+        rows.append((f"`{field.encode_name}`", type_text, meanings.get(field.name, "")))
+    yield format_table(("field", "type", "meaning"), rows)
 
 
-def page() -> Blocks:
-    yield from ("# Events and reason codes", _INTRODUCTION)
-    yield fenced(encode_line(1_800_000_000.0, HeldOutLoss(round=12, loss=2.5)).decode().strip(), "json")
-    sections: dict[str, list[type[Event]]] = {title: [] for title in _SECTIONS.values()}
+def generate_page() -> Blocks:
+    yield "# Events and reason codes"
+    yield _INTRODUCTION
+    unix_time = 1_800_000_000.0
+    example_line = encode_line(unix_time, HeldOutLoss(round=12, loss=2.5))
+    yield format_code_block(example_line.decode().strip(), "json")
+
+    events_by_section: dict[str, list[type[Event]]] = {title: [] for title in _SECTION_BY_MODULE.values()}
     for event in sorted(get_args(AnyEvent), key=lambda event: event.__name__):
-        sections[_SECTIONS[event.__module__]].append(event)
-    for title, events in sections.items():
+        section = _SECTION_BY_MODULE[event.__module__]
+        events_by_section[section].append(event)
+    for title, events in events_by_section.items():
         yield f"## {title}"
         for event in events:
-            yield from _event(event)
+            yield from _document_event(event)
+
     yield "## Reason codes"
     yield "Scripts should match these codes, because the wording of messages may change between releases."
-    for title, enum in _CODES.items():
-        yield from (f"### {title}", docstrings.values(enum))
+    for title, enum in _REASON_CODES_BY_TITLE.items():
+        yield f"### {title}"
+        yield format_enum(enum)

@@ -4,7 +4,7 @@ import json
 
 from msgspec import inspect as types
 
-_SIMPLE = {
+_SIMPLE_TYPE_NAMES = {
     types.IntType: "integer",
     types.FloatType: "number",
     types.StrType: "string",
@@ -14,24 +14,30 @@ _SIMPLE = {
 }
 
 
-def literal(value: object) -> str:
+def format_literal(value: object) -> str:
+    """Return a value as JSON, in backticks."""
     return f"`{json.dumps(value)}`"
 
 
-def described(kind: types.Type) -> str:
-    match kind:
+def describe_type(field_type: types.Type) -> str:
+    """Return a phrase such as "list of string or null"."""
+    match field_type:
         case types.LiteralType():
-            return ", ".join(map(literal, sorted(kind.values)))
+            return ", ".join(format_literal(value) for value in sorted(field_type.values))
         case types.EnumType():
-            return ", ".join(literal(member.value) for member in kind.cls)
+            return ", ".join(format_literal(member.value) for member in field_type.cls)
         case types.UnionType():
-            return " or ".join(sorted(map(described, kind.types), key=lambda name: (name == "null", name)))
+            names = [describe_type(alternative) for alternative in field_type.types]
+            names.sort(key=lambda name: (name == "null", name))  # alphabetically, but with null last
+            return " or ".join(names)
         case types.CollectionType():
-            return f"list of {described(kind.item_type)}"
+            return f"list of {describe_type(field_type.item_type)}"
         case types.TupleType():
-            return f"({', '.join(map(described, kind.item_types))})"
+            items = ", ".join(describe_type(item_type) for item_type in field_type.item_types)
+            return f"({items})"
         case types.DictType():
-            return f"map from {described(kind.key_type)} to {described(kind.value_type)}"
+            return f"map from {describe_type(field_type.key_type)} to {describe_type(field_type.value_type)}"
         case types.StructType():
-            return f"object with {', '.join(f'`{field.encode_name}`' for field in kind.fields)}"
-    return _SIMPLE[type(kind)]
+            keys = ", ".join(f"`{field.encode_name}`" for field in field_type.fields)
+            return f"object with {keys}"
+    return _SIMPLE_TYPE_NAMES[type(field_type)]

@@ -1,73 +1,105 @@
-"""Generates the README's table of headline figures. Each row links to the full table."""
+"""Generates the README's table of headline figures. Each row links to the full table in docs/reference/results."""
 
-from collections.abc import Iterator
+from typing import NamedTuple
 
 from benchmarks.scaling.report import worth_text
 from benchmarks.scaling.swarms import DEFAULTS, PUBLIC
 from peers.founding.default_model import planned_llama_runs
 from peers.machine.fit import hypothetical_peer, largest_by_memory_mode
-from tests.reference.markdown import anchor, grid
+from tests.reference.markdown import anchor, format_table
 from tests.reference.results import allreduce, clusters, home, memory, race, worth
-from tests.reference.results.table import Table, matching, read
+from tests.reference.results.table import Table, list_results, read
 
 
-def _basis(page: str, full: Table, setting: str) -> str:
-    return f"[{full.basis.lower()}](docs/reference/results/{page}.md#{anchor(full.title)}), {setting}"
+class _Row(NamedTuple):
+    subject: str
+    result: str
+    basis: str
+    """Whether the result was measured, simulated or predicted, and under which conditions."""
 
 
-def _rows() -> Iterator[tuple[str, str, str]]:
+def _format_basis(full_table: Table, *, page: str, conditions: str) -> str:
+    link = f"docs/reference/results/{page}.md#{anchor(full_table.title)}"
+    return f"[{full_table.basis.lower()}]({link}), {conditions}"
+
+
+def _summarise_speedup() -> _Row:
     scaling = worth.read_scaling("scaling.json")
-    worths = {row.name: worth_text(row).partition(" (")[0] for row in scaling.results if row.peers == 8}
-    yield (
+    speedup_by_swarm = {}
+    for swarm in scaling.results:
+        if swarm.peers == 8:
+            speedup, _, _range_over_seeds = worth_text(swarm).partition(" (")
+            speedup_by_swarm[swarm.name] = speedup
+    on_home_links = speedup_by_swarm[PUBLIC]
+    with_defaults = speedup_by_swarm[DEFAULTS]
+    return _Row(
         "Speed-up of 8 peers over one GPU",
-        f"**{worths[PUBLIC]} times** on home links, {worths[DEFAULTS]} with more frequent averaging",
-        _basis("training", worth.worths, f"{scaling.parameters:,} parameters"),
+        f"**{on_home_links} times** on home links, {with_defaults} with more frequent averaging",
+        _format_basis(worth.swarm_worth, page="training", conditions=f"{scaling.parameters:,} parameters"),
     )
 
-    links = read("race.json")["links"]
-    times = [{one["name"]: one["seconds_to_target"] for one in link["contestants"]} for link in links]
-    saved = (1 - seconds["Tapestry"] / seconds["hivemind"] for seconds in times)
-    yield (
+
+def _summarise_race() -> _Row:
+    savings = []
+    for link in read("race.json")["links"]:
+        seconds = {contestant["name"]: contestant["seconds_to_target"] for contestant in link["contestants"]}
+        saved_share = 1 - seconds["Tapestry"] / seconds["hivemind"]
+        savings.append(f"**{100 * saved_share:.0f} % less** at {link['link_mbit']} Mbit/s")
+    return _Row(
         "Time to reach hivemind's final loss",
-        ", ".join(
-            f"**{100 * share:.0f} % less** at {link['link_mbit']} Mbit/s"
-            for share, link in zip(saved, links, strict=True)
-        ),
-        _basis("training", race.race, "4 peers, scaled-down model and links"),
+        ", ".join(savings),
+        _format_basis(race.race, page="training", conditions="4 peers, scaled-down model and links"),
     )
 
-    ratio = allreduce.over_hivemind()
-    runs = len(ratio.ratios)
-    spread = "one run" if runs == 1 else f"median of {runs} runs, {ratio.min:.1f} to {ratio.max:.1f}"
-    yield (
+
+def _summarise_allreduce() -> _Row:
+    speedup = allreduce.compute_speedup_over_hivemind()
+    runs = len(speedup.ratios)
+    spread = "one run" if runs == 1 else f"median of {runs} runs, {speedup.min:.1f} to {speedup.max:.1f}"
+    return _Row(
         "Averaging 128 MB among 4 peers",
-        f"**{ratio.median:.1f} times** as fast as hivemind ({spread})",
-        _basis("network", allreduce.whole_round, "one machine, large chunks"),
+        f"**{speedup.median:.1f} times** as fast as hivemind ({spread})",
+        _format_basis(allreduce.whole_round, page="network", conditions="one machine, large chunks"),
     )
 
-    days = [read(name) for name in matching("home/seed-*/home.json")]
-    yield (
+
+def _summarise_home_pcs() -> _Row:
+    worst_compute_share = min(read(name)["compute_share"] for name in list_results("home/seed-*/home.json"))
+    return _Row(
         "50 home PCs training 1 B parameters",
-        f"GPUs compute **{100 * min(day['compute_share'] for day in days):.0f} %** of the time once they have joined",
-        _basis("network", home.home, "one day at 20 Mbit/s"),
+        f"GPUs compute **{100 * worst_compute_share:.0f} %** of the time once they have joined",
+        _format_basis(home.public_run, page="network", conditions="one day at 20 Mbit/s"),
     )
 
-    sizes = {
-        memory_mode: memory.billions(run)
-        for memory_mode, run in largest_by_memory_mode(planned_llama_runs(), hypothetical_peer(24, 64)).items()
-    }
-    yield (
+
+def _summarise_largest_model() -> _Row:
+    largest_runs = largest_by_memory_mode(planned_llama_runs(), hypothetical_peer(gpu_gb=24, memory_gb=64))
+    lean_size = memory.format_model_size(largest_runs["lean"])
+    streamed_size = memory.format_model_size(largest_runs["streamed"])
+    return _Row(
         "Largest model on a 24 GB card",
-        f"**{sizes['lean']}** parameters, or {sizes['streamed']} when offloading to 64 GB of RAM",
-        _basis("hardware", memory.machines, "not run on a GPU"),
+        f"**{lean_size}** parameters, or {streamed_size} when offloading to 64 GB of RAM",
+        _format_basis(memory.largest_models, page="hardware", conditions="not run on a GPU"),
     )
 
-    yield (
+
+def _summarise_clusters() -> _Row:
+    loss_change = read("cluster/quality.json")["loss_ratio"] - 1
+    return _Row(
         "Clusters instead of single machines",
-        f"held-out loss changes by **{100 * (read('cluster/quality.json')['loss_ratio'] - 1):+.1f} %**",
-        _basis("clusters", clusters.clusters, "CPU ranks, tiny model"),
+        f"held-out loss changes by **{100 * loss_change:+.1f} %**",
+        _format_basis(clusters.cluster_checks, page="clusters", conditions="CPU ranks, tiny model"),
     )
 
 
 def table() -> str:
-    return grid(("What", "Result", "Basis"), _rows())
+    """Return the table as Markdown."""
+    rows = [
+        _summarise_speedup(),
+        _summarise_race(),
+        _summarise_allreduce(),
+        _summarise_home_pcs(),
+        _summarise_largest_model(),
+        _summarise_clusters(),
+    ]
+    return format_table(("What", "Result", "Basis"), rows)

@@ -3,20 +3,21 @@
 import ast
 
 import swarm
-from tests.reference.docstrings import definition, of_assignments, prose
-from tests.reference.markdown import Blocks, escaped, fenced, grid, paragraph
+from tests.reference.docstrings import find_definition, format_docstring, read_assignment_docstrings
+from tests.reference.markdown import Blocks, escape, format_code_block, format_paragraph, format_table
 
 _INTRODUCTION = """\
 Use this API to bring [your own training loop](../start/own-loop.md) or [a cluster's job](../start/cluster.md) into a
 run. A loop needs only `import swarm`: `swarm.join` returns a `Swarm`, whose `wrap` method returns a `SwarmOptimizer`.
 A cluster's job imports a copy of the folder `peers/cluster` as `cluster`, so it does not need Tapestry itself."""
-_BESIDES_SWARM = {
+_CLUSTER_NAMES_BY_MODULE = {
     "peers.cluster.job": ("await_gateway", "Gateway", "GatewayError"),
     "peers.cluster.engine": ("Engine",),
 }
 """The names that the manual and the examples use, besides `swarm.__all__`."""
 _NEVER_CONSTRUCTED = ("Swarm", "SwarmOptimizer")
-_INTERNAL = ("_", "on_", "where", "wait_until", "has_own_node", "watch_loop", "release_loop", "finish")
+"""The classes whose constructors are left out, because users get their instances from `swarm.join` and `wrap`."""
+_INTERNAL_PREFIXES = ("_", "on_", "where", "wait_until", "has_own_node", "watch_loop", "release_loop", "finish")
 """Prefixes of methods that only Tapestry or transformers calls."""
 _OPTIMIZER_HOOKS = (
     "receipt",
@@ -29,76 +30,115 @@ _OPTIMIZER_HOOKS = (
 )
 """The members of `SwarmOptimizer` through which Tapestry's own trainers attach to it."""
 _SIGNATURE_WIDTH = 80
+"""A longer signature gets one line for each parameter."""
 
 
-def _annotation(node: ast.expr) -> str:
+def _format_annotation(node: ast.expr) -> str:
+    """Return the source text of a type annotation, without quotes around it."""
     return str(node.value) if isinstance(node, ast.Constant) else ast.unparse(node)
 
 
-def _parameter(argument: ast.arg, default: ast.expr | None) -> str:
-    return f"{argument.arg}: {_annotation(argument.annotation)}" + (f" = {ast.unparse(default)}" if default else "")
+def _format_parameter(parameter: ast.arg, default: ast.expr | None = None) -> str:
+    text = f"{parameter.arg}: {_format_annotation(parameter.annotation)}"
+    if default is not None:
+        text += f" = {ast.unparse(default)}"
+    return text
 
 
-def _signature(name: str, function: ast.FunctionDef) -> str:
-    given = function.args
-    returns = _annotation(function.returns)
-    if "property" in map(ast.unparse, function.decorator_list):
-        return f"{name}: {returns}"
-    positional = [argument for argument in (*given.posonlyargs, *given.args) if argument.arg != "self"]
-    parts = list(map(_parameter, positional, [None] * (len(positional) - len(given.defaults)) + given.defaults))
-    if given.vararg or given.kwonlyargs:
-        parts.append(f"*{_parameter(given.vararg, None)}" if given.vararg else "*")
-    parts += map(_parameter, given.kwonlyargs, given.kw_defaults)
-    if given.kwarg:
-        parts.append(f"**{_parameter(given.kwarg, None)}")
-    listed = ", ".join(parts)
-    if len(name + listed + returns) > _SIGNATURE_WIDTH:
-        listed = "\n" + "".join(f"    {part},\n" for part in parts)
-    return f"{name}({listed})" + ("" if returns == "None" else f" -> {returns}")
+def _format_parameters(arguments: ast.arguments) -> list[str]:
+    """Return each entry between the parentheses of a signature, except `self`."""
+    positional = [parameter for parameter in (*arguments.posonlyargs, *arguments.args) if parameter.arg != "self"]
+    # `ast` lists defaults only for the last positional parameters.
+    required_count = len(positional) - len(arguments.defaults)
+    defaults = [None] * required_count + arguments.defaults
+    entries = [_format_parameter(parameter, default) for parameter, default in zip(positional, defaults, strict=True)]
+
+    if arguments.vararg:
+        entries.append(f"*{_format_parameter(arguments.vararg)}")
+    elif arguments.kwonlyargs:
+        entries.append("*")
+    for parameter, default in zip(arguments.kwonlyargs, arguments.kw_defaults, strict=True):
+        entries.append(_format_parameter(parameter, default))
+    if arguments.kwarg:
+        entries.append(f"**{_format_parameter(arguments.kwarg)}")
+    return entries
 
 
-def _function(name: str, function: ast.FunctionDef) -> Blocks:
-    yield fenced(_signature(name, function), "python")
-    yield from prose(ast.get_docstring(function))
+def _format_signature(name: str, function: ast.FunctionDef) -> str:
+    return_type = _format_annotation(function.returns)
+    decorators = [ast.unparse(decorator) for decorator in function.decorator_list]
+    if "property" in decorators:
+        return f"{name}: {return_type}"
+
+    entries = _format_parameters(function.args)
+    parameters = ", ".join(entries)
+    if len(name + parameters + return_type) > _SIGNATURE_WIDTH:
+        parameters = "\n" + "".join(f"    {entry},\n" for entry in entries)
+    if return_type == "None":
+        return f"{name}({parameters})"
+    return f"{name}({parameters}) -> {return_type}"
 
 
-def _class(cls: ast.ClassDef) -> Blocks:
-    """Methods without a docstring are left out, such as those that override torch's."""
-    yield from prose(ast.get_docstring(cls))
-    hidden = _OPTIMIZER_HOOKS if cls.name == "SwarmOptimizer" else ()
-    for method in (node for node in cls.body if isinstance(node, ast.FunctionDef)):
+def _document_function(name: str, function: ast.FunctionDef) -> Blocks:
+    yield format_code_block(_format_signature(name, function), "python")
+    yield from format_docstring(ast.get_docstring(function))
+
+
+def _format_attributes(constructor: ast.FunctionDef, hidden_names: tuple[str, ...]) -> str:
+    """Return a table of the public attributes that have a docstring in a constructor."""
+    rows = []
+    for name, meaning in read_assignment_docstrings(constructor).items():
+        if not name.startswith("_") and name not in hidden_names:
+            rows.append((f"`{name}`", meaning))
+    return format_table(("attribute", "meaning"), rows)
+
+
+def _document_class(cls: ast.ClassDef) -> Blocks:
+    """Yield a class's documentation. Methods without a docstring are left out, such as those that override torch's."""
+    yield from format_docstring(ast.get_docstring(cls))
+
+    hidden_names = _OPTIMIZER_HOOKS if cls.name == "SwarmOptimizer" else ()
+    methods = [node for node in cls.body if isinstance(node, ast.FunctionDef)]
+    for method in methods:
+        is_internal = method.name.startswith(_INTERNAL_PREFIXES) or method.name in hidden_names
         if method.name == "__init__":
             if cls.name not in _NEVER_CONSTRUCTED:
-                yield from _function(cls.name, method)
-            attributes = of_assignments(method)
-            listed = [name for name in attributes if not name.startswith("_") and name not in hidden]
-            rows = ((f"`{name}`", attributes[name]) for name in listed)
-            yield grid(("attribute", "meaning"), rows)
-        elif not method.name.startswith(_INTERNAL) and method.name not in hidden and ast.get_docstring(method):
+                yield from _document_function(cls.name, method)
+            yield _format_attributes(method, hidden_names)
+        elif not is_internal and ast.get_docstring(method):
             yield f"### `{cls.name}.{method.name}`"
-            yield from _function(method.name, method)
+            yield from _document_function(method.name, method)
 
 
-def _entry(module: str, name: str, imported_from: str) -> Blocks:
-    yield from (f"## `{name}`", f"In `{imported_from}`.")
-    node = definition(module, name)
-    yield from _class(node) if isinstance(node, ast.ClassDef) else _function(name, node)
+def _document_name(name: str, *, defined_in: str, imported_from: str) -> Blocks:
+    """Yield the section of a class or function."""
+    yield f"## `{name}`"
+    yield f"In `{imported_from}`."
+    definition = find_definition(defined_in, name)
+    if isinstance(definition, ast.ClassDef):
+        yield from _document_class(definition)
+    else:
+        yield from _document_function(name, definition)
 
 
-def page() -> Blocks:
-    yield from ("# Python API", _INTRODUCTION)
-    exported = [getattr(swarm, name) for name in swarm.__all__ if name not in swarm._LAZY_MODULES]
-    errors = [each for each in exported if isinstance(each, type) and issubclass(each, Exception)]
-    for each in (each for each in exported if each not in errors):
-        yield from _entry(each.__module__, each.__name__, "swarm")
+def generate_page() -> Blocks:
+    yield "# Python API"
+    yield _INTRODUCTION
+
+    exports = [getattr(swarm, name) for name in swarm.__all__ if name not in swarm._LAZY_MODULES]
+    errors = [export for export in exports if isinstance(export, type) and issubclass(export, Exception)]
+    for export in exports:
+        if export not in errors:
+            yield from _document_name(export.__name__, defined_in=export.__module__, imported_from="swarm")
     for name, module in swarm._LAZY_MODULES.items():
-        yield from _entry(module, name, "swarm")
-    for module, names in _BESIDES_SWARM.items():
+        yield from _document_name(name, defined_in=module, imported_from="swarm")
+    for module, names in _CLUSTER_NAMES_BY_MODULE.items():
         for name in names:
-            yield from _entry(module, name, module.replace("peers.cluster", "cluster"))
+            yield from _document_name(name, defined_in=module, imported_from=module.removeprefix("peers."))
+
     yield "## Exceptions"
-    yield paragraph(
+    yield format_paragraph(
         "`swarm` exports these exceptions. The `code` of a `PolicyError` is a [reason code](events.md#reason-codes)."
     )
-    rows = ((f"`{error.__name__}`", f"`{error.__base__.__name__}`", escaped(error.__doc__)) for error in errors)
-    yield grid(("exception", "base class", "meaning"), rows)
+    rows = [(f"`{error.__name__}`", f"`{error.__base__.__name__}`", escape(error.__doc__)) for error in errors]
+    yield format_table(("exception", "base class", "meaning"), rows)

@@ -1,7 +1,8 @@
-"""A stand-in for NVML's C library, below the real bindings. `nvml.py` installs this file under the name `pynvml`.
+"""A stand-in for the C library of NVML, NVIDIA's management library, which runs beneath the real Python bindings.
 
-Importing it gives the real `pynvml`, whose `CDLL` then searches LD_LIBRARY_PATH for a JSON file with the library's
-name. The file describes the machine, and is read again at each `nvmlInit`.
+`nvml.py` installs this file under the name `pynvml`. Importing it loads the real `pynvml` and replaces its `CDLL` with
+`Library`. Instead of a shared object, that class opens a JSON file of the same name in LD_LIBRARY_PATH. The file
+describes the machine, and is read again at each `nvmlInit`.
 """
 
 import json
@@ -13,18 +14,25 @@ from importlib.util import module_from_spec
 from pathlib import Path
 from typing import Any
 
+# NVML's return codes.
 _SUCCESS = 0
 _NOT_SUPPORTED = 3
 _NO_PERMISSION = 4
 _NOT_FOUND = 6
 _INSUFFICIENT_SIZE = 7
+
+# The ids of the imaginary processes that use the GPU.
 _DESKTOP_PID = 900
 _TRAINER_PID = 1000
 _GAME_PID = 2000
 
 
 class Library:
-    """Each method has a C function's name, arguments and return code. A handle is a card's index plus one."""
+    """The simulated library, whose methods have the names, arguments and return codes of NVML's C functions.
+
+    Results are written to ctypes arguments, where `._obj` is the object behind a `byref` pointer. A GPU's handle is
+    its index plus one, so that no handle is a null pointer.
+    """
 
     def __init__(self, name: str) -> None:
         folders = os.environ.get("LD_LIBRARY_PATH", "").split(os.pathsep)
@@ -53,7 +61,7 @@ class Library:
         if self._machine["fault"] == "hang":
             threading.Event().wait()
         if self._machine["fault"] == "crash":
-            os._exit(139)
+            os._exit(139)  # the status that a shell reports for a segmentation fault
         return self._machine["fault"]
 
     def nvmlShutdown(self) -> int:
@@ -118,7 +126,7 @@ class Library:
         if not card["tells_utilisation"]:
             return _NOT_SUPPORTED
         percents = [(_TRAINER_PID, card["trainer_percent"]), (_GAME_PID, card["game_percent"])]
-        sampled = 2 * [(pid, percent) for pid, percent in percents if percent]  # a second has several samples
+        sampled = 2 * [(pid, percent) for pid, percent in percents if percent]  # NVML samples a process repeatedly
         count._obj.value = len(sampled)
         if not sampled:
             return _NOT_FOUND
@@ -130,6 +138,7 @@ class Library:
 
 
 def _load_real_bindings() -> None:
+    """Replace this module with the real `pynvml`, and make that load `Library` instead of the C library."""
     other_folders = [folder for folder in sys.path if Path(folder) != Path(__file__).parent]
     spec = PathFinder.find_spec("pynvml", other_folders)
     assert spec is not None and spec.loader is not None, "nvidia-ml-py is not installed"

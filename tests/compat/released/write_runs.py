@@ -53,7 +53,7 @@ def main() -> None:
 
 
 def write_found() -> StoredRun:
-    """Write an open run with a corpus and two volunteers, passport_options founder changes the learning rate once."""
+    """Write an open run with a corpus and two volunteers, whose founder changes the learning rate once."""
     run("corpus", "pack", write_labelled_text(Path("text"), "all"), "--out", "corpus", "--vocabulary", 300)
     Path("model.json").write_text(json.dumps(MODEL))
     run(*FOUND, "--name", "found", "--config", "model.json", "--corpus", "corpus")

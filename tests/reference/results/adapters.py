@@ -1,14 +1,17 @@
-"""Tables on LoRA adapters."""
+"""Result tables on LoRA adapters. Each docstring is printed with its table, as `table.py` explains."""
 
 from statistics import mean
+from typing import Any
 
 from peers.machine.needs import needs_of
 from peers.machine.trainer_memory import DRIVER_BYTES, TrainerSetup
 from peers.terminal.figures import format_size
 from tests.lab.adapter_memory import cases as adapter_cases
-from tests.reference.results.table import Rows, Source, read, table, verdict
+from tests.reference.results.table import Rows, Source, format_gb, format_percent, format_verdict, read, table
 
-_FORMS = {"bf16": "bf16", "nf4": "NF4"}
+_WEIGHT_FORMAT_LABELS = {"bf16": "bf16", "nf4": "NF4"}
+_NEGLIGIBLE_ERROR = 1e-4
+_BF16_BYTES = 2
 
 
 @table("A consortium's run", "Measured")
@@ -22,27 +25,37 @@ def consortium() -> Rows:
     caution, because the outer rate of 1.4 was chosen on these same answers.
     """
     name = "adapters/consortium.json"
-    made = read(name)
-    peers = made["run"]["peers"]
-    training = made["recipe"]["training"]
-    tokens = sum(peer["tokens"] for peer in peers.values())
-    steps = made["run"]["rounds"] * training["inner_steps"]
-    ours = {"tokens": tokens, "steps": steps, "batch": f"{len(peers)} x {training['batch_size']}"}
+    document = read(name)
+    peers = document["run"]["peers"]
+    training = document["recipe"]["training"]
+    # The file states these sizes only for the baselines. Those of the shared adapter follow from its run.
+    sizes_of_shared_run = {
+        "tokens": sum(peer["tokens"] for peer in peers.values()),
+        "steps": document["run"]["rounds"] * training["inner_steps"],
+        "batch": f"{len(peers)} x {training['batch_size']}",
+    }
+    models = document["models"]
+    worst_first = sorted(models, key=lambda label: models[label]["loss"]["all"], reverse=True)
+
     yield "training", "tokens", "steps", "sequences a step", *peers, "all answers"
-    for kind, one in sorted(made["models"].items(), key=lambda item: -item[1]["loss"]["all"]):
-        one = one | ours if kind == "shared" else one
-        sizes = (f"{one.get('tokens', 0):,}", one.get("steps", 0), one.get("batch", ""))
-        yield kind, *sizes, *(f"{one['loss'][member]:.3f}" for member in (*peers, "all"))
+    for label in worst_first:
+        model = models[label]
+        sizes = sizes_of_shared_run if label == "shared" else model
+        losses = [f"{model['loss'][member]:.3f}" for member in (*peers, "all")]
+        yield label, f"{sizes.get('tokens', 0):,}", sizes.get("steps", 0), sizes.get("batch", ""), *losses
+
     yield (
-        f"Pooled text lowers the loss by {made['pooled_fall']:.1%}, and the shared adapter reaches "
-        f"{made['share_of_pooled_fall']:.1%} of that fall."
+        f"Pooled text lowers the loss by {document['pooled_fall']:.1%}, and the shared adapter reaches "
+        f"{document['share_of_pooled_fall']:.1%} of that fall."
     )
-    yield from (f"{bar[0].upper()}{bar[1:]}: {verdict(is_met)}." for bar, is_met in made["bars"].items())
+    for target, is_met in document["bars"].items():
+        capitalised_target = target[0].upper() + target[1:]
+        yield f"{capitalised_target}: {format_verdict(is_met)}."
     yield Source(name)
 
 
 @table("Factors or products", "Simulated")
-def factors() -> Rows:
+def factors_or_products() -> Rows:
     """A LoRA adapter is the product of two factors, and Tapestry averages the factors, which is not the same as
     averaging their products. To find out whether that matters, three members with different languages adapt pythia-14m
     and average every ten steps (or 50, where stated), without quantisation or delay. The error is relative to the
@@ -50,46 +63,66 @@ def factors() -> Rows:
     the last two rows lower it, but no lower rate was tried for the members.
     """
     name = "adapters/factors.json"
-    made = read(name)
-    before = made["before"]
-    rows = made["results"]
-    best = min(mean(row["losses"]) for row in rows if row["is_pooled"])
+    document = read(name)
+    initial_loss = document["before"]
+    rows = document["results"]
+    best_pooled_loss = min(mean(row["losses"]) for row in rows if row["is_pooled"])
+
     yield "training", "held-out loss, by seed", "share of the best pooled fall", "error of the mean of factors"
     for row in rows:
         losses = ", ".join(f"{loss:.3f}" for loss in row["losses"])
+        share_of_fall = (initial_loss - mean(row["losses"])) / (initial_loss - best_pooled_loss)
         error = mean(row["errors"])
-        share = (before - mean(row["losses"])) / (before - best)
-        yield row["name"], losses, f"{share:.0%}", f"{error:.1%}" if error > 1e-4 else "none"
-    sizes = (
-        f"rank {made['rank']}, rate {made['rate']:g}, {made['steps']} steps of {made['batch']} conversations a member"
+        error_text = f"{error:.1%}" if error > _NEGLIGIBLE_ERROR else "none"
+        yield row["name"], losses, f"{share_of_fall:.0%}", error_text
+
+    yield (
+        f"The loss starts at {initial_loss:.3f} nats per answer token. The runs use rank {document['rank']}, "
+        f"rate {document['rate']:g}, {document['steps']} steps of {document['batch']} conversations a member."
     )
-    yield f"The loss starts at {before:.3f} nats per answer token. The runs use {sizes}."
     yield Source(name)
 
 
+def _format_privacy_cells(row: Any) -> tuple[object, str, str]:
+    """Return the noise, the highest epsilon of any member, and that epsilon according to `dp-accounting`."""
+    if "spent" not in row:
+        return "", "", ""
+    highest = max(row["spent"], key=lambda spent: spent["epsilon"])
+    recomputed = f"{highest['dp_accounting_rdp']:.2f}, {highest['dp_accounting_pld']:.2f}"
+    return row["noise_multiplier"], f"{highest['epsilon']:.2f}", recomputed
+
+
 @table("The cost of privacy", "Simulated")
-def privacy() -> Rows:
+def privacy_cost() -> Rows:
     """Three members tune an adapter of rank 8 on pythia-14m in one process, with the trainer's DP-SGD steps and the
     quantisation of secure sums. Each row is one short run with small batches, at the inner and outer rates that `found`
     chooses. Only the last row differs, to show privacy at the outer rate of a run without it. Larger batches and
     models have not been measured. The `dp-accounting` library recomputes epsilon as a check.
     """
-    document = read(name := "adapters/privacy.json")
-    before, plain, *_ = rows = document["rows"]
-    of_privacy = "noise", "epsilon spent", "by dp-accounting: RDP, PLD"
-    yield "", "outer rate", *of_privacy, "held-out loss", "share of the plain fall"
+    name = "adapters/privacy.json"
+    document = read(name)
+    rows = document["rows"]
+    untrained, without_privacy = rows[:2]
+    fall_without_privacy = untrained["loss"] - without_privacy["loss"]
+
+    privacy_titles = "noise", "epsilon spent", "by dp-accounting: RDP, PLD"
+    yield "", "outer rate", *privacy_titles, "held-out loss", "share of the plain fall"
+    errors = []
     for row in rows:
-        terms = "", "", ""
-        if "spent" in row:
-            most = max(row["spent"], key=lambda each: each["epsilon"])
-            theirs = f"{most['dp_accounting_rdp']:.2f}, {most['dp_accounting_pld']:.2f}"
-            terms = row["noise_multiplier"], f"{most['epsilon']:.2f}", theirs
-        share = (before["loss"] - row["loss"]) / (before["loss"] - plain["loss"])
-        yield row["name"], row.get("outer_lr", ""), *terms, f"{row['loss']:.3f}", f"{100 * share:.0f} %"
-    records = ", ".join(f"{count:,}" for count in document["records"].values())
-    errors = [error for row in rows for error in row.get("errors_of_secure_means", ())]
+        share_of_fall = (untrained["loss"] - row["loss"]) / fall_without_privacy
+        yield (
+            row["name"],
+            row.get("outer_lr", ""),
+            *_format_privacy_cells(row),
+            f"{row['loss']:.3f}",
+            format_percent(share_of_fall, decimals=0),
+        )
+        errors.extend(row.get("errors_of_secure_means", ()))
+
+    example_counts = ", ".join(f"{count:,}" for count in document["records"].values())
     yield (
-        f"The unit is a {document['unit']}, and the members have {records} of them. Delta is {document['delta']:g}. "
+        f"The unit is a {document['unit']}, and the members have {example_counts} of them. "
+        f"Delta is {document['delta']:g}. "
         f"Each member makes {document['steps']} steps in {document['rounds']} rounds, with a batch of "
         f"{document['batch_size']} and a rate of {document['inner_lr']:g}."
     )
@@ -107,13 +140,16 @@ def adapter_cards() -> Rows:
     yield "card", *(row.like for row in adapter_cases.HELD)
     for size_gb in (8, 12, 16, 24, 48):
         card = TrainerSetup(on_accelerator=True, device_bytes=size_gb * 10**9)
-        found = (needs_of(adapter_cases.Case(row, "bf16").charter, card) for row in adapter_cases.HELD)
-        forms = (_FORMS[str(each.frozen)] if each.accelerator_bytes <= card.device_bytes else "no" for each in found)
-        yield f"{size_gb} GB", *forms
+        cells = []
+        for model in adapter_cases.HELD:
+            needs = needs_of(adapter_cases.Case(model, "bf16").charter, card)
+            fits = needs.accelerator_bytes <= card.device_bytes
+            cells.append(_WEIGHT_FORMAT_LABELS[str(needs.frozen)] if fits else "no")
+        yield f"{size_gb} GB", *cells
 
 
 @table("Memory of adapters", "Predicted")
-def adapter_tracked() -> Rows:
+def tracked_memory() -> Rows:
     """PyTorch's memory tracker counts a training step on fake tensors, for a model with the shape of Llama-3.1-8B, rank
     16 and 2,048 tokens. GPU memory includes 1 GB for the driver. Host memory includes the node and another 2 GB for the
     driver.
@@ -127,39 +163,49 @@ def adapter_tracked() -> Rows:
         "host memory, predicted",
         "target: 12 and 16 GB",
     )
-    for case, found in zip(adapter_cases.TRACKED, read(name)["tracked"], strict=True):
+    for case, result in zip(adapter_cases.TRACKED, read(name)["tracked"], strict=True):
         needs = case.needs()
-        gpu_bytes = found["tracked_bytes"] + DRIVER_BYTES
+        gpu_bytes = result["tracked_bytes"] + DRIVER_BYTES
         is_met = gpu_bytes <= adapter_cases.GPU_BAR_BYTES and needs.memory_bytes <= adapter_cases.MEMORY_BAR_BYTES
-        sizes = (f"{n / 1e9:.1f} GB" for n in (gpu_bytes, needs.accelerator_bytes, needs.memory_bytes))
-        yield _FORMS[case.form], case.precision, *sizes, verdict(is_met) if case.form == "nf4" else "for larger cards"
+        yield (
+            _WEIGHT_FORMAT_LABELS[case.form],
+            case.precision,
+            format_gb(gpu_bytes),
+            format_gb(needs.accelerator_bytes),
+            format_gb(needs.memory_bytes),
+            format_verdict(is_met) if case.form == "nf4" else "for larger cards",
+        )
     yield Source(name)
 
 
 @table("Memory of adapters on a CPU", "Measured and predicted")
-def adapter_peaks() -> Rows:
+def memory_on_a_cpu() -> Rows:
     """Real processes load random weights and make one step with activation checkpointing, without a node. Peaks count
     anonymous and shared memory, while the last column shows libraries and mapped weights. The prediction's allowance
     for memory that the C library retains was fitted to these same cases.
     """
     name = "adapters/memory.json"
     document = read(name)
-    rows = {row.like: row for row in adapter_cases.MEASURED}
+    models = {model.like: model for model in adapter_cases.MEASURED}
+
     yield "like", "process", "until loaded", "peak", "predicted", "file-backed besides"
     for founder in document["founder"]:
-        like = founder["like"]
-        peak = founder["peak"]
-        yield like, "`found --lora`", "", f"{peak['own_bytes'] / 1e9:.2f} GB", "", f"{peak['file_bytes'] / 1e9:.2f} GB"
-        for found in (each for each in document["trainer"] if each["like"] == like):
-            needs = adapter_cases.Case(rows[like], found["form"], found["precision"]).needs(on_accelerator=False)
-            sizes = (
-                found["loading"]["own_bytes"],
-                found["step"]["own_bytes"],
-                needs.trainer_bytes,
-                found["step"]["file_bytes"],
+        model_name = founder["like"]
+        peak = format_gb(founder["peak"]["own_bytes"], decimals=2)
+        file_backed = format_gb(founder["peak"]["file_bytes"], decimals=2)
+        yield model_name, "`found --lora`", "", peak, "", file_backed
+
+        trainers = [trainer for trainer in document["trainer"] if trainer["like"] == model_name]
+        for trainer in trainers:
+            case = adapter_cases.Case(models[model_name], trainer["form"], trainer["precision"])
+            yield (
+                model_name,
+                f"trainer, {_WEIGHT_FORMAT_LABELS[trainer['form']]}, computing in {trainer['precision']}",
+                format_gb(trainer["loading"]["own_bytes"], decimals=2),
+                format_gb(trainer["step"]["own_bytes"], decimals=2),
+                format_gb(case.needs(on_accelerator=False).trainer_bytes, decimals=2),
+                format_gb(trainer["step"]["file_bytes"], decimals=2),
             )
-            process = f"trainer, {_FORMS[found['form']]}, computing in {found['precision']}"
-            yield like, process, *(f"{n / 1e9:.2f} GB" for n in sizes)
     yield Source(name)
 
 
@@ -169,11 +215,12 @@ def merge_memory() -> Rows:
     are all zero. A merge holds only one output shard and one tensor at a time, so its peak memory barely grows with the
     number of layers.
     """
+    name = "adapters/merging.json"
     yield "layers", "parameters", "weights in bf16", "peak memory"
-    for each in read("adapters/merging.json")["peaks"]:
-        sizes = (format_size(2 * each["parameters"]), format_size(each["peak_bytes"]))
-        yield each["layers"], f"{each['parameters'] / 1e9:.1f} B", *sizes
-    yield Source("adapters/merging.json")
+    for merge in read(name)["peaks"]:
+        weights_size = format_size(_BF16_BYTES * merge["parameters"])
+        yield merge["layers"], f"{merge['parameters'] / 1e9:.1f} B", weights_size, format_size(merge["peak_bytes"])
+    yield Source(name)
 
 
 @table("Rounding in a merge", "Measured")
@@ -181,11 +228,14 @@ def merge_rounding() -> Rows:
     """An adapter of SmolLM2-135M-Instruct is scored before and after it is merged into bf16 weights, with one seed.
     Rounding costs a briefly trained adapter the most, because its changes to the weights are still small.
     """
-    found = read("adapters/merging.json")["rounding"]
+    name = "adapters/merging.json"
+    rounding = read(name)["rounding"]
+    frozen_loss = rounding["frozen"]
+
     yield "steps", "frozen model", "with the adapter", "merged to bf16", "share of the fall that is lost"
-    for each in found["points"]:
-        losses = (found["frozen"], each["adapter"], each["merged"])
-        lost = (each["merged"] - each["adapter"]) / (found["frozen"] - each["adapter"])
-        yield each["steps"], *(f"{loss:.4f}" for loss in losses), f"{100 * lost:z.1f} %"
-    yield f"Losses are in nats per token, over {found['targets']} held-out answer tokens."
-    yield Source("adapters/merging.json")
+    for point in rounding["points"]:
+        losses = [f"{loss:.4f}" for loss in (frozen_loss, point["adapter"], point["merged"])]
+        lost_share = (point["merged"] - point["adapter"]) / (frozen_loss - point["adapter"])
+        yield point["steps"], *losses, f"{100 * lost_share:z.1f} %"
+    yield f"Losses are in nats per token, over {rounding['targets']} held-out answer tokens."
+    yield Source(name)

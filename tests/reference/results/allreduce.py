@@ -1,4 +1,4 @@
-"""Tables on the speed of the all-reduce, on loopback and on shaped links."""
+"""Result tables on the speed of the all-reduce. Each docstring is printed with its table, as `table.py` explains."""
 
 from pathlib import Path
 from typing import Any
@@ -6,36 +6,52 @@ from typing import Any
 import msgspec
 
 from benchmarks.allreduce.run import Result, Speedup, speedup
-from tests.reference.results.table import Rows, Source, matching, read, table, verdict
+from tests.reference.results.table import Rows, Source, format_percent, format_verdict, list_results, read, table
 
-_HEADLINE = "allreduce/4x128.json"
-_ROUND_BAR = 5
-_LOOP_BAR_NS = 3
-_COMPUTE_BARS = {"1b-100mbit": 0.97, "7b-1gbit": 0.95}
-_STEPS_BAR = 1.5
-
-
-def _source(name: str) -> Source:
-    ours, *others = read(name)["results"]
-    options = "".join(f" --baseline {one['engine']}".replace("baseline tapestry-", "variant ") for one in others)
-    sizes = f"--peers {ours['peers']} --mb {ours['mb']} --rounds {ours['rounds']}"
-    if repetitions := len(ours.get("repetitions_whole_s", ())):
-        sizes += f" --repetitions {repetitions}"
-    return Source(name, f"tapestry bench allreduce {sizes}{options}")
+_MAIN_RESULT = "allreduce/4x128.json"
+_TARGET_SPEEDUP = 5
+_TARGET_LOOP_NS = 3
+"""The most CPU time that a node's event loop should take per parameter and round."""
+_TARGET_COMPUTE_SHARES = {"1b-100mbit": 0.97, "7b-1gbit": 0.95}
+_MAX_STEPS_OVER_PLAN = 1.5
 
 
-def over_hivemind() -> Speedup:
-    ours, hivemind, *_ = msgspec.convert(read(_HEADLINE)["results"], list[Result])
-    return speedup(ours, hivemind)
+def _cite_allreduce(name: str) -> Source:
+    """Return a result file of `bench allreduce` as a source, with the command that reproduces it."""
+    tapestry, *other_engines = read(name)["results"]
+    command = f"tapestry bench allreduce --peers {tapestry['peers']} --mb {tapestry['mb']}"
+    command += f" --rounds {tapestry['rounds']}"
+    repetitions = len(tapestry.get("repetitions_whole_s", ()))
+    if repetitions:
+        command += f" --repetitions {repetitions}"
+    for result in other_engines:
+        engine = result["engine"]
+        if engine.startswith("tapestry-"):
+            command += f" --variant {engine.removeprefix('tapestry-')}"
+        else:
+            command += f" --baseline {engine}"
+    return Source(name, command)
 
 
-def _spread(one: Any, field: str) -> str:
-    least, most = one["spread"]["data_s" if field == "seconds" else field]
-    return f"{one[field]:.2f} ({least:.2f} to {most:.2f})"
+def compute_speedup_over_hivemind() -> Speedup:
+    tapestry, hivemind = msgspec.convert(read(_MAIN_RESULT)["results"], list[Result])[:2]
+    return speedup(tapestry, hivemind)
 
 
-def _whole_s(one: Any) -> str:
-    return f"{one['round_s'] + one['commit_s']:.2f}"
+def _format_with_spread(result: Any, field: str) -> str:
+    """Return a figure, followed by its lowest and highest measurement in brackets."""
+    # The results of `bench wan` store the spread of their `seconds` under another key.
+    spread_key = "data_s" if field == "seconds" else field
+    lowest, highest = result["spread"][spread_key]
+    return f"{result[field]:.2f} ({lowest:.2f} to {highest:.2f})"
+
+
+def _format_whole_round_s(result: Any) -> str:
+    return f"{result['round_s'] + result['commit_s']:.2f}"
+
+
+def _compute_sent_mb(result: Any) -> int:
+    return round(result["wire_bytes_per_peer"] / 1e6)
 
 
 @table("All-reduce", "Measured")
@@ -46,28 +62,40 @@ def whole_round() -> Rows:
     round, and each repetition starts new processes and gives one ratio. The ratio also depends on the processor. Nodes
     run under `SCHED_BATCH`, which helps when processes share a core, while hivemind uses the default scheduler.
     """
-    ours, hivemind, gloo, *_ = read(_HEADLINE)["results"]
-    assert (ours["engine"], hivemind["engine"], gloo["engine"]) == ("tapestry", "hivemind", "gloo")
+    tapestry, hivemind, gloo = read(_MAIN_RESULT)["results"][:3]
+    assert (tapestry["engine"], hivemind["engine"], gloo["engine"]) == ("tapestry", "hivemind", "gloo")
+
     yield "engine", "seconds", "CPU seconds a peer", "MB sent by a peer"
-    cpu_s = ours["cpu_s_per_peer"] + ours["commit_cpu_s_per_peer"]
-    sent_mb = round(ours["wire_bytes_per_peer"] / 1e6)
-    yield "Tapestry, int8: whole round, with vote and outer step", _whole_s(ours), f"{cpu_s:.2f}", sent_mb
-    for name, one in (("Tapestry, int8", ours), ("hivemind, int8", hivemind), ("gloo, float32, unencrypted", gloo)):
-        sent_mb = round(one["wire_bytes_per_peer"] / 1e6)
-        yield f"{name}: all-reduce alone", f"{one['round_s']:.2f}", f"{one['cpu_s_per_peer']:.2f}", sent_mb
-    ratio = over_hivemind()
-    yield f"{ratio} The target of {_ROUND_BAR} is {verdict(ratio.median >= _ROUND_BAR)}."
-    node_ns = ours["node_ns_per_parameter"]
-    loop_ns = ours["loop_ns_per_parameter"]
+    whole_cpu_s = tapestry["cpu_s_per_peer"] + tapestry["commit_cpu_s_per_peer"]
+    yield (
+        "Tapestry, int8: whole round, with vote and outer step",
+        _format_whole_round_s(tapestry),
+        f"{whole_cpu_s:.2f}",
+        _compute_sent_mb(tapestry),
+    )
+    results = {"Tapestry, int8": tapestry, "hivemind, int8": hivemind, "gloo, float32, unencrypted": gloo}
+    for label, result in results.items():
+        yield (
+            f"{label}: all-reduce alone",
+            f"{result['round_s']:.2f}",
+            f"{result['cpu_s_per_peer']:.2f}",
+            _compute_sent_mb(result),
+        )
+
+    ratio = compute_speedup_over_hivemind()
+    yield f"{ratio} The target of {_TARGET_SPEEDUP} is {format_verdict(ratio.median >= _TARGET_SPEEDUP)}."
+    node_ns = tapestry["node_ns_per_parameter"]
+    loop_ns = tapestry["loop_ns_per_parameter"]
+    loop_verdict = format_verdict(loop_ns <= _TARGET_LOOP_NS)
     yield (
         f"In a separate run with guards, ledger and disk, a node takes {node_ns:.1f} ns of CPU time per parameter, "
-        f"of which its event loop takes {loop_ns:.1f} (target {_LOOP_BAR_NS}: {verdict(loop_ns <= _LOOP_BAR_NS)})."
+        f"of which its event loop takes {loop_ns:.1f} (target {_TARGET_LOOP_NS}: {loop_verdict})."
     )
-    yield _source(_HEADLINE)
+    yield _cite_allreduce(_MAIN_RESULT)
 
 
 @table("The effect of chunk size", "Measured")
-def floor() -> Rows:
+def chunk_sizes() -> Rows:
     """Signatures and protocol work are paid per chunk, so the lead over hivemind is smaller with the small chunks of a
     small model. Here the engines take turns on the same vectors. Chunks have 262,144 values, except in the last two
     rows, which have 1,048,576 (as in the table above) and 2,097,152. `native loops` is Tapestry's arithmetic without
@@ -80,24 +108,36 @@ def floor() -> Rows:
     yield Source("floor.json")
 
 
+def _format_allreduce_row(file_label: str, result: Any) -> tuple[str, ...]:
+    # Only Tapestry's engines commit a round, and only some results record their peak memory.
+    commits = bool(result["commit_s"])
+    peak_bytes = result.get("peak_bytes_per_parameter")
+    return (
+        file_label,
+        f"{result['engine']}, {result['codec']}",
+        _format_with_spread(result, "round_s"),
+        _format_with_spread(result, "commit_s") if commits else "",
+        _format_whole_round_s(result) if commits else "",
+        format_percent(result["rms_error"], decimals=2),
+        f"{result['commit_cpu_s_per_peer']:.2f}" if commits else "",
+        "" if peak_bytes is None else f"{peak_bytes:.1f}",
+    )
+
+
 @table("All-reduce at other sizes", "Measured")
-def allreduce() -> Rows:
+def other_sizes() -> Rows:
     """Compare rows only within one result file, because the files come from different commits and processors. The error
     is the relative root mean square against the exact mean. `tapestry-disk` adds outer momentum and writes votes,
     results and checkpoints to disk, and `tapestry-files` also keeps its vectors in files, which fit the page cache at
     this size. These runs have one fragment, so a node holds its state twice. Where a command below has no
     `--repetitions`, the engines were timed once, one after another.
     """
-    times = "all-reduce, s", "vote and outer step, s", "whole round, s"
-    yield "file (peers x MB)", "engine", *times, "error", "outer step, CPU s", "peak bytes a parameter"
-    names = matching("allreduce/*.json")
-    for stem, one in ((Path(name).stem, one) for name in names for one in read(name)["results"]):
-        whole = (_spread(one, "commit_s"), _whole_s(one)) if one["commit_s"] else ("", "")
-        peak = f"{one['peak_bytes_per_parameter']:.1f}" if "peak_bytes_per_parameter" in one else ""
-        setup = stem, f"{one['engine']}, {one['codec']}"
-        step = f"{one['commit_cpu_s_per_peer']:.2f}" if one["commit_s"] else ""
-        yield *setup, _spread(one, "round_s"), *whole, f"{100 * one['rms_error']:.2f} %", step, peak
-    yield from map(_source, names)
+    time_titles = "all-reduce, s", "vote and outer step, s", "whole round, s"
+    yield "file (peers x MB)", "engine", *time_titles, "error", "outer step, CPU s", "peak bytes a parameter"
+    for name in list_results("allreduce/*.json"):
+        for result in read(name)["results"]:
+            yield _format_allreduce_row(Path(name).stem, result)
+        yield _cite_allreduce(name)
 
 
 @table("Codecs", "Measured")
@@ -107,46 +147,67 @@ def codecs() -> Rows:
     training](training.md#quantised-updates).
     """
     yield "codec", "bytes an element", "encode", "decode", "error"
-    for one in read("quantise.json")["results"]:
-        speeds = _spread(one, "quantise_gb_s"), _spread(one, "dequantise_gb_s")
-        yield one["codec"], f"{one['bytes_per_element']:.2f}", *speeds, f"{100 * one['rms_error']:.2f} %"
+    for result in read("quantise.json")["results"]:
+        yield (
+            result["codec"],
+            f"{result['bytes_per_element']:.2f}",
+            _format_with_spread(result, "quantise_gb_s"),
+            _format_with_spread(result, "dequantise_gb_s"),
+            format_percent(result["rms_error"], decimals=2),
+        )
     yield Source("quantise.json", "tapestry bench quantise")
 
 
-def _rest(scenario: Any) -> str:
+def _format_rest_option(scenario: Any) -> str:
+    """Return the option that turns off the pause before each round, if the scenario ran without that pause."""
     return "" if scenario["rest_s"] else " --rest 0"
 
 
+def _format_wan_row(scenario: Any) -> tuple[object, ...]:
+    share_of_ideal = format_percent(scenario["efficiency"], decimals=0)
+    if scenario["saturated"]:
+        share_of_ideal += ", CPUs saturated"
+    whole_round_s = scenario["form_s"] + scenario["seconds"] + scenario["commit_s"]
+    return (
+        f"`{scenario['name']}{_format_rest_option(scenario)}`",
+        scenario["about"],
+        scenario["mb"],
+        f"{scenario['form_s']:.2f}",
+        _format_with_spread(scenario, "seconds"),
+        share_of_ideal,
+        f"{whole_round_s:.2f}",
+    )
+
+
 @table("Slow and distant links", "Measured")
-def wan() -> Rows:
+def slow_links() -> Rows:
     """Real peers average in int8 over shaped links between network namespaces, using TCP BBR. The ideal is the transfer
     time that the links would allow if headers cost nothing, and the target for `even-100` is 90 % of it. By default the
     links are idle for 12 seconds before each round, as they are while peers train. `regions-flat` is compared with the
     ideal of `regions`.
     """
     yield "scenario", "links", "MB", "forming, s", "data, s", "of the ideal", "whole round, s"
-    names = matching("wan/*.json")
-    for one in (one for name in names for one in read(name)["scenarios"]):
-        setup = f"`{one['name']}{_rest(one)}`", one["about"], one["mb"]
-        share = f"{100 * one['efficiency']:.0f} %{', CPUs saturated' * one['saturated']}"
-        whole_s = one["form_s"] + one["seconds"] + one["commit_s"]
-        yield *setup, f"{one['form_s']:.2f}", _spread(one, "seconds"), share, f"{whole_s:.2f}"
-    for name in names:
+    for name in list_results("wan/*.json"):
         scenarios = read(name)["scenarios"]
-        options = " ".join(f"--scenario {one['name']}" for one in scenarios)
-        yield Source(name, f"tapestry bench wan {options} --rounds {scenarios[0]['rounds']}{_rest(scenarios[0])}")
+        for scenario in scenarios:
+            yield _format_wan_row(scenario)
+
+        scenario_options = " ".join(f"--scenario {scenario['name']}" for scenario in scenarios)
+        shared_options = f"--rounds {scenarios[0]['rounds']}{_format_rest_option(scenarios[0])}"
+        yield Source(name, f"tapestry bench wan {scenario_options} {shared_options}")
 
 
 @table("Lossy links", "Measured")
-def lossy() -> Rows:
+def lossy_links() -> Rows:
     """Two real processes send for 20 seconds over a new lane, which is Tapestry's connection for bulk data. The link
     has 20 Mbit/s, a round trip of 150 ms and 1 % packet loss each way, and the target is 10 Mbit/s. Where the kernel
     refuses BBR, the lane uses CUBIC. The link test of `join` is shorter, so it can report less than the link carries.
     """
-    ways = {"up": "from the PC", "down": "to the PC", "trial": "the link test of `join`"}
+    labels = {"up": "from the PC", "down": "to the PC", "trial": "the link test of `join`"}
     yield "lane", "BBR", "Mbit/s, by seed"
     for row in read("home/lossy.json")["rows"]:
-        yield ways[row["way"]], row["bbr"], ", ".join(f"{rate:.1f}" for rate in row["mbit_s"])
+        rates = ", ".join(f"{rate:.1f}" for rate in row["mbit_s"])
+        yield labels[row["way"]], row["bbr"], rates
     yield Source("home/lossy.json")
 
 
@@ -159,11 +220,18 @@ def compute_share() -> Rows:
     steps.
     """
     yield "run", "time computing", "waiting for a CPU", "inner steps a round", "parts counted", "targets"
-    for one in read("overlap.json")["results"]:
-        steps = one["steps_per_round"]
-        planned = one["planned_steps"]
-        shares = [f"{100 * one[field]:.1f} %" for field in ("compute_share", "cpu_wait_share", "counted_share")]
-        is_busy = one["compute_share"] >= _COMPUTE_BARS[one["name"]]
-        judged = verdict(is_busy and steps <= _STEPS_BAR * planned and one["counted_share"] == 1)
-        yield f"`{one['name']}`", *shares[:2], f"{steps:.1f} of {planned}", shares[2], judged
+    for run in read("overlap.json")["results"]:
+        steps = run["steps_per_round"]
+        planned_steps = run["planned_steps"]
+        is_busy = run["compute_share"] >= _TARGET_COMPUTE_SHARES[run["name"]]
+        is_on_time = steps <= _MAX_STEPS_OVER_PLAN * planned_steps
+        all_updates_count = run["counted_share"] == 1
+        yield (
+            f"`{run['name']}`",
+            format_percent(run["compute_share"]),
+            format_percent(run["cpu_wait_share"]),
+            f"{steps:.1f} of {planned_steps}",
+            format_percent(run["counted_share"]),
+            format_verdict(is_busy and is_on_time and all_updates_count),
+        )
     yield Source("overlap.json", "tapestry bench overlap")

@@ -1,15 +1,18 @@
-"""Tables on packing text into corpora."""
+"""Result tables on packing text into corpora. Each docstring is printed with its table, as `table.py` explains."""
 
 from statistics import mean
 from typing import Any
 
 from peers.terminal.figures import format_size
-from tests.reference.results.table import Rows, Source, read, table, verdict
+from tests.reference.results.table import Rows, Source, format_percent, format_verdict, read, table
 
 
-def _text(row: Any) -> str:
-    spaces = "with" if row["has_spaces"] else "without"
-    return f"{row['text_bytes'] / 1e6:,.0f} MB {spaces} spaces" + ", in one row" * row["is_one_row"]
+def _describe_input(row: Any) -> str:
+    spaces = "with spaces" if row["has_spaces"] else "without spaces"
+    description = f"{row['text_bytes'] / 1e6:,.0f} MB {spaces}"
+    if row["is_one_row"]:
+        description += ", in one row"
+    return description
 
 
 @table("Packing speed", "Measured")
@@ -19,12 +22,15 @@ def packing_speed() -> Rows:
     Against `encode_batch_fast`, packing would miss that target. Each figure is the median of three pairs of runs, and a
     single pair can be off by a fifth. One thread reads and writes, which will limit a machine with many cores.
     """
+    name = "packing-speed.json"
     yield "text", "`encode_batch`: CPU time", "wall time", "`encode_batch_fast`: CPU time", "wall time"
-    for row in read(name := "packing-speed.json")["rows"]:
-        shares = (
-            row["speed"][call][clock] for call in ("encode_batch", "encode_batch_fast") for clock in ("cpu_s", "wall_s")
-        )
-        yield _text(row), *(f"{100 * share:.0f} %" for share in shares)
+    for row in read(name)["rows"]:
+        cells = [_describe_input(row)]
+        for baseline in ("encode_batch", "encode_batch_fast"):
+            share_of_speed = row["speed"][baseline]
+            cells.append(format_percent(share_of_speed["cpu_s"], decimals=0))
+            cells.append(format_percent(share_of_speed["wall_s"], decimals=0))
+        yield cells
     yield Source(name)
 
 
@@ -34,10 +40,12 @@ def packing_memory() -> Rows:
     row needs more than many short ones, because it is held several times while it is read. The rows marked `new` also
     train a tokenizer of 32,768 tokens, and the largest inputs use a small tokenizer to save time.
     """
+    name = "packing.json"
     yield "text", "tokenizer", "peak memory", "CPU seconds"
-    for row in read(name := "packing.json")["rows"]:
+    for row in read(name)["rows"]:
+        tokenizer_name = row["tokenizer"].split("/")[-1]
         cpu_s = mean(run["cpu_s"] for run in row["runs"]["pack"])
-        yield _text(row), row["tokenizer"].rpartition("/")[2], format_size(row["peak_bytes"]), f"{cpu_s:.0f}"
+        yield _describe_input(row), tokenizer_name, format_size(row["peak_bytes"]), f"{cpu_s:.0f}"
     yield Source(name)
 
 
@@ -47,21 +55,23 @@ def packing_growth() -> Rows:
     documents of 10 kB in five formats, once at each of two sizes, with a tenth of them duplicates. Its PDFs are simple,
     and typeset ones take several times as long.
     """
-    found = read(name := "packing-growth.json")
-    bars = found["bars"]
+    name = "packing-growth.json"
+    document = read(name)
+    max_growth = document["bars"]
+
     yield (
         "input",
         "CPU seconds",
-        f"growth, at most {bars['cpu_s']}",
+        f"growth, at most {max_growth['cpu_s']}",
         "peak memory, MB",
-        f"growth, at most {bars['peak_bytes']}",
+        f"growth, at most {max_growth['peak_bytes']}",
     )
-    for kind, (small, large) in found["runs"].items():
-        cells = [f"{small['count']:,} and {large['count']:,} {kind}"]
+    for input_kind, (small_run, large_run) in document["runs"].items():
+        cells = [f"{small_run['count']:,} and {large_run['count']:,} {input_kind}"]
         for key, unit in (("cpu_s", 1), ("peak_bytes", 1e6)):
-            times = large[key] / small[key]
-            cells.append(f"{small[key] / unit:.0f} and {large[key] / unit:.0f}")
-            cells.append(f"{times:.2f}, {verdict(times <= bars[key])}")
+            growth = large_run[key] / small_run[key]
+            cells.append(f"{small_run[key] / unit:.0f} and {large_run[key] / unit:.0f}")
+            cells.append(f"{growth:.2f}, {format_verdict(growth <= max_growth[key])}")
         yield cells
     yield Source(name)
 
@@ -72,11 +82,14 @@ def conversations() -> Rows:
     shows the effect for questions and answers from Debian's German manuals, with SmolLM2's tokenizer. All figures are
     shares of the tokens in one epoch, and the targets are the answer tokens that the loss counts.
     """
-    document = read(name := "adapters/conversations.json")
+    name = "adapters/conversations.json"
+    document = read(name)
+
     yield "sequence length", "padding", "padding with one conversation a sequence", "targets"
     for row in document["rows"]:
-        shares = (row[f"{each}_share"] for each in ("padding", "unpacked_padding", "target"))
-        yield f"{row['length']:,}", *(f"{100 * share:.1f} %" for share in shares)
+        shares = [format_percent(row[key]) for key in ("padding_share", "unpacked_padding_share", "target_share")]
+        yield f"{row['length']:,}", *shares
+
     packed = document["packing"]
     index = document["index"]
     yield (

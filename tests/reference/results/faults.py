@@ -1,8 +1,10 @@
-"""Tables on crashes, broken peers and recovery."""
+"""Result tables on crashes and broken peers. Each docstring is printed with its table, as `table.py` explains."""
 
-from tests.reference.results.table import Rows, Source, read, table, verdict
+from typing import Any
 
-_SCHEDULES = {
+from tests.reference.results.table import Rows, Source, format_percent, format_verdict, read, table
+
+_SETTING_BY_FILE = {
     "schedules": "rounds due after steps",
     "clocked": "rounds due after seconds",
     "anyrules": "any due rule and quorum, secure sums, rollbacks",
@@ -20,10 +22,19 @@ def schedules() -> Rows:
     distant link catches up slowly.
     """
     yield "setting", "schedules", "rounds", "failed", "median recovery, s", "longest, s"
-    for stem, setting in _SCHEDULES.items():
-        run = read(name := f"faults/{stem}.json")
-        recovery = f"{run['recovery_s']['middle']:.1f}", f"{run['recovery_s']['most']:.0f}"
-        yield setting, f"{run['seeds']:,}", f"{run['rounds']:,}", len(run["failed"]), *recovery
+    for stem, setting in _SETTING_BY_FILE.items():
+        name = f"faults/{stem}.json"
+        run = read(name)
+        median_s = run["recovery_s"]["middle"]
+        longest_s = run["recovery_s"]["most"]
+        yield (
+            setting,
+            f"{run['seeds']:,}",
+            f"{run['rounds']:,}",
+            len(run["failed"]),
+            f"{median_s:.1f}",
+            f"{longest_s:.0f}",
+        )
         yield Source(name)
 
 
@@ -32,10 +43,16 @@ def kills() -> Rows:
     """While real peers train, one of their processes is killed with SIGKILL every few seconds. The test checks
     that no round ever has two results, and times how long the affected peer takes to return.
     """
+    name = "faults/sigkills.json"
+    run = read(name)
     yield "kills", "rounds", "failures", "median return, s", "longest, s"
-    run = read(name := "faults/sigkills.json")
-    returns = f"{run['median_return_s']:.0f}", f"{run['longest_return_s']:.0f}"
-    yield run["kills"], f"{run['rounds']:,}", run["failed"] or "none", *returns
+    yield (
+        run["kills"],
+        f"{run['rounds']:,}",
+        run["failed"] or "none",
+        f"{run['median_return_s']:.0f}",
+        f"{run['longest_return_s']:.0f}",
+    )
     yield Source(name)
 
 
@@ -44,10 +61,12 @@ def churn() -> Rows:
     """Peers in four regions commit rounds by majority while 5 % of them leave every minute. Unlike in the simulation of
     home PCs, transfers do not compete for a link.
     """
-    run = read(name := "faults/simulate.json")
+    name = "faults/simulate.json"
+    run = read(name)
+    median_sent_mb = run["over_rounds"]["MB sent by the leader"]["middle"]
+    verdict = format_verdict(not run["failed"])
     yield "peers", "rounds", "updates counted", "MB sent by the leader per round", "checks"
-    sent_mb = run["over_rounds"]["MB sent by the leader"]["middle"]
-    yield run["peers"], run["rounds"], f"{run['counted_percent']:.1f} %", f"{sent_mb:,.0f}", verdict(not run["failed"])
+    yield run["peers"], run["rounds"], f"{run['counted_percent']:.1f} %", f"{median_sent_mb:,.0f}", verdict
     yield Source(name)
 
 
@@ -60,7 +79,7 @@ def steering() -> Rows:
     name = "home/steering.json"
     run = read(name)
     loss = run["unseen_loss"]
-    back = run["rollback"]["round"]
+
     yield "step", "round", "loss on unseen text"
     yield "the rate begins to rise", run["fault_from_round"], ""
     yield (
@@ -68,7 +87,7 @@ def steering() -> Rows:
         run["jump"]["round"],
         f"{loss['damaged']:.2f}",
     )
-    yield "the rollback restores", back, f"{loss['restored']:.2f}"
+    yield "the rollback restores", run["rollback"]["round"], f"{loss['restored']:.2f}"
     yield "the run finishes", run["last_round"], f"{loss['final']:.2f}"
     yield f"{sum(run['bars'].values())} of {len(run['bars'])} checks hold."
     yield Source(name)
@@ -87,6 +106,14 @@ def rollback() -> Rows:
     yield Source(name)
 
 
+def _format_excluded_share(groups: list[Any]) -> str:
+    """Return the share of chunks that exclude the broken peer in the last round, as a range over the groups."""
+    percents = [round(100 * group["without_broken"][-1] / group["chunks"]) for group in groups]
+    if min(percents) == max(percents):
+        return f"{percents[0]} %"
+    return f"{min(percents)} to {max(percents)} %"
+
+
 @table("Guards", "Simulated")
 def guards() -> Rows:
     """Guards must exclude a broken peer without excluding an honest one that merely trains on another language. Real
@@ -103,25 +130,27 @@ def guards() -> Rows:
         "chunks that exclude the broken peer at the end",
     )
     for optimizer, name in (("AdamW", "faults/guards-languages.json"), ("Muon", "faults/guards-muon.json")):
-        rows = read(name)["rows"]
-        for fault in dict.fromkeys(row["fault"] for row in rows):
-            groups = [row for row in rows if row["fault"] == fault]
-            percents = sorted(round(100 * row["without_broken"][-1] / row["chunks"]) for row in groups)
-            excluded = " to ".join(map(str, sorted({percents[0], percents[-1]}))) + " %" if fault else ""
-            lost = sum(sum(row["without_honest"]) for row in groups)
-            yield optimizer, fault or "none", len(groups[0]["error"]), lost, excluded
+        groups_by_fault: dict[str | None, list[Any]] = {}
+        for group in read(name)["rows"]:
+            groups_by_fault.setdefault(group["fault"], []).append(group)
+
+        for fault, groups in groups_by_fault.items():
+            rounds = len(groups[0]["error"])  # The file has one error for each round.
+            chunks_without_honest_peer = sum(sum(group["without_honest"]) for group in groups)
+            excluded_share = _format_excluded_share(groups) if fault else ""
+            yield optimizer, fault or "none", rounds, chunks_without_honest_peer, excluded_share
         yield Source(name)
 
 
 @table("Limits on means", "Simulated")
-def lengths() -> Rows:
+def norm_limits() -> Rows:
     """Peers refuse a chunk's mean if its norm is implausibly large, and this limit must never stop an honest run. Here
     real nodes average the real updates of a tiny transformer in virtual time, while the peers and the learning rate
     change abruptly. The last column is the factor by which a typical mean would have to be too large before it is
     refused.
     """
     name = "faults/lengths.json"
-    made = read(name)["models"][0]
+    model = read(name)["models"][0]
     yield (
         "phase",
         "rounds",
@@ -131,50 +160,77 @@ def lengths() -> Rows:
         "longest mean / limit",
         "a fault is refused from",
     )
-    for one in made["phases"]:
-        counts = (one["rounds"], one["failed_attempts"], one["refused"], f"{one['scaled']} of {one['means']}")
-        yield one["name"], *counts, f"{one['longest']:.2f}", f"x {one['refused_from']}"
-    yield f"{made['parameters'] / 1e6:.1f} M parameters, {made['steps']:,} inner steps."
+    for phase in model["phases"]:
+        yield (
+            phase["name"],
+            phase["rounds"],
+            phase["failed_attempts"],
+            phase["refused"],
+            f"{phase['scaled']} of {phase['means']}",
+            f"{phase['longest']:.2f}",
+            f"x {phase['refused_from']}",
+        )
+    yield f"{model['parameters'] / 1e6:.1f} M parameters, {model['steps']:,} inner steps."
     yield Source(name)
 
 
 @table("Wrong means", "Simulated")
-def agreements() -> Rows:
+def wrong_means() -> Rows:
     """Receivers also check that a mean agrees with the updates that went into it, using inner products that the chunk's
     owner signs. For every honest mean of two training runs, the benchmark makes several wrong ones and checks them too.
     An exact mean has an agreement of 1. The last two rows show that a moderate amount of noise goes undetected.
     """
-    models = read(name := "faults/lengths.json")["models"]
-    yield "mean", *(f"{one['parameters'] / 1e6:.1f} M: {what}" for one in models for what in ("agreement", "refused"))
+    name = "faults/lengths.json"
+    models = read(name)["models"]
+
+    header = ["mean"]
+    for model in models:
+        size = f"{model['parameters'] / 1e6:.1f} M"
+        header += [f"{size}: agreement", f"{size}: refused"]
+    yield header
+
     for fault in models[0]["faults"]:
-        cells = "{range[0]:.2f} to {range[1]:.2f}", "{refused:,} of {means:,}"
-        yield fault, *(cell.format_map(one["faults"][fault]) for one in models for cell in cells)
+        cells = [fault]
+        for model in models:
+            outcome = model["faults"][fault]
+            lowest, highest = outcome["range"]
+            cells += [f"{lowest:.2f} to {highest:.2f}", f"{outcome['refused']:,} of {outcome['means']:,}"]
+        yield cells
     yield Source(name)
 
 
 @table("Spot checks", "Measured")
-def audit_power() -> Rows:
+def spot_check_power() -> Rows:
     """An audit tests whether an update really came from the sequences that its sender claims. The table gives the t
     statistic of one audit of an honest update and of a copied one, each with a standard error of about 1. The statistic
     falls as an update covers more sequences, and below about 2 a broken peer may never be identified. An update of the
     public run has 1,000 to 10,000 sequences, and no model of that size has been audited.
     """
+    name = "faults/audit-power.json"
     yield "model", "parameters", "sequences in the updates", "t", "t of a copy"
-    for row in read(name := "faults/audit-power.json")["rows"]:
-        lists = ("; ".join(f"{each:,}" for each in row[field]) for field in ("sequences", "t"))
-        yield row["model"], f"{row['parameters'] / 1e6:.1f} M", *lists, row["t_of_a_copy"]
+    for row in read(name)["rows"]:
+        sequence_counts = "; ".join(f"{count:,}" for count in row["sequences"])
+        t_statistics = "; ".join(f"{t:,}" for t in row["t"])
+        yield row["model"], f"{row['parameters'] / 1e6:.1f} M", sequence_counts, t_statistics, row["t_of_a_copy"]
     yield Source(name)
 
 
 @table("The cost of audits", "Measured")
-def audit_costs() -> Rows:
+def spot_check_costs() -> Rows:
     """A server and four real CPU trainers train a tiny model until there have been four audits and a verdict. The table
     compares the audits' bytes with those of updates and results, and their time with that of all trainers. A server's
     first two audits are outside its budget, which matters only in a run as short as this one.
     """
-    run = read(name := "faults/audits.json")
-    first = run["first_two_audits_s"] / run["trainers_s"]
+    name = "faults/audits.json"
+    run = read(name)
+    share_of_first_two = run["first_two_audits_s"] / run["trainers_s"]
     yield "rounds", "audits", "trainers checked", "bytes", "time", "time with the first two audits"
-    shares = (f"{100 * share:.1f} %" for share in (run["bytes_share"], run["time_share"], run["time_share"] + first))
-    yield run["rounds"], len(run["t"]), run["checked_on_the_page"], *shares
+    yield (
+        run["rounds"],
+        len(run["t"]),  # Each check gives one t statistic.
+        run["checked_on_the_page"],
+        format_percent(run["bytes_share"]),
+        format_percent(run["time_share"]),
+        format_percent(run["time_share"] + share_of_first_two),
+    )
     yield Source(name)

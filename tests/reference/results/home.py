@@ -1,4 +1,4 @@
-"""Tables on public runs of home PCs."""
+"""Result tables on public runs of home PCs. Each docstring is printed with its table, as `table.py` explains."""
 
 from pathlib import Path
 from typing import Any
@@ -6,38 +6,76 @@ from typing import Any
 from benchmarks.home.report import FIGURES, ROUGH_FIGURES, format_figure
 from peers.terminal.figures import format_size
 from swarm.charter.manifest import DECAY_SHARE
-from tests.reference.results.table import RESULTS_LINK, Rows, Source, matching, read, table, verdict
+from tests.reference.results.table import (
+    RESULTS_LINK,
+    Rows,
+    Source,
+    format_percent,
+    format_verdict,
+    list_results,
+    read,
+    table,
+)
 
 
-def _source(name: str) -> Source:
+def _cite_simulation(name: str) -> Source:
+    """Return a result file of `bench home` as a source, with the command that reproduces it."""
     setup = read(name)["setup"]
-    options = " --rough" * setup.get("rough", False) + " --rules 0.8" * ("rules-0.8" in name)
-    sizes = f"--peers {setup['peers']} --days {setup['days']:g} --seed {setup['seed']}"
-    return Source(name, f"tapestry bench home {sizes}{options}")
+    command = f"tapestry bench home --peers {setup['peers']} --days {setup['days']:g} --seed {setup['seed']}"
+    if setup.get("rough"):
+        command += " --rough"
+    if "rules-0.8" in name:
+        command += " --rules 0.8"
+    return Source(name, command)
 
 
-def _days(folder: str, figures: dict[str, Any]) -> Rows:
-    names = matching(f"{folder}/*/home.json")
+def _find_target(run: Any, field: str) -> Any:
+    """Return a figure's target, with its `limit` and whether the run `met` it, or None if the figure has none."""
+    for target in run["bars"]:
+        if target["name"] == field:
+            return target
+    return None
+
+
+def _format_judged_figure(run: Any, field: str) -> str:
+    """Return a figure of a run, with a remark if it has a target that it did not meet."""
+    figure = format_figure(field, run.get(field))
+    target = _find_target(run, field)
+    if target is None or target["met"]:
+        return figure
+    remark = "not judged" if target["met"] is None else "**missed**"
+    is_figure_missing = figure == "-"
+    return remark if is_figure_missing else f"{figure}, {remark}"
+
+
+def _format_simulated_hours(run: Any) -> str:
+    return f"{24 * run['setup']['days']:.1f}"
+
+
+def _link_to_plot(name: str) -> str:
+    path = Path(name)
+    return f"[{path.parent.name}]({RESULTS_LINK}/{path.with_suffix('.png')})"
+
+
+def _compare_simulations(folder: str, figures: dict[str, Any]) -> Rows:
+    """Yield a table with a row for each figure, and a column for each simulation in a folder of results."""
+    names = list_results(f"{folder}/*/home.json")
     runs = [read(name) for name in names]
-    plots = (f"[{Path(name).parent.name}]({RESULTS_LINK}/{Path(name).with_suffix('.png')})" for name in names)
-    yield "figure", "target", *plots
-    yield "simulated hours", "", *(f"{24 * one['setup']['days']:.1f}" for one in runs)
+
+    yield "figure", "target", *(_link_to_plot(name) for name in names)
+    yield "simulated hours", "", *(_format_simulated_hours(run) for run in runs)
     for field, (title, _) in figures.items():
-        if all(field not in one for one in runs):
+        if all(field not in run for run in runs):
             continue
-        bars = [next((bar for bar in one["bars"] if bar["name"] == field), {}) for one in runs]
-        marks = [{True: "", False: ", **missed**", None: ", not judged"}[bar.get("met", True)] for bar in bars]
-        cells = (format_figure(field, one.get(field)) + mark for one, mark in zip(runs, marks, strict=True))
-        yield (
-            title,
-            format_figure(field, bars[-1]["limit"]) if bars[-1] else "",
-            *(cell.removeprefix("-, ") for cell in cells),
-        )
-    yield from map(_source, names)
+        target = _find_target(runs[-1], field)
+        limit = "" if target is None else format_figure(field, target["limit"])
+        yield title, limit, *(_format_judged_figure(run, field) for run in runs)
+    for name in names:
+        yield _cite_simulation(name)
 
 
 @table("A run of home PCs", "Simulated")
-def home() -> Rows:
+def public_run() -> Rows:
     """This is the *public run*: 50 home PCs and one server train a billion parameters under the charter of
     `tapestry found --open`, using the real protocol code in virtual time. Each PC has 20 Mbit/s up and 100 down, 40 are
     behind NAT, and 40 are on only at night, while the server has 1 Gbit/s. During the day newcomers arrive, PCs lose
@@ -56,11 +94,11 @@ def home() -> Rows:
     - The sizes of ledgers and receipts are calculated from [real ones](#a-volunteers-disk).
     - Text downloads, the file system's journal, validity checks of chunks and the model's quality are left out.
     """
-    return _days("home", FIGURES)
+    return _compare_simulations("home", FIGURES)
 
 
 @table("A rough day", "Simulated")
-def rough_home() -> Rows:
+def rough_day() -> Rows:
     """The same PCs now have two servers and the misfortunes of a real public run. Links vary from half to twice their
     stated rate, ten lose packets, and households share a link whose address changes daily. The first server is down for
     four hours while the night PCs arrive. Three PCs are broken: one claims 16 times its tokens without computing, one
@@ -77,7 +115,7 @@ def rough_home() -> Rows:
     - Nodes have two cores, each of which processes 55 MB a second.
     - Text downloads use bandwidth. Both servers hold all the text, and arriving PCs know both addresses.
     """
-    return _days("home/rough", ROUGH_FIGURES)
+    return _compare_simulations("home/rough", ROUGH_FIGURES)
 
 
 @table("One slow link", "Simulated")
@@ -85,12 +123,15 @@ def straggler() -> Rows:
     """In a public run with a server and eight PCs, one PC's link slows down during an all-reduce and stays slow. The
     table shows what that costs the other peers over the next two hours, depending on the slow PC's role.
     """
+    rows = read("home/straggler.json")["rows"]
+    undisturbed_tokens_per_s = rows[0]["others_tokens_per_s"]
+
     yield "slow PC", "Mbit/s up, down", "rounds in two hours", "longest pause", "the others' tokens"
-    for row in (rows := read("home/straggler.json")["rows"]):
-        share = row["others_tokens_per_s"] / rows[0]["others_tokens_per_s"]
+    for row in rows:
         link = f"{row['up_mbit']:g}, {row['down_mbit']:g}"
         pause = f"{row['longest_pause_s'] / 60:.1f} min"
-        yield row["slow_pc"], link, row["rounds"], pause, f"{100 * share:.1f} %"
+        share_of_tokens = row["others_tokens_per_s"] / undisturbed_tokens_per_s
+        yield row["slow_pc"], link, row["rounds"], pause, format_percent(share_of_tokens)
     yield Source("home/straggler.json")
 
 
@@ -101,18 +142,24 @@ def decay() -> Rows:
     Downloads and outages delay the decay, here by up to nine days. The 200 PCs start with the weights and stay on all
     day. A wrong estimate matters much more, since twice the expected swarm reaches the decay in half the time.
     """
-    names = "home/decay-8.json", "home/seed-0/home.json", "home/decay-200.json"
     yield "PCs", "simulated hours", "planned tokens", "the decay begins", "and ends", "target"
-    for run in map(read, names):
-        setup, (bar,) = run["setup"], (bar for bar in run["bars"] if bar["name"] == "decay_day")
-        days = (format_figure("decay_day", run["decay_day"] / share) for share in (1, 1 - DECAY_SHARE))
-        tokens = f"{run['planned_tokens'] / 1e9:,.0f} B"
-        yield setup["peers"], f"{24 * setup['days']:.1f}", tokens, *days, verdict(bar["met"])
-    yield from map(_source, names)
+    for name in ("home/decay-8.json", "home/seed-0/home.json", "home/decay-200.json"):
+        run = read(name)
+        first_day = run["decay_day"]
+        last_day = first_day / (1 - DECAY_SHARE)
+        yield (
+            run["setup"]["peers"],
+            _format_simulated_hours(run),
+            f"{run['planned_tokens'] / 1e9:,.0f} B",
+            format_figure("decay_day", first_day),
+            format_figure("decay_day", last_day),
+            format_verdict(_find_target(run, "decay_day")["met"]),
+        )
+        yield _cite_simulation(name)
 
 
 @table("A thousand PCs", "Simulated")
-def thousand() -> Rows:
+def thousand_pcs() -> Rows:
     """This simulation has the model and links of the public run, with 800 PCs behind NAT and as many servers as `found`
     asks for. It is simpler than the day of 50 PCs, because all PCs start together with the initial weights, none is
     limited to the night, and it ends before the first outage. It leaves out the servers' CPU time and the cost of a
@@ -124,19 +171,17 @@ def thousand() -> Rows:
     """
     name = "home/thousand.json"
     run = read(name)
-    bars = {bar["name"]: bar for bar in run["bars"]}
+
     yield f"{run['setup']['peers']:,} PCs and {run['setup']['servers']} servers", "value", "target"
     for field in ("full_rounds", "counted_share", "leader_bytes_per_round", "forks", "errors"):
-        limit = bars[field]["limit"]
-        stated = str(round(limit)) if field == "errors" else format_figure(field, limit)
-        yield (
-            FIGURES[field][0],
-            format_figure(field, run[field]),
-            f"{stated}: {'met' if bars[field]['met'] else '**missed**'}",
-        )
+        title, _ = FIGURES[field]
+        target = _find_target(run, field)
+        limit = str(round(target["limit"])) if field == "errors" else format_figure(field, target["limit"])
+        yield title, format_figure(field, run[field]), f"{limit}: {format_verdict(target['met'])}"
     for field in ("on_time_share", "busiest_bytes_per_round", "peak_owner_share", "server_bytes_per_day"):
-        yield FIGURES[field][0], format_figure(field, run[field]), ""
-    yield _source(name)
+        title, _ = FIGURES[field]
+        yield title, format_figure(field, run[field]), ""
+    yield _cite_simulation(name)
 
 
 @table("A volunteer's disk", "Measured, predicted and simulated")
@@ -146,12 +191,19 @@ def disk() -> Rows:
     NAT runs the built-in trainer, while the dialable one runs a stand-in that saves no optimizer state.
     """
     name = "home/disk.json"
+    labels = {"growth_bytes": "growth", "written_bytes": "writes", "traffic_bytes": "traffic"}
+
     yield "PC", "in 24 hours", "measured", "`join` states", "`bench home` simulates"
     for kind, pc in read(name)["pcs"].items():
-        for field, told in (("growth_bytes", "growth"), ("written_bytes", "writes"), ("traffic_bytes", "traffic")):
-            simulated = format_size(pc["simulated"][field]) if field in pc["simulated_over_measured"] else "-"
-            sizes = (format_size(pc[source][field]) for source in ("measured", "stated"))
-            yield kind.replace("_nat", " NAT"), told, *sizes, simulated
+        for field, label in labels.items():
+            is_simulated = field in pc["simulated_over_measured"]
+            yield (
+                kind.replace("_nat", " NAT"),
+                label,
+                format_size(pc["measured"][field]),
+                format_size(pc["stated"][field]),
+                format_size(pc["simulated"][field]) if is_simulated else "-",
+            )
     yield Source(name)
 
 
@@ -161,45 +213,67 @@ def friends() -> Rows:
     20 Mbit/s. The PCs take turns, one is killed and a newcomer arrives, and the founder exports the model while all PCs
     are off. Rounds are due after a fixed time, so the loss depends on the machine's speed and load.
     """
-    run = read(name := "home/friends.json")
+    name = "home/friends.json"
+    run = read(name)
     loss = run["unseen_loss"]
-    waits = [start["first_counted_s"] for start in run["starts"]]
-    rounds = (run[field] for field in ("rounds_with_updates", "forks", "exported_round"))
+    waits_s = [start["first_counted_s"] for start in run["starts"]]
+
     yield "rounds", "forks", "exported round", "loss on unseen text", "from a start to a counted update"
-    yield *rounds, f"{loss['before']:.2f} to {loss['after']:.2f}", f"{min(waits)} to {max(waits)} s"
+    yield (
+        run["rounds_with_updates"],
+        run["forks"],
+        run["exported_round"],
+        f"{loss['before']:.2f} to {loss['after']:.2f}",
+        f"{min(waits_s)} to {max(waits_s)} s",
+    )
     yield Source(name)
 
 
+def _compare_costs(short_chain: Any, long_chain: Any, key: str) -> str:
+    """Return one cost on both chains, in seconds or MB, or an empty cell if it was not measured."""
+    if key not in long_chain:
+        return ""
+    if key.endswith("_bytes"):
+        return f"{short_chain[key] / 1e6:.0f} / {long_chain[key] / 1e6:.0f}"
+    return f"{short_chain[key]:.1f} / {long_chain[key]:.1f}"
+
+
 @table("An old run", "Measured")
-def age() -> Rows:
+def old_run() -> Rows:
     """A newcomer verifies all of a run's commit records, so joining takes longer as the run ages. Each cell gives the
     cost for real peers on a chain of 100 records, and then on a long one (26,000 records are 90 days of the public
-    run). Records list their peers either in a compact form (`short seats`) or with each peer's signed request to join.
+    run). Records list their peers either as unsigned `compact entries` or with each peer's signed request to join.
     Newcomers and restarts are timed until an update counts, and the visitor is `tapestry run recover`. The targets
     allow the long chain 300 more seconds for a newcomer, 5 for the quickest of three restarts, and 200 MB more memory.
     """
-    cases = {"newcomer": "newcomer", "restart": "restart", "server": "start of an auxiliary peer"}
-    cases |= {"visitor": "visitor", "visitor_again": "visitor, again"}
-    runs = {"short seats": "home/age.json", "signed joins": "home/age-joins.json"}
+    label_by_case = {
+        "newcomer": "newcomer",
+        "restart": "restart",
+        "server": "start of an auxiliary peer",
+        "visitor": "visitor",
+        "visitor_again": "visitor, again",
+    }
+    file_by_record_form = {"compact entries": "home/age.json", "signed joins": "home/age-joins.json"}
+    cost_keys = "seconds", "cpu_s", "peak_bytes", "received_bytes"
+
     yield "records with", "", "seconds", "CPU seconds", "MB of memory", "MB received", "CPU seconds for 1,000 rounds"
-    for kind, name in runs.items():
+    for record_form, name in file_by_record_form.items():
         run = read(name)
-        for case, told in cases.items():
-            short = run["short"][case]
-            long = run["long"][case]
-            units = (("seconds", 1, 1), ("cpu_s", 1, 1), ("peak_bytes", 1e6, 0), ("received_bytes", 1e6, 0))
-            cells = (
-                f"{short[of] / unit:.{n}f} / {long[of] / unit:.{n}f}" if of in long else "" for of, unit, n in units
-            )
-            rate = 1000 * (long["cpu_s"] - short["cpu_s"]) / (run["long"]["rounds"] - run["short"]["rounds"])
-            yield kind, told, *cells, f"{rate:.2f}"
+        extra_rounds = run["long"]["rounds"] - run["short"]["rounds"]
+        for case, label in label_by_case.items():
+            short_chain = run["short"][case]
+            long_chain = run["long"][case]
+            costs = [_compare_costs(short_chain, long_chain, key) for key in cost_keys]
+            cpu_s_per_1000_rounds = 1000 * (long_chain["cpu_s"] - short_chain["cpu_s"]) / extra_rounds
+            yield record_form, label, *costs, f"{cpu_s_per_1000_rounds:.2f}"
+
         size = f"{run['long']['rounds']:,} records of {run['record_bytes'] / 1000:.0f} kB"
-        yield f"With {kind}, the long chain has {size}, and the targets are {verdict(run['is_met'])}."
+        yield f"With {record_form}, the long chain has {size}, and the targets are {format_verdict(run['is_met'])}."
         yield Source(name)
 
 
 @table("The public page", "Measured and predicted")
-def page() -> Rows:
+def public_page() -> Rows:
     """`tapestry page` stores running totals, so it reads each commit record only once. This benchmark times it on real
     signed records of a large, old run, with invented totals for the earlier rounds.
     """

@@ -1,25 +1,20 @@
-"""Tables on whole training jobs of Tapestry and hivemind."""
+"""Result tables on races against hivemind. Each docstring is printed with its table, as `table.py` explains."""
 
-from collections.abc import Iterator
+from typing import Any
 
-from tests.reference.results.table import Rows, Source, read, table, verdict
+from tests.reference.results.table import Rows, Source, format_percent, format_verdict, read, table
 
 
-def _race_rows() -> Iterator[tuple[object, ...]]:
-    yield (
-        "uplink",
-        "library",
-        "seconds to the target loss",
-        "final bits per byte",
-        "time computing",
-        "MB sent by a peer",
+def _format_contestant_row(link: Any, contestant: Any) -> tuple[str, ...]:
+    seconds = contestant["seconds_to_target"]
+    return (
+        f"{link['link_mbit']} Mbit/s",
+        contestant["name"],
+        "never" if seconds is None else f"{seconds:.0f}",
+        f"{contestant['bits_per_byte']:.3f}",
+        format_percent(contestant["compute_share"]),
+        f"{contestant['sent_bytes_per_peer'] / 1e6:.1f}",
     )
-    for link in read("race.json")["links"]:
-        for one in link["contestants"]:
-            seconds = "never" if one["seconds_to_target"] is None else f"{one['seconds_to_target']:.0f}"
-            figures = f"{one['bits_per_byte']:.3f}", f"{100 * one['compute_share']:.1f} %"
-            sent_mb = f"{one['sent_bytes_per_peer'] / 1e6:.1f}"
-            yield f"{link['link_mbit']} Mbit/s", one["name"], seconds, *figures, sent_mb
 
 
 @table("The race against hivemind", "Measured")
@@ -38,14 +33,37 @@ def race() -> Rows:
     - A step takes 0.5 s instead of 39.3 s, and the two uplinks really carry 0.39 and 1.9 Mbit/s. No peer is behind NAT.
     - The race ran with one seed. Two runs of hivemind with the same settings differed by up to 0.5 % in loss.
     """
-    links = read("race.json")["links"]
-    yield from _race_rows()
-    for link in links:
-        target = f"the target is {link['target_bits_per_byte']:.3f} bits per byte"
-        yield f"At {link['link_mbit']} Mbit/s {target}. Reaching it first: {verdict(link['is_sooner'])}."
-    overruns = max(one["overrun_share"] for link in links for one in link["contestants"])
-    yield f"At most {100 * overruns:.1f} % of a contestant's steps took longer than planned."
+    yield (
+        "uplink",
+        "library",
+        "seconds to the target loss",
+        "final bits per byte",
+        "time computing",
+        "MB sent by a peer",
+    )
+    overrun_shares = []
+    for link in read("race.json")["links"]:
+        for contestant in link["contestants"]:
+            yield _format_contestant_row(link, contestant)
+            overrun_shares.append(contestant["overrun_share"])
+        yield (
+            f"At {link['link_mbit']} Mbit/s the target is {link['target_bits_per_byte']:.3f} bits per byte. "
+            f"Reaching it first: {format_verdict(link['is_sooner'])}."
+        )
+    yield f"At most {format_percent(max(overrun_shares))} of a contestant's steps took longer than planned."
     yield Source("race.json", "make lab NAME=race")
+
+
+def _describe_averaging(setting: Any) -> str:
+    """Return what hivemind averages in this setting, followed by the options that are on."""
+    parts = [setting["averages"]]
+    if setting["rank"]:
+        parts.append(f"PowerSGD of rank {setting['rank']}")
+    if setting["delays"]:
+        parts.append("delayed")
+    if setting["patched"]:
+        parts.append("patched")
+    return ", ".join(parts)
 
 
 @table("hivemind's settings", "Measured")
@@ -55,16 +73,24 @@ def race_search() -> Rows:
     hivemind also gets three advantages: the exact mean of its peers' weights is scored, its DHT uses no bandwidth, and
     its groups form without waiting for `matchmaking_time`.
     """
-    setting = "averages", "steps an epoch", "codec", "rate", "momentum"
-    yield "uplink", *setting, "final bits per byte", "time computing", "groups of all four"
-    tried = read("race.json")["tried"]
-    for row in sorted(tried, key=lambda row: (row["setting"]["link_mbit"], row["bits_per_byte"])):
-        one = row["setting"]
-        marks = {f"PowerSGD of rank {one['rank']}": one["rank"], "delayed": one["delays"], "patched": one["patched"]}
-        averages = ", ".join([one["averages"], *(mark for mark, holds in marks.items() if holds)])
-        setting = averages, *(one[key] for key in ("epoch_steps", "codec", "inner_lr", "muon_momentum"))
-        figures = f"{row['bits_per_byte']:.3f}", f"{100 * row['compute_share']:.0f} %"
-        yield f"{one['link_mbit']} Mbit/s", *setting, *figures, f"{row['with_all_peers']} of {row['exchanges']}"
-    commits = ", ".join(f"`{commit}`" for commit in dict.fromkeys(row["commit"] for row in tried))
+    setting_titles = "averages", "steps an epoch", "codec", "rate", "momentum"
+    yield "uplink", *setting_titles, "final bits per byte", "time computing", "groups of all four"
+    trials = read("race.json")["tried"]
+    for trial in sorted(trials, key=lambda trial: (trial["setting"]["link_mbit"], trial["bits_per_byte"])):
+        setting = trial["setting"]
+        yield (
+            f"{setting['link_mbit']} Mbit/s",
+            _describe_averaging(setting),
+            setting["epoch_steps"],
+            setting["codec"],
+            setting["inner_lr"],
+            setting["muon_momentum"],
+            f"{trial['bits_per_byte']:.3f}",
+            format_percent(trial["compute_share"], decimals=0),
+            f"{trial['with_all_peers']} of {trial['exchanges']}",
+        )
+
+    distinct_commits = dict.fromkeys(trial["commit"] for trial in trials)
+    commits = ", ".join(f"`{commit}`" for commit in distinct_commits)
     yield f"The rows come from the commits {commits}."
     yield Source("race-search.json", "python -m tests.lab.race.search")

@@ -1,17 +1,22 @@
-"""Tables on how quantisation, overlap and the outer step affect the loss."""
+"""Result tables on how quantisation, overlap and the outer step affect the loss.
+
+Each docstring is printed with its table, as `table.py` explains.
+"""
 
 from typing import Any
 
 from benchmarks.report import changes_percent
-from tests.reference.results.table import Rows, Source, read, table, verdict
+from tests.reference.results.table import Rows, Source, format_verdict, read, table
 
-_LOSS_BAR_PERCENT = 1.5
+_MAX_LOSS_INCREASE_PERCENT = 1.5
 
 
-def _loss(one: Any) -> tuple[str, ...]:
-    change = f"{one['change_percent']:+.2f} %"
-    spread = f"{one['spread_percent']:.2f} %"
-    return f"{one['bits_per_byte']:.3f}", *((change, spread) if one["change_percent"] else ("baseline", ""))
+def _format_loss_cells(variant: Any) -> tuple[str, str, str]:
+    """Return a variant's loss, its change against the baseline, and its spread over the seeds."""
+    loss = f"{variant['bits_per_byte']:.3f}"
+    if not variant["change_percent"]:
+        return loss, "baseline", ""
+    return loss, f"{variant['change_percent']:+.2f} %", f"{variant['spread_percent']:.2f} %"
 
 
 @table("Quantised updates", "Simulated")
@@ -23,13 +28,18 @@ def codec_losses() -> Rows:
     ![Loss curves of the codecs](RESULTS/curves.png)
     """
     yield "codec", "loss against float32", "least and greatest seed", "target for every seed"
-    for one in read("curves.json")["results"]:
-        if one["variant"]["codec"] != "float32":
-            seeds = one["difference_percent"]
-            bar = one["bar_percent"]
-            judged = f"{bar} %: {verdict(max(map(abs, seeds)) <= bar)}" if bar else ""
-            ends = f"{min(seeds):+z.2f} to {max(seeds):+z.2f} %"
-            yield one["variant"]["name"], f"{one['mean_difference_percent']:+z.2f} %", ends, judged
+    for result in read("curves.json")["results"]:
+        if result["variant"]["codec"] == "float32":
+            continue
+        change_by_seed = result["difference_percent"]
+        largest_change = max(abs(change) for change in change_by_seed)
+        limit = result["bar_percent"]
+        yield (
+            result["variant"]["name"],
+            f"{result['mean_difference_percent']:+z.2f} %",
+            f"{min(change_by_seed):+z.2f} to {max(change_by_seed):+z.2f} %",
+            f"{limit} %: {format_verdict(largest_change <= limit)}" if limit else "",
+        )
     yield Source("curves.json")
 
 
@@ -41,8 +51,8 @@ def variant_losses() -> Rows:
     parameters, where the cost of int2 is smaller than the spread between seeds.
     """
     yield "variant", "bits per byte", "change", "spread", "bytes sent a parameter and round"
-    for one in read("curves.json")["variants"]:
-        yield one["name"], *_loss(one), f"{one['bytes_per_parameter']:.2f}"
+    for variant in read("curves.json")["variants"]:
+        yield variant["name"], *_format_loss_cells(variant), f"{variant['bytes_per_parameter']:.2f}"
     yield Source("curves.json")
 
 
@@ -53,21 +63,22 @@ def overlap_losses() -> Rows:
     With overlap, a result arrives two thirds of the way to the next update. None of the variants uses the adaptive
     outer momentum that `found` chooses for new models.
     """
-    settings = {
+    labels_by_variant = {
         "waiting": ("wait", "rate 1, momentum 0.5"),
         "waiting, lr 1.4 alone": ("wait", "rate 1.4"),
         "beside, whole model": ("overlap", "rate 1.4"),
         "beside, 4 parts": ("overlap, 4 fragments", "rate 1.4"),
     }
-    yield "trainers", "outer step", "bits per byte", "change", "spread", f"target of {_LOSS_BAR_PERCENT} %"
-    for one in read("pacing.json")["variants"]:
-        trainers, outer = settings[one["name"]]
-        judged = "" if trainers == "wait" else verdict(one["change_percent"] <= _LOSS_BAR_PERCENT)
-        yield trainers, outer, *_loss(one), judged
+    yield "trainers", "outer step", "bits per byte", "change", "spread", f"target of {_MAX_LOSS_INCREASE_PERCENT} %"
+    for variant in read("pacing.json")["variants"]:
+        trainers, outer_step = labels_by_variant[variant["name"]]
+        is_met = variant["change_percent"] <= _MAX_LOSS_INCREASE_PERCENT
+        verdict = "" if trainers == "wait" else format_verdict(is_met)
+        yield trainers, outer_step, *_format_loss_cells(variant), verdict
     yield Source("pacing.json")
 
 
-def _outer_source(name: str) -> Source:
+def _cite_outer_step_result(name: str) -> Source:
     return Source(name, f"{read(name)['command']} --out out/outer")
 
 
@@ -79,20 +90,23 @@ def outer_steps_scratch() -> Rows:
     """
     name = "outer/scratch.json"
     yield "outer step", "peers", "steps between syncs", "outer steps", "bits per byte", "updates that guards left out"
-    for one in read(name)["results"]:
-        shape = one["peers"], one["inner_steps"], one["outer_steps"]
-        guards = f"{one['updates_left_out']:,} in {one['guarded_means']:,} means" if one["guarded_means"] else ""
-        yield one["name"], *shape, f"{one['losses'][0]:.3f}", guards
-    yield _outer_source(name)
+    for result in read(name)["results"]:
+        left_out = ""
+        if result["guarded_means"]:
+            left_out = f"{result['updates_left_out']:,} in {result['guarded_means']:,} means"
+        loss = f"{result['losses'][0]:.3f}"
+        yield result["name"], result["peers"], result["inner_steps"], result["outer_steps"], loss, left_out
+    yield _cite_outer_step_result(name)
 
 
-def _outer_steps_of_open_model(name: str) -> Rows:
+def _compare_outer_steps(name: str) -> Rows:
+    """Yield how much an open model learns of a new text and forgets of an old one, under each outer step."""
     document = read(name)
     yield "outer step", "charter's inner rate", "new text", "old text"
-    for one in document["results"]:
-        old, _, new = changes_percent(one["losses"], document["before"])
-        yield one["name"], f"{one['rate']:g}", f"{new:+.1f} %", f"{old:+.1f} %"
-    yield _outer_source(name)
+    for result in document["results"]:
+        old_text_change, _, new_text_change = changes_percent(result["losses"], document["before"])
+        yield result["name"], f"{result['rate']:g}", f"{new_text_change:+.1f} %", f"{old_text_change:+.1f} %"
+    yield _cite_outer_step_result(name)
 
 
 @table("The outer step for open models", "Simulated")
@@ -102,7 +116,7 @@ def outer_steps_adopted() -> Rows:
     learns no more than a plain mean that forgets as much. Adopted models therefore use the plain mean, which needs no
     momentum vector.
     """
-    return _outer_steps_of_open_model("outer/adopted.json")
+    return _compare_outer_steps("outer/adopted.json")
 
 
 @table("The outer step for adapters", "Simulated")
@@ -111,4 +125,4 @@ def outer_steps_adapter() -> Rows:
     its best learning rate, the adaptive schedule learns slightly less and forgets slightly less than a constant outer
     rate, so adapters do not use it.
     """
-    return _outer_steps_of_open_model("outer/adapter.json")
+    return _compare_outer_steps("outer/adapter.json")

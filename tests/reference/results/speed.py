@@ -1,13 +1,49 @@
-"""Tables on the speed and quality of the built-in trainer."""
+"""Result tables on the built-in trainer. Each docstring is printed with its table, as `table.py` explains.
+
+The result files are older than the term *memory mode*, for which their keys and folder say `rung`.
+"""
 
 from typing import Any
 
 from benchmarks.report import with_quartiles
-from tests.lab.gpu import predicted as speeds
+from tests.lab.gpu import predicted
 from tests.lab.sizes.rows import LENGTH, MODELS
-from tests.reference.results.table import RESULTS_LINK, Rows, Source, read, table, verdict
+from tests.reference.results.table import RESULTS_LINK, Rows, Source, format_percent, format_verdict, read, table
 
-_TRAIN_BAR = 0.97
+_TARGET_SHARE_OF_BARE_LOOP = 0.97
+
+
+def _select_same_run_and_card(estimates: list[Any], reference: Any) -> list[Any]:
+    return [
+        estimate
+        for estimate in estimates
+        if estimate["run"] == reference["run"] and estimate["card"] == reference["card"]
+    ]
+
+
+def _format_share_of_peak(estimate: Any) -> str:
+    """Return the share of a card's peak speed, as a range from without to with the help of its L2 cache."""
+    return f"{100 * estimate['of_peak']:.1f} to {100 * estimate['of_peak_with_cache']:.1f} %"
+
+
+def _compute_slowdown(chosen: Any, estimates: list[Any]) -> float:
+    """Return the largest share by which the chosen mode is slower than another, with or without the L2 cache."""
+    slowdowns = []
+    for alternative in _select_same_run_and_card(estimates, chosen):
+        for key in ("of_peak", "of_peak_with_cache"):
+            slowdowns.append(1 - chosen[key] / alternative[key])
+    return max(slowdowns)
+
+
+def _compare_with_baseline(estimate: Any, baseline: Any, target_share: float) -> str:
+    """Return a note on whether a run meets its target, and on where the time of its step goes."""
+    step_s = sum(estimate["seconds"].values())
+    time_shares = ", ".join(f"{part} {100 * seconds / step_s:.0f} %" for part, seconds in estimate["seconds"].items())
+    return (
+        f"The {estimate['run']} run's target of {format_percent(target_share, decimals=0)} on an {estimate['card']} is "
+        f"{format_verdict(estimate['of_peak'] >= target_share)}. "
+        f"The baseline reaches {_format_share_of_peak(baseline)}. The step's time: {time_shares}."
+    )
 
 
 @table("Speed on gaming GPUs", "Predicted")
@@ -26,34 +62,37 @@ def cuda_speeds() -> Rows:
       float32.
     - Each sequence is one document of 2,048 tokens. Rounds, Python's overhead and fragmentation are left out.
     """
-    document = read(name := "rungs/cuda.json")
-    speeds = document["speeds"]
-    bars = document["bars"]
-    shares = ("of_peak", "of_peak_with_cache")
-
-    def among(rows: Any, like: Any) -> list[Any]:
-        return [one for one in rows if (one["run"], one["card"]) == (like["run"], like["card"])]
-
-    def of_peak(one: Any) -> str:
-        return " to ".join(f"{100 * one[share]:.1f}" for share in shares) + " %"
+    name = "rungs/cuda.json"
+    document = read(name)
+    targets = document["bars"]
+    chosen_estimates = [estimate for estimate in document["speeds"] if estimate["is_chosen"]]
 
     yield "run", "card", "chosen mode", "micro-batch", "GB", "tokens/s", "of the peak", "behind the fastest mode"
-    for one in (chosen := [one for one in speeds if one["is_chosen"]]):
-        behind = max(1 - one[share] / other[share] for other in among(speeds, one) for share in shares)
-        passes = f"{one['micro_batch']}{', checkpointed' * one['is_checkpointed']}"
-        figures = f"{one['peak_bytes'] / 1e9:.1f}", f"{round(one['tokens_per_s'], -2):,}", of_peak(one)
-        judged = f"{100 * behind:.1f} %: {verdict(behind <= bars['slower'])}"
-        yield one["run"], one["card"], one["rung"], passes, *figures, judged
-    for before in (baseline := read("rungs/cuda-baseline.json"))["speeds"]:
-        (one,), bar = among(chosen, before), bars["of_peak"][before["run"]]
-        parts = (f"{part} {100 * each / sum(one['seconds'].values()):.0f} %" for part, each in one["seconds"].items())
+    for estimate in chosen_estimates:
+        micro_batch = str(estimate["micro_batch"])
+        if estimate["is_checkpointed"]:
+            micro_batch += ", checkpointed"
+        slowdown = _compute_slowdown(estimate, document["speeds"])
         yield (
-            f"The {one['run']} run's target of {100 * bar:.0f} % on an {one['card']} is "
-            f"{verdict(one['of_peak'] >= bar)}. The baseline reaches {of_peak(before)}. "
-            f"The step's time: {', '.join(parts)}."
+            estimate["run"],
+            estimate["card"],
+            estimate["rung"],
+            micro_batch,
+            f"{estimate['peak_bytes'] / 1e9:.1f}",
+            f"{round(estimate['tokens_per_s'], -2):,}",
+            _format_share_of_peak(estimate),
+            f"{format_percent(slowdown)}: {format_verdict(slowdown <= targets['slower'])}",
         )
-    sizes = (f"{of_peak(one)} with {one['micro_batch']}" for one in document["micro_batches"])
-    yield f"The default run on that card, by sequences in a micro-batch: {'; '.join(sizes)}."
+
+    baseline = read("rungs/cuda-baseline.json")
+    for baseline_estimate in baseline["speeds"]:
+        (estimate,) = _select_same_run_and_card(chosen_estimates, baseline_estimate)
+        yield _compare_with_baseline(estimate, baseline_estimate, target_share=targets["of_peak"][estimate["run"]])
+
+    shares_by_micro_batch = "; ".join(
+        f"{_format_share_of_peak(estimate)} with {estimate['micro_batch']}" for estimate in document["micro_batches"]
+    )
+    yield f"The default run on that card, by sequences in a micro-batch: {shares_by_micro_batch}."
     link = f"[The baseline]({RESULTS_LINK}/rungs/cuda-baseline.json)"
     yield f"{link} is commit `{baseline['commit']}`, which compiles one graph with an unfused loss."
     yield "It was predicted with release 0.10's lab (`python -m tests.lab.cuda --baseline`) and an older PyTorch."
@@ -61,7 +100,7 @@ def cuda_speeds() -> Rows:
 
 
 @table("Speed of the memory modes", "Predicted")
-def rung_speeds() -> Rows:
+def memory_mode_speeds() -> Rows:
     """This simpler estimate compares the modes on larger models, wherever they fit the card. Activation checkpointing
     and streaming both add a second forward pass. Streaming also copies 8 bytes per parameter in each pass, which
     overlaps with computing if the memory is pinned, and 14 bytes in each optimizer step, which does not. The
@@ -69,21 +108,32 @@ def rung_speeds() -> Rows:
     measures the real speeds on your card.
     """
     yield "model", "memory mode", "operations a step", "GB over PCIe", "predicted seconds", "predicted tokens/s"
-    for row in (MODELS[name] for name in ("Llama-3.2-1B", "Llama-3.2-3B", "Llama-2-7B")):
-        for memory_mode, step in (
-            ("float32 or lean", speeds.resident(row, uses_checkpointing=False)),
-            ("the same with activation checkpointing", speeds.resident(row, uses_checkpointing=True)),
-            ("streamed", speeds.streamed(row)),
-        ):
-            work = f"{step.operations / 1e15:.2f} x 10¹⁵", f"{step.copied_bytes / 1e9:.0f}", f"{step.seconds:.0f}"
-            yield row.like, memory_mode, *work, f"{round(speeds.SEQUENCES * LENGTH / step.seconds, -1):,.0f}"
-    tflops = speeds.OPERATIONS_PER_S / 1e12
-    gb_s = speeds.COPIED_BYTES_PER_S / 1e9
-    yield f"The card is assumed to compute {tflops:.0f} TFLOP/s, and to copy {gb_s:.0f} GB/s."
-    yield f"A step has {speeds.SEQUENCES} sequences of {LENGTH:,} tokens, and a pass has {speeds.IN_A_PASSAGE}."
+    step_tokens = predicted.SEQUENCES * LENGTH
+    for model_name in ("Llama-3.2-1B", "Llama-3.2-3B", "Llama-2-7B"):
+        model = MODELS[model_name]
+        step_by_mode = {
+            "float32 or lean": predicted.resident(model, uses_checkpointing=False),
+            "the same with activation checkpointing": predicted.resident(model, uses_checkpointing=True),
+            "streamed": predicted.streamed(model),
+        }
+        for memory_mode, step in step_by_mode.items():
+            yield (
+                model_name,
+                memory_mode,
+                f"{step.operations / 1e15:.2f} x 10¹⁵",
+                f"{step.copied_bytes / 1e9:.0f}",
+                f"{step.seconds:.0f}",
+                f"{round(step_tokens / step.seconds, -1):,.0f}",
+            )
+
+    tflops = predicted.OPERATIONS_PER_S / 1e12
+    copied_gb_per_s = predicted.COPIED_BYTES_PER_S / 1e9
+    yield f"The card is assumed to compute {tflops:.0f} TFLOP/s, and to copy {copied_gb_per_s:.0f} GB/s."
+    yield f"A step has {predicted.SEQUENCES} sequences of {LENGTH:,} tokens, and a pass has {predicted.IN_A_PASSAGE}."
 
 
-def _quality(name: str) -> Rows:
+def _compare_with_float32(name: str) -> Rows:
+    """Yield the loss of each case in float32, and below it the share of that improvement that other modes achieve."""
     document = read(name)
     yield (
         "case",
@@ -94,27 +144,31 @@ def _quality(name: str) -> Rows:
         "after the first round",
         "target",
     )
+    idle_updates = []
     for case in document["cases"]:
-        plain, *others = case["rows"]
+        float32, *other_modes = case["rows"]
         size = f"{case['steps']} x {case['step_tokens']:,}"
-        yield case["name"], size, plain["rung"], f"{case['before']:.3f} to {plain['loss']:.3f}", "", "", ""
-        for row in others:
-            shares = (f"{100 * row[field]:.1f} %" for field in ("share", "share_after_first_round"))
-            yield "", "", row["rung"], f"{row['loss']:.3f}", *shares, verdict(row["share"] >= document["bar"])
-    if idle := [row["largest_update"] for case in document["cases"] for row in case["rows"] if "largest_update" in row]:
-        no_steps, zero_rate = (max(each[field] for each in idle) for field in ("no_steps", "zero_rate"))
+        yield case["name"], size, float32["rung"], f"{case['before']:.3f} to {float32['loss']:.3f}", "", "", ""
+        for row in other_modes:
+            shares = format_percent(row["share"]), format_percent(row["share_after_first_round"])
+            yield "", "", row["rung"], f"{row['loss']:.3f}", *shares, format_verdict(row["share"] >= document["bar"])
+        idle_updates.extend(row["largest_update"] for row in case["rows"] if "largest_update" in row)
+
+    if idle_updates:
+        no_steps = max(update["no_steps"] for update in idle_updates)
+        zero_rate = max(update["zero_rate"] for update in idle_updates)
         yield f"An update's largest element is {no_steps:g} after no step, and {zero_rate:g} at a rate of zero."
     yield Source(name)
 
 
 @table("Quality of the memory modes", "Measured")
-def rung_quality() -> Rows:
+def memory_mode_quality() -> Rows:
     """The modes that save memory should achieve at least 95 % of float32's fall in held-out loss on the same batches. A
     single trainer on a CPU trains a new Llama of 0.5 million parameters or continues pythia-14m, with one seed and
     without quantising its updates. Because the first round's gain is the easiest, a second column counts only the fall
     after it. `plain bf16` is a control without the lean mode's correction, and is expected to miss the target.
     """
-    return _quality("rungs/quality.json")
+    return _compare_with_float32("rungs/quality.json")
 
 
 @table("A residual stream in bf16", "Measured")
@@ -123,24 +177,37 @@ def residual_quality() -> Rows:
     that choice, and adds deep models because rounding errors accumulate over the layers. It runs with one seed on a
     CPU, which rounds the stream more often than the compiled passes do.
     """
-    return _quality("rungs/residual.json")
+    return _compare_with_float32("rungs/residual.json")
 
 
 @table("Overhead of the built-in trainer", "Measured")
-def train() -> Rows:
+def trainer_overhead() -> Rows:
     """The built-in trainer takes turns with a bare compiled loop that has the same model, optimizer and gradient
     clipping. The trainer's time also includes scoring held-out text, checking gradients and handing over updates. Wall
     time varies widely when the load exceeds the number of cores, so CPU time is the more reliable row.
     """
-    made = read("train.json")
-    ours, bare = made["results"]
-    yield "time", "built-in trainer, tokens/s", "bare loop, tokens/s", "share", f"target: {_TRAIN_BAR:.0%}"
-    for name, pace, of in (("wall", "tokens_per_s", ""), ("CPU", "tokens_per_cpu_s", "_by_cpu")):
-        judged = verdict(made[f"share_of_plain{of}"] >= _TRAIN_BAR)
-        yield name, f"{ours[pace]:,.0f}", f"{bare[pace]:,.0f}", with_quartiles(made[f"shares{of}"]), judged
-    yield "The trainer's time: " + ", ".join(f"{name} {share:.1%}" for name, share in made["time"].items()) + "."
-    sizes = f"{made['parameters'] / 1e6:.1f} M parameters, {made['pairs']} pairs of {made['steps']} steps"
-    yield f"{sizes}."
+    document = read("train.json")
+    trainer, bare_loop = document["results"]
+
+    yield (
+        "time",
+        "built-in trainer, tokens/s",
+        "bare loop, tokens/s",
+        "share",
+        f"target: {_TARGET_SHARE_OF_BARE_LOOP:.0%}",
+    )
+    for clock, speed_key, key_suffix in (("wall", "tokens_per_s", ""), ("CPU", "tokens_per_cpu_s", "_by_cpu")):
+        yield (
+            clock,
+            f"{trainer[speed_key]:,.0f}",
+            f"{bare_loop[speed_key]:,.0f}",
+            with_quartiles(document[f"shares{key_suffix}"]),
+            format_verdict(document[f"share_of_plain{key_suffix}"] >= _TARGET_SHARE_OF_BARE_LOOP),
+        )
+
+    time_shares = ", ".join(f"{activity} {share:.1%}" for activity, share in document["time"].items())
+    yield f"The trainer's time: {time_shares}."
+    yield f"{document['parameters'] / 1e6:.1f} M parameters, {document['pairs']} pairs of {document['steps']} steps."
     yield Source("train.json", "OMP_NUM_THREADS=1 tapestry bench train")
 
 
@@ -150,10 +217,12 @@ def game() -> Rows:
     for its computing time. The peer should release the card within ten seconds, and resume when the program ends. No
     real game has been tried.
     """
-    run = read(name := "rungs/game.json")
+    name = "rungs/game.json"
+    run = read(name)
     yield "the game needs", "seconds until it is served", "seconds from its end to a counted update"
-    for need in ("memory", "time"):
-        yield need, run[f"game_wants_{need}"]["served_s"], run[f"game_wants_{need}"]["counts_again_s"]
+    for resource in ("memory", "time"):
+        timings = run[f"game_wants_{resource}"]
+        yield resource, timings["served_s"], timings["counts_again_s"]
     yield Source(name)
 
 
@@ -163,8 +232,10 @@ def service() -> Rows:
     disruption by itself. The test uses Debian's Python and a local CPU build of PyTorch, so it does not cover uv's
     downloads of either.
     """
+    name = "systems/service.json"
+    seconds_by_disruption = read(name)["seconds_to_two_counted_rounds_after"]
     yield "after", "seconds until two rounds have counted"
-    yield from read(name := "systems/service.json")["seconds_to_two_counted_rounds_after"].items()
+    yield from seconds_by_disruption.items()
     yield Source(name)
 
 
@@ -173,12 +244,14 @@ def installation() -> Rows:
     """The README's install line gives users the newest libraries that Tapestry allows. This test installs that way from
     a local git URL, runs the README's consortium example at its printed size, and then runs the training tests.
     """
-    document = read(name := "systems/install.json")
+    name = "systems/install.json"
+    document = read(name)
     run = document["run"]
     tests = document["tests"]
     versions = document["versions"]
     failed = tests["failures"] + tests["errors"]
     passed = tests["tests"] - tests["skipped"] - failed
+
     yield "figure", "result"
     yield "libraries", ", ".join(f"{library} {version}" for library, version in versions.items())
     yield "rounds of the example", f"{run['rounds']} in {run['seconds'] / 60:.0f} min, with {run['forks']} forks"

@@ -1,35 +1,47 @@
-"""Tables on the speed-up of a swarm over one GPU."""
+"""Result tables on the *worth* of a swarm, which is its speed-up over one GPU.
+
+Each docstring is printed with its table, as `table.py` explains.
+"""
 
 import msgspec
 
 from benchmarks.scaling import continued_report
 from benchmarks.scaling import report as scaling_report
-from tests.reference.results.table import Rows, Source, read, table, verdict
+from tests.reference.results.table import Rows, Source, format_verdict, read, table
 
 
 def read_scaling(name: str) -> scaling_report.Document:
     return msgspec.convert(read(name), scaling_report.Document, str_keys=True)
 
 
-def _worths(name: str, besides: str = "") -> Rows:
-    """Rows and bars that are also in the document `besides` are left out."""
+def _tabulate_worths(name: str, *, already_shown_in: str | None = None) -> Rows:
+    """Yield the swarms and targets of a result file, except those that are also in the file `already_shown_in`."""
     document = read_scaling(name)
-    shown_already = (*read_scaling(besides).results, *read_scaling(besides).bars) if besides else ()
+    swarms = document.results
+    targets = document.bars
+    if already_shown_in is not None:
+        earlier = read_scaling(already_shown_in)
+        swarms = [swarm for swarm in swarms if swarm not in earlier.results]
+        targets = [target for target in targets if target not in earlier.bars]
+
     yield scaling_report.HEADER
-    yield from (scaling_report.cells(row) for row in document.results if row not in shown_already)
-    yield from (f"{bar.text}: {verdict(bar.is_met)}, {bar.figure}" for bar in document.bars if bar not in shown_already)
+    for swarm in swarms:
+        yield scaling_report.cells(swarm)
+    for target in targets:
+        yield f"{target.text}: {format_verdict(target.is_met)}, {target.figure}"
     yield scaling_report.setting_text(document)
     yield Source(name)
 
 
-def _baselines(name: str) -> Rows:
+def _tabulate_baselines(name: str) -> Rows:
     yield scaling_report.BASELINE_HEADER
-    yield from map(scaling_report.baseline_cells, read_scaling(name).baselines)
+    for baseline in read_scaling(name).baselines:
+        yield scaling_report.baseline_cells(baseline)
     yield Source(name)
 
 
 @table("What a swarm is worth", "Simulated")
-def worths() -> Rows:
+def swarm_worth() -> Rows:
     """The *worth* of a swarm is its speed-up over one GPU: the tokens that tuned data-parallel training needs to reach
     the swarm's held-out loss, divided by the tokens of one peer. The benchmark trains tiny models in one process with
     Tapestry's own optimizers, codecs, guards and outer step. To plan a run on home links, use the row
@@ -50,55 +62,55 @@ def worths() -> Rows:
     - Every training warms up over the first tenth of its tokens and decays over the last fifth. The recipe was chosen
       on another text and seed.
     """
-    return _worths("scaling.json")
+    return _tabulate_worths("scaling.json")
 
 
 @table("Tuned baselines", "Simulated")
-def worth_baselines() -> Rows:
+def tuned_baselines() -> Rows:
     """These are the data-parallel runs against which the worth is calculated. Each has its own hyperparameters, which
     were halved and doubled on the first seed until no change gained 0.2 %. The better of AdamW and Muon was chosen at
     an eighth of the tokens. Between two baselines, the worth is interpolated in the logarithm of the tokens.
     """
-    return _baselines("scaling.json")
+    return _tabulate_baselines("scaling.json")
 
 
 @table("Unequal and absent peers", "Simulated")
-def worths_rough() -> Rows:
+def worth_of_unequal_peers() -> Rows:
     """This table repeats the benchmark under harder conditions. With `a third missing`, a new random third of the peers
     is away for every four rounds and loses the steps that it has not yet sent. The total speed is the equivalent number
     of equal peers that are always present. `contiguous fragments` is the layout that runs with clusters use.
     """
-    return _worths("rough/scaling.json", besides="scaling.json")
+    return _tabulate_worths("rough/scaling.json", already_shown_in="scaling.json")
 
 
 @table("A very short run", "Simulated")
-def worths_short() -> Rows:
+def worth_in_a_short_run() -> Rows:
     """With only 30 outer steps, outer momentum has little time to help. Every peer makes the same number of steps in
     each swarm, and the baselines are tuned only in their learning rate. The held-out text is of a different kind from
     the training text. The rows `0.8` and `0.9` use the recipes of those releases.
     """
-    return _worths("short/scaling.json")
+    return _tabulate_worths("short/scaling.json")
 
 
 @table("Larger models", "Simulated")
-def worths_large() -> Rows:
+def worth_for_a_larger_model() -> Rows:
     """This model has ten times the parameters of the first benchmark and trains on the same tokens. Both recipes are
     worth more here, and the lead over release 0.9 is smaller. The worth of training a still larger model from scratch
     has not been measured.
     """
-    return _worths("long-large/scaling.json")
+    return _tabulate_worths("long-large/scaling.json")
 
 
 @table("Baselines of the larger model", "Simulated")
-def worth_baselines_large() -> Rows:
+def baselines_of_the_larger_model() -> Rows:
     """To save CPU time, the two longest baselines reuse the hyperparameters of the one before them. A full search might
     improve them, so the worth of the larger model may be somewhat overstated.
     """
-    return _baselines("long-large/scaling.json")
+    return _tabulate_baselines("long-large/scaling.json")
 
 
 @table("Continued pre-training", "Measured")
-def continued() -> Rows:
+def continued_pretraining() -> Rows:
     """Two real peers continue SmolLM2-135M-Instruct on Debian's German fortunes, with English fortunes as replay text.
     They train on at least 65,536 tokens, which is far too little to teach a language. Plain `transformers` then scores
     the bfloat16 export on 20,000 unseen tokens of each text. Python's manual resembles nothing in the run, so its row
@@ -106,16 +118,18 @@ def continued() -> Rows:
     """
     name = "continued/smollm2-135m.json"
     document = read(name)
-    texts = {"german": "German fortunes", "english": "English fortunes", "english_manual": "Python's manual"}
+    labels = {"german": "German fortunes", "english": "English fortunes", "english_manual": "Python's manual"}
+
     yield "loss, nats a token", "original", "export", "change"
-    for key, text in texts.items():
-        losses = (f"{document[when]['loss'][key]:.3f}" for when in ("before", "after"))
-        yield text, *losses, f"{document['change_percent'][key]:+.1f} %"
+    for text, label in labels.items():
+        loss_before = document["before"]["loss"][text]
+        loss_after = document["after"]["loss"][text]
+        yield label, f"{loss_before:.3f}", f"{loss_after:.3f}", f"{document['change_percent'][text]:+.1f} %"
     yield Source(name)
 
 
 @table("The worth of peers that continue a model", "Simulated")
-def continued_worths() -> Rows:
+def worth_in_continued_pretraining() -> Rows:
     """Here a swarm continues an open model on Indonesian text, with the rounds of the public run. A higher learning
     rate both learns and forgets more, so each data-parallel baseline gets the best rate at which it forgets no more
     than the swarm. The worth is the number of such replicas that learn as much. The old text is Python's manual, which

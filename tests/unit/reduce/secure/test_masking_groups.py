@@ -1,6 +1,12 @@
-"""Tests of masking groups: a secure sum refuses rosters with too few members, or with weights that overflow."""
+"""Tests that a secure sum refuses rosters with too few members, or with weights that could overflow it.
+
+A *masking group* is a set of peers whose masks cancel in the sum of their updates. It needs three distinct members
+(organisations, each of which may run several peers), because from a sum of two, each could compute the other's update.
+"""
 
 import asyncio
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
 
 import msgspec
 import numpy as np
@@ -11,7 +17,7 @@ from swarm import events
 from swarm.chain.participant import Participant
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
-from swarm.charter.manifest import SecureSum
+from swarm.charter.manifest import Charter, SecureSum
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -20,94 +26,145 @@ from swarm.reduce.secure.masking_groups import form_masking_groups
 from swarm.vector.secure_codes import SecureCodes
 from tests.simulation import Simulation, make_charter
 
-LARGEST_WEIGHT = 257
-"""At 8 bits: 257 x 255 is the last whole number that 16 bits hold."""
-RANGES_K = np.ones(1, np.float32)
+PEER_COUNT = 4
+THREE_MEMBERS = ("ada", "bob", "cy")
+ALL_THREE_INDICES = {0, 1, 2}
+MESSAGES_AFTER_JOINING = {"RosterClosed", "OpenReduce", "Part"}
+"""The messages that announce a roster and begin its all-reduce."""
+
+within_and_across_regions = pytest.mark.parametrize(
+    "across_regions", [False, True], ids=["within regions", "across regions"]
+)
 
 
-class Tag(msgspec.Struct):
-    t: str
+def make_secure_sum(*, across_regions: bool) -> SecureSum:
+    return SecureSum(block_elements=64, initial_rms=0.1, across_regions=across_regions)
 
 
-def run_of(across: bool) -> Run:
-    rule = SecureSum(block_elements=64, initial_rms=0.1, across_regions=across)
-    return Run(make_charter(4, aggregation=rule, min_contributors=3))
+def make_run(*, across_regions: bool) -> Run:
+    aggregation = make_secure_sum(across_regions=across_regions)
+    return Run(make_charter(PEER_COUNT, aggregation=aggregation, min_contributors=3))
 
 
-def roster_of(members: str, regions: str, weights: tuple[int, ...] | None = None) -> Roster:
-    """One peer for each letter of `members`, in the region at the same place of `regions`."""
-    ballot = wire.Ballot(1, PeerId("p0"))
+def make_roster(
+    members: Sequence[str], *, regions: Sequence[str] = ("eu", "eu", "eu"), weights: tuple[int, ...] = (1, 1, 1)
+) -> Roster:
+    """Return a roster of three contributing peers. Each argument has one entry for each peer."""
     participants = tuple(
-        Participant(PeerId(f"p{n}"), member, region, True, True, 0)
-        for n, (member, region) in enumerate(zip(members, regions, strict=True))
+        Participant(PeerId(f"p{index}"), member, region, contributes=True, dialable=True, tokens=0)
+        for index, (member, region) in enumerate(zip(members, regions, strict=True))
     )
-    return Roster(1, ballot, participants, weights or (1,) * len(participants))
+    ballot = wire.Ballot(attempt=1, leader=PeerId("p0"))
+    return Roster(round=1, ballot=ballot, participants=participants, weights=weights)
 
 
-def givers(across: bool, roster: Roster) -> frozenset[int]:
-    run = run_of(across)
-    return form_masking_groups(
-        run, roster, ReducePlan(roster, run.grid.chunks, 2, run.min_members), RANGES_K
-    ).contributors
+def find_contributors(roster: Roster, *, across_regions: bool) -> frozenset[int]:
+    """Form the masking groups of a roster, and return the indices of the peers in them."""
+    run = make_run(across_regions=across_regions)
+    plan = ReducePlan(roster, run.grid.chunks, levels=2, min_members=run.min_members)
+    clipping_ranges = np.ones(1, np.float32)
+    return form_masking_groups(run, roster, plan, clipping_ranges).contributors
 
 
-@pytest.mark.parametrize("across", [False, True])
-def test_masking_group_needs_three_distinct_members(across: bool) -> None:
-    assert givers(across, roster_of("abc", "eee")) == {0, 1, 2}
+@within_and_across_regions
+def test_masking_group_needs_three_distinct_members(across_regions: bool) -> None:
+    three_members = make_roster(THREE_MEMBERS)
+    two_members = make_roster(["ada", "bob", "bob"])
+
+    assert find_contributors(three_members, across_regions=across_regions) == ALL_THREE_INDICES
     with pytest.raises(ProtocolError, match="needs updates from 3 distinct members"):
-        givers(across, roster_of("abb", "eee"))
+        find_contributors(two_members, across_regions=across_regions)
 
 
 def test_masking_group_spans_regions_only_if_the_charter_allows_it() -> None:
-    apart = roster_of("abc", "eej")
-    assert givers(True, apart) == {0, 1, 2}
+    roster = make_roster(THREE_MEMBERS, regions=["eu", "eu", "jp"])
+
+    assert find_contributors(roster, across_regions=True) == ALL_THREE_INDICES
     with pytest.raises(ProtocolError, match="in no region"):
-        givers(False, apart)
+        find_contributors(roster, across_regions=False)
 
 
 def test_non_contributor_does_not_count_towards_the_minimum_of_members() -> None:
-    made = roster_of("abc", "eee")
-    silent = Participant(PeerId("p2"), "c", "e", False, True, 0)
+    full_roster = make_roster(THREE_MEMBERS)
+    ada, bob, cy = full_roster.participants
+    roster = replace(full_roster, participants=(ada, bob, replace(cy, contributes=False)))
+
     with pytest.raises(ProtocolError, match="3 distinct members"):
-        givers(True, Roster(1, made.ballot, (*made.participants[:2], silent), (1, 1, 1)))
+        find_contributors(roster, across_regions=True)
 
 
-@pytest.mark.parametrize("across", [False, True])
-def test_a_roster_whose_weights_could_overflow_is_refused(across: bool) -> None:
-    assert givers(across, roster_of("abc", "eee", (85, 86, 86))) == {0, 1, 2}
+@within_and_across_regions
+def test_roster_whose_weights_could_overflow_is_refused(across_regions: bool) -> None:
+    # Codes have 8 bits and their weighted sum has 16, which a total weight of 257 fills exactly.
+    max_total_weight = 257
+    assert max_total_weight * (2**8 - 1) == 2**16 - 1
+    at_the_limit = make_roster(THREE_MEMBERS, weights=(85, 86, 86))
+    above_the_limit = make_roster(THREE_MEMBERS, weights=(86, 86, 86))
+
+    assert make_run(across_regions=across_regions).secure_codes.fits(max_total_weight)
+    assert find_contributors(at_the_limit, across_regions=across_regions) == ALL_THREE_INDICES
     with pytest.raises(ProtocolError, match="weights of 258 together at 8 bits do not fit"):
-        givers(across, roster_of("abc", "eee", (86, 86, 86)))
-    assert run_of(across).secure_codes.fits(LARGEST_WEIGHT)
-    assert LARGEST_WEIGHT * 255 == 2**16 - 1
+        find_contributors(above_the_limit, across_regions=across_regions)
 
 
-def aborted(sim: Simulation) -> list[events.RoundAborted]:
-    return [event for peer in sim.peers.values() for event in peer.events_of(events.RoundAborted)]
+class MessageHeader(msgspec.Struct):
+    """The field that every message between peers has: the name of its type."""
+
+    type_name: str = msgspec.field(name="t")
 
 
-@pytest.mark.parametrize("fault", ["3 distinct members", "do not fit into the 16 bits"])
-def test_leader_does_not_announce_a_roster_that_it_refuses_when_closing_it(
-    fault: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    is_heavy = fault.startswith("do not fit")
-    rule = SecureSum(block_elements=64, initial_rms=0.1, across_regions=True)
-    made = make_charter(4, members=4 if is_heavy else 2, aggregation=rule, min_contributors=3)
-    if is_heavy:
-        monkeypatch.setattr(SecureCodes, "fits", lambda codes, weight: False)
-    frame_kinds: list[str] = []
+@dataclass(frozen=True)
+class AbortedRound:
+    """What a simulated swarm had reported and sent by the time that its first round was aborted."""
 
-    async def main() -> None:
-        sim = Simulation(made, seed=9)
-        sim.network.on_frame = lambda source, target, frame: frame_kinds.append(
-            msgspec.msgpack.decode(frame, type=Tag).t
-        )
-        for number in range(4):
-            await sim.start(number)
-        while not (failed := aborted(sim)):  # noqa: ASYNC110 - virtual time
-            await asyncio.sleep(0.1)  # virtual
-        assert any(fault in event.reason for event in failed), failed
-        assert "JoinRound" in frame_kinds
-        assert not {"RosterClosed", "OpenReduce", "Part"} & set(frame_kinds)
-        await sim.finish()
+    reasons: list[str]
+    message_types: set[str]
 
-    run_virtual(main())
+
+def list_abort_reasons(simulation: Simulation) -> list[str]:
+    reasons: list[str] = []
+    for peer in simulation.peers.values():
+        reasons.extend(event.reason for event in peer.events_of(events.RoundAborted))
+    return reasons
+
+
+async def simulate_until_aborted(charter: Charter) -> AbortedRound:
+    """Run a swarm in virtual time until one of its peers aborts a round."""
+    message_types: set[str] = set()
+
+    def record_message_type(source: object, target: object, frame: bytes) -> None:
+        message_types.add(msgspec.msgpack.decode(frame, type=MessageHeader).type_name)
+
+    simulation = Simulation(charter, seed=9)
+    simulation.network.on_frame = record_message_type
+    for number in range(PEER_COUNT):
+        await simulation.start(number)
+    while not list_abort_reasons(simulation):  # noqa: ASYNC110 - polling costs nothing in virtual time
+        await asyncio.sleep(0.1)  # virtual
+
+    aborted = AbortedRound(list_abort_reasons(simulation), set(message_types))
+    await simulation.finish()
+    return aborted
+
+
+def test_leader_does_not_announce_a_roster_with_too_few_members() -> None:
+    aggregation = make_secure_sum(across_regions=True)
+    charter = make_charter(PEER_COUNT, members=2, aggregation=aggregation, min_contributors=3)
+
+    aborted = run_virtual(simulate_until_aborted(charter))
+
+    assert any("3 distinct members" in reason for reason in aborted.reasons), aborted.reasons
+    assert "JoinRound" in aborted.message_types
+    assert aborted.message_types.isdisjoint(MESSAGES_AFTER_JOINING)
+
+
+def test_leader_does_not_announce_a_roster_whose_weights_could_overflow(monkeypatch: pytest.MonkeyPatch) -> None:
+    aggregation = make_secure_sum(across_regions=True)
+    charter = make_charter(PEER_COUNT, members=4, aggregation=aggregation, min_contributors=3)
+    monkeypatch.setattr(SecureCodes, "fits", lambda codes, weight: False)
+
+    aborted = run_virtual(simulate_until_aborted(charter))
+
+    assert any("do not fit into the 16 bits" in reason for reason in aborted.reasons), aborted.reasons
+    assert "JoinRound" in aborted.message_types
+    assert aborted.message_types.isdisjoint(MESSAGES_AFTER_JOINING)

@@ -97,6 +97,3 @@ def write_weights(folder: Path, value: float, name: str = "model.safetensors") -
     folder.mkdir(parents=True)
     replace_file(folder / name, safetensors_parts({"w": np.full(4, value, np.float32)}))
     return folder
-    folder.mkdir(parents=True)
-    replace_file(folder / name, safetensors_parts({"w": np.full(4, value, np.float32)}))
-    return folder
