@@ -16,7 +16,6 @@ install_aliases(
         "tests.egress": "tests.lab.egress",
         "tests.gpu": "tests.lab.gpu",
         "tests.languages": "tests.lab.languages",
-        "tests.large": "tests.lab.large",
         "tests.memo": "benchmarks.shared_work",
         "tests.memory_network": "benchmarks.memory_network",
         "tests.scale": "tests.simulated.scale",

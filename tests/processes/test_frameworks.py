@@ -233,6 +233,18 @@ def follow_trl_section(method: str, model: Path) -> PageReader:
     return PageReader(PAGE, model.parent, values={MODEL_ON_PAGE: str(model)}, sections=sections)
 
 
+def seed_by_member(reader: PageReader, script: Path) -> None:
+    """Prepare the section's folder, and replace the random seed in its copy of a script by one for each member.
+
+    How much two tiny peers learn in six rounds varies with their seeds, so a test of that must fix them.
+    """
+    reader.run("python toy_rows.py bo-data")  # the last of the preparations, which include copying the scripts
+    source = script.read_text()
+    assert source.count("secrets.randbits(31)") == 1
+    # The script's first argument is the path of the member's own data.
+    script.write_text("import sys\n" + source.replace("secrets.randbits(31)", "sum(sys.argv[1].encode())"))
+
+
 def start_members(reader: PageReader, *options: str) -> list[Peer]:
     """Found the section's run, and start its server and both peers. In `options`, NAME stands for the member."""
     reader.run("tapestry found", "--inner-lr", 0.003)
@@ -295,6 +307,7 @@ def preference_margins(model: PeftModel, tokenizer_folder: Path, pairs: list[dic
 
 def test_dpo_peers_learn_both_members_preferences(tiny_model: Path) -> None:
     with follow_trl_section("DPO", tiny_model) as reader:
+        seed_by_member(reader, Path("trl_dpo.py"))
         peers = start_members(reader)
         model = finish_and_export(reader, peers, tiny_model, Path("dpo-adapter"))
 
@@ -312,6 +325,7 @@ def test_dpo_peers_learn_both_members_preferences(tiny_model: Path) -> None:
 
 def test_grpo_peers_learn_both_members_answers(tiny_model: Path) -> None:
     with follow_trl_section("GRPO", tiny_model) as reader:
+        seed_by_member(reader, Path("trl_grpo.py"))
         peers = start_members(reader)
         model = finish_and_export(reader, peers, tiny_model, Path("grpo-adapter"))
 
