@@ -190,6 +190,11 @@ class Run:
         """Whether means come with their inner products with the updates (`swarm.reduce.inspector`)."""
         return isinstance(self.charter.aggregation, Mean) and self.charter.aggregation.checked
 
+    @property
+    def verifies_means(self) -> bool:
+        """Whether inputs are signed and means are exact, so that voters can recompute them (`reduce.verified`)."""
+        return self.charter.reduce.verified
+
     @cached_property
     def secure(self) -> SecureSum | None:
         """The charter's settings for secure sums, or None if owners see single updates."""

@@ -202,6 +202,9 @@ class Reduce(_Part, frozen=True, kw_only=True):
     below 3 requires `single_update_may_cross`, or `aggregation.across_regions`, under which it counts as 3."""
     single_update_may_cross: bool = False
     """Whether sums of fewer members may leave their region too, even a single peer's update."""
+    verified: bool = False
+    """Whether senders sign their chunks, and voters recompute a random fifth of the means from them. A mean then needs
+    more than half of the round's weight. This replaces `aggregation.checked`."""
 
     @property
     def min_members(self) -> int:
@@ -215,7 +218,8 @@ class Mean(_Part, frozen=True, kw_only=True, tag="mean", tag_field="kind"):
     guarded: bool = False
     """Whether owners clip updates to a multiple of the median norm, and exclude noise and contradicting updates."""
     checked: bool = False
-    """Whether receivers check each mean against inner products that its owner signs. It requires `guarded`."""
+    """Whether receivers check each mean against inner products that its owner signs. It requires `guarded`. New runs
+    have `reduce.verified` instead."""
 
 
 class SecureSum(_Part, frozen=True, kw_only=True, tag="secure_sum", tag_field="kind"):
@@ -291,6 +295,9 @@ class Quorum(_Part, frozen=True, kw_only=True):
     """Whether a peer without a quorum trains on locally until it is back. `training.late` decides about those steps."""
     spread: bool = False
     """Whether a committee prefers voters at different IP addresses. With ten or more peers, it can then have five."""
+    faults: int = 0
+    """How many members may lie or misbehave without forking or stopping the run. With N votes, a round needs more than
+    (N + `faults`) / 2 of them, and at most (N - 1) / 3 faults are tolerated. With 0, only crashes are."""
 
 
 class NoFloor(_Part, frozen=True, kw_only=True, tag="none", tag_field="kind"):

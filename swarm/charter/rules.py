@@ -26,6 +26,7 @@ it. Signatures and expiry are checked in `signing.py`. The rules are:
     too, and no secure aggregation.
 15. A round is due after either `round_seconds` or `target_tokens`, never both. The quorum `committee` allows at most
     one member, and no witnesses.
+16. Tolerating faulty members requires the quorum `majority` and verified means.
 """
 
 import re
@@ -127,6 +128,7 @@ MAX_JURISDICTIONS = 676
 MAX_MEMBERS = 10_000
 MAX_FOUNDERS = 256
 MAX_GENESIS_PEERS = 4_096
+MAX_FAULTS = (MAX_GENESIS_PEERS - 1) // 3
 
 _JURISDICTION = re.compile(r"[A-Z]{2}")
 
@@ -397,6 +399,12 @@ def _check_quorum(charter: manifest.Charter) -> None:
     if quorum.kind == "available" and charter.genesis.witnesses:
         raise CharterError('quorum.kind "available" has no witnesses: peers continue without waiting for other votes')
 
+    check_number("quorum.faults", quorum.faults, 0, MAX_FAULTS)
+    if quorum.faults and quorum.kind != "majority":
+        raise CharterError('quorum.faults needs quorum.kind = "majority"')
+    if quorum.faults and not charter.reduce.verified:
+        raise CharterError("quorum.faults needs reduce.verified = true, or a faulty member could still forge means")
+
 
 def _check_privacy(privacy: manifest.Privacy) -> None:
     check_positive("privacy.delta", privacy.delta, MAX_DELTA)
@@ -416,6 +424,8 @@ def _check_aggregation(charter: manifest.Charter) -> None:
     elif aggregation.checked:
         if not aggregation.guarded:
             raise CharterError("aggregation.checked needs aggregation.guarded")
+        if charter.reduce.verified:
+            raise CharterError("reduce.verified replaces aggregation.checked: set only one")
         # Larger blocks can quantise an honest mean so badly that it fails the check.
         max_block_elements = manifest.BLOCK_ELEMENTS.get(charter.reduce.codec)
         if max_block_elements is not None and charter.reduce.block_elements > max_block_elements:
