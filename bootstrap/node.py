@@ -201,8 +201,8 @@ class BootstrapNode:
             sink=self._sink,
             wall_clock=unix_s,
         )
-        release = min_release(self._run.charter)
-        transport = AuditedTransport(network.transport, ledger, self._gate.protocol_permit, release)
+        transport = AuditedTransport(network.transport, ledger, self._gate.protocol_permit)
+        transport.follow_min_release(lambda: min_release(self._run_now.charter))
         await transport.serve(self._build_server(transport).handle)
         self._dht = await network.join_dht(lambda: self._run_now, ())
         return transport

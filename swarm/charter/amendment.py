@@ -5,8 +5,9 @@ the complete new charter, the digest of the previous epoch, and the round from w
 `swarm.charter.epochs` determines which amendments are in force.
 
 An amendment may change the keys in `MAY_CHANGE`. These include the members and their rules, the inner learning rate and
-its decay, the length of a round, and the end of the run. It may add regions, but not change an existing one, because
-peers' individual updates travel freely within it.
+its decay, the length of a round, the faults that the run tolerates, and its end. It may add regions, but not change an
+existing one, because peers' individual updates travel freely within it. It may raise `needs`, so that a run can adopt
+the fields of a newer release.
 
 Everything else is fixed, so that earlier training stays valid: the model and its initial weights, the other training
 rules, the outer optimizer, the layout of chunks, how updates are summed and kept private, the founders, and the voters
@@ -24,11 +25,11 @@ import msgspec
 
 from swarm.charter.cosigning import Signature
 from swarm.charter.documents import canonical
-from swarm.charter.manifest import Charter, Corpus
+from swarm.charter.manifest import Charter, Corpus, Mean
 from swarm.charter.needs import check_readable
 from swarm.charter.rules import check_charter
 from swarm.charter.signing import content_of
-from swarm.compat.charters import min_release
+from swarm.compat.charters import check_needs_change, min_release
 from swarm.errors import CharterError
 from swarm.versioning import serialization
 
@@ -38,13 +39,15 @@ MAX_FROM_ROUND = 2**40
 MAX_REASON_CHARACTERS = 500
 _DIGEST_CHARACTERS = 64
 MAY_CHANGE: dict[str, tuple[str, ...]] = {
+    "needs": (),
     "run": ("expires", "final_rounds", "scoring_seconds", "description", "contact", "install_from"),
     "training": ("round_seconds", "inner_lr"),
     "lr_decay": (),
-    "reduce": ("min_contributors", "single_update_may_cross", "max_rms"),
+    "reduce": ("min_contributors", "single_update_may_cross", "max_rms", "verified"),
+    "aggregation": ("checked",),
     "weights": ("policy", "cap_percent", "audited"),
     "deadlines": ("floor_s", "ceiling_s", "mad_factor", "slowest_bps", "fastest_bps"),
-    "quorum": ("island",),
+    "quorum": ("island", "faults"),
     "admission": ("kind",),
     "regions": (),
     "members": (),
@@ -103,6 +106,7 @@ def check_amendment(amendment: Amendment, before: Charter) -> None:
     """
     charter = amendment.charter
     check_readable(charter.needs)
+    check_needs_change(before, charter)
     # The genesis table may name members who have left since, which does not make a later charter invalid.
     genesis = msgspec.structs.replace(charter.genesis, members=())
     check_charter(msgspec.structs.replace(charter, genesis=genesis, needs=min_release(charter)))
@@ -129,6 +133,8 @@ def _check_changes(old: Charter, new: Charter) -> None:
             )
     if bool(old.training.round_seconds) != bool(new.training.round_seconds):
         raise CharterError("an amendment cannot change training.round_seconds from or to 0: found another run for it")
+    if _is_checked(old) != _is_checked(new) and not new.reduce.verified:
+        raise CharterError("an amendment can change aggregation.checked only to replace it: set reduce.verified = true")
 
     forbidden: list[str] = []
     for change in changes(old, new):
@@ -140,6 +146,10 @@ def _check_changes(old: Charter, new: Charter) -> None:
             f"the amendment changes {', '.join(forbidden)}, and that is the same in every epoch of a run: "
             "found another run for it"
         )
+
+
+def _is_checked(charter: Charter) -> bool:
+    return isinstance(charter.aggregation, Mean) and charter.aggregation.checked
 
 
 def check_reason(reason: str) -> None:
@@ -154,7 +164,11 @@ def _fixed_part(key: str) -> str:
     if table not in MAY_CHANGE:
         return table
     changeable = MAY_CHANGE[table]
-    if not changeable or subkeys[0] in changeable:
+    if not changeable:
+        return ""
+    if not subkeys:
+        return table  # The table is now of another kind.
+    if subkeys[0] in changeable:
         return ""
     return f"{table}.{subkeys[0]}"
 

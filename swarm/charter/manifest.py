@@ -396,7 +396,8 @@ class Charter(_Part, frozen=True, kw_only=True):
 
     version: Literal[1] = 1
     needs: str = ""
-    """The oldest release that can read this charter, such as "0.2". If it is empty, every release can."""
+    """The oldest release that can read this charter, such as "0.2". If it is empty, every release can. An
+    amendment may raise it, and every peer must then run that release or a later one."""
     run: RunTable
     model: Model
     training: Training = Training()

@@ -2,7 +2,7 @@
 
 With this field, an older peer can tell its user to upgrade, instead of failing on an unknown key. `with_needs` fills it
 in when a charter is made, and `check_readable` looks at it before the strict decoding. It is empty for a charter that
-the first release can read.
+the first release can read. An amendment may raise it (`swarm.compat.charters`).
 """
 
 import re

@@ -20,6 +20,7 @@ from swarm.charter.epochs import Rules, amendment_signers, revocation_signers
 from swarm.charter.manifest import Charter
 from swarm.charter.restart import SignedRestart
 from swarm.charter.revocation import REVOCATION_DOMAIN, SignedRevocation, check_revocation, revocation_bytes
+from swarm.compat.charters import with_raised_needs
 from swarm.errors import CharterError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
@@ -32,13 +33,16 @@ _RESTART_PREFIX = b'{"restart":'
 
 
 def next_epoch(rules: Rules, charter: Charter, reason: str, from_round: int = 1) -> SignedAmendment:
-    """Return an unsigned amendment that replaces these rules' charter, or raise `CharterError` if it is invalid."""
+    """Return an unsigned amendment that replaces these rules' charter, or raise `CharterError` if it is invalid.
+
+    If the new charter uses the fields of a newer release, the amendment also raises its `needs`.
+    """
     amendment = Amendment(
         run_id=rules.run_id,
         epoch=rules.epoch + 1,
         previous=rules.digest,
         from_round=from_round,
-        charter=charter,
+        charter=with_raised_needs(charter),
         reason=reason,
     )
     check_amendment(amendment, rules.charter)

@@ -5,6 +5,9 @@ releases before 0.10 can read. In a run with such a charter, upgraded peers stat
 and in their *joins*, the requests to enter a roster. They refuse joins without it, and older leaders refuse joins with
 it, so no roster has both kinds of peer. A voter keeps its file of promises through the upgrade, and any two quorums
 share a voter, so each round still has only one record, whichever side makes it.
+
+An amendment may raise `needs`, except that of an old charter. A run is therefore old in all of its epochs or in none,
+and its restarts, passports and records keep their meaning.
 """
 
 import json
@@ -13,6 +16,8 @@ import math
 import msgspec
 
 from swarm.charter.manifest import Charter, Training
+from swarm.charter.needs import with_needs
+from swarm.errors import CharterError
 from swarm.identity.peer_id import PeerId
 from swarm.versioning import serialization
 
@@ -21,6 +26,8 @@ ONE_PROTOCOL = "0.10"
 _KEEPS_TOWERS = "0.11"
 """The first release that can load Mistral 3, and models whose files are large because of a vision tower."""
 _EARLIER_MAX_FILES_BYTES = 512 * 10**6
+_AMENDS_NEEDS = "0.11"
+"""The first release that accepts an amendment of `needs`. Earlier ones ask for an upgrade only if it excludes them."""
 
 
 def _admits_releases_before(charter: Charter, release: str) -> bool:
@@ -54,6 +61,34 @@ def for_model_files(charter: Charter, files_bytes: int) -> Charter:
     if is_refused and _admits_releases_before(charter, _KEEPS_TOWERS):
         return msgspec.structs.replace(charter, needs=_KEEPS_TOWERS)
     return charter
+
+
+def with_raised_needs(charter: Charter) -> Charter:
+    """Return an amended charter with a higher `needs` if the oldest peers that it admits could not read it."""
+    required = with_needs(charter).needs or serialization.FIRST_RELEASE
+    if not serialization.is_newer(required, min_release(charter) or serialization.FIRST_RELEASE):
+        return charter
+    needs = required if serialization.is_newer(required, _AMENDS_NEEDS) else _AMENDS_NEEDS
+    return msgspec.structs.replace(charter, needs=needs)
+
+
+def check_needs_change(old: Charter, new: Charter) -> None:
+    """Raise `CharterError` unless an amendment keeps `needs`, or raises it in a run that allows that."""
+    if new.needs == old.needs:
+        return
+    if not _admits_releases_before(old, new.needs or serialization.FIRST_RELEASE):
+        raise CharterError(f'an amendment can only raise the release that a run needs: keep needs = "{old.needs}"')
+    if _is_old(old):
+        raise CharterError(
+            f"the amendment needs Tapestry {new.needs}, but a run that was founded before {ONE_PROTOCOL} without timed "
+            "rounds cannot require a newer release: `tapestry export` the model, and continue with "
+            "`tapestry found --adopt`"
+        )
+    if _admits_releases_before(new, _AMENDS_NEEDS):
+        raise CharterError(
+            f"releases before {_AMENDS_NEEDS} refuse an amendment that changes needs: "
+            f'write needs = "{_AMENDS_NEEDS}", or keep "{old.needs}"'
+        )
 
 
 def stated_release(charter: Charter) -> str:

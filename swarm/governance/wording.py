@@ -106,8 +106,15 @@ def describe_invitations(board: Board) -> list[str]:
     return lines
 
 
+def describe_needs(release: str) -> str:
+    """Describe what it means that an amendment raises the charter's `needs` to this release."""
+    return f"every peer and server must then run Tapestry {release} or later, or it drops out until it is upgraded"
+
+
 def _describe_change(change: Change) -> list[str]:
     """Return the lines for one change. The lists of members and regions are long, so only their difference is shown."""
+    if change.key == "needs":
+        return [describe_needs(change.new)]
     if change.key not in ("members", "regions"):
         return [change.text]
 

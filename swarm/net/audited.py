@@ -11,7 +11,7 @@ Peers may run different releases of Tapestry, so each frame is encoded for the r
 """
 
 import asyncio
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from types import UnionType
 from typing import Any, TypeVar, overload
 
@@ -48,11 +48,11 @@ class AuditedStream:
         stream: Stream,
         ledger: Ledger,
         standing_permit: Permit,
-        remote_release: str = serialization.FIRST_RELEASE,
+        remote_release: Callable[[], str] = lambda: serialization.FIRST_RELEASE,
         throttle: Throttle | None = None,
     ) -> None:
         self._remote_release = remote_release
-        """The newest release whose frames the other end can read. Newer fields are left out of frames."""
+        """Returns the newest release whose frames the other end can read. Newer fields are left out of frames."""
         self._stream = stream
         self._throttle = throttle
         self.send_timeout_s: float | None = SEND_LIMIT_S
@@ -88,11 +88,12 @@ class AuditedStream:
         if permit is None:
             permit = self._standing_permit
         kind = _kind_of(frame, permit)
-        self._check_may_send(frame, kind, permit)
+        release = self._remote_release()
+        self._check_may_send(frame, kind, permit, release)
 
         # `compute` moves work on many bytes to a worker thread. Other frames count as empty, and so stay on the loop.
         chunk_bytes = len(frame.data) if isinstance(frame, _CHUNK_FRAMES) else 0
-        payload, digest = await compute(chunk_bytes, self._encode, frame)
+        payload, digest = await compute(chunk_bytes, self._encode, frame, release)
         if self._throttle is not None:
             await self._throttle.wait_for_turn(len(payload))
 
@@ -105,7 +106,7 @@ class AuditedStream:
             self._stream.close()
             raise StreamLostError(f"{self.remote} took nothing for {self.send_timeout_s or 0:.0f} s") from None
 
-    def _check_may_send(self, frame: wire.Frame, kind: Kind, permit: Permit) -> None:
+    def _check_may_send(self, frame: wire.Frame, kind: Kind, permit: Permit, release: str) -> None:
         """Raise unless the permit covers the frame and the route that it takes, and the other end can read it."""
         if not permit.covers(kind, self.remote):
             raise PermitViolationError(f"permit {permit.id} does not cover {kind} to {self.remote}")
@@ -113,12 +114,12 @@ class AuditedStream:
             raise StreamLostError(
                 f"{self.remote} is reached through a relay outside region {permit.region}, which {permit.id} stays in"
             )
-        if serialization.is_newer(serialization.release_of(type(frame)), self._remote_release):
+        if serialization.is_newer(serialization.release_of(type(frame)), release):
             raise StreamLostError(f"{self.remote} runs an older release, which knows no {type(frame).__name__}")
 
-    def _encode(self, frame: wire.Frame) -> tuple[bytes, bytes]:
+    def _encode(self, frame: wire.Frame, release: str) -> tuple[bytes, bytes]:
         """Return a frame's bytes, and their digest for the ledger."""
-        payload = wire.encode(frame, self._remote_release)
+        payload = wire.encode(frame, release)
         return payload, self._ledger.digest(payload)
 
     @overload
@@ -172,10 +173,14 @@ class AuditedTransport:
             throttle: A limit on the sending rate of all streams together.
         """
         self._throttle = throttle
-        self._min_release = min_release or serialization.FIRST_RELEASE
+        self._min_release: Callable[[], str] = lambda: min_release
         self._transport = transport
         self._ledger = ledger
         self._standing_permit = standing_permit
+
+    def follow_min_release(self, min_release: Callable[[], str]) -> None:
+        """Ask `min_release` for the run's oldest release from now on, because an amendment may raise it."""
+        self._min_release = min_release
 
     @property
     def peer_id(self) -> PeerId:
@@ -201,10 +206,15 @@ class AuditedTransport:
 
     def audit(self, stream: Stream) -> AuditedStream:
         """Wrap a raw stream, so that its outgoing frames are checked and recorded."""
-        release = self._transport.reads(stream.remote)
-        if release == serialization.FIRST_RELEASE:  # A peer behind a relay has named no release.
-            release = self._min_release
-        return AuditedStream(stream, self._ledger, self._standing_permit, release, self._throttle)
+        named_release = self._transport.reads(stream.remote)
+
+        def remote_release() -> str:
+            if named_release != serialization.FIRST_RELEASE:
+                return named_release
+            # A peer behind a relay has named no release. The run's may rise while the stream is open.
+            return self._min_release() or serialization.FIRST_RELEASE
+
+        return AuditedStream(stream, self._ledger, self._standing_permit, remote_release, self._throttle)
 
 
 class AuditedDHT:

@@ -146,9 +146,8 @@ class Engine:
         self._presence.mine.is_dialable = is_dialable
         self._presence.needs_all = self._needs_whole_dht
         lookup_transport = LookupTransport(transport, self._presence)
-        self._transport = AuditedTransport(
-            lookup_transport, ledger, gate.protocol_permit, min_release(run.charter), throttle
-        )
+        self._transport = AuditedTransport(lookup_transport, ledger, gate.protocol_permit, throttle=throttle)
+        self._transport.follow_min_release(lambda: min_release(self.run_now.charter))
         self.caller = Caller(self._transport, lambda: wire.Hello(run.id, own_passport.encoded()))
 
         # What this peer serves to others.

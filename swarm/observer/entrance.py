@@ -46,6 +46,7 @@ from swarm.sovereignty.ledger import Ledger
 from swarm.storage.memory_store import MemoryStore
 from swarm.storage.name_registry import MAX_NAMES, MAX_REGISTRY_BYTES
 from swarm.storage.store import DiskStore, Store
+from swarm.versioning import serialization
 
 CACHE_VARIABLE = "TAPESTRY_RECORD_CACHE"
 _CACHE_FOLDERS = 3
@@ -98,6 +99,11 @@ class Entrance:
         if peer not in self.announcements:
             return ""
         return passports.decode(self.announcements[peer].passport).payload.member
+
+    def release_of(self, peer: PeerId) -> str | None:
+        """Return the release that a peer runs, or None if no direct connection to it has shown that."""
+        release = self._transport.reads(peer)
+        return None if release == serialization.FIRST_RELEASE else release
 
     async def ask(self, peer: PeerId, request: wire.Frame, expected: type[F], limit_s: float = ASK_LIMIT_S) -> F | None:
         """Send a request to a peer, and return its answer, or None if it gives none of the expected type."""
@@ -180,7 +186,7 @@ async def enter(network: Network, invite: Invite, visitor: Visitor) -> Entrance:
     # The relays are looked up in this dictionary, which `read_dht` fills later.
     announcements: dict[PeerId, wire.Announcement] = {}
     relayed.announced = lambda: announcements
-    caller = Caller(request_only_transport(relayed, ledger, min_release(charter)), hello)
+    caller = Caller(request_only_transport(relayed, ledger, min_release(run.charter)), hello)
 
     records = visitor.records
     if records is None:

@@ -37,6 +37,7 @@ from swarm.storage.memory_store import MemoryStore
 from swarm.storage.name_registry import NameVerifier
 from swarm.storage.stored_chain import Archive
 from swarm.storage.tokens import TokensOnRecord
+from swarm.versioning import serialization
 
 RECENT_RECORDS = 300
 """How many records are searched for peers that are offline now. This covers about a day of a large run."""
@@ -133,6 +134,15 @@ class Steering:
         statements = (sealed for registry in registries if registry for sealed in registry.names)
         newest = NameVerifier(self._genesis.id).newest(statements)
         return {peer: statement.name for peer, statement in newest.items()}, all(registries)
+
+    def peers_older_than(self, release: str) -> list[PeerId]:
+        """Return the nodes that have answered this command, and are known to run a release before `release`."""
+        older: list[PeerId] = []
+        for peer in sorted(self._chain.source_peers):
+            its_release = self._entrance.release_of(peer)
+            if its_release is not None and serialization.is_newer(release, its_release):
+                older.append(peer)
+        return older
 
     def tokens(self) -> int:
         """Return the number of tokens that the records count."""

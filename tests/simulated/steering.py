@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass
 from typing import Any, cast
 
+from benchmarks.memory_network.streams import MemoryTransport
 from peers.cli.run.visit import Outcome, Visit
 from swarm.charter import passport as passports
 from swarm.charter import restart as restarts
@@ -40,8 +41,9 @@ def make_entrance(sim: Simulation, caller: Caller, through: int = 0) -> Entrance
     """Return the entrance of a visitor whose invite names the peer `through`."""
     ctx = round_context(sim, through)
     announcements = dict(ctx.peer.announced())
+    transport = cast(Any, MemoryTransport(sim.network, ctx.me))  # It only tells the peers' releases.
     unused = cast(Any, None)
-    return InMemoryEntrance(ctx.run.whole, b"", [ctx.me], caller, announcements, MemoryStore(), unused, unused)
+    return InMemoryEntrance(ctx.run.whole, b"", [ctx.me], caller, announcements, MemoryStore(), transport, unused)
 
 
 def visitor_id(member: int = 0, visitor: int = 0) -> PeerId:

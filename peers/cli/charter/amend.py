@@ -45,6 +45,7 @@ def new(
 
     end_s = edited.run.expires
     note = _RENEW_PASSPORTS_NOTE if passports_end_s(rules.charter, end_s) < end_s else ""
+    note += _upgrade_note(unsigned, rules)
     print_result(
         _amendment_fields(unsigned, rules) | {"file": str(out)},
         f"epoch {unsigned.amendment.epoch} of run {rules.run_id} from round {from_round} on, in {out}\n{note}"
@@ -68,7 +69,8 @@ def sign(
     signed = proposal.add_signature(_read_amendment(file), rules, Identity.load(identity))
     write_document(file, epochs.encode(signed), CharterError)
     fields = _amendment_fields(signed, rules)
-    print_result(fields, f"signed: {fields['signatures']} valid signatures, {rules.threshold} needed", as_json=json)
+    count = f"signed: {fields['signatures']} valid signatures, {rules.threshold} needed"
+    print_result(fields, _upgrade_note(signed, rules) + count, as_json=json)
 
 
 @app.command("verify")
@@ -92,6 +94,14 @@ def _read_amendment(file: Path) -> SignedAmendment:
     return document
 
 
+def _upgrade_note(signed: SignedAmendment, rules: Rules) -> str:
+    """Return a line for the signers if the amendment raises the release that the run needs, and otherwise ""."""
+    from swarm.governance.wording import describe_needs
+
+    needs = signed.amendment.charter.needs
+    return "" if needs == rules.charter.needs else f"note: {describe_needs(needs)}\n"
+
+
 def _amendment_fields(signed: SignedAmendment, rules: Rules) -> dict[str, str | int]:
     amendment = signed.amendment
     return {
@@ -100,6 +110,7 @@ def _amendment_fields(signed: SignedAmendment, rules: Rules) -> dict[str, str | 
         "from_round": amendment.from_round,
         "digest": amendment_digest(amendment),
         "reason": amendment.reason,
+        "needs": amendment.charter.needs,
         "signatures": len(amendment_signers(signed, rules.member_keys)),
         "threshold": rules.threshold,
     }

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from peers.cli.output import print_message
 from peers.cli.run.visit import AwaitsSignatures, Outcome, Visit, sign_or_propose
 from swarm.charter import proposal
 from swarm.charter.amendment import SignedAmendment
@@ -66,6 +67,10 @@ async def enact(
     """
     from swarm.observer.steering import NoQuorum
 
+    for document in documents:
+        if isinstance(document, SignedAmendment):
+            _warn_of_older_peers(steering, document.amendment.charter.needs, outcome)
+
     signed = await sign_or_propose(visit, documents, steering.rules, file)
     if isinstance(signed, AwaitsSignatures):
         outcome.add(*signed.lines, **signed.fields)
@@ -87,6 +92,20 @@ async def enact(
     if position.rules.last_round:
         last_round = max(first_round, position.rules.last_round)
         outcome.add(f"the run finishes with round {last_round}", last_round=last_round)
+
+
+def _warn_of_older_peers(steering: "Steering", needs: str, outcome: Outcome) -> None:
+    """Name the nodes that an amendment would exclude by raising the charter's `needs`."""
+    from swarm.governance.wording import format_names
+
+    if needs == steering.rules.charter.needs:
+        return
+    older_peers = steering.peers_older_than(needs)
+    outcome.add(older_peers=older_peers)
+    if older_peers:
+        # This cannot wait for the outcome, because the command may wait in vain for the votes of these very nodes.
+        names = format_names(f"…{peer[-8:]}" for peer in older_peers)
+        print_message(f"warning: these nodes run a release before {needs}, and must be upgraded for this: {names}")
 
 
 async def _restart_with_other_voters(visit: Visit, steering: "Steering", shut_out: int, outcome: Outcome) -> bool:

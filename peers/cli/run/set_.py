@@ -19,11 +19,9 @@ from swarm.charter import proposal, rules
 from swarm.charter.amendment import SignedAmendment, changes, format_reason
 from swarm.charter.epochs import Rules
 from swarm.charter.manifest import Admission, Charter, Corpus
-from swarm.charter.needs import with_needs
 from swarm.clock import unix_s
-from swarm.compat.charters import min_release, passports_end_s
+from swarm.compat.charters import passports_end_s
 from swarm.errors import CharterError, NetworkError, ProtocolError, UsageError
-from swarm.versioning import serialization
 
 if TYPE_CHECKING:
     from swarm.corpora.folder import CorpusFolder
@@ -273,7 +271,6 @@ def amend_charter(charter: Charter, wanted: SetOptions) -> Charter:
         charter = replace(charter, training=replace(charter.training, round_seconds=wanted.round_seconds))
     if wanted.tokens is not None:
         charter = replace(charter, lr_decay=replace(charter.lr_decay, tokens=wanted.tokens))
-        _check_oldest_release(charter, "--tokens")
     if wanted.days is not None:
         expires = max(charter.run.expires, int(unix_s())) + wanted.days * arguments.DAY_S
         charter = replace(charter, run=replace(charter.run, expires=expires))
@@ -283,7 +280,6 @@ def amend_charter(charter: Charter, wanted: SetOptions) -> Charter:
         charter = replace(charter, admission=Admission(kind="member" if wanted.closed else "mixed"))
     if wanted.text is not None:
         charter = with_corpus(charter, wanted.text)
-        _check_oldest_release(charter, "--corpus")
     return charter
 
 
@@ -318,14 +314,3 @@ def _with_rate(charter: Charter, rate: float) -> Charter:
     largest_honest_rms = rate * training.inner_steps * _FASTEST_PEER_FACTOR
     reduce = replace(charter.reduce, max_rms=max(bound, min(scaled_bound, largest_honest_rms)))
     return replace(charter, training=replace(training, inner_lr=rate), reduce=reduce)
-
-
-def _check_oldest_release(charter: Charter, option: str) -> None:
-    """Raise a `CharterError` if the oldest release that the run admits could not read the charter."""
-    admitted = min_release(charter) or serialization.FIRST_RELEASE
-    needed = with_needs(charter).needs or serialization.FIRST_RELEASE
-    if serialization.is_newer(needed, admitted):
-        raise CharterError(
-            f"{option} needs peers of release {needed}, and this run admits those of {admitted}: "
-            "`tapestry export` the model, and continue with `tapestry found --adopt`"
-        )

@@ -257,7 +257,8 @@ class Node:
         gate = self._open_gate(run, payload, store)
         # Peers behind NAT reach each other through relays. This transport and the engine need each other, so the
         # engine's parts are plugged in below, and the lambda runs only after that.
-        audited = AuditedTransport(transport, self._ledger, gate.protocol_permit, min_release(run.charter))
+        audited = AuditedTransport(transport, self._ledger, gate.protocol_permit)
+        audited.follow_min_release(lambda: min_release(self._current_run().charter))
         relay_caller = Caller(audited, lambda: wire.Hello(run.id, engine.passport.encoded()))
         relayed = RelayedTransport(transport, relay_caller, self._identity, run.id)
         relayed.lost = reachability.doubt

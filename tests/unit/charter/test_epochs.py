@@ -176,20 +176,19 @@ def test_the_licences_of_data_may_be_amended_and_are_encoded_only_if_there_are_a
         assert epochs.encode(epochs.decode(document)) == document
 
 
-def test_members_may_let_the_learning_rate_fall_but_not_change_the_needed_release() -> None:
+def test_members_may_let_the_learning_rate_fall_without_changing_the_needed_release() -> None:
     """A charter's `needs` is the oldest release that can join. Release 0.3 introduced the decay."""
     decay = RateDecay(from_round=90, rounds=10)
     needs_0_3 = Rules.genesis(change_charter(CHARTER, training={"recipe": Recipe(max_grad_norm=1.0)}, needs="0.3"))
 
     assert amend(needs_0_3, lr_decay=decay).charter.lr_decay == decay
     assert amend(FOUNDING, lr_decay=decay).charter.lr_decay == decay, "older peers then have to upgrade"
-    assert "changes needs" in amendment_refusal(FOUNDING, lr_decay=decay, needs="0.3")
 
 
 def test_a_table_that_charters_gain_later_is_fixed_until_it_is_listed() -> None:
     fixed = set(Charter.__struct_fields__) - set(MAY_CHANGE)
 
-    assert {"version", "model", "outer", "aggregation", "privacy", "founders", "genesis"} <= fixed
+    assert {"version", "model", "outer", "privacy", "founders", "genesis"} <= fixed
 
 
 # --- revocations ------------------------------------------------------------------------------------------------------

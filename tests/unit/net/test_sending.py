@@ -190,6 +190,23 @@ async def ask_for_status(network: MemoryNetwork, *, is_disk_full: bool = False) 
 
 
 @in_virtual_time
+async def test_an_open_stream_to_a_relayed_peer_follows_the_release_that_the_run_needs() -> None:
+    log: list[str] = []
+    run_needs = ["0.8"]
+    transport = AuditedTransport(MemoryNetwork(seed=1).transport(SENDER), LoggingLedger(log), GATE.protocol_permit)
+    transport.follow_min_release(lambda: run_needs[-1])
+    stream = transport.audit(LoggingStream(log))  # The recipient has named no release.
+    request = wire.GetNames(b"")  # Release 0.9 introduced it.
+
+    with pytest.raises(StreamLostError, match="runs an older release"):
+        await stream.send(request)
+    run_needs.append("0.11")
+    await stream.send(request)
+
+    assert log[-1] == f"sent {len(wire.encode(request))}"
+
+
+@in_virtual_time
 async def test_an_answer_comes_after_hello_and_request_and_closes_the_stream() -> None:
     network = MemoryNetwork(seed=1)
     status = wire.Status(head=3, head_digest=b"", attempt=1, phase="")

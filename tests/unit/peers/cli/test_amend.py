@@ -85,6 +85,21 @@ def test_edited_charter_becomes_an_amendment_that_all_members_must_sign() -> Non
     assert "exists already" in expect_usage_error(*amend("new"), "--to", "edited.toml", "--reason", "again")
 
 
+def test_an_amendment_with_newer_fields_raises_the_needed_release_and_tells_its_signers() -> None:
+    charter = change_charter(files.read(Path("charter.toml")).charter, needs="0.10")
+    files.write(Path("newer.toml"), sign_charter(SignedCharter(charter=charter), MEMBER_KEYS[0]))
+    files.write(Path("verified.toml"), SignedCharter(charter=change_charter(charter, reduce={"verified": True})))
+    arguments = ("first.json", "--charter", "newer.toml")
+
+    drafted = tapestry("charter", "amend", "new", *arguments, "--to", "verified.toml", "--reason", "to verify means")
+    signed = tapestry("charter", "amend", "sign", *arguments, "--identity", "member0.key")
+    report = run_for_json("charter", "amend", "sign", *arguments, "--identity", "member1.key")
+
+    assert "must then run Tapestry 0.11" in drafted
+    assert "must then run Tapestry 0.11" in signed
+    assert report["needs"] == "0.11"
+
+
 def test_charter_show_applies_an_amendment(amendment_digest: str) -> None:
     show = ("charter", "show", "charter.toml", "--documents", "first.json")
 
