@@ -301,6 +301,11 @@ class Run:
 
     # --- weights ------------------------------------------------------------------------------------------------------
 
+    @property
+    def bounds_claims(self) -> bool:
+        """Whether claims about tokens and links gain only capped shares (`weights.bounded_claims`)."""
+        return self.charter.bounds_claims
+
     def weights(self, tokens: Sequence[int], members: Sequence[str]) -> tuple[int, ...]:
         """Return each peer's integer weight in a mean, given its tokens and its member.
 

@@ -45,7 +45,7 @@ MAY_CHANGE: dict[str, tuple[str, ...]] = {
     "lr_decay": (),
     "reduce": ("min_contributors", "single_update_may_cross", "max_rms", "verified"),
     "aggregation": ("checked",),
-    "weights": ("policy", "cap_percent", "audited"),
+    "weights": ("policy", "cap_percent", "audited", "bounded_claims", "round_tokens"),
     "deadlines": ("floor_s", "ceiling_s", "mad_factor", "slowest_bps", "fastest_bps"),
     "quorum": ("island", "faults"),
     "admission": ("kind",),

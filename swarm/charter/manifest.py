@@ -251,6 +251,12 @@ class Weights(_Part, frozen=True, kw_only=True):
     audited: bool = False
     """Whether updates are spot-checked against the run's text. A peer that fails gets no credit for its tokens. In
     rounds with four or more trainers, a volunteer that has not yet passed counts for at most the median."""
+    bounded_claims: bool = False
+    """Whether a peer's claims about its tokens and its link gain it only a capped weight and at most half of the
+    chunks. This has no effect in a run of one member without volunteers, whose peers are all trusted."""
+    round_tokens: int = 0
+    """The planned tokens of all peers in one round. With `bounded_claims`, the learning rate's schedule counts at most
+    four times as many for a round. With 0, it counts at most a hundredth of `lr_decay.tokens`."""
 
     @property
     def cap(self) -> Fraction:
@@ -422,6 +428,11 @@ class Charter(_Part, frozen=True, kw_only=True):
     def admits_volunteers(self) -> bool:
         """Whether peers may sign their own passports."""
         return self.admission.kind != "member"
+
+    @property
+    def bounds_claims(self) -> bool:
+        """Whether `weights.bounded_claims` is set, and there are several parties to protect from each other."""
+        return self.weights.bounded_claims and (self.admits_volunteers or len(self.members) > 1)
 
     @property
     def shared(self) -> frozenset[str]:

@@ -233,6 +233,9 @@ def _check_deadlines(deadlines: manifest.Deadlines) -> None:
 
 def _check_weights_and_quality(charter: manifest.Charter) -> None:
     check_number("weights.cap_percent", charter.weights.cap_percent, 1, 100)
+    check_number("weights.round_tokens", charter.weights.round_tokens, 0, MAX_RUN_TOKENS)
+    if charter.weights.round_tokens and not charter.weights.bounded_claims:
+        raise CharterError("weights.round_tokens needs weights.bounded_claims = true")
     if isinstance(charter.quality, manifest.QualityVotes):
         check_number("quality.tolerance_percent", charter.quality.tolerance_percent, 0.0, MAX_TOLERANCE_PERCENT)
 

@@ -65,15 +65,24 @@ class GuardedSum:
         sum_n: The buffer for the sum, whose initial content does not matter.
         votes: Each peer's weight in medians, 1 by default. This must not depend on claimed tokens, or one peer with a
             large claim would be the median, and all honest updates would be scaled down to its length.
+        bounds_claims: `Run.bounds_claims`, under which a larger weight permits no longer update.
     """
 
     def __init__(
-        self, codec: Codec, judge: Judge, weight: int, sum_n: Vector, votes: Mapping[PeerId, int] | None = None
+        self,
+        codec: Codec,
+        judge: Judge,
+        weight: int,
+        sum_n: Vector,
+        votes: Mapping[PeerId, int] | None = None,
+        *,
+        bounds_claims: bool = False,
     ) -> None:
         self._codec = codec
         self._judge = judge
         self._round_weight = weight
         self._votes = votes or {}
+        self._bounds_claims = bounds_claims
         self.sum_n = sum_n
         self._length_per_rms = math.sqrt(sum_n.size)
         """Converts a root mean square to a length."""
@@ -225,7 +234,7 @@ class GuardedSum:
         """Make `sum_n` the sum of the allowed inputs. Return them with their factors, and the guard that set them."""
         allowed = {key: self._inputs[key] for key in self._allowed_keys()}
         presumed_peak = self._judge.peaks.presumed_rms * self._length_per_rms
-        guard = LengthGuard(allowed.values(), self._round_weight, presumed_peak)
+        guard = LengthGuard(allowed.values(), self._round_weight, presumed_peak, bounds_claims=self._bounds_claims)
         counted = {key: self._scale(mean_input, guard) for key, mean_input in allowed.items()}
 
         # The running sum was made without limits. Redo it only if an input has dropped out or has a new factor.

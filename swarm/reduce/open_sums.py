@@ -338,6 +338,8 @@ class GuardedOpenSums(OpenSums):
     def _guarded_sum(self, chunk: int) -> GuardedSum:
         if chunk not in self._guarded_sums:
             sum_n = self._allocate(self._run.grid.length(chunk))
-            guarded = GuardedSum(self._run.codec, self._judge, self._round_weight, sum_n, self._median_votes)
-            self._guarded_sums[chunk] = guarded
+            run = self._run
+            self._guarded_sums[chunk] = GuardedSum(
+                run.codec, self._judge, self._round_weight, sum_n, self._median_votes, bounds_claims=run.bounds_claims
+            )
         return self._guarded_sums[chunk]
