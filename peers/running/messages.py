@@ -187,6 +187,12 @@ def describe_event(event: events.AnyEvent) -> list[StyledLine]:
             return [(text, "")]
         case events.ChainsApart():
             return [(event.reason, "red")]
+        case events.RunHalted():
+            return [(warnings.halted(event.round, event.reason, event.evidence), "bold red")]
+        case events.HaltEnded():
+            return [(f"this peer is no longer halted: {event.reason}", "bold yellow")]
+        case events.EvidenceKept():
+            return [(warnings.evidence_kept(event.reason, event.evidence), "bold red")]
         case events.PrivacySpent():
             text = (
                 f"round {event.round}: epsilon {event.epsilon:.3g} of {event.budget:g} spent for every {event.unit} "
@@ -380,7 +386,7 @@ def activity_after(event: events.AnyEvent, *, has_trainer: bool = True, is_gatew
             process = "gateway" if is_gateway else "trainer"
             next_step = f"the {process} starts" if has_trainer else work
             return f"has the Shared Base of round {event.round}; {next_step}"
-        case events.TrainerReady() | events.CaughtUp():
+        case events.TrainerReady() | events.CaughtUp() | events.HaltEnded():
             return work
         case events.TrainingProgress():
             return f"round {event.round}: training, {event.tokens:,} tokens so far"

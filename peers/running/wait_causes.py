@@ -8,6 +8,7 @@ Each wait has a *kind*, and a *cause*, which is a sentence for the user. The tra
 
 The node may wait for these:
 
+    halt       it has evidence that the run has gone wrong, which hides all other causes
     quorum     too few voters are present
     peer       another peer has failed or does not answer
     clock      this machine's clock is wrong, so peers may not find it
@@ -26,13 +27,16 @@ class WaitCauses:
 
     def __init__(self) -> None:
         self._causes: dict[str, str] = {}
-        """The current cause of each kind: budget, files, trainer, quorum, peer or clock. See `Note.holds_up`."""
+        """The current cause of each kind: budget, files, trainer, halt, quorum, peer or clock. See `Note.holds_up`."""
         self._repeats: dict[str, str] = {}
         """For each corpus, why its text is being repeated, or an empty string."""
         self._has_base = False
 
     def status_line(self, activity: str) -> str:
         """Return the causes of the current waits, or the activity if nothing holds it up."""
+        if "halt" in self._causes:
+            return self._causes["halt"]
+
         # The node knows why files do not come, while the trainer only knows that it waits for them.
         trainer_cause = self._first_cause("budget", "files", "trainer")
         node_cause = self._first_cause("quorum", "peer")
@@ -57,6 +61,10 @@ class WaitCauses:
                 self._end("clock")
             case events.Note() if event.holds_up:
                 self._causes[event.holds_up] = event.text
+            case events.RunHalted():
+                self._causes["halt"] = warnings.halted(event.round, event.reason, event.evidence)
+            case events.HaltEnded():
+                self._end("halt", "peer", "quorum")
             case events.ClockWrong():
                 self._causes["clock"] = warnings.clock_error(event.ahead_s)
             case events.PrivacyBudgetSpent():

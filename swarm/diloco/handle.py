@@ -30,6 +30,7 @@ from swarm.events import AnyEvent, NodeStopped, Note
 from swarm.node.lifecycle.spawn import NodeProcess
 from swarm.sandbox.start import CONTROL_VARIABLE, FILE_VARIABLE, SCRATCH_NAME, SCRATCH_VARIABLE, SHARED_VARIABLE
 from swarm.storage.disk import read_file
+from swarm.telemetry.warnings import evidence_kept, halted
 
 if TYPE_CHECKING:
     import torch
@@ -115,6 +116,12 @@ def log_event(event: AnyEvent) -> None:
             _log.warning("enough voters are online: rounds continue")
         case events.UpdateDenied():
             _log.warning("this round's update stays on this machine: %s", event.reason)
+        case events.RunHalted():
+            _log.error("%s", halted(event.round, event.reason, event.evidence))
+        case events.HaltEnded():
+            _log.warning("this peer is no longer halted: %s", event.reason)
+        case events.EvidenceKept():
+            _log.warning("%s", evidence_kept(event.reason, event.evidence))
         case events.RolledBack():
             _log.warning("the founders have taken the run back to round %d", event.round)
         case _:

@@ -230,6 +230,34 @@ class ChainsApart(Event, frozen=True, kw_only=True):
     reason: str
 
 
+class RunHalted(Event, frozen=True, kw_only=True):
+    """This peer has proof that the run has gone wrong, and takes no part in rounds until `HaltEnded`.
+
+    The event is repeated whenever the peer starts, and every few hours.
+    """
+
+    round: int
+    """The first round that cannot be trusted."""
+    reason: str
+    evidence: str
+    """The name of the file in `STATE/evidence`."""
+
+
+class HaltEnded(Event, frozen=True, kw_only=True):
+    """This peer takes part in rounds again, because the founders or its operator have ended its halt."""
+
+    reason: str
+
+
+class EvidenceKept(Event, frozen=True, kw_only=True):
+    """This peer has saved the proof of a participant's fault in a round, and continues."""
+
+    round: int
+    reason: str
+    evidence: str
+    """The name of the file in `STATE/evidence`."""
+
+
 class LedgerForked(Event, frozen=True, kw_only=True):
     """Another peer's ledger contradicts the one that it signed before. Both signed heads are kept as evidence."""
 

@@ -25,6 +25,7 @@ from swarm.net.calls import Caller
 from swarm.node.chain_switch import ChainSwitch
 from swarm.node.discovery.presence import Presence
 from swarm.round.context import Context
+from swarm.round.halting import find_halt
 from swarm.storage.head import Head
 from swarm.storage.resume import resume
 from swarm.storage.store import Store
@@ -105,7 +106,7 @@ class ChainSync:
         """Return the swarm's head, from disk or from other peers, and keep reconnecting until a peer provides it.
 
         If nobody provides the latest state, a stale head from disk is returned instead. This peer can then at least
-        serve that head, and accept a restart from the founders.
+        serve that head, and accept a restart from the founders. A halted peer always keeps its head from disk.
 
         Raises:
             NetworkError: No peer could provide a verified state.
@@ -117,7 +118,10 @@ class ChainSync:
 
         contacts = list(seeds)
         catch_up = self._make_catch_up(contacts)
-        caught_up = await self._retry_until_state(catch_up, on_disk, contacts, reconnect)
+        if on_disk is not None and find_halt(self.store, on_disk.voter_set.term) is not None:
+            caught_up = CaughtUp(on_disk, replayed=True, bytes_received=0)
+        else:
+            caught_up = await self._retry_until_state(catch_up, on_disk, contacts, reconnect)
         head = caught_up.head
         self.is_stale = head.round < catch_up.records.position.round
 
@@ -180,6 +184,8 @@ class ChainSync:
             Whether the trainer needs a new base, because the head has moved or `pause` was called.
         """
         self.is_stale = False
+        if ctx.replica.is_halted and not ctx.replica.is_restart_due:
+            return False
         trainer_pause = _TrainerPause(pause)
         must_switch = _must_leave_chain(ctx)
         catch_up = self._make_catch_up(sorted(ctx.voter_set.peers))
@@ -225,11 +231,11 @@ class ChainSync:
             for peer, status in catch_up.answers.statuses.items():
                 if status.term > ctx.voter_set.term:
                     ctx.receive_status(peer, status)
-            if not _must_leave_chain(ctx):
+            if not _must_leave_chain(ctx) and not ctx.replica.is_halted:
                 trainer_pause.begin()
                 await self._pause_before_retry(catch_up.records.position)
             # Check again, because a restart may have arrived during the pause.
-            if _must_leave_chain(ctx):
+            if _must_leave_chain(ctx) or ctx.replica.is_halted:
                 catch_up.records.cut(ctx.head.position)
                 break
         return ctx.head.round > first_round
@@ -239,7 +245,7 @@ class ChainSync:
         with ctx.head.pin() as head:
             from_round = head.round
             caught_up = await catch_up.run(head)
-            if caught_up.head.round <= from_round:
+            if caught_up.head.round <= from_round or ctx.replica.is_halted:
                 caught_up.head.release()
                 return
             ctx.replica.move_head(caught_up.head)

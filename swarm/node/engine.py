@@ -49,6 +49,7 @@ from swarm.node.training.interface import Trainer
 from swarm.round import handover
 from swarm.round.acceptor import Acceptor
 from swarm.round.context import Context
+from swarm.round.halting import Halting
 from swarm.round.local_peer import LocalPeer, OwnPassport
 from swarm.round.polling import keep_polling
 from swarm.round.replica import Replica
@@ -223,7 +224,8 @@ class Engine:
             seeds=tuple(seeds),
             is_part_time=self._is_part_time,
         )
-        ctx = Context(peer, Replica(self._rulebook, self._store, acceptor, head))
+        halting = Halting(self._store, self._sink, head.voter_set.term)
+        ctx = Context(peer, Replica(self._rulebook, self._store, acceptor, head, halting))
         self.ctx = ctx
         self._chain_switch = ChainSwitch(ctx, self.caller, self._partials, self.checkpoints, self.restorer, self._sink)
         self._loop = RoundLoop(

@@ -7,12 +7,14 @@ The *head* is the last committed state, and the *open round* is the one after it
 that round plus the *residual*, which holds whatever earlier rounds did not transmit.
 """
 
+import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from swarm import events
 from swarm.chain.verdicts import Standing
 from swarm.identity.peer_id import PeerId
+from swarm.net.tasks import first_of
 from swarm.node.chain_switch import ChainSwitch
 from swarm.node.chain_sync import ChainSync
 from swarm.node.discovery.presence import Presence
@@ -21,6 +23,7 @@ from swarm.node.trainer_rounds import TrainerRounds
 from swarm.node.training.interface import Trainer
 from swarm.round import handover
 from swarm.round.context import Context
+from swarm.round.halting import HALTED, REVIEW_EVERY_S
 from swarm.round.outcome import NoTrainer, Offer, TrainerLink
 from swarm.round.polling import read_documents
 from swarm.round.round import Behind, run_round
@@ -54,6 +57,7 @@ class RoundLoop:
         ctx = self.ctx
         ctx.peer.become_auxiliary()
         while self._has_rounds_left:
+            await self._wait_while_halted()
             read_documents(ctx)
             self.presence.set_phase("auxiliary")
             await self.checkpoints.queue_head_if_due(ctx.head)
@@ -72,6 +76,7 @@ class RoundLoop:
         self._drop_work_after_rollback(training)
 
         while self._has_rounds_left:
+            await self._wait_while_halted()
             read_documents(ctx)
             await training.begin()
             try:
@@ -86,6 +91,29 @@ class RoundLoop:
             on_round_end()
         await training.save()
 
+    async def _wait_while_halted(self) -> None:
+        """If this peer is halted, wait until its operator ends that, or until there is a restart to follow."""
+        ctx = self.ctx
+        if not self._must_wait:
+            return
+        self.presence.set_phase(HALTED)
+        ctx.aggregator.end_round()
+        ctx.followers.clear_before(ctx.round + 1, attempt=0)
+
+        # The inbox may change many times a second, so only a timer makes the peer look at its disk.
+        while self._must_wait:
+            await ctx.replica.halting.review()
+            await first_of(asyncio.sleep(REVIEW_EVERY_S), self._until_halt_is_over())
+
+    async def _until_halt_is_over(self) -> None:
+        while self._must_wait:
+            await self.ctx.inbox.changed.wait()
+
+    @property
+    def _must_wait(self) -> bool:
+        """Whether this peer is halted, and knows of no restart that would end the halt."""
+        return self.ctx.replica.is_halted and not self.ctx.replica.is_restart_due
+
     def _drop_work_after_rollback(self, training: TrainerRounds) -> bool:
         """Discard the trainer's work if the founders have rolled back its base, and return whether they have."""
         if not self.switch.has_rolled_back:
@@ -95,7 +123,10 @@ class RoundLoop:
         return True
 
     async def _advance(self, trainer: TrainerLink, pause_trainer: Callable[[], None] = lambda: None) -> Offer | None:
-        """Run the open round or catch up, until the head has moved. Return the offer that went into the round."""
+        """Run the open round or catch up, until the head has moved or this peer has halted.
+
+        Return the offer that went into the round.
+        """
         ctx = self.ctx
         if ctx.voter_set.voters != self._reported_voters:
             self._reported_voters = ctx.voter_set.voters
@@ -107,6 +138,9 @@ class RoundLoop:
         outcome = await run_round(ctx, trainer)
         # `Behind` only means that other peers claim to be ahead. The inner steps continue until records prove it.
         while isinstance(outcome, Behind):
+            if self._must_wait:
+                pause_trainer()
+                break
             needs_new_base = await self.sync.follow(ctx, self.switch, pause_trainer)
             if needs_new_base:
                 break

@@ -25,6 +25,7 @@ from swarm.net import wire
 from swarm.net.transport import StreamLostError
 from swarm.observer.entrance import ASK_LIMIT_S, Entrance
 from swarm.observer.visitor_chain import BOOTSTRAP, VisitorChain
+from swarm.round.halting import HALTED
 from swarm.sync.download_slots import BUSY
 from swarm.vector.digest import merkle_root_async
 
@@ -166,10 +167,10 @@ class Recovery:
         return {*self._seeds, *furthest, *sample_peers(present, _MAX_ASKED, self._entrance.caller.peer_id)}
 
     def _answering_participants(self, voter_set: VoterSet) -> set[PeerId]:
-        """Return the peers and witnesses that answered the last poll, and that are not banned."""
+        """Return the peers and witnesses that answered the last poll, and that are neither banned nor halted."""
         statuses = self._chain.source_peers
         # A plain bootstrap node takes part in rounds only if it is a witness.
-        peers = {peer for peer, status in statuses.items() if status.phase != BOOTSTRAP}
+        peers = {peer for peer, status in statuses.items() if status.phase not in (BOOTSTRAP, HALTED)}
         witnesses = voter_set.witnesses.intersection(statuses)
         return (peers | witnesses) - voter_set.withdrawn(self._run.rules)
 

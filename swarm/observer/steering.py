@@ -31,6 +31,7 @@ from swarm.observer.entrance import Entrance
 from swarm.observer.recovery import Recovery, RecoveryPlan
 from swarm.observer.visitor_chain import BOOTSTRAP, VisitorChain
 from swarm.round.due import poll_interval_s
+from swarm.round.halting import HALTED
 from swarm.round.handover import handover_limit_s
 from swarm.storage.documents import DocumentStore
 from swarm.storage.memory_store import MemoryStore
@@ -247,9 +248,10 @@ class Steering:
         return all(_includes(its_rules, data) for data in documents)
 
     def _can_commit_without(self, excluded: Set[PeerId]) -> bool:
-        """Return whether the other voters that are online have a quorum and a leader."""
+        """Return whether the other voters that are online, and not halted, have a quorum and a leader."""
         voters = self._chain.voters
-        online = (voters.voters - excluded) & {*self._chain.source_peers, *self._announced}
+        halted = {peer for peer, status in self._chain.source_peers.items() if status.phase == HALTED}
+        online = (voters.voters - excluded - halted) & {*self._chain.source_peers, *self._announced}
         # Suppose that all of them are in the roster (the second argument), and that all of them vote (the first).
         return voters.decides(online, online) and bool(online & voters.eligible_leaders)
 

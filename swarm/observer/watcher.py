@@ -35,6 +35,7 @@ from swarm.node.reporting.observer_service import MAX_RECORDS, MAX_SUMMARY_BYTES
 from swarm.observer.observed_chain import ObservedChain
 from swarm.observer.peer_claims import announcement_to_seen, safe_text, summary_to_seen
 from swarm.observer.reporting import make_remarker, run_seen
+from swarm.round.halting import HALTED
 from swarm.storage.documents import DocumentStore
 from swarm.storage.memory_store import MemoryStore
 from swarm.sync.client import ChainClient
@@ -128,7 +129,14 @@ class Watcher:
 
         await asyncio.gather(*(self._query(peer, with_records=peer == record_source) for peer in (*direct, *relayed)))
         self._report_chain_warnings()
+        self._report_halts()
         self._report_releases()
+
+    def _report_halts(self) -> None:
+        """Warn of peers that announce that they have halted."""
+        halted = {peer for peer, entry in self.announced.items() if entry.phase == HALTED}
+        halted_voters = halted & self._chain.position.voter_set.voters
+        self._remark("halted peers", warnings.peers_halted(len(halted), len(halted_voters)) if halted else "")
 
     def _report_releases(self) -> None:
         """Remark on different releases while a run is being upgraded."""

@@ -30,6 +30,7 @@ from swarm.round.checks import MeanChecks
 from swarm.round.deadlines import AdaptiveDeadlines, Phase, scaled_deadlines
 from swarm.round.due import due_rule
 from swarm.round.followers import Followers
+from swarm.round.halting import HALTED
 from swarm.round.hardware import HardwareCheck
 from swarm.round.local_peer import SHORT_CALL_S, LocalPeer
 from swarm.round.open_round import Call, OpenRound, RoundPhase
@@ -219,6 +220,8 @@ class Context:
 
     def status(self) -> wire.Status:
         """Return this peer's answer to `GetStatus`."""
+        if self.replica.is_halted:
+            return wire.Status(self.head.round, self.head.record_digest, 0, HALTED, self.voter_set.term)
         attempt = max(self.open_round.attempt, self.inbox.called_attempt)
         is_collecting_joins = self.open_round.is_forming and self.ballot(attempt).leader == self.me
         call = self.open_round.call if is_collecting_joins else Call.NOBODY

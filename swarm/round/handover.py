@@ -38,7 +38,7 @@ def handover_limit_s(run: Run) -> float:
 async def hand_over(ctx: Context) -> None:
     """Wait until the run no longer needs this peer's vote, or cannot replace it. Rounds must keep running meanwhile."""
     ctx.begin_leaving()
-    if not _is_vote_needed(ctx):
+    if ctx.replica.is_halted or not _is_vote_needed(ctx):
         return
     if ctx.voter_set.voters <= {ctx.me} and not ctx.attendance.have_dialable():
         _report(ctx, "no other peer can be dialled, so this one stays the only voter: rounds pause until it is back")

@@ -19,6 +19,7 @@ from swarm.net import wire
 from swarm.net.transport import StreamLostError
 from swarm.round.context import Context
 from swarm.round.due import poll_interval_s, update_grace_s
+from swarm.round.halting import HALTED
 from swarm.round.local_peer import SHORT_CALL_S
 from swarm.telemetry import warnings
 
@@ -72,7 +73,7 @@ async def keep_polling(ctx: Context) -> None:
         polled_round = ctx.round
         polled_attempt = max(1, ctx.open_round.attempt)
         leader = ctx.ballot(polled_attempt).leader
-        if ctx.open_round.is_attempting or await _poll_leader(ctx, leader):
+        if ctx.open_round.is_attempting or ctx.replica.is_halted or await _poll_leader(ctx, leader):
             last_heard_s = monotonic_s()
 
         is_same_attempt = ctx.round == polled_round and ctx.open_round.attempt == polled_attempt
@@ -130,7 +131,10 @@ def _peers_ahead(ctx: Context) -> list[PeerId]:
 
 
 async def ask_status(ctx: Context, peer: PeerId) -> wire.Status | None:
-    """Ask a peer for its status, and exchange a record if either side lacks one. Return None if it does not answer."""
+    """Ask a peer for its status, and exchange a record if either side lacks one.
+
+    Return None if it does not answer, or has halted and so is of no more use to a round than a silent peer.
+    """
     status = _UNUSABLE_STATUS
     try:
         try:
@@ -147,7 +151,7 @@ async def ask_status(ctx: Context, peer: PeerId) -> wire.Status | None:
                 await ask_documents(ctx, peer)  # this peer has missed the document that shuts it out
     except StreamLostError:
         return None
-    return status
+    return None if status.phase == HALTED else status
 
 
 async def _ask_record(ctx: Context, peer: PeerId) -> None:

@@ -24,6 +24,7 @@ from swarm.net import wire
 from swarm.net.tasks import Signal
 from swarm.net.transport import Buffer
 from swarm.round.acceptor import Acceptor
+from swarm.round.halting import Halting, HaltMarker
 from swarm.storage.documents import Rulebook
 from swarm.storage.head import Head, Successor, compute_successor, head_after
 from swarm.storage.residual import residual_store
@@ -138,6 +139,7 @@ class Replica:
     store: Store
     acceptor: Acceptor
     head: Head
+    halting: Halting
     inbox: Inbox = field(default_factory=Inbox)
     archive: Archive = field(init=False)
     step_cpu_s: float = 0.0
@@ -226,10 +228,35 @@ class Replica:
         self.release_successor()
         self.head.release()
         self.head = head
+        self.halting.enter_term(head.voter_set.term)
 
     def replace_voters(self, voter_set: VoterSet) -> None:
         """Give the open round the voters that a restart names. The state stays as it is."""
         self.head = replace(self.head, voter_set=voter_set)
+        self.halting.enter_term(voter_set.term)
+
+    async def halt(self, evidence_name: str, evidence: bytes, reason: str, *, round_number: int | None = None) -> None:
+        """Stop taking part in rounds at once, and save the evidence for why (`halting.py`). Any task may call this.
+
+        If this peer is halted already, the evidence is only saved. If its operator has ended a halt by moving evidence
+        of this name away, nothing happens, so the name should include the term and the round.
+
+        Args:
+            evidence_name: A file name of letters, digits, hyphens and underscores.
+            reason: What has happened and who did it, in words for the user.
+            round_number: The first round that cannot be trusted. The default is the open round.
+        """
+        marker = HaltMarker(self.voter_set.term, self.round if round_number is None else round_number, reason)
+        if self.halting.begin(evidence_name, evidence, marker):
+            self.inbox.changed.fire()  # ends the running attempt
+            await self.halting.save_and_report()
+        elif evidence_name != self.halting.evidence_name:
+            await self.store.save_evidence(evidence_name, evidence)
+
+    @property
+    def is_halted(self) -> bool:
+        """Whether this peer must take no part in rounds, because it has evidence that the run has gone wrong."""
+        return self.halting.evidence_name is not None
 
     def release_successor(self) -> None:
         """Free the last computed successor, if there is one."""
@@ -239,8 +266,8 @@ class Replica:
 
     @property
     def is_overtaken(self) -> bool:
-        """Whether the open round, or its term, has ended elsewhere."""
-        return self.inbox.record is not None or self.is_behind or self.is_restart_due
+        """Whether the open round, or its term, has ended elsewhere, or this peer has halted in it."""
+        return self.inbox.record is not None or self.is_behind or self.is_restart_due or self.is_halted
 
     @property
     def is_behind(self) -> bool:

@@ -57,7 +57,10 @@ class Finished:
 
 @dataclass(frozen=True)
 class Behind:
-    """Other peers are at least one round ahead, so this peer must catch up first (`swarm.sync.catchup`)."""
+    """Other peers are at least one round ahead, so this peer must catch up first (`swarm.sync.catchup`).
+
+    A round also ends like this if this peer halts in it (`halting.py`).
+    """
 
     offer: Offer | None
     """This peer's update. Its round may have counted it before this peer fell behind."""
@@ -97,7 +100,7 @@ async def run_round(ctx: Context, trainer: TrainerLink) -> Finished | Behind:
                 return Behind(offer)
             attempt = _first_attempt(ctx)
             continue
-        if ctx.replica.is_behind:
+        if ctx.replica.is_behind or ctx.replica.is_halted:
             ctx.inbox.forget_known_head()
             return Behind(offer)
 
@@ -112,7 +115,7 @@ async def run_round(ctx: Context, trainer: TrainerLink) -> Finished | Behind:
 
         # Another peer may already have pushed this round's record, which makes an attempt unnecessary.
         outcome = await _commit_pushed_record(ctx)
-        if outcome is None:
+        if outcome is None and not ctx.replica.is_halted:
             outcome = await _run_attempt(ctx, trainer, attempt, update)
         match outcome:
             case Committed():
@@ -167,8 +170,8 @@ async def _run_attempt(ctx: Context, trainer: TrainerLink, attempt: int, offer: 
     task = asyncio.create_task(take_part(role))
     try:
         while not task.done():
-            # Records and restarts are verified, so they end an attempt in any phase.
-            if ctx.inbox.record is not None or ctx.replica.is_restart_due:
+            # Records, restarts and evidence are verified, so they end an attempt in any phase.
+            if ctx.inbox.record is not None or ctx.replica.is_restart_due or ctx.replica.is_halted:
                 return None
             # Later rounds and attempts are mere claims, which must not stop an attempt that has its roster.
             if ctx.open_round.is_forming:

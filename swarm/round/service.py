@@ -22,6 +22,7 @@ from swarm.net.audited import AuditedStream
 from swarm.reduce.reduction import Reduction
 from swarm.round.context import Context
 from swarm.round.followers import FollowerConnection
+from swarm.round.halting import HALTED
 from swarm.round.joining import check_accepted, fetch_voted_value
 from swarm.round.polling import ask_documents, receive_documents
 from swarm.round.replica import MAX_ATTEMPT
@@ -118,6 +119,8 @@ async def _serve_join(ctx: Context, stream: AuditedStream, signed_join: wire.Sea
     join, participant = read_join(signed_join, ctx.run)
     if signed_join.author != stream.remote:
         raise ProtocolError("a join that belongs to another peer")
+    if ctx.replica.is_halted:
+        return wire.Refusal(HALTED, "it has halted, because it has evidence that the run has gone wrong")
     if is_outdated(ctx.run.charter, join.release):
         return wire.Refusal("upgrade", f"this run continues with Tapestry {ONE_PROTOCOL}: upgrade this machine")
     if join.round == ctx.round and stream.remote in ctx.voter_set.voters:

@@ -305,6 +305,8 @@ async def vote(ctx: Context, ballot: wire.Ballot, candidate: Candidate) -> wire.
     # The order matters. The results are on disk before the vote, so that a decided value can always be completed. The
     # vote is on disk before it is signed, so that this peer reports it to later leaders even after a crash.
     await save_results(ctx, candidate)
+    if ctx.replica.is_halted:
+        return None
     if ctx.is_voter and not await ctx.replica.acceptor.accept(round_number, ballot, candidate.encoded):
         return None
     return ctx.peer.seal(wire.Vote(run_id=ctx.run.id, round=round_number, ballot=ballot, value_digest=candidate.digest))
@@ -319,7 +321,7 @@ async def commit(ctx: Context, record: bytes, candidate: Candidate | None, holde
 
     Raises:
         ProtocolError: The record is not what a quorum signed.
-        StreamLostError: No reachable peer has its results.
+        StreamLostError: No reachable peer has its results, or this peer has halted.
     """
     decided = ctx.head.position.verify(ctx.run, record)
     if candidate is None or candidate.digest != decided.digest:
@@ -331,6 +333,8 @@ async def commit(ctx: Context, record: bytes, candidate: Candidate | None, holde
         if not candidate.value.keeps_base:
             await ctx.replica.store.save_results(candidate.value.round, candidate.digest, candidate.results)
 
+    if ctx.replica.is_halted:
+        raise StreamLostError("this peer has halted, and adopts no record")
     # The record is stored after its results, so that the round can be replayed after a crash.
     await save_decided(ctx.replica.store, decided)
     ctx.broadcast.pass_on(wire.Committed(record))

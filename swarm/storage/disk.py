@@ -78,7 +78,7 @@ def replace_file(path: Path, parts: "Iterable[Buffer]", *, mode: int = 0o644) ->
             temporary.rename(path)
         finally:
             temporary.unlink(missing_ok=True)  # does nothing after the rename
-        _sync(path.parent)
+        sync_path(path.parent)
 
 
 def _write_and_sync(path: Path, parts: "Iterable[Buffer]", mode: int) -> None:
@@ -108,10 +108,10 @@ def _is_long_run_of_zeros(part: "Buffer") -> bool:
 def move_file(source: Path, path: Path) -> None:
     """Atomically replace a file by syncing and renaming another one on the same disk."""
     with disk_errors(path, "write"):
-        _sync(source)
+        sync_path(source)
         source.chmod(0o644)
         source.rename(path)
-        _sync(path.parent)
+        sync_path(path.parent)
 
 
 def replace_files(files: Mapping[Path, bytes]) -> None:
@@ -131,13 +131,13 @@ def replace_files(files: Mapping[Path, bytes]) -> None:
                     if hasattr(os, "posix_fadvise"):  # this starts the write to the disk, without waiting for it
                         os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
             for path in files:
-                _sync(temporaries[path])
+                sync_path(temporaries[path])
             for path in files:
                 temporaries.pop(path).rename(path)
         finally:
             for leftover in temporaries.values():
                 leftover.unlink(missing_ok=True)
-        _sync(path.parent)
+        sync_path(path.parent)
     except OSError as error:
         raise StateError(f"cannot write {path}: {error.strerror}") from None
 
@@ -169,8 +169,8 @@ def sync_folder(folder: Path) -> None:
     with disk_errors(folder):
         for parent, _, names in os.walk(folder, topdown=False, onerror=reraise):
             for name in names:
-                _sync(Path(parent, name))
-            _sync(Path(parent))
+                sync_path(Path(parent, name))
+            sync_path(Path(parent))
 
 
 def remove_half_written(folder: Path) -> None:
@@ -180,7 +180,8 @@ def remove_half_written(folder: Path) -> None:
             path.unlink()
 
 
-def _sync(path: Path) -> None:
+def sync_path(path: Path) -> None:
+    """Sync one file, or the entries of one folder. May raise OSError."""
     descriptor = os.open(path, os.O_RDONLY)
     try:
         os.fsync(descriptor)

@@ -1,11 +1,12 @@
 """Implements `Store` in memory, for simulations and for programs that keep no state. `store.py` documents it."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 import numpy as np
 
 from swarm.chain.run import KEPT_ROUNDS
 from swarm.storage.chunk_stores import ChunkStores
+from swarm.storage.evidence_folder import check_evidence_name, evidence_to_evict
 from swarm.storage.store import KEPT_SNAPSHOTS, oldest_kept
 from swarm.vector.grid import Buffer, Readable
 
@@ -28,6 +29,8 @@ class MemoryStore:
         self._records: dict[int, bytes] = {}
         self._results: dict[tuple[int, bytes], bytes] = {}
         self._snapshots: dict[int, tuple[Readable, ...]] = {}
+        self._evidence: dict[str, bytes] = {}
+        self._halt_markers: dict[str, bytes] = {}
 
     def load_acceptor(self) -> bytes | None:
         return self._acceptor
@@ -119,3 +122,31 @@ class MemoryStore:
 
     def load_spent(self) -> int:
         return self._spent
+
+    async def save_evidence(self, name: str, data: bytes) -> None:
+        check_evidence_name(name)
+        if name in self._halt_markers:
+            return
+        self._evidence.pop(name, None)  # so that it becomes the newest
+        self._evidence[name] = data
+        sizes_bytes = {other: len(kept) for other, kept in self._evidence.items() if other not in self._halt_markers}
+        for evicted in evidence_to_evict(sizes_bytes):
+            del self._evidence[evicted]
+
+    def evidence_names(self) -> Sequence[str]:
+        return list(self._evidence)
+
+    def load_evidence(self, name: str) -> bytes | None:
+        return self._evidence.get(name)
+
+    def remove_evidence(self, name: str) -> None:
+        """Remove evidence but not its marker, as an operator does by moving its file away."""
+        del self._evidence[name]
+
+    async def save_halt(self, name: str, evidence: bytes, marker: bytes) -> None:
+        check_evidence_name(name)
+        self._evidence[name] = evidence
+        self._halt_markers[name] = marker
+
+    def load_halt_markers(self) -> Mapping[str, bytes]:
+        return dict(self._halt_markers)

@@ -9,6 +9,7 @@
     STATE/snapshots/000007      the base and the outer optimizer's state after round 7, as safetensors
     STATE/residual              what no round has taken of this peer's updates yet (swarm.storage.checkpoints)
     STATE/spent                 the last round in which this peer's update entered a readable secure sum
+    STATE/evidence/*            proofs of other participants' faults (swarm.storage.evidence_folder)
 
 Results are kept for the last `kept_rounds` rounds and for all rounds since the newest snapshot, or for ever with
 `tapestry join --archive`. The last two snapshots are kept, or as many as `--checkpoints` says, plus the initial state
@@ -21,7 +22,7 @@ such records are kept, but only the newest `KEPT_ASIDE` such snapshots. `memory_
 
 import asyncio
 import threading
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Protocol
@@ -42,6 +43,7 @@ from swarm.storage.disk import (
     require_free_space,
     write_file,
 )
+from swarm.storage.evidence_folder import EvidenceFolder
 from swarm.storage.tensors import open_vectors, safetensors_header, safetensors_parts
 from swarm.vector.grid import Buffer, DType, Readable, bytes_of
 
@@ -187,6 +189,30 @@ class Store(Protocol):
         """Return the round that `save_spent` saved last, or 0 if there was none."""
         ...
 
+    async def save_evidence(self, name: str, data: bytes) -> None:
+        """Save the proof of a participant's fault, and remove the oldest ones if there are too many.
+
+        The name has only letters, digits, hyphens and underscores. Evidence from `save_halt` is neither removed nor
+        replaced.
+        """
+        ...
+
+    def evidence_names(self) -> Sequence[str]:
+        """Return the names of all evidence, oldest first."""
+        ...
+
+    def load_evidence(self, name: str) -> bytes | None:
+        """Return the evidence with this name."""
+        ...
+
+    async def save_halt(self, name: str, evidence: bytes, marker: bytes) -> None:
+        """Save evidence for good, and then the marker that it has halted this peer (swarm.round.halting)."""
+        ...
+
+    def load_halt_markers(self) -> Mapping[str, bytes]:
+        """Return all markers by the name of their evidence, which the operator may have moved away."""
+        ...
+
 
 class DiskStore:
     """A `Store` in a state folder, which is created if necessary. Each disk error is a StateError that names the file.
@@ -217,6 +243,7 @@ class DiskStore:
         self.kept_rounds = KEPT_ROUNDS
         self.kept_snapshots = kept_snapshots
         self._archive = archive
+        self._evidence = EvidenceFolder(folder)
         self._records_lock = threading.Lock()
         """Keeps writes of records from overlapping, since the thread of a cancelled write keeps running."""
         if not read_only:
@@ -384,6 +411,21 @@ class DiskStore:
         if not data.isdigit():
             raise StateError(f"{self.folder / 'spent'} is corrupted: it says which update may not be sent again")
         return int(data)
+
+    async def save_evidence(self, name: str, data: bytes) -> None:
+        await asyncio.to_thread(self._evidence.save, name, data)
+
+    def evidence_names(self) -> Sequence[str]:
+        return self._evidence.names()
+
+    def load_evidence(self, name: str) -> bytes | None:
+        return self._evidence.load(name)
+
+    async def save_halt(self, name: str, evidence: bytes, marker: bytes) -> None:
+        await asyncio.to_thread(self._evidence.save_with_marker, name, evidence, marker)
+
+    def load_halt_markers(self) -> Mapping[str, bytes]:
+        return self._evidence.markers()
 
     def _record_path(self, round_number: int) -> Path:
         return self.folder / "records" / _round_name(round_number)

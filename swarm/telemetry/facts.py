@@ -143,6 +143,10 @@ def _apply_event(facts: Facts, logged: LoggedEvent) -> Facts:
     peer = logged.peer
     event = logged.event
     remark = _remark_for(logged)
+    if isinstance(event, events.RunHalted):
+        facts = _update_peer(facts, peer, at, phase="halted", tokens_per_s=0.0)
+    elif isinstance(event, events.HaltEnded):
+        facts = _update_peer(facts, peer, at, phase="training")
     if remark is not None:
         return apply(facts, remark)
 
@@ -233,6 +237,15 @@ def _remark_for(logged: LoggedEvent) -> Remark | None:
         case events.LossRecovered():
             subject = "held-out loss"
             text = ""
+        case events.RunHalted():
+            subject = f"halt {logged.peer}"
+            text = warnings.halted(event.round, event.reason, event.evidence)
+        case events.HaltEnded():
+            subject = f"halt {logged.peer}"
+            text = ""
+        case events.EvidenceKept():
+            subject = f"evidence {logged.peer}"
+            text = warnings.evidence_kept(event.reason, event.evidence)
         case events.OwnerRefused():
             subject = f"owner {event.peer}"
             text = warnings.owner_refused(event.peer, event.reason, event.round)

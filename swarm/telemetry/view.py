@@ -51,7 +51,8 @@ class PeerRow(msgspec.Struct, frozen=True, kw_only=True):
     region: str
     member: str
     state: str
-    """One of "training", "ready" (it has an update), "auxiliary", "joining", "leaving", "stopped" and "silent"."""
+    """One of "training", "ready" (it has an update), "auxiliary", "joining", "halted", "leaving", "stopped" and
+    "silent"."""
     reports_figures: bool = msgspec.field(name="tells")
     """Whether the peer reports more than the DHT and the records show, namely traffic, refusals and isolation."""
     round: int

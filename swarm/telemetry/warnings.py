@@ -53,6 +53,35 @@ def loss_stalled(good_round: int, good_loss: float, round_number: int, loss: flo
     )
 
 
+def halted(round_number: int, reason: str, evidence: str) -> str:
+    """Raise the alarm that a peer has halted, and say how the run can continue."""
+    good_round = round_number - 1
+    return (
+        f"{ALARM} halted: {reason}. Restarting the peer changes nothing. Send the file evidence/{evidence} in its "
+        "state folder to the founders, who can check it with `tapestry audit evidence FILE`. They continue the run "
+        f"with `tapestry run rollback INVITE --identity KEY --before {good_round + 1}`, or if no peer has that round, "
+        "with `tapestry run recover INVITE --identity KEY`. To take part again without them, move that file away"
+    )
+
+
+def peers_halted(peers: int, voters: int) -> str:
+    """Warn an observer of halted peers. Anybody can claim to be one, so only voters raise an alarm."""
+    prefix = f"{ALARM} " if voters else ""
+    return (
+        f"{prefix}peers that say they have halted with evidence of a fault: {peers}, of which {voters} vote. "
+        "On their machines, `tapestry audit evidence STATE` shows who did what. The founders can continue the run with "
+        "`tapestry run rollback` or `tapestry run recover`"
+    )
+
+
+def evidence_kept(reason: str, evidence: str) -> str:
+    """Warn of a proven fault that does not halt the peer."""
+    return (
+        f"{reason}. The peer continues. Send the file evidence/{evidence} in its state folder to the founders, who can "
+        "check it with `tapestry audit evidence FILE`"
+    )
+
+
 def earlier_was_better(round_number: int, loss: float) -> str:
     """Warn that an earlier round had a lower held-out loss."""
     return (

@@ -59,7 +59,7 @@ class Notices:
         if isinstance(event, events.FinalLoss | events.RunEnded):
             self._notify("finished", text)
             return
-        if isinstance(event, events.LossRecovered):
+        if isinstance(event, events.LossRecovered | events.HaltEnded):
             self._last_alarm_s.clear()
             self._notify("recovered", text)
             return

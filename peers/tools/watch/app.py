@@ -41,6 +41,7 @@ _STATE_STYLES = {
     "auxiliary": "green",
     "joining": "yellow",
     "leaving": "yellow",
+    "halted": "red",
     "silent": "bold red",
 }
 

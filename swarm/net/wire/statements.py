@@ -234,7 +234,7 @@ class Announcement(Frame, frozen=True, forbid_unknown_fields=False):
     tokens: int
     tokens_per_s: float
     phase: str
-    """One of "joining", "training", "ready", "auxiliary", "leaving" and "finished"."""
+    """One of "joining", "training", "ready", "auxiliary", "halted", "leaving" and "finished"."""
     at: float
     """Unix seconds on the author's clock."""
     dialable: bool

@@ -6,7 +6,7 @@ process reaches the disk any more, as after SIGKILL.
 
 import asyncio
 import math
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 import msgspec
@@ -153,6 +153,25 @@ class Mount:
 
     def load_spent(self) -> int:
         return self._disk.files.load_spent()
+
+    async def save_evidence(self, name: str, data: bytes) -> None:
+        await self._begin_write(len(data))
+        await self._disk.files.save_evidence(name, data)
+        self._end_write()
+
+    def evidence_names(self) -> Sequence[str]:
+        return self._disk.files.evidence_names()
+
+    def load_evidence(self, name: str) -> bytes | None:
+        return self._disk.files.load_evidence(name)
+
+    async def save_halt(self, name: str, evidence: bytes, marker: bytes) -> None:
+        await self._begin_write(len(evidence))
+        await self._disk.files.save_halt(name, evidence, marker)
+        self._end_write()
+
+    def load_halt_markers(self) -> Mapping[str, bytes]:
+        return self._disk.files.load_halt_markers()
 
     def set_aside_snapshot(self, round_number: int) -> None:
         self._write_now(lambda: self._disk.files.set_aside_snapshot(round_number))

@@ -160,7 +160,8 @@ function links(view) {
   if (uses("across")) $("links").append(h("p", { class: "quiet" }, "An orange edge marks a link across a border."));
 }
 
-const STATES = { training: "good", ready: "good", auxiliary: "good", joining: "warn", leaving: "warn", silent: "bad" };
+const STATES = { training: "good", ready: "good", auxiliary: "good", joining: "warn", leaving: "warn",
+  halted: "bad", silent: "bad" };
 
 function named(css, text) {
   return h("span", { class: css }, h("span", { class: "sw" }), text);
