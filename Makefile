@@ -110,6 +110,9 @@ properties: setup #: property and fuzz tests with three times the examples, and 
 timing: setup #: bars on wall-clock time: joining, stopping, shaped links (needs a quiet machine)
 	$(BIN)/pytest tests/lab/timing.py
 
+spec: setup #: Spin checks the models of the voting, and refutes them with one rule removed (a minute; needs Debian's spin)
+	$(BIN)/pytest tests/lab/spec/verdicts.py
+
 chaos: setup #: 10,000 random fault schedules on the in-memory network, on all cores (six hours of one)
 	$(BIN)/python -m tests.simulated.chaos.schedules --count 10000 --processes $$(nproc)
 

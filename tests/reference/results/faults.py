@@ -38,6 +38,30 @@ def schedules() -> Rows:
         yield Source(name)
 
 
+@table("Model checking", "Measured")
+def model_checking() -> Rows:
+    """Spin searches the states of two models of the voting, with four members and two values. A property holds only if
+    the search has visited every state. Most variants remove a rule or add a fault, and there Spin must find a
+    counterexample, at which the search ends. `spec/README.md` says what the models leave out.
+    """
+    name = "faults/spec.json"
+    run = read(name)
+    yield "variant", "attempts", "states", "depth", "seconds", "verdict", "expectation"
+    for variant in run["variants"]:
+        violated = variant["violated"]
+        yield (
+            variant["name"],
+            variant["attempts"],
+            f"{variant['states']:,}",
+            variant["depth"],
+            f"{variant['seconds']:.1f}",
+            "holds" if violated is None else f'refutes "{violated}"',
+            format_verdict(violated == variant["violates"]),
+        )
+    yield f"Spin {run['spin']}. The result file lists the steps of each counterexample."
+    yield Source(name)
+
+
 @table("Killed processes", "Measured")
 def kills() -> Rows:
     """While real peers train, one of their processes is killed with SIGKILL every few seconds. The test checks

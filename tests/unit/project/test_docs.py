@@ -10,8 +10,8 @@ from tests.paths import ROOT
 from tests.reference import markdown, pages
 
 MANUAL = sorted(ROOT.glob("docs/**/*.md"))
-PAGES = [*sorted(ROOT.glob("*.md")), *MANUAL]
-TOP_FOLDER = "(?:swarm|peers|bootstrap|benchmarks|tests|examples|deploy|docs)"
+PAGES = [*sorted(ROOT.glob("*.md")), ROOT / "spec/README.md", *MANUAL]
+TOP_FOLDER = "(?:swarm|peers|bootstrap|benchmarks|tests|examples|deploy|docs|spec)"
 every_page = pytest.mark.parametrize("page", PAGES, ids=[str(page.relative_to(ROOT)) for page in PAGES])
 
 

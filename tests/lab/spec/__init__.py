@@ -1,0 +1,1 @@
+"""Checks the models in `spec/` with Spin: `make lab NAME=spec`."""
