@@ -310,9 +310,7 @@ class BootstrapNode:
 
             # The state of the run and its rules.
             case wire.GetStatus():
-                position = self._witness.chain.position
-                status = wire.Status(position.round, position.digest, 0, "bootstrap", term=position.voter_set.term)
-                await stream.send(status)
+                await stream.send(self._witness.status(request, stream.remote))
             case wire.GetRestarts():
                 await stream.send(wire.RestartsAre(self._witness.chain.restarts))
             case wire.PushDocuments(documents):
@@ -333,6 +331,8 @@ class BootstrapNode:
         match request:
             case wire.Prepare() if self._is_witness:
                 await stream.send(await self._witness.prepare(request, stream.remote))
+            case wire.AskEndorsement() if self._is_witness:
+                await stream.send(await self._witness.endorse(request, stream.remote))
             case wire.AskVote() if self._is_witness:
                 await stream.send(await self._witness.vote(request, stream.remote))
             case wire.CastQuality() | wire.NoQuality():

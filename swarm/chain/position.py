@@ -77,7 +77,7 @@ class ChainPosition:
         """Return the position after a verified record."""
         value = decided.value
         rules = run.genesis.rules if decided.rules is None else decided.rules
-        voter_set = VoterSet.after(run.under(rules), decided.roster, decided.voters, value.service)
+        voter_set = VoterSet.after(run.under(rules), decided.roster, decided.voters, value.service, value.absent)
         return cls(value.round, decided.digest, voter_set, value.state_digest, rules, value.step)
 
     def restarted(self, run: Run, documents: Sequence[bytes]) -> "ChainPosition":
@@ -207,7 +207,7 @@ def stored_position(run: Run, load_record: LoadRecord, round_number: int) -> Cha
     if value.run_id != run.id or value.round != round_number or voters is None:
         return None
 
-    voter_set = VoterSet.after(run, roster, voters, value.service)
+    voter_set = VoterSet.after(run, roster, voters, value.service, value.absent)
     return ChainPosition(round_number, value_digest(record.value), voter_set, value.state_digest, run.rules, value.step)
 
 
@@ -379,7 +379,7 @@ def _check_certificate(run: Run, position: ChainPosition, data: bytes) -> tuple[
     roster = _unverified_roster(value)
     check_votes(record.votes, run, voters, rules, roster, digest)
 
-    next_voters = VoterSet.after(run.under(rules), roster, voters, value.service)
+    next_voters = VoterSet.after(run.under(rules), roster, voters, value.service, value.absent)
     return ChainPosition(value.round, digest, next_voters, value.state_digest, rules, value.step), voters
 
 

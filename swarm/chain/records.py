@@ -19,6 +19,7 @@ import blake3
 import msgspec
 from msgspec.structs import force_setattr
 
+from swarm.chain.absent_voters import AbsentVoter
 from swarm.chain.committee import Service, packed_service, service_after, unpacked_service
 from swarm.chain.lengths import Lengths
 from swarm.chain.quality import tally_of
@@ -87,6 +88,8 @@ class Value(wire.Frame, frozen=True):
     """Only in the encoding of `pack_value`: the service of the roster's peers, which `service` then omits."""
     step: OuterStep | None = None
     """The latest outer learning rate and momentum of an adaptive schedule, so that a replay needs no other record."""
+    absent: tuple[AbsentVoter, ...] = ()
+    """In a run that tolerates faults, the voters that keep their vote although they are not in the roster."""
 
     def __post_init__(self) -> None:
         """Expand the two packed fields, so that no reader meets them. `read_value` refuses any that do not expand."""
@@ -267,6 +270,8 @@ def _read_value(
     if roster.round != round_number or value.weights not in ((), roster.weights):
         raise ProtocolError("a value whose weights are not its roster's by the charter's policy")
     _check_closing(run, voter_set, roster)
+    if value.absent != voter_set.absent_from(run, roster):
+        raise ProtocolError("a value that takes away a member's vote, or lists other absent voters than there are")
 
     if value.bitmap_of or value.seated_service:
         raise ProtocolError("a value with packed fields that do not fit its bitmaps or its roster")

@@ -105,7 +105,8 @@ def apply_restarts(
             raise ProtocolError(f"a second restart of term {restart.term}: that term already has its voters")
         if new_voters.term < voter_set.term:
             raise ProtocolError(f"a restart of term {restart.term}, and term {voter_set.term} is in force")
-        voter_set = replace(new_voters, restarts=(*voter_set.restarts, document), replaced=voter_set)
+        restarts = (*voter_set.restarts, document)
+        voter_set = replace(new_voters, restarts=restarts, replaced=voter_set, max_faults=voter_set.max_faults)
     return voter_set
 
 

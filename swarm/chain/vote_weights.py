@@ -10,7 +10,8 @@ Votes count by member, because a member can issue passports to as many peers as 
 In the last case, witnesses get no vote of their own, because each of them would then be needed for every commit.
 
 A majority is more than half of the total weight. Each voter's weight is fixed for a voter set and counted only once, so
-any two majorities have a voter in common, which is all that Paxos needs.
+any two majorities have a voter in common, which is all that Paxos needs. To tolerate f faulty members among N votes, a
+quorum needs more than (N + f) / 2. Any two quorums then share more than f votes, and so an honest voter.
 """
 
 import math
@@ -44,6 +45,14 @@ class VoteWeights:
         """Return whether `peers` have more than half of all weight, or of the weight of their superset `among`."""
         all_parts = sum(self.shares.values()) if among is None else self._parts_of(among)
         return 2 * self._parts_of(peers) > all_parts
+
+    def is_quorum(self, peers: Iterable[PeerId], faults: int) -> bool:
+        """Return whether `peers` have more than (N + `faults`) / 2 of the N votes."""
+        return self._parts_of(peers) >= self.quorum_parts(faults)
+
+    def quorum_parts(self, faults: int) -> int:
+        """Return the weight of the smallest quorum, in parts of a vote."""
+        return (sum(self.shares.values()) + faults * self.parts) // 2 + 1
 
     def _parts_of(self, peers: Iterable[PeerId]) -> int:
         return sum(self.shares.get(peer, 0) for peer in set(peers))  # a peer that is listed twice counts once

@@ -1,26 +1,30 @@
 """Determines who votes on a round, what counts as a quorum, and who leads each attempt.
 
 All of this follows from the last record, or from the charter for round 1, so every peer computes the same. A quorum is
-more than half of the total vote weight (`vote_weights.py`). All code that counts votes asks `VoterSet`.
+more than half of the total vote weight, and larger if the run tolerates faulty members (`vote_weights.py`). All code
+that counts votes asks `VoterSet`.
 
 If a run loses its quorum for good, its founders can sign a *restart* that names new voters. Each restart begins a new
 *term*, whose ballots outrank all earlier ones.
 """
 
 import hashlib
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Sequence, Set
 from dataclasses import dataclass, field
 from functools import cached_property, lru_cache
 
+from swarm.chain.absent_voters import AbsentVoter, is_still_admitted
 from swarm.chain.committee import Service, choose_committee, service_after
 from swarm.chain.compact_entries import allows_compact_entries, may_be_compact, pack_entries
 from swarm.chain.participant import Participant
 from swarm.chain.roster import Roster, sites_of
 from swarm.chain.run import Run
 from swarm.chain.vote_weights import VoteWeights, assign_vote_weights
+from swarm.charter import passport as passports
 from swarm.charter.admission import Admitted
 from swarm.charter.epochs import GENESIS_RULES, Rules
 from swarm.charter.passport import SignedPassport
+from swarm.charter.rules import OPEN_MEMBER
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -53,6 +57,10 @@ class VoterSet:
     """The voters' passports in the last record. Voters that a charter or a restart names have none here."""
     service: Service = ()
     """For each peer, the count of rounds in which it has helped (`committee.py`). After a restart, use `origin`'s."""
+    max_faults: int = 0
+    """The charter's `quorum.faults` as of the last record. Read `faults` for what these voters can tolerate."""
+    absent: frozenset[PeerId] = frozenset()
+    """The voting peers that were not in the last roster, and have kept their vote (`absent_voters.py`)."""
 
     @cached_property
     def voters(self) -> frozenset[PeerId]:
@@ -76,9 +84,25 @@ class VoterSet:
 
     # --- quorums ------------------------------------------------------------------------------------------------------
 
+    @cached_property
+    def faults(self) -> int:
+        """How many faulty members these voters tolerate. With more than (N - 1) / 3, the others would be no quorum."""
+        if not self.max_faults:
+            return 0
+        return min(self.max_faults, (self.vote_weights.total - 1) // 3)
+
+    @property
+    def quorum_threshold(self) -> float:
+        """The number of votes that a quorum must exceed."""
+        return (self.vote_weights.total + self.faults) / 2
+
     def has_quorum(self, peers: Iterable[PeerId]) -> bool:
-        """Return whether `peers` have more than half of the total vote weight."""
-        return self.vote_weights.is_majority(peers)
+        """Return whether `peers` have more votes than `quorum_threshold`."""
+        return self.vote_weights.is_quorum(peers, self.faults)
+
+    def includes_honest(self, peers: Iterable[PeerId]) -> bool:
+        """Return whether `peers` have more votes than may be faulty."""
+        return self.vote_weights.count(peers) > self.faults
 
     def withdrawn(self, rules: Rules) -> frozenset[PeerId]:
         """Return the voters whose votes do not count, because `rules` refuse their passports in the last record.
@@ -100,11 +124,11 @@ class VoterSet:
     def first_quorum(self, peers: Iterable[PeerId]) -> list[PeerId]:
         """Return the first voters among `peers` that form a quorum, or all the voters among them if there is none."""
         shares = self.vote_weights.shares
-        half = sum(shares.values()) // 2
+        needed = self.vote_weights.quorum_parts(self.faults)
         quorum: list[PeerId] = []
         weight = 0
         for peer in peers:
-            if weight > half:
+            if weight >= needed:
                 break
             if peer in self.voters:
                 quorum.append(peer)
@@ -159,18 +183,65 @@ class VoterSet:
         """Return the voters of round 1, which the charter names."""
         genesis = run.charter.genesis
         members = named_members(genesis.peers, genesis.members)
-        return cls(frozenset(genesis.peers), frozenset(genesis.witnesses), members=members)
+        max_faults = run.genesis.charter.quorum.faults
+        return cls(frozenset(genesis.peers), frozenset(genesis.witnesses), members=members, max_faults=max_faults)
+
+    def kept_without(self, missing: Iterable[PeerId], present_members: Set[str]) -> frozenset[PeerId]:
+        """Return the missing voters that would keep their vote after a roster of these members' peers."""
+        member_of = dict(self.members)
+        named = (peer for peer in missing if member_of.get(peer, OPEN_MEMBER) != OPEN_MEMBER)
+        return frozenset(peer for peer in named if member_of[peer] not in present_members)
+
+    def replaceable(self, missing: Set[PeerId]) -> frozenset[PeerId]:
+        """Return the missing voters that a record would replace, as opposed to those that keep their vote anyway."""
+        if not self.max_faults:
+            return frozenset(missing)
+        present_members = {member for peer, member in self.members if peer not in missing}
+        return frozenset(missing - self.kept_without(missing, present_members))
+
+    def absent_from(self, run: Run, roster: Roster) -> tuple[AbsentVoter, ...]:
+        """Return the voters that a value with this roster must list as absent. `run` has the value's rules."""
+        if not run.charter.quorum.faults or roster.ballot.term < self.term:
+            return ()
+        staying_members = {participant.member for participant in roster.participants if not participant.leaves}
+        kept = self.kept_without(self.peers - roster.index.keys(), staying_members)
+
+        member_of = dict(self.members)
+        passport_of = {passport.payload.peer_id: passport for passport in self.passports}
+        absent: list[AbsentVoter] = []
+        for peer in sorted(kept):
+            passport = passport_of.get(peer)
+            if is_still_admitted(run.rules, peer, member_of[peer], passport):
+                encoded = b"" if passport is None else passports.encode(passport)
+                absent.append(AbsentVoter(peer, member_of[peer], peer not in self.undialable, encoded))
+        return tuple(absent)
 
     @classmethod
-    def after(cls, run: Run, roster: Roster, voters: "VoterSet | None" = None, service: Service = ()) -> "VoterSet":
+    def after(
+        cls,
+        run: Run,
+        roster: Roster,
+        voters: "VoterSet | None" = None,
+        service: Service = (),
+        absent: Sequence[AbsentVoter] = (),
+    ) -> "VoterSet":
         """Return the voters of the round after the one that `voters` committed with `roster`.
 
-        `voters` defaults to those in the charter. Only this method allows a minority, so even with the `available`
-        quorum the first round needs a majority, and a run begins as one chain.
+        `voters` defaults to those in the charter, and `service` and `absent` are from the round's value. Only this
+        method allows a minority, so even with the `available` quorum the first round needs a majority, and a run begins
+        as one chain.
         """
+        max_faults = run.charter.quorum.faults
         # A roster from before a restart consists of the peers that the founders have replaced, so the voters stay.
         if voters is not None and roster.ballot.term < voters.term:
-            return cls(voters.peers, voters.witnesses, term=voters.term, members=voters.members, service=service)
+            return cls(
+                voters.peers,
+                voters.witnesses,
+                term=voters.term,
+                members=voters.members,
+                service=service,
+                max_faults=max_faults,
+            )
 
         is_committee = run.charter.quorum.kind == "committee"
         if is_committee:
@@ -180,17 +251,22 @@ class VoterSet:
         if not any(participant.dialable for participant in chosen):
             chosen = roster.participants  # none of the peers that stay could lead
 
+        entries = (*chosen, *absent)
         # In a committee, every peer has a vote of its own, whatever its member.
-        members = () if is_committee else [(participant.peer, participant.member) for participant in chosen]
+        members = () if is_committee else [(entry.peer, entry.member) for entry in entries]
+        known_passports = [participant.passport for participant in chosen]
+        known_passports += [voter.signed_passport() for voter in absent]
         return cls(
-            peers=frozenset(participant.peer for participant in chosen),
+            peers=frozenset(entry.peer for entry in entries),
             witnesses=frozenset(run.charter.genesis.witnesses) if voters is None else voters.witnesses,
-            undialable=frozenset(participant.peer for participant in chosen if not participant.dialable),
+            undialable=frozenset(entry.peer for entry in entries if not entry.dialable),
             term=0 if voters is None else voters.term,
             allows_minority=run.charter.quorum.kind == "available",
             members=frozenset(members),
-            passports=frozenset(participant.passport for participant in chosen if participant.passport is not None),
+            passports=frozenset(passport for passport in known_passports if passport is not None),
             service=service,
+            max_faults=max_faults,
+            absent=frozenset(voter.peer for voter in absent),
         )
 
 
@@ -215,8 +291,9 @@ def sample_peers(peers: Sequence[PeerId], count: int, salt: str) -> list[PeerId]
 def _leader_order(voter_set: VoterSet, run_id: str, round_number: int, first_attempt: int) -> list[PeerId]:
     """Return the leaders from `first_attempt` on. They are cached, because every join and value needs them."""
 
-    def rank(peer: PeerId) -> bytes:
-        return hashlib.sha256(f"{run_id}/{round_number}/{first_attempt}/{peer}".encode()).digest()
+    def rank(peer: PeerId) -> tuple[bool, bytes]:
+        lot = hashlib.sha256(f"{run_id}/{round_number}/{first_attempt}/{peer}".encode()).digest()
+        return peer in voter_set.absent, lot  # a voter that missed the last round is probably still offline
 
     return sorted(voter_set.eligible_leaders, key=rank)
 

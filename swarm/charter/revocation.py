@@ -103,7 +103,7 @@ class Revoked:
     def withdraws(self, signed: SignedPassport) -> bool:
         """Return whether any entry covers this passport."""
         key = signed.signer
-        if self.has_key(key) or (key, signed.payload.peer_id, "") in self._scopes:
+        if self.has_key(key) or self.has_peer(key, signed.payload.peer_id):
             return True
         # The passport is hashed only if its signer has any entry for a single passport.
         return key in self._keys_with_single_passports and (key, "", passport_digest(signed)) in self._scopes
@@ -116,6 +116,10 @@ class Revoked:
     def has_key(self, key: PeerId) -> bool:
         """Return whether all passports of a key are withdrawn. If it is a member's, that member no longer counts."""
         return (key, "", "") in self._scopes
+
+    def has_peer(self, key: PeerId, peer: PeerId) -> bool:
+        """Return whether all passports that a key has signed for one peer are withdrawn."""
+        return (key, peer, "") in self._scopes
 
     def plus(self, revocation: Revocation) -> "Revoked":
         """Return the list with one more entry."""

@@ -189,7 +189,7 @@ class QuorumMissing(Event, frozen=True, kw_only=True):
     present: float
     """The votes that are present. Each member has one vote, which is split evenly among its peers."""
     needed: float
-    """Half of all votes. A quorum needs more than this."""
+    """A quorum needs more votes than this, which is half of them unless the run tolerates faulty members."""
     electors: int
     """The total number of votes, which can be lower than the number of voting peers."""
     missing: tuple[str, ...]

@@ -10,6 +10,7 @@ given up even if no record follows it yet.
 """
 
 import asyncio
+import dataclasses
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 
@@ -70,7 +71,9 @@ class VisitorChain(ChainClient):
     def voters(self) -> VoterSet:
         """The voters of the round after `end`."""
         restart = self.pending_restart
-        return self.end.voter_set if restart is None else voters_named_by(self.stored.run, restart)
+        if restart is None:
+            return self.end.voter_set
+        return dataclasses.replace(voters_named_by(self.stored.run, restart), max_faults=self.end.voter_set.max_faults)
 
     @property
     def has_only_bootstrap_nodes(self) -> bool:

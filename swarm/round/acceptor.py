@@ -1,11 +1,20 @@
 """Implements the voter's half of single-decree Paxos, with one decree per round (Lamport, "Paxos Made Simple", 2001).
 
-`promise` and `accept` are pure functions, which return the next state, or None to refuse. `Acceptor` writes each new
-state to disk before any other peer hears of it, so even `kill -9` loses no promise. The rules are:
+`promise`, `endorse` and `accept` are pure functions, which return the next state, or None to refuse. `Acceptor` writes
+each new state to disk before any other peer hears of it, so even `kill -9` loses no promise. The rules are:
 
   promise(ballot)        only if ballot >= the highest promised; afterwards no lower ballot gets a vote
   accept(ballot, value)  only if ballot >= the highest promised
   term                   after a promise in one term, no lower term gets a promise in any round
+
+A run that tolerates faulty members does not trust its leaders to propose a decided value again. Its voters accept a
+value only once a quorum has endorsed it (`swarm.chain.endorsements`), and their highest vote is a *lock*:
+
+  endorse(ballot, value)  only if ballot >= the highest promised, no other value was endorsed in this ballot, and
+                          either the lock is for this value, or a quorum has endorsed this value after the lock's ballot
+
+A decision locks a quorum, and every other quorum has an honest voter in common with it. So no other value is ever
+endorsed by a quorum again.
 
 A term begins whenever the founders restart the run. Ballots are ordered by term first, so the first ballot after a
 restart is higher than all earlier ones. A voter that takes a restart abandons its votes after the restart's round
@@ -21,12 +30,20 @@ from collections.abc import Callable, Mapping, Set
 import msgspec
 from msgspec.structs import replace
 
+from swarm.chain.records import value_digest
 from swarm.chain.voter_set import VoterSet
 from swarm.errors import ProtocolError, StateError
 from swarm.identity.peer_id import PeerId
-from swarm.net.wire import Accepted, Ballot, decode
+from swarm.net.wire import Accepted, Ballot, Sealed, decode
 from swarm.storage.store import Store
 from swarm.versioning import serialization
+
+
+class LastEndorsement(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The value that this peer has endorsed in the highest ballot."""
+
+    ballot: Ballot
+    value_digest: bytes
 
 
 class AcceptorState(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -37,6 +54,7 @@ class AcceptorState(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     accepted: Accepted | None = None
     before: "AcceptorState | None" = None
     """The state of the previous round, if this peer took part in it."""
+    endorsed: LastEndorsement | None = None
 
     @property
     def term(self) -> int:
@@ -79,8 +97,40 @@ def promise(state: AcceptorState, round_number: int, ballot: Ballot) -> Acceptor
     return replace(state, promised=ballot)
 
 
-def accept(state: AcceptorState, round_number: int, ballot: Ballot, value: bytes) -> AcceptorState | None:
-    """Return the state after voting for `value`, or None if that would break a promise."""
+def endorse(
+    state: AcceptorState, round_number: int, ballot: Ballot, value: bytes, justified_in: Ballot | None
+) -> AcceptorState | None:
+    """Return the state after endorsing `value`, or None if that would break a promise or this peer's lock.
+
+    `justified_in` is the earlier ballot in which a quorum has endorsed this value, if the leader has proved one.
+    """
+    promised = promise(state, round_number, ballot)
+    if promised is None:
+        return None
+    of_round = promised.of(round_number)
+    assert of_round is not None
+
+    # One value per ballot, so that no two values can both be endorsed by a quorum in it.
+    endorsement = LastEndorsement(ballot, value_digest(value))
+    if of_round.endorsed is not None and of_round.endorsed.ballot == ballot and of_round.endorsed != endorsement:
+        return None
+
+    # The locked value may be decided. Only a later quorum for another value proves that it is not. A vote of an earlier
+    # term is no lock, because the founders have overruled it.
+    lock = of_round.accepted
+    is_locked_on_other = lock is not None and lock.ballot.term == ballot.term and lock.value != value
+    if lock is not None and is_locked_on_other and (justified_in is None or justified_in <= lock.ballot):
+        return None
+    return _with_round(promised, replace(of_round, endorsed=endorsement))
+
+
+def accept(
+    state: AcceptorState, round_number: int, ballot: Ballot, value: bytes, endorsements: tuple[Sealed, ...] = ()
+) -> AcceptorState | None:
+    """Return the state after voting for `value`, or None if that would break a promise.
+
+    If the run tolerates faults, the caller must have verified that `endorsements` are a quorum's for this ballot.
+    """
     # A vote implies a promise of its ballot, so it is refused whenever that promise would be.
     promised = promise(state, round_number, ballot)
     if promised is None:
@@ -91,11 +141,16 @@ def accept(state: AcceptorState, round_number: int, ballot: Ballot, value: bytes
     if earlier_vote is not None and earlier_vote.ballot == ballot and earlier_vote.value != value:
         return None
 
-    if round_number == promised.round:
-        return replace(promised, accepted=Accepted(ballot, value))
-    assert promised.before is not None
-    before = replace(promised.before, accepted=Accepted(ballot, value))
-    return replace(promised, before=before)
+    of_round = promised.of(round_number)
+    assert of_round is not None
+    return _with_round(promised, replace(of_round, accepted=Accepted(ballot, value, endorsements)))
+
+
+def _with_round(state: AcceptorState, of_round: AcceptorState) -> AcceptorState:
+    """Return `state` with a new state for one of its two rounds."""
+    if of_round.round == state.round:
+        return of_round
+    return replace(state, before=of_round)
 
 
 def highest(accepted: list[Accepted]) -> Accepted | None:
@@ -141,6 +196,13 @@ class Acceptor:
         """Return this peer's highest vote in a round, if it has voted."""
         return self.state.accepted_in(round_number)
 
+    def vote_to_report(self, round_number: int, voter_set: VoterSet) -> Accepted | None:
+        """Return the vote that a leader must hear of. A restart voids a vote's endorsements, and so the vote."""
+        accepted = self.accepted_in(round_number)
+        if accepted is None or accepted.ballot.term == voter_set.term:
+            return accepted
+        return None if voter_set.faults or accepted.endorsements else accepted
+
     def promised_in(self, round_number: int) -> Ballot | None:
         """Return the highest ballot that this peer has promised in a round, if any."""
         state = self.state.of(round_number)
@@ -150,9 +212,19 @@ class Acceptor:
         """Promise a ballot durably. Return False if an earlier promise forbids it."""
         return await asyncio.shield(self._change(lambda state: promise(state, round_number, ballot)))
 
-    async def accept(self, round_number: int, ballot: Ballot, value: bytes) -> bool:
+    async def endorse(self, round_number: int, ballot: Ballot, value: bytes, justified_in: Ballot | None) -> bool:
+        """Endorse a value durably. Return False if an earlier promise, endorsement or vote forbids it."""
+        return await asyncio.shield(
+            self._change(lambda state: endorse(state, round_number, ballot, value, justified_in))
+        )
+
+    async def accept(
+        self, round_number: int, ballot: Ballot, value: bytes, endorsements: tuple[Sealed, ...] = ()
+    ) -> bool:
         """Vote for a value durably. Return False if an earlier promise forbids it."""
-        return await asyncio.shield(self._change(lambda state: accept(state, round_number, ballot, value)))
+        return await asyncio.shield(
+            self._change(lambda state: accept(state, round_number, ballot, value, endorsements))
+        )
 
     async def begin_term(self, round_number: int, term: int) -> None:
         """Durably forget all votes after the round that the founders restart from, and refuse all earlier terms."""

@@ -96,6 +96,10 @@ class Attendance:
         voter_set = self._replica.voter_set
         return voter_set.voters - voter_set.witnesses - self._peer.announced().keys() - {self._peer.me}
 
+    def replaceable_voters(self) -> frozenset[PeerId]:
+        """Return the unannounced voters that a record would replace."""
+        return self._replica.voter_set.replaceable(self.unannounced_voters())
+
     def expected_in_round(self) -> set[PeerId]:
         """Return the peers that announce work on the open round, or on the last one if they were not absent from it."""
         round_number = self._replica.round
@@ -123,8 +127,8 @@ class Attendance:
         return any(entry.phase in TRAINING_PHASES for entry in self._peer.announced().values())
 
     def lack_trainers(self) -> bool:
-        """Return whether all voters are present, but too few members train for a secure sum to succeed."""
-        if self._replica.run.secure is None or self.unannounced_voters() or not self.idle_voters():
+        """Return whether no voter has to be replaced, but too few members train for a secure sum to succeed."""
+        if self._replica.run.secure is None or self.replaceable_voters() or not self.idle_voters():
             return False
         member_of = dict(self._replica.voter_set.members)
         training_peers = self._peer.announced().keys() - self.auxiliary()

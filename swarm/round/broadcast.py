@@ -270,6 +270,6 @@ class Broadcast:
             if isinstance(frame, wire.Committed):
                 self._replica.receive_record(frame.record)
             elif notice.round == self._replica.round:  # the head may have moved during the fetch
-                self._replica.inbox.note_peer_ahead(notice.round)
+                self._replica.note_claimed_head(sender, notice.round)
         except ProtocolError as error:
             self._peer.sink(events.FrameRefused(peer=sender, reason=str(error)))

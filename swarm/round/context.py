@@ -19,6 +19,7 @@ from swarm.chain.roster import Roster, read_roster
 from swarm.chain.run import Run
 from swarm.chain.voter_set import VoterSet
 from swarm.charter.epochs import GENESIS_RULES
+from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -35,7 +36,7 @@ from swarm.round.hardware import HardwareCheck
 from swarm.round.local_peer import SHORT_CALL_S, LocalPeer
 from swarm.round.open_round import Call, OpenRound, RoundPhase
 from swarm.round.quality import QualityFloor
-from swarm.round.replica import MAX_ATTEMPT_SKIP, Inbox, Replica
+from swarm.round.replica import MAX_ATTEMPT, MAX_ATTEMPT_SKIP, Inbox, Replica
 from swarm.storage.head import Head
 
 
@@ -141,6 +142,35 @@ class Context:
         """Follow another peer to a later attempt at the open round, by at most `MAX_ATTEMPT_SKIP` attempts at once."""
         self.inbox.raise_called_attempt(min(attempt, self.open_round.attempt + MAX_ATTEMPT_SKIP))
 
+    @property
+    def latest_attempt(self) -> int:
+        """The attempt that this peer is in, or a later one that it is about to follow other voters to."""
+        return max(1, self.open_round.attempt, self.inbox.called_attempt)
+
+    def note_claimed_attempt(self, voter: PeerId, attempt: int) -> None:
+        """Note that a voter claims to be in an attempt, and follow it as far as an honest voter must have got."""
+        claims = self.open_round.attempt_claims
+        claims.note(self.voter_set, voter, max(0, min(attempt, MAX_ATTEMPT)))
+        credible_attempt = claims.credible(self.voter_set)
+        if credible_attempt is not None:
+            self.call_to(min(attempt, int(credible_attempt)))
+
+    def may_leave(self, attempt: int) -> bool:
+        """Return whether this peer may move on from an attempt that has failed for it.
+
+        If the run tolerates faults, nobody would follow a lone voter, and its promise would keep it from returning. So
+        it moves on only once a quorum has reached its attempt, which is enough for all honest voters to follow there.
+        """
+        if not self.voter_set.faults or attempt <= 1:
+            return True
+        return self.voter_set.has_quorum({self.me, *self.open_round.attempt_claims.claimants(attempt)})
+
+    def status_request(self) -> wire.GetStatus:
+        """Return this peer's request for another's status, which states its own attempt if the voters must know it."""
+        if not (self.voter_set.faults and self.is_voter):
+            return wire.GetStatus()
+        return wire.GetStatus(self.round, self.voter_set.term, self.latest_attempt)
+
     def enter_attempt(self, attempt: int) -> None:
         """Move to an attempt, and dismiss the followers of earlier ones, which this peer will no longer lead."""
         self.open_round.set_attempt(attempt)
@@ -241,31 +271,41 @@ class Context:
             return  # that peer has yet to hear of the founders' restart
 
         if status.head > self.round:
-            self.inbox.note_peer_ahead(status.head)
+            self.replica.note_claimed_head(peer, status.head)
             return
 
         # Only a voter in the same round may call this peer to another attempt.
-        if (
-            status.head == self.head.round
-            and peer in self.voter_set.peers
-            and peer not in self.attendance.excluded_peers()
-        ):
-            self.call_to(status.attempt)
-            if status.term == self.voter_set.term:
-                self._follow_schedule(peer, status)
+        if status.head != self.head.round or peer in self.attendance.excluded_peers():
+            return
+        is_same_term = status.term == self.voter_set.term
+        if is_same_term or not self.voter_set.faults:
+            self.note_claimed_attempt(peer, status.attempt)
+        if is_same_term and peer in self.voter_set.peers:
+            self._follow_schedule(peer, status)
 
     def _follow_schedule(self, voter: PeerId, status: wire.Status) -> None:
         """Learn from a voter's status when the round is due, and whether its leader is calling for joins."""
         if status.due_in_s is not None:
-            self.due.receive_time_left(status.due_in_s)
+            self._note_claimed_time_left(voter, status.due_in_s)
+
         calls_non_trainers = status.phase == Call.NON_TRAINERS.value
-        if status.phase == Call.EVERYBODY.value or (calls_non_trainers and not self.peer.makes_steps):
+        is_called = status.phase == Call.EVERYBODY.value or (calls_non_trainers and not self.peer.makes_steps)
+        may_call = not self.voter_set.faults or voter == self.ballot(self.latest_attempt).leader
+        if is_called and may_call:
             self.open_round.want_attempt()
 
         # A peer without a vote also follows its leader to an earlier attempt, because that leader may have restarted.
         if not self.is_voter and voter == self.ballot(max(1, self.inbox.called_attempt)).leader:
             self.inbox.lower_called_attempt(status.attempt)
         self.inbox.changed.fire()
+
+    def _note_claimed_time_left(self, voter: PeerId, left_s: float) -> None:
+        """Follow a voter's claim of when the round is due, unless only faulty ones may claim so early a time."""
+        claims = self.open_round.due_claims
+        claim = -(monotonic_s() + left_s)
+        claims.note(self.voter_set, voter, claim)
+        if not self.voter_set.faults or self.voter_set.includes_honest(claims.claimants(claim)):
+            self.due.receive_time_left(left_s)
 
     async def _ask_restarts(self, peer: PeerId) -> None:
         """Fetch the founders' restarts from a peer that is in a later term."""

@@ -43,7 +43,7 @@ def wants_record(ctx: Context) -> bool:
         return _has_scores(ctx) or is_end_amended
     if is_training_under_way(ctx):
         return False  # the next round of updates serves all the remaining purposes
-    if ctx.attendance.unannounced_voters():
+    if ctx.attendance.replaceable_voters():
         return True
     return _has_waited_for_trainers(ctx)
 
@@ -81,7 +81,7 @@ def is_record_needed(ctx: Context, roster: Roster) -> bool:
 
     leaving = {participant.peer for participant in roster.participants if participant.leaves}
     absent = frozenset[PeerId]() if is_training_under_way(ctx) else ctx.voter_set.peers - roster.index.keys()
-    return bool(absent or leaving & ctx.voter_set.peers)
+    return bool(ctx.voter_set.replaceable(absent) or leaving & ctx.voter_set.peers)
 
 
 def postpone_record(ctx: Context) -> None:

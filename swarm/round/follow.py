@@ -3,6 +3,7 @@
     form      send a *join*, the signed request to take part, and wait for the roster           `RosterClosed`
     reduce    start the all-reduce, and score the new base if the run has quality votes         `AskQuality`
     vote      recompute the state that the proposed outcome, the *value*, leads to, and vote    `Propose`
+              (if the run tolerates faults, first endorse it, and wait for a quorum to do so    `EndorsementsAre`)
     commit    receive the record, which is the value with a quorum's votes, and store it        `Committed`
 
 The leader may skip any of the first three messages. For example, a peer that joins late gets no roster. The stream to
@@ -14,6 +15,7 @@ from dataclasses import dataclass
 
 from swarm import events
 from swarm.chain.compact_entries import matches_join
+from swarm.chain.endorsements import check_endorsed, read_justification
 from swarm.chain.joins import read_join
 from swarm.chain.records import VALUE_LEFT_OUT, Record, value_digest, with_roster
 from swarm.chain.roster import Roster, read_roster
@@ -28,7 +30,16 @@ from swarm.round.joining import make_signed_join
 from swarm.round.leader_connection import LeaderConnection
 from swarm.round.outcome import AttemptError, Committed, Offer, TrainerLink
 from swarm.round.polling import ask_documents
-from swarm.round.shared_steps import Candidate, EarlyStep, begin_reduction, commit, reduce, verify_candidate, vote
+from swarm.round.shared_steps import (
+    Candidate,
+    EarlyStep,
+    begin_reduction,
+    commit,
+    endorse,
+    reduce,
+    verify_candidate,
+    vote,
+)
 
 
 @dataclass(frozen=True)
@@ -101,15 +112,24 @@ class Follower:
         encoded = self._read_proposal(proposed)
         ctx.open_round.finish_forming()
 
-        asked_s = monotonic_s() if self._scoring is None else self._scoring.began_s
-        await ctx.quality.check_against_direct_votes(self._ballot, asked_s, encoded)
+        # If a quorum has endorsed the value in an earlier attempt, it may be decided, and it is too late to object.
+        justified_in = read_justification(proposed.justification, ctx.run, ctx.head.position, encoded, self._ballot)
+        if justified_in is None:
+            asked_s = monotonic_s() if self._scoring is None else self._scoring.began_s
+            await ctx.quality.check_against_direct_votes(self._ballot, asked_s, encoded)
         await self._end_scoring()
         await self._await_results()
         if self._reducing is not None:
             self._reducing.task.cancel()  # the leader has every result, so the missing ones can be fetched by digest
 
         self._candidate = await verify_candidate(ctx, encoded, [self._ballot.leader], self._early_step)
-        signed_vote = await vote(ctx, self._ballot, self._candidate)
+        endorsements: tuple[wire.Sealed, ...] = ()
+        if ctx.is_voter and ctx.voter_set.faults:
+            endorsements = await self._exchange_endorsements(self._candidate, justified_in)
+            if not endorsements:
+                return
+
+        signed_vote = await vote(ctx, self._ballot, self._candidate, endorsements)
         if signed_vote is None:
             raise AttemptError("this peer has promised a later attempt")
         self.has_voted = True
@@ -117,6 +137,25 @@ class Follower:
         # A failed send is no error. A quorum may have voted without this peer, in which case the leader has closed the
         # stream, and its certificate is waiting to be read.
         await self._leader.try_send(wire.CastVote(signed_vote))
+
+    async def _exchange_endorsements(
+        self, candidate: Candidate, justified_in: wire.Ballot | None
+    ) -> tuple[wire.Sealed, ...]:
+        """Endorse the proposal, and return a quorum's endorsements, or none if the leader sends another message.
+
+        A peer whose lock forbids it to endorse still waits, because the other voters may be a quorum without it.
+        """
+        ctx = self._ctx
+        endorsement = await endorse(ctx, self._ballot, candidate, justified_in)
+        self._leader.expect_by("certificate", monotonic_s() + 2 * self._limit_s(Phase.VOTE))
+        if endorsement is not None:
+            await self._leader.try_send(wire.CastEndorsement(endorsement))
+
+        answer = await self._leader.receive_if(wire.EndorsementsAre)
+        if answer is None:
+            return ()
+        check_endorsed(answer.endorsements, ctx.run, ctx.head.position, candidate.encoded, self._ballot)
+        return answer.endorsements
 
     async def commit(self) -> Committed:
         """Receive the record from the leader, verify it and store it."""

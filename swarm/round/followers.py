@@ -11,6 +11,7 @@ from collections.abc import Iterable, Mapping, Set
 
 from swarm.chain.participant import Participant
 from swarm.charter.epochs import RulesId
+from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
@@ -20,7 +21,7 @@ from swarm.net.transport import StreamLostError
 HEARTBEAT_S = 0.5
 PAUSE_PER_FOLLOWER_S = 50e-6
 """A leader pauses this long per follower after scanning them all, so that a thousand joins cause only a few scans."""
-_FOLLOWER_FRAMES = wire.CastVote | wire.CastQuality | wire.NoQuality
+_FOLLOWER_FRAMES = wire.CastEndorsement | wire.CastVote | wire.CastQuality | wire.NoQuality
 """The messages that a follower may send."""
 _SEND_LIMIT_S = 60.0
 """A stream is abandoned if sending one message takes longer than this."""
@@ -41,6 +42,8 @@ class FollowerConnection:
         self.participant = participant
         self._outbox: asyncio.Queue[wire.Frame | None] = asyncio.Queue()
         """Messages waiting to be sent. None closes the stream."""
+        self.endorsement: wire.Sealed | None = None
+        """The follower's endorsement, which is not verified yet."""
         self.vote: wire.Sealed | None = None
         """The follower's vote, which is not verified yet."""
         self.quality: wire.CastQuality | wire.NoQuality | None = None
@@ -113,6 +116,10 @@ class FollowerConnection:
             frame = await self._stream.receive(_FOLLOWER_FRAMES, wire.MAX_REQUEST_BYTES)
             if isinstance(frame, wire.CastVote):
                 self.vote = frame.vote
+            elif isinstance(frame, wire.CastEndorsement):
+                if self.endorsement is not None:
+                    raise ProtocolError("a second endorsement in one attempt")
+                self.endorsement = frame.endorsement
             else:
                 self.quality = frame
             on_change.fire()

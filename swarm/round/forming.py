@@ -43,9 +43,9 @@ _AWAIT_ALL_EVERY = 4
 gets its results late, and would otherwise stay late."""
 _PROBED_AT_ONCE = 64
 """How many missing peers are probed at once. Of a thousand that are still training, hardly any are dead."""
-_VOLUNTEER_MARGIN_S = 2 * CLOCK_SKEW_S
-"""How much longer a volunteer's passport must last. A volunteer chooses its own expiry, and could otherwise pick the
-moment at which the followers read the roster."""
+_UNTRUSTED_MARGIN_S = 2 * CLOCK_SKEW_S
+"""How much longer the passport of a volunteer, or of a member that may be faulty, must last. It chooses its own expiry,
+and could otherwise pick the moment at which the followers read the roster."""
 
 
 def may_close(*, joined: Set[PeerId], has_quorum: bool, expected: Set[PeerId], waited_s: float, limit_s: float) -> bool:
@@ -208,7 +208,8 @@ class Forming:
         now_unix_s = self._ctx.peer.wall_clock()
         for follower in self.followers:
             participant = follower.participant
-            margin_s = _VOLUNTEER_MARGIN_S if participant.member == OPEN_MEMBER else 0
+            is_untrusted = participant.member == OPEN_MEMBER or self._ctx.voter_set.faults > 0
+            margin_s = _UNTRUSTED_MARGIN_S if is_untrusted else 0
             if not participant.valid_from_s <= now_unix_s < participant.expires_s - margin_s:
                 follower.send(wire.Refusal("passport", "the passport in the join is not valid now, or about to expire"))
                 follower.dismiss()
@@ -224,6 +225,9 @@ class Forming:
         ctx = self._ctx
         attendance = ctx.attendance
         expected = set(ctx.voter_set.peers)
+        if self._ballot.attempt == 1:
+            # A member may be offline for weeks. Later attempts try it anyway, because it may have a vote to report.
+            expected -= ctx.voter_set.absent - ctx.peer.announced().keys()
         expected |= {peer for peer in attendance.expected_in_round() if attendance.absences[peer] <= _ABSENCES_FORGIVEN}
         expected |= attendance.last_participants & ctx.peer.announced().keys()
         if ctx.open_round.call is Call.EVERYBODY and ctx.round % _AWAIT_ALL_EVERY == 0:
@@ -297,7 +301,7 @@ class Forming:
             return
         try:
             status = await ctx.peer.caller.ask(
-                peer, wire.GetStatus(), wire.Status, wire.MAX_REQUEST_BYTES, SHORT_CALL_S
+                peer, ctx.status_request(), wire.Status, wire.MAX_REQUEST_BYTES, SHORT_CALL_S
             )
         except (StreamLostError, ProtocolError):
             self._missed_probes[peer] = self._missed_probes.get(peer, 0) + 1
@@ -306,7 +310,7 @@ class Forming:
         self._missed_probes[peer] = 0
         ctx.receive_status(peer, status)
         if status.head == ctx.round and status.term == ctx.voter_set.term:
-            ctx.inbox.note_peer_ahead(status.head)
+            ctx.replica.note_claimed_head(peer, status.head)
 
     async def _ask_witnesses(self) -> None:
         witnesses = sorted(self._ctx.voter_set.witnesses - {self._ctx.me})
@@ -345,7 +349,7 @@ class Forming:
             events.QuorumMissing(
                 round=self._ctx.round,
                 present=float(voter_set.vote_weights.count(promised)),
-                needed=voter_set.vote_weights.total / 2,
+                needed=voter_set.quorum_threshold,
                 electors=voter_set.vote_weights.total,
                 missing=tuple(sorted(voter_set.voters - promised)),
             )

@@ -4,12 +4,16 @@ A *join* is a peer's request to be in an attempt's roster. A voter's join is als
 highest earlier vote in the round. The leader must propose the value of the highest reported vote again, because it may
 have been decided. There are two exceptions: a value that provably was not decided, and, with the `available` quorum, a
 value that the peers present could never decide.
+
+In a run that tolerates faults, a reported vote counts only with the quorum of endorsements on which it was cast, so
+nobody can invent one.
 """
 
 from collections.abc import Mapping, Set
 
 import msgspec
 
+from swarm.chain.endorsements import check_endorsed
 from swarm.chain.participant import MAX_HELD_OUT, MAX_HELD_OUT_AGE
 from swarm.chain.records import DIGEST_BYTES
 from swarm.charter.manifest import NoFloor
@@ -96,12 +100,12 @@ def _reported_vote(ctx: Context) -> wire.Accepted | None:
     """Return this voter's highest vote in the open round, as its join reports it."""
     if ctx.me not in ctx.voter_set.voters:
         return None
-    accepted = ctx.replica.acceptor.accepted_in(ctx.round)
+    accepted = ctx.replica.acceptor.vote_to_report(ctx.round, ctx.voter_set)
     if accepted is None or not are_many(len(ctx.voter_set.voters)):
         return accepted
 
     # Many voters would all report the same long value, so they send only its digest, and serve the value on request.
-    return wire.Accepted(accepted.ballot, ctx.broadcast.cache.put(accepted.value).digest)
+    return msgspec.structs.replace(accepted, value=ctx.broadcast.cache.put(accepted.value).digest)
 
 
 async def fetch_voted_value(ctx: Context, join: wire.Join, voter: PeerId) -> wire.Join:
@@ -122,20 +126,25 @@ async def fetch_voted_value(ctx: Context, join: wire.Join, voter: PeerId) -> wir
     value = await ctx.broadcast.cache.fetch(join.accepted.value, wire.MAX_CONTROL_BYTES, [voter], SHORT_CALL_S)
     if value is None:
         raise StreamLostError(f"{voter} does not give the value that it has voted for")
-    return msgspec.structs.replace(join, accepted=wire.Accepted(join.accepted.ballot, value))
+    return msgspec.structs.replace(join, accepted=msgspec.structs.replace(join.accepted, value=value))
 
 
 def check_accepted(replica: Replica, ballot: wire.Ballot, accepted: wire.Accepted | None) -> None:
     """Check the vote that a voter reports when it promises `ballot`. An impossible vote voids the promise.
 
     Raises:
-        ProtocolError: The vote's ballot is impossible or later than the promise, or its value cannot follow this head.
+        ProtocolError: The vote's ballot is impossible or later than the promise, its value cannot follow this head, or
+            it lacks the endorsements that the run demands.
     """
     if accepted is None:
         return
     if accepted.ballot > ballot or not replica.voter_set.has_ballot(replica.run.id, replica.round, accepted.ballot):
         raise ProtocolError("a vote in an impossible ballot, or in a later one than its promise")
     replica.head.position.read(replica.run, accepted.value)
+    if replica.voter_set.faults:
+        check_endorsed(accepted.endorsements, replica.run, replica.head.position, accepted.value, accepted.ballot)
+    elif accepted.endorsements:
+        raise ProtocolError("a vote with endorsements, in a round that has none")
 
 
 def vote_to_propose_again(
@@ -148,6 +157,9 @@ def vote_to_propose_again(
         present: The leader and its followers.
         witnesses: The witnesses that have promised.
     """
+    if replica.voter_set.faults:
+        return highest(list(votes.values()))  # its endorsements unlock every voter that has reported a lower one
+
     promised = present | witnesses
     binding_votes = [vote for vote in votes.values() if not _is_void(replica, attempt, vote.value, votes, promised)]
     accepted = highest(binding_votes)

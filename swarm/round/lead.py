@@ -13,12 +13,16 @@ its means, and the digest of the new state (`swarm.chain.records.Value`). The wa
 A leader that finds earlier votes among its promises must propose the value of the highest one again, because that value
 may already be decided. Only if there is no such vote may it make a value of its own.
 
+If the run tolerates faulty members, a quorum must *endorse* the proposal before anybody votes for it. A value that is
+proposed again comes with its earlier endorsements, its *justification* (`swarm.chain.endorsements`).
+
 A plain "vote" is always one of Paxos. Some charters also ask for *quality votes*, in which the members score the new
 model on their own data. Those are cast before the proposal, become part of the value, and can reject the new model.
 """
 
 import asyncio
 import math
+from collections.abc import Set
 
 import msgspec
 
@@ -31,14 +35,25 @@ from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
+from swarm.net.transport import StreamLostError
 from swarm.reduce.silence import SilenceDetector
 from swarm.round.context import Context
+from swarm.round.deadlines import Phase
 from swarm.round.empty_records import NOT_NEEDED, is_record_needed, postpone_record
 from swarm.round.followers import FollowerConnection, group_by_address
 from swarm.round.forming import Forming
 from swarm.round.joining import make_signed_join, vote_to_propose_again
 from swarm.round.outcome import AttemptError, Committed, ComputedState, Offer, TrainerLink
-from swarm.round.shared_steps import Candidate, begin_reduction, commit, reduce, save_results, verify_candidate, vote
+from swarm.round.shared_steps import (
+    Candidate,
+    begin_reduction,
+    commit,
+    endorse,
+    reduce,
+    save_results,
+    verify_candidate,
+    vote,
+)
 from swarm.round.vote_collection import VoteCollection
 from swarm.storage.head import unchanged_successor
 
@@ -65,6 +80,8 @@ class Leader:
         self._has_begun_forming = False
         self._have_roster: set[FollowerConnection] = set()
         """The followers that have received this attempt's roster, so that the proposal need not repeat it."""
+        self._earlier_vote: wire.Accepted | None = None
+        """The reported vote whose value this leader proposes again, if there is one."""
         self._voting: VoteCollection | None = None
         self._silence_watch: asyncio.Task[None] | None = None
         """Probes the followers that owe a vote, in runs whose deadlines are too long to wait out."""
@@ -95,36 +112,47 @@ class Leader:
         follower_peers = [follower.peer for follower in self._forming.followers]
         present = {ctx.me, *follower_peers}
         witnesses = self._forming.promises.keys()
-        earlier_vote = vote_to_propose_again(
-            ctx.replica, self._ballot.attempt, self._reported_votes(), present, witnesses
-        )
-        if earlier_vote is None:
-            self._candidate = await self._make_value()
-        else:
-            self._candidate = await self._adopt_value(earlier_vote.value, follower_peers)
+        votes = self._reported_votes()
+        while True:
+            earlier_vote = vote_to_propose_again(ctx.replica, self._ballot.attempt, votes, present, witnesses)
+            if earlier_vote is None:
+                self._candidate = await self._make_value()
+                return
+
+            reporters = {peer for peer, reported in votes.items() if reported.value == earlier_vote.value}
+            candidate = await self._adopt_if_available(earlier_vote.value, reporters, follower_peers)
+            if candidate is not None:
+                self._candidate = candidate
+                self._earlier_vote = earlier_vote
+                return
+            votes = {peer: reported for peer, reported in votes.items() if peer not in reporters}
 
     async def vote(self) -> None:
         """Propose the value, and collect the votes of a quorum."""
         ctx = self._ctx
         self._watch_for_silence()
-        voting = VoteCollection(ctx, self._ballot, self._candidate)
+        justification = () if self._earlier_vote is None else self._earlier_vote.endorsements
+        voting = VoteCollection(
+            ctx, self._ballot, self._candidate, justification, drops_silent_followers=self._silence_watch is not None
+        )
         self._voting = voting
 
-        # A value's roster names the ballot in which the value was made, and an adopted value keeps its old roster.
-        is_new_value = voting.roster.ballot == self._ballot
-        if is_new_value:
+        endorsements: tuple[wire.Sealed, ...] = ()
+        if ctx.voter_set.faults:
+            endorsements = await self._propose_and_endorse(voting)
+        elif self._earlier_vote is None:
             await self._propose_and_confirm(voting)
 
-        own_vote = await vote(ctx, self._ballot, self._candidate)
+        own_vote = await vote(ctx, self._ballot, self._candidate, endorsements)
         if own_vote is None:
             raise AttemptError("this peer has promised a later attempt")
         self.has_voted = True
 
-        # An adopted value is proposed only now. So is a new one that had no follower to go to before.
-        is_proposal_sent = bool(voting.recipients)
+        # Without endorsements, an adopted value is proposed only now. So is a new one that had no follower before.
+        is_proposal_sent = bool(voting.recipients or endorsements)
         if not is_proposal_sent:
             voting.send_proposal(self._have_roster)
-        self._certificate = await voting.collect(own_vote, drops_silent_followers=self._silence_watch is not None)
+        self._certificate = await voting.collect_votes(own_vote)
 
     async def commit(self) -> Committed:
         """Store the record, and send it to all followers, voters and announced peers."""
@@ -168,7 +196,7 @@ class Leader:
         """Return the highest earlier vote of each voter that has promised this ballot."""
         ctx = self._ctx
         voters = ctx.voter_set.voters
-        votes = {ctx.me: ctx.replica.acceptor.accepted_in(ctx.round)}
+        votes = {ctx.me: ctx.replica.acceptor.vote_to_report(ctx.round, ctx.voter_set)}
         for follower in self._forming.followers:
             # Only voters can have decided a value, so no other peer may force one on this leader.
             if follower.peer in voters:
@@ -176,6 +204,22 @@ class Leader:
         for witness, promise in self._forming.promises.items():
             votes[witness] = promise.accepted
         return {peer: accepted for peer, accepted in votes.items() if accepted is not None}
+
+    async def _adopt_if_available(
+        self, encoded_value: bytes, reporters: Set[PeerId], follower_peers: list[PeerId]
+    ) -> Candidate | None:
+        """Adopt a value that these voters have voted for, or return None if they may all be faulty and withhold it.
+
+        Giving up on it is safe, because the locks of honest voters protect a decided value from any leader.
+        """
+        ctx = self._ctx
+        if ctx.me in reporters or ctx.voter_set.includes_honest(reporters):
+            return await self._adopt_value(encoded_value, follower_peers)
+        try:
+            async with asyncio.timeout(ctx.ceiling_s(Phase.JOIN)):
+                return await self._adopt_value(encoded_value, follower_peers)
+        except (StreamLostError, TimeoutError):
+            return None
 
     async def _adopt_value(self, encoded_value: bytes, follower_peers: list[PeerId]) -> Candidate:
         """Verify a value from an earlier ballot, so that this leader can propose it again.
@@ -185,8 +229,9 @@ class Leader:
         """
         # `vote_to_propose_again` has already discarded such a value if the promises prove that it was not decided. So
         # this one may be decided, and a leader that objects can only give up. It must not propose another.
+        # Where values are endorsed, a quorum has already had its chance to object.
         objection = self._ctx.quality.objection(self._ballot, encoded_value)
-        if objection is not None:
+        if objection is not None and not self._ctx.voter_set.faults:
             raise AttemptError(f"{objection}, and too few voters are present to show that it was not decided")
         return await verify_candidate(self._ctx, encoded_value, follower_peers)
 
@@ -249,6 +294,7 @@ class Leader:
             lengths=ctx.means.recorded_lengths(),  # the norms of recent means, which limit the next ones
             ranges=ctx.aggregator.current_ranges(),  # the clipping ranges of secure sums
             step=ctx.head.step_settings,  # the outer learning rate and momentum, if they adapt
+            absent=ctx.voter_set.absent_from(ctx.run, roster),
         )
 
     def _send_roster(self, roster: Roster, signed_roster: wire.Sealed) -> None:
@@ -318,12 +364,25 @@ class Leader:
         # the attempt fails and a new roster is formed. A peer is here while its stream is open, even without an update.
         service = service_after(ctx.voter_set.origin.service, roster, contributors)
         present = {ctx.me, *(follower.peer for follower in self._forming.followers)}
-        next_voters = VoterSet.after(ctx.run, roster, ctx.voter_set, service)
+        next_voters = VoterSet.after(
+            ctx.run, roster, ctx.voter_set, service, ctx.voter_set.absent_from(ctx.run, roster)
+        )
         if not (next_voters.allows_minority or next_voters.has_quorum(present | self._forming.promises.keys())):
             raise ProtocolError("too many peers of this roster were lost for the next round to have a quorum")
         return service
 
     # --- voting -------------------------------------------------------------------------------------------------------
+
+    async def _propose_and_endorse(self, voting: VoteCollection) -> tuple[wire.Sealed, ...]:
+        """Propose the value, and return a quorum's endorsements of it, which also confirm its state."""
+        await save_results(self._ctx, self._candidate)
+        voting.send_proposal(self._have_roster)
+
+        justified_in = None if self._earlier_vote is None else self._earlier_vote.ballot
+        own_endorsement = await endorse(self._ctx, self._ballot, self._candidate, justified_in)
+        if own_endorsement is None:
+            raise AttemptError("this peer has promised a later attempt")
+        return await voting.collect_endorsements(own_endorsement)
 
     async def _propose_and_confirm(self, voting: VoteCollection) -> None:
         """Propose a new value, and wait for a second opinion on its state before this leader votes for it.

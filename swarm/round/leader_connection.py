@@ -161,7 +161,7 @@ class LeaderConnection:
                     raise AttemptError("the leader follows other rules")
             case wire.Refusal(code, reason):
                 if code == "ahead":
-                    ctx.inbox.note_peer_ahead(ctx.round)
+                    ctx.replica.note_claimed_head(self._leader, ctx.round)
                 elif code == NOT_NEEDED:
                     postpone_record(ctx)
                 raise AttemptError(f"the leader refused: {reason}")

@@ -16,6 +16,7 @@ from swarm.chain.roster import Roster
 from swarm.chain.voter_set import VoterSet
 from swarm.clock import monotonic_s
 from swarm.identity.peer_id import PeerId
+from swarm.round.claims import Claims
 
 
 class RoundPhase(Enum):
@@ -86,6 +87,10 @@ class OpenRound:
     """Whom this peer is calling while it collects joins as a leader."""
     lost_leaders: set[PeerId] = field(default_factory=set[PeerId])
     """Leaders whose streams broke. They count as dead after one more missed probe."""
+    attempt_claims: Claims = field(default_factory=Claims)
+    """The attempts that the voters claim to be in."""
+    due_claims: Claims = field(default_factory=Claims)
+    """The times at which the voters claim that the round is due. They are negated, so that the earliest is highest."""
     partition: Partition = field(default_factory=Partition)
     began_s: float = field(default_factory=monotonic_s)
     roster: Roster | None = None

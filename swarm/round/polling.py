@@ -40,9 +40,13 @@ _POLLS_WHEN_IDLE = 8
 async def poll_voters(ctx: Context) -> None:
     """Ask the voters for this round's record and their attempt after a failure, and note which of them are silent."""
     announced = ctx.peer.announced().keys()
-    undialable = ctx.voter_set.undialable
+    # With faults, this peer must learn the attempts of a quorum, so it also asks the undialable voters through relays.
+    undialable = frozenset[PeerId]() if ctx.voter_set.faults else ctx.voter_set.undialable
     dialable = ctx.voter_set.voters.union(_peers_ahead(ctx)) - undialable - {ctx.me}
-    polled = sample_peers(sorted(dialable), _MAX_POLLED, f"{ctx.me}/{ctx.round}/{ctx.open_round.attempt}")
+    salt = f"{ctx.me}/{ctx.round}/{ctx.open_round.attempt}"
+    if not ctx.may_leave(ctx.open_round.attempt):
+        salt += f"/{monotonic_s()}"  # it will poll again in the same attempt
+    polled = sample_peers(sorted(dialable), _MAX_POLLED, salt)
     statuses = await asyncio.gather(*(ask_status(ctx, peer) for peer in polled))
     answered = {peer for peer, status in zip(polled, statuses, strict=True) if status is not None}
 
@@ -81,8 +85,17 @@ async def keep_polling(ctx: Context) -> None:
             silent_s = monotonic_s() - max(last_heard_s, ctx.open_round.began_s)
             if silent_s > update_grace_s(ctx.run) + poll_interval_s(ctx.run):
                 last_heard_s = monotonic_s()
-                ctx.call_to(ctx.open_round.attempt + 1)
+                await _leave_silent_leader(ctx)
         await asyncio.sleep(time_to_next_poll_s(ctx))
+
+
+async def _leave_silent_leader(ctx: Context) -> None:
+    """Move on to the next attempt, or if too few voters are known to be in this one, ask them."""
+    attempt = ctx.open_round.attempt
+    if ctx.may_leave(attempt):
+        ctx.call_to(attempt + 1)
+    else:
+        await poll_voters(ctx)
 
 
 async def watch_leader(ctx: Context) -> None:
@@ -117,7 +130,11 @@ async def _poll_leader(ctx: Context, leader: PeerId) -> bool:
         is_leader_present = status is not None and status.head >= ctx.head.round
 
     # Voters always poll each other, to stay in the same attempt. Other peers turn to them if the leader is missing.
-    voters = sorted(ctx.voter_set.eligible_leaders) if ctx.is_voter or not is_leader_present else []
+    # If the leader may be faulty, its word alone moves nobody.
+    needs_voters = ctx.is_voter or not is_leader_present or ctx.voter_set.faults > 0
+    voters = sorted(ctx.voter_set.eligible_leaders) if needs_voters else []
+    if ctx.voter_set.faults:
+        voters += sorted(ctx.voter_set.witnesses)
     sampled_voters = sample_peers(voters, _VOTERS_POLLED, f"{ctx.me}/{monotonic_s()}")
     polled = {*sampled_voters, *_peers_ahead(ctx)} - {ctx.me, leader}
     await asyncio.gather(*(ask_status(ctx, peer) for peer in sorted(polled)))
@@ -139,7 +156,7 @@ async def ask_status(ctx: Context, peer: PeerId) -> wire.Status | None:
     try:
         try:
             status = await ctx.peer.caller.ask(
-                peer, wire.GetStatus(), wire.Status, wire.MAX_REQUEST_BYTES, SHORT_CALL_S
+                peer, ctx.status_request(), wire.Status, wire.MAX_REQUEST_BYTES, SHORT_CALL_S
             )
             ctx.receive_status(peer, status)
             if status.head >= ctx.round:
@@ -168,7 +185,9 @@ async def _ask_record(ctx: Context, peer: PeerId) -> None:
 
 async def _push_missing_record(ctx: Context, peer: PeerId, status: wire.Status) -> None:
     """Send a lagging voter its next record once the round is due. It may know neither that it votes nor whom to ask."""
-    is_lagging_voter = 0 <= status.head < ctx.head.round and peer in ctx.voter_set.peers
+    # A witness gets its records from leaders, unless those may be faulty.
+    voters = ctx.voter_set.voters if ctx.voter_set.faults else ctx.voter_set.peers
+    is_lagging_voter = 0 <= status.head < ctx.head.round and peer in voters
     if not is_lagging_voter or ctx.due.left_s > 0:
         return
     record = ctx.replica.store.load_record(status.head + 1)

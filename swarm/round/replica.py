@@ -24,6 +24,7 @@ from swarm.net import wire
 from swarm.net.tasks import Signal
 from swarm.net.transport import Buffer
 from swarm.round.acceptor import Acceptor
+from swarm.round.claims import Claims
 from swarm.round.halting import Halting, HaltMarker
 from swarm.storage.documents import Rulebook
 from swarm.storage.head import Head, Successor, compute_successor, head_after
@@ -59,6 +60,8 @@ class Inbox:
     """A peer whose chain has forked from this peer's, and is the better of the two."""
     known_head: int = 0
     """The highest round that another peer claims to have committed, without having pushed its record."""
+    head_claims: Claims = field(default_factory=Claims)
+    """The rounds that voters claim to have committed, in a run that tolerates faults."""
     doubted_until_s: float = 0.0
     """Until this time, claims of later rounds are ignored."""
     is_state_suspect: bool = False
@@ -69,6 +72,7 @@ class Inbox:
         """Forget what applied only to the round that has ended."""
         self.record = None
         self.called_attempt = 0
+        self.head_claims = Claims()
 
     def put_record(self, record: bytes) -> None:
         """Store a verified record of the open round."""
@@ -279,8 +283,22 @@ class Replica:
         """Whether this peer knows of a restart. It is due at once, because this chain may never reach its round."""
         return bool(self.inbox.restarts)
 
+    def note_claimed_head(self, peer: PeerId, head: int) -> None:
+        """Note a peer's claim to have committed round `head`, which is the open round or a later one.
+
+        A claim interrupts an attempt. So if the run tolerates faults, it counts only once an honest voter must have
+        made it too. Until then, polling asks that peer for the record, which proves itself.
+        """
+        if not self.voter_set.faults:
+            self.inbox.note_peer_ahead(head)
+            return
+        self.inbox.head_claims.note(self.voter_set, peer, min(head, wire.MAX_ROUND))
+        credible_head = self.inbox.head_claims.credible(self.voter_set)
+        if credible_head is not None:
+            self.inbox.note_peer_ahead(int(credible_head))
+
     def receive_record(self, record: bytes) -> None:
-        """Put another peer's record into the inbox. A record of a later round counts only as a claim.
+        """Put another peer's record into the inbox. A record of a later round counts at most as a claim.
 
         Raises:
             ProtocolError: The record is for the open round, and is invalid.
@@ -292,7 +310,7 @@ class Replica:
             if restarts:  # the record's value can be read only in their term
                 self.receive_restarts(restarts)
             self.inbox.put_record(record)
-        elif round_number > self.round:
+        elif round_number > self.round and not self.voter_set.faults:
             self.inbox.note_peer_ahead(round_number)
 
     def receive_restarts(self, documents: tuple[bytes, ...]) -> None:

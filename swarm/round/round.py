@@ -4,6 +4,7 @@
     attempt 1, 2, ...   as its leader or as a follower                         lead.py, follow.py
         form                signed joins -> one signed roster                  forming.py
         reduce              all-reduce with error feedback                     aggregation.py, swarm.reduce
+        verify              recompute a sample of the means                    verification.py
         vote                durable votes -> certificate                       acceptor.py
         commit              the record is stored, and its state is the head    replica.py
 
@@ -14,6 +15,9 @@ it is committed, it is aborted before this peer has voted, or it is in doubt, wh
 has no certificate. After a doubt the peer keeps its inputs, polls the other voters and tries again, and Paxos carries
 its vote into the next attempt. A record from another peer, or a later attempt that others have entered, interrupts the
 current work.
+
+If the run tolerates faulty members, voters also endorse a value before they vote for it (`acceptor.py`), and change
+attempts only together (`Context.may_leave`).
 """
 
 import asyncio
@@ -132,7 +136,8 @@ async def run_round(ctx: Context, trainer: TrainerLink) -> Finished | Behind:
         failures += 1
         await _recover_from_failure(ctx, trainer, outcome)
         await asyncio.sleep(_backoff_s(ctx.me, failures))
-        attempt += 1
+        if ctx.may_leave(attempt):
+            attempt += 1
 
 
 async def take_part(role: Role) -> Outcome:
@@ -240,7 +245,7 @@ def _handle_partition(ctx: Context, trainer: TrainerLink) -> None:
             events.IslandBegan(
                 round=ctx.round,
                 present=float(voter_set.vote_weights.count(voter_set.voters - missing)),
-                needed=voter_set.vote_weights.total / 2,
+                needed=voter_set.quorum_threshold,
                 missing=tuple(sorted(missing)),
                 trains=may_train,
             )

@@ -11,6 +11,7 @@ and revocations.
 import asyncio
 
 from swarm import events
+from swarm.chain.endorsements import MAX_ENDORSEMENT_BYTES
 from swarm.chain.joins import read_join
 from swarm.charter.passport import MAX_PASSPORT_BYTES
 from swarm.clock import monotonic_s
@@ -36,12 +37,16 @@ gate may have to read this peer's whole update first."""
 _MAX_JOIN_BYTES = MAX_PASSPORT_BYTES + 4 * wire.KIB
 """The longest join, apart from a voter's earlier vote. Rosters repeat joins, so one long join could make every roster
 too long to send."""
+_MAX_ATTEMPTS_AHEAD = 4
+"""A leader keeps joins for attempts that it has not reached, but only for a few, so that nobody can fill its memory."""
 
 
 async def serve_round(ctx: Context, stream: AuditedStream, request: wire.Request, region: str) -> None:
     """Serve one request of the round protocol from an admitted peer in `region`, until its stream ends."""
     match request:
         case wire.GetStatus():
+            if (request.round, request.term) == (ctx.round, ctx.voter_set.term):
+                ctx.note_claimed_attempt(stream.remote, request.attempt)
             await stream.send(ctx.status())
         case wire.JoinRound(signed_join, statements):
             if statements:
@@ -74,7 +79,7 @@ async def serve_round(ctx: Context, stream: AuditedStream, request: wire.Request
             ctx.replica.receive_record(record)
         case wire.FetchFrom():
             if request.round > ctx.round:
-                ctx.inbox.note_peer_ahead(request.round)
+                ctx.replica.note_claimed_head(stream.remote, request.round)
             elif stream.remote in ctx.voter_set.peers:  # strangers must not make this peer dial others
                 await ctx.broadcast.fetch_record(stream.remote, request)
         case wire.GetPassed():
@@ -102,8 +107,8 @@ def _receive_call(ctx: Context, call: wire.CallToAttempt, caller: PeerId) -> Non
     if caller != ballot.leader:
         raise ProtocolError("a call to an attempt by another peer than its leader")
 
-    ctx.call_to(ballot.attempt)
-    if ballot.attempt >= ctx.open_round.attempt:
+    ctx.note_claimed_attempt(caller, ballot.attempt)
+    if ctx.open_round.attempt <= ballot.attempt <= ctx.latest_attempt:
         if call.awaits_steps and ctx.peer.makes_steps:
             ctx.open_round.clear_want()  # the leader lets this trainer finish its steps first
         else:
@@ -150,7 +155,9 @@ async def _serve_join(ctx: Context, stream: AuditedStream, signed_join: wire.Sea
         return wire.Refusal("full", f"a round has at most {wire.MAX_PEERS} peers")
 
     if stream.remote in ctx.voter_set.peers:
-        ctx.call_to(join.ballot.attempt)
+        ctx.note_claimed_attempt(stream.remote, join.ballot.attempt)
+    if ctx.voter_set.faults and join.ballot.attempt > ctx.latest_attempt + _MAX_ATTEMPTS_AHEAD:
+        return wire.Refusal("early", f"this peer is still in attempt {ctx.latest_attempt}")
     if ctx.run.charter.deadlines.are_scaled:
         stream.send_timeout_s = None  # a busy voter may read nothing for minutes, so the leader probes it instead
     await _serve_follower(ctx, FollowerConnection(stream, signed_join, join, participant))
@@ -160,6 +167,10 @@ async def _serve_join(ctx: Context, stream: AuditedStream, signed_join: wire.Sea
 def _check_join_size(signed_join: wire.Sealed, join: wire.Join, *, is_voter: bool) -> None:
     """Check a join's length, allowing extra for a voter's earlier vote and for the verdicts of spot checks."""
     vote_bytes = len(join.accepted.value) if is_voter and join.accepted else 0
+    if not is_voter and join.accepted is not None and join.accepted.endorsements:
+        raise ProtocolError("a join with endorsements, from a peer that does not vote")
+    if join.accepted is not None:
+        vote_bytes += 2 * MAX_ENDORSEMENT_BYTES * len(join.accepted.endorsements)  # with their authors and signatures
     verdict_bytes = len(join.verdicts or b"")
     if len(signed_join.payload) > _MAX_JOIN_BYTES + vote_bytes + verdict_bytes:
         raise ProtocolError(f"a join of more than {_MAX_JOIN_BYTES} bytes, beside a voter's earlier vote")
@@ -181,7 +192,7 @@ def _answer_if_out_of_step(ctx: Context, join: wire.Join, sender: PeerId) -> wir
     if join.round <= ctx.head.round:
         return wire.Refusal("ahead", f"round {join.round} is over")
     if join.round > ctx.round:
-        ctx.inbox.note_peer_ahead(join.round - 1)
+        ctx.replica.note_claimed_head(sender, join.round - 1)
         return wire.Refusal("behind", f"this peer is still at round {ctx.round}")
 
     if join.base_digest != ctx.head.state_digest:

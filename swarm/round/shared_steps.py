@@ -291,8 +291,30 @@ async def save_results(ctx: Context, candidate: Candidate) -> None:
     ctx.open_round.note_proposed(candidate.encoded)
 
 
-async def vote(ctx: Context, ballot: wire.Ballot, candidate: Candidate) -> wire.Sealed | None:
+async def endorse(
+    ctx: Context, ballot: wire.Ballot, candidate: Candidate, justified_in: wire.Ballot | None
+) -> wire.Sealed | None:
+    """Endorse a value durably, and return the signed endorsement. Return None if a promise or a lock forbids that.
+
+    Raises:
+        ProtocolError: A result has a norm that no honest owner produces.
+    """
+    round_number = candidate.value.round
+    await ctx.means.check(candidate.encoded, candidate.results)
+    await save_results(ctx, candidate)
+    if ctx.replica.is_halted:
+        return None
+    if not await ctx.replica.acceptor.endorse(round_number, ballot, candidate.encoded, justified_in):
+        return None
+    return ctx.peer.seal(wire.Endorsement(ctx.run.id, round_number, ballot, candidate.digest))
+
+
+async def vote(
+    ctx: Context, ballot: wire.Ballot, candidate: Candidate, endorsements: tuple[wire.Sealed, ...] = ()
+) -> wire.Sealed | None:
     """Vote durably for a value, and return the signed vote. Return None if this peer has promised a later ballot.
+
+    If the run tolerates faults, a voter must pass a quorum's verified endorsements of this value in this ballot.
 
     A peer outside the voter set signs a vote too. It counts towards no quorum, but confirms the leader's state.
 
@@ -300,14 +322,16 @@ async def vote(ctx: Context, ballot: wire.Ballot, candidate: Candidate) -> wire.
         ProtocolError: A result has a norm that no honest owner produces.
     """
     round_number = candidate.value.round
-    await ctx.means.check(candidate.encoded, candidate.results)
+    assert bool(endorsements) == (ctx.is_voter and ctx.voter_set.faults > 0)
+    if not endorsements:  # otherwise `endorse` has checked them
+        await ctx.means.check(candidate.encoded, candidate.results)
 
     # The order matters. The results are on disk before the vote, so that a decided value can always be completed. The
     # vote is on disk before it is signed, so that this peer reports it to later leaders even after a crash.
     await save_results(ctx, candidate)
     if ctx.replica.is_halted:
         return None
-    if ctx.is_voter and not await ctx.replica.acceptor.accept(round_number, ballot, candidate.encoded):
+    if ctx.is_voter and not await ctx.replica.acceptor.accept(round_number, ballot, candidate.encoded, endorsements):
         return None
     return ctx.peer.seal(wire.Vote(run_id=ctx.run.id, round=round_number, ballot=ballot, value_digest=candidate.digest))
 

@@ -2,11 +2,12 @@
 
 A *value* is the outcome that a leader proposes for a round, and a *certificate* is a quorum of signed votes for it.
 Followers send their votes on the streams with which they joined. *Witnesses*, the voters that hold no model, never
-join, and are asked separately. `lead.py` calls the methods of `VoteCollection` in the order in which they appear here.
+join, and are asked separately. If the run tolerates faults, *endorsements* are collected first, in the same way.
+`lead.py` calls the methods of `VoteCollection` in the order in which they appear here.
 """
 
 import asyncio
-from collections.abc import Set
+from collections.abc import Callable, Mapping, Set
 from contextlib import suppress
 
 from swarm import events
@@ -22,16 +23,39 @@ from swarm.round.deadlines import Phase
 from swarm.round.followers import PAUSE_PER_FOLLOWER_S, FollowerConnection
 from swarm.round.outcome import AttemptError
 from swarm.round.shared_steps import Candidate
-from swarm.round.witness_client import ask_vote
+from swarm.round.witness_client import ask_signature
+
+_Statement = wire.Endorsement | wire.Vote
+_Signatures = dict[PeerId, wire.Sealed]
+"""Verified signatures of one statement, by author."""
+_MakeQuestion = Callable[[Mapping[PeerId, wire.Sealed]], wire.AskEndorsement | wire.AskVote | None]
+"""Given the signatures so far, returns the request for the witnesses, or None if it would not convince them yet."""
 
 
 class VoteCollection:
     """The vote on one value in one attempt that this peer leads. Its deadline begins when it is created."""
 
-    def __init__(self, ctx: Context, ballot: wire.Ballot, candidate: Candidate) -> None:
+    def __init__(
+        self,
+        ctx: Context,
+        ballot: wire.Ballot,
+        candidate: Candidate,
+        justification: tuple[wire.Sealed, ...] = (),
+        *,
+        drops_silent_followers: bool = False,
+    ) -> None:
+        """Prepare the vote.
+
+        Args:
+            justification: A quorum's endorsements of this value from an earlier attempt, if it has any.
+            drops_silent_followers: Whether the leader probes its followers and drops those that do not answer. It then
+                knows before the deadline if too few are left.
+        """
         self._ctx = ctx
         self._ballot = ballot
         self._candidate = candidate
+        self._justification = justification
+        self._drops_silent_followers = drops_silent_followers
         self._deadline_s = monotonic_s() + ctx.limit_s(Phase.VOTE, ballot.attempt)
         self._voter_set = ctx.voter_set
         _, self.roster = ctx.head.position.read(ctx.run, candidate.encoded)
@@ -40,8 +64,11 @@ class VoteCollection:
 
         self.recipients: list[FollowerConnection] = []
         """The followers that have been sent the proposal."""
-        self._votes: dict[PeerId, wire.Sealed] = {}
-        """The verified votes so far, by author."""
+        self._expected_vote = wire.Vote(ctx.run.id, ctx.round, ballot, candidate.digest)
+        """The only vote that counts in this attempt."""
+        self._endorsements: tuple[wire.Sealed, ...] = ()
+        self._refused: dict[PeerId, wire.Sealed] = {}
+        """Each follower's last invalid signature, so that it is verified and reported only once."""
         self._witness_tasks: list[asyncio.Task[None]] = []
 
     def send_proposal(self, have_roster: Set[FollowerConnection]) -> None:
@@ -56,16 +83,20 @@ class VoteCollection:
         late = [follower for follower in followers if follower not in have_roster]
         if punctual and broadcast.are_many(len(late)):
             late.sort(key=lambda follower: follower.peer not in ctx.voter_set.voters)
-            late = late[: broadcast.MAX_DIRECT_COPIES]
+            # If some voters are faulty, a quorum may need all the others.
+            late_voters = sum(follower.peer in ctx.voter_set.voters for follower in late) if ctx.voter_set.faults else 0
+            late = late[: max(broadcast.MAX_DIRECT_COPIES, late_voters)]
 
         encoded = self._candidate.encoded
-        ctx.broadcast.send_to_all(punctual, wire.Propose(self._proposal, records.without_roster(encoded)))
-        ctx.broadcast.send_to_all(late, wire.Propose(self._proposal, encoded))
+        ctx.broadcast.send_to_all(
+            punctual, wire.Propose(self._proposal, records.without_roster(encoded), self._justification)
+        )
+        ctx.broadcast.send_to_all(late, wire.Propose(self._proposal, encoded, self._justification))
         self.recipients = sorted((*punctual, *late), key=lambda follower: follower.peer)
 
     async def wait_for_first_vote(self) -> bool:
         """Wait until a follower has voted for the value. Return False if none is left to do so, or the time is up."""
-        while not any(self._has_valid_vote(follower) for follower in self.recipients):
+        while not any(self._signature_of(follower, self._expected_vote) for follower in self.recipients):
             may_still_vote = any(not follower.is_lost and follower.vote is None for follower in self.recipients)
             if not may_still_vote:
                 return False
@@ -73,105 +104,135 @@ class VoteCollection:
                 return False
         return True
 
-    async def collect(self, own_vote: wire.Sealed, *, drops_silent_followers: bool) -> tuple[wire.Sealed, ...]:
-        """Wait until the votes decide the value, and return the certificate.
-
-        Args:
-            drops_silent_followers: Whether the leader probes its followers and drops those that do not answer. It then
-                knows before the deadline if too few are left.
+    async def collect_endorsements(self, own_endorsement: wire.Sealed) -> tuple[wire.Sealed, ...]:
+        """Wait until a quorum has endorsed the value, and send their endorsements to the voters. Return them too.
 
         Raises:
             AttemptError: Too few voters are left, or the time is up.
         """
         ctx = self._ctx
-        # If the value withdraws a voter's passport, that voter counts only if the roster lists it with a new one.
-        rules = records.rules_after(ctx.head.rules, self._candidate.value)
-        disqualified = self._voter_set.withdrawn(rules) - self._roster_peers
+        expected = wire.Endorsement(ctx.run.id, ctx.round, self._ballot, self._candidate.digest)
+        self._endorsements = await self._collect(expected, own_endorsement, self._request_for_endorsements)
+        for follower in self.recipients:
+            if follower.peer in self._voter_set.voters:
+                follower.send(wire.EndorsementsAre(self._endorsements))
+        self._deadline_s = monotonic_s() + ctx.limit_s(Phase.VOTE, self._ballot.attempt)
+        return self._endorsements
 
-        self._votes[ctx.me] = own_vote
-        has_asked_witnesses = False
-        while True:
-            self._take_followers_votes(disqualified)
-            if not has_asked_witnesses:
-                evidence = self._evidence_for_witnesses(own_vote)
-                if evidence is not None:
-                    has_asked_witnesses = True
-                    self._ask_witnesses(evidence)
+    async def collect_votes(self, own_vote: wire.Sealed) -> tuple[wire.Sealed, ...]:
+        """Wait until the votes decide the value, and return the certificate.
 
-            if self._voter_set.decides(self._votes, self._roster_peers):
-                return self._certificate()
-            if drops_silent_followers and not self._can_still_decide():
-                raise AttemptError("too many voters have left or fallen silent")
-            left_s = self._deadline_s - monotonic_s()
-            if left_s <= 0 or not await ctx.followers.changed.wait_within(left_s):
-                raise AttemptError("too few votes came back in time")
-            await asyncio.sleep(PAUSE_PER_FOLLOWER_S * len(self.recipients))
+        Raises:
+            AttemptError: Too few voters are left, or the time is up.
+        """
+        return await self._collect(self._expected_vote, own_vote, self._request_for_votes)
 
     def close(self) -> None:
         """Stop asking witnesses."""
         for task in self._witness_tasks:
             task.cancel()
 
-    def _certificate(self) -> tuple[wire.Sealed, ...]:
-        """Return just enough votes for a quorum, or all voters' votes if the charter lets a minority decide."""
-        voter_set = self._voter_set
-        voters = sorted(voter_set.voters & self._votes.keys())
-        signers = voters if voter_set.allows_minority else voter_set.first_quorum(voters)
-        return tuple(self._votes[peer] for peer in signers)
+    async def _collect(
+        self, expected: _Statement, own_signature: wire.Sealed, make_question: _MakeQuestion
+    ) -> tuple[wire.Sealed, ...]:
+        """Wait until a quorum has signed a statement, and return its signatures."""
+        ctx = self._ctx
+        # If the value withdraws a voter's passport, that voter counts only if the roster lists it with a new one.
+        rules = records.rules_after(ctx.head.rules, self._candidate.value)
+        disqualified = self._voter_set.withdrawn(rules) - self._roster_peers
 
-    def _can_still_decide(self) -> bool:
+        signatures: _Signatures = {ctx.me: own_signature}
+        has_asked_witnesses = False
+        while True:
+            for follower in self.recipients:
+                if follower.peer not in signatures and follower.peer not in disqualified:
+                    signature = self._signature_of(follower, expected)
+                    if signature is not None:
+                        signatures[follower.peer] = signature
+            if not has_asked_witnesses:
+                question = make_question(signatures)
+                if question is not None:
+                    has_asked_witnesses = True
+                    self._ask_witnesses(question, expected, signatures)
+
+            if self._voter_set.decides(signatures, self._roster_peers):
+                return self._certificate(signatures)
+            if self._drops_silent_followers and not self._can_still_decide(signatures):
+                raise AttemptError("too many voters have left or fallen silent")
+            left_s = self._deadline_s - monotonic_s()
+            if left_s <= 0 or not await ctx.followers.changed.wait_within(left_s):
+                kind = "votes" if isinstance(expected, wire.Vote) else "endorsements"
+                raise AttemptError(f"too few {kind} came back in time")
+            await asyncio.sleep(PAUSE_PER_FOLLOWER_S * len(self.recipients))
+
+    def _certificate(self, signatures: _Signatures) -> tuple[wire.Sealed, ...]:
+        """Return just enough signatures for a quorum, or those of all voters if the charter lets a minority decide."""
+        voter_set = self._voter_set
+        voters = sorted(voter_set.voters & signatures.keys())
+        signers = voters if voter_set.allows_minority else voter_set.first_quorum(voters)
+        return tuple(signatures[peer] for peer in signers)
+
+    def _can_still_decide(self, signatures: _Signatures) -> bool:
         """Return whether the remaining voters could complete a certificate."""
         ctx = self._ctx
         connected = {follower.peer for follower in ctx.followers.connected(ctx.round, self._ballot)}
-        return ctx.voter_set.decides({*self._votes, *connected, *ctx.voter_set.witnesses}, self._roster_peers)
+        return ctx.voter_set.decides({*signatures, *connected, *ctx.voter_set.witnesses}, self._roster_peers)
 
-    def _expected_vote(self) -> wire.Vote:
-        """Return the only vote that counts in this attempt: one for this run, round, ballot and value."""
-        return wire.Vote(self._ctx.run.id, self._ctx.round, self._ballot, self._candidate.digest)
-
-    # --- followers ----------------------------------------------------------------------------------------------------
-
-    def _take_followers_votes(self, disqualified: Set[PeerId]) -> None:
-        for follower in self.recipients:
-            is_new = follower.peer not in self._votes and follower.peer not in disqualified
-            if follower.vote is not None and is_new and self._has_valid_vote(follower):
-                self._votes[follower.peer] = follower.vote
-
-    def _has_valid_vote(self, follower: FollowerConnection) -> bool:
-        """Return whether a follower has sent the expected vote, signed by itself."""
-        signed_vote = follower.vote
-        if signed_vote is None or signed_vote.author != follower.peer:
-            return False
+    def _signature_of(self, follower: FollowerConnection, expected: _Statement) -> wire.Sealed | None:
+        """Return a follower's own signature of the expected statement, or None if it has not sent one."""
+        signed = follower.vote if isinstance(expected, wire.Vote) else follower.endorsement
+        if signed is None or signed.author != follower.peer or signed == self._refused.get(follower.peer):
+            return None
         try:
-            received = wire.unseal(signed_vote, wire.Vote)
+            if wire.unseal(signed, type(expected)) == expected:
+                return signed
         except ProtocolError as error:
             self._ctx.sink(events.FrameRefused(peer=follower.peer, reason=str(error)))
-            return False
-        return received == self._expected_vote()
-
-    # --- witnesses ----------------------------------------------------------------------------------------------------
-
-    def _evidence_for_witnesses(self, own_vote: wire.Sealed) -> tuple[wire.Sealed, ...] | None:
-        """Return the votes that will convince a witness, or None if there are not enough yet.
-
-        A witness does not store the round's means, so it votes only on evidence that others do (`witness.py`). That is
-        the votes of most of the roster, or for a value from an earlier attempt, the leader's own vote.
-        """
-        if self.roster.ballot < self._ballot:
-            return (own_vote,)
-        if self.roster.vote_weights.is_majority(self._votes):
-            return tuple(self._votes[peer] for peer in sorted(self._roster_peers & self._votes.keys()))
+        self._refused[follower.peer] = signed
         return None
 
-    def _ask_witnesses(self, evidence: tuple[wire.Sealed, ...]) -> None:
-        question = wire.AskVote(self._proposal, self._candidate.encoded, evidence)
-        for witness in sorted(self._voter_set.witnesses - {self._ctx.me}):
-            self._witness_tasks.append(asyncio.create_task(self._ask_witness(witness, question)))
+    # --- witnesses ----------------------------------------------------------------------------------------------------
+    # A witness does not store the round's means, so it signs only on evidence that other peers do (`witness.py`).
 
-    async def _ask_witness(self, witness: PeerId, question: wire.AskVote) -> None:
+    def _request_for_endorsements(self, endorsements: Mapping[PeerId, wire.Sealed]) -> wire.AskEndorsement | None:
+        evidence = self._of_an_honest_holder(endorsements)
+        if evidence is None:
+            return None
+        return wire.AskEndorsement(self._proposal, self._candidate.encoded, evidence, self._justification)
+
+    def _request_for_votes(self, votes: Mapping[PeerId, wire.Sealed]) -> wire.AskVote | None:
+        evidence = self._of_an_honest_holder(votes) if self._voter_set.faults else self._of_most_holders(votes)
+        if evidence is None:
+            return None
+        return wire.AskVote(self._proposal, self._candidate.encoded, evidence, self._endorsements)
+
+    def _of_an_honest_holder(self, signatures: Mapping[PeerId, wire.Sealed]) -> tuple[wire.Sealed, ...] | None:
+        """Return the signatures of the voting peers, or None while all of those may be faulty."""
+        holders = sorted(self._voter_set.peers & signatures.keys())
+        if not self._voter_set.includes_honest(holders):
+            return None
+        return tuple(signatures[peer] for peer in holders)
+
+    def _of_most_holders(self, votes: Mapping[PeerId, wire.Sealed]) -> tuple[wire.Sealed, ...] | None:
+        """Return the votes of most of the roster, or the leader's own for a value from an earlier attempt, or None."""
+        if self.roster.ballot < self._ballot:
+            return (votes[self._ctx.me],)
+        if self.roster.vote_weights.is_majority(votes):
+            return tuple(votes[peer] for peer in sorted(self._roster_peers & votes.keys()))
+        return None
+
+    def _ask_witnesses(
+        self, question: wire.AskEndorsement | wire.AskVote, expected: _Statement, signatures: _Signatures
+    ) -> None:
+        """Ask all witnesses in the background, and add their answers to `signatures`."""
         ctx = self._ctx
-        with suppress(StreamLostError, ProtocolError):  # a witness that cannot be reached has not voted
-            signed_vote = await ask_vote(ctx.peer, ctx.replica, witness, question, self._expected_vote())
-            if signed_vote is not None:
-                self._votes[witness] = signed_vote
-                ctx.followers.changed.fire()
+
+        async def ask(witness: PeerId) -> None:
+            with suppress(StreamLostError, ProtocolError):  # a witness that cannot be reached has not signed
+                signature = await ask_signature(ctx.peer, ctx.replica, witness, question, expected)
+                if signature is not None:
+                    signatures[witness] = signature
+                    ctx.followers.changed.fire()
+
+        for witness in sorted(self._voter_set.witnesses - {ctx.me}):
+            self._witness_tasks.append(asyncio.create_task(ask(witness)))

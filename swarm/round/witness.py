@@ -8,11 +8,15 @@ does not hold the results. It therefore votes only for a value that already has 
 roster's vote weight, so that a majority of the holders has the results on disk. A value that a later attempt proposes
 again needs only that leader's vote, because members are then missing, and no other value may replace it.
 
+If the run tolerates faults, a witness endorses and locks like any voter, but only after voters of which one must be
+honest have done so. It checks no means. It also helps the voters to agree on an attempt, by repeating their claims.
+
 Like any voter, a witness refuses a value if the quality votes that members sent it directly would reverse the outcome.
 """
 
 from dataclasses import dataclass, field
 
+from swarm.chain.endorsements import check_endorsed, read_endorsements, read_justification
 from swarm.chain.position import ChainPosition
 from swarm.chain.records import count_votes, rules_after, value_digest
 from swarm.chain.run import Run
@@ -21,11 +25,15 @@ from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.round.acceptor import Acceptor
+from swarm.round.claims import Claims
 from swarm.round.direct_votes import DirectVotes, objection_applies
 from swarm.storage.stored_chain import StoredChain
 
 Elsewhere = wire.NeedRecords | wire.RecordIs | wire.Refusal
 """A witness's answers when a request is not about its open round, or does not come from the ballot's leader."""
+_PROMISED = wire.Refusal("promised", "a later attempt has this witness's promise")
+_TOO_FEW_HOLDERS = wire.Refusal("too_few_holders", "too few of the peers that hold its results are for this value")
+_VOTES_LEFT_OUT = wire.Refusal("votes_left_out", "its outcome would be the other one with all its quality votes")
 
 
 @dataclass(frozen=True)
@@ -38,6 +46,23 @@ class Witness:
     chain: StoredChain
     direct_votes: DirectVotes = field(default_factory=DirectVotes)
     """The quality votes that members have sent to this witness."""
+    _attempt_claims: dict[tuple[int, int], Claims] = field(default_factory=dict[tuple[int, int], Claims])
+    """The attempts that voters claim to be in. The only key is the open round with its term."""
+
+    def status(self, request: wire.GetStatus, remote: PeerId) -> wire.Status:
+        """Return this node's status, with the latest attempt that an honest voter is known to have reached."""
+        position = self.chain.position
+        voter_set = position.voter_set
+        open_round = (position.round + 1, voter_set.term)
+        if open_round not in self._attempt_claims:
+            self._attempt_claims.clear()
+            self._attempt_claims[open_round] = Claims()
+
+        claims = self._attempt_claims[open_round]
+        if (request.round, request.term) == open_round and 0 < request.attempt <= wire.MAX_ROUND:
+            claims.note(voter_set, remote, request.attempt)
+        attempt = int(claims.credible(voter_set) or 0)
+        return wire.Status(position.round, position.digest, attempt, "bootstrap", term=voter_set.term)
 
     async def learn(self, record: bytes) -> None:
         """Follow the chain by one record.
@@ -72,41 +97,94 @@ class Witness:
         redirect = self._redirect(request.round, request.ballot, remote)
         if redirect is not None:
             return redirect
-        if not await self.acceptor.promise(request.round, request.ballot):
-            return wire.Refusal("promised", "a later attempt has this witness's promise")
-        promise = wire.Promise(self.run.id, request.round, request.ballot, self.acceptor.accepted_in(request.round))
+
+        # With faults, locks make promises unnecessary, and a faulty leader could ask for one that nobody can outbid.
+        voter_set = self.chain.position.voter_set
+        if not voter_set.faults and not await self.acceptor.promise(request.round, request.ballot):
+            return _PROMISED
+        accepted = self.acceptor.vote_to_report(request.round, voter_set)
+        promise = wire.Promise(self.run.id, request.round, request.ballot, accepted)
         return wire.PromiseIs(wire.seal(self.identity, promise))
 
-    async def vote(self, request: wire.AskVote, remote: PeerId) -> wire.CastVote | Elsewhere:
-        """Vote durably for a value of the open round, if the request shows that enough peers hold its results."""
-        proposal = wire.unseal(request.proposal, wire.Proposal)
-        digest = value_digest(request.value)
-        if request.proposal.author != proposal.ballot.leader or proposal.run_id != self.run.id:
-            raise ProtocolError("a proposal that is not its leader's, or of another run")
-        if proposal.value_digest != digest:
-            raise ProtocolError("a proposal whose value is another one")
+    async def endorse(self, request: wire.AskEndorsement, remote: PeerId) -> wire.CastEndorsement | Elsewhere:
+        """Endorse a value of the open round durably, if an honest voter has checked it and no lock forbids it."""
+        proposal = self._read_proposal(request.proposal, request.value)
         redirect = self._redirect(proposal.round, proposal.ballot, remote)
         if redirect is not None:
             return redirect
 
-        # A peer saves the results before it votes, so each vote in the request proves that its author holds them.
-        value, roster = self.chain.position.read(self.run, request.value)
-        if len(request.votes) > len(roster.participants):
-            raise ProtocolError("more votes than there are peers in the roster")
-        voters_by_ballot = count_votes(request.votes, self.run, proposal.round, digest)
-        holders = voters_by_ballot.get(proposal.ballot, frozenset())
-        is_proposed_again = proposal.ballot > roster.ballot and proposal.ballot.leader in holders
-        if not roster.vote_weights.is_majority(holders) and not is_proposed_again:
-            return wire.Refusal("too_few_holders", "no more than half of the roster's votes are for this value")
+        position = self.chain.position
+        voter_set = position.voter_set
+        ballot, authors = read_endorsements(request.endorsements, self.run, position, request.value)
+        if (
+            not voter_set.faults
+            or ballot != proposal.ballot
+            or not voter_set.includes_honest(authors & voter_set.peers)
+        ):
+            return _TOO_FEW_HOLDERS
+        justified_in = read_justification(request.justification, self.run, position, request.value, ballot)
+        if justified_in is None and self._objects_to(request.value, ballot):
+            return _VOTES_LEFT_OUT
 
-        run = self.run.under(rules_after(self.chain.position.rules, value))
-        if objection_applies(roster.ballot, proposal.ballot) and self.direct_votes.left_out(run, roster, value):
-            return wire.Refusal("votes_left_out", "its outcome would be the other one with all its quality votes")
+        if not await self.acceptor.endorse(proposal.round, ballot, request.value, justified_in):
+            return wire.Refusal("locked", "this witness is bound by a later attempt, or by its vote for another value")
+        endorsement = wire.Endorsement(self.run.id, proposal.round, ballot, proposal.value_digest)
+        return wire.CastEndorsement(wire.seal(self.identity, endorsement))
 
-        if not await self.acceptor.accept(proposal.round, proposal.ballot, request.value):
-            return wire.Refusal("promised", "a later attempt has this witness's promise")
-        vote = wire.Vote(self.run.id, proposal.round, proposal.ballot, digest)
+    async def vote(self, request: wire.AskVote, remote: PeerId) -> wire.CastVote | Elsewhere:
+        """Vote durably for a value of the open round, if the request shows that enough peers hold its results."""
+        proposal = self._read_proposal(request.proposal, request.value)
+        ballot = proposal.ballot
+        redirect = self._redirect(proposal.round, ballot, remote)
+        if redirect is not None:
+            return redirect
+
+        if not self._has_enough_holders(request, proposal):
+            return _TOO_FEW_HOLDERS
+        position = self.chain.position
+        if position.voter_set.faults:
+            check_endorsed(request.endorsements, self.run, position, request.value, ballot)
+        elif request.endorsements:
+            raise ProtocolError("endorsements in a round that has none")
+        elif self._objects_to(request.value, ballot):
+            return _VOTES_LEFT_OUT
+
+        if not await self.acceptor.accept(proposal.round, ballot, request.value, request.endorsements):
+            return _PROMISED
+        vote = wire.Vote(self.run.id, proposal.round, ballot, proposal.value_digest)
         return wire.CastVote(wire.seal(self.identity, vote))
+
+    def _read_proposal(self, signed: wire.Sealed, value: bytes) -> wire.Proposal:
+        """Return a proposal, or raise ProtocolError unless its ballot's leader has signed it for this value."""
+        proposal = wire.unseal(signed, wire.Proposal)
+        if signed.author != proposal.ballot.leader or proposal.run_id != self.run.id:
+            raise ProtocolError("a proposal that is not its leader's, or of another run")
+        if proposal.value_digest != value_digest(value):
+            raise ProtocolError("a proposal whose value is another one")
+        return proposal
+
+    def _has_enough_holders(self, request: wire.AskVote, proposal: wire.Proposal) -> bool:
+        """Return whether enough peers have voted. A peer saves the results before it votes, so each one holds them."""
+        position = self.chain.position
+        voter_set = position.voter_set
+        _, roster = position.read(self.run, request.value)
+        max_votes = len(voter_set.peers) if voter_set.faults else len(roster.participants)
+        if len(request.votes) > max_votes:
+            raise ProtocolError("more votes than there are peers in the roster")
+
+        voters_by_ballot = count_votes(request.votes, self.run, proposal.round, proposal.value_digest)
+        holders = voters_by_ballot.get(proposal.ballot, frozenset())
+        if voter_set.faults:
+            return voter_set.includes_honest(holders & voter_set.peers)
+        is_proposed_again = proposal.ballot > roster.ballot and proposal.ballot.leader in holders
+        return is_proposed_again or roster.vote_weights.is_majority(holders)
+
+    def _objects_to(self, encoded: bytes, ballot: wire.Ballot) -> bool:
+        """Return whether a value omits quality votes that would reverse its outcome."""
+        position = self.chain.position
+        value, roster = position.read(self.run, encoded)
+        run = self.run.under(rules_after(position.rules, value))
+        return objection_applies(roster.ballot, ballot) and bool(self.direct_votes.left_out(run, roster, value))
 
     def _redirect(self, round_number: int, ballot: wire.Ballot, remote: PeerId) -> Elsewhere | None:
         """Return the answer to a misplaced request, or None if `remote` leads this ballot of the open round."""

@@ -1,4 +1,4 @@
-"""Asks a witness for its promise and its vote on behalf of a leader. The witness's side is in `witness.py`.
+"""Asks a witness for its promise, endorsement and vote on behalf of a leader. Its side is in `witness.py`.
 
 A witness answers only about the round after its last record. If it has missed records, the leader sends them and asks
 again. If it is already past the leader's round, it sends the record that the leader has missed.
@@ -14,7 +14,7 @@ from swarm.round.local_peer import SHORT_CALL_S, LocalPeer
 from swarm.round.replica import Replica
 from swarm.storage.stored_chain import load_restarts
 
-A = TypeVar("A", wire.PromiseIs, wire.CastVote)
+A = TypeVar("A", wire.PromiseIs, wire.CastEndorsement, wire.CastVote)
 
 
 async def ask_promise(local: LocalPeer, replica: Replica, witness: PeerId, ballot: wire.Ballot) -> wire.Promise | None:
@@ -40,21 +40,29 @@ async def ask_promise(local: LocalPeer, replica: Replica, witness: PeerId, ballo
     return promise
 
 
-async def ask_vote(
-    local: LocalPeer, replica: Replica, witness: PeerId, question: wire.AskVote, expected: wire.Vote
+async def ask_signature(
+    local: LocalPeer,
+    replica: Replica,
+    witness: PeerId,
+    question: wire.AskEndorsement | wire.AskVote,
+    expected: wire.Endorsement | wire.Vote,
 ) -> wire.Sealed | None:
-    """Return a witness's signature on the `expected` vote, or None if the round is already over.
+    """Return a witness's signature on the `expected` endorsement or vote, or None if the round is already over.
 
     Raises:
         StreamLostError: The witness does not answer in time.
         ProtocolError: The witness refused, or sent something else.
     """
-    answer = await _ask(local, replica, witness, question, wire.CastVote)
-    if answer is None:
-        return None
-    if answer.vote.author != witness or wire.unseal(answer.vote, wire.Vote) != expected:
-        raise ProtocolError("a vote that is not what this witness was asked for")
-    return answer.vote
+    if isinstance(question, wire.AskVote):
+        cast_vote = await _ask(local, replica, witness, question, wire.CastVote)
+        signed = None if cast_vote is None else cast_vote.vote
+    else:
+        cast_endorsement = await _ask(local, replica, witness, question, wire.CastEndorsement)
+        signed = None if cast_endorsement is None else cast_endorsement.endorsement
+
+    if signed is not None and (signed.author != witness or wire.unseal(signed, type(expected)) != expected):
+        raise ProtocolError("a vote or endorsement that is not what this witness was asked for")
+    return signed
 
 
 async def _ask(

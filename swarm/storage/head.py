@@ -177,7 +177,7 @@ def head_after(run: Run, head: Head, successor: Successor, decided: Decided) -> 
         round=decided.value.round,
         record_digest=decided.digest,
         # `service` counts the rounds in which each peer has helped, and ranks the candidates for a voting committee.
-        voter_set=VoterSet.after(run, decided.roster, decided.voters, decided.value.service),
+        voter_set=VoterSet.after(run, decided.roster, decided.voters, decided.value.service, decided.value.absent),
         vectors=pin_all(vectors),
         state_digest=successor.state_digest,
         rules=decided.rules or run.genesis.rules,

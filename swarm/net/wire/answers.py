@@ -105,6 +105,20 @@ class Propose(Frame, frozen=True):
 
     proposal: Sealed
     value: bytes
+    justification: tuple[Sealed, ...] = ()
+    """In a run that tolerates faults, a quorum's endorsements of this value from an earlier attempt, if it has any."""
+
+
+class CastEndorsement(Frame, frozen=True):
+    """Delivers a signed `Endorsement` to the leader."""
+
+    endorsement: Sealed
+
+
+class EndorsementsAre(Frame, frozen=True):
+    """Delivers a quorum's endorsements of the leader's proposal, on which a voter may vote for it."""
+
+    endorsements: tuple[Sealed, ...]
 
 
 class NeedRecords(Frame, frozen=True):
@@ -340,6 +354,15 @@ class PassportTaken(Frame, frozen=True):
 
 
 LeaderFrame = (
-    Waiting | RosterClosed | AskQuality | Propose | Committed | FetchFrom | RestartsAre | DocumentsAre | Refusal
+    Waiting
+    | RosterClosed
+    | AskQuality
+    | Propose
+    | EndorsementsAre
+    | Committed
+    | FetchFrom
+    | RestartsAre
+    | DocumentsAre
+    | Refusal
 )
 """Every frame that a leader may send to a follower that has joined it."""

@@ -29,7 +29,14 @@ class GetTime(Frame, frozen=True):
 
 
 class GetStatus(Frame, frozen=True):
-    """Asks how far the other end is in the run. The answer is `Status`."""
+    """Asks how far the other end is in the run. The answer is `Status`.
+
+    In a run that tolerates faults, a voter also says how far it is itself, because the other end may be unable to ask.
+    """
+
+    round: int = 0
+    term: int = 0
+    attempt: int = 0
 
 
 class JoinRound(Frame, frozen=True):
@@ -155,6 +162,19 @@ class Prepare(Frame, frozen=True):
     ballot: Ballot
 
 
+class AskEndorsement(Frame, frozen=True):
+    """A leader's request for a witness's endorsement, backed by the `endorsements` of voters that hold the results.
+
+    The answer is `CastEndorsement` or `Refusal`. A witness that is at another round answers as it does to `AskVote`.
+    """
+
+    proposal: Sealed
+    value: bytes
+    endorsements: tuple[Sealed, ...]
+    justification: tuple[Sealed, ...]
+    """The same as `Propose.justification`."""
+
+
 class AskVote(Frame, frozen=True):
     """A leader's request for a witness's vote, backed by the votes of more than half of the roster.
 
@@ -166,6 +186,8 @@ class AskVote(Frame, frozen=True):
     proposal: Sealed
     value: bytes
     votes: tuple[Sealed, ...]
+    endorsements: tuple[Sealed, ...] = ()
+    """In a run that tolerates faults, a quorum's endorsements of the proposal."""
 
 
 class CastQuality(Frame, frozen=True):
@@ -334,6 +356,7 @@ Request = (
     | GetCorpusPieces
     | GiveCorpus
     | Prepare
+    | AskEndorsement
     | AskVote
     | CastQuality
     | NoQuality

@@ -49,6 +49,15 @@ class Vote(Frame, frozen=True):
     value_digest: bytes
 
 
+class Endorsement(Frame, frozen=True):
+    """The author has checked this value, and endorses no other in this ballot (`swarm.chain.endorsements`)."""
+
+    run_id: str
+    round: int
+    ballot: Ballot
+    value_digest: bytes
+
+
 class QualityVote(Frame, frozen=True):
     """The author's verdict on a proposed state, after scoring it on its own held-out data."""
 
@@ -69,6 +78,8 @@ class Accepted(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     ballot: Ballot
     value: bytes
     """The encoded value. In runs with many voters, a join carries only its digest here (`swarm.round.joining`)."""
+    endorsements: tuple[Sealed, ...] = ()
+    """In a run that tolerates faults, the quorum's endorsements on which the vote was cast."""
 
 
 class Join(Frame, frozen=True):

@@ -158,9 +158,9 @@ async def test_witness_is_asked_about_a_new_value_only_with_the_votes_of_most_of
     evidence_sizes: list[int] = []
     real_ask = vote_collection.VoteCollection._ask_witnesses
 
-    def ask_witnesses(collection: Any, evidence: tuple[wire.Sealed, ...]) -> None:
-        evidence_sizes.append(len(evidence))
-        real_ask(collection, evidence)
+    def ask_witnesses(collection: Any, question: wire.AskVote, *arguments: Any) -> None:
+        evidence_sizes.append(len(question.votes))
+        real_ask(collection, question, *arguments)
 
     monkeypatch.setattr(vote_collection.VoteCollection, "_ask_witnesses", ask_witnesses)
 
