@@ -8,6 +8,8 @@ two cases:
   - Under the quorum `available`, both sides of a network partition keep committing. Afterwards the *heavier* chain
     wins, which is the one whose rounds since the fork counted more members' updates (`swarm.sync.forks`).
 
+Any other fork is a participant's fault, and halts the peer instead (`swarm.round.fork_watch`).
+
 `keep_comparing` runs in the background and notes such cases in the inbox. `ChainSync` then calls `switch_chain`, with
 the peers to download from (`sources`).
 
@@ -29,6 +31,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 
 from swarm import events
+from swarm.chain.forks import may_fork_by_design
 from swarm.chain.position import ChainPosition, stored_digest, stored_position
 from swarm.chain.restarts import ballot_term, read_restarts
 from swarm.chain.roster import Roster
@@ -121,8 +124,8 @@ class ChainSwitch:
 
     @property
     def may_fork(self) -> bool:
-        """Whether a partition can fork this run's chain. Where a majority decides, only the founders can."""
-        return self.ctx.run.charter.quorum.kind == "available"
+        """Whether a partition can fork this run's chain. In other runs, `ForkWatch` treats a fork as a fault."""
+        return may_fork_by_design(self.ctx.run)
 
     # --- comparing ----------------------------------------------------------------------------------------------------
 

@@ -31,6 +31,7 @@ from swarm.round.checks import MeanChecks
 from swarm.round.deadlines import AdaptiveDeadlines, Phase, scaled_deadlines
 from swarm.round.due import due_rule
 from swarm.round.followers import Followers
+from swarm.round.fork_watch import ForkWatch
 from swarm.round.halting import HALTED
 from swarm.round.hardware import HardwareCheck
 from swarm.round.local_peer import SHORT_CALL_S, LocalPeer
@@ -51,6 +52,7 @@ class Context:
         self.followers = Followers()
         self.attendance = Attendance(peer, replica)
         self.broadcast = Broadcast(peer, replica)
+        self.forks = ForkWatch(peer, replica)
         self.aggregator = Aggregator(peer, replica, self.deadlines)
         self.means = MeanChecks(peer, replica)
         self.hardware = HardwareCheck(peer, replica, self.aggregator)
@@ -261,7 +263,8 @@ class Context:
         )
 
     def receive_status(self, peer: PeerId, status: wire.Status) -> None:
-        """Learn from another peer's status about later terms, rounds and attempts."""
+        """Learn from another peer's status about forks, and about later terms, rounds and attempts."""
+        self.forks.compare_status(peer, status)
         if peer in self.voter_set.witnesses:
             self.attendance.saw_witness(peer, status)
 

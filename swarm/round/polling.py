@@ -178,6 +178,7 @@ async def _ask_record(ctx: Context, peer: PeerId) -> None:
     expected = wire.RecordIs | wire.FetchFrom | wire.Missing
     answer = await ctx.peer.caller.ask(peer, request, expected, wire.MAX_CONTROL_BYTES, SHORT_CALL_S)
     if isinstance(answer, wire.RecordIs):
+        await ctx.forks.compare_record(peer, answer.record)
         ctx.replica.receive_record(answer.record)
     elif isinstance(answer, wire.FetchFrom):
         ctx.peer.in_background(ctx.broadcast.fetch_record(peer, answer))

@@ -76,6 +76,7 @@ async def serve_round(ctx: Context, stream: AuditedStream, request: wire.Request
         case wire.CastQuality() | wire.NoQuality():
             ctx.quality.receive_vote(stream.remote, request)
         case wire.PushRecord(record):
+            await ctx.forks.compare_record(stream.remote, record)
             ctx.replica.receive_record(record)
         case wire.FetchFrom():
             if request.round > ctx.round:

@@ -3,8 +3,9 @@
 A ledger's *head* is a signed hash of its entries so far. Other peers keep such heads as its *notaries*, so that a
 rewritten ledger is noticed. A *tier* is the audience of an export, and decides how much of each entry it sees.
 
-The group also has `withdraw`, which traces a withdrawn data set, and `canaries` and `extraction`, which test whether a
-model has memorised random secrets that were planted in its training text.
+The group also has `evidence`, which verifies proofs of other peers' faults, `withdraw`, which traces a withdrawn data
+set, and `canaries` and `extraction`, which test whether a model has memorised random secrets that were planted in its
+training text.
 """
 
 from pathlib import Path
@@ -17,13 +18,14 @@ from peers.cli import arguments
 from peers.cli.output import JsonFlag, print_result
 from peers.privacy import extraction as canary_test
 from peers.privacy.extraction import REFERENCES, THRESHOLD_BITS
+from peers.tools.cli.evidence import evidence
 from peers.tools.cli.withdraw import withdraw
 from swarm.errors import ModelError, StateError, UsageError
 from swarm.sovereignty.entry import Tier
 from swarm.sovereignty.permit import Kind
 from swarm.sovereignty.sessions import write_artefacts
 
-app = typer.Typer(help="Check a ledger without trusting the machine that wrote it, or show a part of it.")
+app = typer.Typer(help="Check a ledger or evidence without trusting the machine that wrote it.")
 
 Peer = Annotated[
     str | None, typer.Option("--peer", help="Whose ledger it is; as its heads or its folder's name say, if left out.")
@@ -172,6 +174,7 @@ def export(
     print_result(document, text, as_json=json)
 
 
+app.command("evidence")(evidence)
 app.command("withdraw")(withdraw)
 app.command("canaries")(canaries)
 app.command("extraction")(extraction)
