@@ -37,6 +37,7 @@ from swarm.charter import passport as passports
 from swarm.charter.countries import name_of
 from swarm.charter.documents import write_document
 from swarm.charter.epochs import Rules, digest_of
+from swarm.charter.faults import describe_faults
 from swarm.charter.manifest import Charter, QualityVotes, SecureSum
 from swarm.charter.signing import SignedCharter, check_not_expired
 from swarm.clock import unix_s
@@ -433,6 +434,7 @@ def format_terms(rules: Rules, country: str) -> list[str]:
         "leaves": f"{sent}, your address, and figures such as speed and loss; never your text or keys",
         "updates": _describe_update_readers(charter, country),
         "the result": result,
+        "faults": describe_faults(charter, rules.revoked),
         "changes": f"{rules.threshold} of {len(voters)} members can change {changeable}, "
         "the voting, the weights, the rate and the end",
         "rollbacks": f"need {founders.threshold} of the {len(founders.keys)} founding members, even if some have left",

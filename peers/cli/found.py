@@ -90,6 +90,15 @@ def found(
         float | None,
         _members("X", "Differential privacy for all, with this budget, such as 8.", min=0.1, max=rules.MAX_EPSILON),
     ] = None,
+    faults: Annotated[
+        int | None,
+        _members(
+            "F",
+            "Dishonest members to tolerate, which takes 3F + 1 members; 1 from four members on, if left out.",
+            min=0,
+            max=rules.MAX_FAULTS,
+        ),
+    ] = None,
     region: Annotated[
         list[str] | None, _members("NAME=COUNTRY,...", "Countries between which single updates may travel. Repeatable.")
     ] = None,
@@ -143,6 +152,8 @@ def found(
     invited = _parse_invited(member or [])
     if not invited and (secure or epsilon or region or rounds):
         raise UsageError("--secure, --epsilon, --region and --rounds are for several members: give --member for each")
+    if not invited and faults:
+        raise UsageError(f"--faults {faults} is for {3 * faults + 1} or more members: give --member for each")
     if invited and (open_ or identity):
         raise UsageError("invited members make their own keys and admit nobody else: leave out --open and --identity")
     if (rounds or epsilon) and (tokens or round_seconds):
@@ -202,6 +213,7 @@ def found(
         gpu_gb=gpu_gb,
         aggregation="secure_sum" if secure else "mean",
         epsilon=epsilon or 0.0,
+        faults=faults,
         rounds=rounds,
         peers=peers,
         tflops=tflops,

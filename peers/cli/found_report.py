@@ -9,10 +9,11 @@ from typing import Any
 
 import msgspec
 
-from peers.cli.charter.text import format_model_size
+from peers.cli.charter.text import faults_json, format_model_size
 from peers.founding.options import RunOptions
 from peers.founding.throughput import is_for_cpus
 from peers.terminal.figures import format_size
+from swarm.charter.faults import describe_faults
 from swarm.charter.manifest import Charter, SecureSum
 from swarm.charter.signing import run_id
 from swarm.node.lifecycle.paths import CHARTER_NAME
@@ -48,6 +49,7 @@ def report_run(
         "folder": str(folder),
         "charter": str(folder / "charter.toml"),
         **people.fields,
+        "faults": faults_json(charter),
         "parameters": charter.model.parameters,
         "adapter": msgspec.to_builtins(charter.model.adapter) if charter.model.is_adapter else None,
         "origin": charter.model.origin or None,
@@ -68,6 +70,7 @@ def report_run(
         *settings_lines,
         *(f"warning: {text}" for text in warnings),
         *people.lines,
+        describe_faults(charter),
         *_describe_frozen_weights(charter, options.adopt),
         "next, on the machine that others will reach:",
         next_command,

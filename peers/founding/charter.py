@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from peers.data.locations import save_locations
 from peers.founding import default_model
 from peers.founding.corpora import with_shares
+from peers.founding.faults import with_faults
 from peers.founding.hyperparameters import DAY_S, usual_decay, usual_optimizer_settings, with_spare_days
 from peers.founding.options import RunOptions
 from peers.founding.presets import Preset
@@ -74,6 +75,7 @@ OPTION_BY_KEY = {
     "weights.policy": "--weights",
     "weights.cap_percent": "--cap-percent",
     "quorum.kind": "--quorum",
+    "quorum.faults": "--faults",
     "quorum.island": "--train-alone",
     "quality.kind": "--quality",
     "quality.tolerance_percent": "--quality-tolerance",
@@ -194,6 +196,8 @@ def draft_charter(options: RunOptions) -> manifest.Charter:
         founders=manifest.Founders(keys=options.founders, threshold=options.threshold or more_than_two_thirds),
         genesis=options.genesis,
     )
+    if options.faults is not None:
+        charter = with_faults(charter, options.faults)
     charter = with_needs(charter)
     with name_options_in_errors(OPTION_BY_KEY):
         check_charter(charter)
@@ -281,7 +285,7 @@ def _draft_admission(options: RunOptions) -> manifest.Admission:
 
 def _usual_quorum(options: RunOptions) -> Literal["majority", "committee", "available"]:
     """Return the rule for who commits a round, if the founder has not given `--quorum`."""
-    if options.genesis.witnesses:
+    if options.genesis.witnesses or options.faults:
         return "majority"
     if options.round_seconds and not options.is_secure:
         return "committee" if len(options.members) <= 1 else "majority"

@@ -1,7 +1,8 @@
 """Adapts the options and the preset of `tapestry found` to a run of equal members, which `--member` asks for.
 
-Such a run commits by majority. It uses secure sums if a region has too few members to hide a single update. With secure
-sums or `--rounds`, each round waits for every member's steps, instead of beginning after a fixed time.
+Such a run commits by majority, and from four members on it tolerates a dishonest one. It uses secure sums if a region
+has too few members to hide a single update. With secure sums or `--rounds`, each round waits for every member's steps,
+instead of beginning after a fixed time.
 
 A *preset* (`presets.py`) completes the *draft*, the unfinished charter, with the settings that the founder left open.
 """
@@ -12,12 +13,14 @@ from collections.abc import Mapping, Sequence
 
 from msgspec.structs import replace
 
+from peers.founding.faults import USUAL_FAULTS
 from peers.founding.hyperparameters import usual_decay
 from peers.founding.options import RunOptions
 from peers.founding.pacing import LONG_RUN_OUTER, usual_fragments, usual_outer, with_codec
 from peers.founding.presets import Preset, with_secure_sum_ranges
 from peers.privacy.demanded import BATCH_EXAMPLES, PLANNED_EXAMPLES
 from swarm.charter.countries import format_country
+from swarm.charter.faults import max_faults
 from swarm.charter.manifest import WARM_UP_SHARE, Charter, RateDecay, Region
 from swarm.charter.needs import with_needs
 from swarm.charter.rules import MAX_FOUNDERS, MAX_NOISE, SECURE_MEMBERS
@@ -65,6 +68,7 @@ def with_members(options: RunOptions, countries: Mapping[str, str], regions: Seq
     placeholder_keys = {name: (Identity.generate().peer_id, Identity.generate().peer_id) for name in countries}
     members, founders, genesis = membership_tables(placeholder_keys)
     default_rounds = _PRIVATE_ROUNDS if options.epsilon else None
+    usual_faults = min(USUAL_FAULTS, max_faults(len(members)))
     return dataclasses.replace(
         options,
         regions=regions,
@@ -74,6 +78,7 @@ def with_members(options: RunOptions, countries: Mapping[str, str], regions: Seq
         threshold=founders.threshold,
         genesis=genesis,
         quorum="majority",
+        faults=usual_faults if options.faults is None else options.faults,
         aggregation="secure_sum" if is_secure else "mean",
         mask_across_regions=is_secure,
         train_alone=not options.epsilon,  # Steps without a quorum would spend the privacy budget for nothing.

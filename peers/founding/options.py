@@ -11,7 +11,7 @@ from typing import Annotated, Any, Literal, get_args
 
 import typer
 
-from swarm.charter import manifest
+from swarm.charter import manifest, rules
 from swarm.charter.manifest import Codec, Genesis, Member, Region
 from swarm.identity.peer_id import PeerId
 
@@ -93,6 +93,10 @@ class RunOptions:
         int | None, _people("N", "Largest share of one member; 100 below three members, else 50.", min=1, max=100)
     ] = None
     amend_threshold: Annotated[int, _people("N", "Members that sign an amendment; 0: more than two thirds.", min=0)] = 0
+    faults: Annotated[
+        int | None,
+        _people("F", "Dishonest members to tolerate. Even 0 turns on verified means.", min=0, max=rules.MAX_FAULTS),
+    ] = None
 
     quorum: Annotated[
         Literal["majority", "committee", "available"] | None,
@@ -184,9 +188,7 @@ class RunOptions:
 
     quality: Annotated[
         Literal["none", "votes"],
-        _quality(
-            "RULE", "none; or votes: members score every new base on held-out data, and most of them can reject it."
-        ),
+        _quality("RULE", "none; or votes: a majority of members can reject a new base on their held-out data."),
     ] = "none"
     quality_tolerance: Annotated[
         float, _quality("X", "Per cent that a new base's loss may be higher before a member votes against it.")

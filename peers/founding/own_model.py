@@ -54,9 +54,8 @@ def _complete(draft: Charter, options: RunOptions) -> Charter:
         model=read_state_dict(file).named_in(draft.model),
         lr_decay=RateDecay(tokens=options.tokens or 0),
         outer=PRETRAINED_OUTER,  # the plain mean: an outer rate of 1, without momentum
-        reduce=replace(draft.reduce, chunk_elements=usual_chunk_elements(draft.model.parameters)),
-        # Owners limit outlying updates. If volunteers may be owners, the receivers also check each mean.
-        aggregation=Mean(guarded=True, checked=draft.admits_volunteers),
+        reduce=replace(draft.reduce, chunk_elements=usual_chunk_elements(draft.model.parameters), verified=True),
+        aggregation=Mean(guarded=True),  # Owners limit outlying updates.
         weights=Weights(policy="tokens"),
         quorum=Quorum(kind="committee", spread=True),  # a few voters, preferably at different IP addresses
     )

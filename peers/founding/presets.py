@@ -74,9 +74,9 @@ def with_home_link_settings(draft: Charter, options: RunOptions) -> Charter:
     charter = replace(
         with_hyperparameters(replace(draft, training=training), options),
         outer=PRETRAINED_OUTER if is_pretrained else FROM_SCRATCH_OUTER,
-        reduce=replace(draft.reduce, chunk_elements=usual_chunk_elements(draft.model.parameters)),
-        # In an open run, the means are checked. If it also has shared text and one region, updates get spot checks.
-        aggregation=Mean(guarded=True, checked=draft.admits_volunteers),
+        reduce=replace(draft.reduce, chunk_elements=usual_chunk_elements(draft.model.parameters), verified=True),
+        aggregation=Mean(guarded=True),
+        # In an open run with shared text and one region, updates get spot checks.
         weights=Weights(policy="tokens", audited=is_public and len(draft.regions) == 1),
         deadlines=MEASURED_DEADLINES,
         quorum=Quorum(kind="committee", spread=True),

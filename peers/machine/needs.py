@@ -24,8 +24,8 @@ from peers.machine.trainer_memory import (
     TrainerSetup,
     inner_state_bytes,
 )
-from swarm.charter.manifest import Charter, SecureSum
-from swarm.charter.sizes import FLOAT_BYTES, part_bytes, result_bytes, state_bytes
+from swarm.charter.manifest import Charter
+from swarm.charter.sizes import FLOAT_BYTES, result_bytes, state_bytes, update_bytes
 from swarm.storage import write_budget
 from swarm.storage.placement import IN_MEMORY, Placement, choose_placement, footprint
 
@@ -35,8 +35,8 @@ _RESIDUAL_BYTES = 1
 """The size of an element of the saved residual, which is int8."""
 _DEADLINE_FACTOR = 2
 """A round lasts at most this many times as long as the charter's slowest link needs."""
-_MASKED_BYTES = 2
-"""The size of an element of an update under secure aggregation."""
+_VERIFIED_SHARE = 0.2
+"""The share of the chunks that all voters together recompute, if means are verified."""
 
 _LOGS_BYTES = 32 * 10**6
 """The size of the two files of events."""
@@ -93,7 +93,9 @@ def needs_of(charter: Charter, setup: TrainerSetup = _ON_A_CPU) -> Needs:
     all_in_memory_bytes = NODE_BYTES + trainer.host_bytes + vectors_in_memory.memory_bytes
 
     peers = max(2, len(charter.genesis.peers))
-    sent_bytes, _ = round_traffic(charter, participants=peers, trainers=peers, owned_share=1 / peers, trains=True)
+    sent_bytes, _ = round_traffic(
+        charter, participants=peers, trainers=peers, owned_share=1 / peers, voter_share=1 / peers, trains=True
+    )
     round_bytes = round(sent_bytes)
 
     is_adapter = charter.model.is_adapter
@@ -155,21 +157,28 @@ def _persistent_disk_bytes(charter: Charter, setup: TrainerSetup, memory_mode: M
 
 
 def round_traffic(
-    charter: Charter, *, participants: float, trainers: float, owned_share: float, trains: bool
+    charter: Charter, *, participants: float, trainers: float, owned_share: float, voter_share: float, trains: bool
 ) -> tuple[float, float]:
-    """Return the bytes that a peer sends and receives in one all-reduce.
+    """Return the bytes that a peer sends and receives in one all-reduce, and in the verification of its means.
 
     Args:
         participants: the number of peers in its group, including itself.
         trainers: the number of those that contribute an update.
         owned_share: the share of the chunks that it averages.
+        voter_share: its share of the voters' work, which is 0 if it does not vote.
         trains: whether it contributes an update itself.
     """
     elements = charter.model.parameters / charter.training.fragments
-    update_bytes = _MASKED_BYTES if isinstance(charter.aggregation, SecureSum) else part_bytes(charter.reduce)
+    part_bytes = update_bytes(charter)
     mean_bytes = result_bytes(charter.reduce)
     own_updates = 1 if trains else 0
     # It sends its update to the other owners and its means to all others, and receives the converse.
-    sent = own_updates * (1 - owned_share) * update_bytes + owned_share * (participants - 1) * mean_bytes
-    received = owned_share * (trainers - own_updates) * update_bytes + (1 - owned_share) * mean_bytes
+    sent = own_updates * (1 - owned_share) * part_bytes + owned_share * (participants - 1) * mean_bytes
+    received = owned_share * (trainers - own_updates) * part_bytes + (1 - owned_share) * mean_bytes
+
+    if charter.reduce.verified:
+        # For each sampled chunk, its owner sends a voter the other trainers' parts.
+        sample_bytes = _VERIFIED_SHARE * max(0, trainers - 1) * part_bytes
+        sent += owned_share * sample_bytes
+        received += voter_share * sample_bytes
     return elements * sent, elements * received

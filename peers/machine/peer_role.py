@@ -90,6 +90,15 @@ class PeerRole:
         return MAX_VOTERS if is_large else VOTERS
 
     @property
+    def voter_share(self) -> float:
+        """Its share of the means that the voters recompute."""
+        participants = self.run_peers.participants
+        if self.charter.quorum.kind != "committee" or participants <= self.committee_size:
+            return 1 / participants
+        is_server = not self.setup.has_trainer  # A committee prefers servers.
+        return 1 / self.committee_size if self.is_voter or is_server else 0.0
+
+    @property
     def leader_share(self) -> float:
         """The share of the rounds that it leads, given that it is dialable."""
         peers = self.run_peers
@@ -143,5 +152,6 @@ class PeerRole:
             participants=self.run_peers.participants,
             trainers=self.run_peers.trainers,
             owned_share=owned_share,
+            voter_share=self.voter_share,
             trains=self.setup.has_trainer,
         )

@@ -235,7 +235,10 @@ def _describe_traffic(peer: PeerInRun, round_s: float) -> list[str]:
         voting_day = replace(peer, is_voter=True).daily(round_s)
         line = day.sentence + peer.first_day_note
         if voting_day != day:
-            line += f"; if it comes to vote, the disk grows by {format_size(voting_day.growth_bytes)}"
+            line += (
+                f"; if it comes to vote, the disk grows by {format_size(voting_day.growth_bytes)}, and its traffic "
+                f"is {format_size(voting_day.traffic_bytes)}"
+            )
         lines.append(line)
 
     if not peer.is_dialable:

@@ -5,12 +5,13 @@ A fragment is the part of the model that one round averages, and a codec is the 
 
 from typing import TYPE_CHECKING
 
-from swarm.charter.manifest import BLOCK_ELEMENTS, AdamW, Charter, Codec, Outer, Reduce
+from swarm.charter.manifest import BLOCK_ELEMENTS, AdamW, Charter, Codec, Outer, Reduce, SecureSum
 
 if TYPE_CHECKING:
     from swarm.vector.grid import Fragments
 
 FLOAT_BYTES = 4
+_MASKED_BYTES = 2
 
 
 def fragments_of(charter: Charter) -> "Fragments":
@@ -24,6 +25,11 @@ def fragments_of(charter: Charter) -> "Fragments":
 def part_bytes(reduce: Reduce) -> float:
     """Return the bytes per parameter of an update on the wire."""
     return _encoded_bytes(reduce.codec, reduce.block_elements)
+
+
+def update_bytes(charter: Charter) -> float:
+    """Return the bytes per parameter of an update on the wire, which may be masked."""
+    return _MASKED_BYTES if isinstance(charter.aggregation, SecureSum) else part_bytes(charter.reduce)
 
 
 def result_bytes(reduce: Reduce) -> float:

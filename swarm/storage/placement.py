@@ -11,7 +11,7 @@ from typing import Literal
 import msgspec
 
 from swarm.charter.manifest import Charter, SecureSum
-from swarm.charter.sizes import FLOAT_BYTES, result_bytes, state_bytes
+from swarm.charter.sizes import FLOAT_BYTES, result_bytes, state_bytes, update_bytes
 
 Medium = Literal["memory", "files"]
 _INT8_BYTES = 1
@@ -68,13 +68,16 @@ def footprint(charter: Charter, placement: Placement, *, has_trainer: bool) -> F
     # An outer step writes its fragment beside the old one, which readers may have pinned.
     state_elements = model_elements + fragment_elements
     bytes_per_state_element = state_bytes(charter.outer)
-    results_bytes = result_bytes(charter.reduce) * fragment_elements
+    chunk_bytes = result_bytes(charter.reduce) * fragment_elements
+    if charter.reduce.verified:
+        # An owner also keeps the parts of its chunks for the voters. With equal shares, they add up to one update.
+        chunk_bytes += update_bytes(charter) * fragment_elements
     if placement.state == "memory":
-        own_bytes += (bytes_per_state_element - FLOAT_BYTES) * state_elements + results_bytes
+        own_bytes += (bytes_per_state_element - FLOAT_BYTES) * state_elements + chunk_bytes
         shared_bytes += FLOAT_BYTES * state_elements  # the base
     else:
-        file_bytes += bytes_per_state_element * state_elements + results_bytes
-        written_bytes += bytes_per_state_element * fragment_elements + results_bytes
+        file_bytes += bytes_per_state_element * state_elements + chunk_bytes
+        written_bytes += bytes_per_state_element * fragment_elements + chunk_bytes
 
     # A round's quantisation errors are held beside those of earlier rounds, which may cover the whole model. In a
     # secure sum an owner rounds its own part too, so a chunk may have an error both from its part and from its mean.

@@ -81,6 +81,7 @@ def show_charter(
             "valid": cause is None,
             "cause": cause,
             "charter": signed.charter,
+            "faults": text.faults_json(signed.charter),
             "warnings": text.charter_warnings(signed.charter),
         }
         print_result(document, "", as_json=True)
@@ -99,6 +100,7 @@ def _print_amended_charter(rules: Rules, *, as_json: bool) -> None:
             "revocation_list": rules.in_force.revocations.hex(),
             "revocations": revocations,
             "charter": rules.charter,
+            "faults": text.faults_json(rules.charter, rules.revoked),
             "warnings": text.charter_warnings(rules.charter),
         }
         print_result(document, "", as_json=True)
@@ -109,7 +111,7 @@ def _print_amended_charter(rules: Rules, *, as_json: bool) -> None:
     for entry in rules.revoked.entries:
         print(f"  {describe_scope(entry)} withdrawn: {entry.reason}")
     # None stands for the reason why the charter is not valid, of which there is none here.
-    text.print_charter(SignedCharter(charter=rules.charter), None, rules.run_id)
+    text.print_charter(SignedCharter(charter=rules.charter), None, rules.run_id, rules.revoked)
 
 
 def _signature_fields(signed: SignedCharter) -> dict[str, object]:

@@ -10,12 +10,13 @@ from typing import Annotated, Any, cast, get_origin
 import typer
 
 from peers.cli import arguments
-from peers.cli.charter.text import format_model_size, quorum_warnings
+from peers.cli.charter.text import faults_json, format_model_size, quorum_warnings
 from peers.cli.long_work import ProgressReporter, interrupt_on_signals
 from peers.cli.output import JsonFlag, print_result
 from peers.founding.options import PEOPLE_PANEL, RELEASED_DEFAULTS, RunOptions, option
 from peers.founding.pacing import explain_pacing
 from swarm.charter import manifest
+from swarm.charter.faults import describe_faults
 from swarm.charter.signing import run_id
 from swarm.errors import UsageError
 from swarm.text.escaping import shell_word
@@ -36,7 +37,7 @@ def new(
     config: Annotated[Path | None, option(None, "FILE", "A transformers config (JSON) of any causal LM.")] = None,
     witness: Annotated[
         list[str] | None,
-        option(PEOPLE_PANEL, "PEERID", "Peer that votes but never reduces, such as a bootstrap node. Repeat for more."),
+        option(PEOPLE_PANEL, "PEERID", "Peer that only votes, such as a bootstrap node. Repeatable."),
     ] = None,
     json: JsonFlag = False,
     **run_options: Any,
@@ -85,6 +86,7 @@ def new(
         "waits": training.waits,
         "fragments": training.fragments,
         "pacing": pacing,
+        "faults": faults_json(charter),
     }
 
     size = format_model_size(charter.model) if charter.model.is_adapter else f"{charter.model.parameters:,} parameters"
@@ -94,6 +96,8 @@ def new(
             f"an inner step has {training.batch_size:,} x {training.sequence_length:,} tokens (--batch-size, "
             f"--sequence-length), at a rate of {training.inner_lr:g} (--inner-lr)"
         )
+    if options.faults is not None:
+        lines.append(describe_faults(charter))
     lines += [f"note: {text}" for text in (*quorum_warnings(charter), *_small_region_warnings(charter))]
     lines += [f"warning: {text}" for text in warnings]
     lines.append(

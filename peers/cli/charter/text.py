@@ -6,8 +6,10 @@ from peers.terminal.figures import format_count, format_date_and_time
 from peers.terminal.wrapping import print_line
 from swarm.charter import countries
 from swarm.charter.epochs import Rules
+from swarm.charter.faults import describe_faults, fault_tolerance
 from swarm.charter.manifest import Aggregation, Charter, Corpus, Mean, Nesterov, NoFloor, Quality, RateDecay, Recipe
 from swarm.charter.model import Model
+from swarm.charter.revocation import NOTHING_REVOKED, Revoked
 from swarm.charter.signing import SignedCharter, run_id, valid_signers
 
 # A region with more than `_MAX_CODES` jurisdictions is abbreviated to its first `_ABBREVIATED_CODES`.
@@ -62,12 +64,27 @@ def quorum_warnings(charter: Charter) -> list[str]:
     return []
 
 
-def print_charter(signed: SignedCharter, cause: str | None, run: str | None = None) -> None:
+def faults_json(charter: Charter, revoked: Revoked = NOTHING_REVOKED) -> dict[str, int | str | None]:
+    """Return the faults that a run tolerates, for `--json`. Only the quorum `majority` has a fixed number of votes."""
+    tolerance = fault_tolerance(charter, revoked)
+    is_majority = charter.quorum.kind == "majority"
+    return {
+        "tolerated": tolerance.faults,
+        "votes": tolerance.votes if is_majority else None,
+        "quorum": tolerance.quorum if is_majority else None,
+        "summary": describe_faults(charter, revoked),
+    }
+
+
+def print_charter(
+    signed: SignedCharter, cause: str | None, run: str | None = None, revoked: Revoked = NOTHING_REVOKED
+) -> None:
     """Print a charter's table and its notes on stdout.
 
     Args:
         cause: Why the charter is not valid, or None if it is.
         run: The run's id if the charter is an amended one, which members have signed elsewhere.
+        revoked: The revocations in force, since a member that has left has no vote.
     """
     from rich.console import Console
     from rich.table import Table
@@ -76,7 +93,7 @@ def print_charter(signed: SignedCharter, cause: str | None, run: str | None = No
     table = Table(title=Text(f"Run {signed.charter.run.name}"), title_justify="left", show_header=False)
     table.add_column(overflow="fold")
     table.add_column(overflow="fold")
-    for key, value in _table_rows(signed, cause):
+    for key, value in _table_rows(signed, cause, revoked):
         table.add_row(Text(key, style="bold"), Text(value))
     console = Console(soft_wrap=True, highlight=False)
     console.print(table)
@@ -92,7 +109,7 @@ def format_model_size(model: Model) -> str:
     return f"a model of {model.parameters:,} parameters"
 
 
-def _table_rows(signed: SignedCharter, cause: str | None) -> list[_Row]:
+def _table_rows(signed: SignedCharter, cause: str | None, revoked: Revoked) -> list[_Row]:
     charter = signed.charter
     return [
         ("valid", "yes" if cause is None else f"no: {cause}"),
@@ -100,7 +117,7 @@ def _table_rows(signed: SignedCharter, cause: str | None) -> list[_Row]:
         *_model_rows(charter.model),
         *_training_rows(charter),
         *_reduction_rows(charter),
-        *_governance_rows(charter),
+        *_governance_rows(charter, revoked),
         *_people_rows(signed),
     ]
 
@@ -158,24 +175,29 @@ def _reduction_rows(charter: Charter) -> list[_Row]:
     if deadlines.are_scaled:
         limits += f", extended for sending the model at {deadlines.slowest_bps / 1e6:g} Mbit/s"
 
+    aggregation = _describe_aggregation(charter.aggregation)
+    if reduce.verified:
+        aggregation += "; voters recompute a sample of the means"
+
     return [
         ("reduce", encoding),
         ("levels", "regions first, then their sums" if reduce.levels == 2 else "one group of all peers"),
         ("norm bound", f"{reduce.max_rms:g} root mean square per chunk"),
         ("min contributors", f"{reduce.min_contributors} ({crossing})"),
-        ("aggregation", _describe_aggregation(charter.aggregation)),
+        ("aggregation", aggregation),
         ("weights", f"{charter.weights.policy}, at most {charter.weights.cap_percent} % per member"),
         ("deadlines", limits),
     ]
 
 
-def _governance_rows(charter: Charter) -> list[_Row]:
+def _governance_rows(charter: Charter, revoked: Revoked) -> list[_Row]:
     amendments = "none: there are no members"
     if charter.members:
         amendments = f"{Rules.genesis(charter).threshold} of {len(charter.members)} members sign"
     when_cut_off = "keeps training alone" if charter.quorum.island else "waits"
     return [
         ("quorum", f"{charter.quorum.kind}; a peer that is cut off {when_cut_off}"),
+        ("faults", describe_faults(charter, revoked)),
         ("quality", _describe_quality(charter.quality)),
         ("admission", charter.admission.kind),
         ("amendments", amendments),

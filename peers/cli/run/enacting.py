@@ -8,12 +8,17 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from peers.cli.output import print_message
 from peers.cli.run.visit import AwaitsSignatures, Outcome, Visit, sign_or_propose
 from swarm.charter import proposal
 from swarm.charter.amendment import SignedAmendment
 from swarm.charter.epochs import Rules
+from swarm.charter.faults import describe_faults, fault_tolerance, max_faults
+from swarm.charter.manifest import Charter
 from swarm.charter.restart import SignedRestart
+from swarm.compat.charters import check_needs_change, with_raised_needs
 from swarm.errors import CharterError, StateError
 
 if TYPE_CHECKING:
@@ -49,7 +54,36 @@ def describe_documents(documents: Sequence[proposal.Document], rules: Rules) -> 
         if isinstance(document, SignedAmendment):
             changes = {change.key: {"old": change.old, "new": change.new} for change in changes_of(document, rules)}
             outcome.add(epoch=document.amendment.epoch, changes=changes)
+            outcome.add(*_describe_new_faults(document.amendment.charter, rules))
     return outcome
+
+
+def _describe_new_faults(amended: Charter, rules: Rules) -> list[str]:
+    """Return what an amendment changes about the faults that the run tolerates, or could now tolerate."""
+    description = describe_faults(amended, rules.revoked)
+    if description == describe_faults(rules.charter, rules.revoked):
+        return []
+    lines = [f"afterwards, {description}"]
+
+    votes_before = fault_tolerance(rules.charter, rules.revoked).votes
+    votes = fault_tolerance(amended, rules.revoked).votes
+    has_become_possible = max_faults(votes) > 0 and max_faults(votes_before) == 0
+    if has_become_possible and not amended.quorum.faults and _could_adopt_faults(amended):
+        lines.append(
+            f"{votes} votes are enough to tolerate a dishonest member: once this is in force, propose that with "
+            "`tapestry run set INVITE --identity KEY --faults 1`"
+        )
+    return lines
+
+
+def _could_adopt_faults(charter: Charter) -> bool:
+    """Return whether the run could require the release that `quorum.faults` needs, and counts its votes by member."""
+    tolerant = with_raised_needs(replace(charter, quorum=replace(charter.quorum, faults=1)))
+    try:
+        check_needs_change(charter, tolerant)
+    except CharterError:
+        return False
+    return charter.quorum.kind == "majority"
 
 
 async def enact(

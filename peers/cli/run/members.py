@@ -23,6 +23,7 @@ from peers.cli.run.visit import (
 from swarm.charter import proposal
 from swarm.charter.checks import fold_name
 from swarm.charter.epochs import Rules
+from swarm.charter.faults import describe_faults, fault_tolerance
 from swarm.charter.manifest import SecureSum
 from swarm.charter.revocation import LEAVES, Revocation, SignedRevocation
 from swarm.charter.rules import SECURE_MEMBERS
@@ -144,6 +145,10 @@ def _consequences_of_leaving(rules: Rules, key: PeerId) -> list[str]:
     lines: list[str] = []
     if isinstance(rules.charter.aggregation, SecureSum) and len(rules.member_keys) <= SECURE_MEMBERS:
         lines.append("secure sums need three members, so training pauses until the others invite a new one")
+
+    revoked = rules.revoked.plus(Revocation(run_id=rules.run_id, key=key, reason=LEAVES))
+    if fault_tolerance(rules.charter, revoked).faults < fault_tolerance(rules.charter, rules.revoked).faults:
+        lines.append(f"the others tolerate fewer faults: {describe_faults(rules.charter, revoked)}")
 
     # A founder stays a founder after leaving, since a restart is verified against the founding charter alone.
     founders = rules.charter.founders

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from peers.cli.charter.restart import restart_fields
 from peers.cli.output import JsonFlag
-from peers.cli.run.set_ import SetOptions, amend_charter
+from peers.cli.run.set_ import with_rate
 from peers.cli.run.visit import (
     AwaitsSignatures,
     InviteArgument,
@@ -206,7 +206,7 @@ async def _lower_rate(visit: Visit, rate: float, outcome: Outcome) -> int | None
         return None
 
     change = f"the learning rate goes back from {current_rate:g} to {rate:g}"
-    amendment = proposal.next_epoch(rules, amend_charter(rules.charter, SetOptions(inner_lr=rate)), change)
+    amendment = proposal.next_epoch(rules, with_rate(rules.charter, rate), change)
     signed = await sign_or_propose(visit, [amendment], rules)
     if isinstance(signed, AwaitsSignatures):
         command = signed.fields["next"]

@@ -1,4 +1,4 @@
-"""`tapestry run set`: members change the rate, the rounds, the text, the length or the admission of a run."""
+"""`tapestry run set`: members change the rate, the rounds, the text, the length, the admission or the quorum."""
 
 import math
 from dataclasses import dataclass
@@ -14,11 +14,13 @@ from peers.cli.output import JsonFlag
 from peers.cli.run.enacting import describe_documents, enact, open_steering
 from peers.cli.run.visit import InviteArgument, KeyOption, Outcome, Visit, check_member, visit_run
 from peers.founding.corpora import parse_corpus_option
+from peers.founding.faults import with_faults
 from peers.terminal.figures import format_count, format_size
 from swarm.charter import proposal, rules
 from swarm.charter.amendment import SignedAmendment, changes, format_reason
 from swarm.charter.epochs import Rules
 from swarm.charter.manifest import Admission, Charter, Corpus
+from swarm.charter.revocation import NOTHING_REVOKED, Revoked
 from swarm.clock import unix_s
 from swarm.compat.charters import passports_end_s
 from swarm.errors import CharterError, NetworkError, ProtocolError, UsageError
@@ -168,6 +170,7 @@ class SetOptions:
     days: int | None = None
     closed: bool | None = None
     text: NewCorpus | None = None
+    faults: int | None = None
 
 
 def set_(
@@ -191,6 +194,15 @@ def set_(
     closed: Annotated[
         bool | None, typer.Option("--closed/--open", help="Shut all volunteers out, or let them in again.")
     ] = None,
+    faults: Annotated[
+        int | None,
+        typer.Option(
+            metavar="F",
+            min=0,
+            max=rules.MAX_FAULTS,
+            help="Dishonest members to tolerate, which takes 3F + 1 votes. Any value, even 0, turns on verified means.",
+        ),
+    ] = None,
     as_json: JsonFlag = False,
 ) -> None:
     """Change a running run. Shows the old and new values, and waits until a record carries them."""
@@ -206,9 +218,12 @@ def set_(
         days=days,
         closed=closed,
         text=read_corpus(corpus[0]) if corpus else None,
+        faults=faults,
     )
     if wanted == SetOptions():
-        raise UsageError("say what to change: --inner-lr, --round-seconds, --corpus, --tokens, --days or --closed")
+        raise UsageError(
+            "say what to change: --inner-lr, --round-seconds, --corpus, --tokens, --days, --faults or --closed"
+        )
     visit_run(invite, identity, check_member, partial(set_values, wanted)).show(as_json=as_json)
 
 
@@ -222,7 +237,7 @@ async def set_values(wanted: SetOptions, visit: Visit) -> Outcome:
     steering = await open_steering(visit)
     current_rules = steering.rules
     old = current_rules.charter
-    new = amend_charter(old, wanted)
+    new = amend_charter(old, wanted, current_rules.revoked)
     differences = changes(old, new)
     if not differences:
         fields: dict[str, object] = {"run_id": current_rules.run_id, "changes": {}, "in_force": True}
@@ -257,7 +272,7 @@ async def set_values(wanted: SetOptions, visit: Visit) -> Outcome:
     return outcome
 
 
-def amend_charter(charter: Charter, wanted: SetOptions) -> Charter:
+def amend_charter(charter: Charter, wanted: SetOptions, revoked: Revoked = NOTHING_REVOKED) -> Charter:
     """Return the charter with the wanted values, or raise a `CharterError` if this run cannot take them."""
     if wanted.round_seconds is not None and charter.training.due != "seconds":
         raise CharterError(
@@ -266,7 +281,7 @@ def amend_charter(charter: Charter, wanted: SetOptions) -> Charter:
         )
 
     if wanted.inner_lr is not None:
-        charter = _with_rate(charter, wanted.inner_lr)
+        charter = with_rate(charter, wanted.inner_lr)
     if wanted.round_seconds is not None:
         charter = replace(charter, training=replace(charter.training, round_seconds=wanted.round_seconds))
     if wanted.tokens is not None:
@@ -280,6 +295,8 @@ def amend_charter(charter: Charter, wanted: SetOptions) -> Charter:
         charter = replace(charter, admission=Admission(kind="member" if wanted.closed else "mixed"))
     if wanted.text is not None:
         charter = with_corpus(charter, wanted.text)
+    if wanted.faults is not None:  # This comes after the admission, because volunteers have a vote.
+        charter = with_faults(charter, wanted.faults, revoked)
     return charter
 
 
@@ -302,7 +319,7 @@ def _check_rate(rate: float, current_rules: Rules) -> None:
         )
 
 
-def _with_rate(charter: Charter, rate: float) -> Charter:
+def with_rate(charter: Charter, rate: float) -> Charter:
     """Return the charter with this learning rate, and with a limit on updates that honest ones will still meet.
 
     `max_rms` limits the root mean square of an update. An Adam step moves a weight by about its rate, so the limit

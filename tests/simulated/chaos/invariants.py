@@ -115,7 +115,7 @@ def _verify_chain(sim: "Simulation", peer: "SimPeer") -> list[Decided]:
 
         assert decided.rules is not None, "a verified record says under which rules it was made"
         run = run.under(decided.rules)
-        voter_set = VoterSet.after(run, decided.roster, decided.voters, decided.value.service)
+        voter_set = VoterSet.after(run, decided.roster, decided.voters, decided.value.service, decided.value.absent)
         previous = decided.digest
         base_digest = decided.value.state_digest
 
@@ -246,5 +246,7 @@ def _voter_sets_by_round(sim: "Simulation", chain: list[Decided]) -> dict[int, V
         number = decided.value.round
         if decided.voters is not None:
             voter_sets[number] = decided.voters
-        voter_sets[number + 1] = VoterSet.after(sim.run_info, decided.roster, decided.voters, decided.value.service)
+        voter_sets[number + 1] = VoterSet.after(
+            sim.run_info, decided.roster, decided.voters, decided.value.service, decided.value.absent
+        )
     return voter_sets

@@ -17,12 +17,13 @@ from peers.cli.run.set_ import SetOptions
 from peers.cli.run.visit import Outcome, check_founder
 from swarm import events
 from swarm.charter import restart as restarts
-from swarm.charter.manifest import Charter, SecureSum
+from swarm.charter.manifest import Charter, Mean, SecureSum
 from swarm.errors import CharterError, StateError, UsageError
 from swarm.node import proposals
 from swarm.versioning import serialization
+from tests.governing import change_charter
 from tests.long import LAB, LONG
-from tests.simulated.features.commands import run_recover, run_set, run_sign_open, unanimous_founders
+from tests.simulated.features.commands import run_recover, run_set, run_sign_file, run_sign_open, unanimous_founders
 from tests.simulated.steering import run_as_member
 from tests.simulated.swarm_helpers import counted_peers, finish_and_check, round_context, run_more_rounds, wait_until
 from tests.simulation import MEMBER_KEYS, Simulation, make_charter, with_timed_rounds
@@ -86,6 +87,40 @@ def test_proposal_reaches_every_peer_and_the_last_signature_enacts_it(member_cou
         await wait_until_all_show(sim, NO_PROPOSALS)
         for number in range(1, member_count):
             assert round_context(sim, number).head.rules.charter.run.expires == charter.run.expires + 5 * 86_400
+        await finish_and_check(sim)
+
+    run_virtual(main())
+
+
+def test_a_run_of_0_10_adopts_faults_by_amendment_and_survives_a_crash(capsys: pytest.CaptureFixture[str]) -> None:
+    async def main() -> None:
+        charter = with_timed_rounds(make_charter(4, members=4), kind="majority")
+        sim = Simulation(change_charter(charter, needs="0.10", aggregation=Mean(guarded=True, checked=True)))
+        for number in range(4):
+            await sim.start(number)
+        await sim.until_round(2)
+        sim.network.releases = {peer.id: serialization.CURRENT_RELEASE for peer in sim.peers.values()}
+        sim.network.releases[sim.peers[3].id] = "0.10"
+
+        proposed = await run_set(sim, SetOptions(faults=1))
+
+        assert "must then run Tapestry 0.11" in str(proposed.lines)
+        assert "afterwards, a round needs 3 of 4 votes, so 1 may lie" in str(proposed.lines)
+        assert proposed.fields["older_peers"] == [sim.peers[3].id]
+        assert sim.peers[3].id[-8:] in capsys.readouterr().err
+
+        # From here on no peer names its release, as behind a relay, so only the amendment permits newer frames.
+        sim.network.releases.clear()
+        await run_sign_file(sim, proposed.fields["file"], member=1)
+        assert (await run_sign_file(sim, proposed.fields["file"], member=2)).fields["in_force"]
+        await run_more_rounds(sim, 2)
+        amended = round_context(sim, 3).head.rules.charter
+        assert (amended.needs, amended.quorum.faults, amended.reduce.verified) == ("0.11", 1, True)
+        assert "the others tolerate fewer faults" in str(await run_as_member(sim, members.cost_of_leaving, member=3))
+
+        sim.kill(3)
+        await run_more_rounds(sim, 2, 0, 1, 2)
+        assert counted_peers(sim, 0) == {0, 1, 2}
         await finish_and_check(sim)
 
     run_virtual(main())

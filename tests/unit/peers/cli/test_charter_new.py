@@ -56,6 +56,9 @@ def read_charter(name: str = "run.toml") -> Charter:
         ("--inner-steps 0", 2, "--inner-steps"),
         ("--region asia=DE", 1, "jurisdiction DE"),
         ("--cap-percent 50", 1, "below 100 %"),
+        ("--faults 1", 1, "needs 4 votes"),
+        ("--faults 1 --quorum committee", 1, "--faults 0"),
+        ("--faults -1", 2, "--faults"),
         ("--threshold 2", 1, "founders.threshold"),
         ("--outer-lr nan", 1, "outer.lr"),
         (f"--genesis {samples.ADA.peer_id}", 1, "runs no peer"),
@@ -157,6 +160,20 @@ def test_rounds_are_timed_only_when_asked() -> None:
         assert charter.quorum.kind == quorum
         assert charter.weights.policy == "tokens"
         assert charter.training.round_seconds == 30
+
+
+def test_only_the_option_faults_turns_on_verification_and_a_witness_can_be_the_fourth_vote() -> None:
+    more_members = ("--member", f"Bo={samples.BO.peer_id}", "--member", f"Cy={samples.CY.peer_id}")
+    four_votes = (*more_members, "--witness", samples.PEERS[1].peer_id)
+
+    tapestry(*NEW_CHARTER, *four_votes)
+    output = tapestry("charter", "new", "tolerant.toml", *NEW_CHARTER[3:], *four_votes, "--faults", 1)
+
+    usual = read_charter()
+    assert (usual.quorum.faults, usual.reduce.verified, usual.needs) == (0, False, "0.10")
+    tolerant = read_charter("tolerant.toml")
+    assert (tolerant.quorum.faults, tolerant.reduce.verified, tolerant.needs) == (1, True, "0.11")
+    assert "a round needs 3 of 4 votes" in output
 
 
 def test_option_table_has_only_keys_of_the_charter() -> None:

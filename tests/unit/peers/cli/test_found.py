@@ -49,6 +49,8 @@ def test_one_command_founds_an_open_run(tmp_path: Path, config: Path) -> None:
     assert charter.admission.kind == "open"
     assert charter.quorum.kind == "committee"
     assert charter.weights.policy == "tokens"
+    assert charter.reduce.verified
+    assert not charter.aggregation.checked
 
     # The server's passport outlasts the charter, because an amendment may extend the run.
     server = charter.genesis.peers[0]

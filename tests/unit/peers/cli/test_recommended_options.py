@@ -71,9 +71,6 @@ NEVER_PRINTED: dict[str, tuple[str, ...]] = {
         "run invite",
         "run leave",
     ),  # they replace voters that answer
-    "peers.cli.run.set_.amend_charter": ("run rollback",),  # it changes only the rate
-    "peers.cli.run.set_.with_corpus": ("run rollback",),
-    "peers.cli.run.set_._mix_in": ("run rollback",),
     "swarm.observer.rollback.Rollback": ("run sign",),  # it only delivers
     # At a run's end they print these errors as those of a `tapestry export` line, and write no GGUF.
     "peers.tools.export.write.Export": _PEERS,

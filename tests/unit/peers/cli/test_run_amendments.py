@@ -13,12 +13,16 @@ from typing import Any
 
 import pytest
 
+from peers.cli.run.enacting import describe_documents
 from peers.cli.run.set_ import SetOptions, amend_charter
 from peers.training.learning_rate import set_rate
 from swarm.chain.run import Run
 from swarm.charter import epochs, proposal
 from swarm.charter.epochs import Rules
-from swarm.charter.manifest import MIN_SHARE
+from swarm.charter.manifest import MIN_SHARE, Charter, Mean
+from swarm.charter.revocation import NOTHING_REVOKED, Revocation
+from swarm.errors import CharterError
+from swarm.governance.invitations import admission_amendment
 from swarm.net.invite import Invite, encode
 from swarm.node.discovery.charters import apply_documents
 from swarm.storage.memory_store import MemoryStore
@@ -47,6 +51,60 @@ def test_only_a_tight_limit_on_updates_rises_with_the_rate(limit: float, new_rat
     amended = amend_charter(charter, SetOptions(inner_lr=new_rate))
 
     assert amended.reduce.max_rms == new_limit
+
+
+def consortium(members: int) -> Charter:
+    return with_timed_rounds(make_charter(members, members=members), kind="majority")
+
+
+def test_no_faults_only_replaces_the_check_by_inner_products_and_suits_a_committee() -> None:
+    checked = change_charter(CHARTER, aggregation=Mean(guarded=True, checked=True))
+
+    amended = amend_charter(checked, SetOptions(faults=0))
+
+    assert amended.aggregation == Mean(guarded=True)
+    assert amended.reduce.verified
+    assert amended.weights.bounded_claims
+    assert amended.quorum == checked.quorum
+
+
+@pytest.mark.parametrize(
+    ("charter", "faults", "cause"),
+    [
+        (CHARTER, 1, 'this run has "committee": give --faults 0'),
+        (consortium(3), 1, "needs 4 votes, and this run has 3"),
+        (consortium(6), 2, "add members, or give --faults 1"),
+    ],
+)
+def test_faults_that_the_run_cannot_tolerate_are_refused(charter: Charter, faults: int, cause: str) -> None:
+    with pytest.raises(CharterError, match=cause):
+        amend_charter(charter, SetOptions(faults=faults))
+
+
+def test_a_member_that_has_left_is_no_fourth_vote_but_volunteers_are() -> None:
+    revoked = NOTHING_REVOKED.plus(Revocation(run_id=FIRST_RULES.run_id, key=MEMBER_KEYS[3].peer_id, reason="left"))
+
+    with pytest.raises(CharterError, match="this run has 3"):
+        amend_charter(consortium(4), SetOptions(faults=1), revoked)
+    assert amend_charter(consortium(4), SetOptions(faults=1, closed=False), revoked).quorum.faults == 1
+
+
+@pytest.mark.parametrize(
+    ("charter", "is_suggested"),
+    [
+        pytest.param(consortium(2), False, id="a third member"),
+        pytest.param(consortium(3), True, id="a fourth member"),
+        pytest.param(consortium(4), False, id="a fifth member"),
+        pytest.param(make_charter(3, members=3), False, id="a run that cannot require a newer release"),
+    ],
+)
+def test_those_who_admit_a_fourth_member_are_told_of_faults(charter: Charter, is_suggested: bool) -> None:
+    rules = Rules.genesis(charter)
+    admission = admission_amendment(rules, "rome", "DE", MEMBER_KEYS[9].peer_id)
+
+    lines = describe_documents([admission], rules).lines
+
+    assert any("--faults 1" in line for line in lines) == is_suggested
 
 
 def learning_rate_in(round_number: int, rules: Rules) -> float:
@@ -117,6 +175,7 @@ def test_a_peer_that_left_with_the_losing_amendment_starts_under_the_winner() ->
         ("set", "", "say what to change"),
         ("set", "--inner-lr nan", "--inner-lr"),
         ("set", "--inner-lr 0", "above 0"),
+        ("set", "--faults -1", "--faults"),
         ("set", "--tokens many", "no count"),
         ("set", "--corpus nowhere", "nowhere"),
         ("set", "--corpus one --corpus two", "give one --corpus"),

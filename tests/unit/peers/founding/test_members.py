@@ -34,6 +34,8 @@ from tests.unit.peers.models.architectures import write_tiny_checkpoint
 FOUND_COMMAND = ("found", "run", "--name=r", "--config=model.json", "--sequence-length=32")
 TWO_MEMBERS = "--member a=DE --member b=frankreich"  # A country may be given by its code or by its name.
 THREE_MEMBERS = f"{TWO_MEMBERS} --member c=es"
+FOUR_MEMBERS = f"{THREE_MEMBERS} --member d=IT"
+SEVEN_MEMBERS = f"{FOUR_MEMBERS} --member e=AT --member f=BE --member g=NL"
 PRIVATE_CHARTER = replace(make_charter(1), privacy=Privacy(epsilon=3.0, noise_multiplier=2.0))
 
 
@@ -70,6 +72,34 @@ def test_members_of_one_region_get_timed_rounds_and_a_weight_cap() -> None:
     assert charter.weights.cap_percent == 50
 
 
+@pytest.mark.parametrize(
+    ("options", "faults"),
+    [
+        pytest.param(THREE_MEMBERS, 0, id="three members"),
+        pytest.param(FOUR_MEMBERS, 1, id="four members with secure sums"),
+        pytest.param(f"{FOUR_MEMBERS} --region eu=DE,FR,ES,IT", 1, id="four members with plain means"),
+        pytest.param(f"{FOUR_MEMBERS} --faults 0", 0, id="declined"),
+        pytest.param(SEVEN_MEMBERS, 1, id="seven members"),
+        pytest.param(f"{SEVEN_MEMBERS} --faults 2", 2, id="seven members who ask for more"),
+    ],
+)
+def test_means_are_verified_and_a_fault_is_tolerated_from_four_members_on(options: str, faults: int) -> None:
+    charter = found_draft(options)
+
+    assert charter.quorum.faults == faults
+    assert charter.reduce.verified
+    assert charter.needs == "0.11"
+
+
+def test_the_summary_and_the_charter_explain_the_faults() -> None:
+    summary = run_in_process(*FOUND_COMMAND, *FOUR_MEMBERS.split(), "--region=eu=DE,FR,ES,IT").stdout
+
+    faults = run_json("charter", "show", "run/charter.toml")["faults"]
+
+    assert (faults["tolerated"], faults["quorum"], faults["votes"]) == (1, 3, 4)
+    assert faults["summary"] in summary
+
+
 def test_the_noise_lets_the_budget_last_the_planned_rounds() -> None:
     charter = found_draft(f"{THREE_MEMBERS} --secure --epsilon 3 --rounds 20 --inner-steps 5")
 
@@ -103,6 +133,8 @@ def test_a_private_adapter_takes_the_plain_mean(tmp_path: Path, privacy_option: 
     [
         pytest.param(f"{TWO_MEMBERS} --secure", "Invite a third", id="secure sum of two"),
         pytest.param(TWO_MEMBERS, "--region both=DE,FR", id="two members in two regions"),
+        pytest.param(f"{THREE_MEMBERS} --faults 1", "needs 4 votes, and this run has 3", id="a fault among three"),
+        pytest.param("--faults 1", "4 or more members", id="a fault without members"),
         pytest.param("--member a=DE", "2 to 256", id="one member"),
         pytest.param("--secure", "give --member", id="secure sum without members"),
         pytest.param(f"{THREE_MEMBERS} --member A=IT", "occurs 2 times", id="names differ only in case"),

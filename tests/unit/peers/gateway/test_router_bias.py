@@ -95,7 +95,7 @@ def test_the_bias_that_a_job_moves_reaches_other_trainers_and_the_export(tmp_pat
     charter = found_run(tmp_path / "run", *model_options, *cluster_options)
     plain_charter = found_run(tmp_path / "other", *model_options)
     assert charter.model.parameters == plain_charter.model.parameters + len(CHANGE_PER_STEP)
-    assert charter.needs == "0.10", "the oldest release that can join"
+    assert charter.needs == "0.11", "the oldest release that can join"
 
     base_N = load_file(tmp_path / "run/charter.state0.safetensors")["base"].numpy()
     train_in_cluster(tmp_path, charter.model, base_N, steps=2)

@@ -67,8 +67,8 @@ def test_adapter_targets_all_linear_layers_by_default(charter: Charter) -> None:
     assert len(charter.model.adapter.targets) == 7, "four in the attention and three in the MLP"
 
 
-def test_adapter_run_needs_release_0_10(charter: Charter) -> None:
-    assert charter.needs == "0.10"
+def test_adapter_run_needs_release_0_11(charter: Charter) -> None:
+    assert charter.needs == "0.11"
 
 
 @pytest.mark.parametrize("targets", ["v_proj,q_proj", "Q_PROJ, v_proj", "['q_proj', 'v_proj', 'q_proj']"])

@@ -29,6 +29,8 @@ from peers.models.vision_tower import loads_without_tower
 from peers.models.weights import load_model, model_from_base, save_model
 from peers.tools.cli.export import final_model
 from peers.training.step import InnerStep
+from swarm.charter import files
+from swarm.identity.key import Identity
 from tests.command_line import tapestry
 from tests.unit.peers.models.adopted_runs import found_adopted_run
 from tests.unit.peers.models.architectures import VISION_CONFIGS, write_tiny_checkpoint
@@ -156,9 +158,13 @@ def test_peers_of_0_10_are_told_to_upgrade_only_if_they_cannot_load_the_model(
 ) -> None:
     monkeypatch.setattr("swarm.compat.charters._EARLIER_MAX_FILES_BYTES", old_files_limit_bytes)
 
-    run = found_adopted_run(write_original(model_type, tmp_path), tmp_path)
+    key = Identity.generate().peer_id
+    people = ("--open", "--name", "x", "--region", "eu=DE", "--founder", key, "--genesis", key)
 
-    assert (run.charter.needs == "0.11") == needs_upgrade
+    # Unlike `found`, this command writes no other field that needs release 0.11.
+    tapestry("charter", "new", tmp_path / "run.toml", "--adopt", write_original(model_type, tmp_path), *people)
+
+    assert (files.read(tmp_path / "run.toml").charter.needs == "0.11") == needs_upgrade
 
 
 def test_a_build_warns_that_it_will_lack_the_tower(tmp_path: Path) -> None:
