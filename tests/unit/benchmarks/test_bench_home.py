@@ -187,7 +187,9 @@ def test_disk_writes_include_the_state_if_it_is_stored_in_files(parameters: int,
 
     fragment_bytes = scale.real.state_bytes / scale.real.fragments.count
     results_bytes = scale.real.of_round(1).encoded_bytes_total
-    assert disk.written_bytes == pytest.approx(fragment_bytes + results_bytes if is_in_files else 0, rel=1e-3)
+    kept_parts_bytes = scale.real.of_round(1).part_bytes_total  # for the voters, who verify the means
+    round_bytes = fragment_bytes + results_bytes + kept_parts_bytes
+    assert disk.written_bytes == pytest.approx(round_bytes if is_in_files else 0, rel=1e-3)
 
 
 def test_the_rules_of_release_0_8_keep_the_first_gpu_waiting() -> None:
