@@ -168,7 +168,7 @@ def home(
     seed: Annotated[int, typer.Option(min=0, max=2**32, help="Seed for keys, speeds, routers and times.")] = 0,
     charter: Annotated[
         Path | None,
-        typer.Option(exists=True, dir_okay=False, help="Use this charter. Default: that of `tapestry found --open`."),
+        typer.Option(exists=True, dir_okay=False, help="Use this charter. Default: that of `found --public`."),
     ] = None,
     rules: Annotated[
         Literal["today", "0.8"], typer.Option(help="0.8: the charter that `found` wrote in that release.")
@@ -177,7 +177,8 @@ def home(
     down_mbit: Annotated[float, typer.Option(min=1, max=1e5, help="The PCs' downlinks.")] = 100.0,
     server_mbit: Annotated[float, typer.Option(min=1, max=1e5, help="A server's link, each way.")] = 1000.0,
     servers: Annotated[
-        int | None, typer.Option(min=1, max=100, help="Auxiliary peers. Default: as many as `tapestry found` asks for.")
+        int | None,
+        typer.Option(min=1, max=100, help="Auxiliary peers. Default: what `found` asks for; two if public or rough."),
     ] = None,
     nat_share: Annotated[float, typer.Option(min=0, max=1, help="Share of the PCs that nobody can dial.")] = 0.8,
     night_share: Annotated[
@@ -185,7 +186,7 @@ def home(
     ] = 0.8,
     rough: Annotated[
         bool,
-        typer.Option("--rough", help="Add lossy links, households, broken PCs, a long outage and a second server."),
+        typer.Option("--rough", help="Add lossy links, households, broken PCs and a long outage."),
     ] = False,
     out: Annotated[
         Path | None, typer.Option(file_okay=False, help="Write home.json and the plot home.png into this folder.")
@@ -193,6 +194,8 @@ def home(
     json: Json = False,
 ) -> None:
     """Simulate a run of home PCs that come and go, with real engines in virtual time, and judge it.
+
+    In a public run, the founder admits the first PCs until three admitted peers can vote, its servers included.
 
     A simulated day of the default run takes one core for about ten minutes. Smaller models have more rounds a day, and
     take longer.
@@ -214,7 +217,7 @@ def home(
     )
     simulated_charter = charters.from_options(charter, parameters, rules, setup)
     if servers is None:
-        min_servers = 2 if rough else 1
+        min_servers = 2 if rough or simulated_charter.is_public else 1
         servers = max(charters.servers_needed(simulated_charter, peers), min_servers)
     setup = replace(setup, servers=servers)
     make_out_folder(out)

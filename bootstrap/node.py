@@ -323,7 +323,8 @@ class BootstrapNode:
         """Answer a join with the restart that appoints the run's first leader, who may be the sender."""
         announcements = await self._announcements()
         restarts = await opening.appoint(stream.remote, passport.member, announcements)
-        not_yet = wire.Refusal("no_beginning", "the run begins as soon as a peer comes that others can dial")
+        peer = "an admitted peer" if self._run.charter.is_public else "a peer"
+        not_yet = wire.Refusal("no_beginning", f"the run begins as soon as {peer} comes that others can dial")
         await stream.send(wire.RestartsAre(restarts) if restarts else not_yet)
 
     async def _answer_as_witness(self, stream: AuditedStream, request: wire.Request) -> None:

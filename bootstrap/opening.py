@@ -20,6 +20,7 @@ from swarm import events
 from swarm.chain.restarts import read_restarts
 from swarm.chain.run import Run
 from swarm.charter import passport as passports
+from swarm.charter.admission import may_vote
 from swarm.charter.restart import Restart, SignedRestart, encode, sign_restart
 from swarm.clock import monotonic_s, unix_s
 from swarm.compat.charters import first_final_round
@@ -98,7 +99,7 @@ class Opening:
         restarts = load_restarts(self.store)
         # A peer that others cannot dial could not lead a round.
         is_behind_nat = any(entry.peer == peer and not entry.dialable for entry in announcements)
-        if is_behind_nat or not self._may_begin(restarts, announcements):
+        if is_behind_nat or not may_vote(self.run.charter, member) or not self._may_begin(restarts, announcements):
             return restarts
 
         # Of several restarts, the one with the highest serial number, its term, wins.
@@ -132,12 +133,13 @@ class Opening:
                 continue
 
             restarts = load_restarts(self.store)
-            waiting = [entry for entry in announcements if entry.phase != "leaving" and entry.dialable]
+            dialable = [entry for entry in announcements if entry.phase != "leaving" and entry.dialable]
+            member_of = {entry.peer: passports.decode(entry.passport).payload.member for entry in dialable}
+            waiting = [peer for peer, member in member_of.items() if may_vote(self.run.charter, member)]
             if restarts and waiting and self._may_begin(restarts, announcements):
                 successor = waiting[0]
-                member = passports.decode(successor.passport).payload.member
-                new_restarts = await self.appoint(successor.peer, member, announcements)
-                await send_restart(successor.peer, new_restarts)
+                new_restarts = await self.appoint(successor, member_of[successor], announcements)
+                await send_restart(successor, new_restarts)
 
     def peers_with_final_records(self, announcements: Announcements) -> list[PeerId]:
         """Return the peers whose records this node may keep, because no new beginning will replace them."""

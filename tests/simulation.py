@@ -358,6 +358,7 @@ class Simulation:
         trains: bool = True,
         is_part_time: bool = False,
         history: History | None = None,
+        is_admitted: bool = False,
     ) -> SimPeer:
         """Start a peer, or restart it with its old disk. Genesis peers hold the initial weights from the beginning.
 
@@ -373,6 +374,7 @@ class Simulation:
             trains: False for an auxiliary peer, which averages and votes but has no trainer.
             is_part_time: Whether the peer announces that it is not always on.
             history: Keeps an auxiliary peer's older checkpoints.
+            is_admitted: Whether a peer that would be a volunteer has a member's passport instead.
         """
         peer = self._machine(number)
         ledger = ledger or Ledger(None, lambda: 0.0)
@@ -383,7 +385,7 @@ class Simulation:
 
         expires_s = CREATED_S + expires_in_s
         is_volunteer = self.charter.quorum.kind == "committee" and number >= len(self.charter.genesis.peers)
-        if self.charter.members and not is_volunteer:
+        if self.charter.members and (is_admitted or not is_volunteer):
             member = MEMBER_KEYS[number % len(self.charter.members)]
             passport = issue(member, self.charter, peer.id, jurisdiction, expires_s, float(CREATED_S))
         else:

@@ -26,6 +26,8 @@ JURISDICTION = "DE"
 FOUNDER = Identity.from_seed(bytes(32))
 TEXT = manifest.Corpus(name="text", digest="0" * 64, bytes=2**45, tokens=2**44, share=1.0, licences=("PSF-2.0",))
 """The corpus of a rough run. Other runs have no text, and therefore no spot checks."""
+ADMITTED_PEERS = 3
+"""The founder of a public run admits PCs until it has this many admitted peers, its servers included."""
 _MEMBER = "founder"
 _LARGE_PARAMETERS = 110_000_000
 """From this size on, release 0.8 let trainers continue during rounds."""
@@ -71,14 +73,19 @@ def founded_charter(parameters: int, link_mbit: float) -> Charter:
     return with_home_link_settings(draft(parameters), RunOptions(link_mbit=link_mbit))
 
 
+def as_public(charter: Charter) -> Charter:
+    """Return an open run's charter as `tapestry found --public` writes it."""
+    return with_needs(replace(charter, admission=replace(charter.admission, volunteers="train")))
+
+
 def planned_for(parameters: int, setup: day.Setup) -> Charter:
-    """Return the charter of a founder who expects the simulated PCs, and says so with `--peers` and `--tflops`."""
+    """Return the charter of `found --public` for the simulated PCs, which `--peers` and `--tflops` describe."""
     days = RunOptions.valid_days
     mean_pcs, mean_gpus = day.expected_swarm(setup, days)
     peers = round(mean_pcs)
     options = RunOptions(link_mbit=setup.up_mbit, peers=peers, tflops=GPU_TFLOPS * mean_gpus / peers)
 
-    charter = draft(parameters)
+    charter = as_public(draft(parameters))
     run = replace(charter.run, expires=CREATED_S + int(days * day.DAY_S))
     charter = replace(charter, run=run, data=_data_table(has_text=setup.rough))
     return with_home_link_settings(charter, options)

@@ -224,13 +224,14 @@ class Machine:
         self.disk.save_inner_state_if_due()
 
     def _make_passport(self) -> passport.SignedPassport:
-        """Return a passport from the founder for its own machines and in closed runs, and a volunteer's otherwise."""
+        """Return a passport from the founder for the machines that it has admitted, and a volunteer's otherwise."""
         charter = self._run.charter
         peer_id = self._identity.peer_id
         expires = charter.run.expires
         created = charter.run.created
         is_founders_machine = peer_id in charter.genesis.peers or self.link.host.kind == "server"
-        if charter.members and (is_founders_machine or not charter.admits_volunteers):
+        is_trusted = charter.is_public and self._number < charters.ADMITTED_PEERS  # servers have the lowest numbers
+        if charter.members and (is_founders_machine or is_trusted or not charter.admits_volunteers):
             return passport.issue(charters.FOUNDER, charter, peer_id, charters.JURISDICTION, expires, created)
         return passport.volunteer(self._identity, charter, charters.JURISDICTION, expires, created)
 

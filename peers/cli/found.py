@@ -73,7 +73,12 @@ def found(
         Path | None,
         typer.Option(metavar="DIR[=SHARE]", help="A corpus of general text, against forgetting; its share is 25%."),
     ] = None,
-    open_: Annotated[bool, typer.Option("--open", help="Anyone may join. Else you admit each machine.")] = False,
+    open_: Annotated[
+        bool, typer.Option("--open", help="Anyone with the invite may join and vote. Else you admit each machine.")
+    ] = False,
+    public: Annotated[
+        bool, typer.Option("--public", help="Like --open, but only the peers that you admit vote and lead.")
+    ] = False,
     identity: Annotated[
         Path | None, typer.Option(metavar="KEY", help="Your key file; a new one is made beside FOLDER if left out.")
     ] = None,
@@ -152,6 +157,10 @@ def found(
     invited = _parse_invited(member or [])
     if not invited and (secure or epsilon or region or rounds):
         raise UsageError("--secure, --epsilon, --region and --rounds are for several members: give --member for each")
+    if open_ and public:
+        raise UsageError("give --public if you will publish the invite, or --open for a run among friends, not both")
+    if invited and public:
+        raise UsageError("invited members admit no volunteers: leave out --public")
     if not invited and faults:
         raise UsageError(f"--faults {faults} is for {3 * faults + 1} or more members: give --member for each")
     if invited and (open_ or identity):
@@ -189,7 +198,8 @@ def found(
         founders=(founder.peer_id, opening.peer_id),
         threshold=1,
         genesis=Genesis(peers=(node.peer_id,), members=(_FOUNDER_MEMBER_NAME,)),
-        is_open=open_,
+        is_open=open_ or public,
+        is_public=public,
         valid_days=valid_days,
         config_json=arguments.read_model_config(config, adopt),
         adopt=adopt,

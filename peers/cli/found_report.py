@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from peers.cli.charter.text import faults_json, format_model_size
+from peers.cli.charter.text import describe_volunteer_weight, faults_json, format_model_size
 from peers.founding.options import RunOptions
 from peers.founding.throughput import is_for_cpus
 from peers.terminal.figures import format_size
@@ -88,21 +88,14 @@ def report_lone_founder(charter: Charter, key_file: Path) -> Report:
     fields = {
         "identity": str(key_file),
         "run_id": run_id(charter),
+        "public": charter.is_public,
         "server": {"memory_bytes": server.memory_bytes, "disk_bytes": server.disk_bytes},
         "auxiliary_peers": summary.auxiliary_peers_json(charter),
     }
 
-    if charter.admits_volunteers:
-        admission = (
-            "volunteers can come to vote; three peers that you admit, two of them dialable, keep all votes from "
-            "strangers"
-        )
-    else:
-        join = "tapestry join" if charter.model.config_json else "swarm.join"
-        admission = f"you admit each machine: `{join}` shows the line for it there"
     lines = [
         f"your key is {key_file}: keep a copy of it, and never put it where a peer or a bootstrap node runs",
-        admission,
+        *_describe_admission(charter),
         f"the server keeps the model and votes: it needs {format_size(server.memory_bytes)} of memory, "
         f"{format_size(server.disk_bytes)} of disk beside the run's files, one open port, and no GPU",
         "it also keeps older checkpoints for rollbacks, by default in up to a third of its free disk",
@@ -110,6 +103,23 @@ def report_lone_founder(charter: Charter, key_file: Path) -> Report:
         summary.format_auxiliary_peers(charter),
     ]
     return Report(fields, lines)
+
+
+def _describe_admission(charter: Charter) -> list[str]:
+    """Return the lines on who may join a lone founder's run, and who votes in it."""
+    if charter.is_public:
+        return [
+            "anybody may train, but only peers that you admit vote and lead: `tapestry run trust` admits a volunteer",
+            "with fewer than three admitted peers, two of them dialable, rounds pause while the server is down",
+            describe_volunteer_weight(charter),
+        ]
+    if charter.admits_volunteers:
+        return [
+            "volunteers can come to vote; three peers that you admit, two of them dialable, keep all votes from "
+            "strangers while they are online. If you will publish the invite, use --public instead"
+        ]
+    join = "tapestry join" if charter.model.config_json else "swarm.join"
+    return [f"you admit each machine: `{join}` shows the line for it there"]
 
 
 def report_draft(charter: Charter, countries: dict[str, str]) -> Report:

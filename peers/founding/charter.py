@@ -279,7 +279,7 @@ def _draft_quality(options: RunOptions) -> manifest.NoFloor | manifest.QualityVo
 
 def _draft_admission(options: RunOptions) -> manifest.Admission:
     if options.is_open:
-        return manifest.Admission(kind="open")
+        return manifest.Admission(kind="open", volunteers="train" if options.is_public else "vote")
     return manifest.Admission(kind="mixed" if options.mixed else "member")
 
 

@@ -66,6 +66,8 @@ class RunOptions:
     """How many machines are expected to train at once."""
     invites_members: bool = False
     """Whether the run has invited members, any of whom may bring a cluster."""
+    is_public: bool = False
+    """Whether the volunteers of an open run only train, so that admitted peers alone vote and lead."""
     tflops: float | None = None
     """The training speed of one expected machine."""
     epsilon: float = 0.0

@@ -6,7 +6,7 @@ alone, because with two voters the run would depend on both. Peers are preferred
 
     1. members' auxiliary peers
     2. members' other peers
-    3. volunteers, who get no vote as long as members' peers can fill a committee
+    3. volunteers, who get no vote as long as members' peers can fill a committee, and never in a public run
 
 Within each class, part-time peers come last. Otherwise those that have passed spot checks come first, and then those
 with the longer *service*. Service counts the rounds in which a peer has helped, and every record carries it. Unlike an
@@ -26,8 +26,10 @@ from collections.abc import Mapping, Sequence
 from swarm.chain.compact_entries import peers_in
 from swarm.chain.owner_statements import convicted_owners
 from swarm.chain.participant import Participant
-from swarm.chain.roster import Roster
+from swarm.chain.roster import Roster, check_next_leader
+from swarm.chain.run import Run
 from swarm.chain.verdicts import Standing
+from swarm.charter.admission import may_vote
 from swarm.charter.rules import OPEN_MEMBER
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
@@ -41,6 +43,18 @@ LARGE_ROSTER = 10
 """From this many participants on, a roster may get `MAX_VOTERS`."""
 PROVEN_ROUNDS = 2
 """The service that a volunteer needs in order to own chunks. By then, the guards would have noticed mere noise."""
+
+
+def possible_voters(run: Run, roster: Roster) -> Roster:
+    """Return the part of a roster from which the next voters come, which in a public run excludes the volunteers.
+
+    Raises:
+        ProtocolError: None of them could lead. `read_roster` has ruled that out if it has verified the roster.
+    """
+    if not run.charter.is_public:
+        return roster
+    check_next_leader(run, roster.participants)
+    return roster.only(lambda participant: may_vote(run.charter, participant.member))
 
 
 def choose_committee(roster: Roster, service: Service) -> list[Participant]:

@@ -12,6 +12,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 
+from swarm.chain.compact_entries import peers_in
 from swarm.chain.joins import participant_of
 from swarm.chain.records import (
     NO_RECORD,
@@ -35,7 +36,7 @@ from swarm.chain.restarts import (
     voters_in_force,
     voters_named_by,
 )
-from swarm.chain.roster import Roster, read_roster
+from swarm.chain.roster import Roster, read_roster, sites_of_peers
 from swarm.chain.run import Run
 from swarm.chain.voter_set import VoterSet
 from swarm.charter.epochs import Rules
@@ -376,14 +377,14 @@ def _check_certificate(run: Run, position: ChainPosition, data: bytes) -> tuple[
         run, position.voter_set, record.restarts, round_number=position.round, record=position.digest
     )
     rules = rules_after(position.rules, value)
-    roster = _unverified_roster(value)
+    roster = _unverified_roster(run, value)
     check_votes(record.votes, run, voters, rules, roster, digest)
 
     next_voters = VoterSet.after(run.under(rules), roster, voters, value.service, value.absent)
     return ChainPosition(value.round, digest, next_voters, value.state_digest, rules, value.step), voters
 
 
-def _unverified_roster(value: Value) -> Roster:
+def _unverified_roster(run: Run, value: Value) -> Roster:
     """Return a roster of only the joins in a value, without verifying them. Every voter has a join."""
     roster = wire.decode(value.roster.payload, wire.Roster)
     if roster.round != value.round or len(roster.joins) > wire.MAX_PEERS:
@@ -393,4 +394,8 @@ def _unverified_roster(value: Value) -> Roster:
     participants.sort(key=lambda participant: participant.peer)
     if not any(participant.dialable for participant in participants):
         raise ProtocolError("a roster in which nobody can be dialled")
-    return Roster(value.round, roster.ballot, tuple(participants), (0,) * len(participants))
+
+    # The committee depends on the sites, whose indices count the compact entries too.
+    all_peers = sorted([*(participant.peer for participant in participants), *peers_in(roster.short_seats)])
+    sites = sites_of_peers(run, all_peers, roster.same_address)
+    return Roster(value.round, roster.ballot, tuple(participants), (0,) * len(participants), sites=sites)

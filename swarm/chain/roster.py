@@ -7,7 +7,7 @@ chunk, travels as a *bitmap* over those indices.
 """
 
 import hashlib
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property, lru_cache
 from statistics import median_high
@@ -20,7 +20,9 @@ from swarm.chain.owner_statements import read_statements
 from swarm.chain.participant import Participant
 from swarm.chain.run import Run
 from swarm.chain.verdicts import Standing, credited_tokens, standings
+from swarm.chain.volunteer_weights import cap_unchecked_volunteers
 from swarm.chain.vote_weights import VoteWeights, assign_vote_weights
+from swarm.charter.admission import may_vote
 from swarm.charter.epochs import RulesId
 from swarm.compat.records import RecordFormat, format_of
 from swarm.errors import ProtocolError, RulesApartError
@@ -74,7 +76,11 @@ class Roster:
     @cached_property
     def signed(self) -> "Roster":
         """A roster of only the participants with signed joins. Its indices differ from this roster's."""
-        indices = [index for index, participant in enumerate(self.participants) if not participant.is_compact]
+        return self.only(lambda participant: not participant.is_compact)
+
+    def only(self, is_kept: Callable[[Participant], bool]) -> "Roster":
+        """Return a roster of only some participants. Its indices differ from this roster's."""
+        indices = [index for index, participant in enumerate(self.participants) if is_kept(participant)]
         participants = tuple(self.participants[index] for index in indices)
         weights = tuple(self.weights[index] for index in indices)
         return replace(self, participants=participants, weights=weights)
@@ -229,8 +235,7 @@ def _read_roster(sealed: wire.Sealed, run: Run, base_digest: bytes) -> Roster:
         )
     participants, record_format = _read_participants(roster, run, base_digest)
 
-    if not any(participant.dialable for participant in participants):
-        raise ProtocolError("a roster in which nobody can be dialled")
+    check_next_leader(run, participants)
     # A record is verified without a clock, so the most that can be demanded is a moment when all passports were valid.
     latest_start_s = max(participant.valid_from_s for participant in participants)
     earliest_expiry_s = min(participant.expires_s for participant in participants)
@@ -243,6 +248,7 @@ def _read_roster(sealed: wire.Sealed, run: Run, base_digest: bytes) -> Roster:
     else:
         tokens = {participant.peer: participant.tokens for participant in participants}
     weights, capped = _assign_weights(run, participants, weighted, tokens)
+    weights = cap_unchecked_volunteers(run.charter, participants, weights)
 
     read_statements(roster.refused, run.id)  # raises if one is invalid
     digest = hashlib.sha256(sealed.payload).digest()
@@ -262,6 +268,15 @@ def _read_roster(sealed: wire.Sealed, run: Run, base_digest: bytes) -> Roster:
 
 
 _cached_read_roster = lru_cache(_CACHED_ROSTERS)(_read_roster)
+
+
+def check_next_leader(run: Run, participants: Sequence[Participant]) -> None:
+    """Raise `ProtocolError` unless one of a roster's participants could lead the next round."""
+    dialable = [participant for participant in participants if participant.dialable]
+    if not dialable:
+        raise ProtocolError("a roster in which nobody can be dialled")
+    if not any(may_vote(run.charter, participant.member) for participant in dialable):
+        raise ProtocolError("a roster in which no admitted peer can be dialled, and volunteers do not lead this run")
 
 
 def _read_participants(
@@ -317,18 +332,23 @@ def sites_of(run: Run, participants: Sequence[Participant], same_address: Sequen
     Raises:
         ProtocolError: A group in `same_address` has fewer than two indices, or an index is out of range or repeated.
     """
+    return sites_of_peers(run, [participant.peer for participant in participants], same_address)
+
+
+def sites_of_peers(run: Run, peers: Sequence[PeerId], same_address: Sequence[Sequence[int]]) -> dict[PeerId, int]:
+    """Like `sites_of`, given only the sorted ids of all of a roster's peers."""
     if not run.charter.quorum.spread:
-        participants = ()  # nobody has a site, so any group is invalid
+        peers = ()  # nobody has a site, so any group is invalid
 
     grouped = [index for group in same_address for index in group]
     are_groups = all(len(group) >= 2 for group in same_address)
-    are_in_range = all(0 <= index < len(participants) for index in grouped)
+    are_in_range = all(0 <= index < len(peers) for index in grouped)
     if not are_groups or not are_in_range or len(set(grouped)) != len(grouped):
         raise ProtocolError("a roster whose groups by address are not groups of its participants")
 
     # A site is numbered by its first peer.
     site_of_index = {index: group[0] for group in same_address for index in group}
-    return {participant.peer: site_of_index.get(index, index) for index, participant in enumerate(participants)}
+    return {peer: site_of_index.get(index, index) for index, peer in enumerate(peers)}
 
 
 def describe_rules(rules: RulesId) -> str:

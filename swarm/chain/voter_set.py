@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from functools import cached_property, lru_cache
 
 from swarm.chain.absent_voters import AbsentVoter, is_still_admitted
-from swarm.chain.committee import Service, choose_committee, service_after
+from swarm.chain.committee import Service, choose_committee, possible_voters, service_after
 from swarm.chain.compact_entries import allows_compact_entries, may_be_compact, pack_entries
 from swarm.chain.participant import Participant
 from swarm.chain.roster import Roster, sites_of
@@ -243,6 +243,7 @@ class VoterSet:
                 max_faults=max_faults,
             )
 
+        roster = possible_voters(run, roster)
         is_committee = run.charter.quorum.kind == "committee"
         if is_committee:
             chosen = choose_committee(roster.signed, service)

@@ -100,6 +100,11 @@ def admit(
     return Admitted(passport)
 
 
+def may_vote(charter: Charter, member: str) -> bool:
+    """Return whether the peers of a member may vote and lead. In a public run, volunteers may not."""
+    return member != OPEN_MEMBER or not charter.is_public
+
+
 def _key_of_member(charter: Charter, name: str) -> PeerId | None:
     for member in charter.members:
         if member.name == name:

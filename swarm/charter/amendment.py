@@ -48,7 +48,7 @@ MAY_CHANGE: dict[str, tuple[str, ...]] = {
     "weights": ("policy", "cap_percent", "audited", "bounded_claims", "round_tokens"),
     "deadlines": ("floor_s", "ceiling_s", "mad_factor", "slowest_bps", "fastest_bps"),
     "quorum": ("island", "faults"),
-    "admission": ("kind",),
+    "admission": ("kind", "volunteers"),
     "regions": (),
     "members": (),
     "data": (),

@@ -327,6 +327,10 @@ class Admission(_Part, frozen=True, kw_only=True):
     kind: Literal["member", "mixed", "open"] = "member"
     """`member`: every peer needs a passport signed by a member. `open`: volunteers sign their own, and all of them
     together are the one member "open". `mixed`: members' peers and volunteers, in a run that members govern."""
+    volunteers: Literal["vote", "train"] = "vote"
+    """With `vote`, volunteers can become voters and leaders. With `train`, only the peers that a member has admitted
+    can, and in a run with spot checks the unchecked volunteers together have a capped weight. A run whose invite is
+    public needs `train`, because anybody can make any number of keys."""
 
 
 class Governance(_Part, frozen=True, kw_only=True):
@@ -428,6 +432,16 @@ class Charter(_Part, frozen=True, kw_only=True):
     def admits_volunteers(self) -> bool:
         """Whether peers may sign their own passports."""
         return self.admission.kind != "member"
+
+    @property
+    def is_public(self) -> bool:
+        """Whether anybody may join as a volunteer, but only admitted peers vote and lead."""
+        return self.admits_volunteers and self.admission.volunteers == "train"
+
+    @property
+    def volunteers_may_vote(self) -> bool:
+        """Whether anybody may join as a volunteer, and then become a voter."""
+        return self.admits_volunteers and self.admission.volunteers == "vote"
 
     @property
     def bounds_claims(self) -> bool:

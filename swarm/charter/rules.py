@@ -27,6 +27,7 @@ it. Signatures and expiry are checked in `signing.py`. The rules are:
 15. A round is due after either `round_seconds` or `target_tokens`, never both. The quorum `committee` allows at most
     one member, and no witnesses.
 16. Tolerating faulty members requires the quorum `majority` and verified means.
+17. A public run, in which volunteers only train, has a member that can admit voters, and no volunteer votes on round 1.
 """
 
 import re
@@ -157,6 +158,7 @@ def check_charter(charter: manifest.Charter) -> None:
 
     _check_round_timing(charter.training)
     _check_quorum(charter)
+    _check_public_run(charter)
     _check_privacy(charter.privacy)
     _check_aggregation(charter)
     _check_frame_limits(charter)
@@ -407,6 +409,15 @@ def _check_quorum(charter: manifest.Charter) -> None:
         raise CharterError('quorum.faults needs quorum.kind = "majority"')
     if quorum.faults and not charter.reduce.verified:
         raise CharterError("quorum.faults needs reduce.verified = true, or a faulty member could still forge means")
+
+
+def _check_public_run(charter: manifest.Charter) -> None:
+    if not charter.is_public:
+        return
+    if not charter.members:
+        raise CharterError('admission.volunteers = "train" needs a member, because only members\' peers can vote')
+    if OPEN_MEMBER in charter.genesis.members:
+        raise CharterError('admission.volunteers is "train", so genesis cannot name a volunteer: name a member\'s peer')
 
 
 def _check_privacy(privacy: manifest.Privacy) -> None:

@@ -127,6 +127,8 @@ class Server:
     documents: Callable[[], tuple[bytes, ...]] = tuple
     """Returns the known amendments and revocations."""
     proposals: Proposals | None = None
+    take_passport: Callable[[SignedPassport], bool] | None = None
+    """Receives the valid passports that members' peers deliver, and returns whether one will reach its peer."""
 
     def __post_init__(self) -> None:
         self._open: Counter[PeerId] = Counter()
@@ -179,7 +181,7 @@ class Server:
             case wire.AskPassport():
                 await stream.send(self._waiting_room.ask(stream.remote))
             case wire.GivePassport():
-                await stream.send(self._waiting_room.give(request.passport))
+                await stream.send(self._receive_passport(request.passport, passport))
             case wire.AnswerInvitation():
                 answer = self.proposals.answer_invitee(request) if self.proposals else wire.Signing(())
                 await stream.send(answer)
@@ -187,6 +189,16 @@ class Server:
                 await self.observe(stream, request, not is_stranger)
             case _:
                 await self._serve_restricted(stream, request, passport)
+
+    def _receive_passport(self, data: bytes, senders_passport: Passport | str) -> wire.PassportTaken | wire.Refusal:
+        """Accept a passport for a waiting peer from anybody, and one for a volunteer only from a member's peer."""
+        answer = self._waiting_room.give(data)
+        if isinstance(answer, wire.Refusal) or self.take_passport is None or isinstance(senders_passport, str):
+            return answer
+        if senders_passport.member == OPEN_MEMBER or senders_passport.role != "peer":
+            return answer
+        is_taken = self.take_passport(passports.decode(data))
+        return wire.PassportTaken(waits=answer.waits or is_taken)
 
     async def _serve_restricted(self, stream: AuditedStream, request: wire.Request, passport: Passport | str) -> None:
         """Serve a request that needs a passport. If the caller has no valid one, `passport` is the reason."""

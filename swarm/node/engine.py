@@ -378,6 +378,11 @@ class Engine:
             self.ctx.peer.set_dialable(is_dialable=reach.is_dialable)
         self._presence.announce_soon()
 
+    def show_passport(self, signed: SignedPassport) -> None:
+        """Replace this peer's passport by another one for the same jurisdiction, and announce that."""
+        self.passport.replace(signed)
+        self._presence.announce_soon()
+
     def announced(self) -> Mapping[PeerId, wire.Announcement]:
         """Return the announcements that this peer has read from the DHT."""
         return self._presence.known

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from swarm.chain.position import ChainPosition
 from swarm.chain.restarts import ballot_term, next_term, read_restart
 from swarm.chain.voter_set import VoterSet, sample_peers
+from swarm.charter.admission import may_vote
 from swarm.charter.restart import Restart, new_restart
 from swarm.charter.rules import OPEN_MEMBER
 from swarm.clock import monotonic_s
@@ -68,7 +69,7 @@ class Recovery:
 
         Raises:
             StateError: rounds are still being committed, or voters with a quorum answer and `anyway` is not set.
-            NetworkError: no dialable peer with a state answers.
+            NetworkError: no dialable peer with a state answers, or in a public run no admitted one.
         """
         voter_set = await self._confirm_quorum_is_lost(anyway=anyway)
         statuses = self._chain.source_peers
@@ -83,7 +84,14 @@ class Recovery:
                 "and an open port, and give an invite to it"
             )
 
-        new_voters = sorted(dialable, key=lambda peer: self._rank(peer, position))
+        candidates = [peer for peer in dialable if may_vote(self._run.charter, self._member_of(peer))]
+        if not candidates:
+            raise NetworkError(
+                "only volunteers answer, and they do not vote in this run: start an admitted peer with an open port, "
+                "or admit such a volunteer with `tapestry run trust`. Nothing was changed"
+            )
+
+        new_voters = sorted(candidates, key=lambda peer: self._rank(peer, position))
         if self._run.charter.quorum.kind == "committee":
             # A sole voter cannot get stuck waiting for another. The next record elects a full committee.
             new_voters = new_voters[:1]
@@ -161,10 +169,18 @@ class Recovery:
         return voter_set
 
     def _choose_peers_to_ask(self) -> set[PeerId]:
-        """Return the invite's nodes, the peer that announces the highest round, and a sample of the others."""
+        """Return the invite's nodes, the peer that announces the highest round, and samples of the others."""
         present = sorted(peer for peer, entry in self._announced.items() if entry.phase != "leaving")
         furthest = sorted(present, key=lambda peer: self._announced[peer].round)[-1:]
-        return {*self._seeds, *furthest, *sample_peers(present, _MAX_ASKED, self._entrance.caller.peer_id)}
+        salt = self._entrance.caller.peer_id
+        # The few admitted peers may be the only possible voters, and a sample of a large run would miss them.
+        admitted = [peer for peer in present if self._member_of(peer) != OPEN_MEMBER]
+        sampled = [*sample_peers(admitted, _MAX_ASKED, salt), *sample_peers(present, _MAX_ASKED, salt)]
+        return {*self._seeds, *furthest, *sampled}
+
+    def _member_of(self, peer: PeerId) -> str:
+        """Return the member that has admitted a peer. A peer that shows no passport counts as a volunteer."""
+        return self._entrance.member_of(peer) or self._run.genesis_members.get(peer, OPEN_MEMBER)
 
     def _answering_participants(self, voter_set: VoterSet) -> set[PeerId]:
         """Return the peers and witnesses that answered the last poll, and that are neither banned nor halted."""
@@ -203,7 +219,7 @@ class Recovery:
 
     def _rank(self, peer: PeerId, position: ChainPosition) -> tuple[bool, bool, int, PeerId]:
         """Return a sort key that prefers members' peers, then those that hold the state, then more rounds served."""
-        is_volunteer = self._entrance.member_of(peer) in ("", OPEN_MEMBER)
+        is_volunteer = self._member_of(peer) == OPEN_MEMBER
         is_behind = self._chain.source_peers[peer].head != position.round
         service = dict(position.voter_set.service).get(peer, 0)
         return is_volunteer, is_behind, -service, peer

@@ -24,7 +24,7 @@ from swarm.chain.restarts import ballot_term, next_term, read_restart, read_rest
 from swarm.chain.roster import Roster
 from swarm.chain.voter_set import sample_peers
 from swarm.charter import passport as passports
-from swarm.charter.admission import Admitted
+from swarm.charter.admission import Admitted, may_vote
 from swarm.charter.restart import Restart, new_restart
 from swarm.charter.rules import OPEN_MEMBER
 from swarm.clock import monotonic_s
@@ -140,9 +140,10 @@ class Rollback:
         holders = sorted(filter(self._may_vote, self._chain.source_peers), key=self._rank)[:_MAX_HOLDERS]
         if not holders:
             await self._refuse_if_overtaken()
+            peer = "admitted peer" if self._run.charter.is_public else "peer"
             raise NetworkError(
-                "no peer that others can dial answers with the model: start the run's auxiliary peer, or another one "
-                "with an open port"
+                f"no {peer} that others can dial answers with the model: start the run's auxiliary peer, or another "
+                "one with an open port"
             )
         last_round = self.head - 1 if newest_until is None else min(newest_until, self.head - 1)
         if last_round < 0:
@@ -360,7 +361,7 @@ class Rollback:
         raise StateError(f"{cause}. {remedy}. {_UNCHANGED}")
 
     def _may_vote(self, peer: PeerId) -> bool:
-        """Return whether a peer answers, is dialable, is not leaving, and is admitted by the newest rules."""
+        """Return whether a peer answers, is dialable, is not leaving, and may vote under the newest rules."""
         announcement = self._announced.get(peer)
         status = self._chain.source_peers.get(peer)
         if announcement is None or status is None:
@@ -370,7 +371,7 @@ class Rollback:
 
         passport = passports.decode(announcement.passport)
         is_banned = self._chain.end.rules.revoked.withdraws(passport)
-        if is_banned or not announcement.dialable:
+        if is_banned or not announcement.dialable or not may_vote(self._run.charter, passport.payload.member):
             return False
         return isinstance(self._run.rules.admit(passport, peer, announcement.at), Admitted)
 

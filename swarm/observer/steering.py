@@ -131,10 +131,14 @@ class Steering:
 
     async def names(self) -> tuple[dict[PeerId, str], bool]:
         """Return the peers' names on the run's page, and whether all nodes that keep these names have answered."""
+        profiles, are_complete = await self.profiles()
+        return {peer: profile.name for peer, profile in profiles.items()}, are_complete
+
+    async def profiles(self) -> tuple[dict[PeerId, wire.Name], bool]:
+        """Like `names`, but return the peers' whole statements, which also have their countries."""
         registries = (await self._entrance.names(self._chain, {})).values()
         statements = (sealed for registry in registries if registry for sealed in registry.names)
-        newest = NameVerifier(self._genesis.id).newest(statements)
-        return {peer: statement.name for peer, statement in newest.items()}, all(registries)
+        return NameVerifier(self._genesis.id).newest(statements), all(registries)
 
     def peers_older_than(self, release: str) -> list[PeerId]:
         """Return the nodes that have answered this command, and are known to run a release before `release`."""

@@ -7,6 +7,8 @@ recent rosters, so that a leader knows whom to wait for, and a voter knows when 
 from collections.abc import Set
 
 from swarm.chain.roster import Roster
+from swarm.charter import passport as passports
+from swarm.charter.admission import may_vote
 from swarm.charter.rules import SECURE_MEMBERS
 from swarm.compat.charters import is_outdated, is_outdated_witness
 from swarm.identity.peer_id import PeerId
@@ -138,4 +140,6 @@ class Attendance:
     def have_dialable(self) -> bool:
         """Return whether a peer other than this one could lead."""
         others = (entry for peer, entry in self._peer.announced().items() if peer != self._peer.me)
-        return any(entry.dialable and entry.phase in _WORKING_PHASES for entry in others)
+        dialable = (entry for entry in others if entry.dialable and entry.phase in _WORKING_PHASES)
+        members = (passports.decode(entry.passport).payload.member for entry in dialable)
+        return any(may_vote(self._replica.run.charter, member) for member in members)

@@ -41,7 +41,8 @@ async def hand_over(ctx: Context) -> None:
     if ctx.replica.is_halted or not _is_vote_needed(ctx):
         return
     if ctx.voter_set.voters <= {ctx.me} and not ctx.attendance.have_dialable():
-        _report(ctx, "no other peer can be dialled, so this one stays the only voter: rounds pause until it is back")
+        other = "other admitted peer" if ctx.run.charter.is_public else "other peer"
+        _report(ctx, f"no {other} can be dialled, so this one stays the only voter: rounds pause until it is back")
         ctx.cancel_leaving()
         return
 

@@ -61,6 +61,11 @@ class OwnPassport:
         self._renew_if_due()
         return self._encoded
 
+    def replace(self, signed: SignedPassport) -> None:
+        """Show another passport from now on."""
+        self._signed = signed
+        self._encoded = passports.encode(signed)
+
     def _renew_if_due(self) -> None:
         payload = self._signed.payload
         now_s = self._wall_clock()
@@ -70,10 +75,10 @@ class OwnPassport:
         # A passport is not renewed if it has been withdrawn, or if the charter has changed its region.
         rules = self._rules()
         if isinstance(rules.admit(self._signed, payload.peer_id, payload.not_before), Admitted):
-            self._signed = passports.volunteer(
+            renewed = passports.volunteer(
                 self._identity, rules.charter, payload.jurisdiction, now_s + VOLUNTEER_S, now_s, run=rules.run_id
             )
-            self._encoded = passports.encode(self._signed)
+            self.replace(renewed)
 
 
 @dataclass

@@ -173,14 +173,18 @@ async def compute_successor(
 def head_after(run: Run, head: Head, successor: Successor, decided: Decided) -> Head:
     """Return the head after a committed round. It has pins of its own, so `head` and `successor` can be released."""
     vectors = successor.vectors if successor.vectors else head.vectors
+    # The next voters follow from the record's rules. Those of `run` may be older, or include documents on no record.
+    rules = decided.rules or run.genesis.rules
     return Head(
         round=decided.value.round,
         record_digest=decided.digest,
         # `service` counts the rounds in which each peer has helped, and ranks the candidates for a voting committee.
-        voter_set=VoterSet.after(run, decided.roster, decided.voters, decided.value.service, decided.value.absent),
+        voter_set=VoterSet.after(
+            run.under(rules), decided.roster, decided.voters, decided.value.service, decided.value.absent
+        ),
         vectors=pin_all(vectors),
         state_digest=successor.state_digest,
-        rules=decided.rules or run.genesis.rules,
+        rules=rules,
         leaves=successor.leaves,
         checksums=successor.checksums,
         step_settings=decided.value.step,

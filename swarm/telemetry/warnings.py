@@ -26,7 +26,7 @@ def one_voter(peer: str) -> str:
     """Warn that the run depends on a single voter."""
     return (
         f"only one peer votes, …{peer[-8:]}: if it goes offline, the run pauses until it returns. Three vote once "
-        "three take part and two can be dialled"
+        "three take part and two can be dialled; in a public run, only admitted peers count"
     )
 
 

@@ -20,7 +20,7 @@ BARS = ("full_rounds", "counted_share", "leader_bytes_per_round", "forks", "erro
 
 def simulate_public_run(peers: int, days: float) -> Document:
     """The public run with more PCs, as `tapestry bench home --peers N --days D` plays it."""
-    charter = charters.founded_charter(10**9, 20)
+    charter = charters.as_public(charters.founded_charter(10**9, 20))
     links = {"up_mbit": 20.0, "down_mbit": 100.0, "server_mbit": 1000.0, "nat_share": 0.8, "night_share": 0.8}
     setup = Setup(peers=peers, days=days, seed=0, servers=charters.servers_needed(charter, peers), **links)
     return play(charter, setup, lambda text: print(text, file=sys.stderr, flush=True))

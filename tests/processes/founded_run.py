@@ -12,7 +12,7 @@ from tests.processes.starting import start_join, start_printed_command
 class FoundedRun:
     """An open run named "x". Each of its processes has its state in a subfolder of `folder`."""
 
-    def __init__(self, folder: Path, stack: ExitStack, *found_options: object) -> None:
+    def __init__(self, folder: Path, stack: ExitStack, *found_options: object, is_public: bool = False) -> None:
         """Run `tapestry found`. Closing `stack` kills the processes that are started later."""
         self.folder = folder
         self._stack = stack
@@ -23,7 +23,8 @@ class FoundedRun:
         self.server_key = folder / "run/bootstrap.key"
 
         config = write_model_config(folder, max_position_embeddings=256)
-        report = run_json("found", folder / "run", "--name", "x", "--config", config, "--open", *found_options)
+        admission = "--public" if is_public else "--open"
+        report = run_json("found", folder / "run", "--name", "x", "--config", config, admission, *found_options)
         self._bootstrap_command = report["next"]
         self.data = write_labelled_text(folder / "data", "ada")
 

@@ -1,4 +1,4 @@
-"""Tests how a founder steers a run of real peers with `tapestry run set`, `ban` and `finish`.
+"""Tests how a founder steers a run of real peers with `tapestry run set`, `trust`, `ban` and `finish`.
 
 Starting a run is slow, so each test takes one run through several steps.
 """
@@ -14,6 +14,7 @@ import pytest
 from swarm import events
 from swarm.clock import unix_s
 from swarm.sovereignty.sessions import read_sessions
+from swarm.storage.name_registry import load_names
 from tests.long import LAB
 from tests.processes.commands import Peer, digests_by_round, run_in_process, run_json, wait_for
 from tests.processes.credentials import DAY_S, write_labelled_text
@@ -68,6 +69,30 @@ def test_founder_sets_values_bans_a_peer_and_finishes_the_run(cleanup: ExitStack
     assert final_weights == {(tmp_path / "model/model.safetensors").read_bytes()}
     assert restarted.end(signal.SIGTERM) == 0
     assert restarted.round == last_round
+
+
+@LAB
+def test_founder_of_a_public_run_trusts_a_running_and_a_stopped_volunteer(cleanup: ExitStack, tmp_path: Path) -> None:
+    run = FoundedRun(tmp_path, cleanup, is_public=True)
+    server = run.bootstrap()
+    ada = run.train("ada", "--name", "ada")
+    bo = run.train("bo", "--name", "bo")
+    for peer in (ada, bo):
+        peer.wait_for(events.FirstCounted)
+    wait_for("both names at the server", lambda: len(load_names(server.state)) == 2)
+    assert bo.end(signal.SIGINT) == 0
+
+    assert steer(run, "trust", "ada")["peer_id"] == ada.id
+    assert not steer(run, "trust", "bo")["delivered"]
+    bo = run.train("bo")
+    voters = server.wait_for(events.VotersChanged, lambda event: len(event.voters) == 3).voters
+    assert {ada.id, bo.id} < set(voters)
+
+    # The two volunteers go on without the server, and a restarted one still has its passport.
+    server.kill()
+    ada.wait_for_round(ada.round + 2)
+    assert bo.end(signal.SIGINT) == 0
+    assert run.train("bo").wait_for(events.NodeStarted).member == "founder"
 
 
 def pack_corpus(folder: Path, name: str, *options: object) -> Path:

@@ -34,10 +34,14 @@ def charter_warnings(charter: Charter) -> list[str]:
             "rounds need no majority: if the network splits, both sides continue, and the side with fewer "
             "contributions later loses its rounds"
         )
-    if charter.quorum.kind == "committee" and charter.admits_volunteers:
+    if charter.quorum.kind == "committee" and charter.volunteers_may_vote:
+        warnings.append("volunteers can become voters. To prevent that, use `tapestry run set --public`")
+    if charter.is_public:
         warnings.append(
-            "volunteers can become voters. To prevent that, members must run three peers, two of them with an open port"
+            "only admitted peers vote and lead. Unless there are three, two of them with an open port, rounds pause "
+            "while a voter is down"
         )
+        warnings.append(describe_volunteer_weight(charter))
 
     # `genesis` is the charter's table of the peers that vote in the first round, each perhaps with its member.
     peers_with_member = [name for name in charter.genesis.members if name]
@@ -50,6 +54,16 @@ def charter_warnings(charter: Charter) -> list[str]:
             f"genesis names no member for {peers_without_member} peer(s): each has a vote of its own in round 1"
         )
     return warnings + quorum_warnings(charter)
+
+
+def describe_volunteer_weight(charter: Charter) -> str:
+    """Return what limits the volunteers' weight in a public run."""
+    if not charter.weights.audited:
+        return "the run has no spot checks, which need a shared corpus, so nothing caps the weight of its volunteers"
+    return (
+        "once three trainers are admitted or have passed a spot check, all other volunteers together have at most a "
+        "quarter of the weight"
+    )
 
 
 def quorum_warnings(charter: Charter) -> list[str]:
@@ -199,7 +213,7 @@ def _governance_rows(charter: Charter, revoked: Revoked) -> list[_Row]:
         ("quorum", f"{charter.quorum.kind}; a peer that is cut off {when_cut_off}"),
         ("faults", describe_faults(charter, revoked)),
         ("quality", _describe_quality(charter.quality)),
-        ("admission", charter.admission.kind),
+        ("admission", _describe_admission(charter)),
         ("amendments", amendments),
         ("privacy", _describe_privacy(charter)),
         ("licences of data", ", ".join(charter.data.licences) or "any"),
@@ -281,6 +295,12 @@ def _describe_aggregation(rule: Aggregation) -> str:
         f"secure sums: {who} mask {rule.bits}-bit codes, blocks of {rule.block_elements:,}, clipped at {rule.kappa:g} "
         f"times the root mean square of the round before (first {rule.initial_rms:g}, at least {rule.floor_rms:g})"
     )
+
+
+def _describe_admission(charter: Charter) -> str:
+    if charter.is_public:
+        return f"{charter.admission.kind} and public: volunteers train, but do not vote"
+    return charter.admission.kind
 
 
 def _describe_quality(rule: Quality) -> str:

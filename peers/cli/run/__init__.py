@@ -1,15 +1,16 @@
 """`tapestry run`: founders and members steer a run, from any machine.
 
-Every command visits the run (`visit.py`), builds a signed document, and either puts it in force (`enacting.py`) or
-leaves it there as a proposal that others sign with `tapestry run sign`.
+Every command visits the run (`visit.py`). Most build a signed document, and either put it in force (`enacting.py`) or
+leave it there as a proposal that others sign with `tapestry run sign`.
 """
 
 import typer
 
-from peers.cli.run import ban, finish, members, restart, set_, sign
+from peers.cli.run import ban, finish, members, restart, set_, sign, trust
 
 app = typer.Typer(help="Steer a run as its founder or a member, from any machine.")
 app.command("set")(set_.set_)
+app.command("trust")(trust.trust)
 app.command("ban")(ban.ban)
 app.command("rollback")(restart.rollback)
 app.command("finish")(finish.finish)

@@ -1,6 +1,6 @@
 """`tapestry run ban`: members shut peers out of a run."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import Annotated
 
@@ -8,6 +8,7 @@ import typer
 
 from peers.cli.output import JsonFlag
 from peers.cli.run.enacting import enact, open_steering
+from peers.cli.run.peer_names import Purpose, resolve_peer
 from peers.cli.run.visit import InviteArgument, KeyOption, Outcome, Visit, check_member, visit_run
 from swarm.charter.amendment import check_reason
 from swarm.charter.epochs import Rules
@@ -16,11 +17,11 @@ from swarm.charter.revocation import Revocation, SignedRevocation
 from swarm.charter.rules import OPEN_MEMBER
 from swarm.errors import UsageError
 from swarm.identity.peer_id import PeerId
-from swarm.text.display_names import normalise_name, skeleton
+from swarm.text.display_names import normalise_name
 
-_MIN_SHORT_ID_LENGTH = 4
-"""The end of a peer id names the peer only if it has this many letters. Screens show the last eight."""
-_MAX_SUGGESTIONS = 30
+BANNING = Purpose(
+    min_id_letters=4, absent_remedy="`tapestry passport revoke` bans it", nothing_done="Nobody was banned"
+)
 
 
 def ban(
@@ -54,7 +55,10 @@ async def ban_peers(typed: Sequence[str], reason: str, visit: Visit, *, anyway: 
     member_by_peer = await steering.peers()
     rules = steering.rules
     names, has_all_names = await steering.names()
-    resolved = [_resolve_peer(normalise_name(text), member_by_peer, names, has_all_names) for text in typed]
+    resolved = [
+        resolve_peer(normalise_name(text), member_by_peer, names, BANNING, has_all_names=has_all_names)
+        for text in typed
+    ]
     targets = list(dict.fromkeys(resolved))
 
     if not anyway:
@@ -73,10 +77,10 @@ async def ban_peers(typed: Sequence[str], reason: str, visit: Visit, *, anyway: 
         if names.get(peer):
             description += f" named {names[peer]!r}"
 
-        revocation = _new_revocation(rules, peer, member, reason)
-        if revocation:
+        revocations = _new_revocations(rules, peer, member, reason)
+        if revocations:
             outcome.add(f"ban {peer}, {description}")
-            documents.append(SignedRevocation(revocation=revocation))
+            documents += [SignedRevocation(revocation=revocation) for revocation in revocations]
         else:
             outcome.add(f"{peer}, {description}, is banned already")
 
@@ -95,64 +99,15 @@ async def ban_peers(typed: Sequence[str], reason: str, visit: Visit, *, anyway: 
     return outcome
 
 
-def _resolve_peer(
-    text: str, member_by_peer: Mapping[PeerId, str], names: Mapping[PeerId, str], has_all_names: bool
-) -> PeerId:
-    """Return the one peer that has this name, or whose id ends with this text.
-
-    Peers choose their own names, so a name may imitate another name or the end of an id. So neither kind of match
-    wins over the other, and look-alikes count as matches too. A whole id is too long for a name to imitate it.
-
-    Raises:
-        UsageError: No peer or several peers match. The error's notes list the candidates.
-    """
-    id_suffix = text.lstrip("….").rstrip(",")
-    by_id: set[PeerId] = set()
-    if len(id_suffix) >= _MIN_SHORT_ID_LENGTH:
-        by_id = {peer for peer in {*member_by_peer, *names} if peer.endswith(id_suffix)}
-    appearance = skeleton(text)  # the same for names that look alike
-    by_name = {peer for peer, name in names.items() if name and skeleton(name) == appearance}
-    matches = sorted(by_id | by_name)
-
-    if len(matches) > 1:
-        cause = f"{text!r} fits {len(matches)} peers"
-    elif not matches:
-        cause = (
-            f"no peer online or in recent records is named {text!r}, or ends so "
-            f"({_MIN_SHORT_ID_LENGTH} letters at least)"
-        )
-    elif matches[0] not in member_by_peer:
-        raise UsageError(f"{matches[0]} is in no recent record: `tapestry passport revoke` bans it. Nobody was banned")
-    elif by_id or (has_all_names and names[matches[0]] == text):
-        # A name counts only if it is exact, and if no peer's name may be missing from the list.
-        return matches[0]
-    elif has_all_names:
-        cause = f"no peer is named exactly {text!r}"
-    else:
-        cause = "a peer that keeps the names does not answer"
-
-    candidates = matches or sorted(member_by_peer, key=lambda peer: (-_shared_letters(id_suffix, peer, names), peer))
-    raise _unresolved_error(cause, candidates, member_by_peer, names)
-
-
-def _shared_letters(text: str, peer: PeerId, names: Mapping[PeerId, str]) -> int:
-    """Return how many of the text's letters occur in a peer's name, or in as long an end of its id."""
-    letters = set(peer[-len(text) :]) | set(names.get(peer, ""))
-    return len(letters & set(text))
-
-
-def _unresolved_error(
-    cause: str, candidates: Sequence[PeerId], member_by_peer: Mapping[PeerId, str], names: Mapping[PeerId, str]
-) -> UsageError:
-    """Return an error whose notes list the peers that the user may have meant."""
-    rows = [
-        f"{peer}  {member_by_peer.get(peer, 'away')}  {names.get(peer, '')}" for peer in candidates[:_MAX_SUGGESTIONS]
-    ]
-    error = UsageError(f"{cause}: give the id of one of the peers above. Nobody was banned")
-    error.add_note("\n".join(rows))
-    if len(candidates) > _MAX_SUGGESTIONS:
-        error.add_note(f"and {len(candidates) - _MAX_SUGGESTIONS:,} less similar ones")
-    return error
+def _new_revocations(rules: Rules, peer: PeerId, member: str, reason: str) -> list[Revocation]:
+    """Return the revocations that are still needed to ban a peer which shows a passport of `member`."""
+    charter = rules.charter
+    members = [member]
+    if charter.is_public and len(charter.members) == 1:
+        # A volunteer that the founder has admitted has two passports, and could otherwise continue with the other.
+        members = [OPEN_MEMBER, charter.members[0].name]
+    revocations = [_new_revocation(rules, peer, name, reason) for name in members]
+    return [revocation for revocation in revocations if revocation is not None]
 
 
 def _new_revocation(rules: Rules, peer: PeerId, member: str, reason: str) -> Revocation | None:

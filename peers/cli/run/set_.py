@@ -169,6 +169,8 @@ class SetOptions:
     tokens: int | None = None
     days: int | None = None
     closed: bool | None = None
+    is_public: bool = False
+    """Whether to admit volunteers without a vote. With `closed=False` instead, they may vote."""
     text: NewCorpus | None = None
     faults: int | None = None
 
@@ -192,8 +194,11 @@ def set_(
     ] = None,
     days: Annotated[int | None, typer.Option(metavar="N", min=1, max=36_500, help="Days to add to the run.")] = None,
     closed: Annotated[
-        bool | None, typer.Option("--closed/--open", help="Shut all volunteers out, or let them in again.")
+        bool | None, typer.Option("--closed/--open", help="Shut all volunteers out, or let them join and vote.")
     ] = None,
+    public: Annotated[
+        bool, typer.Option("--public", help="Let volunteers join, but only admitted peers vote and lead.")
+    ] = False,
     faults: Annotated[
         int | None,
         typer.Option(
@@ -211,18 +216,22 @@ def set_(
             raise UsageError(f"{option} takes a number above 0")
     if corpus and len(corpus) > 1:
         raise UsageError("give one --corpus, and the next one in a second command")
+    if public and closed is not None:
+        raise UsageError("give only one of --closed, --open and --public")
     wanted = SetOptions(
         inner_lr=inner_lr,
         round_seconds=round_seconds,
         tokens=None if tokens is None else arguments.parse_count(tokens, "--tokens", rules.MAX_RUN_TOKENS),
         days=days,
         closed=closed,
+        is_public=public,
         text=read_corpus(corpus[0]) if corpus else None,
         faults=faults,
     )
     if wanted == SetOptions():
         raise UsageError(
-            "say what to change: --inner-lr, --round-seconds, --corpus, --tokens, --days, --faults or --closed"
+            "say what to change: --inner-lr, --round-seconds, --corpus, --tokens, --days, --faults, --public "
+            "or --closed"
         )
     visit_run(invite, identity, check_member, partial(set_values, wanted)).show(as_json=as_json)
 
@@ -247,6 +256,11 @@ async def set_values(wanted: SetOptions, visit: Visit) -> Outcome:
         return outcome
 
     _check_rate(new.training.inner_lr, current_rules)
+    if new.is_public and old.volunteers_may_vote and not visit.dialable_admitted_peers:
+        raise UsageError(
+            "--public would stop the run, because no admitted peer with an open port is online: start the server, or "
+            "admit such a volunteer with `tapestry run trust`"
+        )
     if new.lr_decay.tokens != old.lr_decay.tokens:
         trained_tokens = steering.tokens()
         if new.lr_decay.tokens <= trained_tokens:
@@ -269,6 +283,13 @@ async def set_values(wanted: SetOptions, visit: Visit) -> Outcome:
         outcome.add("members' passports keep their old end: `tapestry admit` issues new ones")
     if old.admits_volunteers and not new.admits_volunteers:
         outcome.add("all volunteers end. `tapestry join` then shows each the `tapestry admit` line to send you")
+    if new.is_public and not old.is_public:
+        outcome.add(
+            "only admitted peers vote and lead from now on, and `tapestry run trust` admits a volunteer. With fewer "
+            "than three of them, two with an open port, rounds pause while the server is down"
+        )
+    if new.volunteers_may_vote and old.admission.volunteers == "train":
+        outcome.add("warning: strangers can become voters again. If the invite is public, use --public instead")
     return outcome
 
 
@@ -290,14 +311,22 @@ def amend_charter(charter: Charter, wanted: SetOptions, revoked: Revoked = NOTHI
         expires = max(charter.run.expires, int(unix_s())) + wanted.days * arguments.DAY_S
         charter = replace(charter, run=replace(charter.run, expires=expires))
 
-    is_closed = not charter.admits_volunteers
-    if wanted.closed is not None and wanted.closed != is_closed:
-        charter = replace(charter, admission=Admission(kind="member" if wanted.closed else "mixed"))
+    charter = replace(charter, admission=_amend_admission(charter.admission, wanted))
     if wanted.text is not None:
         charter = with_corpus(charter, wanted.text)
     if wanted.faults is not None:  # This comes after the admission, because volunteers have a vote.
         charter = with_faults(charter, wanted.faults, revoked)
     return charter
+
+
+def _amend_admission(admission: Admission, wanted: SetOptions) -> Admission:
+    """Return the admission that `--closed`, `--open` or `--public` asks for."""
+    if wanted.closed:
+        return replace(admission, kind="member")
+    if wanted.closed is None and not wanted.is_public:
+        return admission
+    kind = "mixed" if admission.kind == "member" else admission.kind
+    return Admission(kind=kind, volunteers="train" if wanted.is_public else "vote")
 
 
 def _check_rate(rate: float, current_rules: Rules) -> None:

@@ -86,10 +86,14 @@ class Visit:
 
         All commands choose the same nodes, and so see each other's proposals at once.
         """
+        return list(dict.fromkeys((*self.entrance.seeds, *self.dialable_admitted_peers[:_MAX_MEMBER_BOARDS])))
+
+    @property
+    def dialable_admitted_peers(self) -> list[PeerId]:
+        """The members' peers that are online and can be dialled."""
         entrance = self.entrance
         online = [peer for peer, entry in entrance.announcements.items() if entry.dialable and entry.phase != "leaving"]
-        member_peers = sorted(peer for peer in online if entrance.member_of(peer) != OPEN_MEMBER)
-        return list(dict.fromkeys((*entrance.seeds, *member_peers[:_MAX_MEMBER_BOARDS])))
+        return sorted(peer for peer in online if entrance.member_of(peer) != OPEN_MEMBER)
 
     @property
     def servers(self) -> list[PeerId]:

@@ -73,6 +73,8 @@ class FigureTracker:
         self._saved_at_s = 0.0
         self._names = NameVerifier(run.id)
         self._published: Figures | None = None
+        self.can_strangers_vote = False
+        """Whether anybody who has the invite can become a voter, as of the last refresh."""
 
     async def refresh(self, status: SourceStatus, report: Callable[[str], None]) -> Figures | None:
         """Read any new records, and return the figures, or None if they need no publishing. Raises StateError."""
@@ -115,6 +117,7 @@ class FigureTracker:
         state = "finished" if is_finished else self._unfinished_state(rules, status, now_s)
         names = self._names.newest(status.names)
         figures = figures_of(self._sums, rules, names, state=state, invite=self._invite or status.invite, now_s=now_s)
+        self.can_strangers_vote = rules.charter.volunteers_may_vote and not figures.is_over
         return msgspec.structs.replace(figures, may_be_behind=status.may_be_behind and not is_finished)
 
     def _unfinished_state(self, rules: Rules, status: SourceStatus, now_s: float) -> State:

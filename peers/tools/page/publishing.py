@@ -25,6 +25,11 @@ from swarm.errors import StateError, UsageError
 from swarm.net.tasks import first_of
 from swarm.storage.disk import disk_errors, replace_file
 
+_STRANGERS_CAN_VOTE = (
+    "warning: anybody who has this run's invite can become a voter, and take the run over with a few keys. Before "
+    "strangers see the page, type `tapestry run set INVITE --identity KEY --public`"
+)
+
 
 @dataclass(frozen=True, kw_only=True)
 class Publisher:
@@ -87,13 +92,21 @@ class Publisher:
                 last_error = str(error)
 
     async def _refresh(self, tracker: FigureTracker, server: Server) -> None:
+        was_warned = tracker.can_strangers_vote
         figures = await tracker.refresh(self.source.status, self.report)
+        if tracker.can_strangers_vote and not was_warned and self._has_readers:
+            self.warn(_STRANGERS_CAN_VOTE)
         if figures is not None:
             await asyncio.to_thread(self._deliver, figures, server)
             self.on_published(figures)
 
+    @property
+    def _has_readers(self) -> bool:
+        """Whether the page is served or written, which it is not if only its figures are wanted."""
+        return self.listening is not None or self.out is not None
+
     def _deliver(self, figures: Figures, server: Server) -> None:
-        if not self.listening and self.out is None:
+        if not self._has_readers:
             return
         files = render_files(figures)
         if self.listening:

@@ -350,7 +350,7 @@ class PassportTaken(Frame, frozen=True):
     """The answer to a `GivePassport` with a valid passport."""
 
     waits: bool
-    """Whether the passport's peer has asked here recently. If not, the passport was not kept."""
+    """Whether the passport was kept: its peer has asked here recently, or is a volunteer that will be sent it."""
 
 
 LeaderFrame = (

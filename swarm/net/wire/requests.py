@@ -335,7 +335,8 @@ class AskPassport(Frame, frozen=True):
 
 
 class GivePassport(Frame, frozen=True):
-    """Leaves a passport for a waiting peer. The answer is `PassportTaken` or `Refusal`. Anyone may deliver it."""
+    """Leaves a passport for a waiting peer. The answer is `PassportTaken` or `Refusal`. Anyone may deliver it, and a
+    member's peer may also deliver one for a volunteer (`swarm.node.admissions`)."""
 
     passport: bytes
 

@@ -14,7 +14,8 @@ from multiaddr import Multiaddr
 from swarm.chain.run import Run
 from swarm.charter import files, signing
 from swarm.charter import passport as passports
-from swarm.charter.admission import Admitted
+from swarm.charter.admission import Admitted, Refused
+from swarm.charter.admission import Reason as RefusalReason
 from swarm.charter.countries import code_of, format_countries, format_country
 from swarm.charter.documents import write_document
 from swarm.charter.manifest import Charter
@@ -30,6 +31,7 @@ from swarm.net.calls import Caller
 from swarm.node.discovery.charters import ask_charter, decode_and_verify
 from swarm.node.lifecycle.config import NO_PASSPORT, NodeConfig
 from swarm.node.lifecycle.paths import LOCAL_WEIGHTS_NAME
+from swarm.node.lifecycle.preflight_process import PASSPORT_NAME
 from swarm.round.local_peer import VOLUNTEER_S
 from swarm.sovereignty.dispatch import WorkRequest, check_dispatch, protections_of
 from swarm.sovereignty.gate import ActivePolicy
@@ -91,7 +93,7 @@ class Credentials:
         return data, charter
 
     def passport(self, run: Run, *, outlasts_run: bool = False) -> SignedPassport:
-        """Return the configured passport, or a self-signed one in an open run, if it lets this peer take part.
+        """Return the configured passport, or in an open run a stored or self-signed one, if it admits this peer.
 
         Args:
             run: The run under the rules in force.
@@ -133,8 +135,24 @@ class Credentials:
         if not run.charter.admits_volunteers:
             raise PassportError(f"{NO_PASSPORT}: ask one for a passport and give --passport FILE")
         jurisdiction = requested or _only_jurisdiction(run.charter)
+        stored = self._stored_passport(run, now_s)
+        if stored is not None and stored.payload.jurisdiction == jurisdiction:
+            return stored
         expires_s = now_s + VOLUNTEER_S
         return passports.volunteer(self._identity, run.charter, jurisdiction, expires_s, now_s, run=run.id)
+
+    def _stored_passport(self, run: Run, now_s: float) -> SignedPassport | None:
+        """Return the passport with which a member has admitted this volunteer, unless it is damaged or has lapsed.
+
+        A revoked one is returned too, so that a banned peer stops instead of coming back as a volunteer.
+        """
+        try:
+            signed = passports.read(Path(self.config.state, PASSPORT_NAME))
+        except (UsageError, PassportError):
+            return None
+        verdict = run.rules.admit(signed, self._identity.peer_id, now_s)
+        applies = isinstance(verdict, Admitted) or verdict == Refused(RefusalReason.REVOKED)
+        return signed if applies and signed.payload.role == "peer" else None
 
     def _check_data_policy(self, charter: Charter, jurisdiction: str) -> None:
         """Raise `PolicyError` unless this peer's data may be used in this run and jurisdiction."""

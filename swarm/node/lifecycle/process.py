@@ -44,9 +44,11 @@ from swarm.net.calls import Caller
 from swarm.net.libp2p import LibP2PTransport
 from swarm.net.nat.relayed import RelayedTransport
 from swarm.net.offered import parse_announced
+from swarm.net.tasks import first_of
 from swarm.net.throttle import Throttle
 from swarm.net.transport import DHT
 from swarm.node import proposals, run_files
+from swarm.node.admissions import Admissions
 from swarm.node.discovery.address_book import AddressBook
 from swarm.node.discovery.announcements import idle_period_s
 from swarm.node.discovery.charters import apply_documents, ask_documents
@@ -320,19 +322,34 @@ class Node:
     ) -> None:
         """Start the tasks that depend on this peer's role: proposals, downloads, and a server's duties."""
         coroutines: list[Coroutine[Any, Any, None]] = []
-        is_member = passport.member != OPEN_MEMBER
-        if is_member:
-            board = proposals.open_board(engine, self._state / BOARD_NAME)
-            coroutines.append(proposals.keep_sharing(engine, board))
+        admissions = Admissions(engine, self._state, unix_s, self._sink)
+        if passport.member == OPEN_MEMBER:
+            coroutines.append(self._serve_once_admitted(engine, admissions))
+        else:
+            coroutines += self._make_member_tasks(engine, admissions)
         if not has_model_files:
             relabel = partial(self._relabel, gate, store, passport)
             coroutines += run_files.make_tasks(self._config, engine, self._seeds, self._sink, relabel)
-        if is_member and not self._config.has_trainer:
-            coroutines += self._make_server_tasks(engine)
         if self._hosting is not None and self._hosting.watch is not None:
             coroutines.append(self._hosting.watch(engine))
         for coroutine in coroutines:
             self._spawn(coroutine)
+
+    def _make_member_tasks(self, engine: Engine, admissions: Admissions) -> list[Coroutine[Any, Any, None]]:
+        """Return the tasks of a peer that a member has admitted."""
+        board = proposals.open_board(engine, self._state / BOARD_NAME)
+        coroutines: list[Coroutine[Any, Any, None]] = [
+            proposals.keep_sharing(engine, board),
+            admissions.keep_delivering(),
+        ]
+        if not self._config.has_trainer:
+            coroutines += self._make_server_tasks(engine)
+        return coroutines
+
+    async def _serve_once_admitted(self, engine: Engine, admissions: Admissions) -> None:
+        """Wait until a member admits this volunteer, and then run the tasks of an admitted peer."""
+        await admissions.became_admitted.wait()
+        await first_of(*self._make_member_tasks(engine, admissions))
 
     def _make_reachability_check(self, network: Network, run: Run) -> ReachabilityCheck:
         return ReachabilityCheck(

@@ -25,7 +25,7 @@ def founded_charter(kind: str, parameters: int = 6_000_000, round_s: float | Non
     """Return the charter of a run without a warm-up.
 
     The kinds are "plain" (`found --member` four times), "secure" (the same with `--secure`) and "open"
-    (`found --open --corpus`).
+    (`found --public --corpus`).
     """
     round_seconds = None if kind == "secure" else round_s
     options = RunOptions(name=kind, config_json="{}", warmup_steps=0, round_seconds=round_seconds)
@@ -53,6 +53,7 @@ def _with_founder_and_server(options: RunOptions) -> RunOptions:
     return replace(
         options,
         is_open=True,
+        is_public=True,
         regions=(Region(name="world", jurisdictions=("DE",)),),
         members=(Member(name="founder", key=founder),),
         founders=(founder,),

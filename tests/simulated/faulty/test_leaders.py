@@ -85,8 +85,7 @@ async def test_an_honest_swarm_progresses_and_accuses_nobody(kind: str) -> None:
     assert not outcome.accusations
 
 
-@UNSOLVED
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", [unsolved("plain"), unsolved("secure"), "open"])
 @pytest.mark.parametrize("seizes_every_round", [False, True], ids=["in its turn", "calling"])
 @in_virtual_time
 async def test_a_leader_cannot_commit_results_that_no_owner_made(kind: str, seizes_every_round: bool) -> None:
@@ -100,8 +99,7 @@ async def test_a_leader_cannot_commit_results_that_no_owner_made(kind: str, seiz
     outcome.assert_unharmed()
 
 
-@UNSOLVED
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", [unsolved("plain"), unsolved("secure"), "open"])
 @in_virtual_time
 async def test_a_voter_cannot_stall_the_run_by_calling_attempts_that_it_never_closes(kind: str) -> None:
     async with running_scenario(kind) as scenario:
@@ -142,7 +140,6 @@ async def test_a_leader_cannot_gain_a_veto_by_leaving_members_out() -> None:
     outcome.assert_unharmed()
 
 
-@UNSOLVED
 @in_virtual_time
 async def test_a_volunteer_with_two_keys_cannot_gain_a_quorum_by_leaving_the_server_out() -> None:
     async with running_scenario("open") as scenario:
@@ -157,7 +154,6 @@ async def test_a_volunteer_with_two_keys_cannot_gain_a_quorum_by_leaving_the_ser
         assert_never_a_majority(scenario, {scenario.faulty_ctx.me, second_key.id})
 
 
-@UNSOLVED
 @in_virtual_time
 async def test_a_leader_cannot_end_the_learning_rate_schedule_with_invented_volunteers() -> None:
     """The rate fades as the run uses up its planned tokens. Ten invented volunteers each claim a tenth of them."""
@@ -194,8 +190,7 @@ def test_one_roster_cannot_use_up_the_tokens_of_a_full_size_public_run() -> None
     assert count_tokens(charter, absurd_claims) < charter.lr_decay.tokens / 100
 
 
-@UNSOLVED
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", [unsolved("plain"), unsolved("secure"), "open"])
 @in_virtual_time
 async def test_a_leader_cannot_fork_the_run_by_having_two_values_voted_on(kind: str) -> None:
     """The leader withholds the certificate of one value, and has another value voted on in its next attempt."""
@@ -230,8 +225,10 @@ async def test_a_leader_cannot_fork_the_run_by_having_two_values_voted_on(kind: 
     outcome.assert_unharmed()
 
 
-@pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.parametrize("has_results", [False, unsolved(True)], ids=["without results", "with its own results"])
+@pytest.mark.parametrize(
+    ("kind", "has_results"),
+    [*((kind, False) for kind in KINDS), unsolved("plain", True), unsolved("secure", True), ("open", True)],
+)
 @in_virtual_time
 async def test_a_voter_cannot_harm_the_run_by_reporting_a_vote_that_never_was(kind: str, has_results: bool) -> None:
     """The voter claims to have voted for a forged value, so that the next, honest leader proposes it."""
@@ -258,7 +255,6 @@ async def test_a_voter_cannot_harm_the_run_by_reporting_a_vote_that_never_was(ki
     outcome.assert_unharmed()
 
 
-@UNSOLVED
 @in_virtual_time
 async def test_fresh_identities_cannot_come_to_hold_the_committee() -> None:
     """Three new keys follow the protocol and stay online, while each honest volunteer is off for three rounds."""

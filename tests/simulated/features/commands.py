@@ -25,8 +25,8 @@ def unanimous_founders(count: int) -> Founders:
     return Founders(keys=tuple(key.peer_id for key in MEMBER_KEYS[:count]), threshold=count)
 
 
-async def run_set(sim: Simulation, options: SetOptions) -> Outcome:
-    return await run_as_member(sim, partial(set_values, options))
+async def run_set(sim: Simulation, options: SetOptions, through: int = 0) -> Outcome:
+    return await run_as_member(sim, partial(set_values, options), through=through)
 
 
 async def run_ban(sim: Simulation, peers: Sequence[str], reason: str = "why") -> Outcome:

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from benchmarks.memory_network import run_virtual
 from swarm.chain.committee import choose_committee
+from swarm.chain.position import ChainPosition, check_batch
 from swarm.chain.roster import sites_of
 from swarm.chain.run import Run
 from swarm.charter.manifest import Charter, Quorum
@@ -59,6 +60,11 @@ def test_a_large_run_survives_the_loss_of_its_server_and_another_voter() -> None
         sim = await start_timed_run(trainers=9, behind_nat=range(3, 10), charter=committee_charter())
         assert len(voting_peers(sim, 2)) == 5
         assert voting_peers(sim, 2) > {0, 1, 2}
+
+        # A newcomer checks only the votes of old records, and must arrive at the same five voters.
+        records = [sim.decided(2, number).record for number in range(1, sim.committed(2) + 1)]
+        position, _ = check_batch(sim.run_info, ChainPosition.genesis(sim.run_info), records)
+        assert len(position.voter_set.voters) == 5
 
         sim.kill(0)
         sim.kill(1)

@@ -129,6 +129,18 @@ async def test_the_first_peer_begins_the_run_and_the_next_one_joins_it(node: Boo
 
 
 @in_virtual_time
+async def test_only_an_admitted_peer_begins_a_public_run(node: BootstrapNode) -> None:
+    members = samples.charter().members
+    admission = Admission(kind="open", volunteers="train")
+    node.run = Run(replace(node.run.charter, needs="0.11", members=members, admission=admission))
+    node.start()
+
+    assert await node.receive(ADA) is None
+    documents = await node.opening.appoint(BO.peer_id, members[0].name, node.announcements)
+    assert read_restarts(documents, node.run).peers == (BO.peer_id,)
+
+
+@in_virtual_time
 async def test_a_peer_behind_nat_waits_for_one_that_others_can_dial(node: BootstrapNode) -> None:
     node.announce(ADA, dialable=False)
 

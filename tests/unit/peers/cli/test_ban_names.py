@@ -5,7 +5,8 @@ Volunteers choose their names themselves, so one may imitate another's name or i
 
 import pytest
 
-from peers.cli.run.ban import _resolve_peer
+from peers.cli.run.ban import BANNING
+from peers.cli.run.peer_names import resolve_peer
 from swarm.errors import UsageError
 from tests.unit.peers.tools.page.sample_runs import HOSTILE_NAMES, peer_id
 
@@ -18,7 +19,7 @@ ABSENT = peer_id(2)
 def resolve(text: str, names: dict[str, str], *, has_all_names: bool = True) -> str:
     """Resolve typed text in a run whose recent peers are the volunteers `FIRST` and `SECOND`."""
     member_by_peer = {FIRST: "open", SECOND: "open"}
-    return _resolve_peer(text, member_by_peer, names, has_all_names=has_all_names)
+    return resolve_peer(text, member_by_peer, names, BANNING, has_all_names=has_all_names)
 
 
 @pytest.mark.parametrize("name", [*HOSTILE_NAMES, "pc-1", "x", "...pc,"])

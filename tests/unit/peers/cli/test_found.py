@@ -119,6 +119,20 @@ def test_a_full_disk_leaves_nothing_behind(tmp_path: Path, config: Path, monkeyp
     assert list(tmp_path.iterdir()) == [config]
 
 
+def test_a_public_run_is_an_open_one_in_which_volunteers_do_not_vote(tmp_path: Path, config: Path) -> None:
+    folder = tmp_path / "run"
+    assert "not both" in expect_usage_error(*found_argv(folder), "--open", "--public")
+    assert "leave out --public" in expect_usage_error(*found_argv(folder), "--public", "--member", "a=DE")
+
+    output = tapestry(*found_argv(folder), "--config", config, "--public")
+
+    charter = read_verified_charter(folder)
+    assert (charter.admission.kind, charter.admission.volunteers, charter.needs) == ("open", "train", "0.11")
+    assert "tapestry run trust" in output
+    assert "nothing caps the weight" in output, "it has no corpus"
+    assert "only admitted peers vote and lead" in tapestry("charter", "show", folder / "charter.toml")
+
+
 def test_founder_of_an_open_run_amends_the_round_length_and_revokes_a_volunteer(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -18,7 +18,7 @@ from tests.unit.peers.cli.commands import COMMANDS
 from tests.unit.peers.cli.reachable import strings_from
 
 _READERS = ("export", "sample", "eval")
-_AMENDING = ("run set", "run ban", "run finish", "run sign", "run invite", "run leave")
+_AMENDING = ("run set", "run trust", "run ban", "run finish", "run sign", "run invite", "run leave")
 _PEERS = ("join", "peer", "bootstrap")
 NEVER_PRINTED: dict[str, tuple[str, ...]] = {
     "peers.founding.charter._draft_model": ("found",),  # `found` shares exactly the corpora that it is given
@@ -66,6 +66,7 @@ NEVER_PRINTED: dict[str, tuple[str, ...]] = {
     "swarm.observer.recovery.Recovery": (
         "run rollback",
         "run set",
+        "run trust",
         "run finish",
         "run sign",
         "run invite",

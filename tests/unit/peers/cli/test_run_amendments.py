@@ -173,6 +173,7 @@ def test_a_peer_that_left_with_the_losing_amendment_starts_under_the_winner() ->
     ("command", "options", "cause"),
     [
         ("set", "", "say what to change"),
+        ("set", "--public --closed", "only one of"),
         ("set", "--inner-lr nan", "--inner-lr"),
         ("set", "--inner-lr 0", "above 0"),
         ("set", "--faults -1", "--faults"),
@@ -189,6 +190,17 @@ def test_bad_options_are_refused_before_connecting(command: str, options: str, c
     refusal = tapestry("run", command, "INVITE", "--identity", tmp_path / "key", *options.split(), code=USAGE_ERROR)
 
     assert cause in refusal
+
+
+def test_a_run_changes_between_public_closed_and_open() -> None:
+    public = amend_charter(CHARTER, SetOptions(is_public=True))
+    closed = amend_charter(public, SetOptions(closed=True))
+
+    assert public.is_public
+    assert amend_charter(public, SetOptions(days=1)).is_public
+    assert not closed.admits_volunteers
+    assert amend_charter(closed, SetOptions(is_public=True)) == public
+    assert amend_charter(public, SetOptions(closed=False)).volunteers_may_vote
 
 
 def test_a_missing_key_is_refused_with_the_usual_name_of_the_founders(tmp_path: Path) -> None:

@@ -10,14 +10,17 @@ import pytest
 
 from peers.running.state_folders import bootstrap_folder
 from swarm.charter import files
+from swarm.charter.needs import with_needs
 from swarm.charter.signing import SignedCharter, run_id, sign_charter
 from swarm.net.invite import Invite, encode
 from swarm.node.lifecycle.paths import BOOTSTRAP_KEY_NAME, INVITE_NAME
+from tests.governing import change_charter
 from tests.processes.commands import run_in_process, run_json
 from tests.simulation import MEMBER_KEYS, make_charter, with_timed_rounds
 
 WRONG_USAGE = 2
-CHARTER = with_timed_rounds(make_charter(1))
+OPEN_CHARTER = with_timed_rounds(make_charter(1))
+CHARTER = with_needs(change_charter(OPEN_CHARTER, admission={"volunteers": "train"}))
 
 
 @pytest.fixture
@@ -60,6 +63,16 @@ def test_the_page_gets_the_invite_of_the_bootstrap_node_unless_one_is_typed(
     other_invite = encode(Invite(run_id(CHARTER), (unreachable_address, unreachable_address)))
     run_json("page", run_folder, "--out", out, "--invite", other_invite)
     assert read_published_invite(out) == other_invite
+
+
+def test_the_page_of_a_run_in_which_strangers_can_vote_comes_with_a_warning(run_folder: Path, tmp_path: Path) -> None:
+    files.write(run_folder / "charter.toml", sign_charter(SignedCharter(charter=OPEN_CHARTER), MEMBER_KEYS[0]))
+
+    report = run_json("page", run_folder, "--out", tmp_path / "out")
+
+    assert "can become a voter" in report["warnings"][-1]
+    assert "--public" in report["warnings"][-1]
+    assert (tmp_path / "out/index.html").exists()
 
 
 def expect_usage_error(*arguments: object) -> str:
