@@ -46,6 +46,7 @@ SWARM_SOURCES = (
     *STEP_SOURCES,
     "swarm.diloco",
     "swarm.chain.run",
+    "swarm.chain.token_limit",
     "swarm.chain.token_weights",
     "swarm.vector",
     "swarm.reduce",

@@ -13,6 +13,7 @@ from collections.abc import Mapping, Sequence
 
 from msgspec.structs import replace
 
+from peers.founding.claims import with_bounded_claims, with_member_cap
 from peers.founding.faults import USUAL_FAULTS
 from peers.founding.hyperparameters import usual_decay
 from peers.founding.options import RunOptions
@@ -87,11 +88,11 @@ def with_members(options: RunOptions, countries: Mapping[str, str], regions: Seq
 
 
 def preset_for_members(preset: Preset) -> Preset:
-    """Return a preset like the given one, which keeps the draft's quorum, aggregation and cap on a member's weight."""
+    """Return a preset like the given one, with the draft's quorum and aggregation, and a cap on a member's weight."""
 
     def complete(draft: Charter, options: RunOptions) -> Charter:
         charter = preset.complete(draft, options)
-        weights = replace(charter.weights, cap_percent=draft.weights.cap_percent, audited=False)
+        weights = replace(charter.weights, audited=False)
         charter = replace(charter, aggregation=draft.aggregation, quorum=draft.quorum, weights=weights)
 
         if not charter.model.is_adapter:  # Any member may bring a cluster, which needs this layout.
@@ -100,6 +101,7 @@ def preset_for_members(preset: Preset) -> Preset:
             charter = _with_synchronous_rounds(replace(charter, weights=draft.weights), options)
         if options.epsilon:
             charter = _with_noise(charter, options)
+        charter = with_bounded_claims(with_member_cap(charter), options)
         return with_needs(charter)
 
     return preset._replace(complete=complete)

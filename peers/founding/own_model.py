@@ -9,6 +9,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from peers.data.tokenizer import TOKENIZER_NAME
+from peers.founding.claims import with_bounded_claims
 from peers.founding.options import RunOptions
 from peers.founding.pacing import PRETRAINED_OUTER, usual_chunk_elements, usual_fragments, with_codec
 from peers.founding.presets import Preset, link_round_seconds
@@ -68,7 +69,7 @@ def _complete(draft: Charter, options: RunOptions) -> Charter:
     # The time that a round needs on the links depends on the fragments and the codec.
     usual_s = min(MAX_ROUND_S, max(_MIN_ROUND_S, link_round_seconds(charter, options.link_mbit)))
     training = replace(training, round_seconds=options.round_seconds or usual_s)
-    return with_needs(replace(charter, training=training))
+    return with_needs(with_bounded_claims(replace(charter, training=training), options))
 
 
 PRESET = Preset(_complete, tries_new_models=False, saves_corpus_locations=False)

@@ -14,6 +14,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from peers.founding import clusters
+from peers.founding.claims import with_bounded_claims
 from peers.founding.hyperparameters import (
     MIN_ROUND_S,
     MIN_STEP_S,
@@ -82,12 +83,12 @@ def with_home_link_settings(draft: Charter, options: RunOptions) -> Charter:
         quorum=Quorum(kind="committee", spread=True),
     )
     if not has_clusters:
-        return with_needs(_with_pc_rounds(charter, options))
+        return with_needs(with_bounded_claims(_with_pc_rounds(charter, options), options))
 
     charter = clusters.with_cluster_rounds(charter, options)
     # Plan the tokens again, because they depend on the inner steps if trainers wait for rounds.
     options = dataclasses.replace(options, inner_steps=charter.training.inner_steps)
-    return with_needs(with_hyperparameters(charter, options))
+    return with_needs(with_bounded_claims(with_hyperparameters(charter, options), options))
 
 
 def _with_pc_rounds(charter: Charter, options: RunOptions) -> Charter:

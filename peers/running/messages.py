@@ -122,6 +122,14 @@ def describe_event(event: events.AnyEvent) -> list[StyledLine]:
             return _describe_final_loss(event)
         case events.LossRecovered():
             return [(f"the alarm is over: at round {event.round} the held-out loss is usual again", "yellow")]
+        case events.TokensLimited():
+            text = (
+                f"rounds keep claiming far more tokens than planned: round {event.round} claimed "
+                f"{event.claimed_tokens:,}, and the learning rate's schedule counted {event.counted_tokens:,}. "
+                "If the swarm really is this fast, the decay will come late unless you raise the plan with "
+                "`tapestry run set --round-tokens N`. Otherwise a peer makes false claims"
+            )
+            return [(text, "bold red")]
         case events.QuorumMissing():
             text = (
                 f"round {event.round}: {event.present:.3g} of {event.electors} votes are here (members count, not "

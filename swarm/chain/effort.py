@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
+from swarm.chain.token_limit import limit_round_tokens
 from swarm.charter.manifest import WARM_UP_SHARE
 
 _MAX_TIMES_MEDIAN_CLAIM = 64
@@ -56,7 +57,7 @@ class RoundEffort:
     def _estimate(self, bitmap: bytes) -> Effort:
         indices = self._roster.contributors(bitmap)
         weights = [self._roster.weights[index] for index in indices]
-        claims = [min(self._roster.participants[index].tokens, self._max_claim) for index in indices]
+        claims = [min(self._roster.participants[index].tokens, self._max_credible_claim) for index in indices]
         total_weight = max(1, sum(weights))
 
         mean_tokens = sum(weight * claim for weight, claim in zip(weights, claims, strict=True)) / total_weight
@@ -64,6 +65,13 @@ class RoundEffort:
         # Kish's effective sample size: n for n equal weights, and near 1 if one weight dominates.
         peers = total_weight * total_weight / max(1, sum(weight * weight for weight in weights))
         return Effort(reach, peers)
+
+    def reach_of_update(self, index: int) -> float:
+        """Return the reach of one participant's update."""
+        tokens = self._roster.participants[index].tokens
+        if self._run.bounds_claims:
+            tokens = min(tokens, self._max_credible_claim)
+        return self.reach_of(tokens)
 
     def reach_of(self, tokens: float) -> float:
         """Return the reach of a peer that trains on this many tokens per round."""
@@ -88,7 +96,16 @@ class RoundEffort:
     def total_tokens(self) -> int:
         """The tokens of all rounds, including this one."""
         round_tokens = sum(min(claim, self._max_claim) for claim in self._roster.claimed_tokens())
-        return min(self._earlier_tokens + round_tokens, _MAX_TOKENS)
+        return min(self._earlier_tokens + limit_round_tokens(self._run.charter, round_tokens), _MAX_TOKENS)
+
+    @cached_property
+    def _max_credible_claim(self) -> int:
+        """The most tokens that count towards a reach. With bounded claims, no peer can widen a limit by its own."""
+        if not self._run.bounds_claims:
+            return self._max_claim
+        contributors = [entry for entry in self._roster.participants if entry.contributes]
+        tokens = [entry.tokens for entry in contributors]
+        return self._run.reference_tokens(tokens, [entry.member for entry in contributors])
 
     @cached_property
     def _max_claim(self) -> int:

@@ -118,7 +118,7 @@ class MeanLimits:
     def max_update_rms(self, index: int) -> float:
         """Return the greatest length of one participant's honest update. It is infinite if the trainer is unknown."""
         round_reach = self._effort.of_mean(self._roster.update_bitmap).reach
-        own_reach = self._effort.reach_of(self._roster.participants[index].tokens)
+        own_reach = self._effort.reach_of_update(index)
         trained_rms = 2 * self._ceiling_rms(max(round_reach, own_reach))
 
         # An owner's update also carries the error from quantising a whole mean, multiplied by the total weight over its

@@ -12,11 +12,12 @@ A *part* is one chunk of one peer's update, a *sum* is a group's mean of a chunk
 """
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property
 
 from swarm.chain.link_times import local_pass_s, transfer_s
-from swarm.chain.token_weights import slow_update_scale, uncapped_weights
+from swarm.chain.token_weights import median_claim, member_cap, slow_update_scale, uncapped_weights
 from swarm.charter.epochs import Rules
 from swarm.charter.manifest import BLOCK_ELEMENTS, Charter, Mean, Nesterov, Outer, Reduce, SecureSum
 from swarm.charter.sizes import fragments_of
@@ -313,13 +314,28 @@ class Run:
             ValueError: No weights can keep the charter's cap on one member's share.
         """
         uncapped = uncapped_weights(self.charter, tokens, is_guarded=self.is_guarded)
-        return capped_weights(uncapped, members, self.charter.weights.cap)
+        return capped_weights(uncapped, members, member_cap(self.charter, tokens, members))
 
     def capped(self, tokens: Sequence[int], members: Sequence[str]) -> tuple[str, ...]:
         """Return the sorted members whose weights the cap lowers. `weights` must have accepted the same arguments."""
         uncapped = uncapped_weights(self.charter, tokens, is_guarded=self.is_guarded)
-        return capped_members(uncapped, members, self.charter.weights.cap)
+        return capped_members(uncapped, members, member_cap(self.charter, tokens, members))
 
-    def update_scale(self, tokens: int, max_tokens: int) -> float:
-        """Return the factor that lengthens a slow peer's updates, given its tokens per round and the fastest peer's."""
-        return slow_update_scale(self.charter, tokens, max_tokens)
+    def reference_tokens(self, tokens: Sequence[int], members: Sequence[str]) -> int:
+        """Return the tokens behind an update of full length, given the contributors' claims and members.
+
+        That is the highest claim, or the median if claims are bounded. The cap on a member's weight applies in that
+        median too, so that a member cannot determine it with many peers.
+        """
+        claims = [(count, member) for count, member in zip(tokens, members, strict=True) if count]
+        counts = [count for count, _ in claims]
+        if not self.bounds_claims:
+            return max(counts, default=0)
+        votes = (1,) * len(claims)
+        with suppress(ValueError):  # fewer than two members have trained
+            votes = self.weights(votes, [member for _, member in claims])
+        return median_claim(counts, votes)
+
+    def update_scale(self, tokens: int, reference_tokens: int) -> float:
+        """Return the factor that lengthens a slow peer's updates, given its tokens per round and `reference_tokens`."""
+        return slow_update_scale(self.charter, tokens, reference_tokens)

@@ -22,6 +22,7 @@ from statistics import median_low
 from msgspec.structs import replace
 
 from swarm.chain.run import Run
+from swarm.chain.token_limit import limit_round_tokens
 from swarm.charter.manifest import Nesterov
 from swarm.vector.outer import NesterovRule, OuterStep
 
@@ -63,7 +64,8 @@ def next_step(run: Run, before: OuterStep | None, number: int, peers: float, tok
         return replace(before or OuterStep(), fade=0.0)
 
     fragments = run.fragments.count
-    outer_steps = _planned_rounds(run, sum(tokens)) / fragments
+    round_tokens = limit_round_tokens(run.charter, sum(tokens))
+    outer_steps = _planned_rounds(run, round_tokens) / fragments
     max_memory = 1 / (1 - outer.momentum)  # the charter's momentum is the upper limit
     wanted_gain = min(_useful_gain(min(peers, len(tokens)), outer_steps), max_memory)
     level = wanted_gain if before is None else before.level
@@ -79,7 +81,7 @@ def next_step(run: Run, before: OuterStep | None, number: int, peers: float, tok
     inner_lr_factor = min(MAX_INNER_FACTOR, math.sqrt(math.sqrt(gain)))
 
     tokens_before = before.tokens if before else 0
-    total_tokens = min(tokens_before + sum(tokens), _MAX_TOKENS)
+    total_tokens = min(tokens_before + round_tokens, _MAX_TOKENS)
     return OuterStep(
         lr=lr,
         momentum=1 - 1 / memory,

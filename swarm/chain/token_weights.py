@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Sequence
+from fractions import Fraction
 from statistics import median_low
 
 from swarm.charter.manifest import Charter, Nesterov
@@ -12,7 +13,7 @@ faster the best accelerator is than a common one."""
 _FULL_STEPS = 32
 """An update with this many inner steps is long enough for the outer learning rate, and is not lengthened."""
 _MAX_TIMES_SLOWER = 10.0
-"""No peer is treated as more than this many times slower than the fastest, lest a large model diverge."""
+"""No peer is treated as more than this many times slower than the others, lest a large model diverge."""
 
 
 def uncapped_weights(charter: Charter, tokens: Sequence[int], *, is_guarded: bool) -> list[int]:
@@ -26,8 +27,31 @@ def uncapped_weights(charter: Charter, tokens: Sequence[int], *, is_guarded: boo
     return [min(claim, max_claim) for claim in claims]
 
 
-def slow_update_scale(charter: Charter, tokens: int, max_tokens: int) -> float:
-    """Return the factor for the updates of a peer that makes `tokens` per round, if the fastest makes `max_tokens`.
+def member_cap(charter: Charter, tokens: Sequence[int], members: Sequence[str]) -> Fraction:
+    """Return the largest share of one member in a mean of peers with these tokens and members.
+
+    With bounded claims, a low cap does not stop a run while members are absent or idle. It gives way to equal shares
+    for those that have trained, but never to more than half, so that no member can make up a mean alone.
+    """
+    if not charter.bounds_claims:
+        return charter.weights.cap
+    training_members = {member for count, member in zip(tokens, members, strict=True) if count}
+    return max(charter.weights.cap, Fraction(1, max(2, len(training_members))))
+
+
+def median_claim(tokens: Sequence[int], votes: Sequence[int]) -> int:
+    """Return the low median of the claims, in which each counts as many times as it has votes."""
+    total_votes = sum(votes)
+    votes_so_far = 0
+    for claim, claim_votes in sorted(zip(tokens, votes, strict=True)):
+        votes_so_far += claim_votes
+        if 2 * votes_so_far >= total_votes:
+            return claim
+    return 0
+
+
+def slow_update_scale(charter: Charter, tokens: int, reference_tokens: int) -> float:
+    """Return the factor for the updates of a peer that makes `tokens` per round, given `Run.reference_tokens`.
 
     An update of only a few steps is short, and would shorten the mean. Its length grows roughly with the square root of
     its steps, so this factor brings it to the length of the others. It applies only in runs whose outer learning rate
@@ -38,5 +62,5 @@ def slow_update_scale(charter: Charter, tokens: int, max_tokens: int) -> float:
     if not (isinstance(outer, Nesterov) and outer.full_lr_peers and charter.weights.policy == "tokens"):
         return 1.0
     full_tokens = _FULL_STEPS * training.batch_size * training.sequence_length / training.fragments
-    times_slower = min(max_tokens, full_tokens) / max(1, tokens)
+    times_slower = min(reference_tokens, full_tokens) / max(1, tokens)
     return math.sqrt(min(_MAX_TIMES_SLOWER, max(1.0, times_slower)))

@@ -127,7 +127,8 @@ class DiLoCo:
 
         # 3. The roster weights each offer by the peer's tokens in this round (chain/roster.py).
         tokens = [replica.tokens for replica in contributors]
-        weights = run.weights(tokens, [replica.name for replica in contributors])
+        members = [replica.name for replica in contributors]
+        weights = run.weights(tokens, members)
 
         # 4. The all-reduce gives every peer the same weighted mean (reduce/reduction.py).
         judges = {replica.name: replica.judge for replica in contributors} if run.is_guarded else None
@@ -140,11 +141,13 @@ class DiLoCo:
             result_codec=run.result_codec,
             weights=weights,
             sweep_rounds=run.fragments.sweep_rounds,
+            bounds_claims=run.bounds_claims,
         )
 
         # 5. Real peers now vote (round/round.py). Only a committed round changes residuals (round/aggregation.py).
+        reference_tokens = run.reference_tokens(tokens, members)
         for replica, residual_F in zip(contributors, reduced.residuals_MF, strict=True):
-            replica.scale = run.update_scale(replica.tokens, max(tokens))
+            replica.scale = run.update_scale(replica.tokens, reference_tokens)
             replica.residual_N[indices_F] = residual_F
             replica.tokens = 0
 
@@ -232,6 +235,8 @@ def all_reduce(
     result_codec: Codec | None = None,
     weights: Sequence[int] | None = None,
     sweep_rounds: int = 1,
+    *,
+    bounds_claims: bool = False,
 ) -> Reduced:
     """Compute the weighted mean of the updates, with the same quantisation as a real all-reduce.
 
@@ -247,6 +252,7 @@ def all_reduce(
         result_codec: The encoding on the way back, by default `codec`.
         weights: The weights of the updates, by default all equal.
         sweep_rounds: The number of rounds that cover all layers of the model, by which the judges measure time.
+        bounds_claims: Whether the guards permit no longer update for a larger weight.
     """
     peer_count = len(x_MF)
     if result_codec is None:
@@ -277,7 +283,10 @@ def all_reduce(
             error_factor = sum(weights) / weights[owner]
             counted_weights = weights
         else:
-            mean_n, error_factor, counted_weights = _guarded_mean(codec, parts, owner, own_n, weights, judges)
+            names = list(judges)
+            sum_n = np.empty_like(own_n)
+            updates = GuardedSum(codec, judges[names[owner]], sum(weights), sum_n, bounds_claims=bounds_claims)
+            mean_n, error_factor, counted_weights = _guarded_mean(updates, parts, owner, own_n, weights, names)
         peers_by_chunk.append(effective_peers(counted_weights))
 
         # All-gather: the mean is quantised only once, so all peers decode the same bits.
@@ -297,16 +306,14 @@ def _plain_mean(codec: Codec, parts: Mapping[int, Buffer], owner: int, own_n: Ve
 
 
 def _guarded_mean(
-    codec: Codec,
+    updates: GuardedSum,
     parts: Mapping[int, Buffer],
     owner: int,
     own_n: Vector,
     weights: Sequence[int],
-    judges: Mapping[PeerId, Judge],
+    names: Sequence[PeerId],
 ) -> tuple[Vector, float, Sequence[int]]:
     """Return an owner's guarded mean, the factor for that mean's error in its residual, and the weights that count."""
-    names = list(judges)
-    updates = GuardedSum(codec, judges[names[owner]], sum(weights), np.empty_like(own_n))
     updates.add_own(names[owner], own_n, weights[owner])
     for peer, data in parts.items():
         updates.add_part(names[peer], data, weights[peer])

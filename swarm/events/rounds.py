@@ -71,6 +71,14 @@ class LossRecovered(Event, frozen=True, kw_only=True):
     round: int
 
 
+class TokensLimited(Event, frozen=True, kw_only=True):
+    """Several recent rounds have claimed more tokens than the schedule counts. Only members' peers report this."""
+
+    round: int
+    claimed_tokens: int
+    counted_tokens: int
+
+
 class HeldOutLoss(Event, frozen=True, kw_only=True):
     """The loss of a Shared Base on text that this peer never trains on."""
 

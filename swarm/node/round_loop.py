@@ -19,6 +19,7 @@ from swarm.node.chain_switch import ChainSwitch
 from swarm.node.chain_sync import ChainSync
 from swarm.node.discovery.presence import Presence
 from swarm.node.reporting.loss_alarm import LossAlarm
+from swarm.node.reporting.token_alarm import TokenAlarm
 from swarm.node.trainer_rounds import TrainerRounds
 from swarm.node.training.interface import Trainer
 from swarm.round import handover
@@ -51,6 +52,7 @@ class RoundLoop:
 
     def __post_init__(self) -> None:
         self._alarm = LossAlarm(self.ctx.run.genesis, self.ctx.replica.archive, self.ctx.sink)
+        self._token_alarm = TokenAlarm(self.ctx.me, self.ctx.sink)
 
     async def assist(self, on_round_end: Callable[[], None]) -> None:
         """Take part in rounds as an auxiliary peer."""
@@ -149,7 +151,18 @@ class RoundLoop:
 
         self._alarm.update(ctx.head)  # This cannot wait for the next round, because this may be the last one.
         self._report_standings()
+        self._report_limited_tokens()
         return outcome.offer
+
+    def _report_limited_tokens(self) -> None:
+        """Warn if rounds keep claiming more tokens than the learning rate's schedule counts."""
+        ctx = self.ctx
+        run = ctx.run.under(ctx.head.rules)
+        if not run.bounds_claims:
+            return
+        last = ctx.replica.archive.committed(ctx.head.round)
+        if last is not None:
+            self._token_alarm.observe(run, last)
 
     def _report_standings(self) -> None:
         """Report changes of a peer's standing, which is whether it has passed or failed its spot checks.

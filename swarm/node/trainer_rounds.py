@@ -124,7 +124,9 @@ class TrainerRounds:
         """End the inner steps early if other peers' announcements show that the round has reached its tokens."""
         ctx = self._ctx
         target = ctx.run.charter.training.target_tokens
-        if is_round_over(target, ctx.round, ctx.voter_set.peers, self._presence.known, ctx.peer.wall_clock()):
+        announced = self._presence.known
+        now_s = ctx.peer.wall_clock()
+        if is_round_over(target, ctx.round, ctx.voter_set.peers, announced, now_s, bounds_claims=ctx.run.bounds_claims):
             self.hurry()
 
     @property

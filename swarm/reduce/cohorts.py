@@ -11,7 +11,7 @@ suffice.
 All functions are pure and use only integers, so that all peers reach the same result.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from swarm.chain.run import Run
 
@@ -30,6 +30,11 @@ def auxiliary_peers_needed(run: Run, trainers: int, server_bps: int = SERVER_BPS
     capacity = _capacity(server_bps, run.of_round(1).owner_bps_per_peer)
     trainers_per_server = max(1, capacity // _UNITS_PER_PEER - 1)
     return -(-trainers // trainers_per_server)
+
+
+def can_serve(rates_bps: Iterable[int], peers: int, peer_bps: int) -> bool:
+    """Return whether owners with these rates together have the capacity for this many peers."""
+    return sum(_capacity(rate, peer_bps) for rate in rates_bps) >= peers * _UNITS_PER_PEER
 
 
 def choose_owners(proven: Mapping[int, int], unproven: Mapping[int, int], peers: int, peer_bps: int) -> Capacities:
@@ -60,6 +65,15 @@ def choose_owners(proven: Mapping[int, int], unproven: Mapping[int, int], peers:
         chosen[index] = capacity
         needed -= capacity
     return chosen
+
+
+def in_equal_halves(first: Capacities, second: Capacities) -> Capacities:
+    """Join two sets of owners, with their capacities scaled so that each set gets half of the peers."""
+    first_total = sum(first.values())
+    second_total = sum(second.values())
+    scaled_first = {index: capacity * second_total for index, capacity in first.items()}
+    scaled_second = {index: capacity * first_total for index, capacity in second.items()}
+    return scaled_first | scaled_second
 
 
 def form_teams(capacities: Capacities, peers: int, max_peers: int) -> list[Capacities]:

@@ -5,17 +5,19 @@ divided into several leaf groups, called *cohorts*. These are equally large, unl
 In that case each is as large as the links of its *team* of owners allow (`cohorts.py`).
 
 An owner can spoil its means, so *proven* peers are preferred. These are all peers but the volunteers that have helped
-in only a few rounds. If an owner fails, the group's other candidates, its *heirs*, take over (`plan.py`).
+in only a few rounds. If an owner fails, the group's other candidates, its *heirs*, take over (`plan.py`). Rates are
+self-reported, so a charter may limit each party to half of the chunks (`link_claims.py`).
 """
 
 import hashlib
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass
 from functools import cached_property
 
 from swarm.chain.roster import Roster
 from swarm.reduce import cohorts
+from swarm.reduce.link_claims import LinkClaimLimits
 from swarm.reduce.shares import OwnerLimits, interleave, owner_shares, round_to_chunks
 
 MAX_GROUP_PEERS = 64
@@ -55,11 +57,19 @@ class Group:
 class GroupBuilder:
     """Builds the groups of one roster, whose indices identify its peers. The arguments are those of `ReducePlan`."""
 
-    def __init__(self, roster: Roster, chunks: int, limits: OwnerLimits | None, fastest_bps: int) -> None:
+    def __init__(
+        self,
+        roster: Roster,
+        chunks: int,
+        limits: OwnerLimits | None,
+        fastest_bps: int,
+        claim_limits: LinkClaimLimits | None,
+    ) -> None:
         self._roster = roster
         self._chunks = chunks
         self._limits = limits
         self._fastest_bps = fastest_bps
+        self._claim_limits = claim_limits
 
     def build_region(self, indices: Sequence[int]) -> Group:
         """Build a region's group, which is divided into cohorts if it is large."""
@@ -90,7 +100,7 @@ class GroupBuilder:
         unproven_bps = {
             index: self._rate_bps(index, limits, is_proven=False) for index in eligible if index not in proven
         }
-        capacities = cohorts.choose_owners(proven_bps, unproven_bps, len(shuffled), limits.owner_bps_per_peer)
+        capacities = self._choose_cohort_owners(proven_bps, unproven_bps, len(shuffled), limits.owner_bps_per_peer)
         owner_teams = cohorts.form_teams(capacities, len(shuffled), MAX_GROUP_PEERS)
 
         # Each cohort begins with its team, and is filled up until its size is in proportion to the team's capacity.
@@ -110,6 +120,26 @@ class GroupBuilder:
         if len(children) == 1:
             return children[0]
         return Group(frozenset(shuffled), children, first_children=tuple(interleave(team_capacities, self._chunks)))
+
+    def _choose_cohort_owners(
+        self, proven_bps: Mapping[int, int], unproven_bps: Mapping[int, int], peers: int, peer_bps: int
+    ) -> cohorts.Capacities:
+        """Return the owners that `cohorts.choose_owners` picks, and further ones if a party would get over half."""
+        capacities = cohorts.choose_owners(proven_bps, unproven_bps, peers, peer_bps)
+        halved = self._owners_to_halve(dict.fromkeys(proven_bps, 0) | capacities, peers)
+        if not halved:
+            return capacities
+
+        other_proven_bps = {index: rate for index, rate in proven_bps.items() if index not in halved}
+        other_unproven_bps = {index: rate for index, rate in unproven_bps.items() if index not in halved}
+        others = cohorts.choose_owners(other_proven_bps, other_unproven_bps, (peers + 1) // 2, peer_bps)
+        return cohorts.in_equal_halves(others, {index: capacities[index] for index in capacities if index in halved})
+
+    def _owners_to_halve(self, shares: Mapping[int, int], peers: int) -> frozenset[int]:
+        """Return the candidates that would together own more than the half that they may."""
+        if self._claim_limits is None:
+            return frozenset()
+        return self._claim_limits.owners_to_halve(self._roster.participants, shares, peers)
 
     def _rate_bps(self, index: int, limits: OwnerLimits, *, is_proven: bool) -> int:
         """Return the measured rate of a peer's link, or else the rate to assume for it."""
@@ -143,30 +173,51 @@ class GroupBuilder:
             if capped_weights != weights:
                 weights = round_to_chunks(capped_weights, self._chunks)
 
-        # The assignment rotates by one chunk in every round.
         turns = interleave(weights, self._chunks)
+        chunk_counts = Counter(turns)
+        owned = {index: chunk_counts[position] for position, index in enumerate(candidates)}
+        halved = self._owners_to_halve(owned, len(indices))
+        if halved:
+            weights = self._halve(owned, halved, dict(zip(candidates, rates_bps, strict=True)), len(indices))
+            turns = interleave(weights, self._chunks)
+
+        # The assignment rotates by one chunk in every round.
         rotation = self._roster.round
         first = tuple(candidates[turns[(chunk + rotation) % self._chunks]] for chunk in range(self._chunks))
         vector_bps = self._common_vector_bps(weights, rates_bps, len(indices))
         return Group(frozenset(indices), candidates=candidates, first_owners=first, vector_bps=vector_bps)
+
+    def _halve(self, owned: Mapping[int, int], halved: Set[int], rates_bps: Mapping[int, int], peers: int) -> list[int]:
+        """Return each candidate's number of chunks if those in `halved` get half, and the others share the rest."""
+        cut = [index for index in owned if index in halved]
+        cut_turns = interleave([owned[index] for index in cut], self._chunks // 2)
+
+        others = [index for index in owned if index not in halved]
+        # Half of the chunks cause as much traffic as all of them would among about half as many peers.
+        other_weights = owner_shares([rates_bps[index] for index in others], 2 + (peers - 1) // 2, self._fastest_bps)
+        other_turns = interleave(other_weights, self._chunks - len(cut_turns))
+
+        counts = Counter(cut[turn] for turn in cut_turns) + Counter(others[turn] for turn in other_turns)
+        return [counts[index] for index in owned]
 
     def _common_vector_bps(self, weights: Sequence[int], rates_bps: Sequence[int], peers: int) -> float | None:
         """Return the rate for a whole vector that every measured owner can sustain, or None if all shares are equal."""
         if len(set(weights)) <= 1:
             return None
 
+        min_bps = 0 if self._claim_limits is None else self._claim_limits.min_paced_bps(rates_bps)
         sustained_bps: list[float] = []
         for weight, measured_bps in zip(weights, rates_bps, strict=True):
             if measured_bps <= 0:
                 continue
-            rate_bps = measured_bps
+            rate_bps = max(measured_bps, min_bps)
             if not weight and self._limits is not None and self._limits.vector_bps:
                 # A round that is due by the clock continues without a straggler, so a slow peer that owns nothing must
                 # not set the pace.
-                rate_bps = max(measured_bps, self._limits.unknown_bps)
+                rate_bps = max(rate_bps, self._limits.unknown_bps)
             vectors_through_link = 1 + (peers - 2) * weight / sum(weights)  # see `shares.py`
             sustained_bps.append(rate_bps / vectors_through_link)
-        return min(sustained_bps)
+        return min(sustained_bps, default=None)
 
     def _choose_candidates(self, indices: Sequence[int]) -> Sequence[int]:
         """Return the peers of a leaf group that may own chunks: the most trusted class of peers that is not empty."""

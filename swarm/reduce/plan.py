@@ -21,6 +21,7 @@ from typing import NamedTuple
 from swarm.chain.roster import Roster
 from swarm.reduce import group_tree
 from swarm.reduce.group_tree import Group, GroupBuilder
+from swarm.reduce.link_claims import LinkClaimLimits
 from swarm.reduce.shares import MAX_RATE_BPS, OwnerLimits
 
 
@@ -42,6 +43,7 @@ class ReducePlan:
         min_members: The number of members that a region's sum must include before it may cross a border.
         limits: Restrictions on the owners, if the run has any.
         fastest_bps: The rate at which faster links are capped.
+        claim_limits: Limits on the effects of the peers' link rates, if the run has any.
     """
 
     def __init__(
@@ -52,6 +54,7 @@ class ReducePlan:
         min_members: int = 1,
         limits: OwnerLimits | None = None,
         fastest_bps: int = MAX_RATE_BPS,
+        claim_limits: LinkClaimLimits | None = None,
     ) -> None:
         self._roster = roster
         self._chunks = chunks
@@ -62,7 +65,7 @@ class ReducePlan:
             region = participant.region if levels > 1 else ""
             by_region.setdefault(region, []).append(index)
 
-        builder = GroupBuilder(roster, chunks, limits, fastest_bps)
+        builder = GroupBuilder(roster, chunks, limits, fastest_bps, claim_limits)
         regions = tuple(builder.build_region(indices) for _, indices in sorted(by_region.items()))
         if len(regions) == 1:
             self.root = regions[0]

@@ -27,6 +27,7 @@ from swarm.net import wire
 from swarm.reduce.attempt import denial_event
 from swarm.reduce.delivery import AuxiliaryResidual, Contribution, Delivery
 from swarm.reduce.judge import Judge
+from swarm.reduce.link_claims import LinkClaimLimits
 from swarm.reduce.open_sums import GuardedOpenSums, KeepPart, OpenSums
 from swarm.reduce.plan import ReducePlan
 from swarm.reduce.reduction import PlainSums, Reduction
@@ -141,7 +142,7 @@ class Aggregator:
 
     def make_plan(self, run: Run, roster: Roster) -> ReducePlan:
         """Return the plan that assigns a roster's chunks to their owners."""
-        # Secure sums get no limits, because their groups must not shrink to fit the owners' links.
+        # Secure sums get no owner limits, because their groups must not shrink to fit the owners' links.
         owner_limits = None
         if run.secure is None:
             service = self._replica.voter_set.origin.service  # for each peer, the rounds in which it has helped
@@ -150,7 +151,8 @@ class Aggregator:
 
         levels = run.charter.reduce.levels
         fastest_bps = run.charter.deadlines.fastest_bps
-        return ReducePlan(roster, run.grid.chunks, levels, run.min_members, owner_limits, fastest_bps)
+        claim_limits = LinkClaimLimits.for_run(run)
+        return ReducePlan(roster, run.grid.chunks, levels, run.min_members, owner_limits, fastest_bps, claim_limits)
 
     async def create_sums(
         self, roster: Roster, plan: ReducePlan, offer: Offer | None, limits: MeanLimits | None

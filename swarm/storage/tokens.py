@@ -1,7 +1,9 @@
 """Counts the tokens that a run has trained on from its commit records, for the schedule of the learning rate.
 
 Each peer reports its own tokens when it joins a round. Nobody can verify such a *claim*, so each one is limited to a
-plausible size, which keeps a single peer from fast-forwarding the schedule.
+plausible size, which keeps a single peer from fast-forwarding the schedule. These limits follow from the founding
+charter. The total of a round may be limited too (`swarm.chain.token_limit`), by the charter that was in force in that
+round. An amendment therefore never changes the count of an earlier record.
 """
 
 from collections.abc import Sequence
@@ -13,7 +15,10 @@ from typing import NamedTuple
 import msgspec
 
 from swarm.chain.compact_entries import claims_in
+from swarm.chain.position import stored_rules
 from swarm.chain.records import LoadRecord, Record, Value, value_digest
+from swarm.chain.run import Run
+from swarm.chain.token_limit import limit_round_tokens
 from swarm.chain.verdicts import Standing, standings
 from swarm.charter.manifest import Charter
 from swarm.errors import ProtocolError, StateError
@@ -38,7 +43,7 @@ SUM_EVERY = 128
 
 
 class Claims(NamedTuple):
-    """The tokens that one record counts for each peer, with the digests of that record and of the one before it."""
+    """Each peer's limited claim in one record, with the digests of that record and of the one before it."""
 
     tokens: dict[PeerId, int]
     digest: bytes
@@ -50,6 +55,20 @@ def read_claims(charter: Charter, load_record: LoadRecord, number: int) -> Claim
 
     Signatures are not checked, because records are verified before they are saved.
     """
+    stored = _read_round(charter, load_record, number)
+    return None if stored is None else stored.claims
+
+
+class _StoredRound(NamedTuple):
+    """A record's claims, and what is needed to find the charter under which they were made."""
+
+    claims: Claims
+    value: Value
+    amendment: bytes
+    """The digest of the amendment in force, which is empty if there is none."""
+
+
+def _read_round(charter: Charter, load_record: LoadRecord, number: int) -> _StoredRound | None:
     try:
         encoded = wire.decode(load_record(number) or b"", Record).value
         value = wire.decode(encoded, Value)
@@ -67,16 +86,20 @@ def read_claims(charter: Charter, load_record: LoadRecord, number: int) -> Claim
     if value.keeps_base:
         valid = {}
     limited_tokens = limit_claims(charter, list(valid.values()))
-    return Claims(dict(zip(valid, limited_tokens, strict=True)), value_digest(encoded), value.previous)
+    limited_claims = Claims(dict(zip(valid, limited_tokens, strict=True)), value_digest(encoded), value.previous)
+    return _StoredRound(limited_claims, value, roster.rules.amendment)
 
 
-def count_tokens(charter: Charter, claims: Sequence[int]) -> int:
-    """Return the total number of tokens that the claims of one round count for."""
-    return sum(limit_claims(charter, claims))
+def count_tokens(charter: Charter, claims: Sequence[int], in_force: Charter | None = None) -> int:
+    """Return the total number of tokens that the claims of one round count for.
+
+    `charter` is the founding one, and `in_force` is that of the round, if an amendment has replaced it.
+    """
+    return limit_round_tokens(in_force or charter, sum(limit_claims(charter, claims)))
 
 
 def limit_claims(charter: Charter, claims: Sequence[int]) -> list[int]:
-    """Return the number of tokens that each claim of one round counts for."""
+    """Return the number of tokens that each claim of one round counts for, before the limit on their total."""
     training = charter.training
     planned_tokens = training.target_tokens
     if not planned_tokens:
@@ -117,6 +140,8 @@ class TokensOnRecord:
         self._charter = charter
         self._load_record = load_record
         self._path = path
+        self._charters = {b"": charter}
+        """The charters that records were made under, by the digest of their amendment."""
         self._cached_totals: dict[bytes, int] = {}
         if path is not None:
             with suppress(StateError, msgspec.DecodeError):
@@ -147,18 +172,33 @@ class TokensOnRecord:
             if current_digest is not None and number % SUM_EVERY == 0:
                 tokens_after[current_digest] = total
 
-            claims = read_claims(self._charter, self._load_record, number)
-            if claims is None:
+            stored = _read_round(self._charter, self._load_record, number)
+            if stored is None:
                 current_digest = None
                 is_complete = False
-            else:
-                current_digest = claims.previous
-                total += sum(claims.tokens.values())
+                continue
+
+            in_force = self._charter_of(stored)
+            if in_force is None:
+                in_force = self._charter
+                is_complete = False
+            current_digest = stored.claims.previous
+            total += limit_round_tokens(in_force, sum(stored.claims.tokens.values()))
 
         self._last_total = _Total(digest, total, is_complete)
         if tokens_after and is_complete:  # an incomplete total is not cached, as a damaged record may be fetched again
             self._cache({record: total - later_tokens for record, later_tokens in tokens_after.items()})
         return total
+
+    def _charter_of(self, stored: _StoredRound) -> Charter | None:
+        """Return the charter in force in a round, or None if the record of an amendment cannot be read."""
+        if stored.amendment not in self._charters:
+            try:
+                rules = stored_rules(Run(self._charter), self._load_record, stored.value)
+            except (ProtocolError, StateError):
+                return None
+            self._charters[stored.amendment] = rules.charter
+        return self._charters[stored.amendment]
 
     def _cache(self, totals: dict[bytes, int]) -> None:
         self._cached_totals |= totals

@@ -4,6 +4,7 @@ from collections.abc import Sequence
 
 from peers.terminal.figures import format_count, format_date_and_time
 from peers.terminal.wrapping import print_line
+from swarm.chain.token_limit import max_round_tokens
 from swarm.charter import countries
 from swarm.charter.epochs import Rules
 from swarm.charter.faults import describe_faults, fault_tolerance
@@ -200,8 +201,17 @@ def _reduction_rows(charter: Charter) -> list[_Row]:
         ("min contributors", f"{reduce.min_contributors} ({crossing})"),
         ("aggregation", aggregation),
         ("weights", f"{charter.weights.policy}, at most {charter.weights.cap_percent} % per member"),
+        ("claims", _describe_claims(charter)),
         ("deadlines", limits),
     ]
+
+
+def _describe_claims(charter: Charter) -> str:
+    if not charter.bounds_claims:
+        return "a peer's tokens and link speed are taken largely on trust"
+    text = "a peer's tokens and link speed gain it only a capped weight and at most half of the chunks"
+    limit = max_round_tokens(charter)
+    return text if limit is None else f"{text}; a round counts at most {limit:,} tokens"
 
 
 def _governance_rows(charter: Charter, revoked: Revoked) -> list[_Row]:

@@ -13,6 +13,7 @@ from peers.cli import arguments
 from peers.cli.output import JsonFlag
 from peers.cli.run.enacting import describe_documents, enact, open_steering
 from peers.cli.run.visit import InviteArgument, KeyOption, Outcome, Visit, check_member, visit_run
+from peers.founding.claims import with_member_cap
 from peers.founding.corpora import parse_corpus_option
 from peers.founding.faults import with_faults
 from peers.terminal.figures import format_count, format_size
@@ -167,6 +168,7 @@ class SetOptions:
     inner_lr: float | None = None
     round_seconds: float | None = None
     tokens: int | None = None
+    round_tokens: int | None = None
     days: int | None = None
     closed: bool | None = None
     is_public: bool = False
@@ -191,6 +193,10 @@ def set_(
     ] = None,
     tokens: Annotated[
         str | None, typer.Option(metavar="N", help="Planned tokens of the whole run, such as 30B.")
+    ] = None,
+    round_tokens: Annotated[
+        str | None,
+        typer.Option(metavar="N", help="Planned tokens of one round, which counts up to four times as many."),
     ] = None,
     days: Annotated[int | None, typer.Option(metavar="N", min=1, max=36_500, help="Days to add to the run.")] = None,
     closed: Annotated[
@@ -221,7 +227,8 @@ def set_(
     wanted = SetOptions(
         inner_lr=inner_lr,
         round_seconds=round_seconds,
-        tokens=None if tokens is None else arguments.parse_count(tokens, "--tokens", rules.MAX_RUN_TOKENS),
+        tokens=_parse_tokens(tokens, "--tokens"),
+        round_tokens=_parse_tokens(round_tokens, "--round-tokens"),
         days=days,
         closed=closed,
         is_public=public,
@@ -230,10 +237,14 @@ def set_(
     )
     if wanted == SetOptions():
         raise UsageError(
-            "say what to change: --inner-lr, --round-seconds, --corpus, --tokens, --days, --faults, --public "
-            "or --closed"
+            "say what to change: --inner-lr, --round-seconds, --corpus, --tokens, --round-tokens, --days, "
+            "--faults, --public or --closed"
         )
     visit_run(invite, identity, check_member, partial(set_values, wanted)).show(as_json=as_json)
+
+
+def _parse_tokens(text: str | None, option: str) -> int | None:
+    return None if text is None else arguments.parse_count(text, option, rules.MAX_RUN_TOKENS)
 
 
 async def set_values(wanted: SetOptions, visit: Visit) -> Outcome:
@@ -304,7 +315,7 @@ def amend_charter(charter: Charter, wanted: SetOptions, revoked: Revoked = NOTHI
     if wanted.inner_lr is not None:
         charter = with_rate(charter, wanted.inner_lr)
     if wanted.round_seconds is not None:
-        charter = replace(charter, training=replace(charter.training, round_seconds=wanted.round_seconds))
+        charter = _with_round_seconds(charter, wanted.round_seconds)
     if wanted.tokens is not None:
         charter = replace(charter, lr_decay=replace(charter.lr_decay, tokens=wanted.tokens))
     if wanted.days is not None:
@@ -316,7 +327,20 @@ def amend_charter(charter: Charter, wanted: SetOptions, revoked: Revoked = NOTHI
         charter = with_corpus(charter, wanted.text)
     if wanted.faults is not None:  # This comes after the admission, because volunteers have a vote.
         charter = with_faults(charter, wanted.faults, revoked)
+    if wanted.faults:
+        charter = with_member_cap(charter)
+    if wanted.round_tokens is not None:
+        if not charter.weights.bounded_claims:
+            raise CharterError("--round-tokens: this run has no weights.bounded_claims, so it needs no such plan")
+        charter = replace(charter, weights=replace(charter.weights, round_tokens=wanted.round_tokens))
     return charter
+
+
+def _with_round_seconds(charter: Charter, seconds: float) -> Charter:
+    """Return the charter with this length of a round, and with the round's planned tokens in proportion."""
+    round_tokens = math.ceil(charter.weights.round_tokens * (seconds / charter.training.round_seconds))
+    weights = replace(charter.weights, round_tokens=min(round_tokens, rules.MAX_RUN_TOKENS))
+    return replace(charter, training=replace(charter.training, round_seconds=seconds), weights=weights)
 
 
 def _amend_admission(admission: Admission, wanted: SetOptions) -> Admission:

@@ -121,7 +121,7 @@ class Records:
                     rules = self.rules(number)
                 rules = rules_after(rules, value)
                 roster = read_roster(value.roster, self.run.under(rules), value.base_digest)
-                summary = self.summarise(Decided(data, value_digest(record.value), value, roster), record)
+                summary = self.summarise(Decided(data, value_digest(record.value), value, roster, rules=rules), record)
             except ProtocolError:
                 return
             yield summary
@@ -140,7 +140,8 @@ class Records:
             for index, participant in enumerate(participants)
             if participant.contributes and roster.credited_tokens[participant.peer]
         }
-        tokens = count_tokens(charter, list(claims.values()))
+        rules = decided.rules or self.run.rules
+        tokens = count_tokens(charter, list(claims.values()), rules.charter)
         # Weights that do not follow tokens say nothing about work, so such a round is divided by the claims.
         weights = claims
         if charter.weights.policy == "tokens":

@@ -15,6 +15,9 @@ plan the same length without a common clock, and a fast peer makes more inner st
 
 In a run's first round no pace is known, so that round has the charter's `inner_steps`. If a plan turns out to be too
 long, the progress that peers announce in the DHT ends the round.
+
+With `weights.bounded_claims`, no pace or progress counts for more than the median, so that no peer can shorten the
+others' rounds. The rounds of unequal peers then hold more tokens than the target.
 """
 
 import asyncio
@@ -23,7 +26,7 @@ from statistics import median_low
 
 from swarm import events
 from swarm.chain.roster import Roster
-from swarm.charter.manifest import Training
+from swarm.charter.manifest import Charter, Training
 from swarm.clock import monotonic_s
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -43,25 +46,27 @@ _ONE_STEP_S = 0.001
 """A time that asks for an update after exactly one step. With 0 seconds, a trainer would deliver without any step."""
 
 
-def planned_s(target_tokens: int, paces: Sequence[float]) -> float | None:
+def planned_s(target_tokens: int, paces: Sequence[float], *, bounds_claims: bool = False) -> float | None:
     """Return the time from base to update in the next round, or None if the round is counted in inner steps.
 
     Args:
         target_tokens: The charter's target, or 0 if it has none.
         paces: The tokens per second of each contributor to the last round, with 0 for unknown.
+        bounds_claims: `Run.bounds_claims`.
     """
-    pace = swarm_pace(paces)
+    pace = swarm_pace(paces, bounds_claims=bounds_claims)
     if not target_tokens or not pace:
         return None
     return min(target_tokens / pace, MAX_PLANNED_S)
 
 
-def swarm_pace(paces: Sequence[float]) -> float:
-    """Return the tokens per second of all peers together, with each limited to `MAX_PACE_FACTOR` times the median."""
+def swarm_pace(paces: Sequence[float], *, bounds_claims: bool = False) -> float:
+    """Return the tokens per second of all peers together, with each limited to a multiple of the median."""
     known_paces = [pace for pace in paces if pace > 0]
     if not known_paces:
         return 0.0
-    max_pace = MAX_PACE_FACTOR * median_low(known_paces)
+    max_factor = 1 if bounds_claims else MAX_PACE_FACTOR
+    max_pace = max_factor * median_low(known_paces)
     return sum(min(pace, max_pace) for pace in known_paces)
 
 
@@ -71,6 +76,8 @@ def is_round_over(
     voters: Set[PeerId],
     announced: Mapping[PeerId, wire.Announcement],
     now_s: float,
+    *,
+    bounds_claims: bool = False,
 ) -> bool:
     """Return whether half of the voters are ready, or all peers together are well above the token target.
 
@@ -85,9 +92,11 @@ def is_round_over(
         return True
 
     training = (announcement for announcement in in_round.values() if announcement.phase == "training")
-    return (
-        sum(_estimate_tokens(announcement, now_s) for announcement in training) > TARGET_EXCESS_FACTOR * target_tokens
-    )
+    progress = [_estimate_tokens(announcement, now_s) for announcement in training]
+    if bounds_claims and progress:
+        median_tokens = median_low(progress)
+        progress = [min(tokens, median_tokens) for tokens in progress]
+    return sum(progress) > TARGET_EXCESS_FACTOR * target_tokens
 
 
 def _estimate_tokens(announcement: wire.Announcement, now_s: float) -> float:
@@ -121,8 +130,9 @@ class StepBudget:
         self.step_s = 0.0
         """How long the trainer's shortest step takes."""
 
-    def plan(self, training: Training, head: Head, last: Roster | None, due_in_s: float) -> None:
+    def plan(self, charter: Charter, head: Head, last: Roster | None, due_in_s: float) -> None:
         """Plan the round after `head`, whose record has the roster `last`."""
+        training = charter.training
         has_missed_roster = last is not None and last.has_updates and self._me not in last.index
         self._is_outsider = has_missed_roster and self._me not in head.voter_set.peers
         if last is not None and not last.has_updates and self._began_s is not None:
@@ -133,9 +143,9 @@ class StepBudget:
             self._began_s = monotonic_s()
         participants = () if last is None else last.participants
         paces = [participant.tokens_per_s for participant in participants if participant.contributes]
-        self._planned_s = planned_s(training.target_tokens, paces)
+        self._planned_s = planned_s(training.target_tokens, paces, bounds_claims=charter.bounds_claims)
         if self._planned_s is not None:
-            pace = swarm_pace(paces)
+            pace = swarm_pace(paces, bounds_claims=charter.bounds_claims)
             self._sink(events.RoundPlanned(round=head.round + 1, seconds=self._planned_s, swarm_tokens_per_s=pace))
 
     def seconds(self, *, is_late: bool, has_carried: bool) -> float | None:
@@ -197,7 +207,7 @@ class TimeBudget(StepBudget):
 
     is_open_ended = True
 
-    def plan(self, training: Training, head: Head, last: Roster | None, due_in_s: float) -> None:
+    def plan(self, charter: Charter, head: Head, last: Roster | None, due_in_s: float) -> None:
         self._began_s = monotonic_s()
         self._planned_s = due_in_s
 

@@ -120,7 +120,7 @@ class UpdateTracker:
     def begin_round(self, head: Head, last_roster: Roster | None, due_in_s: float = 0.0) -> None:
         """Plan the round after `head`, whose record has the roster `last_roster` if there is one."""
         self._apply(states.RoundBegan(head.round + 1))
-        self._budget.plan(self.run.charter.training, head, last_roster, due_in_s)
+        self._budget.plan(self.run.charter, head, last_roster, due_in_s)
         if last_roster is not None and self._me in last_roster.index:
             self._adjust_scale(last_roster)
 
@@ -128,8 +128,10 @@ class UpdateTracker:
         """Derive the factor for this peer's updates from a roster, unless it had no tokens in that round."""
         own_tokens = roster.participants[roster.index[self._me]].tokens
         if own_tokens:
-            max_tokens = max((entry.tokens for entry in roster.participants if entry.contributes), default=0)
-            self._scale = self.run.update_scale(own_tokens, max_tokens)
+            contributors = [entry for entry in roster.participants if entry.contributes]
+            tokens = [entry.tokens for entry in contributors]
+            members = [entry.member for entry in contributors]
+            self._scale = self.run.update_scale(own_tokens, self.run.reference_tokens(tokens, members))
 
     async def next_offer(self, head: Head) -> Offer:
         """Have the trainer make an update for the round after `head`, and return it with the residual added."""

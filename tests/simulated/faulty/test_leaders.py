@@ -24,7 +24,7 @@ from swarm.round import joining, lead
 from swarm.round.context import Context
 from swarm.round.lead import Leader
 from swarm.round.outcome import AttemptError
-from swarm.storage.tokens import count_tokens
+from swarm.storage.tokens import count_tokens, limit_claims
 from tests.simulated.faulty.charters import CHUNK_ELEMENTS, CHUNKS, ROUND_S, founded_charter
 from tests.simulated.faulty.scenario import (
     DIALABLE_PEERS,
@@ -36,7 +36,7 @@ from tests.simulated.faulty.scenario import (
     running_scenario,
     unsolved,
 )
-from tests.simulated.swarm_helpers import id_of, ids_of, in_virtual_time, start_peers, voting_peers
+from tests.simulated.swarm_helpers import id_of, ids_of, in_virtual_time, start_peers, voting_peers, wait_until
 
 
 def negate_results(scenario: Scenario) -> None:
@@ -162,12 +162,12 @@ async def test_a_leader_cannot_end_the_learning_rate_schedule_with_invented_volu
         claimed_tokens = scenario.sim.charter.lr_decay.tokens // len(invented_ids)
 
         def is_faulty(_run: Any, _voter_set: Any, _round: int, ballot: wire.Ballot, *_: Any) -> bool:
-            return ballot.leader == scenario.faulty_ctx.me
+            return ballot.leader == id_of(SERVER)  # no volunteer may lead
 
         def add_invented(
             honest: Any, run: Any, voter_set: Any, number: int, ballot: Any, joins: Any, *rest: Any
         ) -> Any:
-            signed_join, participant = joins[0]
+            signed_join, participant = max(joins, key=lambda join: join[1].tokens)
             invented = [
                 (signed_join, replace(participant, peer=peer_id, dialable=False, tokens=claimed_tokens))
                 for peer_id in invented_ids
@@ -175,6 +175,7 @@ async def test_a_leader_cannot_end_the_learning_rate_schedule_with_invented_volu
             return honest(run, voter_set, number, ballot, (*joins, *invented), *rest)
 
         scenario.override(lead, "build_roster", is_faulty, add_invented)
+        await wait_until(lambda: any(invented_ids[0] in record.roster.index for record in scenario.records()), 1.0)
         await scenario.observe(rounds=4)
 
         for record in scenario.records():
@@ -182,11 +183,11 @@ async def test_a_leader_cannot_end_the_learning_rate_schedule_with_invented_volu
             assert record.value.step.fade == 1, f"with {len(record.roster.participants)} participants"
 
 
-@UNSOLVED
 def test_one_roster_cannot_use_up_the_tokens_of_a_full_size_public_run() -> None:
     charter = founded_charter("open", parameters=10**9, round_s=None)
     absurd_claims = [10**12] * 400
 
+    assert sum(limit_claims(charter, absurd_claims)) > charter.lr_decay.tokens, "limits on single claims are too wide"
     assert count_tokens(charter, absurd_claims) < charter.lr_decay.tokens / 100
 
 

@@ -26,7 +26,7 @@ from tests.simulated.swarm_helpers import in_virtual_time
         ("secure", 2.0, 1),
         ("open", 2.0, 1),
         # It is eight times as long, and claims sixteen times the tokens to justify that.
-        unsolved("plain", 8.0, 16),
+        ("plain", 8.0, 16),
         unsolved("secure", 8.0, 16),
         ("open", 8.0, 16),
     ],
@@ -36,7 +36,10 @@ async def test_an_opposed_update_costs_at_most_its_share(kind: str, norm: float,
     async with running_scenario(kind) as scenario:
         scenario.spoil_update = opposed_updates(norm, claim_factor)
         outcome = await scenario.observe()
+        roster = scenario.records()[-1].roster
 
+    claimed_tokens = roster.participants[roster.index[scenario.faulty_ctx.me]].tokens
+    assert claimed_tokens >= claim_factor * min(roster.claimed_tokens())
     # In a plain run, a member's claim may raise its weight up to the charter's cap.
     gains_weight = kind == "plain" and claim_factor > 1
     share = float(scenario.sim.charter.weights.cap) if gains_weight else None

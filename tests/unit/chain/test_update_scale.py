@@ -37,4 +37,4 @@ def test_only_peers_below_the_planned_speed_scale_and_claims_cannot_raise_the_fa
 def test_a_run_with_a_fixed_outer_rate_scales_nothing() -> None:
     run = Run(replace(CHARTER, outer=Nesterov(lr=1.4, momentum=0.0)))
 
-    assert run.update_scale(tokens=TOKENS_PER_STEP, max_tokens=8 * TOKENS_PER_STEP) == 1
+    assert run.update_scale(tokens=TOKENS_PER_STEP, reference_tokens=8 * TOKENS_PER_STEP) == 1

@@ -591,8 +591,8 @@ async def test_hurry_only_affects_a_trainer_that_is_training() -> None:
 @in_virtual_time
 async def test_a_slow_peer_scales_a_late_update_like_one_in_time() -> None:
     """The scale follows from this peer's tokens and those of the fastest contributor in the last round."""
-    me = SimpleNamespace(tokens=10, tokens_per_s=1.0, contributes=True)
-    fastest_contributor = SimpleNamespace(tokens=40, tokens_per_s=1.0, contributes=True)
+    me = SimpleNamespace(tokens=10, tokens_per_s=1.0, contributes=True, member="a")
+    fastest_contributor = SimpleNamespace(tokens=40, tokens_per_s=1.0, contributes=True, member="b")
     non_contributor = SimpleNamespace(tokens=90, tokens_per_s=1.0, contributes=False)
     last_roster = make_last_roster([me, fastest_contributor, non_contributor], includes_me=True)
 

@@ -1,0 +1,69 @@
+"""Chooses the limits on what peers gain by their claims, for the runs that `tapestry found` starts.
+
+These are the cap on one member's weight, and the planned tokens of a round, of which the learning rate's schedule
+counts at most a few times as many (`swarm.chain.token_limit`).
+"""
+
+import math
+
+from msgspec.structs import replace
+
+from peers.founding.options import RunOptions
+from peers.founding.throughput import REFERENCE_PEERS, link_seconds, peer_step_seconds
+from swarm.charter.manifest import Charter, SecureSum
+from swarm.charter.rules import MAX_RUN_TOKENS
+
+_MIN_MEMBERS_FOR_A_THIRD = 4
+"""With a cap of a third, three members would get equal weights whatever their speeds."""
+
+
+def member_cap_percent(members: int, faults: int) -> int:
+    """Return the cap on one member's share of a plain mean, in a run of members that tolerates `faults` of them.
+
+    From four members on, the faulty ones together get about a third. That is far from the half with which they could
+    make up a mean alone, and three of four members can still keep it. One of three gets at most half. Two members have
+    no cap, because neither can outvote the other anyway.
+    """
+    if members < _MIN_MEMBERS_FOR_A_THIRD:
+        return 50 if members == 3 else 100
+    # Witnesses let a run tolerate more faults than its members alone could, who must still be able to keep the cap.
+    equal_shares = min(3 * max(1, faults), members - 1)
+    return math.ceil(100 / equal_shares)
+
+
+def with_member_cap(charter: Charter) -> Charter:
+    """Return the charter with a cap on one member's weight that is at most `member_cap_percent`.
+
+    Secure sums keep their cap. Their weights do not follow claims, and under a lower cap the weights of members with
+    several peers would be larger integers than a sum has room for.
+    """
+    if isinstance(charter.aggregation, SecureSum):
+        return charter
+    cap_percent = min(charter.weights.cap_percent, member_cap_percent(len(charter.members), charter.quorum.faults))
+    return replace(charter, weights=replace(charter.weights, cap_percent=cap_percent))
+
+
+def with_bounded_claims(charter: Charter, options: RunOptions) -> Charter:
+    """Return a finished draft with bounded claims, and with the tokens that its expected swarm makes in a round."""
+    # Nothing is known about the speed of a model that members train in loops of their own.
+    round_tokens = _planned_round_tokens(charter, options) if charter.model.config_json else 0
+    return replace(charter, weights=replace(charter.weights, bounded_claims=True, round_tokens=round_tokens))
+
+
+def _planned_round_tokens(charter: Charter, options: RunOptions) -> int:
+    """Return the tokens of a round in which all expected peers take part, and each makes at least one step."""
+    training = charter.training
+    members = len(charter.members)
+    peers = max(members, options.peers or 0)
+    if members <= 1 and not options.peers:
+        peers = REFERENCE_PEERS  # they are expected to take turns, but may all be on in the evening
+    step_tokens = training.batch_size * training.sequence_length
+    if not training.round_seconds:
+        return min(peers * training.round_steps * step_tokens, MAX_RUN_TOKENS)
+
+    # A round lasts longer than the charter says if the links need more time.
+    round_s = max(training.round_seconds, link_seconds(charter, options) / training.fragments)
+    steps = max(1.0, round_s / peer_step_seconds(charter, options))
+    # A founder who has typed more tokens than that swarm could make expects a faster one.
+    needed_tokens = charter.lr_decay.tokens * round_s / (charter.run.expires - charter.run.created)
+    return min(math.ceil(max(peers * steps * step_tokens, needed_tokens)), MAX_RUN_TOKENS)

@@ -1,0 +1,182 @@
+"""Tests that under `weights.bounded_claims` a claim of tokens gains a capped weight, and nothing else."""
+
+from collections.abc import Sequence
+from dataclasses import replace
+from fractions import Fraction
+
+import numpy as np
+import pytest
+
+from peers.cli.run.set_ import SetOptions, amend_charter
+from peers.founding.claims import member_cap_percent
+from swarm.chain.lengths import Lengths, MeanLimits
+from swarm.chain.participant import Participant
+from swarm.chain.roster import Roster
+from swarm.chain.run import Run
+from swarm.chain.token_limit import max_round_tokens
+from swarm.charter.rules import check_charter
+from swarm.errors import CharterError
+from swarm.identity.peer_id import PeerId
+from swarm.net import wire
+from swarm.node.training.round_length import planned_s
+from swarm.reduce.guarded_sum import GuardedSum
+from swarm.reduce.judge import Judge
+from swarm.reduce.length_guard import max_length_ratio
+from swarm.storage.tokens import count_tokens
+from tests.governing import change_charter
+from tests.simulated.faulty.charters import founded_charter, shrink_charter
+from tests.unit.reduce.guarded_sums import CODEC, LENGTH, random_part
+
+CHARTER = founded_charter("plain", parameters=10**9, round_s=None)
+UNBOUNDED_CHARTER = change_charter(CHARTER, weights={"bounded_claims": False, "round_tokens": 0})
+OPEN_CHARTER = founded_charter("open", parameters=10**9, round_s=None)
+RUN = Run(CHARTER)
+STEP_TOKENS = CHARTER.training.batch_size * CHARTER.training.sequence_length
+HUGE = 10**12
+
+
+def first_share(tokens: Sequence[int]) -> Fraction:
+    """Return the first member's share of the weight, if each claim is that of a different member."""
+    weights = RUN.weights(tokens, "abcd"[: len(tokens)])
+    return Fraction(weights[0], sum(weights))
+
+
+# --- weights ----------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("tokens", "share"),
+    [
+        pytest.param([HUGE, 100, 100, 100], Fraction(34, 100), id="all four train"),
+        pytest.param([HUGE, 100, 100], Fraction(34, 100), id="one is absent"),
+        pytest.param([HUGE, 100], Fraction(1, 2), id="only two have updates"),
+        pytest.param([HUGE, 100, 0], Fraction(1, 2), id="the third update is empty"),
+    ],
+)
+def test_a_huge_claim_gains_the_cap_or_an_equal_share(tokens: list[int], share: Fraction) -> None:
+    assert first_share(tokens) == share
+
+
+def test_a_member_alone_cannot_make_up_a_mean() -> None:
+    with pytest.raises(ValueError, match="cannot each keep"):
+        first_share([HUGE])
+
+
+@pytest.mark.parametrize(("members", "faults"), [(4, 0), (4, 1), (7, 2), (10, 3), (16, 5), (100, 1)])
+def test_the_faulty_members_stay_well_under_half_and_all_can_keep_the_cap(members: int, faults: int) -> None:
+    cap_percent = member_cap_percent(members, faults)
+
+    assert faults * cap_percent <= 36
+    assert (members - 1) * cap_percent >= 100
+
+
+def test_two_members_have_no_cap_and_secure_sums_keep_that_of_a_half() -> None:
+    assert member_cap_percent(2, faults=0) == 100
+    assert founded_charter("secure").weights.cap_percent == 50
+
+
+def test_a_run_that_adopts_a_tolerated_fault_gets_the_lower_cap() -> None:
+    old = change_charter(UNBOUNDED_CHARTER, weights={"cap_percent": 50}, quorum={"faults": 0})
+
+    assert amend_charter(old, SetOptions(faults=1)).weights.cap_percent == 34
+
+
+# --- lengths ----------------------------------------------------------------------------------------------------------
+
+
+def test_a_larger_weight_permits_a_longer_update_only_without_bounded_claims() -> None:
+    assert max_length_ratio(False, weight=16, median_weight=1, round_weight=19) == 8
+    assert max_length_ratio(True, weight=16, median_weight=1, round_weight=19) == 2
+
+
+@pytest.mark.parametrize("liars", [1, 10])
+def test_many_identities_share_one_allowance_for_overlong_updates(liars: int) -> None:
+    peers = 50
+    bad_n = random_part(seed=999)
+    guarded_sum = GuardedSum(CODEC, Judge(), peers, np.empty(LENGTH, np.float32), bounds_claims=True)
+    honest_parts = [random_part(seed) for seed in range(peers - liars)]
+    for index, part_n in enumerate([*honest_parts, *[100 * bad_n] * liars]):
+        guarded_sum.add_part(PeerId(f"p{index}"), CODEC.encode(part_n), weight=1)
+
+    shift_n = guarded_sum.merge(has_statistics=True).values_n - sum(honest_parts) / peers
+
+    # Each counts with twice the median length, and all together move the mean by a further quarter at most.
+    assert 2 * liars / peers < np.linalg.norm(shift_n) < 2 * liars / peers + 0.2501
+
+
+def test_a_claim_does_not_widen_the_limits_on_updates_and_means() -> None:
+    def limits(run: Run, claim: int) -> tuple[float, float]:
+        participants = tuple(
+            Participant(PeerId(member), member, "", contributes=True, dialable=True, tokens=100 * STEP_TOKENS)
+            for member in "abcd"
+        )
+        participants = (replace(participants[0], tokens=claim), *participants[1:])
+        roster = Roster(1, wire.Ballot(1, PeerId("a")), participants, weights=(1, 1, 1, 1))
+        mean_limits = MeanLimits(run.of_round(1), roster, Lengths())
+        return mean_limits.max_update_rms(0), mean_limits.max_rms(0, roster.update_bitmap)
+
+    unbounded = Run(UNBOUNDED_CHARTER)
+    assert limits(unbounded, HUGE) > limits(unbounded, 100 * STEP_TOKENS)
+    assert limits(RUN, HUGE) == limits(RUN, 100 * STEP_TOKENS)
+
+
+# --- the other peers' training ----------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("peers", [1, 20])
+def test_a_member_does_not_change_the_others_scaling_with_any_number_of_peers(peers: int) -> None:
+    tokens = [STEP_TOKENS] * 3 + [HUGE] * peers
+    members = ["a", "b", "c"] + ["d"] * peers
+
+    assert Run(UNBOUNDED_CHARTER).reference_tokens(tokens, members) == HUGE
+    assert RUN.update_scale(STEP_TOKENS, RUN.reference_tokens(tokens, members)) == 1
+
+
+def test_a_slow_member_among_faster_ones_still_scales_its_updates_up() -> None:
+    tokens = [STEP_TOKENS] + [4 * STEP_TOKENS] * 3
+
+    assert RUN.update_scale(STEP_TOKENS, RUN.reference_tokens(tokens, "abcd")) == 2
+
+
+def test_a_claimed_pace_does_not_shorten_a_round_that_is_due_after_tokens() -> None:
+    assert planned_s(4000, [100.0, 100.0, 100.0, 1e9], bounds_claims=True) == planned_s(4000, [100.0] * 4)
+
+
+# --- the schedule -----------------------------------------------------------------------------------------------------
+
+
+def test_a_round_counts_in_full_up_to_four_times_its_plan() -> None:
+    planned = OPEN_CHARTER.weights.round_tokens
+
+    assert count_tokens(OPEN_CHARTER, [planned] * 3) == 3 * planned
+    assert count_tokens(OPEN_CHARTER, [planned] * 400) == 4 * planned
+
+
+def test_the_plan_of_a_round_agrees_with_that_of_the_run() -> None:
+    rounds = (CHARTER.run.expires - CHARTER.run.created) / CHARTER.training.round_seconds
+
+    assert CHARTER.weights.round_tokens * rounds == pytest.approx(CHARTER.lr_decay.tokens, rel=0.01)
+
+
+def test_without_a_plan_for_a_round_the_schedule_lasts_a_hundred_rounds() -> None:
+    charter = change_charter(OPEN_CHARTER, weights={"round_tokens": 0}, lr_decay={"tokens": 10**9})
+
+    assert count_tokens(charter, [HUGE] * 400) == 10**7
+
+
+def test_a_run_of_one_member_without_volunteers_has_no_limit() -> None:
+    assert max_round_tokens(change_charter(OPEN_CHARTER, admission={"kind": "member"})) is None
+
+
+def test_the_plan_of_a_round_can_be_set_and_follows_the_length_of_rounds() -> None:
+    longer = amend_charter(CHARTER, SetOptions(round_seconds=2 * CHARTER.training.round_seconds))
+
+    assert longer.weights.round_tokens == 2 * CHARTER.weights.round_tokens
+    assert amend_charter(CHARTER, SetOptions(round_tokens=7)).weights.round_tokens == 7
+
+
+def test_a_plan_for_a_round_is_refused_without_bounded_claims() -> None:
+    with pytest.raises(CharterError, match="bounded_claims"):
+        amend_charter(UNBOUNDED_CHARTER, SetOptions(round_tokens=7))
+    with pytest.raises(CharterError, match="bounded_claims"):
+        check_charter(change_charter(shrink_charter(founded_charter("plain")), weights={"bounded_claims": False}))
