@@ -7,7 +7,7 @@ records themselves are only trusted. A reader that has the history can compare `
 To add a kind of proof:
 
  1. Define a subclass of `_Proof` with a new tag, and add it to the union `Proof`.
- 2. Write a function that verifies it and returns a `Finding`, and call that in `examine_evidence`.
+ 2. Write a function that verifies it and returns a `Finding`, and call that in `swarm.round.examination`.
 """
 
 from collections.abc import Iterable
@@ -16,9 +16,9 @@ from typing import Annotated
 
 import msgspec
 
-from swarm.chain.forks import ProvenFork, prove_fork
-from swarm.chain.position import ChainPosition, stored_position
-from swarm.chain.records import LoadRecord, round_of, value_in
+from swarm.chain.forks import ProvenFork
+from swarm.chain.position import stored_position
+from swarm.chain.records import LoadRecord, value_in
 from swarm.chain.run import Run
 from swarm.chain.voter_set import VoterSet
 from swarm.errors import ProtocolError
@@ -42,7 +42,31 @@ class ForkProof(_Proof, frozen=True, tag="fork"):
     records: tuple[bytes, bytes]
 
 
-Proof = ForkProof
+class ForgedMeanProof(_Proof, frozen=True, tag="forged_mean"):
+    """An owner's signed mean, with the inputs from which it does not follow (`swarm.reduce.recomputation`).
+
+    Unless they are masked, those inputs are one chunk of each of several updates, which must stay in their region.
+    """
+
+    roster: wire.Sealed
+    documents: tuple[bytes, ...]
+    """The amendments and revocations that came into force with that roster."""
+    statement: wire.Sealed
+    input_list: bytes
+    data: tuple[bytes, ...]
+    """The bytes for each digest in that list."""
+    ranges: bytes
+    """The clipping ranges, if the round's sums are secure."""
+
+
+class UnsignedResultProof(_Proof, frozen=True, tag="unsigned_result"):
+    """A leader's value, and its signed answer about who has made its results (`swarm.chain.result_signatures`)."""
+
+    value: bytes
+    answer: wire.Sealed
+
+
+Proof = ForkProof | ForgedMeanProof | UnsignedResultProof
 """The union of all kinds of proof."""
 
 
@@ -131,38 +155,6 @@ def decode_evidence(data: bytes) -> Evidence:
         return wire.decode(data, Evidence)
     except ProtocolError as error:
         raise ProtocolError(f"it is damaged, or needs a newer release of Tapestry ({error})") from None
-
-
-def examine_evidence(run: Run, data: bytes) -> Examined:
-    """Verify a file against a run's charter, and return what it shows.
-
-    Raises:
-        ProtocolError: The file is malformed, belongs to another run, or proves nothing.
-    """
-    evidence = decode_evidence(data)
-    if evidence.run_id != run.id:
-        raise ProtocolError(
-            f"it is about run {evidence.run_id[:16]}, and the charter is that of run {run.id[:16]}: give that run's "
-            "founding charter"
-        )
-
-    run = run.genesis
-    try:
-        position = _position_before(run, evidence)
-        match evidence.proof:
-            case ForkProof(records):
-                finding = describe_fork(prove_fork(run, position, *records))
-    except ProtocolError as error:
-        raise ProtocolError(f"it proves nothing: {error}") from None
-    return Examined(str(evidence.proof.__struct_config__.tag), evidence.round, position.digest, finding)
-
-
-def _position_before(run: Run, evidence: Evidence) -> ChainPosition:
-    records = {round_of(record): record for record in evidence.earlier_records}
-    position = stored_position(run, records.get, evidence.round - 1)
-    if position is None:
-        raise ProtocolError(f"the records before round {evidence.round} are missing or damaged")
-    return position
 
 
 # --- forks ------------------------------------------------------------------------------------------------------------

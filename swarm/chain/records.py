@@ -11,7 +11,7 @@ the founders name new voters for a run that has lost its quorum, and each one be
 of participants, with one bit for each index in the roster.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
 
@@ -349,7 +349,7 @@ def check_contributors(run: Run, roster: Roster, contributors: Sequence[bytes]) 
     So if there are several regions, each region in a mean must have at least `run.min_members` members.
 
     Raises:
-        ProtocolError: A bitmap does not fit the roster, or a mean has too few members.
+        ProtocolError: A bitmap does not fit the roster, or a mean has too few members or too little weight.
     """
     min_members = run.min_members
     for bitmap in set(contributors):
@@ -358,6 +358,19 @@ def check_contributors(run: Run, roster: Roster, contributors: Sequence[bytes]) 
                 f"a chunk is a mean in which some region has fewer than the {min_members} members that may cross a "
                 "border"
             )
+        if lacks_weight(run, roster, roster.contributors(bitmap)):
+            raise ProtocolError("a chunk is a mean of no more than half of the round's weight")
+
+
+def lacks_weight(run: Run, roster: Roster, indices: Collection[int]) -> bool:
+    """Return whether a result of these contributors must be replaced by an empty one, under `reduce.verified`.
+
+    An owner could otherwise count only itself, and its mean would still be exact. A secure sum needs no such rule,
+    because its contributors are fixed.
+    """
+    if not run.verifies_means or run.secure is not None or not indices:
+        return False
+    return not roster.has_most_weight(indices, run.min_members)
 
 
 # --- verifying a record -----------------------------------------------------------------------------------------------

@@ -62,6 +62,8 @@ class Roster:
     """With `quorum.spread`, a site number for each peer. Peers behind the same IP address share one."""
     credited_tokens: Mapping[PeerId, int] = field(default_factory=dict[PeerId, int])
     """The tokens from which the weights follow: those that each peer claims, unless spot checks limit them."""
+    envelope: wire.Sealed | None = field(default=None, repr=False)
+    """The roster as its leader signed it."""
 
     @cached_property
     def index(self) -> dict[PeerId, int]:
@@ -177,6 +179,21 @@ class Roster:
         """
         return min_members <= 1 or all(count >= min_members for count in self.members_by_region(indices).values())
 
+    def has_most_weight(self, indices: Iterable[int], min_members: int) -> bool:
+        """Return whether these contributors have more than half of the weight that can enter a mean.
+
+        That excludes the regions which have fewer than `min_members` members with an update.
+        """
+        return 2 * sum(self.weights[index] for index in indices) > self._countable_weight(min_members)
+
+    def _countable_weight(self, min_members: int) -> int:
+        if min_members not in self._countable_weights:
+            contributors = self.contributors(self.update_bitmap)
+            members = self.members_by_region(contributors)
+            countable = (index for index in contributors if members[self.participants[index].region] >= min_members)
+            self._countable_weights[min_members] = sum(self.weights[index] for index in countable)
+        return self._countable_weights[min_members]
+
     def members_by_region(self, indices: Iterable[int]) -> dict[str, int]:
         """Return the number of distinct members among these participants in each region."""
         by_region: dict[str, set[str]] = {}
@@ -197,6 +214,11 @@ class Roster:
     @cached_property
     def _indices_by_bitmap(self) -> dict[bytes, tuple[int, ...]]:
         """The cache of `contributors`. It is asked about every chunk, but a round has few different bitmaps."""
+        return {}
+
+    @cached_property
+    def _countable_weights(self) -> dict[int, int]:
+        """The cache of `_countable_weight`."""
         return {}
 
     @cached_property
@@ -264,6 +286,7 @@ def _read_roster(sealed: wire.Sealed, run: Run, base_digest: bytes) -> Roster:
         format=record_format,
         sites=sites,
         credited_tokens=tokens,
+        envelope=sealed,
     )
 
 

@@ -32,7 +32,7 @@ DIRECTORY = "directory"
 SEND_LIMIT_S = 30.0
 """A peer that takes longer than this to read one frame counts as lost, so that frames for it do not pile up."""
 
-_CHUNK_FRAMES = wire.Part, wire.Sum, wire.ChunkResult
+_CHUNK_FRAMES = wire.Part, wire.Sum, wire.ChunkResult, wire.InputData
 """Frames that a worker thread may encode, because their bytes do not change meanwhile."""
 
 

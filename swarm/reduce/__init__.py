@@ -17,6 +17,12 @@ way to a higher owner, and a *result* is the final mean of a chunk. Read the mod
       length_guard.py    scales down overlong updates, with the help of `peaks.py`
       judge.py           leaves out contradicting peers, by what `evidence.py` and `magnitudes.py` measure
     inspector.py       signatures and checks on the owners' means, which `mean_limiting.py` prepares for them
+    exact_mean.py      means that voters can recompute (`reduce.verified`), which involves:
+      input_lists.py     the signatures on a mean's inputs, and who may read them
+      input_limits.py    what an owner may do with its own part and the guards' factors
+      kept_inputs.py     what an owner keeps for the voters
+      sampling.py        which chunks each voter checks, beside the one that `opposed_results.py` finds
+      recomputation.py   the check itself
     pacing.py          keeps lanes at equal progress
     arrivals.py        timings for adaptive deadlines, and the detection of slow senders
     silence.py         the detection of dead peers

@@ -23,6 +23,8 @@ from swarm.net.tasks import Signal
 from swarm.net.wire import ChunkResult
 from swarm.reduce.delivery import Delivery
 from swarm.reduce.inspector import PRODUCT_BYTES, Inspector, WrongMeanError
+from swarm.reduce.kept_inputs import KeptInputs
+from swarm.reduce.opposed_results import OpposedResults
 from swarm.reduce.pacing import LanePacer
 from swarm.reduce.plan import ReducePlan
 from swarm.sovereignty.gate import Gate
@@ -164,7 +166,11 @@ class Attempt:
     jobs: JobGroup
     """Runs all arithmetic on the attempt's chunks, so that the attempt can wait for it before freeing memory."""
     inspector: Inspector | None = None
-    """Signs and checks means. None under secure aggregation."""
+    """Signs and checks means. Secure sums have one only under `reduce.verified`."""
+    kept: KeptInputs | None = None
+    """Under `reduce.verified`, signs this peer's parts and keeps the inputs of its means."""
+    opposed_results: OpposedResults | None = None
+    """Compares results with this peer's update, if it is a voter that verifies them."""
     is_closed: bool = False
     """Whether this peer has stopped sending for this attempt."""
     failed: set[int] = field(default_factory=set[int])
@@ -241,6 +247,7 @@ class Attempt:
             digest, rms = self.inspector.check(result, peer)
             self.inspector.compare(result, self.index, self.delivery, rms)
             self.results.adopt(result, digest, rms)
+            self._compare_with_update(result)
 
         try:
             await self.jobs.run(check_and_store)
@@ -249,6 +256,24 @@ class Attempt:
         except ProtocolError as error:
             self.sink(events.FrameRefused(peer=peer, reason=str(error)))
             raise
+
+    def _compare_with_update(self, result: wire.ChunkResult) -> None:
+        contribution = self.delivery.contribution
+        if self.opposed_results is None or contribution is None or self.delivery.is_committed:
+            return
+        if self.index in self.roster.contributors(result.contributors):
+            self.opposed_results.compare(
+                result.chunk, result.data, contribution.x_N[self.run.grid.bounds(result.chunk)]
+            )
+
+    def encode_part(self, chunk: int) -> wire.Part:
+        """Encode this peer's part of a chunk, and sign it if means are verified. This may run in a thread."""
+        data = self.delivery.encode_part(chunk)
+        if self.kept is None:
+            return wire.Part(chunk, memoryview(data))
+        signed_input = self.kept.sign_part(chunk, data)
+        on_loop(self.kept.keep_sent, chunk, signed_input)
+        return wire.Part(chunk, memoryview(data), signed_input.statement)
 
     def report_lost(self, index: int, role: str, reason: str) -> None:
         """Report that this peer continues without another, whose role was "sender" or "owner"."""

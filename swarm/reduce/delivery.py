@@ -19,6 +19,8 @@ differs from the sum of the true means only by the current residuals (arXiv 1901
 
 If the guards have scaled the owner's part down (`guarded_sum.py`), the factor grows accordingly. If they have left it
 out, nobody carries the mean's error.
+
+Under `reduce.verified`, the owner quantises its own part like any other, and carries both errors.
 """
 
 from collections.abc import Sequence
@@ -89,7 +91,7 @@ class Delivery:
         return received_n
 
     def encode_mean(self, chunk: int, mean_n: Vector, error_factor: float, codec: Codec) -> Encoded:
-        """Encode a mean with this peer's unquantised part in it, and keep its error times `error_factor`, W / w."""
+        """Encode a mean with this peer's part in it, and keep its error times `error_factor`, W / w."""
         if chunk not in self._mean_ids:
             return self._mean_errors.encode_keeping_error(chunk, mean_n, codec, error_factor)
 
@@ -109,7 +111,7 @@ class Delivery:
     def settle_chunk(self, chunk: int, residual: Int8Chunks, *, digest: bytes, group_bitmap: bytes) -> None:
         """Write the error of a chunk that the committed round has counted into the next residual.
 
-        That is the error of this peer's last mean if that mean was committed, and otherwise the error of its own part.
+        That is the error of this peer's last mean if that mean was committed, and that of its part if it quantised one.
 
         Args:
             chunk: The chunk's number.
@@ -120,12 +122,26 @@ class Delivery:
         Raises:
             StateError: The residual cannot be written.
         """
-        if self._mean_ids.get(chunk) in (digest, group_bitmap):
+        is_own_mean = self._mean_ids.get(chunk) in (digest, group_bitmap)
+        if is_own_mean and not self.quantises_own_part:
             residual.take(chunk, self._mean_errors)
-        elif chunk in self._part_errors:
+            return
+        if chunk in self._part_errors and not is_own_mean:
             residual.take(chunk, self._part_errors)
-        else:
-            residual.put(chunk, quantisation_error(self._run, self._own_part(chunk)))
+            return
+
+        error_n = self._part_errors.get(chunk) if chunk in self._part_errors else self._recompute_part_error(chunk)
+        if is_own_mean:
+            self._mean_errors.add_to(chunk, error_n)
+        residual.put(chunk, error_n)
+
+    @property
+    def quantises_own_part(self) -> bool:
+        """Whether this peer quantises its part even for a chunk that it owns, so that others can recompute the mean."""
+        return self._run.verifies_means
+
+    def _recompute_part_error(self, chunk: int) -> Vector:
+        return quantisation_error(self._run, self._own_part(chunk))
 
     def close(self) -> None:
         """Free this attempt's errors. Call this after its last chunk has been settled."""

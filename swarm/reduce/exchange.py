@@ -15,6 +15,7 @@ from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.net.tasks import all_of
 from swarm.reduce.attempt import Attempt, check_requested
+from swarm.reduce.input_lists import sum_as_input
 from swarm.reduce.owner import Owner
 from swarm.sovereignty.permit import Denied
 from swarm.vector.threads import Yielder
@@ -57,10 +58,10 @@ async def _send_parts(attempt: Attempt, stream: AuditedStream, chunks: Sequence[
             await pace.wait_for_turn()
             if attempt.is_closed:
                 return
-            data = await attempt.jobs.run(attempt.delivery.encode_part, chunk)
+            part = await attempt.jobs.run(attempt.encode_part, chunk)
             if attempt.is_closed:
                 return
-            await stream.send(wire.Part(chunk, memoryview(data)), contribution.permit)
+            await stream.send(part, contribution.permit)
             pace.mark_sent()
             await yielder.after(attempt.run.grid.length(chunk))
 
@@ -83,8 +84,12 @@ async def _send_sums(attempt: Attempt, local_owner: Owner, stream: AuditedStream
         permit = attempt.request_permit(local_owner.members_behind(group_sum), stream.remote)
         if isinstance(permit, Denied):
             await stream.send(_result_request(attempt, (chunk,)))
-        else:
-            await stream.send(group_sum, permit)
+            continue
+
+        if attempt.kept is not None:
+            contributors = frozenset(attempt.roster.contributors(group_sum.contributors))
+            attempt.kept.keep_sent(chunk, sum_as_input(contributors, group_sum))
+        await stream.send(group_sum, permit)
 
 
 async def _receive_results(attempt: Attempt, stream: AuditedStream, pending: set[int]) -> None:

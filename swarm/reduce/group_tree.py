@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from functools import cached_property
 
 from swarm.chain.roster import Roster
+from swarm.identity.peer_id import PeerId
 from swarm.reduce import cohorts
 from swarm.reduce.link_claims import LinkClaimLimits
 from swarm.reduce.shares import OwnerLimits, interleave, owner_shares, round_to_chunks
@@ -64,8 +65,10 @@ class GroupBuilder:
         limits: OwnerLimits | None,
         fastest_bps: int,
         claim_limits: LinkClaimLimits | None,
+        avoided: frozenset[PeerId],
     ) -> None:
         self._roster = roster
+        self._refused = avoided if limits is None else avoided | limits.refused
         self._chunks = chunks
         self._limits = limits
         self._fastest_bps = fastest_bps
@@ -247,9 +250,8 @@ class GroupBuilder:
     def _dialable(self, indices: Sequence[int]) -> list[int]:
         """Return the dialable peers, leaving out refused owners unless nobody else would remain."""
         participants = self._roster.participants
-        refused = () if self._limits is None else self._limits.refused
         dialable = [index for index in indices if participants[index].dialable]
-        trusted = [index for index in dialable if participants[index].peer not in refused]
+        trusted = [index for index in dialable if participants[index].peer not in self._refused]
         if trusted:
             return trusted
         return dialable

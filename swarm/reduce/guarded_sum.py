@@ -110,9 +110,9 @@ class GuardedSum:
         self._add_update(peer, bytes(data), weight, may_be_noise=may_be_noise, max_rms=max_rms)
 
     def add_own(
-        self, peer: PeerId, x_n: Vector, weight: int, *, may_be_noise: bool = False, max_rms: float = math.inf
+        self, peer: PeerId, x_n: Vector | bytes, weight: int, *, may_be_noise: bool = False, max_rms: float = math.inf
     ) -> None:
-        """Add this peer's own update, unquantised and without copying it. It is judged like those of `add_part`."""
+        """Add this peer's own update, encoded or not, without copying it. It is judged like those of `add_part`."""
         self._own_peer = peer
         self._add_update(peer, x_n, weight, may_be_noise=may_be_noise, max_rms=max_rms)
 
@@ -207,6 +207,11 @@ class GuardedSum:
         uncounted = (update for key, update in self._inputs.items() if key not in counted)
         left_out = frozenset(update.author for update in uncounted if update.author is not None)
         return Merged(self.sum_n, length, self._own_factor(counted, guard), left_out)
+
+    def counted_inputs(self) -> dict[frozenset[PeerId], MeanInput]:
+        """Return the inputs that are in the mean with their factors, by their peers. Call `merge` first."""
+        counted = (replace(self._inputs[key], factor=factor) for key, factor in self._summed_factors.items())
+        return {frozenset(mean_input.peers): mean_input for mean_input in counted}
 
     def products(self, along_n: Vector) -> dict[PeerId, InnerProduct]:
         """Return the inner product of each counted peer's input with `along_n`. Call `merge` first."""

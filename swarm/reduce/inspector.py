@@ -6,11 +6,13 @@ A mean is either a *result*, the final mean of a chunk, or a *sum*, a group's me
 An honest owner scales its mean down to the limit (`mean_limiting.py`), encodes it, measures the root mean square of the
 encoding, and signs a *statement* (`wire.MeanMade`) with these figures. A receiver verifies the signature, measures the
 same bytes, and refuses a mean of more than twice the limit. Quantising never doubles a vector's length, so no updates,
-however wrong, can make an honest owner fail this check. Secure sums have no such checks.
+however wrong, can make an honest owner fail this check. Secure sums have no such limits.
 
 A length says nothing about the direction. Under `aggregation.checked`, the owner therefore also signs the inner product
 of each update with the encoded mean, divided by the mean's squared norm. For a true mean, the weighted average of these
 products, the *agreement*, is 1. Every receiver computes the agreement, and every sender verifies its own product.
+
+Under `reduce.verified`, which replaces that check, the statement names the mean's inputs instead (`input_lists.py`).
 
 Shape letters: n elements of a chunk, C contributors.
 """
@@ -25,6 +27,7 @@ import numpy as np
 
 from swarm.chain.lengths import ZERO_RMS, MeanLimits
 from swarm.chain.owner_statements import is_proof, read_statement
+from swarm.chain.records import check_contributors
 from swarm.chain.roster import Roster, result_digest
 from swarm.chain.run import Run, max_quantised_norm
 from swarm.errors import ProtocolError
@@ -116,7 +119,8 @@ class Inspector:
     run: Run
     roster: Roster
     plan: ReducePlan
-    limits: MeanLimits
+    limits: MeanLimits | None
+    """None for secure sums, whose means are only signed."""
     identity: Identity
     on_refused: Callable[[wire.Sealed, str], None]
     """Called with the signed statement and the fault of each wrong mean, including this peer's own."""
@@ -142,6 +146,7 @@ class Inspector:
         codec: Codec | None = None,
     ) -> ClosedSum:
         """Make a mean pass the receivers' checks, as `limit_mean` describes. The default codec is that of results."""
+        assert self.limits is not None
         return limit_mean(
             chunk,
             closed,
@@ -173,9 +178,12 @@ class Inspector:
         rows = [_product_row(products[peer]) for peer in peers]
         return msgspec.structs.replace(mean, products=np.array(rows, _WIRE_FLOAT).tobytes())
 
-    def sign(self, mean: Mean) -> Mean:
-        """Return this peer's mean with a signed statement. A wrong mean is signed too, so that others learn of it."""
-        statement = self._statement(mean)
+    def sign(self, mean: Mean, inputs: bytes = b"", arrived: bytes = b"") -> Mean:
+        """Return this peer's mean with a signed statement. A wrong mean is signed too, so that others learn of it.
+
+        `inputs` and `arrived` are the fields of `wire.MeanMade`.
+        """
+        statement = msgspec.structs.replace(self._statement(mean), inputs=inputs, arrived=arrived)
         sealed = wire.seal(self.identity, statement)
         if is_proof(statement):
             fault = describe_proven_fault(statement)
@@ -212,12 +220,25 @@ class Inspector:
 
         # The verdict rests on this peer's own measurements, never on the figures that the author claims.
         fault = describe_proven_fault(observed)
+        if not fault and self.run.verifies_means and not observed.is_sum:
+            fault = self._describe_wrong_contributors(mean)
         if fault:
             if author == self.roster.ballot.leader:
                 self.leaders_faults[observed.digest] = fault
             on_loop(self.on_refused, mean.made, fault)
             raise WrongMeanError(f"the mean of {author} {fault}")
-        return observed.digest, observed.rms
+        return observed.digest, math.nan if self.limits is None else observed.rms
+
+    def _describe_wrong_contributors(self, result: Mean) -> str:
+        """Describe why no value may have a result's contributors, or return "" if one may.
+
+        Refusing such a result at once lets the owner's heir replace it. It would otherwise fail the whole attempt.
+        """
+        try:
+            check_contributors(self.run, self.roster, [result.contributors])
+        except ProtocolError:
+            return f"for chunk {result.chunk} counts too few of the updates"
+        return ""
 
     def compare(self, result: wire.ChunkResult, own_index: int, delivery: Delivery, rms: float) -> None:
         """Recompute a result's inner product with this peer's update, and call `on_disputed` if it was misstated.
@@ -265,8 +286,13 @@ class Inspector:
         """Measure an encoded mean, and return the statement that an honest owner would sign for it."""
         run = self.run
         is_sum = isinstance(mean, wire.Sum)
-        rms = measure_rms(self._codec_of(mean), mean.data, run.grid.length(mean.chunk))
         digest = result_digest(mean.contributors, mean.data)
+        if self.limits is None:
+            return wire.MeanMade(
+                run.id, self.roster.round, self.roster.digest, mean.chunk, is_sum, digest, 0.0, 0.0, 0.0
+            )
+
+        rms = measure_rms(self._codec_of(mean), mean.data, run.grid.length(mean.chunk))
         if not is_sum:
             self.measured[digest] = rms
 

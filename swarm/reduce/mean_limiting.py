@@ -12,6 +12,7 @@ Shape letter: n elements of a chunk.
 """
 
 import math
+from dataclasses import replace
 
 import numpy as np
 
@@ -19,9 +20,11 @@ from swarm.chain.lengths import ZERO_RMS, MeanLimits
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
 from swarm.reduce.delivery import AuxiliaryResidual
+from swarm.reduce.exact_mean import add_carried_error, apply_scale
+from swarm.reduce.input_limits import max_carried_rms
 from swarm.reduce.open_sums import ClosedSum
 from swarm.vector.codec_base import Codec
-from swarm.vector.grid import Vector, sum_of_squares
+from swarm.vector.grid import Buffer, Vector, sum_of_squares
 from swarm.vector.threads import scratch
 
 MAX_QUANTISATION_GROWTH = 2.0
@@ -58,7 +61,7 @@ def limit_mean(
         share: The mean's weight in the round's result, which is below 1 for the mean of a single group.
 
     Returns:
-        `closed`, or an empty mean that counts no update if it is nearly zero in a chunk that should not be.
+        The adjusted mean, or an empty one that counts no update if it is nearly zero in a chunk that should not be.
     """
     bitmap = roster.bitmap(closed.counted)
     mean_n = closed.values_n
@@ -76,22 +79,39 @@ def limit_mean(
         rms = 0.0
     true_mean_n = mean_n.copy() if run.checks_means else None
 
+    carried_error: Buffer = b""
     if residual is not None and closed.counted:
         error_n = np.zeros_like(mean_n)
         residual.add_error(chunk, error_n, share)
-        if not run.checks_means or _is_minor_error(error_n, mean_n + error_n):
+        if run.verifies_means:
+            carried_error = _add_verifiable_error(run, mean_n, error_n, max_carried_rms(codec.name, rms))
+        elif not run.checks_means or _is_minor_error(error_n, mean_n + error_n):
             mean_n += error_n
         rms = rms_of(mean_n)
 
-    if rms > max_rms:
-        np.multiply(mean_n, np.float32(max_rms / rms), out=mean_n)
+    scale = max_rms / rms if rms > max_rms else 1.0
+    apply_scale(mean_n, scale)
     if true_mean_n is not None:
         _keep_agreement(true_mean_n, mean_n, codec, max_rms)
 
     could_fall_below_minimum = min(rms, max_rms) < _MAX_QUANTISATION_SHRINKAGE * limits.min_rms(chunk, bitmap)
     if could_fall_below_minimum:
         return ClosedSum(frozenset(), np.zeros_like(mean_n))
-    return closed
+    return replace(closed, derivation=replace(closed.derivation, carried_error=carried_error, scale=scale))
+
+
+def _add_verifiable_error(run: Run, mean_n: Vector, error_n: Vector, max_rms: float) -> Buffer:
+    """Add an auxiliary peer's error to a mean in a form that it can show to the voters, and return that form.
+
+    An error above the voters' limit is dropped, which happens when a mean is much shorter than the previous one.
+    """
+    if not 0 < rms_of(error_n) <= max_rms:
+        return b""
+    encoded = run.result_codec.encode(error_n)
+    if not run.result_codec.is_within(encoded, error_n.size, max_rms):
+        return b""
+    add_carried_error(run, mean_n, encoded)
+    return encoded
 
 
 # An auxiliary peer's residual is in no update, so it distorts the agreement. It is added to a checked mean only if its

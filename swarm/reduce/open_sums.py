@@ -6,6 +6,9 @@ guards of `guarded_sum.py`. Threads may work on different chunks at once, but ne
 The inputs are *parts*, which are chunks of single updates, and the means of other groups of peers (`wire.Sum`). A peer
 is *settled* for a chunk once nothing more is awaited or accepted from it. Peers are named by their roster indices.
 
+Under `reduce.verified`, a sum also keeps its signed inputs, and its mean is computed from those when it closes, so that
+its bits do not depend on the order of their arrival (`exact_mean.py`).
+
 The bytes of a part or sum are only borrowed from their stream, so they are accumulated or copied before a method
 returns. A sum's own buffer comes from a small pool. `take` hands it to the caller, who returns it with `recycle` once
 the mean is encoded, and must not read it afterwards.
@@ -14,8 +17,7 @@ the mean is encoded, and must not read it afterwards.
 import math
 from collections.abc import Callable, Iterable, Set
 from contextlib import suppress
-from dataclasses import dataclass, field
-from functools import cached_property
+from dataclasses import dataclass, field, replace
 
 import numpy as np
 
@@ -23,10 +25,13 @@ from swarm.chain.lengths import MeanLimits
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run, max_quantised_norm
 from swarm.errors import ProtocolError
-from swarm.identity.peer_id import PeerId
 from swarm.net import wire
+from swarm.reduce.exact_mean import SignedInput, average
 from swarm.reduce.guarded_sum import GuardedSum
+from swarm.reduce.input_limits import InputLimits
+from swarm.reduce.input_lists import sum_as_input
 from swarm.reduce.judge import Judge
+from swarm.reduce.kept_inputs import Derivation, KeptInputs
 from swarm.vector.grid import Buffer, Vector, add_weighted
 
 _MAX_SPARE_BUFFERS = 4
@@ -51,6 +56,8 @@ class ClosedSum:
     """The mean norm of the updates, if the guards have measured it. Their mean cannot be longer than this."""
     updates: GuardedSum | None = None
     """The individual updates, if the guards have kept them."""
+    derivation: Derivation = field(default_factory=Derivation)
+    """How `values_n` follows from signed inputs, under `reduce.verified`."""
 
 
 @dataclass
@@ -63,12 +70,20 @@ class OpenSum:
     """The peers whose updates are in the sum."""
     settled: set[int] = field(default_factory=set[int])
     """The peers from which nothing more is accepted for this chunk, whether they were counted or not."""
+    inputs: list[SignedInput] = field(default_factory=list[SignedInput])
+    """The inputs that are in the sum, under `reduce.verified`."""
+    self_masks: bytes = b""
+    """The encoded self-masks with which some of them were unmasked."""
 
 
 class OpenSums:
-    """All open sums of one peer in one attempt. A chunk's sum is created when it is first used."""
+    """All open sums of one peer in one attempt. A chunk's sum is created when it is first used.
 
-    def __init__(self, run: Run, roster: Roster) -> None:
+    `kept` copies the signed inputs, and is given exactly if the run verifies its means.
+    """
+
+    def __init__(self, run: Run, roster: Roster, kept: KeptInputs | None = None) -> None:
+        self._kept = kept
         self._run = run
         self._roster = roster
         self._contributors = frozenset(
@@ -93,20 +108,48 @@ class OpenSums:
         self._run.check_part(data, elements)
 
         open_sum = self._open_sum(chunk)
+        if self._kept is not None:
+            self._mark_counted(open_sum, indices, open_sum.sum_n)  # `take` adds it
+            return True
+
         is_first = open_sum.sum_n is None
         sum_n = self._allocate(elements) if open_sum.sum_n is None else open_sum.sum_n
         self._run.codec.accumulate(data, elements, self._weight_of(indices), sum_n, is_first, is_checked=True)
         self._mark_counted(open_sum, indices, sum_n)
         return True
 
-    def add_part(self, chunk: int, sender: int, data: Buffer) -> None:
-        """Add one peer's encoded part. Invalid bytes raise ProtocolError."""
-        self.add(chunk, {sender}, data)
+    def add_part(self, chunk: int, sender: int, data: Buffer) -> bool:
+        """Add one peer's encoded part, and return whether it was counted. Invalid bytes raise ProtocolError."""
+        return self.add(chunk, {sender}, data)
+
+    def add_signed_part(self, chunk: int, part: SignedInput) -> None:
+        """Add another peer's verified part like `add_part`, and keep a copy if it is counted."""
+        assert self._kept is not None
+        if self.add_part(chunk, min(part.indices), part.data):
+            self._open_sum(chunk).inputs.append(self._kept.copy(part))
+
+    def add_own_signed_part(self, chunk: int, part: SignedInput) -> None:
+        """Add this peer's own encoded and signed part, whose bytes are not borrowed."""
+        if self._add_own_encoded(chunk, min(part.indices), part.data):
+            self._open_sum(chunk).inputs.append(part)
+
+    def _add_own_encoded(self, chunk: int, own_index: int, data: Buffer) -> bool:
+        if not self._may_count(chunk, {own_index}):
+            return False
+        open_sum = self._open_sum(chunk)
+        self._mark_counted(open_sum, {own_index}, open_sum.sum_n)
+        return True
 
     def add_sum(self, indices: Set[int], group_sum: wire.Sum) -> None:
         """Add a group's mean of these peers' updates. An invalid mean raises ProtocolError."""
+        is_counted = self._add_sum(indices, group_sum)
+        if is_counted and self._kept is not None:
+            signed_input = sum_as_input(frozenset(indices), group_sum)
+            self._open_sum(group_sum.chunk).inputs.append(self._kept.copy(signed_input))
+
+    def _add_sum(self, indices: Set[int], group_sum: wire.Sum) -> bool:
         self._check_length(group_sum)
-        self.add(group_sum.chunk, indices, group_sum.data)
+        return self.add(group_sum.chunk, indices, group_sum.data)
 
     def add_own(self, chunk: int, own_index: int, x_n: Vector) -> None:
         """Add this peer's own part, which is never sent and so needs no quantising."""
@@ -131,7 +174,7 @@ class OpenSums:
         """Validate a group's mean like `check_sum`, and return a copy that outlives the stream's next frame."""
         self.check_sum(group_sum)
         data = memoryview(bytes(group_sum.data))
-        return wire.Sum(group_sum.chunk, group_sum.contributors, data, group_sum.length)
+        return wire.Sum(group_sum.chunk, group_sum.contributors, data, group_sum.length, group_sum.made)
 
     def settle(self, chunk: int, indices: Iterable[int]) -> None:
         """Neither await nor accept anything more from these peers for this chunk."""
@@ -155,13 +198,18 @@ class OpenSums:
         `goes_up` says whether the mean is for an owner above, instead of being the chunk's result.
         """
         open_sum = self._open_sums.pop(chunk, None)
-        if open_sum is None or open_sum.sum_n is None:
+        if open_sum is None or not open_sum.counted:
             return self._empty_sum(chunk)
 
         weight = self._weight_of(open_sum.counted)
         error_factor = weight / self._roster.weights[own_index] if own_index in open_sum.counted else 0.0
-        mean_n = np.divide(open_sum.sum_n, np.float32(weight), out=open_sum.sum_n)
-        return ClosedSum(frozenset(open_sum.counted), mean_n, error_factor)
+        sum_n = self._allocate(self._run.grid.length(chunk)) if open_sum.sum_n is None else open_sum.sum_n
+        if self._kept is None:
+            mean_n = np.divide(sum_n, np.float32(weight), out=sum_n)
+        else:
+            mean_n = average(self._run, self._roster, open_sum.inputs, sum_n)
+        derivation = Derivation(tuple(open_sum.inputs), self_masks=open_sum.self_masks)
+        return ClosedSum(frozenset(open_sum.counted), mean_n, error_factor, derivation=derivation)
 
     def discard(self, chunk: int) -> None:
         """Drop a chunk's sum and recycle its buffer. No thread may be working on it."""
@@ -200,7 +248,7 @@ class OpenSums:
         """Return whether all these peers are contributors that are not settled, so that no update counts twice."""
         return self._open_sum(chunk).settled.isdisjoint(indices) and indices <= self._contributors
 
-    def _mark_counted(self, open_sum: OpenSum, indices: Set[int], sum_n: Vector) -> None:
+    def _mark_counted(self, open_sum: OpenSum, indices: Set[int], sum_n: Vector | None) -> None:
         open_sum.sum_n = sum_n
         open_sum.counted |= indices
         open_sum.settled |= indices
@@ -220,12 +268,20 @@ class GuardedOpenSums(OpenSums):
         judge: This peer's evidence about other peers, which outlives the attempt.
         limits: If given, updates that are too long to have come from inner steps are left out.
         keep: If given, it is shown every valid part, so that it can keep some for spot checks.
+        kept: Copies the signed inputs, if the run verifies its means.
     """
 
     def __init__(
-        self, run: Run, roster: Roster, judge: Judge, limits: MeanLimits | None = None, keep: KeepPart | None = None
+        self,
+        run: Run,
+        roster: Roster,
+        judge: Judge,
+        limits: MeanLimits | None = None,
+        keep: KeepPart | None = None,
+        kept: KeptInputs | None = None,
     ) -> None:
-        super().__init__(run, roster)
+        super().__init__(run, roster, kept)
+        self._input_limits = InputLimits(run, roster)
         self._limits = limits
         self._keep_part = keep
         self._judge = judge
@@ -235,11 +291,11 @@ class GuardedOpenSums(OpenSums):
         self._own_factors: dict[int, float] = {}
         """For each chunk without a result, the factor by which the guards have scaled this peer's own update."""
 
-    def add_part(self, chunk: int, sender: int, data: Buffer) -> None:
+    def add_part(self, chunk: int, sender: int, data: Buffer) -> bool:
         elements = self._run.grid.length(chunk)
         if not self._may_count(chunk, {sender}):
             self._run.codec.check(data, elements)
-            return
+            return False
         self._run.check_part(data, elements)
         if self._keep_part is not None:
             self._keep_part(chunk, sender, data)
@@ -249,21 +305,30 @@ class GuardedOpenSums(OpenSums):
         weight = self._roster.weights[sender]
         guarded.add_part(entry.peer, data, weight, may_be_noise=entry.adds_noise, max_rms=self._max_rms(sender))
         self._mark_counted(self._open_sum(chunk), {sender}, guarded.sum_n)
+        return True
 
-    def add_sum(self, indices: Set[int], group_sum: wire.Sum) -> None:
+    def _add_sum(self, indices: Set[int], group_sum: wire.Sum) -> bool:
         self.check_sum(group_sum)
         if not self._may_count(group_sum.chunk, indices):
-            return
+            return False
 
         guarded = self._guarded_sum(group_sum.chunk)
         peers = [self._roster.peers[index] for index in indices]
         guarded.add_mean(group_sum.data, self._weight_of(indices), group_sum.length, peers)
         self._mark_counted(self._open_sum(group_sum.chunk), indices, guarded.sum_n)
+        return True
 
     def add_own(self, chunk: int, own_index: int, x_n: Vector) -> None:
-        if own_index in self._open_sum(chunk).settled:
-            return
+        if own_index not in self._open_sum(chunk).settled:
+            self._add_own(chunk, own_index, x_n)
 
+    def _add_own_encoded(self, chunk: int, own_index: int, data: Buffer) -> bool:
+        if not self._may_count(chunk, {own_index}):
+            return False
+        self._add_own(chunk, own_index, bytes(data))
+        return True
+
+    def _add_own(self, chunk: int, own_index: int, x_n: Vector | bytes) -> None:
         guarded = self._guarded_sum(chunk)
         entry = self._roster.participants[own_index]
         weight = self._roster.weights[own_index]
@@ -283,10 +348,18 @@ class GuardedOpenSums(OpenSums):
         left_out = {self._roster.index[peer] for peer in merged.left_out}
         counted = frozenset(open_sum.counted) - left_out
 
+        own_factor = merged.own_factor
+        inputs: list[SignedInput] = []
+        if self._kept is not None:
+            inputs = self._scale_inputs(chunk, open_sum.inputs, guarded, counted)
+            average(self._run, self._roster, inputs, merged.values_n)
+            own_parts = [part for part in inputs if not part.is_sum and own_index in part.indices]
+            own_factor = min([own_factor, *(part.factor for part in own_parts)])
+
         # If this peer takes over from the owner above, it sums the chunk a second time, and its own update is then only
         # inside its first sum. So the factor from the first time is remembered.
-        if merged.own_factor:
-            self._own_factors[chunk] = merged.own_factor
+        if own_factor:
+            self._own_factors[chunk] = own_factor
         own_weight = self._roster.weights[own_index] * self._own_factors.get(chunk, 0.0)
         error_factor = 0.0
         if own_index in counted and own_weight:
@@ -299,7 +372,24 @@ class GuardedOpenSums(OpenSums):
             length=merged.length if goes_up else 0.0,
             length_of_updates=merged.length,
             updates=guarded,
+            derivation=Derivation(tuple(inputs)),
         )
+
+    def _scale_inputs(
+        self, chunk: int, inputs: list[SignedInput], guarded: GuardedSum, counted: frozenset[int]
+    ) -> list[SignedInput]:
+        """Return the inputs that the guards have counted, with their factors, within the limits that voters check."""
+        assert self._limits is not None
+        scalings = guarded.counted_inputs()
+        length_per_rms = math.sqrt(self._run.grid.length(chunk))
+        scaled: list[SignedInput] = []
+        lengths_rms: list[float] = []
+        for signed_input in inputs:
+            scaling = scalings.get(frozenset(self._roster.peers[index] for index in signed_input.indices))
+            if scaling is not None:
+                scaled.append(replace(signed_input, factor=scaling.factor))
+                lengths_rms.append(scaling.norm / length_per_rms)
+        return self._input_limits.clip(scaled, lengths_rms, self._limits.max_rms(chunk, self._roster.bitmap(counted)))
 
     def discard(self, chunk: int) -> None:
         super().discard(chunk)
@@ -316,20 +406,6 @@ class GuardedOpenSums(OpenSums):
         if not codec.is_within(group_sum.data, elements, max_quantised_norm(codec, stated_rms)):
             raise ProtocolError("a sum that is longer than its updates are")
 
-    @cached_property
-    def _median_votes(self) -> dict[PeerId, int]:
-        """Each peer's vote in the guards' medians: the weight that it would have if all claimed equally many tokens.
-
-        The charter's cap on a member's weight thus keeps a member with many peers from determining the median.
-        """
-        roster = self._roster
-        weighted = [entry for entry, weight in zip(roster.participants, roster.weights, strict=True) if weight]
-        try:
-            votes = self._run.weights([1] * len(weighted), [entry.member for entry in weighted])
-        except ValueError:  # there are too many peers for integer weights under the cap
-            return {}
-        return {entry.peer: vote for entry, vote in zip(weighted, votes, strict=True)}
-
     def _max_rms(self, index: int) -> float:
         if self._limits is None:
             return math.inf
@@ -340,6 +416,11 @@ class GuardedOpenSums(OpenSums):
             sum_n = self._allocate(self._run.grid.length(chunk))
             run = self._run
             self._guarded_sums[chunk] = GuardedSum(
-                run.codec, self._judge, self._round_weight, sum_n, self._median_votes, bounds_claims=run.bounds_claims
+                run.codec,
+                self._judge,
+                self._round_weight,
+                sum_n,
+                self._input_limits.median_votes,
+                bounds_claims=run.bounds_claims,
             )
         return self._guarded_sums[chunk]

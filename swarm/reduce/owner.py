@@ -22,6 +22,7 @@ from collections.abc import Callable, Coroutine, Iterable, Sequence, Set
 import numpy as np
 
 from swarm.chain.owner_statements import is_proof
+from swarm.chain.records import lacks_weight
 from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError
 from swarm.net import wire
@@ -29,7 +30,10 @@ from swarm.reduce.attempt import Attempt, UpwardFrame
 from swarm.reduce.branch_senders import BranchSenders
 from swarm.reduce.chunk_queue import ChunkQueue
 from swarm.reduce.delivery import AuxiliaryResidual
+from swarm.reduce.guarded_sum import GuardedSum
+from swarm.reduce.input_lists import verify_part
 from swarm.reduce.inspector import Mean, WrongMeanError, stated_length
+from swarm.reduce.kept_inputs import Derivation
 from swarm.reduce.open_sums import ClosedSum, OpenSums
 from swarm.reduce.plan import Scope
 from swarm.vector.codec_base import Codec, Encoded
@@ -178,8 +182,12 @@ class Owner:
             self.branch_senders.receive(sender, chunk, frame, scope)
         elif sender not in self._attempt.plan.neighbours(self._attempt.index):
             raise ProtocolError("a single update from another group")
-        elif scope:  # otherwise the part is too late
+        elif not scope:
+            return  # the part is too late
+        elif self._attempt.kept is None:
             self._open_sums.add_part(chunk, sender, frame.data)
+        else:
+            self._open_sums.add_signed_part(chunk, verify_part(self._attempt.run, self._attempt.roster, sender, frame))
 
     def _inspect_sum(self, sender: int, group_sum: wire.Sum) -> wire.Sum | wire.GetReduced:
         """Return the sum if it passes the inspector's checks, and otherwise a mere request for the result.
@@ -344,7 +352,11 @@ class Owner:
         # If this peer has sent a sum up before, its own part is already in that.
         contribution = attempt.delivery.contribution
         if contribution is not None and chunk not in self.sums:
-            self._open_sums.add_own(chunk, attempt.index, contribution.x_N[attempt.run.grid.bounds(chunk)])
+            if attempt.kept is None:
+                self._open_sums.add_own(chunk, attempt.index, contribution.x_N[attempt.run.grid.bounds(chunk)])
+            else:
+                own_part = attempt.kept.sign_part(chunk, attempt.delivery.encode_part(chunk))
+                self._open_sums.add_own_signed_part(chunk, own_part)
         self._finish(chunk)
 
     def _finish(self, chunk: int) -> None:
@@ -358,15 +370,17 @@ class Owner:
         """Compute, sign and store a chunk's result, as the root's owner."""
         attempt = self._attempt
         closed = self._open_sums.take(chunk, attempt.index, goes_up=False)
-        if not attempt.roster.may_cross(closed.counted, attempt.run.min_members):
-            # The result goes to every region, so a mean of too few members is replaced by an empty one.
+        has_little_weight = lacks_weight(attempt.run, attempt.roster, closed.counted)
+        arrived = attempt.roster.bitmap(closed.counted) if has_little_weight else b""
+        # The result goes to every region, so a mean of too few members is replaced by an empty one too.
+        if has_little_weight or not attempt.roster.may_cross(closed.counted, attempt.run.min_members):
             closed = ClosedSum(frozenset(), np.zeros_like(closed.values_n))
 
         residual = attempt.delivery.auxiliary_residual
         closed, data = self._limit_and_encode(chunk, closed, attempt.run.result_codec, residual)
         self._open_sums.recycle(closed.values_n)
         result = wire.ChunkResult(chunk, attempt.roster.bitmap(closed.counted), memoryview(data))
-        result = self._sign(result, closed)
+        result = self._sign(result, closed.derivation, closed.updates, arrived)
 
         known_digest = b""
         if result.made is not None:  # signing has already hashed the bytes
@@ -396,14 +410,15 @@ class Owner:
         if attempt.index in closed.counted:
             attempt.delivery.note_mean(chunk, attempt.roster.bitmap(closed.counted))
         self._open_sums.recycle(closed.values_n)
-        self._queue_sum(chunk, closed.counted, data, length, closed)
+        group_sum = wire.Sum(chunk, attempt.roster.bitmap(closed.counted), memoryview(data), length)
+        self._queue_sum(group_sum, closed.derivation, closed.updates)
 
     def _limit_and_encode(
         self, chunk: int, closed: ClosedSum, codec: Codec, residual: AuxiliaryResidual | None
     ) -> tuple[ClosedSum, Encoded]:
         """Bring a mean within the round's limits, and return it together with its encoding."""
         inspector = self._attempt.inspector
-        if inspector is None:
+        if inspector is None or inspector.limits is None:
             return closed, self._encode(chunk, closed, codec)
 
         closed = inspector.apply_limits(chunk, closed, residual, self._share_of_result(chunk, closed), codec)
@@ -432,12 +447,14 @@ class Owner:
             return 1.0
         return weight / sum(weights)
 
-    def _sign(self, mean: Mean, closed: ClosedSum | None) -> Mean:
+    def _sign(self, mean: Mean, derivation: Derivation, updates: GuardedSum | None, arrived: bytes = b"") -> Mean:
+        """Return a mean with this peer's signed statement, and keep its inputs if voters may ask for them."""
         inspector = self._attempt.inspector
         if inspector is None:
             return mean
-        updates = None if closed is None else closed.updates
-        return inspector.sign(inspector.attach_products(mean, updates))
+        kept = self._attempt.kept
+        inputs = b"" if kept is None else kept.keep_mean(mean.chunk, derivation, is_sum=isinstance(mean, wire.Sum))
+        return inspector.sign(inspector.attach_products(mean, updates), inputs, arrived)
 
     # --- sending sums up ----------------------------------------------------------------------------------------------
 
@@ -452,12 +469,9 @@ class Owner:
         """Return the number of members among which a sum hides each update, by which the gate judges it."""
         return self._attempt.roster.members_in(group_sum.contributors)
 
-    def _queue_sum(
-        self, chunk: int, counted: frozenset[int], data: Encoded, length: float = 0.0, closed: ClosedSum | None = None
-    ) -> None:
-        """Sign an encoded sum, and hand it to the lane to the chunk's owner above."""
-        group_sum = wire.Sum(chunk, self._attempt.roster.bitmap(counted), memoryview(data), length)
-        on_loop(self._store_sum, self._sign(group_sum, closed))
+    def _queue_sum(self, group_sum: wire.Sum, derivation: Derivation, updates: GuardedSum | None = None) -> None:
+        """Sign a sum, and hand it to the lane to the chunk's owner above."""
+        on_loop(self._store_sum, self._sign(group_sum, derivation, updates))
 
     def _store_sum(self, group_sum: wire.Sum) -> None:
         if group_sum.chunk not in self._attempt.results:

@@ -19,6 +19,7 @@ from functools import cached_property
 from typing import NamedTuple
 
 from swarm.chain.roster import Roster
+from swarm.identity.peer_id import PeerId
 from swarm.reduce import group_tree
 from swarm.reduce.group_tree import Group, GroupBuilder
 from swarm.reduce.link_claims import LinkClaimLimits
@@ -44,6 +45,7 @@ class ReducePlan:
         limits: Restrictions on the owners, if the run has any.
         fastest_bps: The rate at which faster links are capped.
         claim_limits: Limits on the effects of the peers' link rates, if the run has any.
+        avoided: Peers that are the last choice of owner at every level.
     """
 
     def __init__(
@@ -55,8 +57,10 @@ class ReducePlan:
         limits: OwnerLimits | None = None,
         fastest_bps: int = MAX_RATE_BPS,
         claim_limits: LinkClaimLimits | None = None,
+        avoided: frozenset[PeerId] = frozenset(),
     ) -> None:
         self._roster = roster
+        self._avoided = frozenset(roster.index[peer] for peer in avoided if peer in roster.index)
         self._chunks = chunks
         self._limits = limits
 
@@ -65,7 +69,7 @@ class ReducePlan:
             region = participant.region if levels > 1 else ""
             by_region.setdefault(region, []).append(index)
 
-        builder = GroupBuilder(roster, chunks, limits, fastest_bps, claim_limits)
+        builder = GroupBuilder(roster, chunks, limits, fastest_bps, claim_limits, avoided)
         regions = tuple(builder.build_region(indices) for _, indices in sorted(by_region.items()))
         if len(regions) == 1:
             self.root = regions[0]
@@ -220,10 +224,17 @@ class ReducePlan:
             # A confined region owns a chunk only as a last resort.
             children = sorted(children, key=self._is_confined)
 
+        # An avoided peer owns chunks in its own group if it is alone there, as a member's only peer often is.
+        last_choices: list[int] = []
         for child in children:
             for owner in self._owners_in_order(child, chunk):
-                if self._roster.participants[owner].dialable:
+                if not self._roster.participants[owner].dialable:
+                    continue
+                if owner in self._avoided:
+                    last_choices.append(owner)
+                else:
                     yield owner
+        yield from last_choices
 
     def _is_confined(self, group: Group) -> bool:
         """Return whether a group lies in regions with too few members for their means to cross a border."""

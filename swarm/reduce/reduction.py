@@ -6,9 +6,9 @@ stream, called a *lane*, to each owner that gets its parts or sums, and receives
 owner, it also serves the lanes that others open.
 
 Parts are quantised when they are sent and summed as they arrive, until the chunk is complete or its deadline passes.
-An owner adds its own part unquantised. An owner below the root quantises its group's mean once, and sends it up as a
-`Sum`. The root's owner quantises the overall mean once, and those bytes travel back down unchanged. A peer without an
-update sends `GetReduced` instead of parts, which only requests the results.
+An owner below the root quantises its group's mean once, and sends it up as a `Sum`. The root's owner quantises the
+overall mean once, and those bytes travel back down unchanged. A peer without an update sends `GetReduced` instead of
+parts, which only requests the results.
 
 When an owner fails, or one of its results is refused (`inspector.py`), its unfinished chunks go to its *heir*, the next
 owner in the group's order. The heir first asks its group for results that the failed owner may already have sent, and
@@ -38,7 +38,9 @@ from swarm.reduce.attempt import Attempt, ChunkResults, UpwardFrame, check_reque
 from swarm.reduce.delivery import Delivery
 from swarm.reduce.exchange import exchange
 from swarm.reduce.inspector import Inspector
+from swarm.reduce.kept_inputs import KeptInputs
 from swarm.reduce.open_sums import OpenSums
+from swarm.reduce.opposed_results import OpposedResults
 from swarm.reduce.owner import Owner
 from swarm.reduce.pacing import LanePacer
 from swarm.reduce.plan import ReducePlan
@@ -109,6 +111,8 @@ class Reduction:
         limit_s: float,
         sink: events.Sink,
         inspector: Inspector | None = None,
+        kept: KeptInputs | None = None,
+        opposed_results: OpposedResults | None = None,
     ) -> None:
         self.roster = roster
         self.plan = plan
@@ -136,6 +140,8 @@ class Reduction:
             changed=self._changed,
             jobs=JobGroup(run.grid.length(0)),
             inspector=inspector,
+            kept=kept,
+            opposed_results=opposed_results,
         )
 
         # Deadlines that scale with the model can be long, so such runs do not rely on them to notice a dead peer.

@@ -16,6 +16,7 @@ from functools import partial
 from typing import Protocol
 
 from swarm import events
+from swarm.chain.avoided_owners import avoided_owners
 from swarm.chain.committee import refused_owners, unproven_volunteers
 from swarm.chain.lengths import MeanLimits
 from swarm.chain.records import Value
@@ -27,6 +28,7 @@ from swarm.net import wire
 from swarm.reduce.attempt import denial_event
 from swarm.reduce.delivery import AuxiliaryResidual, Contribution, Delivery
 from swarm.reduce.judge import Judge
+from swarm.reduce.kept_inputs import KeptInputs
 from swarm.reduce.link_claims import LinkClaimLimits
 from swarm.reduce.open_sums import GuardedOpenSums, KeepPart, OpenSums
 from swarm.reduce.plan import ReducePlan
@@ -149,13 +151,16 @@ class Aggregator:
             unproven = unproven_volunteers(roster, service)
             owner_limits = OwnerLimits.for_run(run, unproven, refused_owners(roster, service))
 
+        avoided = avoided_owners(roster, self._replica.voter_set) if run.verifies_means else frozenset[PeerId]()
         levels = run.charter.reduce.levels
         fastest_bps = run.charter.deadlines.fastest_bps
         claim_limits = LinkClaimLimits.for_run(run)
-        return ReducePlan(roster, run.grid.chunks, levels, run.min_members, owner_limits, fastest_bps, claim_limits)
+        return ReducePlan(
+            roster, run.grid.chunks, levels, run.min_members, owner_limits, fastest_bps, claim_limits, avoided
+        )
 
     async def create_sums(
-        self, roster: Roster, plan: ReducePlan, offer: Offer | None, limits: MeanLimits | None
+        self, roster: Roster, plan: ReducePlan, offer: Offer | None, limits: MeanLimits | None, kept: KeptInputs | None
     ) -> PlainSums:
         """Set up the sums of a roster, which include this peer's offer if the gate permits that.
 
@@ -164,28 +169,36 @@ class Aggregator:
         """
         run = self._replica.run
         if run.secure is None:
-            return await self._create_plain_sums(run, roster, plan, offer, limits)
-        return await self._create_masked_sums(run, roster, plan, offer)
+            return await self._create_plain_sums(run, roster, plan, offer, limits, kept)
+        return await self._create_masked_sums(run, roster, plan, offer, kept)
 
     async def _create_plain_sums(
-        self, run: Run, roster: Roster, plan: ReducePlan, offer: Offer | None, limits: MeanLimits | None
+        self,
+        run: Run,
+        roster: Roster,
+        plan: ReducePlan,
+        offer: Offer | None,
+        limits: MeanLimits | None,
+        kept: KeptInputs | None,
     ) -> PlainSums:
         contribution = await self._ask_gate(roster, plan, offer)
         keep_part = None if self.spot_checks is None else self.spot_checks.keeper(roster, plan)
         if run.is_guarded:
-            open_sums = GuardedOpenSums(run, roster, self.judge, limits, keep_part)
+            open_sums = GuardedOpenSums(run, roster, self.judge, limits, keep_part, kept)
         else:
-            open_sums = OpenSums(run, roster)
+            open_sums = OpenSums(run, roster, kept)
         return PlainSums(Delivery(run, contribution, self._replica.residuals), open_sums)
 
-    async def _create_masked_sums(self, run: Run, roster: Roster, plan: ReducePlan, offer: Offer | None) -> MaskedSums:
+    async def _create_masked_sums(
+        self, run: Run, roster: Roster, plan: ReducePlan, offer: Offer | None, kept: KeptInputs | None
+    ) -> MaskedSums:
         masking = Masking(self._peer, run, self.masks, roster, plan, self._ranges())
         masked_offer = offer if offer is not None and masking.admits(offer) else None
         masking_group = masking.masking_groups.summed_by(plan.neighbours(roster.index[self._peer.me]))
         contribution = await self._ask_gate(
             roster, plan, masked_offer, masked_among=count_members(roster, masking_group)
         )
-        return MaskedSums(run, roster, contribution, masking.make_driver(masked_offer), self._replica.residuals)
+        return MaskedSums(run, roster, contribution, masking.make_driver(masked_offer), self._replica.residuals, kept)
 
     async def _ask_gate(
         self, roster: Roster, plan: ReducePlan, offer: Offer | None, *, masked_among: int = 0

@@ -60,12 +60,14 @@ class MeanChecks:
         self.suspects.receive_proofs(roster.refused, refused)
         for peer in sorted(refused & roster.index.keys()):
             index = roster.index[peer]
+            # A verified run also lists owners on a single voter's complaint, which is no reason to blame them.
+            is_at_fault = not self._replica.run.verifies_means or self.suspects.has_refused(peer)
             # If it would own a chunk once all others had failed, it is still among the possible owners.
-            if plan.owner(plan.root, 0, plan.root.indices - {index}) == index:
+            if is_at_fault and plan.owner(plan.root, 0, plan.root.indices - {index}) == index:
                 self._peer.warn(warnings.cannot_replace(peer))
 
         run = self._replica.run
-        limits = MeanLimits(run, roster, self.recorded_lengths())
+        limits = MeanLimits(run, roster, self.recorded_lengths()) if run.secure is None else None
         self._inspector = Inspector(
             run, roster, plan, limits, self._peer.identity, self.suspects.refuse, self.suspects.dispute
         )
@@ -95,7 +97,7 @@ class MeanChecks:
     async def _measure(self, run: Run, value: Value, roster: Roster, results: Sequence[Buffer]) -> Lengths:
         """Check the norm of every result, and return the new summary."""
         inspector = self._inspector
-        if inspector is not None and inspector.roster.digest == roster.digest:
+        if inspector is not None and inspector.limits is not None and inspector.roster.digest == roster.digest:
             known_rms = inspector.measured
             known_faults = inspector.leaders_faults
             limits = inspector.limits

@@ -38,6 +38,7 @@ from swarm.round.local_peer import SHORT_CALL_S, LocalPeer
 from swarm.round.open_round import Call, OpenRound, RoundPhase
 from swarm.round.quality import QualityFloor
 from swarm.round.replica import MAX_ATTEMPT, MAX_ATTEMPT_SKIP, Inbox, Replica
+from swarm.round.verification import Verifier
 from swarm.storage.head import Head
 
 
@@ -55,6 +56,7 @@ class Context:
         self.forks = ForkWatch(peer, replica)
         self.aggregator = Aggregator(peer, replica, self.deadlines)
         self.means = MeanChecks(peer, replica)
+        self.verifier = Verifier(peer, replica, self.aggregator, self.means.suspects)
         self.hardware = HardwareCheck(peer, replica, self.aggregator)
         self.quality = QualityFloor(peer, replica, self.broadcast, self.deadlines, self.followers.changed)
         self.leaves_from: int | None = None
@@ -186,6 +188,7 @@ class Context:
         self.open_round = OpenRound()
         self.peer.forget_warnings()
         self.inbox.begin_round()
+        self.verifier.begin_round()
         if ended.partition.was_reported:
             self.sink(events.IslandEnded(round=self.head.round, updates=ended.partition.updates))
 
@@ -323,7 +326,7 @@ class Context:
         """Return the value with this digest and its roster, if this peer has voted for it, saved it or committed it."""
         accepted = self.replica.acceptor.accepted_in(round_number)
         voted = None if accepted is None else accepted.value
-        proposed = self.open_round.proposed if round_number == self.round else None
+        proposed = self.open_round.saved_values.get(digest) if round_number == self.round else None
         for encoded in (voted, proposed):
             if encoded is None or value_digest(encoded) != digest:
                 continue
@@ -339,5 +342,6 @@ class Context:
     def close(self) -> None:
         """Cancel background work, and free the memory of the open round."""
         self.peer.close()
+        self.verifier.close()
         self.aggregator.end_reduction()
         self.replica.release_successor()

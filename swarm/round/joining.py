@@ -173,10 +173,11 @@ def _is_void(
 ) -> bool:
     """Return whether a value should be abandoned, which is safe only if it cannot have been decided.
 
-    An undecided value is normally still worth proposing again. There are two reasons not to:
+    An undecided value is normally still worth proposing again. There are three reasons not to:
 
     - The run has quality votes. Voters refuse a value whose leader has omitted some (`quality.py`), so
       only that leader has voted for it. If it were proposed again, members that missed the omission could pass it.
+    - The run verifies its means. That is possible only in the value's own attempt, so a voter could report a forgery.
     - Several attempts have failed. A voter may be reporting a value whose results nobody has.
     """
     voter_set = replica.voter_set
@@ -184,8 +185,9 @@ def _is_void(
     if voter_set.allows_minority:
         return False  # a minority may have decided it, so nothing proves that it is undecided
 
-    has_quality_votes = not isinstance(replica.run_of(decoded).charter.quality, NoFloor)
-    if not has_quality_votes and attempt <= _PATIENT_ATTEMPTS:
+    run = replica.run_of(decoded)
+    has_quality_votes = not isinstance(run.charter.quality, NoFloor)
+    if not has_quality_votes and not run.verifies_means and attempt <= _PATIENT_ATTEMPTS:
         return False
     return not may_be_decided(value, votes, promised & voter_set.voters, voter_set)
 

@@ -257,7 +257,7 @@ class Leader:
     def _sign_roster(self) -> wire.Sealed:
         """Return the signed roster of this leader and its current followers."""
         ctx = self._ctx
-        followers = self._forming.followers
+        followers = self._choose_followers()
         _, own_participant = read_join(self._own_join, ctx.run)
         joins = [(self._own_join, own_participant)]
         joins += [(follower.sealed, follower.participant) for follower in followers]
@@ -269,9 +269,18 @@ class Leader:
             own_addresses = own_announcement.addresses if own_announcement else ()
             address_groups = group_by_address(hosts, ctx.me, own_addresses)
 
-        refused = ctx.means.suspects.statements  # the evidence against owners that have computed wrong means
+        refused = ctx.means.suspects.for_roster  # the statements of owners that should get no chunks
         roster = build_roster(ctx.run, ctx.voter_set, ctx.round, self._ballot, joins, refused, address_groups)
         return ctx.peer.seal(roster)
+
+    def _choose_followers(self) -> list[FollowerConnection]:
+        """Return the followers for the roster, without those that keep announcing an update and not delivering it."""
+        ctx = self._ctx
+        followers = self._forming.followers
+        sitting_out = ctx.open_round.sitting_out
+        reliable = [entry for entry in followers if not (entry.peer in sitting_out and entry.participant.contributes)]
+        may_close = ctx.voter_set.may_close([ctx.me, *(follower.peer for follower in reliable)])
+        return reliable if may_close else followers
 
     def _empty_value(self, roster: Roster, signed_roster: wire.Sealed) -> records.Value:
         """Return a value with this roster and no results, which leaves the state unchanged."""

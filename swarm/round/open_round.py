@@ -18,6 +18,9 @@ from swarm.clock import monotonic_s
 from swarm.identity.peer_id import PeerId
 from swarm.round.claims import Claims
 
+_MAX_SAVED_VALUES = 8
+_ATTEMPTS_SAT_OUT = 3
+
 
 class RoundPhase(Enum):
     """How far this peer has got in its current attempt at the open round."""
@@ -97,8 +100,11 @@ class OpenRound:
     """The last roster that included this peer."""
     roster_s: float | None = None
     """When that roster arrived."""
-    proposed: bytes | None = None
-    """The last encoded value whose results this peer has saved, whether or not it then voted."""
+    saved_values: dict[bytes, bytes] = field(default_factory=dict[bytes, bytes])
+    """The last few encoded values whose results this peer has saved, whether or not it then voted, by their digests."""
+    undelivered: frozenset[PeerId] = frozenset()
+    """The peers whose missing updates have left every mean of the attempt `undelivered_in` with too little weight."""
+    undelivered_in: int = 0
     wanted_since_s: float | None = None
     """When this peer first learnt that it or another peer wants an attempt, or None if none is wanted."""
     no_record_until_s: float = 0.0
@@ -149,9 +155,24 @@ class OpenRound:
         self.roster = roster
         self.roster_s = monotonic_s()
 
-    def note_proposed(self, encoded: bytes) -> None:
+    def note_saved(self, digest: bytes, encoded: bytes) -> None:
         """Note that this peer has saved the results of a value, and can serve them."""
-        self.proposed = encoded
+        self.saved_values[digest] = encoded
+        if len(self.saved_values) > _MAX_SAVED_VALUES:
+            oldest = next(iter(self.saved_values))
+            del self.saved_values[oldest]
+
+    def note_undelivered(self, attempt: int, peers: frozenset[PeerId]) -> None:
+        """Note the peers whose missing updates have made an attempt fail, if there are any."""
+        if peers:
+            self.undelivered = peers
+            self.undelivered_in = attempt
+
+    @property
+    def sitting_out(self) -> frozenset[PeerId]:
+        """The peers whose updates the current attempt does without, so that the others have most of its weight."""
+        is_recent = self.attempt <= self.undelivered_in + _ATTEMPTS_SAT_OUT
+        return self.undelivered if is_recent else frozenset()
 
     def note_lost_leader(self, leader: PeerId) -> None:
         """Note that the stream to a leader broke."""

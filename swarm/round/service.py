@@ -24,6 +24,7 @@ from swarm.reduce.reduction import Reduction
 from swarm.round.context import Context
 from swarm.round.followers import FollowerConnection
 from swarm.round.halting import HALTED
+from swarm.round.input_service import serve_inputs, serve_owner_statements
 from swarm.round.joining import check_accepted, fetch_voted_value
 from swarm.round.polling import ask_documents, receive_documents
 from swarm.round.replica import MAX_ATTEMPT
@@ -64,6 +65,12 @@ async def serve_round(ctx: Context, stream: AuditedStream, request: wire.Request
             await _send_reduced(ctx, stream, round_number, ballot, chunks)
         case wire.GetResults():
             await _send_results(ctx, stream, request, region)
+        case wire.GetInputs():
+            await serve_inputs(ctx, stream, request)
+        case wire.GetOwnerStatements():
+            await serve_owner_statements(ctx, stream, request)
+        case wire.Accuse(statement):
+            await ctx.verifier.convictions.judge(stream.remote, statement)
         case wire.PushRestarts(documents):
             ctx.replica.receive_restarts(documents)
         case wire.GetRestarts():
@@ -97,6 +104,10 @@ def _receive_statements(ctx: Context, statements: tuple[wire.Sealed, ...], sende
     ctx.means.suspects.receive_proofs(statements, known_peers)
     if ctx.run.checks_means:
         ctx.means.suspects.count_disputes(statements, sender, known_peers)
+    if ctx.run.verifies_means and sender in ctx.voter_set.peers:
+        member = dict(ctx.voter_set.members).get(sender, sender)
+        about_others = [signed for signed in statements if signed.author != ctx.me]
+        ctx.means.suspects.note_complaints(member, about_others[-max(1, ctx.voter_set.faults) :])
 
 
 def _receive_call(ctx: Context, call: wire.CallToAttempt, caller: PeerId) -> None:

@@ -115,10 +115,13 @@ async def begin_reduction(ctx: Context, roster: Roster, offer: Offer | None, *, 
     )
     plan = ctx.aggregator.make_plan(ctx.run, roster)
 
-    # Masked sums have no meaningful norm, so only plain means are inspected.
-    inspector = ctx.means.create_inspector(roster, plan) if ctx.run.secure is None else None
+    # Masked sums have no meaningful norm, so they need an inspector only if they are signed.
+    needs_inspector = ctx.run.secure is None or ctx.run.verifies_means
+    inspector = ctx.means.create_inspector(roster, plan) if needs_inspector else None
     limits = None if inspector is None else inspector.limits
-    sums = await ctx.aggregator.create_sums(roster, plan, offer, limits)
+    verified = ctx.verifier.begin_attempt(roster, plan, limits)
+    kept = None if verified is None else verified.kept
+    sums = await ctx.aggregator.create_sums(roster, plan, offer, limits, kept)
 
     ctx.aggregator.end_reduction()
     if ctx.peer.is_auxiliary:
@@ -134,6 +137,8 @@ async def begin_reduction(ctx: Context, roster: Roster, offer: Offer | None, *, 
         limit_s=reduce_limit_s(ctx.run, roster, plan),
         sink=ctx.sink,
         inspector=inspector,
+        kept=kept,
+        opposed_results=None if verified is None else verified.opposed_results,
     )
     ctx.attendance.saw_roster(roster)
     ctx.aggregator.serve_reduction(reduction)
@@ -157,10 +162,28 @@ async def reduce(ctx: Context, reduction: Reduction) -> None:
         if reduction.arrivals.is_holding_up():
             ctx.aggregator.note_slow_link(roster.round)
 
+    ctx.verifier.check_sample(reduction)
+    ctx.open_round.note_undelivered(roster.ballot.attempt, _find_undelivered(reduction))
     took_s = monotonic_s() - began_s
     reduction.arrivals.took_s = took_s
     chunks = ctx.run.grid.chunks
     ctx.sink(events.Reduced(round=roster.round, attempt=roster.ballot.attempt, chunks=chunks, reduce_s=took_s))
+
+
+def _find_undelivered(reduction: Reduction) -> frozenset[PeerId]:
+    """Return the contributors whose updates reached no owner, if all results are empty for lack of their weight."""
+    roster = reduction.roster
+    arrived: set[int] = set()
+    for chunk in range(len(reduction.results.digests())):
+        result = reduction.results[chunk]
+        if any(result.contributors) or result.made is None:
+            return frozenset()
+        bitmap = wire.decode(result.made.payload, wire.MeanMade).arrived
+        with suppress(ProtocolError):  # the bitmap is empty or malformed
+            arrived.update(roster.contributors(bitmap))
+    if not arrived:
+        return frozenset()
+    return frozenset(roster.peers[index] for index in roster.contributors(roster.update_bitmap) if index not in arrived)
 
 
 async def verify_candidate(
@@ -286,9 +309,9 @@ async def collect_results(
 
 async def save_results(ctx: Context, candidate: Candidate) -> None:
     """Save the results of a value to disk unless they are there already, and serve them to peers that ask."""
-    if not candidate.value.keeps_base and ctx.open_round.proposed is not candidate.encoded:
+    if not candidate.value.keeps_base and candidate.digest not in ctx.open_round.saved_values:
         await ctx.replica.store.save_results(candidate.value.round, candidate.digest, candidate.results)
-    ctx.open_round.note_proposed(candidate.encoded)
+    ctx.open_round.note_saved(candidate.digest, candidate.encoded)
 
 
 async def endorse(
@@ -297,11 +320,15 @@ async def endorse(
     """Endorse a value durably, and return the signed endorsement. Return None if a promise or a lock forbids that.
 
     Raises:
-        ProtocolError: A result has a norm that no honest owner produces.
+        ProtocolError: A result is one that no honest owner produces.
+        AttemptError: A result cannot be verified.
     """
     round_number = candidate.value.round
     await ctx.means.check(candidate.encoded, candidate.results)
     await save_results(ctx, candidate)
+    # A value that a quorum has endorsed may be decided. Refusing it now would only deadlock with the locked voters.
+    if justified_in is None:
+        await ctx.verifier.verify(candidate.encoded, ballot)
     if ctx.replica.is_halted:
         return None
     if not await ctx.replica.acceptor.endorse(round_number, ballot, candidate.encoded, justified_in):
@@ -319,12 +346,14 @@ async def vote(
     A peer outside the voter set signs a vote too. It counts towards no quorum, but confirms the leader's state.
 
     Raises:
-        ProtocolError: A result has a norm that no honest owner produces.
+        ProtocolError: A result is one that no honest owner produces.
+        AttemptError: A result cannot be verified.
     """
     round_number = candidate.value.round
     assert bool(endorsements) == (ctx.is_voter and ctx.voter_set.faults > 0)
     if not endorsements:  # otherwise `endorse` has checked them
         await ctx.means.check(candidate.encoded, candidate.results)
+        await ctx.verifier.verify(candidate.encoded, ballot)
 
     # The order matters. The results are on disk before the vote, so that a decided value can always be completed. The
     # vote is on disk before it is signed, so that this peer reports it to later leaders even after a crash.
@@ -357,6 +386,7 @@ async def commit(ctx: Context, record: bytes, candidate: Candidate | None, holde
         if not candidate.value.keeps_base:
             await ctx.replica.store.save_results(candidate.value.round, candidate.digest, candidate.results)
 
+    await ctx.verifier.check_before_adopting(decided)
     if ctx.replica.is_halted:
         raise StreamLostError("this peer has halted, and adopts no record")
     # The record is stored after its results, so that the round can be replayed after a crash.

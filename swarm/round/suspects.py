@@ -14,19 +14,38 @@ itself. That gives leaders no new power, because they may leave out any peer.
 An owner may also state the inner product of its mean with each update. Only the sender of that update can see that it
 is false, and then *disputes* the statement in its *joins*, its signed requests to enter a roster. A leader believes
 this once most *proven* peers, which have helped in at least `PROVEN_ROUNDS` rounds, dispute the same owner.
+
+Under `reduce.verified`, a voter also *convicts* an owner whose mean it has found forged, and suspects one that has not
+shown a mean's inputs, for longer each time. Its joins then *complain* about these owners. A leader cannot tell whether
+a complaint is true. It gives that owner no chunks in this round, which blames nobody, and each member can do this to
+only as many owners as may be faulty, or to one.
 """
 
-from collections.abc import Set
+from collections.abc import Sequence, Set
+from dataclasses import dataclass
 
 from swarm import events
 from swarm.chain.committee import PROVEN_ROUNDS, Service, barred_owners
-from swarm.chain.owner_statements import MAX_REFUSED, is_proof, read_statements, rounds_left
+from swarm.chain.owner_statements import BARRED_ROUNDS, MAX_REFUSED, is_proof, read_statements, rounds_left
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.reduce.inspector import describe_proven_fault
 from swarm.telemetry import warnings
 
 _MAX_SUSPECTS = 256
+_WITHHOLDING_GROWTH = 4
+"""Each time that an owner does not show a mean's inputs, it loses its chunks for this many times as long."""
+
+
+@dataclass(frozen=True)
+class _Withholding:
+    """The last time that an owner did not show the inputs of a mean."""
+
+    statement: wire.Sealed
+    roster_digest: bytes
+    round: int
+    rounds: int
+    """For how many rounds, from `round` on, the owner should get no chunks."""
 
 
 class Suspects:
@@ -46,6 +65,12 @@ class Suspects:
         """The peers with enough service for their disputes to count."""
         self._accusers: dict[PeerId, set[PeerId]] = {}
         """For each owner, the proven peers that dispute it in their joins to this round."""
+        self._convicted: set[PeerId] = set()
+        """The owners in `_refused` that have provably forged a mean."""
+        self._withheld: dict[PeerId, _Withholding] = {}
+        self._complaints: dict[str, Sequence[wire.Sealed]] = {}
+        """The statements that each member complains about in its joins to this round."""
+        self._open_round = 0
 
     def refuse(self, signed: wire.Sealed, fault: str) -> None:
         """Keep a verified statement whose mean is wrong, and report its author once per round."""
@@ -65,6 +90,37 @@ class Suspects:
             self._reported_round[owner] = statement.round
             kind = "sum" if statement.is_sum else "result"
             self._sink(events.OwnerRefused(round=statement.round, peer=owner, reason=f"its {kind} {fault}"))
+
+    def convict(self, signed: wire.Sealed, fault: str) -> None:
+        """Keep the verified statement of a forged mean, and report its author."""
+        self.refuse(signed, fault)
+        self._convicted.add(signed.author)
+
+    def has_convicted(self, owner: PeerId) -> bool:
+        """Return whether this peer knows that an owner has recently forged a mean."""
+        return owner in self._convicted
+
+    def has_refused(self, owner: PeerId) -> bool:
+        """Return whether this peer has reason to believe that an owner's means are wrong."""
+        return owner in self._refused or owner in self._barred
+
+    def note_withheld(self, signed: wire.Sealed, roster_digest: bytes, open_round: int) -> None:
+        """Note that an owner has not shown the inputs of a mean. One crash explains that, so report only repeats."""
+        owner = signed.author
+        earlier = self._withheld.get(owner)
+        if earlier is not None and earlier.roster_digest == roster_digest:
+            return
+        if earlier is None and len(self._withheld) >= _MAX_SUSPECTS:
+            del self._withheld[next(iter(self._withheld))]
+
+        rounds = 1 if earlier is None else min(BARRED_ROUNDS, _WITHHOLDING_GROWTH * earlier.rounds)
+        self._withheld[owner] = _Withholding(signed, roster_digest, open_round, rounds)
+        if earlier is not None:
+            self._sink(events.Note(text=warnings.withholds_inputs(owner, rounds), is_warning=True))
+
+    def note_complaints(self, member: str, statements: Sequence[wire.Sealed]) -> None:
+        """Keep the verified statements that a member's voter complains about, in place of its earlier complaints."""
+        self._complaints[member] = statements
 
     def receive_proofs(self, statements: tuple[wire.Sealed, ...], known: Set[PeerId]) -> None:
         """Keep those statements of a join or roster that are proofs against `known` peers.
@@ -103,13 +159,21 @@ class Suspects:
 
     @property
     def statements(self) -> tuple[wire.Sealed, ...]:
-        """The refused statements for this peer's next roster, with the newest suspect last."""
-        return tuple(signed for signed, _ in self._refused.values())[-MAX_REFUSED:]
+        """The statements of the owners that this peer itself suspects, with the strongest and newest suspects last."""
+        current = [entry for entry in self._withheld.values() if self._open_round < entry.round + entry.rounds]
+        withheld = [entry.statement for entry in sorted(current, key=lambda entry: (entry.rounds, entry.round))]
+        return _last_per_author((*withheld, *(signed for signed, _ in self._refused.values())))
 
     @property
     def for_join(self) -> tuple[wire.Sealed, ...]:
         """The disputed and refused statements for this peer's next join."""
         return (*self._disputed.values(), *self.statements)[-MAX_REFUSED:]
+
+    @property
+    def for_roster(self) -> tuple[wire.Sealed, ...]:
+        """The statements for this peer's next roster, which include those that other voters complain about."""
+        complaints = (signed for statements in self._complaints.values() for signed in statements)
+        return _last_per_author((*complaints, *self.statements))
 
     def follow(self, round_number: int, service: Service) -> None:
         """Learn from a committed round: report newly barred owners, and forget statements that are no longer needed."""
@@ -119,7 +183,12 @@ class Suspects:
         self._barred = frozenset(barred)
         self._proven = frozenset(peer for peer, rounds in service if rounds >= PROVEN_ROUNDS)
         self._accusers = {}
+        self._complaints = {}
+        self._open_round = round_number + 1
 
+        for owner, withholding in list(self._withheld.items()):
+            if not 0 <= self._open_round - withholding.round < withholding.rounds + BARRED_ROUNDS:
+                del self._withheld[owner]
         for owner, signed in list(self._disputed.items()):
             if owner in barred or not rounds_left(wire.decode(signed.payload, wire.MeanMade), round_number + 1):
                 del self._disputed[owner]
@@ -130,6 +199,16 @@ class Suspects:
     def _forget(self, owner: PeerId) -> None:
         del self._refused[owner]
         del self._reported_round[owner]
+        self._convicted.discard(owner)
+
+
+def _last_per_author(statements: Sequence[wire.Sealed]) -> tuple[wire.Sealed, ...]:
+    """Return each author's last statement, for as many of the last authors as a join or a roster may have."""
+    by_author: dict[PeerId, wire.Sealed] = {}
+    for signed in statements:
+        by_author.pop(signed.author, None)
+        by_author[signed.author] = signed
+    return tuple(by_author.values())[-MAX_REFUSED:]
 
 
 def _strength(statement: wire.MeanMade) -> tuple[bool, int]:

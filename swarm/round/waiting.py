@@ -71,7 +71,9 @@ async def until_due(ctx: Context, trainer: TrainerLink, attempt: int) -> None:
 
 
 def takes_updates(ctx: Context) -> bool:
-    """Return whether peers bring their updates to the current attempt."""
+    """Return whether this peer should bring its update to the current attempt."""
+    if ctx.me in ctx.open_round.sitting_out:
+        return False
     return is_about_due(ctx) and not _is_empty_attempt(ctx) and not ctx.attendance.lack_trainers()
 
 

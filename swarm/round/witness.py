@@ -53,16 +53,20 @@ class Witness:
         """Return this node's status, with the latest attempt that an honest voter is known to have reached."""
         position = self.chain.position
         voter_set = position.voter_set
-        open_round = (position.round + 1, voter_set.term)
+        if (request.round, request.term) == (position.round + 1, voter_set.term):
+            self._open_claims().note(voter_set, remote, max(0, min(request.attempt, wire.MAX_ROUND)))
+        return wire.Status(position.round, position.digest, self._credible_attempt(), "bootstrap", term=voter_set.term)
+
+    def _credible_attempt(self) -> int:
+        return int(self._open_claims().credible(self.chain.position.voter_set) or 0)
+
+    def _open_claims(self) -> Claims:
+        position = self.chain.position
+        open_round = (position.round + 1, position.voter_set.term)
         if open_round not in self._attempt_claims:
             self._attempt_claims.clear()
             self._attempt_claims[open_round] = Claims()
-
-        claims = self._attempt_claims[open_round]
-        if (request.round, request.term) == open_round and 0 < request.attempt <= wire.MAX_ROUND:
-            claims.note(voter_set, remote, request.attempt)
-        attempt = int(claims.credible(voter_set) or 0)
-        return wire.Status(position.round, position.digest, attempt, "bootstrap", term=voter_set.term)
+        return self._attempt_claims[open_round]
 
     async def learn(self, record: bytes) -> None:
         """Follow the chain by one record.
@@ -98,9 +102,11 @@ class Witness:
         if redirect is not None:
             return redirect
 
-        # With faults, locks make promises unnecessary, and a faulty leader could ask for one that nobody can outbid.
+        # A faulty leader could ask for a promise that nobody can outbid. Locks keep the run safe without promises, so
+        # the witness then makes one only for an attempt that an honest voter has reached.
         voter_set = self.chain.position.voter_set
-        if not voter_set.faults and not await self.acceptor.promise(request.round, request.ballot):
+        is_credible = not voter_set.faults or request.ballot.attempt <= max(1, self._credible_attempt())
+        if is_credible and not await self.acceptor.promise(request.round, request.ballot):
             return _PROMISED
         accepted = self.acceptor.vote_to_report(request.round, voter_set)
         promise = wire.Promise(self.run.id, request.round, request.ballot, accepted)

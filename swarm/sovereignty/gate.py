@@ -23,6 +23,7 @@ The rules, in order:
      update that is masked among enough members (`swarm.reduce.secure`) is exempt, because no recipient can read it.
   4. An aggregate crosses a border only if it includes at least `min_contributors` members, or none, in which case it is
      all zeros. An aggregate that may not cross also avoids relays abroad, although a relay could not read it.
+     The same holds for the inputs of a mean that a voter recomputes, where a single update counts as one member.
   5. A quality vote on a candidate base goes to the run's participants. It is withheld if the held-out data is not meant
      for evaluation, requires a protection, or is `private` and its owner allows no votes. A vote is one bit. Only for
      `open` data does it also report the change in loss, in per cent.
@@ -343,6 +344,25 @@ class Gate:
 
         Only a denial is recorded, because the ledger entry of every permitted frame names its permit anyway.
         """
+        kinds = frozenset({Kind.RESULT, Kind.SUM})
+        return self._check_members("aggregate", kinds, members, recipient, recipient_region, round_number)
+
+    def check_inputs(
+        self, *, members: int, recipient: PeerId, recipient_region: str, round_number: int
+    ) -> Permit | Denied:
+        """Decide whether a mean's inputs, the smallest of which has `members` members, may go to a voter (rule 4)."""
+        kinds = frozenset({Kind.FORWARDED})
+        return self._check_members("forwarded", kinds, members, recipient, recipient_region, round_number)
+
+    def _check_members(
+        self,
+        name: str,
+        kinds: frozenset[Kind],
+        members: int,
+        recipient: PeerId,
+        recipient_region: str,
+        round_number: int,
+    ) -> Permit | Denied:
         # An aggregate without any member is all zeros, so it reveals nothing.
         is_too_small = 0 < members < self._min_contributors
         if is_too_small and recipient_region != self._region:
@@ -355,8 +375,7 @@ class Gate:
             return denied
 
         stays_in = self._region if is_too_small else ""
-        kinds = frozenset({Kind.RESULT, Kind.SUM})
-        return self._make_permit(f"aggregate/{members}", kinds, frozenset({recipient}), stays_in)
+        return self._make_permit(f"{name}/{members}", kinds, frozenset({recipient}), stays_in)
 
     def check_verdict(self, *, round_number: int) -> Permit | Denied:
         """Decide whether this peer's quality vote may go to the round's peers, and record the decision (rule 5).

@@ -51,6 +51,8 @@ class Kind(StrEnum):
     """A self-mask of a secure sum, this peer's own or a forwarded one. It reveals the sum, but no single update."""
     AUDITED = "audited"
     """A few chunks of other peers' updates from the run's open text, sent to the checker of a spot check."""
+    FORWARDED = "forwarded"
+    """The updates and sums that went into a few of this peer's means, its own among them, for a voter to recompute."""
     SUM = "sum"
     """A group's sum of one chunk, for the owner one level up, who may be abroad."""
     RESULT = "result"
@@ -63,6 +65,7 @@ class Kind(StrEnum):
 
 PROTOCOL_KINDS = frozenset(Kind) - {
     Kind.AUDITED,
+    Kind.FORWARDED,
     Kind.RESULT,
     Kind.SUM,
     Kind.UPDATE,

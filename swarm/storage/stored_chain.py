@@ -265,6 +265,11 @@ class Archive:
         """The chunk store for results that are not saved yet. Creating it may raise StateError."""
         return self._store.chunks.of("results", self._run.whole.encoded_bytes(0))
 
+    @property
+    def input_slots(self) -> ChunkStore:
+        """The chunk store for the inputs that an owner keeps for the voters. Creating it may raise StateError."""
+        return self._store.chunks.of("results", self._run.whole.max_chunk_bytes)
+
     def hold(self, result: bytes) -> Buffer:
         """Return a buffer in which to keep a result until the others of its round have arrived.
 

@@ -120,6 +120,14 @@ def cannot_replace(peer: str) -> str:
     )
 
 
+def withholds_inputs(owner: str, rounds: int) -> str:
+    """Warn that an owner has repeatedly not shown the inputs of a mean that this voter wanted to recompute."""
+    return (
+        f"…{owner[-8:]} has again not shown how it computed a mean, so this peer asks that it average nothing for "
+        f"{rounds} rounds. Its connection is unreliable, or it hides a forgery"
+    )
+
+
 def misstated(owner: str) -> str:
     """Warn that an owner's signed figures do not match the update that this peer sent to it."""
     return (

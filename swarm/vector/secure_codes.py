@@ -69,6 +69,11 @@ class SecureCodes:
         kernels.round_randomly(x_N, self.block_elements, steps_K, self.zero, noise_N, codes_N, lost_N)
         return codes_N
 
+    def ranges_of(self, ranges_K: Vector, bounds: slice) -> Vector:
+        """Return the ranges of the blocks in one chunk, given the chunk's place in the vector."""
+        first_block = bounds.start // self.block_elements
+        return ranges_K[first_block : first_block + self.blocks(bounds.stop - bounds.start)]
+
     def is_sum(self, sum_N: Uint16Vector, total_weight: int) -> bool:
         """Return whether these values can be sums of codes. Masks that did not cancel nearly always fail this test."""
         return sum_N.size == 0 or int(sum_N.max()) <= total_weight * self.largest

@@ -101,8 +101,9 @@ def _find_charter(given: Path | None, state: Path | None) -> Path:
 
 def _examine_file(run: "Run", path: Path) -> "Examined":
     """Verify one file. Raises ProtocolError or StateError with a sentence that names it."""
-    from swarm.chain.evidence import MAX_FILE_BYTES, examine_evidence
+    from swarm.chain.evidence import MAX_FILE_BYTES
     from swarm.charter.documents import read_limited
+    from swarm.round.examination import examine_evidence
 
     if path.stat().st_size > MAX_FILE_BYTES:
         raise StateError(f"{path} is no evidence file, because it is larger than {MAX_FILE_BYTES // 2**20} MiB")

@@ -14,3 +14,4 @@ from swarm.net.wire.governance import *
 from swarm.net.wire.requests import *
 from swarm.net.wire.spot_checks import *
 from swarm.net.wire.statements import *
+from swarm.net.wire.verification import *

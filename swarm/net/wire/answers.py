@@ -173,6 +173,8 @@ class Part(Frame, frozen=True):
 
     chunk: int
     data: memoryview
+    sent: Sealed | None = None
+    """The sender's signed `PartSent`, under `reduce.verified`."""
 
 
 class Sum(Frame, frozen=True):
@@ -187,7 +189,7 @@ class Sum(Frame, frozen=True):
     length: float = 0.0
     """The mean norm of the group's updates, if the charter has guards."""
     made: Sealed | None = None
-    """The owner's signed `MeanMade`, unless sums are masked."""
+    """The owner's signed `MeanMade`. Secure sums have one only under `reduce.verified`."""
     products: bytes = b""
     """The same as `ChunkResult.products`."""
 
@@ -199,7 +201,7 @@ class ChunkResult(Frame, frozen=True):
     contributors: bytes
     data: memoryview
     made: Sealed | None = None
-    """The owner's signed `MeanMade`. It is left out if sums are masked, or if the result was requested by digest."""
+    """The owner's signed `MeanMade`, as for a `Sum`. It is left out if the result was requested by digest."""
     products: bytes = b""
     """The figures with which receivers check the mean's direction, under `aggregation.checked`.
 

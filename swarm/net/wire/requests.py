@@ -10,6 +10,7 @@ from swarm.net.wire.frame import Frame, Sealed
 from swarm.net.wire.governance import AnswerInvitation, ShareProposals
 from swarm.net.wire.spot_checks import GetClaim, GetCosines, OpenAudit
 from swarm.net.wire.statements import Ballot
+from swarm.net.wire.verification import Accuse, GetInputs, GetOwnerStatements
 from swarm.sovereignty.signed import Signed
 
 
@@ -46,7 +47,8 @@ class JoinRound(Frame, frozen=True):
     refused: tuple[Sealed, ...] = ()
     """The signed `MeanMade` statements of means that were rejected as faulty.
 
-    A peer repeats them until a commit record bars the owners that signed them.
+    A peer repeats them until a commit record bars the owners that signed them. Under `reduce.verified`, they include
+    the means that it has found forged, or whose inputs were not shown to it.
     """
 
 
@@ -349,6 +351,9 @@ Request = (
     | OpenReduce
     | GetResults
     | GetReduced
+    | GetInputs
+    | GetOwnerStatements
+    | Accuse
     | GetRecords
     | FetchFrom
     | GetPassed

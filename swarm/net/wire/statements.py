@@ -195,6 +195,10 @@ class MeanMade(Frame, frozen=True):
     """The digest of the `products` in the `Sum` or `ChunkResult` that carries this statement, if it has any."""
     agreement: float = 1.0
     """The weighted mean of those products, which is close to 1 for the true mean of the updates."""
+    inputs: bytes = b""
+    """Under `reduce.verified`, the digest of the encoded `InputList` from which the mean follows."""
+    arrived: bytes = b""
+    """If a result is empty because too few updates arrived for it, the bitmap of those that did."""
 
 
 class PartsKept(Frame, frozen=True):

@@ -95,6 +95,8 @@ class SecureSumDriver:
         self._pair_secrets: dict[int, bytes] = {}
         self._gossip: list[tuple[int, Statement]] = []
         """The acknowledgements and self-masks so far, each with its author."""
+        self._signed_self_masks: dict[int, wire.Sealed] = {}
+        """The first self-mask of each peer, which is the one that this peer unmasks with."""
         self._outboxes: dict[asyncio.Queue[Statement], int] = {}
         """The queue of each open lane, with the peer at its other end."""
         self._sent_hashes: dict[int, blake3.blake3] = {}
@@ -152,10 +154,7 @@ class SecureSumDriver:
 
     def ranges(self, chunk: int) -> Vector:
         """Return the clipping ranges of a chunk's blocks."""
-        bounds = self.run.grid.bounds(chunk)
-        codes = self.run.secure_codes
-        first_block = bounds.start // codes.block_elements
-        return self.ranges_K[first_block : first_block + codes.blocks(bounds.stop - bounds.start)]
+        return self.run.secure_codes.ranges_of(self.ranges_K, self.run.grid.bounds(chunk))
 
     def pair_keys(self, chunk: int) -> Mapping[int, bytes]:
         """Return the keys of this peer's pairwise masks for a chunk, by the other peer's index."""
@@ -177,6 +176,12 @@ class SecureSumDriver:
         """Return the keys for a chunk of the self-masks that have been revealed, by their peers' indices."""
         sum_id = self.masking_groups.sum_id
         return {index: chunk_key(seed, sum_id, "self", chunk) for index, seed in self._phases.seeds.items()}
+
+    def encoded_self_masks(self) -> bytes:
+        """Return the signed self-masks of the whole masking group, with which a voter can unmask a sum again."""
+        return wire.encode(
+            wire.SelfMasks(tuple(self._signed_self_masks[index] for index in sorted(self.masking_group)))
+        )
 
     @property
     def unrevealed(self) -> frozenset[int]:
@@ -264,6 +269,7 @@ class SecureSumDriver:
 
         # A repeated seed is ignored. A second, different seed is queued for the lanes, and then ends the sum.
         if self._check_sum_id(author, self_mask.group) and self._phases.seeds.get(author) != self_mask.seed:
+            self._signed_self_masks.setdefault(author, sealed)
             self._broadcast(author, wire.SelfMaskIs(sealed))
             self._apply(phases.advance(self._phases, phases.Seed(author, self_mask.seed)))
             self.on_change()
@@ -314,8 +320,9 @@ class SecureSumDriver:
             return  # the sum failed during the write
 
         seed = self.secrets.seed
-        self_mask = wire.SelfMask(self.run.id, self.masking_groups.sum_id, seed)
-        self._broadcast(self.index, wire.SelfMaskIs(self.seal(self_mask)))
+        self_mask = self.seal(wire.SelfMask(self.run.id, self.masking_groups.sum_id, seed))
+        self._signed_self_masks[self.index] = self_mask
+        self._broadcast(self.index, wire.SelfMaskIs(self_mask))
         self._apply(phases.advance(self._phases, phases.Seed(self.index, seed)))
         self.on_change()
 

@@ -19,6 +19,7 @@ from swarm.chain.roster import Roster
 from swarm.chain.run import Run
 from swarm.errors import ProtocolError
 from swarm.net import wire
+from swarm.reduce.kept_inputs import Derivation, KeptInputs
 from swarm.reduce.open_sums import OpenSums
 from swarm.reduce.secure.driver import SecureSumDriver
 from swarm.reduce.secure.parts import MaskedParts
@@ -36,8 +37,10 @@ class MaskedOpenSums(OpenSums):
     methods, `scope` is the set of peers for which this peer owns the chunk.
     """
 
-    def __init__(self, run: Run, roster: Roster, driver: SecureSumDriver, parts: MaskedParts) -> None:
-        super().__init__(run, roster)
+    def __init__(
+        self, run: Run, roster: Roster, driver: SecureSumDriver, parts: MaskedParts, kept: KeptInputs | None = None
+    ) -> None:
+        super().__init__(run, roster, kept)
         self._contributors = driver.masking_groups.contributors
         self._driver = driver
         self._parts = parts
@@ -45,14 +48,16 @@ class MaskedOpenSums(OpenSums):
         self._masked_indices: dict[int, set[int]] = {}
         """For each chunk, the peers whose parts are in its masked sum."""
 
-    def add_part(self, chunk: int, sender: int, data: Buffer) -> None:
-        self._add_masked(chunk, {sender}, data)
+    def add_part(self, chunk: int, sender: int, data: Buffer) -> bool:
+        return self._add_masked(chunk, {sender}, data)
 
-    def add_sum(self, indices: Set[int], group_sum: wire.Sum) -> None:
+    def _add_own_encoded(self, chunk: int, own_index: int, data: Buffer) -> bool:
+        return self._add_masked(chunk, {own_index}, data)
+
+    def _add_sum(self, indices: Set[int], group_sum: wire.Sum) -> bool:
         if self._driver.masking_groups.across_regions:
-            self._add_masked(group_sum.chunk, indices, group_sum.data)
-        else:
-            super().add_sum(indices, group_sum)
+            return self._add_masked(group_sum.chunk, indices, group_sum.data)
+        return super()._add_sum(indices, group_sum)
 
     def add_own(self, chunk: int, own_index: int, x_n: Vector) -> None:
         """Add this peer's own part, which must be masked like the others so that their pairwise masks cancel."""
@@ -108,16 +113,19 @@ class MaskedOpenSums(OpenSums):
             open_sum.sum_n += decoded_n
             self.recycle(decoded_n)
         open_sum.counted |= counted
+        if self._kept is not None:
+            open_sum.self_masks = self._driver.encoded_self_masks()
         return True
 
-    def take_masked(self, chunk: int) -> tuple[frozenset[int], bytes]:
-        """Close a sum that goes up still masked, and return the peers whose parts are in it and its bytes."""
+    def take_masked(self, chunk: int) -> tuple[frozenset[int], bytes, Derivation]:
+        """Close a sum that goes up still masked. Return the peers whose parts are in it, its bytes and its inputs."""
         sum_n = self._masked_sums.pop(chunk, None)
         counted = frozenset(self._masked_indices.pop(chunk, ()))
-        self._open_sums.pop(chunk, None)
+        open_sum = self._open_sums.pop(chunk, None)
+        inputs = () if open_sum is None else tuple(open_sum.inputs)
         if sum_n is None:
             sum_n = np.zeros(self._run.grid.length(chunk), UINT16)
-        return counted, sum_n.tobytes()
+        return counted, sum_n.tobytes(), Derivation(inputs)
 
     def discard(self, chunk: int) -> None:
         self._masked_sums.pop(chunk, None)
@@ -128,14 +136,16 @@ class MaskedOpenSums(OpenSums):
         """Return whether an owner with this scope gets the parts of its whole masking group, and so unmasks them."""
         return self._driver.masking_group <= scope
 
-    def _add_masked(self, chunk: int, indices: Set[int], data: Buffer) -> None:
-        """Validate the masked part or sum of these peers, and add it unless one of them is settled already."""
+    def _add_masked(self, chunk: int, indices: Set[int], data: Buffer) -> bool:
+        """Validate the masked part or sum of these peers, and add it. Return False if one of them is settled."""
         check_size(data, UINT16.itemsize * self._run.grid.length(chunk))
         open_sum = self._open_sum(chunk)
         if not indices <= self._driver.masking_group:
             raise ProtocolError("a masked part from a peer outside this peer's masking group")
-        if open_sum.settled.isdisjoint(indices):
-            self._accumulate(chunk, indices, np.frombuffer(data, UINT16))
+        if not open_sum.settled.isdisjoint(indices):
+            return False
+        self._accumulate(chunk, indices, np.frombuffer(data, UINT16))
+        return True
 
     def _accumulate(self, chunk: int, indices: Set[int], masked_n: Uint16Vector) -> None:
         sum_n = self._masked_sums.get(chunk)

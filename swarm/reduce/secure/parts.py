@@ -16,7 +16,6 @@ from swarm.vector.codec_base import Encoded
 from swarm.vector.grid import Vector
 from swarm.vector.masks import chunk_key, mask, stream
 from swarm.vector.secure_codes import UINT16, Uint16Vector
-from swarm.vector.stored import Int8Chunks
 from swarm.vector.threads import scratch
 
 
@@ -53,20 +52,13 @@ class MaskedParts(Delivery):
         masked_n = mask(codes_n, self._weight, index=self.driver.index, pairs=pair_keys, own=own_key)
         return masked_n.astype(UINT16, copy=False)
 
-    def settle_chunk(self, chunk: int, residual: Int8Chunks, *, digest: bytes, group_bitmap: bytes) -> None:
-        """Write a counted chunk's error into the next residual: that of the part, plus that of this peer's mean."""
-        is_own_mean = self._mean_ids.get(chunk) in (digest, group_bitmap)
-        if chunk in self._part_errors and not is_own_mean:
-            residual.take(chunk, self._part_errors)
-            return
+    @property
+    def quantises_own_part(self) -> bool:
+        return True
 
-        if chunk in self._part_errors:
-            error_n = self._part_errors.get(chunk)
-        else:
-            _, error_n = self._round_to_codes(chunk)
-        if is_own_mean:
-            self._mean_errors.add_to(chunk, error_n)
-        residual.put(chunk, error_n)
+    def _recompute_part_error(self, chunk: int) -> Vector:
+        _, error_n = self._round_to_codes(chunk)
+        return error_n
 
     def _round_to_codes(self, chunk: int) -> tuple[Uint16Vector, Vector]:
         """Return this peer's part of a chunk as integer codes, and their error in this thread's scratch buffer."""

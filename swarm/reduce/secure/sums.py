@@ -21,6 +21,7 @@ from swarm.net.audited import AuditedStream
 from swarm.net.transport import StreamLostError
 from swarm.reduce.attempt import Attempt, UpwardFrame
 from swarm.reduce.delivery import Contribution
+from swarm.reduce.kept_inputs import KeptInputs
 from swarm.reduce.owner import Owner
 from swarm.reduce.reduction import PlainSums
 from swarm.reduce.secure.driver import SecureSumDriver, Statement
@@ -155,8 +156,8 @@ class MaskedOwner(Owner):
 
     def _pass_up(self, chunk: int) -> None:
         if self._driver.masking_groups.across_regions:
-            counted, data = self._masked_sums.take_masked(chunk)
-            self._queue_sum(chunk, counted, data)
+            counted, data, derivation = self._masked_sums.take_masked(chunk)
+            self._queue_sum(wire.Sum(chunk, self._attempt.roster.bitmap(counted), memoryview(data)), derivation)
         else:
             super()._pass_up(chunk)
 
@@ -165,10 +166,16 @@ class MaskedSums(PlainSums):
     """The way in which an attempt adds up updates under secure aggregation. `PlainSums` describes the methods."""
 
     def __init__(
-        self, run: Run, roster: Roster, contribution: Contribution | None, driver: SecureSumDriver, store: ChunkStore
+        self,
+        run: Run,
+        roster: Roster,
+        contribution: Contribution | None,
+        driver: SecureSumDriver,
+        store: ChunkStore,
+        kept: KeptInputs | None,
     ) -> None:
         parts = MaskedParts(run, contribution, driver, roster.weights[driver.index], store)
-        self._masked_sums = MaskedOpenSums(run, roster, driver, parts)
+        self._masked_sums = MaskedOpenSums(run, roster, driver, parts, kept)
         super().__init__(parts, self._masked_sums)
         self.driver = driver
 

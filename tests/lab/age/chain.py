@@ -113,7 +113,7 @@ class OldRun:
             vote = wire.Vote(run.id, number, ballot, value_digest(encoded))
             voters: list[Identity] = [keys[peer] for peer in sorted(position.voter_set.voters)]
             yield wire.encode(Record(encoded, tuple(wire.seal(key, vote) for key in voters)))
-            after = VoterSet.after(run, roster, position.voter_set, value.service)
+            after = VoterSet.after(run, roster, position.voter_set, value.service, value.absent)
             position = ChainPosition(number, vote.value_digest, after, value.state_digest, position.rules)
 
     def _join(self, number: int) -> wire.Join:

@@ -404,7 +404,7 @@ class Schedule:
         for encoded in _values_voted_for(sim, head + 1):
             value = wire.decode(encoded, Value)
             roster = read_roster(value.roster, sim.run_info, value.base_digest)
-            voter_sets.append(VoterSet.after(sim.run_info, roster, service=value.service))
+            voter_sets.append(VoterSet.after(sim.run_info, roster, service=value.service, absent=value.absent))
             has_source = any(value_digest(encoded) in source.disk.results for source in sources)
             if not has_source and not value.is_empty:
                 return False
@@ -544,7 +544,7 @@ def _voter_set_after(sim: Simulation, number: int, head: int) -> VoterSet:
     if head == 0:
         return VoterSet.genesis(sim.run_info)
     decided = sim.decided(number, head)
-    return VoterSet.after(sim.run_info, decided.roster, service=decided.value.service)
+    return VoterSet.after(sim.run_info, decided.roster, service=decided.value.service, absent=decided.value.absent)
 
 
 def _values_voted_for(sim: Simulation, round_number: int) -> list[bytes]:

@@ -56,10 +56,10 @@ async def test_results_are_on_disk_before_the_vote_for_them(monkeypatch: pytest.
     had_results: list[bool] = []
     real_accept = Acceptor.accept
 
-    async def accept(acceptor: Acceptor, round_number: int, ballot: wire.Ballot, value: bytes) -> Any:
+    async def accept(acceptor: Acceptor, round_number: int, ballot: wire.Ballot, value: bytes, *rest: Any) -> Any:
         (voter,) = (number for number in range(PEERS) if round_context(sim, number).replica.acceptor is acceptor)
         had_results.append(value_digest(value) in sim.peers[voter].disk.results)
-        return await real_accept(acceptor, round_number, ballot, value)
+        return await real_accept(acceptor, round_number, ballot, value, *rest)
 
     monkeypatch.setattr(Acceptor, "accept", accept)
 

@@ -209,7 +209,7 @@ async def test_laptop_that_sleeps_during_a_vote_is_reported_and_counts_again_on_
 
     def volunteers_in_mid_vote() -> list[int]:
         volunteers = voting_peers(sim, SERVER) - {SERVER}
-        return [number for number in volunteers if round_context(sim, number).open_round.proposed]
+        return [number for number in volunteers if round_context(sim, number).open_round.saved_values]
 
     await wait_until(volunteers_in_mid_vote, every_s=0.001)
     laptop = volunteers_in_mid_vote()[0]

@@ -1,0 +1,84 @@
+"""Decides which chunks each voter recomputes, and how many an owner has to show to it (`reduce.verified`).
+
+Together the voters check about a fifth of every owner's chunks, whatever their number. That adds about a tenth to the
+upload, and exposes an owner that forges one chunk a round within 20 rounds, with a probability of 98 %.
+
+Each voter draws its sample from a secret of its own, so no owner can know it, and no shared randomness is needed.
+"""
+
+import math
+from collections.abc import Iterable, Set
+
+import blake3
+
+from swarm.chain.roster import Roster
+from swarm.chain.run import Run
+from swarm.identity.peer_id import PeerId
+from swarm.reduce.input_lists import may_read_parts
+from swarm.reduce.plan import ReducePlan
+
+CHECKED_SHARE = 0.2
+MIN_SAMPLE_BYTES = 32 * 1024
+"""A voter always fetches up to this much in a round, because less would save nothing. Tiny models are checked whole."""
+_EXTRA_CHUNKS = 3
+"""How many chunks a voter may ask one owner for beyond its sample: inherited ones, and those that look suspicious."""
+
+
+class Sampling:
+    """The rates at which the voters in one roster check its owners. Every peer computes the same ones."""
+
+    def __init__(self, run: Run, roster: Roster, plan: ReducePlan, voters: Set[PeerId]) -> None:
+        self._run = run
+        self._roster = roster
+        self._plan = plan
+        self.checkers = frozenset(roster.index[peer] for peer in voters if peer in roster.index)
+        """The indices of the voters."""
+        self._rates: dict[int, float] = {}
+
+    def rate(self, owner: int) -> float:
+        """Return the share of an owner's chunks that each voter checks."""
+        if owner not in self._rates:
+            readers = sum(may_read_parts(self._run, self._roster, index, owner) for index in self.checkers - {owner})
+            all_parts_bytes = self._run.part_bytes_total * len(self._roster.participants)
+            rate = max(CHECKED_SHARE / max(1, readers), MIN_SAMPLE_BYTES / all_parts_bytes)
+            self._rates[owner] = min(1.0, rate)
+        return self._rates[owner]
+
+    def quota(self, owner: int) -> int:
+        """Return for how many chunks one voter may get an owner's inputs. This bounds what a curious voter can read."""
+        return math.ceil(self.rate(owner) * len(self._plan.owned(owner))) + _EXTRA_CHUNKS
+
+    def draw(self, checker: int, secret: bytes) -> frozenset[int]:
+        """Return a voter's sample, which has its share of each owner's chunks."""
+        chunks_by_owner: dict[int, list[int]] = {}
+        for chunk in range(self._run.grid.chunks):
+            owner = self._owner_to_check(checker, chunk)
+            # With several levels, even the voter's own chunks have other owners below it.
+            if owner is not None and (owner != checker or self._plan.depth > 1):
+                chunks_by_owner.setdefault(owner, []).append(chunk)
+
+        sample: set[int] = set()
+        for owner, chunks in chunks_by_owner.items():
+            # Rounding at random keeps the rate even for an owner with very few chunks.
+            count = math.floor(self.rate(owner) * len(chunks) + _uniform(secret, f"count/{owner}"))
+            sample.update(shuffled(chunks, secret)[:count])
+        return frozenset(sample)
+
+    def _owner_to_check(self, checker: int, chunk: int) -> int | None:
+        """Return the owner of a chunk's result, or if the voter may not read its parts, the voter's own group's."""
+        root_owner = self._plan.owner(self._plan.root, chunk, frozenset())
+        if root_owner is None or may_read_parts(self._run, self._roster, checker, root_owner):
+            return root_owner
+        upstream = self._plan.upstream(checker, chunk, frozenset())
+        return upstream if upstream in self._plan.neighbours(checker) else checker
+
+
+def shuffled(chunks: Iterable[int], secret: bytes) -> list[int]:
+    """Return chunks in an order that nobody can predict without the secret."""
+    return sorted(chunks, key=lambda chunk: _uniform(secret, f"chunk/{chunk}"))
+
+
+def _uniform(secret: bytes, purpose: str) -> float:
+    """Return a pseudo-random number from 0 up to, but not including, 1."""
+    digest = blake3.blake3(secret + purpose.encode()).digest(length=6)
+    return int.from_bytes(digest) / 2**48
