@@ -31,10 +31,8 @@ from tests.simulated.faulty.scenario import (
     KINDS,
     OPEN_RUN_PEERS,
     SERVER,
-    UNSOLVED,
     Scenario,
     running_scenario,
-    unsolved,
 )
 from tests.simulated.swarm_helpers import id_of, ids_of, in_virtual_time, start_peers, voting_peers, wait_until
 
@@ -85,7 +83,7 @@ async def test_an_honest_swarm_progresses_and_accuses_nobody(kind: str) -> None:
     assert not outcome.accusations
 
 
-@pytest.mark.parametrize("kind", [unsolved("plain"), unsolved("secure"), "open"])
+@pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("seizes_every_round", [False, True], ids=["in its turn", "calling"])
 @in_virtual_time
 async def test_a_leader_cannot_commit_results_that_no_owner_made(kind: str, seizes_every_round: bool) -> None:
@@ -99,7 +97,7 @@ async def test_a_leader_cannot_commit_results_that_no_owner_made(kind: str, seiz
     outcome.assert_unharmed()
 
 
-@pytest.mark.parametrize("kind", [unsolved("plain"), unsolved("secure"), "open"])
+@pytest.mark.parametrize("kind", KINDS)
 @in_virtual_time
 async def test_a_voter_cannot_stall_the_run_by_calling_attempts_that_it_never_closes(kind: str) -> None:
     async with running_scenario(kind) as scenario:
@@ -115,7 +113,6 @@ async def test_a_voter_cannot_stall_the_run_by_calling_attempts_that_it_never_cl
     outcome.assert_unharmed()
 
 
-@UNSOLVED
 @in_virtual_time
 async def test_a_leader_cannot_gain_a_veto_by_leaving_members_out() -> None:
     """A round's roster decides the next voters. The leader drops one in each round, until the rest need its vote."""
@@ -191,7 +188,7 @@ def test_one_roster_cannot_use_up_the_tokens_of_a_full_size_public_run() -> None
     assert count_tokens(charter, absurd_claims) < charter.lr_decay.tokens / 100
 
 
-@pytest.mark.parametrize("kind", [unsolved("plain"), unsolved("secure"), "open"])
+@pytest.mark.parametrize("kind", KINDS)
 @in_virtual_time
 async def test_a_leader_cannot_fork_the_run_by_having_two_values_voted_on(kind: str) -> None:
     """The leader withholds the certificate of one value, and has another value voted on in its next attempt."""
@@ -228,7 +225,7 @@ async def test_a_leader_cannot_fork_the_run_by_having_two_values_voted_on(kind: 
 
 @pytest.mark.parametrize(
     ("kind", "has_results"),
-    [*((kind, False) for kind in KINDS), unsolved("plain", True), unsolved("secure", True), ("open", True)],
+    [*((kind, False) for kind in KINDS), ("plain", True), ("secure", True), ("open", True)],
 )
 @in_virtual_time
 async def test_a_voter_cannot_harm_the_run_by_reporting_a_vote_that_never_was(kind: str, has_results: bool) -> None:

@@ -16,7 +16,7 @@ import pytest
 from swarm.reduce.guarded_sum import GuardedSum
 from swarm.reduce.inspector import Inspector
 from tests.faulty_owner import faulty_owners
-from tests.simulated.faulty.scenario import KINDS, UNSOLVED, Scenario, opposed_updates, running_scenario
+from tests.simulated.faulty.scenario import KINDS, Scenario, opposed_updates, running_scenario
 from tests.simulated.swarm_helpers import in_virtual_time
 
 
@@ -46,7 +46,6 @@ def claim_a_fast_link(scenario: Scenario) -> None:
         scenario.sim.network.declare_rates(peer.id, rate_bps, rate_bps)
 
 
-@UNSOLVED
 @pytest.mark.parametrize("kind", KINDS)
 @in_virtual_time
 async def test_an_owner_cannot_hide_a_wrong_mean_behind_consistent_figures(kind: str) -> None:
@@ -66,7 +65,6 @@ async def test_an_owner_cannot_hide_a_wrong_mean_behind_consistent_figures(kind:
     outcome.assert_unharmed()
 
 
-@UNSOLVED
 @pytest.mark.parametrize("kind", ["plain", "open"])
 @in_virtual_time
 async def test_an_owner_cannot_count_only_its_own_update(kind: str) -> None:
