@@ -275,7 +275,7 @@ audits: setup #: four real trainers spot-check each other: their statistics, and
 	$(BIN)/python -m tests.lab.audits --out benchmarks/results/faults/audits.json
 	$(BIN)/python -m tests.lab.audit_power --out benchmarks/results/faults/audit-power.json
 
-claims: setup #: the held-out loss that honest peers of unequal speeds give up for bounded claims; five CPU minutes
+claims: setup #: the held-out loss that honest peers of unequal speeds give up for bounded claims; ten CPU minutes
 	$(BIN)/python -m tests.lab.claims --out benchmarks/results/faults/claims.json
 
 alarms: setup #: real held-out curves, healthy and damaged, for the test of the loss's alarms

@@ -46,7 +46,8 @@ def with_member_cap(charter: Charter) -> Charter:
 def with_bounded_claims(charter: Charter, options: RunOptions) -> Charter:
     """Return a finished draft with bounded claims, and with the tokens that its expected swarm makes in a round."""
     # Nothing is known about the speed of a model that members train in loops of their own.
-    round_tokens = _planned_round_tokens(charter, options) if charter.model.config_json else 0
+    is_own_model = options.adopt is not None and not charter.model.config_json
+    round_tokens = 0 if is_own_model else _planned_round_tokens(charter, options)
     return replace(charter, weights=replace(charter.weights, bounded_claims=True, round_tokens=round_tokens))
 
 

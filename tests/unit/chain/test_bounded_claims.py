@@ -7,6 +7,7 @@ from fractions import Fraction
 import numpy as np
 import pytest
 
+from benchmarks.home import charters as home_charters
 from peers.cli.run.set_ import SetOptions, amend_charter
 from peers.founding.claims import member_cap_percent
 from swarm.chain.lengths import Lengths, MeanLimits
@@ -156,6 +157,12 @@ def test_the_plan_of_a_round_agrees_with_that_of_the_run() -> None:
     rounds = (CHARTER.run.expires - CHARTER.run.created) / CHARTER.training.round_seconds
 
     assert CHARTER.weights.round_tokens * rounds == pytest.approx(CHARTER.lr_decay.tokens, rel=0.01)
+
+
+def test_the_charters_of_benchmarks_plan_their_rounds_although_they_have_no_config() -> None:
+    charter = home_charters.founded_charter(parameters=10**9, link_mbit=20.0)
+
+    assert charter.weights.round_tokens == OPEN_CHARTER.weights.round_tokens
 
 
 def test_without_a_plan_for_a_round_the_schedule_lasts_a_hundred_rounds() -> None:
