@@ -31,7 +31,8 @@ MAX_AGREEMENT = 1.6
 _SCALED_DOWN_SHARE = 0.3
 """A mean above this share of `max_rms` may have been scaled down to the limit by an honest owner. That raises its
 agreement, so `MAX_AGREEMENT` does not apply to it."""
-_MAX_STATEMENT_BYTES = 512
+_MAX_STATEMENT_BYTES = 1024
+"""Enough for a statement with a bitmap over the largest roster."""
 
 
 def read_statement(signed: wire.Sealed, run_id: str) -> wire.MeanMade:

@@ -26,7 +26,7 @@ from swarm.chain.quality import tally_of
 from swarm.chain.restarts import voters_in_force
 from swarm.chain.roster import Roster, packed_bitmaps, read_roster, unpacked_bitmaps
 from swarm.chain.run import Run
-from swarm.chain.voter_set import VoterSet, check_voters_signed
+from swarm.chain.voter_set import MAX_PEERS_PER_MEMBER, VoterSet, check_voters_signed
 from swarm.charter.epochs import Rules, apply_record_documents
 from swarm.charter.manifest import NoFloor
 from swarm.errors import CharterError, ProtocolError
@@ -259,6 +259,9 @@ def read_value(
 def _read_value(
     data: bytes, run: Run, voter_set: VoterSet, round_number: int, previous: bytes, base_digest: bytes
 ) -> tuple[Value, Roster]:
+    # Voters are locked on a value, so it must still fit into a message when endorsements or votes are added to it.
+    if voter_set.faults and len(data) > wire.MAX_CONTROL_BYTES // 2:
+        raise ProtocolError(f"a value of {len(data)} bytes, which leaves no room for its votes")
     value = wire.decode(data, Value)
     if value.run_id != run.id or value.round != round_number:
         raise ProtocolError(f"a value of another run or round (wanted round {round_number}, got {value.round})")
@@ -296,6 +299,13 @@ def _check_closing(run: Run, voter_set: VoterSet, roster: Roster) -> None:
     if not voters_of_term.may_close(roster.peers):
         raise ProtocolError(f"a value whose roster has no quorum of round {roster.round}'s voters in it")
     check_voters_signed(voters_of_term, roster)
+
+    peers_by_member: dict[str, set[PeerId]] = {}
+    for participant in roster.participants:
+        peers_by_member.setdefault(participant.member, set()).add(participant.peer)
+    for member, peers in peers_by_member.items():
+        if not voters_of_term.has_room_for(member, peers):
+            raise ProtocolError(f"a value whose roster has more than {MAX_PEERS_PER_MEMBER} peers of one member")
 
 
 def _check_ranges(run: Run, value: Value) -> None:

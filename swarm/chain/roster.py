@@ -258,6 +258,8 @@ def _read_roster(sealed: wire.Sealed, run: Run, base_digest: bytes) -> Roster:
     participants, record_format = _read_participants(roster, run, base_digest)
 
     check_next_leader(run, participants)
+    if run.verifies_means and all(participant.peer != sealed.author for participant in participants):
+        raise ProtocolError("a roster without its leader")
     # A record is verified without a clock, so the most that can be demanded is a moment when all passports were valid.
     latest_start_s = max(participant.valid_from_s for participant in participants)
     earliest_expiry_s = min(participant.expires_s for participant in participants)

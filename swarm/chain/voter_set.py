@@ -30,6 +30,8 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.wire import Ballot
 
+MAX_PEERS_PER_MEMBER = 64
+"""In a round that tolerates faults, a member has at most this many peers, so that it cannot fill the roster."""
 _CACHED_LEADER_ORDERS = 64
 
 
@@ -144,6 +146,12 @@ class VoterSet:
             return not self.peers.isdisjoint(roster)
         return self.has_quorum(self.witnesses.union(roster))
 
+    def has_room_for(self, member: str, peers: Set[PeerId]) -> bool:
+        """Return whether a roster may have these peers of one member. Those that vote already are always welcome."""
+        if not self.faults or member == OPEN_MEMBER:
+            return True
+        return len(peers) <= MAX_PEERS_PER_MEMBER or peers <= self.peers
+
     def decides(self, votes: Iterable[PeerId], roster: Iterable[PeerId]) -> bool:
         """Return whether the votes of these peers commit a value with this roster."""
         voters_in_roster = self.peers.intersection(roster)
@@ -160,12 +168,25 @@ class VoterSet:
         dialable = self.peers - self.undialable
         return dialable if dialable else self.peers
 
+    @cached_property
+    def leader_turns(self) -> tuple[tuple[PeerId, ...], ...]:
+        """The eligible leaders, grouped so that one peer of each group leads before a new order is drawn.
+
+        If members may be faulty, a member's peers share one turn. It could otherwise lead almost every attempt.
+        """
+        member_of = dict(self.members) if self.faults else {}
+        turns: dict[tuple[str, str], list[PeerId]] = {}
+        for peer in sorted(self.eligible_leaders):
+            key = ("member", member_of[peer]) if peer in member_of else ("peer", peer)
+            turns.setdefault(key, []).append(peer)
+        return tuple(tuple(peers) for peers in turns.values())
+
     def ballot(self, run_id: str, round_number: int, attempt: int) -> Ballot:
         """Return the ballot of an attempt, which names its only possible leader.
 
         The eligible voters lead in a pseudo-random order. Once each of them has led, a new order is drawn.
         """
-        turn = (attempt - 1) % len(self.eligible_leaders)
+        turn = (attempt - 1) % len(self.leader_turns)
         leaders = _leader_order(self, run_id, round_number, attempt - turn)
         return Ballot(attempt, leaders[turn], self.term)
 
@@ -204,12 +225,25 @@ class VoterSet:
         if not run.charter.quorum.faults or roster.ballot.term < self.term:
             return ()
         staying_members = {participant.member for participant in roster.participants if not participant.leaves}
-        kept = self.kept_without(self.peers - roster.index.keys(), staying_members)
+        absent = self._list_absent(run, self.kept_without(self.peers - roster.index.keys(), staying_members))
+        leaving = {participant.peer for participant in roster.participants if participant.leaves} & self.peers
+        if not absent or not leaving or not staying_members:
+            return absent
 
+        # If the next round would need a voter that is offline, those that leave keep their votes too. The run then
+        # resumes when either of them returns.
+        next_voters = VoterSet.after(run, roster, self, absent=absent)
+        if next_voters.has_quorum(next_voters.voters - next_voters.absent):
+            return absent
+        missing = (self.peers - roster.index.keys()) | leaving
+        return self._list_absent(run, self.kept_without(missing, staying_members))
+
+    def _list_absent(self, run: Run, peers: Iterable[PeerId]) -> tuple[AbsentVoter, ...]:
+        """Return the entries of those among some voters that the rules still admit."""
         member_of = dict(self.members)
         passport_of = {passport.payload.peer_id: passport for passport in self.passports}
         absent: list[AbsentVoter] = []
-        for peer in sorted(kept):
+        for peer in sorted(peers):
             passport = passport_of.get(peer)
             if is_still_admitted(run.rules, peer, member_of[peer], passport):
                 encoded = b"" if passport is None else passports.encode(passport)
@@ -296,7 +330,8 @@ def _leader_order(voter_set: VoterSet, run_id: str, round_number: int, first_att
         lot = hashlib.sha256(f"{run_id}/{round_number}/{first_attempt}/{peer}".encode()).digest()
         return peer in voter_set.absent, lot  # a voter that missed the last round is probably still offline
 
-    return sorted(voter_set.eligible_leaders, key=rank)
+    leaders = [min(peers, key=rank) for peers in voter_set.leader_turns]
+    return sorted(leaders, key=rank)
 
 
 def build_roster(

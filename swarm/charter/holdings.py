@@ -9,17 +9,28 @@ Two amendments may claim the same epoch. If a commit record contains one, that o
 wins, so that peers which received different ones first still come to agree.
 """
 
-from collections.abc import Iterable, Sequence
+from collections import Counter
+from collections.abc import Iterable, Sequence, Set
 from contextlib import suppress
 from dataclasses import dataclass
 
 from swarm.charter.amendment import MAX_EPOCH, Amendment, SignedAmendment, amendment_digest
-from swarm.charter.epochs import Rules, amendment_signers, apply_document, decode, digest_of
+from swarm.charter.epochs import (
+    Rules,
+    SignedDocument,
+    amendment_signers,
+    apply_document,
+    decode,
+    digest_of,
+    revocation_signers,
+)
 from swarm.charter.revocation import MAX_REVOCATIONS, SignedRevocation
 from swarm.errors import CharterError
 from swarm.identity.peer_id import PeerId
 
 MAX_DOCUMENTS = MAX_EPOCH + MAX_REVOCATIONS
+MAX_OWN_REVOCATIONS = 128
+"""How many revocations of its own passports a member can make alone, in a run that tolerates faults."""
 _DISTANT_ROUND = 2**62
 """A round that is later than every possible `from_round`."""
 
@@ -43,6 +54,9 @@ def in_force_for(
         elif document.amendment.from_round <= round_number or document.amendment.epoch <= min_epoch:
             amendments_by_epoch.setdefault(document.amendment.epoch, []).append(data)
 
+    over_quota = keys_over_quota(rules, revocations)
+    revocations = [data for data in revocations if not _needs_more_signatures(rules, decode(data), over_quota)]
+
     # Each epoch may have other members, who can make further revocations valid, so alternate between the two kinds.
     applied: list[bytes] = []
     while True:
@@ -52,6 +66,36 @@ def in_force_for(
         applied += applied_revocations + applied_amendments
         if not applied_amendments:
             return rules, tuple(applied)
+
+
+def keys_over_quota(rules: Rules, held: Iterable[bytes]) -> frozenset[PeerId]:
+    """Return the members' keys that have more revocations than a member may make alone, if members may be faulty.
+
+    Each revocation changes the rules, and so ends the attempts that are forming. A faulty member could stop the run by
+    revoking made-up peers without end. Peers would not agree on which of those came first, so once there are too many,
+    none applies unless a record has it already.
+    """
+    if not rules.charter.quorum.faults:
+        return frozenset()
+    documents = (decode(data) for data in held)
+    revocations = {document.revocation for document in documents if isinstance(document, SignedRevocation)}
+    counts = Counter(revocation.key for revocation in revocations | rules.revoked.entries)
+    return frozenset(key for key, count in counts.items() if count > MAX_OWN_REVOCATIONS)
+
+
+def _needs_more_signatures(rules: Rules, document: SignedDocument, over_quota: Set[PeerId]) -> bool:
+    """Return whether a document revokes passports of a key that is over its quota, without the members' threshold."""
+    if not isinstance(document, SignedRevocation) or document.revocation.key not in over_quota:
+        return False
+    return len(revocation_signers(document, rules.member_keys)) < rules.threshold
+
+
+def describe_quota(key: PeerId) -> str:
+    """Tell a member whose key is over its quota what to do."""
+    return (
+        f"{key} has made more than {MAX_OWN_REVOCATIONS} revocations: "
+        "in a run that tolerates faults, further ones need as many signatures as an amendment"
+    )
 
 
 def _apply_valid(rules: Rules, documents: Iterable[bytes]) -> tuple[Rules, list[bytes]]:
@@ -155,12 +199,17 @@ def _judge_revocation(
     rules: Rules, held: Sequence[bytes], data: bytes, signed: SignedRevocation
 ) -> Accepted | AlreadyKnown | Rejected:
     """Accept a revocation if it is valid either under the recorded rules or under the newest ones."""
+    if signed.revocation in rules.revoked.entries:
+        return AlreadyKnown()
+    # The one that exceeds the quota is still accepted, because it shows other peers that the quota is exceeded.
+    if _needs_more_signatures(rules, signed, keys_over_quota(rules, held)):
+        return Rejected("too_many", describe_quota(signed.revocation.key))
     newest = newest_of(rules, held)
     if signed.revocation in newest.revoked.entries:
         return AlreadyKnown()
 
     errors: list[str] = []
-    for candidate in {newest, rules}:
+    for candidate in dict.fromkeys((newest, rules)):
         try:
             apply_document(candidate, data)
         except CharterError as error:

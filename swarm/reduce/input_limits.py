@@ -96,12 +96,14 @@ class InputLimits:
         self, inputs: Sequence[SignedInput], lengths_rms: Sequence[float], max_mean_rms: float, *, idle_share: float
     ) -> list[float]:
         """Return the greatest length of each input after scaling. Sums of several updates had their own limits."""
+        if all(len(signed_input.indices) > 1 for signed_input in inputs):
+            return [math.inf] * len(inputs)
+
+        # The updates in a sum count too, or an owner's update among sums would be its own median. Their length is
+        # estimated as if they were unrelated, which is generous.
         rms_by_index: dict[int, float] = {}
         for signed_input, rms in zip(inputs, lengths_rms, strict=True):
-            if len(signed_input.indices) == 1:
-                rms_by_index[min(signed_input.indices)] = rms
-        if not rms_by_index:
-            return [math.inf] * len(inputs)
+            rms_by_index |= dict.fromkeys(signed_input.indices, rms * math.sqrt(len(signed_input.indices)))
 
         # Perhaps only one peer trains an idle chunk, such as the embedding of its language. It may then move that chunk
         # as far as updates move a busy one, whose mean is shorter than they are by at most the root of their number.

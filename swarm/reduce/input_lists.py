@@ -20,7 +20,7 @@ from swarm.reduce.group_tree import MAX_GROUP_PEERS
 from swarm.vector.grid import Buffer
 
 _MAX_PART_STATEMENT_BYTES = 256
-_MAX_LISTED_BYTES = 1024
+_MAX_LISTED_BYTES = 1536
 """The size of one entry in a list, apart from its bitmap."""
 
 
@@ -141,6 +141,10 @@ def _verify_input(entry: wire.ListedInput, run: Run, roster: Roster, chunk: int)
 
 def _check_authors_of_sums(inputs: Sequence[SignedInput], run: Run, roster: Roster, owner: int) -> None:
     """Check that no sum could hide parts from the voters that may read them, or from the limits on a mean's inputs."""
+    own_sums = [entry for entry in inputs if entry.is_sum and entry.statement.author == roster.peers[owner]]
+    if len(own_sums) > 1:
+        raise ProtocolError("several sums of the same owner")
+
     for signed_input in inputs:
         if not signed_input.is_sum:
             continue

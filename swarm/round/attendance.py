@@ -128,6 +128,11 @@ class Attendance:
         """Return whether any peer announces that it trains."""
         return any(entry.phase in TRAINING_PHASES for entry in self._peer.announced().values())
 
+    def have_update(self) -> bool:
+        """Return whether any peer announces an update for the open round."""
+        announcements = self._peer.announced().values()
+        return any(entry.phase == "ready" and entry.round == self._replica.round for entry in announcements)
+
     def lack_trainers(self) -> bool:
         """Return whether no voter has to be replaced, but too few members train for a secure sum to succeed."""
         if self._replica.run.secure is None or self.replaceable_voters() or not self.idle_voters():

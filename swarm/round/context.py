@@ -196,6 +196,7 @@ class Context:
         self.adopt_rules()
         self._begin_due_rule(ended)
         self.means.suspects.follow(self.head.round, self.voter_set.origin.service)
+        self.means.suspects.set_voters(self.voter_set)
 
     def _begin_due_rule(self, ended: OpenRound) -> None:
         """Tell the due rule about the last committed roster, and when this peer received it."""

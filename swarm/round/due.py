@@ -314,6 +314,8 @@ class AfterSteps:
         return StepsWait(max(half_joined_s, self.steps_needed_until_s), needed)
 
     def needs_training(self, dead: Set[PeerId]) -> bool:
+        if self._voter_set.faults and self._is_overlong:
+            return False  # a faulty leader would never stop waiting by itself
         return bool(self._needed_trainers(frozenset(), dead))
 
     def _needed_trainers(self, joined: Set[PeerId], dead: Set[PeerId]) -> frozenset[PeerId]:

@@ -101,10 +101,11 @@ def _reported_vote(ctx: Context) -> wire.Accepted | None:
     if ctx.me not in ctx.voter_set.voters:
         return None
     accepted = ctx.replica.acceptor.vote_to_report(ctx.round, ctx.voter_set)
-    if accepted is None or not are_many(len(ctx.voter_set.voters)):
+    if accepted is None or not (ctx.voter_set.faults or are_many(len(ctx.voter_set.voters))):
         return accepted
 
-    # Many voters would all report the same long value, so they send only its digest, and serve the value on request.
+    # Many voters would all report the same long value, and a faulty leader could have made one that is too long for a
+    # join. So they send only its digest, and serve the value on request.
     return msgspec.structs.replace(accepted, value=ctx.broadcast.cache.put(accepted.value).digest)
 
 

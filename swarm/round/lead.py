@@ -44,6 +44,7 @@ from swarm.round.followers import FollowerConnection, group_by_address
 from swarm.round.forming import Forming
 from swarm.round.joining import make_signed_join, vote_to_propose_again
 from swarm.round.outcome import AttemptError, Committed, ComputedState, Offer, TrainerLink
+from swarm.round.roster_choice import choose_followers
 from swarm.round.shared_steps import (
     Candidate,
     begin_reduction,
@@ -257,7 +258,7 @@ class Leader:
     def _sign_roster(self) -> wire.Sealed:
         """Return the signed roster of this leader and its current followers."""
         ctx = self._ctx
-        followers = self._choose_followers()
+        followers = choose_followers(ctx, self._forming.followers)
         _, own_participant = read_join(self._own_join, ctx.run)
         joins = [(self._own_join, own_participant)]
         joins += [(follower.sealed, follower.participant) for follower in followers]
@@ -272,15 +273,6 @@ class Leader:
         refused = ctx.means.suspects.for_roster  # the statements of owners that should get no chunks
         roster = build_roster(ctx.run, ctx.voter_set, ctx.round, self._ballot, joins, refused, address_groups)
         return ctx.peer.seal(roster)
-
-    def _choose_followers(self) -> list[FollowerConnection]:
-        """Return the followers for the roster, without those that keep announcing an update and not delivering it."""
-        ctx = self._ctx
-        followers = self._forming.followers
-        sitting_out = ctx.open_round.sitting_out
-        reliable = [entry for entry in followers if not (entry.peer in sitting_out and entry.participant.contributes)]
-        may_close = ctx.voter_set.may_close([ctx.me, *(follower.peer for follower in reliable)])
-        return reliable if may_close else followers
 
     def _empty_value(self, roster: Roster, signed_roster: wire.Sealed) -> records.Value:
         """Return a value with this roster and no results, which leaves the state unchanged."""

@@ -18,6 +18,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.transport import StreamLostError
 from swarm.round.context import Context
+from swarm.round.deadlines import Phase
 from swarm.round.due import poll_interval_s, update_grace_s
 from swarm.round.halting import HALTED
 from swarm.round.local_peer import SHORT_CALL_S
@@ -65,6 +66,7 @@ async def keep_polling(ctx: Context) -> None:
         StateError: The documents in the state folder cannot be read.
     """
     last_heard_s = monotonic_s()
+    last_punctual_s = monotonic_s()
     known_outdated = frozenset[PeerId]()
     while True:
         outdated = ctx.attendance.outdated()
@@ -86,7 +88,26 @@ async def keep_polling(ctx: Context) -> None:
             if silent_s > update_grace_s(ctx.run) + poll_interval_s(ctx.run):
                 last_heard_s = monotonic_s()
                 await _leave_silent_leader(ctx)
+
+        # A faulty leader may answer polls, and never call the voters that have no update. Unless these join it anyway,
+        # they cannot give up on it, and the trainers alone may be too few to move on.
+        if not is_same_attempt or not _is_call_due(ctx):
+            last_punctual_s = monotonic_s()
+        elif monotonic_s() - last_punctual_s > ctx.ceiling_s(Phase.JOIN):
+            last_punctual_s = monotonic_s()
+            ctx.open_round.want_attempt()
+            ctx.inbox.changed.fire()
         await asyncio.sleep(time_to_next_poll_s(ctx))
+
+
+def _is_call_due(ctx: Context) -> bool:
+    """Return whether an honest leader would be calling this voter now, in a round that tolerates faults."""
+    if not (ctx.voter_set.faults and ctx.is_voter) or ctx.open_round.is_attempting or ctx.due.left_s > 0:
+        return False
+    attendance = ctx.attendance
+    if not attendance.have_update() or attendance.lack_trainers():
+        return False
+    return not ctx.due.needs_training(attendance.excluded_peers())
 
 
 async def _leave_silent_leader(ctx: Context) -> None:

@@ -6,7 +6,7 @@ checked by the voters of its own region. `verification.py` decides when to check
 """
 
 import asyncio
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass
@@ -197,36 +197,40 @@ class SampleCheck:
             task.cancel()
 
     async def _check_result(self, signed: wire.Sealed, contributors: bytes, digest: bytes) -> Finding | None:
-        finding = await self._check(signed, contributors, depth=0)
+        finding = await self._check(signed, contributors, above=())
         if finding is not None:
             self._on_finding(finding, digest)
         return finding
 
-    async def _check(self, signed: wire.Sealed, contributors: bytes, depth: int) -> Finding | None:
-        """Check one mean, and then the sums below it."""
+    async def _check(self, signed: wire.Sealed, contributors: bytes, above: tuple[wire.Sealed, ...]) -> Finding | None:
+        """Check one mean, and then the sums below it. `above` has the means that it went into, from the result down."""
         statement = wire.decode(signed.payload, wire.MeanMade)
-        if depth > _MAX_DEPTH:
-            return Withheld(signed, "its sums are nested deeper than any plan has levels")
+        if len(above) > _MAX_DEPTH:
+            # The lowest sum may be an honest one, which another owner has wrapped in many of its own.
+            authors = Counter(mean.author for mean in above)
+            culprit = max(above, key=lambda mean: authors[mean.author])
+            return Withheld(culprit, "its sums are nested deeper than any plan has levels")
         if signed.author == self._me:
             outcome = self._kept.of_mean(statement.chunk, statement.inputs)
         else:
-            outcome = await self._ask_owner(signed, statement, contributors)
+            outcome = await self._ask_owner(signed, statement)
         if not isinstance(outcome, MeanInputs):
             return outcome
+        if self._roster.bitmap(outcome.verified.indices) != contributors:
+            # A sum that follows from its own list has those contributors, so the owner above has misstated them.
+            return Withheld(above[-1] if above else signed, "it lists the inputs of other peers than its mean names")
 
         own_index = self._roster.index[self._me]
         for signed_input in outcome.verified.inputs:
             author = self._roster.index[signed_input.statement.author]
             has_others_parts = signed_input.is_sum and signed_input.indices != frozenset({author})
             if has_others_parts and may_read_parts(self._run, self._roster, own_index, author):
-                finding = await self._check(signed_input.statement, signed_input.bitmap, depth + 1)
+                finding = await self._check(signed_input.statement, signed_input.bitmap, (*above, signed))
                 if finding is not None:
                     return finding
         return None
 
-    async def _ask_owner(
-        self, signed: wire.Sealed, statement: wire.MeanMade, contributors: bytes
-    ) -> Finding | MeanInputs | None:
+    async def _ask_owner(self, signed: wire.Sealed, statement: wire.MeanMade) -> Finding | MeanInputs | None:
         """Have an owner show one mean's inputs, and recompute it. Return None if this voter may not ask for more."""
         owner = signed.author
         async with self._owner_locks[owner], self._slots:
@@ -240,7 +244,7 @@ class SampleCheck:
             began_s = monotonic_s()
             try:
                 async with asyncio.timeout(self._time_left_s[owner]):
-                    outcome = await self._examine(signed, statement, contributors)
+                    outcome = await self._examine(signed, statement)
             except UnverifiableError as error:
                 outcome = Withheld(signed, str(error))
             except TimeoutError:
@@ -251,14 +255,12 @@ class SampleCheck:
                 self._failed[owner] = outcome
             return outcome
 
-    async def _examine(self, signed: wire.Sealed, statement: wire.MeanMade, contributors: bytes) -> Forged | MeanInputs:
-        # The limits on the inputs follow from this figure, which a third party has to take from the statement.
-        if self._limits is not None:
-            max_rms = MAX_QUANTISATION_GROWTH * self._limits.max_rms(statement.chunk, contributors)
-            if statement.max_rms != max_rms:
-                raise UnverifiableError("it misstates the limit on its mean")
-
+    async def _examine(self, signed: wire.Sealed, statement: wire.MeanMade) -> Forged | MeanInputs:
         outcome = await self._means.examine(signed, signed.author, self._kept.sent(statement.chunk))
-        if isinstance(outcome, MeanInputs) and self._roster.bitmap(outcome.verified.indices) != contributors:
-            raise UnverifiableError("it lists the inputs of other peers than its mean names")
+
+        # The limits on the inputs follow from this figure, which a third party has to take from the statement.
+        if isinstance(outcome, MeanInputs) and self._limits is not None:
+            contributors = self._roster.bitmap(outcome.verified.indices)
+            if statement.max_rms != MAX_QUANTISATION_GROWTH * self._limits.max_rms(statement.chunk, contributors):
+                raise UnverifiableError("it misstates the limit on its mean")
         return outcome

@@ -13,7 +13,10 @@ import asyncio
 from swarm import events
 from swarm.chain.endorsements import MAX_ENDORSEMENT_BYTES
 from swarm.chain.joins import read_join
+from swarm.chain.participant import Participant
+from swarm.chain.voter_set import MAX_PEERS_PER_MEMBER
 from swarm.charter.passport import MAX_PASSPORT_BYTES
+from swarm.charter.rules import OPEN_MEMBER
 from swarm.clock import monotonic_s
 from swarm.compat.charters import ONE_PROTOCOL, is_outdated
 from swarm.errors import ProtocolError
@@ -165,6 +168,8 @@ async def _serve_join(ctx: Context, stream: AuditedStream, signed_join: wire.Sea
         check_accepted(ctx.replica, join.ballot, join.accepted)
     elif not ctx.followers.has_room(join, stream.remote, ctx.voter_set.peers):
         return wire.Refusal("full", f"a round has at most {wire.MAX_PEERS} peers")
+    elif not _has_room_in_member(ctx, join.ballot, participant):
+        return wire.Refusal("full", f"a member has at most {MAX_PEERS_PER_MEMBER} peers in a run that tolerates faults")
 
     if stream.remote in ctx.voter_set.peers:
         ctx.note_claimed_attempt(stream.remote, join.ballot.attempt)
@@ -174,6 +179,16 @@ async def _serve_join(ctx: Context, stream: AuditedStream, signed_join: wire.Sea
         stream.send_timeout_s = None  # a busy voter may read nothing for minutes, so the leader probes it instead
     await _serve_follower(ctx, FollowerConnection(stream, signed_join, join, participant))
     return None
+
+
+def _has_room_in_member(ctx: Context, ballot: wire.Ballot, newcomer: Participant) -> bool:
+    """Return whether a non-voter fits into the roster while places are reserved for all voters of its member."""
+    if not ctx.voter_set.faults or newcomer.member == OPEN_MEMBER:
+        return True  # which spares a pass over thousands of followers
+    followers = ctx.followers.connected(ctx.round, ballot)
+    joined = {follower.peer for follower in followers if follower.participant.member == newcomer.member}
+    voters = {peer for peer, member in ctx.voter_set.members if member == newcomer.member}
+    return ctx.voter_set.has_room_for(newcomer.member, {newcomer.peer, *joined, *voters})
 
 
 def _check_join_size(signed_join: wire.Sealed, join: wire.Join, *, is_voter: bool) -> None:

@@ -208,6 +208,7 @@ async def verify_candidate(
     if value.keeps_base:
         return Candidate(encoded, digest, value, (), unchanged_successor(ctx.head))
 
+    _check_held_contributors(ctx.aggregator.reduction, value)
     effective_peers = roster.effective_peers(value.contributors)
     computed = None if early is None else await early.result_for(value.chunk_digests)
     if (
@@ -238,6 +239,15 @@ async def verify_candidate(
     if successor.ranges != value.ranges:
         raise ProtocolError(f"round {value.round} leads to other ranges of secure sums here than at its leader")
     return Candidate(encoded, digest, value, results, successor)
+
+
+def _check_held_contributors(reduction: Reduction | None, value: Value) -> None:
+    """Check that a value names the true contributors of the results that this peer has. Credit depends on them."""
+    if reduction is None:
+        return
+    for chunk, (digest, bitmap) in enumerate(zip(value.chunk_digests, value.contributors, strict=True)):
+        if reduction.results.digest(chunk) == digest and reduction.results[chunk].contributors != bitmap:
+            raise ProtocolError(f"a value that names other contributors than the result for chunk {chunk} has")
 
 
 def _refuse_other_state(ctx: Context, value: Value, roster: Roster, successor: Successor) -> NoReturn:

@@ -21,12 +21,13 @@ a complaint is true. It gives that owner no chunks in this round, which blames n
 only as many owners as may be faulty, or to one.
 """
 
-from collections.abc import Sequence, Set
+from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass
 
 from swarm import events
 from swarm.chain.committee import PROVEN_ROUNDS, Service, barred_owners
 from swarm.chain.owner_statements import BARRED_ROUNDS, MAX_REFUSED, is_proof, read_statements, rounds_left
+from swarm.chain.voter_set import VoterSet
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.reduce.inspector import describe_proven_fault
@@ -71,6 +72,8 @@ class Suspects:
         self._complaints: dict[str, Sequence[wire.Sealed]] = {}
         """The statements that each member complains about in its joins to this round."""
         self._open_round = 0
+        self._member_of_voter: Mapping[PeerId, str] = {}
+        """Each voter's member, if the open round tolerates faults."""
 
     def refuse(self, signed: wire.Sealed, fault: str) -> None:
         """Keep a verified statement whose mean is wrong, and report its author once per round."""
@@ -162,7 +165,7 @@ class Suspects:
         """The statements of the owners that this peer itself suspects, with the strongest and newest suspects last."""
         current = [entry for entry in self._withheld.values() if self._open_round < entry.round + entry.rounds]
         withheld = [entry.statement for entry in sorted(current, key=lambda entry: (entry.rounds, entry.round))]
-        return _last_per_author((*withheld, *(signed for signed, _ in self._refused.values())))
+        return self._select((*withheld, *(signed for signed, _ in self._refused.values())))
 
     @property
     def for_join(self) -> tuple[wire.Sealed, ...]:
@@ -173,7 +176,26 @@ class Suspects:
     def for_roster(self) -> tuple[wire.Sealed, ...]:
         """The statements for this peer's next roster, which include those that other voters complain about."""
         complaints = (signed for statements in self._complaints.values() for signed in statements)
-        return _last_per_author((*complaints, *self.statements))
+        return self._select((*complaints, *self.statements))
+
+    def _select(self, statements: Sequence[wire.Sealed]) -> tuple[wire.Sealed, ...]:
+        """Return each author's last statement, for as many of the last authors as a join or a roster may have.
+
+        A faulty member could crowd out the statement that matters with those of peers that it has made up. So voters
+        come last, and one statement stands for all the voters of a member (`swarm.chain.avoided_owners`).
+        """
+        latest: dict[tuple[bool, str], wire.Sealed] = {}
+        for signed in statements:
+            member = self._member_of_voter.get(signed.author)
+            key = (False, signed.author) if member is None else (True, member)
+            latest.pop(key, None)
+            latest[key] = signed
+        voters_last = sorted(latest.values(), key=lambda signed: signed.author in self._member_of_voter)
+        return tuple(voters_last[-MAX_REFUSED:])
+
+    def set_voters(self, voter_set: VoterSet) -> None:
+        """Learn who votes on the open round."""
+        self._member_of_voter = dict(voter_set.members) if voter_set.faults else {}
 
     def follow(self, round_number: int, service: Service) -> None:
         """Learn from a committed round: report newly barred owners, and forget statements that are no longer needed."""
@@ -200,15 +222,6 @@ class Suspects:
         del self._refused[owner]
         del self._reported_round[owner]
         self._convicted.discard(owner)
-
-
-def _last_per_author(statements: Sequence[wire.Sealed]) -> tuple[wire.Sealed, ...]:
-    """Return each author's last statement, for as many of the last authors as a join or a roster may have."""
-    by_author: dict[PeerId, wire.Sealed] = {}
-    for signed in statements:
-        by_author.pop(signed.author, None)
-        by_author[signed.author] = signed
-    return tuple(by_author.values())[-MAX_REFUSED:]
 
 
 def _strength(statement: wire.MeanMade) -> tuple[bool, int]:

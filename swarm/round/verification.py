@@ -196,10 +196,17 @@ class Verifier:
         if self._empties_most_results(value, roster, other_chunks):
             return _Objection("the leader has replaced most results by empty ones", is_proven=False)
 
-        # A voter outside the roster may read no parts. Every quorum has an honest voter inside it.
+        second_result = self._find_second_result(roster, statements, other_chunks)
+        if second_result is not None:
+            self._suspects.note_withheld(second_result, roster.digest, self._replica.round)
+            return _Objection(f"{second_result.author} has signed two results for one chunk", is_proven=False)
+
+        if self._peer.me not in roster.index:
+            return None  # it may read no parts, and every quorum has an honest voter inside the roster
         attempt = self.attempt
         if attempt is None or attempt.means.roster.digest != roster.digest:
-            return None
+            # A leader could otherwise evade every check, by sending its roster to nobody.
+            return _Objection("this peer is in the roster, but has not seen the all-reduce", is_proven=False)
         for chunk in self._choose_chunks(attempt, other_chunks):
             attempt.check.begin(chunk, statements[chunk], value.contributors[chunk])
         finding = await attempt.check.finding_among(value.chunk_digests)
@@ -242,6 +249,19 @@ class Verifier:
             self.convictions.convict_leader(run, encoded, roster, answer.statement, fault)
             return _Objection(f"a value whose {fault}", is_proven=True)
         return dict(zip(chunks, shown.statements, strict=True))
+
+    def _find_second_result(
+        self, roster: Roster, statements: dict[int, wire.Sealed], other_chunks: list[int]
+    ) -> wire.Sealed | None:
+        """Return a statement in a value whose owner has sent this peer another result, perhaps to learn its sample."""
+        reduction = self._aggregator.reduction
+        if reduction is None or reduction.roster.digest != roster.digest:
+            return None
+        for chunk in other_chunks:
+            received = reduction.results[chunk].made if chunk in reduction.results else None
+            if received is not None and received.author == statements[chunk].author:
+                return statements[chunk]
+        return None
 
     def _empties_most_results(self, value: Value, roster: Roster, other_chunks: list[int]) -> bool:
         """Return whether a value is empty in most chunks although this peer has received means for them.

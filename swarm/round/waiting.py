@@ -74,7 +74,7 @@ def takes_updates(ctx: Context) -> bool:
     """Return whether this peer should bring its update to the current attempt."""
     if ctx.me in ctx.open_round.sitting_out:
         return False
-    return is_about_due(ctx) and not _is_empty_attempt(ctx) and not ctx.attendance.lack_trainers()
+    return is_about_due(ctx) and not is_empty_attempt(ctx) and not ctx.attendance.lack_trainers()
 
 
 def is_about_due(ctx: Context) -> bool:
@@ -82,7 +82,8 @@ def is_about_due(ctx: Context) -> bool:
     return ctx.due.left_s <= update_grace_s(ctx.run) and not is_scoring(ctx)
 
 
-def _is_empty_attempt(ctx: Context) -> bool:
+def is_empty_attempt(ctx: Context) -> bool:
+    """Return whether the current attempt is one of those that omit all updates."""
     return ctx.open_round.attempt % _EMPTY_ATTEMPT_EVERY == 0
 
 
@@ -183,7 +184,7 @@ def _review_followers(ctx: Context) -> bool:
         return _are_followers_updates_due(ctx, ballot, followers)
 
     # None of them has an update, so they can only want a record without updates.
-    if followers and _is_empty_attempt(ctx):
+    if followers and is_empty_attempt(ctx):
         return True
     if is_training_under_way(ctx) and not any(follower.participant.leaves for follower in followers):
         return False  # they can wait for the coming round of updates

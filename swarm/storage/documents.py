@@ -14,7 +14,17 @@ from swarm import events
 from swarm.chain.run import Run
 from swarm.charter.amendment import SignedAmendment
 from swarm.charter.epochs import Rules, SignedDocument, decode, digest_of
-from swarm.charter.holdings import Accepted, Equivocation, Rejected, find_outvoted, in_force_for, judge, newest_of
+from swarm.charter.holdings import (
+    Accepted,
+    Equivocation,
+    Rejected,
+    describe_quota,
+    find_outvoted,
+    in_force_for,
+    judge,
+    keys_over_quota,
+    newest_of,
+)
 from swarm.charter.revocation import describe_scope
 from swarm.storage.store import Store
 
@@ -66,6 +76,9 @@ class DocumentStore:
                     case _:
                         del pending[data]
 
+        if accepted:
+            for reason in map(describe_quota, sorted(keys_over_quota(rules, self.held))):
+                self._report_once(reason, events.DocumentRefused(code="too_many", reason=reason))
         for code, reason in pending.values():
             self._report_once(reason, events.DocumentRefused(code=code, reason=reason))
         return accepted

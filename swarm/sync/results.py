@@ -157,8 +157,8 @@ async def request_results(
 ) -> AsyncGenerator[tuple[int, bytes | None]]:
     """Yield each chunk with its encoded result from one source, or with None if the source lacks it.
 
-    Every result has the digest that the value names, can be decoded, and has passed `check`. If the source fails or
-    sends anything else, the generator simply ends early.
+    Every result has the digest and the contributors that the value names, can be decoded, and has passed `check`. If
+    the source fails or sends anything else, the generator simply ends early.
     """
     run = run.of_round(value.round)
     limit_bytes = run.encoded_bytes(0) + wire.MAX_CHUNK_OVERHEAD_BYTES
@@ -174,6 +174,8 @@ async def request_results(
                         yield chunk, None
                         continue
                     if result_digest(answer.contributors, answer.data) != value.chunk_digests[chunk]:
+                        return
+                    if answer.contributors != value.contributors[chunk]:
                         return
                     run.result_codec.check(answer.data, run.grid.length(chunk))
                     if check is not None:

@@ -7,8 +7,8 @@ bytes of a float32, which allows blocks that are half as long. The two codecs di
 
 Decoded values have the same bits on every CPU. A code below 2**7 times a scale with 8 significant bits is exact in
 float32, so fused multiply-adds change nothing. A scale is zero or normal, so flush-to-zero mode changes nothing either.
-Encoding the decoded values gives the same bytes again. CPUs may encode a value differently if it is halfway between two
-codes, which is harmless because only one peer ever encodes it.
+Encoding the decoded values gives the same bytes again. Encoding gives the same bytes on every CPU too, because a value
+is multiplied by the inverse scale, and rounded, in two separate steps.
 
 The loops over the values are in `kernels`. In their arguments, `bits_K` holds the scales as the bits of bfloat16, and
 `lost_N` receives the quantisation error. Shapes: N values, K blocks.

@@ -37,6 +37,7 @@ Statement = wire.KeptIs | wire.AllKeptIs | wire.SelfMaskIs
 """A signed receipt, acknowledgement or self-mask, which a lane carries in either direction."""
 Random = Callable[[int], bytes]
 """Returns this many secret random bytes. It is the operating system's generator, except in tests."""
+_MAX_SELF_MASK_BYTES = 256
 
 
 @dataclass(frozen=True)
@@ -262,6 +263,9 @@ class SecureSumDriver:
             self._apply(phases.advance(self._phases, phases.Ack(author)))
 
     def _receive_self_mask(self, sealed: wire.Sealed) -> None:
+        # An owner shows these statements to the voters, and would look as if it withheld them if they did not fit.
+        if len(sealed.payload) > _MAX_SELF_MASK_BYTES:
+            raise ProtocolError(f"a self-mask of more than {_MAX_SELF_MASK_BYTES} bytes")
         self_mask = wire.unseal(sealed, wire.SelfMask)
         author = self._check_author(sealed, self_mask.run_id)
         if author not in self.masking_group or len(self_mask.seed) != SEED_BYTES:

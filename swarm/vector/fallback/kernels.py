@@ -72,14 +72,15 @@ def _quantise(values_N: Vector, block: int, bits_K: ScaleBits, codes_N: Codes, l
     # Dividing by infinity instead of by a scale of zero gives the codes 0.
     divisors_K = scales_K if bits_K.all() else np.where(bits_K == 0, np.float32(np.inf), scales_K)
     inverse_K1 = torch.from_numpy(np.float32(1) / divisors_K).unsqueeze(1)
-    rounder_B = torch.full((block,), float(_ROUNDER))
     scratch_n = np.empty(min(values_N.size, _tile_elements(block)), np.float32)
 
     for tile, blocks in _tiles(values_N.size, block):
         rounded_n = scratch_n[: tile.stop - tile.start]
         rounded_RB = _as_blocks(rounded_n, block)
         values_RB = values[tile].view_as(rounded_RB)
-        torch.addcmul(rounder_B[: rounded_RB.shape[1]], values_RB, inverse_K1[blocks], out=rounded_RB)
+        # Multiply and add separately, as the native kernel does. Voters must get the very bytes that an owner got.
+        torch.mul(values_RB, inverse_K1[blocks], out=rounded_RB)
+        np.add(rounded_n, _ROUNDER, out=rounded_n)
         codes[tile].view_as(rounded_RB).copy_(rounded_RB.view(torch.int32))  # keeps the lowest byte
         if lost_N is not None:
             np.subtract(rounded_n, _ROUNDER, out=rounded_n)

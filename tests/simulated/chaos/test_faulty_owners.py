@@ -65,7 +65,7 @@ def barred_after(sim: Simulation, round_number: int, *, on_peer: int = 0) -> dic
 def owners_hide_their_lengths() -> Generator[None]:
     """Make owners sign that each mean is within the limits, whatever its real length."""
 
-    def sign_false_length(inspector: Inspector, mean: Mean) -> Mean:
+    def sign_false_length(inspector: Inspector, mean: Mean, *_: bytes) -> Mean:
         statement = inspector._statement(mean)
         false_statement = msgspec.structs.replace(statement, rms=statement.max_rms)
         return msgspec.structs.replace(mean, made=wire.seal(inspector.identity, false_statement))

@@ -174,7 +174,7 @@ async def test_witness_is_asked_about_a_new_value_only_with_the_votes_of_most_of
 async def test_leader_does_not_vote_if_its_follower_confirms_nothing_in_time(monkeypatch: pytest.MonkeyPatch) -> None:
     was_asked = asyncio.Event()
 
-    async def vote_too_late(ctx: Context, ballot: wire.Ballot, candidate: Candidate) -> None:
+    async def vote_too_late(*_: object) -> None:
         was_asked.set()
         await asyncio.sleep(LONG_WAIT_S)
 
@@ -209,7 +209,7 @@ async def test_leader_neither_votes_nor_commits_if_its_followers_send_only_inval
 ) -> None:
     invalid_votes: list[wire.Sealed] = []
 
-    async def cast_invalid_vote(ctx: Context, ballot: wire.Ballot, candidate: Candidate) -> wire.Sealed:
+    async def cast_invalid_vote(ctx: Context, ballot: wire.Ballot, candidate: Candidate, *_: object) -> wire.Sealed:
         invalid_votes.append(falsify(ctx, wire.Vote(ctx.run.id, ctx.round, ballot, candidate.digest)))
         return invalid_votes[-1]
 
@@ -234,7 +234,7 @@ async def test_invalid_vote_does_not_complete_a_quorum(monkeypatch: pytest.Monke
     ballots_with_a_valid_vote: set[wire.Ballot] = set()
 
     # Four voters need three votes. In each attempt, only the leader and one follower cast valid ones.
-    async def cast_vote(ctx: Context, ballot: wire.Ballot, candidate: Candidate) -> wire.Sealed | None:
+    async def cast_vote(ctx: Context, ballot: wire.Ballot, candidate: Candidate, *_: object) -> wire.Sealed | None:
         if ballot in ballots_with_a_valid_vote:
             return vote_for_another_value(ctx, wire.Vote(ctx.run.id, ctx.round, ballot, candidate.digest))
         ballots_with_a_valid_vote.add(ballot)

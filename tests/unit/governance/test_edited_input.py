@@ -49,7 +49,7 @@ def test_a_signer_learns_that_a_proposal_was_edited() -> None:
     edited_file = PROPOSAL_FILE.replace(b"bern", b"Bern")
 
     assert not any("warning" in line for line in describe_to_a_signer(PROPOSAL_FILE))
-    assert "may have been changed" in describe_to_a_signer(edited_file)[-1]
+    assert any("may have been changed" in line for line in describe_to_a_signer(edited_file))
 
 
 def test_proposal_that_was_edited_into_an_invalid_charter_is_refused() -> None:

@@ -79,11 +79,20 @@ def test_compiled_and_plain_kernels_encode_alike(elements: int, block: int, max_
     plain = quantise(plain_kernels, values, block, max_code)
 
     assert np.array_equal(compiled.scales, plain.scales)
-    # A rare value that lies halfway between two codes may get either of them.
-    differs = compiled.codes != plain.codes
-    assert differs.sum() <= max(1, elements // 10_000)
-    assert np.abs(compiled.codes.astype(int) - plain.codes).max(initial=0) <= 1
-    assert comparable_bits(compiled.error[~differs]) == comparable_bits(plain.error[~differs])
+    assert np.array_equal(compiled.codes, plain.codes)
+    assert comparable_bits(compiled.error) == comparable_bits(plain.error)
+
+
+def test_compiled_and_plain_kernels_round_values_near_a_tie_alike() -> None:
+    """Otherwise a voter without the compiled kernels would accuse an honest owner of forging a mean."""
+    rng = np.random.default_rng(1)
+    blocks = 2000
+    scales_K1 = rng.integers(128, 256, (blocks, 1)) / 1024  # exact in bfloat16
+    values_KB = (rng.integers(-MAX_CODE, MAX_CODE, (blocks, BLOCK)) + 0.5) * scales_K1
+    values_KB[:, :1] = MAX_CODE * scales_K1
+    values = values_KB.astype(np.float32).ravel()
+
+    assert np.array_equal(quantise(kernels, values, BLOCK).codes, quantise(plain_kernels, values, BLOCK).codes)
 
 
 @COMPILED_AND_PLAIN

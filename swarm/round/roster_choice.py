@@ -1,0 +1,48 @@
+"""Chooses which of a leader's followers enter its roster.
+
+Normally all of them do. A leader leaves out only those that would make the attempt fail, and only if the others are a
+quorum. A member that is left out still receives the proposal, and keeps its update for the next round.
+"""
+
+from collections.abc import Sequence
+
+from swarm.identity.peer_id import PeerId
+from swarm.round.context import Context
+from swarm.round.followers import FollowerConnection
+from swarm.round.handover import is_scoring
+from swarm.round.waiting import is_empty_attempt
+
+
+def choose_followers(ctx: Context, followers: Sequence[FollowerConnection]) -> list[FollowerConnection]:
+    """Return the followers for the roster of the current attempt."""
+    chosen = list(followers)
+    for peer in (*_unwanted_contributors(ctx, followers), *_irreplaceable_suspects(ctx, followers)):
+        others = [follower for follower in chosen if follower.peer != peer]
+        if ctx.voter_set.may_close([ctx.me, *(follower.peer for follower in others)]):
+            chosen = others
+    return chosen
+
+
+def _unwanted_contributors(ctx: Context, followers: Sequence[FollowerConnection]) -> list[PeerId]:
+    """Return the peers that keep announcing an update without delivering it, or bring one when none may come."""
+    contributors = [follower.peer for follower in followers if follower.participant.contributes]
+    if ctx.voter_set.faults and (is_empty_attempt(ctx) or is_scoring(ctx)):
+        return contributors
+    return [peer for peer in contributors if peer in ctx.open_round.sitting_out]
+
+
+def _irreplaceable_suspects(ctx: Context, followers: Sequence[FollowerConnection]) -> list[PeerId]:
+    """Return the suspected owners that would get chunks anyway, as the only dialable peers of their regions.
+
+    A complaint may be false, so these are left out only after every leader has had its turn in vain.
+    """
+    has_regions = ctx.run.charter.reduce.levels > 1
+    if not (ctx.run.verifies_means and has_regions) or ctx.open_round.attempt <= len(ctx.voter_set.leader_turns):
+        return []
+
+    suspects = {signed.author for signed in ctx.means.suspects.for_roster}
+    participants = [follower.participant for follower in followers]
+    served_regions = {entry.region for entry in participants if entry.dialable and entry.peer not in suspects}
+    served_regions.add(ctx.peer.passport.signed().payload.region)
+    unserved_regions = {entry.region for entry in participants if entry.peer not in suspects} - served_regions
+    return [entry.peer for entry in participants if entry.peer in suspects and entry.region in unserved_regions]

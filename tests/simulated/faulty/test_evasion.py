@@ -1,0 +1,172 @@
+"""Tests that a faulty member cannot evade the checks or stall the run by what it leaves out, or by having many peers.
+
+Each test corrupts one of four members (see `scenario.py`). An override receives the honest function first.
+"""
+
+import asyncio
+from collections import Counter
+from dataclasses import replace
+from typing import Any
+
+import msgspec
+import pytest
+
+from swarm.chain import records, voter_set
+from swarm.chain.roster import Roster
+from swarm.net import wire
+from swarm.reduce.reduction import Reduction
+from swarm.round import lead, service
+from swarm.round.context import Context
+from swarm.round.lead import Leader
+from tests.governing import change_charter
+from tests.simulated.chaos.interrupt import say_goodbye
+from tests.simulated.faulty.charters import CHUNK_ELEMENTS, CHUNKS, founded_charter, shrink_charter
+from tests.simulated.faulty.scenario import DIRECTION_N, MEMBERS, UPDATE_RMS, running_scenario
+from tests.simulated.swarm_helpers import (
+    id_of,
+    in_virtual_time,
+    number_of,
+    refusal_reasons,
+    round_context,
+    run_more_rounds,
+    voting_peers,
+    wait_until,
+)
+from tests.simulation import Simulation
+
+
+@in_virtual_time
+async def test_a_leader_cannot_evade_the_checks_by_sending_its_roster_to_nobody() -> None:
+    async with running_scenario("plain") as scenario:
+        hidden_rosters: set[bytes] = set()
+
+        def hide_roster(_honest: Any, _leader: Leader, roster: Roster, _signed: wire.Sealed) -> None:
+            hidden_rosters.add(roster.digest)
+
+        async def sign_invented_results(_honest: Any, ctx: Context, reduction: Reduction) -> None:
+            inspector = reduction._attempt.inspector
+            assert inspector is not None
+            for chunk, direction_n in enumerate(DIRECTION_N.reshape(CHUNKS, CHUNK_ELEMENTS)):
+                data = ctx.run.result_codec.encode(-0.5 * UPDATE_RMS * direction_n)
+                result = wire.ChunkResult(chunk, reduction.roster.update_bitmap, memoryview(bytes(data)))
+                reduction.results.adopt(inspector.sign(result, bytes(32)))
+
+        scenario.override_leader("_send_roster", hide_roster)
+        scenario.override(lead, "reduce", lambda ctx, _: ctx is scenario.faulty_ctx, sign_invented_results)
+        outcome = await scenario.observe(rounds=10)
+        committed_rosters = {decided.roster.digest for decided in scenario.records()}
+
+    assert hidden_rosters
+    assert hidden_rosters.isdisjoint(committed_rosters)
+    outcome.assert_unharmed()
+
+
+@in_virtual_time
+async def test_a_leader_cannot_deny_a_member_the_credit_for_its_update() -> None:
+    async with running_scenario("plain") as scenario:
+
+        async def leave_out_a_contributor(honest: Any, leader: Leader, roster: Roster, empty: records.Value) -> Any:
+            candidate = await honest(leader, roster, empty)
+            victim = roster.index[id_of(scenario.honest[0])]
+            others = roster.bitmap(index for index in range(MEMBERS) if index != victim)
+            contributors = (others,) * CHUNKS
+            service = leader._check_contributors(roster, contributors)
+            ctx = leader._ctx
+            step = ctx.replica.step_for(ctx.run, roster, contributors)
+            value = msgspec.structs.replace(candidate.value, contributors=contributors, service=service, step=step)
+            encoded = records.pack_value(value)
+            return replace(candidate, value=value, encoded=encoded, digest=records.value_digest(encoded))
+
+        scenario.override_leader("_average_updates", leave_out_a_contributor)
+        outcome = await scenario.observe(rounds=10)
+        leaders = {decided.roster.ballot.leader for decided in scenario.records()}
+        reasons = refusal_reasons(scenario.sim, scenario.honest)
+
+    assert any("other contributors than the result" in reason for reason in reasons)
+    assert id_of(scenario.faulty) not in leaders
+    outcome.assert_unharmed()
+
+
+async def start_members(trainers: range = range(MEMBERS)) -> Simulation:
+    """Start one peer for each of four members, and run two rounds."""
+    charter = founded_charter("plain")
+    if len(trainers) == 1:
+        charter = change_charter(charter, weights={"cap_percent": 100})
+    sim = Simulation(shrink_charter(charter), seed=1)
+    for number in range(MEMBERS):
+        await sim.start(number, trains=number in trainers)
+    await sim.until_round(2)
+    return sim
+
+
+@in_virtual_time
+async def test_voters_without_updates_give_up_on_a_leader_that_never_calls_them(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    sim = await start_members(trainers=range(1))
+    faulty = 1
+    faulty_ctx = round_context(sim, faulty)
+    stalled_rounds: list[int] = []
+    honest_form = Leader.form
+
+    async def form(leader: Leader) -> None:
+        if leader._ctx is faulty_ctx:
+            stalled_rounds.append(faulty_ctx.round)
+            await asyncio.Event().wait()
+        await honest_form(leader)
+
+    monkeypatch.setattr(Leader, "form", form)
+    await wait_until(lambda: stalled_rounds, within_s=300)
+
+    await sim.until_round(stalled_rounds[0], 0, 2, 3, within_s=900)
+
+    assert sim.decided(0, stalled_rounds[0]).roster.ballot.leader != id_of(faulty)
+    await sim.finish()
+
+
+@in_virtual_time
+async def test_a_member_with_many_peers_leads_no_more_attempts_than_the_others() -> None:
+    sim = await start_members()
+    siblings = [MEMBERS * multiple for multiple in range(1, 4)]  # all of them belong to the member of peer 0
+    for number in siblings:
+        await sim.start(number)
+    await wait_until(lambda: voting_peers(sim, 1) >= set(siblings))
+
+    ctx = round_context(sim, 1)
+    leaders = [number_of(sim, ctx.ballot(attempt).leader) for attempt in range(1, 10 * MEMBERS + 1)]
+
+    assert Counter(leader % MEMBERS for leader in leaders) == dict.fromkeys(range(MEMBERS), 10)
+    assert len(set(leaders)) > MEMBERS, "the peers of a member take turns too"
+    await sim.finish()
+
+
+@in_virtual_time
+async def test_a_member_cannot_fill_the_roster_with_its_peers(monkeypatch: pytest.MonkeyPatch) -> None:
+    max_peers = 2
+    for module in (voter_set, service):
+        monkeypatch.setattr(module, "MAX_PEERS_PER_MEMBER", max_peers)
+    sim = await start_members()
+    for multiple in range(1, 4):
+        await sim.start(MEMBERS * multiple)
+
+    await run_more_rounds(sim, 4, 1, 2, 3)
+
+    last_roster = sim.decided(1, sim.committed(1)).roster
+    assert max(Counter(participant.member for participant in last_roster.participants).values()) == max_peers
+    await sim.finish()
+
+
+@in_virtual_time
+async def test_members_that_leave_keep_their_votes_if_the_rest_would_need_a_dead_member() -> None:
+    sim = await start_members()
+    dead, staying, *leaving = range(MEMBERS)
+    sim.kill(dead)
+    await run_more_rounds(sim, 2, staying)
+
+    await asyncio.gather(*(say_goodbye(sim, number) for number in leaving))
+    for number in leaving:
+        await sim.start(number)
+    await run_more_rounds(sim, 3, staying)
+
+    assert voting_peers(sim, staying) == set(range(MEMBERS))
+    await sim.finish()
