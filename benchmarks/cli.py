@@ -25,7 +25,7 @@ Device = Annotated[
 
 # typer takes the choices of a repeatable option only from an enumeration.
 Baseline = StrEnum("Baseline", "hivemind gloo")
-Variant = StrEnum("Variant", "disk files")
+Variant = StrEnum("Variant", "disk files verified")
 CurveCodec = StrEnum("CurveCodec", "float32 bfloat16 int8 int4 int2")
 CurvePart = StrEnum("CurvePart", "codecs pacing faults million crews")
 
@@ -81,7 +81,10 @@ def allreduce(
     ] = 1,
     variant: Annotated[
         list[Variant] | None,
-        typer.Option(help="Measure ours also as a whole node with a disk, or with its state in files too; repeatable."),
+        typer.Option(
+            help="Measure ours also as a whole node with a disk, with its state in files too, or with verified means "
+            "and one tolerated fault too; repeatable."
+        ),
     ] = None,
     chunk_elements: Annotated[
         int | None,

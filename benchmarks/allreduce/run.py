@@ -61,6 +61,7 @@ ENGINES = {
     OURS: Engine(f"{_OUR_WORKERS}:TapestryWorker", _OUR_CODECS, memory_worker=f"{_OUR_WORKERS}:StoredWorker"),
     "tapestry-disk": Engine(f"{_OUR_WORKERS}:StoredWorker", _OUR_CODECS),
     "tapestry-files": Engine(f"{_OUR_WORKERS}:FilesWorker", _OUR_CODECS),
+    "tapestry-verified": Engine(f"{_OUR_WORKERS}:VerifiedWorker", _OUR_CODECS),
     "hivemind": Engine(
         "benchmarks.engines.hivemind_baseline:HivemindWorker", dict.fromkeys(CODECS, "int8") | {"float32": "float32"}
     ),

@@ -22,8 +22,11 @@ from msgspec.structs import replace
 from benchmarks.engines.tapestry_peer import Introduction, PeerSetup, bench_charter, connect_peers
 from benchmarks.engines.volatile_store import VolatileStore
 from benchmarks.workers.interface import RoundFigures, Worker, WorkerContext
+from peers.founding.claims import with_member_cap
+from peers.founding.faults import USUAL_FAULTS, with_faults
 from swarm import events
 from swarm.chain.run import Run
+from swarm.charter.faults import max_faults
 from swarm.charter.manifest import Charter, Mean, Nesterov
 from swarm.charter.needs import with_needs
 from swarm.clock import monotonic_s, process_cpu_s, process_s, thread_cpu_s, unix_s
@@ -179,7 +182,7 @@ class StoredWorker(TapestryWorker):
     """
 
     async def prepare(self, context: WorkerContext) -> None:
-        setup = await connect_peers(context, _as_founded)
+        setup = await connect_peers(context, self._draft_charter)
         folder = context.rendezvous.folder / f"state-{context.rank}"
         store = DiskStore(folder, chunks=self._chunk_stores(context, setup.run, folder))
         ledger = setup.stack.enter_context(Ledger(folder / LEDGER_NAME, unix_s))
@@ -201,6 +204,13 @@ class StoredWorker(TapestryWorker):
             stall_s=max(after - before for before, after in pairwise([*ticks_s, process_s()])),
         )
 
+    def _draft_charter(self, context: WorkerContext, introductions: list[Introduction]) -> Charter:
+        """Draft the benchmark's charter with the outer step and the guards that `tapestry charter new` writes."""
+        charter = bench_charter(context, introductions)
+        training = replace(charter.training, fragments=context.plan.fragments)
+        aggregation = Mean(guarded=True) if isinstance(charter.aggregation, Mean) else charter.aggregation
+        return with_needs(replace(charter, outer=Nesterov(), training=training, aggregation=aggregation))
+
     def _chunk_stores(self, context: WorkerContext, run: Run, folder: Path) -> ChunkStores:
         descriptor = make_shared_fd()
         shared = SharedVectors.lay_out(descriptor, run.fragments)
@@ -216,6 +226,15 @@ class FilesWorker(StoredWorker):
         return ChunkStores(Placement(state="files", residual="files"), folder)
 
 
+class VerifiedWorker(StoredWorker):
+    """A whole node that verifies its means, and from four peers on tolerates a fault, as after `found --member`."""
+
+    def _draft_charter(self, context: WorkerContext, introductions: list[Introduction]) -> Charter:
+        charter = super()._draft_charter(context, introductions)
+        faults = min(USUAL_FAULTS, max_faults(len(charter.members)))
+        return with_needs(with_member_cap(with_faults(charter, faults)))
+
+
 def counted_peers(engine: Engine, round_number: int) -> list[int]:
     """Return for each chunk of a committed round how many peers contributed to it."""
     committed = engine.ctx and engine.ctx.replica.archive.committed(round_number)
@@ -228,11 +247,3 @@ async def _tick(times_s: list[float]) -> None:
     while True:
         await asyncio.sleep(_TICK_S)
         times_s.append(process_s())
-
-
-def _as_founded(context: WorkerContext, introductions: list[Introduction]) -> Charter:
-    """Draft the benchmark's charter with the outer step and the guards that `tapestry charter new` writes."""
-    charter = bench_charter(context, introductions)
-    training = replace(charter.training, fragments=context.plan.fragments)
-    aggregation = Mean(guarded=True) if isinstance(charter.aggregation, Mean) else charter.aggregation
-    return with_needs(replace(charter, outer=Nesterov(), training=training, aggregation=aggregation))

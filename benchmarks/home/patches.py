@@ -23,7 +23,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import audited
 from swarm.node.discovery import announcements
 from swarm.node.spot_checks import coordinator
-from swarm.reduce import cohorts
+from swarm.reduce import cohorts, sampling
 from swarm.reduce.silence import SilenceDetector
 from swarm.round import broadcast
 from swarm.storage import head, write_budget
@@ -53,6 +53,7 @@ def _shrunken_limits(scale: Scale) -> Generator[None]:
     spot_check_bytes = coordinator.spot_check_bytes(scale.real, scale.sampled_chunks)
     with (
         patch.object(cohorts, "SERVER_BPS", scale.shrink(cohorts.SERVER_BPS)),
+        patch.object(sampling, "MIN_SAMPLE_BYTES", scale.shrink(sampling.MIN_SAMPLE_BYTES)),
         patch.object(upload, "_UNMEASURED_BPS", scale.shrink(upload._UNMEASURED_BPS)),
         patch.object(catchup, "_BYTES_AT_ONCE", scale.shrink(catchup._BYTES_AT_ONCE)),
         patch.object(catchup, "_COLLECTED_BYTES", scale.shrink(catchup._COLLECTED_BYTES)),

@@ -67,6 +67,7 @@ class Scale:
         self._payload_bytes = {
             b"Part": self.run.part_bytes(0),
             b"Sum": self.run.part_bytes(0),
+            b"InputData": self.run.part_bytes(0),
             b"ChunkResult": self.run.encoded_bytes(0),
             b"StateChunk": _FLOAT32_BYTES * chunk_elements,
         }

@@ -24,6 +24,8 @@ from swarm.chain.compact_entries import COMPACT_ENTRY_BYTES, allows_compact_entr
 from swarm.reduce.group_tree import MAX_GROUP_PEERS
 from swarm.storage import write_budget
 from swarm.storage.checkpoints import default_interval_rounds
+from swarm.storage.input_space import input_memory_bytes
+from swarm.storage.placement import Placement
 
 # Sizes on the disk.
 ENTRY_BYTES = 398
@@ -115,7 +117,14 @@ class PeerInRun(PeerRole):
         needs = needs_of(self.charter, self.setup)
         saved_bytes = self._saved_bytes(round_s, needs.memory_mode or "float32")
         synced_pages = _PAGES_PER_EXCHANGE * frames.notary_exchanges + _PAGES_PER_ROUND
-        return self._growth_bytes(frames) + saved_bytes + PAGE_BYTES * synced_pages + needs.round_written_bytes
+        vector_bytes = needs.round_written_bytes + self._spilled_bytes(needs.placement)
+        return self._growth_bytes(frames) + saved_bytes + PAGE_BYTES * synced_pages + vector_bytes
+
+    def _spilled_bytes(self, placement: Placement) -> float:
+        """Return the bytes of inputs that a round writes to a file, beyond those in `Needs.round_written_bytes`."""
+        if placement.state == "files":
+            return max(0.0, self.input_bytes - self.run.part_bytes_total)
+        return max(0.0, self.input_bytes - input_memory_bytes(self.charter))
 
     def _traffic_bytes(self, frames: FrameCounts, round_s: float) -> float:
         """Return the traffic of one round, in both directions together."""

@@ -84,6 +84,13 @@ class PeerRole:
         return self._all_reduce_bytes(self.owned_share)
 
     @property
+    def input_bytes(self) -> float:
+        """The size of the inputs of its means in one round, which it keeps if the voters verify them."""
+        if not self.run.verifies_means:
+            return 0.0
+        return self.owned_share * self.run_peers.trainers * self.run.part_bytes_total
+
+    @property
     def committee_size(self) -> int:
         """The number of peers that vote."""
         is_large = self.charter.quorum.spread and self.run_peers.participants >= LARGE_ROSTER

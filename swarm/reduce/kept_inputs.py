@@ -1,11 +1,11 @@
-"""Keeps what voters need to recompute this peer's means, until its next attempt begins (`reduce.verified`).
+"""Keeps what voters need to recompute this peer's means, for as long as they may ask (`reduce.verified`).
 
-As an owner, a peer keeps the signed inputs of every mean that it has made, which is about the size of one encoded
-update. As a voter, it keeps what it has itself sent for the chunks that it is going to check, so that their owners need
-not send that back.
+As an owner, a peer keeps the signed inputs of every mean that it has made, in memory or in a file
+(`swarm.storage.input_space`). As a voter, it keeps what it has itself sent for the chunks that it is going to check, so
+that their owners need not send that back.
 """
 
-from collections.abc import Mapping, Set
+from collections.abc import Callable, Mapping, Set
 from dataclasses import dataclass, replace
 
 from swarm.chain.roster import Roster
@@ -15,7 +15,6 @@ from swarm.identity.key import Identity
 from swarm.net import wire
 from swarm.reduce.exact_mean import SignedInput, data_digest, in_roster_order
 from swarm.reduce.input_lists import VerifiedList, sign_part
-from swarm.vector.chunk_store import ChunkStore
 from swarm.vector.digest import chunk_digest
 from swarm.vector.grid import Buffer
 from swarm.vector.threads import on_loop
@@ -47,15 +46,19 @@ class KeptInputs:
     """The inputs that one peer keeps in one attempt. `sign_part`, `copy` and `keep_mean` may run in threads.
 
     Args:
-        store: Holds the copies of other peers' inputs.
+        hold: Returns a lasting copy of an input, or raises StateError if the disk refuses it.
         sample: The chunks that this peer is going to check.
     """
 
-    def __init__(self, run: Run, roster: Roster, identity: Identity, store: ChunkStore, sample: Set[int]) -> None:
+    def __init__(
+        self, run: Run, roster: Roster, identity: Identity, hold: Callable[[Buffer], Buffer], sample: Set[int]
+    ) -> None:
         self._run = run
         self._roster = roster
         self._identity = identity
-        self._store = store
+        self._hold = hold
+        self._refused_bytes = 0
+        """The size of the inputs that the disk has refused, which are in memory instead."""
         self._sample = sample
         self._means: dict[tuple[int, bytes], MeanInputs] = {}
         """This peer's means, by their chunk and the digest of their list."""
@@ -68,11 +71,14 @@ class KeptInputs:
 
     def copy(self, signed_input: SignedInput) -> SignedInput:
         """Return an input whose bytes outlive the frame that they came in."""
+        return replace(signed_input, data=self._copy(signed_input.data))
+
+    def _copy(self, data: Buffer) -> Buffer:
         try:
-            data = self._store.copy(signed_input.data)
+            return self._hold(data)
         except StateError:
-            data = bytes(signed_input.data)  # the full disk shows when this peer saves its results
-        return replace(signed_input, data=data)
+            self._refused_bytes += len(data)
+            return bytes(data)  # the full disk shows when this peer saves its results
 
     def keep_sent(self, chunk: int, signed_input: SignedInput) -> None:
         """Keep a part or sum that this peer sends, if it is going to check that chunk."""
@@ -95,10 +101,21 @@ class KeptInputs:
         without_data = tuple(replace(signed_input, data=b"") for signed_input in inputs)
         verified = VerifiedList(without_data, carried_error, derivation.scale, self_masks)
         list_digest = chunk_digest(encoded_list)
-        own_index = self._roster.index[self._identity.peer_id]
+
         # Nobody checks a sum of only its author's update, because the author could have chosen any update.
-        if not (is_sum and verified.indices == frozenset({own_index})):
-            on_loop(self._means.__setitem__, (chunk, list_digest), MeanInputs(encoded_list, verified, data))
+        only_own = frozenset({self._roster.index[self._identity.peer_id]})
+        if is_sum and verified.indices == only_own:
+            return list_digest
+        # With a full disk, it is better to lose the chunks for not showing their inputs than to run out of memory.
+        if self._refused_bytes > self._run.part_bytes_total:
+            return list_digest
+
+        # The other inputs were copied when they arrived.
+        own_digests = [entry.digest for entry in inputs if not entry.is_sum and entry.indices == only_own]
+        for digest in (*own_digests, carried_error):
+            if digest:
+                data[digest] = self._copy(data[digest])
+        on_loop(self._means.__setitem__, (chunk, list_digest), MeanInputs(encoded_list, verified, data))
         return list_digest
 
     def of_mean(self, chunk: int, list_digest: bytes) -> MeanInputs | None:

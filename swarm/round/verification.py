@@ -36,6 +36,7 @@ from swarm.reduce.reduction import Reduction
 from swarm.reduce.sampling import Sampling, shuffled
 from swarm.round.aggregation import Aggregator
 from swarm.round.convictions import Convictions
+from swarm.round.deadlines import Phase, scaled_deadlines
 from swarm.round.local_peer import SHORT_CALL_S, LocalPeer
 from swarm.round.outcome import AttemptError
 from swarm.round.replica import Replica
@@ -78,7 +79,9 @@ class Verifier:
         self._suspects = suspects
         self.convictions = Convictions(peer, replica, suspects)
         self.attempt: VerifiedAttempt | None = None
-        """The latest attempt that had a roster. Its checks continue after the commit, until the next one begins."""
+        """The latest attempt that had a roster. Its checks continue for a while after the commit."""
+        self._expiry: asyncio.Task[None] | None = None
+        """Ends that attempt if no further one begins soon."""
         self._objections: dict[bytes, asyncio.Task[_Objection | None]] = {}
         """The verification of each value of the open round, by its digest."""
 
@@ -94,7 +97,7 @@ class Verifier:
         sampling = Sampling(run, roster, plan, self._replica.voter_set.peers)
         own_index = roster.index[self._peer.me]
         sample = sampling.draw(own_index, secret) if own_index in sampling.checkers else frozenset[int]()
-        kept = KeptInputs(run, roster, self._peer.identity, self._replica.archive.input_slots, sample)
+        kept = KeptInputs(run, roster, self._peer.identity, self._replica.archive.hold_input, sample)
 
         ranges_K = None if run.secure is None else self._aggregator.masks.ranges(run, roster.round)
         means = RosterMeans(
@@ -151,14 +154,30 @@ class Verifier:
             await self.convictions.halt_if_forged(decided)
 
     def begin_round(self) -> None:
-        """Forget the values of the round that has ended."""
+        """Forget the values of the round that has ended, and set a time for dropping its inputs."""
         self._objections = {digest: task for digest, task in self._objections.items() if not task.done()}
+        attempt = self.attempt
+        if attempt is not None and attempt.means.roster.round <= self._replica.head.round and self._expiry is None:
+            self._expiry = asyncio.create_task(self._expire(attempt))
+
+    async def _expire(self, attempt: VerifiedAttempt) -> None:
+        """Free an ended attempt's inputs once no voter asks for them, because the next round may be hours away."""
+        # Each voter ends its checks well before the owners drop their inputs, or it would suspect them of withholding.
+        limit_s = scaled_deadlines(attempt.means.run, Phase.VOTE).ceiling_s
+        await asyncio.sleep(limit_s)
+        attempt.check.close()
+        await asyncio.sleep(limit_s)
+        attempt.kept.release()
+        await self._replica.store.chunks.trim_inputs()
 
     def close(self) -> None:
         """End all checks, and drop the inputs of this peer's means."""
         for digest, task in list(self._objections.items()):
             if task.cancel():  # a finished verification stays, because its value may be proposed again
                 del self._objections[digest]
+        if self._expiry is not None:
+            self._expiry.cancel()
+        self._expiry = None
         if self.attempt is not None:
             self.attempt.check.close()
             self.attempt.kept.release()

@@ -11,11 +11,11 @@ from typing import Literal
 
 from swarm.storage.placement import IN_MEMORY, Placement
 from swarm.vector.chunk_store import Backing, ChunkStore
-from swarm.vector.grid import DType, Fragments, Grid, Readable, dtype_of
+from swarm.vector.grid import Buffer, DType, Fragments, Grid, Readable, dtype_of
 from swarm.vector.stored import StoredVector, pin_all, slot_bytes
 from swarm.vector.threads import in_thread
 
-Kind = Literal["base", "outer", "results", "residual"]
+Kind = Literal["base", "outer", "results", "residual", "inputs", "spilled inputs"]
 _SLOTS_PER_TRIM = 4
 
 
@@ -26,14 +26,20 @@ class ChunkStores:
         placement: Which kinds of vector are kept in files. By default, none.
         folder: The folder for those files.
         bases: An existing store for the Shared Base, if a trainer has to read it too.
+        spare_bytes: Memory that may hold more of an owner's inputs, which would otherwise go to a file.
     """
 
     def __init__(
-        self, placement: Placement = IN_MEMORY, folder: Path | None = None, bases: ChunkStore | None = None
+        self,
+        placement: Placement = IN_MEMORY,
+        folder: Path | None = None,
+        bases: ChunkStore | None = None,
+        spare_bytes: int = 0,
     ) -> None:
         assert folder is not None or "files" not in (placement.state, placement.residual), placement
         self.placement = placement
         self._folder = folder
+        self._spare_bytes = spare_bytes
         self._stores: dict[tuple[Kind, int], ChunkStore] = {}
         if bases is not None:
             self._stores["base", bases.slots.slot_bytes] = bases
@@ -60,6 +66,31 @@ class ChunkStores:
                 copies.append(stack.enter_context(copy_N))
             return pin_all(copies)
 
+    def copy_input(self, data: Buffer, size_bytes: int, memory_bytes: int) -> memoryview:
+        """Copy an input of a mean into a slot of `size_bytes`: in memory while there is room, and then in a file.
+
+        `memory_bytes` is the room that a state in memory comes with (`input_space.py`).
+
+        Raises:
+            StateError: The disk refuses.
+        """
+        room_bytes = self._spare_bytes
+        if self.placement.state == "memory":
+            room_bytes += memory_bytes
+        in_memory = self.of("inputs", size_bytes)
+        if in_memory.used_slots * size_bytes < room_bytes:
+            return in_memory.copy(data)
+        return self.of("spilled inputs", size_bytes).copy(data)
+
+    async def trim_inputs(self) -> None:
+        """Return the memory and the disk space of all inputs that are no longer kept to the system."""
+        for (kind, _), store in list(self._stores.items()):
+            if kind in ("inputs", "spilled inputs"):
+                # Only `trim` itself notices the slots whose last view has just gone.
+                has_more = store.trim(0, at_most=0)
+                while has_more:
+                    has_more = await in_thread(store.trim, 0, _SLOTS_PER_TRIM)
+
     async def trim(self, fragments: Fragments, outer_vectors: int) -> None:
         """Return the spare slots of the state and the results to the system, except for what the next round needs.
 
@@ -72,9 +103,15 @@ class ChunkStores:
             needed_slots = vectors_per_round[kind] * len(fragments.chunks(0))
             while store.spare_slots > needed_slots:
                 await in_thread(store.trim, needed_slots, _SLOTS_PER_TRIM)
+        # The last attempt's inputs are still kept, so this frees only what an earlier one has needed beyond them.
+        await self.trim_inputs()
 
     def backing(self, kind: Kind) -> Backing:
         """Return where the slots of a kind are kept. Results are kept in the same medium as the state."""
+        if kind == "inputs":
+            return Backing()
+        if kind == "spilled inputs":
+            return Backing(folder=self._folder)
         medium = self.placement.residual if kind == "residual" else self.placement.state
         return Backing(folder=self._folder if medium == "files" else None)
 

@@ -12,6 +12,7 @@ import msgspec
 
 from swarm.charter.manifest import Charter, SecureSum
 from swarm.charter.sizes import FLOAT_BYTES, result_bytes, state_bytes, update_bytes
+from swarm.storage.input_space import input_memory_bytes, peak_input_bytes
 
 Medium = Literal["memory", "files"]
 _INT8_BYTES = 1
@@ -24,7 +25,7 @@ class Placement(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     """Where a node keeps each kind of vector. This is the peer's own choice, which other peers never see."""
 
     state: Medium = "memory"
-    """The Shared Base, the outer optimizer's vectors, and an attempt's results."""
+    """The Shared Base, the outer optimizer's vectors, an attempt's results, and some inputs (`input_space.py`)."""
     residual: Medium = "memory"
     """The residual in int8, or an auxiliary peer's quantisation errors."""
     update: Medium = "memory"
@@ -69,15 +70,19 @@ def footprint(charter: Charter, placement: Placement, *, has_trainer: bool) -> F
     state_elements = model_elements + fragment_elements
     bytes_per_state_element = state_bytes(charter.outer)
     chunk_bytes = result_bytes(charter.reduce) * fragment_elements
-    if charter.reduce.verified:
-        # An owner also keeps the parts of its chunks for the voters. With equal shares, they add up to one update.
-        chunk_bytes += update_bytes(charter) * fragment_elements
     if placement.state == "memory":
         own_bytes += (bytes_per_state_element - FLOAT_BYTES) * state_elements + chunk_bytes
         shared_bytes += FLOAT_BYTES * state_elements  # the base
     else:
         file_bytes += bytes_per_state_element * state_elements + chunk_bytes
         written_bytes += bytes_per_state_element * fragment_elements + chunk_bytes
+
+    # An owner keeps the inputs of its means for the voters. In a usual round, they add up to one update.
+    in_memory_bytes = input_memory_bytes(charter) if placement.state == "memory" else 0
+    own_bytes += in_memory_bytes
+    file_bytes += max(0, peak_input_bytes(charter, has_trainer=has_trainer) - in_memory_bytes)
+    if charter.reduce.verified and placement.state == "files":
+        written_bytes += update_bytes(charter) * fragment_elements
 
     # A round's quantisation errors are held beside those of earlier rounds, which may cover the whole model. In a
     # secure sum an owner rounds its own part too, so a chunk may have an error both from its part and from its mean.

@@ -29,6 +29,7 @@ from swarm.chain.roster import Roster, read_roster, result_digest
 from swarm.chain.run import Run
 from swarm.errors import ProtocolError, StateError
 from swarm.net import wire
+from swarm.storage.input_space import input_memory_bytes
 from swarm.storage.store import Store
 from swarm.vector.chunk_store import ChunkStore
 from swarm.vector.grid import Buffer
@@ -265,10 +266,10 @@ class Archive:
         """The chunk store for results that are not saved yet. Creating it may raise StateError."""
         return self._store.chunks.of("results", self._run.whole.encoded_bytes(0))
 
-    @property
-    def input_slots(self) -> ChunkStore:
-        """The chunk store for the inputs that an owner keeps for the voters. Creating it may raise StateError."""
-        return self._store.chunks.of("results", self._run.whole.max_chunk_bytes)
+    def hold_input(self, data: Buffer) -> Buffer:
+        """Return a copy of an input that an owner keeps for the voters. A full disk raises StateError."""
+        run = self._run
+        return self._store.chunks.copy_input(data, run.whole.max_chunk_bytes, input_memory_bytes(run.charter))
 
     def hold(self, result: bytes) -> Buffer:
         """Return a buffer in which to keep a result until the others of its round have arrived.

@@ -257,6 +257,16 @@ def wait_until_ended(pids: Sequence[int]) -> None:
     wait_for(f"the end of the processes {pids}", lambda: not any(is_alive(pid) for pid in pids))
 
 
+def kill_all_processes(peer: Peer) -> None:
+    """End every process of a peer with SIGKILL, so that none saves anything or says goodbye."""
+    subprocesses = descendants(peer.pid)
+    for pid in subprocesses:
+        with suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
+    peer.kill()
+    wait_until_ended(subprocesses)
+
+
 def digests_by_round(*peers: Peer) -> dict[int, set[str]]:
     """Return the state digests that the peers have reported for each round. Peers that agree give one a round."""
     digests: dict[int, set[str]] = {}

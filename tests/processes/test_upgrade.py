@@ -4,7 +4,6 @@ If the charter has `round_seconds`, peers of both releases share rounds. Otherwi
 has a quorum continues. The releases are taken from git, so these tests are skipped where the history is missing.
 """
 
-import os
 import shlex
 import shutil
 import signal
@@ -28,12 +27,11 @@ from tests.processes.commands import (
     COMMAND,
     STAND_IN_TRAINER,
     Peer,
-    descendants,
+    kill_all_processes,
     run_json,
     unwrap,
     wait_for,
     wait_for_bootstrap,
-    wait_until_ended,
 )
 from tests.processes.conftest import LOOPBACK, Bootstrap, free_port
 from tests.processes.credentials import Credentials
@@ -95,16 +93,6 @@ def wait_for_dashboard(*arguments: object, command: Sequence[str] = COMMAND, rem
             return False
 
         wait_for(f"the figures of {reporting} peers, and the remark {remark!r}", is_shown)
-
-
-def kill_all_processes(peer: Peer) -> None:
-    """End every process of a peer with SIGKILL, so that none saves anything or says goodbye."""
-    subprocesses = descendants(peer.pid)
-    for pid in subprocesses:
-        with suppress(ProcessLookupError):
-            os.kill(pid, signal.SIGKILL)
-    peer.kill()
-    wait_until_ended(subprocesses)
 
 
 def events_of_all_starts(peer: Peer, kind: type[events.Event]) -> list:

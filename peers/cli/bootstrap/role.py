@@ -66,6 +66,11 @@ class StartingNode:
     def needs(self) -> Needs:
         return needs_of(self.charter, TrainerSetup(has_trainer=False, memory_bytes=self.resources.planned_bytes))
 
+    @property
+    def spare_bytes(self) -> int:
+        """Half of the memory that the node does not need. The other half is for the page cache and other programs."""
+        return max(0, self.resources.planned_bytes - self.needs.memory_bytes) // 2
+
 
 def has_lost_state(start: StartingNode) -> bool:
     """Return whether a run from `found` has begun, and yet the state folder holds nothing of it."""

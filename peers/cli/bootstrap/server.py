@@ -249,6 +249,7 @@ class _Server:
             charter=str(self._charter_file),
             run_id=self._run.id,
             placement=self.node.needs.placement,
+            spare_bytes=self.node.spare_bytes,
             lock_fd=lock_fd,
         )
         hosting = Hosting(corpora, stays=self._given.stay, watch=self._notices.watch if self._notices else None)

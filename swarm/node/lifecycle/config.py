@@ -96,6 +96,8 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """Whether the initial weights and the committed means of all rounds are kept on disk."""
     placement: Placement = IN_MEMORY
     """Which of the large vectors are stored in files rather than in memory."""
+    spare_bytes: int = 0
+    """A server's further memory for the inputs that it keeps for the voters, which would otherwise go to a file."""
     vectors_bytes: int | None = None
     """The memory for those vectors, if the parent does not know the charter. The node then chooses the placement."""
     monthly_bytes: int = 0

@@ -47,7 +47,7 @@ def with_placement(config: NodeConfig, charter: Charter, sink: events.Sink) -> N
 
 def open_store(config: NodeConfig, bases: ChunkStore | None = None) -> DiskStore:
     """Open the state folder, or raise `StateError`. `bases` is the chunk store that a trainer shares, if any."""
-    chunks = ChunkStores(config.placement, Path(config.state), bases)
+    chunks = ChunkStores(config.placement, Path(config.state), bases, config.spare_bytes)
     return DiskStore(Path(config.state), kept_snapshots=config.checkpoints, archive=config.archive, chunks=chunks)
 
 

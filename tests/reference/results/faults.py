@@ -254,6 +254,55 @@ def wrong_means() -> Rows:
     yield Source(name)
 
 
+@table("The upload for verified means", "Simulated")
+def verification_upload() -> Rows:
+    """Members run the charter of `found --member` on the simulated network, once as it is and once without verification
+    and fault tolerance. Every frame counts. The chunks are as many as in the real run, but shorter, and count with
+    their real size. With secure sums, every member is in a country of its own. The voters draw their samples at random,
+    so the table gives the standard error of the mean over the rounds.
+    """
+    name = "faults/verification-upload.json"
+    run = read(name)
+    yield "members", "updates", "MB a member and round", "verified", "added", "added in the worst round", "target"
+    for case in run["cases"]:
+        yield (
+            case["members"],
+            case["updates"],
+            f"{case['unverified_bytes'] / 1e6:.1f}",
+            f"{case['verified_bytes'] / 1e6:.1f}",
+            f"{format_percent(case['added_share'])} ± {100 * case['standard_error']:.1f}",
+            format_percent(case["max_added_share"]),
+            format_verdict(case["added_share"] <= run["max_added_share"]),
+        )
+    first_case = run["cases"][0]
+    yield (
+        f"{run['parameters'] / 1e6:.0f} M parameters, and {first_case['chunks']} chunks of "
+        f"{first_case['chunk_elements']:,} values in a round. "
+        f"The target is {format_percent(run['max_added_share'], decimals=0)}."
+    )
+    yield Source(name)
+
+
+@table("The time for verified means", "Measured")
+def verification_time() -> Rows:
+    """Whole nodes with a ledger, a disk and outer momentum average their vectors over loopback, and take turns round by
+    round with release 0.10. `unverified` is this release with the settings of 0.10. `verified` also verifies its means
+    and tolerates one fault, as `found --member` now chooses. The nodes share one machine, so all added computing
+    lengthens the round. On real links, the added upload matters instead.
+    """
+    name = "faults/verification-time.json"
+    run = read(name)
+    yield "updates", "release", "whole round, s", "CPU seconds a peer", "times 0.10", "in each repetition"
+    for case in run["cases"]:
+        for engine, timed in case["engines"].items():
+            ratios = ", ".join(f"{ratio:.2f}" for ratio in timed["ratios"])
+            seconds = f"{timed['whole_s']:.2f}", f"{timed['cpu_s_per_peer']:.2f}"
+            yield case["codec"], engine, *seconds, f"{timed['ratio']:.2f}", ratios
+    verdict = format_verdict(all(run["bars"].values()))
+    yield f"{run['peers']} peers with {run['mb']} MB each. The target of {run['max_ratio']} times is {verdict}."
+    yield Source(name)
+
+
 @table("Spot checks", "Measured")
 def spot_check_power() -> Rows:
     """An audit tests whether an update really came from the sequences that its sender claims. The table gives the t

@@ -1,12 +1,13 @@
 """Builds the charters that `tapestry found` writes, with the simulation's keys and a vector of a few chunks."""
 
+from collections.abc import Mapping
 from dataclasses import replace
 
 from benchmarks.home.charters import TEXT
 from peers.founding import members
 from peers.founding.charter import draft_charter
 from peers.founding.options import RunOptions
-from peers.founding.presets import HOME_LINKS
+from peers.founding.presets import HOME_LINKS, Preset
 from swarm.chain.run import Run
 from swarm.charter.manifest import Charter, Data, Genesis, Member, Region
 from swarm.charter.needs import with_needs
@@ -30,14 +31,21 @@ def founded_charter(kind: str, parameters: int = 6_000_000, round_s: float | Non
     round_seconds = None if kind == "secure" else round_s
     options = RunOptions(name=kind, config_json="{}", warmup_steps=0, round_seconds=round_seconds)
     if kind == "open":
-        options = _with_founder_and_server(options)
-        preset = HOME_LINKS
-        data = Data(corpora=(TEXT,))
-    else:
-        options = _with_four_members(options, is_secure=kind == "secure")
-        preset = members.preset_for_members(HOME_LINKS)
-        data = Data(corpora=())
+        return _complete(_with_founder_and_server(options), HOME_LINKS, parameters, Data(corpora=(TEXT,)))
+    options = replace(options, aggregation="secure_sum" if kind == "secure" else "mean")
+    return members_charter(options, dict.fromkeys("abcd", "DE"), parameters)
 
+
+def members_charter(options: RunOptions, countries: Mapping[str, str], parameters: int) -> Charter:
+    """Return the charter of `found --member` for members with these names and countries, and one peer each."""
+    options = members.with_members(replace(options, peers=len(countries)), countries, [])
+    keys = {name: (MEMBER_KEYS[number].peer_id, peer_identity(number).peer_id) for number, name in enumerate(countries)}
+    named_members, founders, genesis = membership_tables(keys)
+    options = replace(options, members=named_members, founders=founders.keys, genesis=genesis)
+    return _complete(options, members.preset_for_members(HOME_LINKS), parameters, Data(corpora=()))
+
+
+def _complete(options: RunOptions, preset: Preset, parameters: int, data: Data) -> Charter:
     charter = draft_charter(options)
     charter = change_charter(
         charter,
@@ -59,14 +67,6 @@ def _with_founder_and_server(options: RunOptions) -> RunOptions:
         founders=(founder,),
         genesis=Genesis(peers=(peer_identity(0).peer_id,), members=("founder",)),
     )
-
-
-def _with_four_members(options: RunOptions, is_secure: bool) -> RunOptions:
-    options = replace(options, peers=4, aggregation="secure_sum" if is_secure else "mean")
-    options = members.with_members(options, dict.fromkeys("abcd", "DE"), [])
-    keys = {name: (MEMBER_KEYS[number].peer_id, peer_identity(number).peer_id) for number, name in enumerate("abcd")}
-    named_members, founders, genesis = membership_tables(keys)
-    return replace(options, members=named_members, founders=founders.keys, genesis=genesis)
 
 
 def shrink_charter(charter: Charter) -> Charter:

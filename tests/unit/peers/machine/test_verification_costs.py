@@ -4,7 +4,10 @@ import pytest
 
 from peers.machine.needs import needs_of
 from peers.machine.peer_role import PeerRole, RunPeers
+from peers.machine.trainer_memory import TrainerSetup
 from swarm.charter.manifest import Aggregation, Mean, SecureSum
+from swarm.charter.sizes import part_bytes
+from swarm.reduce.group_tree import MAX_GROUP_PEERS
 from tests.governing import change_charter
 from tests.simulation import make_charter, with_timed_rounds
 
@@ -12,20 +15,30 @@ PARAMETERS = 10**8
 
 
 @pytest.mark.parametrize(
-    ("aggregation", "upload_factor", "update_bytes"),
-    [(Mean(), 1.10, 1.03 * PARAMETERS), (SecureSum(), 1.13, 2 * PARAMETERS)],
-    ids=["plain", "secure"],
+    ("aggregation", "upload_factor"), [(Mean(), 1.10), (SecureSum(), 1.13)], ids=["plain", "secure"]
 )
-def test_four_members_upload_more_and_keep_one_update(
-    aggregation: Aggregation, upload_factor: float, update_bytes: float
-) -> None:
+def test_four_members_upload_more(aggregation: Aggregation, upload_factor: float) -> None:
     charter = change_charter(make_charter(4, members=4, aggregation=aggregation), model={"parameters": PARAMETERS})
 
     before = needs_of(charter)
     after = needs_of(change_charter(charter, reduce={"verified": True}))
 
     assert after.round_bytes / before.round_bytes == pytest.approx(upload_factor, abs=0.005)
-    assert after.memory_bytes - before.memory_bytes == pytest.approx(update_bytes, rel=0.01)
+
+
+@pytest.mark.parametrize(("parameters", "memory_bytes"), [(10**6, 66e6), (10**8, 256e6), (10**9, 1.03e9)])
+def test_a_server_has_room_for_the_inputs_of_a_whole_group_of_volunteers(parameters: int, memory_bytes: float) -> None:
+    charter = change_charter(with_timed_rounds(make_charter(1)), model={"parameters": parameters})
+    server = TrainerSetup(has_trainer=False)
+
+    before = needs_of(charter, server)
+    after = needs_of(change_charter(charter, reduce={"verified": True}), server)
+
+    more_memory_bytes = after.memory_bytes - before.memory_bytes
+    more_disk_bytes = after.disk_bytes - before.disk_bytes
+    update_bytes = part_bytes(charter.reduce) * parameters
+    assert more_memory_bytes == pytest.approx(memory_bytes, rel=0.01)
+    assert more_memory_bytes + more_disk_bytes == pytest.approx(MAX_GROUP_PEERS * update_bytes)
 
 
 @pytest.mark.parametrize("is_voter", [False, True])
