@@ -10,7 +10,9 @@ consists only of computing.
 """
 
 import argparse
+import filecmp
 import json
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -35,7 +37,7 @@ from benchmarks.harness import (
 from peers.founding.clusters import chunk_elements
 from tests.extensions import compile_into
 from tests.paths import ROOT
-from tests.processes.old_release import RELEASE_0_10, install_release
+from tests.processes.old_release import KERNELS, RELEASE_0_10, install_release
 from tests.summary import report_bars
 
 PEERS = 4
@@ -68,6 +70,20 @@ with start_workers(Plan(sites=sites, **settings)) as workers:
     workers.ask("close")
 """
 """Plays a round for each number on its input, with the harness of either release. Two names differ between them."""
+
+
+def install_old_release(packages: Path) -> None:
+    """Install release 0.10 with all its C kernels. Those that have not changed get this installation's own build."""
+    install_release(RELEASE_0_10, packages)
+    old_kernels = packages / KERNELS.parent
+    new_kernels = ROOT / KERNELS.parent
+    for source in old_kernels.glob("*.c"):
+        library = new_kernels / f"{source.stem}.abi3.so"
+        same_files, _, _ = filecmp.cmpfiles(old_kernels, new_kernels, [source.name, "_shared.h"], shallow=False)
+        if len(same_files) == 2 and library.exists():
+            shutil.copy(library, old_kernels)
+        else:
+            compile_into(old_kernels, source, "-ffp-contract=off")
 
 
 @contextmanager
@@ -138,9 +154,7 @@ def main() -> int:
     cases: list[dict[str, Any]] = []
     with tempfile.TemporaryDirectory() as folder:
         old_packages = Path(folder)
-        install_release(RELEASE_0_10, old_packages)
-        for source in old_packages.glob("swarm/vector/*.c"):
-            compile_into(source.parent, source, "-ffp-contract=off")
+        install_old_release(old_packages)
         for codec in codecs:
             repetitions = [time_repetition(old_packages, codec, options.rounds) for _ in range(options.repetitions)]
             cases.append(summarise(codec, repetitions))

@@ -7,10 +7,14 @@ checks that conversion, and needs about a GB of memory for each member.
 """
 
 import argparse
+import asyncio
+import gc
 import math
+import multiprocessing
 import sys
 from contextlib import suppress
-from itertools import pairwise
+from functools import partial
+from itertools import pairwise, product
 from pathlib import Path
 from statistics import mean, stdev
 from typing import Any
@@ -43,8 +47,8 @@ UPDATES = ("int8", "int2", SECURE)
 MAX_ADDED_SHARE = 0.15
 COUNTRIES = ("DE", "FR", "ES", "IT", "PL", "NL", "BE", "SE", "AT", "PT", "FI", "DK", "IE", "GR", "CZ", "HU")
 SHORT_CHUNK_ELEMENTS = 4096
-WARM_UP_ROUNDS = 2
-UNVERIFIED_ROUNDS = 2
+WARM_UP_ROUNDS = 1
+UNVERIFIED_ROUNDS = 1
 """Without a sample, all rounds have the same size."""
 _UPDATE_RMS = 0.001
 _INNER_STEPS = 8
@@ -106,15 +110,19 @@ async def bytes_by_round(real: Run, charter: Charter, countries: list[str], roun
 
     # Checks may continue after a commit, so a round's bytes are those from its roster to the next one.
     sent_before: dict[int, int] = {}
+    measured_rounds = range(WARM_UP_ROUNDS + 1, WARM_UP_ROUNDS + rounds + 1)
+    has_next_roster = asyncio.Event()
 
     def note_roster(event: events.AnyEvent) -> None:
         if isinstance(event, events.RosterReady):
             sent_before.setdefault(event.round, meter.sent_bytes)
+            if event.round == measured_rounds.stop:
+                has_next_roster.set()
 
     for peer in sim.peers.values():
         peer.on_event = note_roster
-    measured_rounds = range(WARM_UP_ROUNDS + 1, WARM_UP_ROUNDS + rounds + 1)
-    await sim.until_round(measured_rounds.stop, within_s=3600)
+    await sim.until_round(measured_rounds[-1], within_s=3600)
+    await has_next_roster.wait()
 
     for round_number in measured_rounds:
         decided = sim.decided(0, round_number)
@@ -170,12 +178,12 @@ def main() -> int:
     parser.add_argument("--out", type=Path, help="a file for the result")
     options = parser.parse_args()
     machine = fingerprint()
+    gc.freeze()  # so that collections skip the imported modules
 
-    cases = [
-        measure(members, updates, options.rounds, has_real_chunks=options.real_chunks)
-        for members in options.members
-        for updates in options.updates
-    ]
+    measure_case = partial(measure, rounds=options.rounds, has_real_chunks=options.real_chunks)
+    kinds = list(product(options.members, options.updates))
+    with multiprocessing.get_context("fork").Pool() as pool:
+        cases = pool.starmap(measure_case, kinds[::-1], chunksize=1)[::-1]  # the slowest begin first
     command = f"python -m tests.lab.verification.upload --rounds {options.rounds}"
     if options.real_chunks:
         command += " --real-chunks"
