@@ -223,10 +223,11 @@ def test_cached_token_totals_save_reads_and_stay_correct_after_a_rollback(
     rolled_back = asyncio.run(rolled_back_chain(new_rounds=30))
     total = per_round * len(rolled_back) - 5 * per_peer
     last_valid_round = ROLLBACK_ROUND - ROLLBACK_ROUND % cached_every
-    assert count(rolled_back) == TokenCount(total, reads=len(rolled_back) - last_valid_round)
+    amendment_reads = 1  # the record that carries the amended charter, which may limit a round's tokens
+    assert count(rolled_back) == TokenCount(total, reads=len(rolled_back) - last_valid_round + amendment_reads)
 
     cache_file.write_bytes(b"damaged")
-    assert count(rolled_back) == TokenCount(total, reads=len(rolled_back))
+    assert count(rolled_back) == TokenCount(total, reads=len(rolled_back) + amendment_reads)
 
 
 # --- joining ----------------------------------------------------------------------------------------------------------
