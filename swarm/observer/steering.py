@@ -88,6 +88,8 @@ class Steering:
         self._document_store = DocumentStore(MemoryStore())
         self._delivered: tuple[bytes, ...] = ()
         """The documents that a peer has accepted from this command. It is empty before `deliver`."""
+        self._has_reached_peer = False
+        """Whether they have gone to more than plain bootstrap nodes, which pass no documents on."""
 
     @property
     def end(self) -> ChainPosition:
@@ -179,6 +181,7 @@ class Steering:
         push = wire.PushDocuments(tuple(documents))
         await self._deliver_to_first(staying[:_MAX_ASKED], push)
         self._delivered = tuple(documents)
+        self._has_reached_peer = not self._chain.has_only_bootstrap_nodes
         self._document_store.take(self.end.rules, documents)
 
         recipients = sorted({*staying, *sample_peers(sorted(excluded), _MAX_VOTERS, _FIXED_SALT)})
@@ -217,6 +220,10 @@ class Steering:
             last_round = self.end.rules.last_round  # 0 while no end is set
             if last_round > 0 and self.end.round >= last_round:
                 raise StateError(f"the run has finished with round {self.end.round}, before a record carried this")
+
+            # A bootstrap node that has just restarted knows no peers yet, so they may only now have come into view.
+            if not self._has_reached_peer and not self._chain.has_only_bootstrap_nodes:
+                await self.deliver(self._delivered)
 
             is_late = monotonic_s() > deadline_s
             excluded_voters = self._chain.voters.voters & self._excluded_by(self.rules)

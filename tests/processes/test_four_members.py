@@ -161,7 +161,7 @@ def test_a_run_of_release_0_10_is_upgraded_one_by_one_and_then_tolerates_a_fault
     assert run.server.end(signal.SIGINT) == 0, run.server.stderr
     run.start_server()
 
-    # Three of the four members sign the amendment.
+    # Three of the four members sign the amendment, while the restarted server may not yet know any peer.
     proposer, second, third, fourth = countries
     report = run_json("run", "set", run.invite, "--identity", f"{proposer}-member.key", "--faults", 1)
     assert report["changes"]["quorum.faults"] == {"old": 0, "new": 1}
