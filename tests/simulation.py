@@ -44,6 +44,7 @@ from swarm.charter.model import Model
 from swarm.charter.needs import with_needs
 from swarm.charter.passport import Passport, issue, volunteer
 from swarm.charter.sizes import fragments_of
+from swarm.compat.charters import min_release
 from swarm.errors import NetworkError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
@@ -436,6 +437,8 @@ class Simulation:
             match request:
                 case wire.Prepare():
                     await stream.send(await witness.prepare(request, stream.remote))
+                case wire.AskEndorsement():
+                    await stream.send(await witness.endorse(request, stream.remote))
                 case wire.AskVote():
                     await stream.send(await witness.vote(request, stream.remote))
                 case wire.CastQuality() | wire.NoQuality():
@@ -445,13 +448,13 @@ class Simulation:
                 case wire.PushRestarts(documents):
                     await witness.restart(documents)
                 case wire.GetStatus():
-                    position = witness.chain.position
-                    term = position.voter_set.term
-                    await stream.send(wire.Status(position.round, position.digest, 0, "bootstrap", term=term))
+                    await stream.send(witness.status(request, stream.remote))
                 case _:
                     await stream.send(wire.Refusal("witness", "a witness only votes"))
 
-        transport = AuditedTransport(self.network.transport(peer.id), Ledger(None, lambda: 0.0), gate.protocol_permit)
+        transport = AuditedTransport(
+            self.network.transport(peer.id), Ledger(None, lambda: 0.0), gate.protocol_permit, min_release(self.charter)
+        )
         server = Server(
             transport=transport,
             charter=self.charter,

@@ -132,6 +132,8 @@ class Inspector:
         """The root mean square of each result, by digest, so that the vote need not decode it again."""
         self.leaders_faults: dict[bytes, str] = {}
         """The faults of the leader's own wrong results, by digest, in case it proposes them anyway."""
+        self.miscounted: dict[PeerId, tuple[int, wire.Sealed, bytes]] = {}
+        """For each owner, the chunk, statement and contributors of its first result that counts too few updates."""
         self.own_fault = ""
         """The fault of the first wrong result that this peer has computed itself, if any."""
 
@@ -222,6 +224,8 @@ class Inspector:
         fault = describe_proven_fault(observed)
         if not fault and self.run.verifies_means and not observed.is_sum:
             fault = self._describe_wrong_contributors(mean)
+            if fault:
+                self.miscounted.setdefault(author, (mean.chunk, mean.made, mean.contributors))
         if fault:
             if author == self.roster.ballot.leader:
                 self.leaders_faults[observed.digest] = fault

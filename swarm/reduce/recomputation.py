@@ -11,6 +11,7 @@ from dataclasses import replace
 
 import numpy as np
 
+from swarm.chain.records import lacks_weight
 from swarm.chain.roster import Roster, result_digest
 from swarm.chain.run import Run
 from swarm.errors import ProtocolError
@@ -76,6 +77,8 @@ class Recomputation:
         elements = run.grid.length(statement.chunk)
         inputs = [replace(entry, data=mean_inputs.data[entry.digest]) for entry in verified.inputs]
         self._check_encodings(inputs, elements)
+        if not statement.is_sum and lacks_weight(run, self._roster, verified.indices):
+            raise ProtocolError("counts too few of the updates")
 
         masked = [signed_input for signed_input in inputs if is_masked(run, signed_input)]
         stays_masked = statement.is_sum and run.secure is not None and run.secure.across_regions
@@ -100,6 +103,9 @@ class Recomputation:
                 raise ProtocolError("includes a larger error from earlier rounds than quantising can cause")
             add_carried_error(run, mean_n, carried_error)
         apply_scale(mean_n, verified.scale)
+        # An honest owner scales a mean only down to its limit, and otherwise keeps its full length.
+        if verified.scale != 1 and exceeds(statement.max_rms / MAX_QUANTISATION_GROWTH, rms_of(mean_n)):
+            raise ProtocolError("is scaled down further than its limit demands")
         return codec.encode(mean_n)
 
     def _check_encodings(self, inputs: list[SignedInput], elements: int) -> None:

@@ -114,6 +114,12 @@ class Verifier:
         attempt = self.attempt
         if attempt is None or reduction.index not in attempt.sampling.checkers:
             return
+
+        # These results were refused at once, but only their inputs can prove that to others.
+        assert reduction.inspector is not None
+        for chunk, signed, contributors in list(reduction.inspector.miscounted.values()):
+            attempt.check.begin(chunk, signed, contributors)
+
         opposed = None if attempt.opposed_results is None else attempt.opposed_results.most_opposed
         chunks = [] if opposed is None else [opposed]
         for chunk in (*chunks, *shuffled(attempt.sample, attempt.secret)):

@@ -1,6 +1,6 @@
 """Result tables on crashes and broken peers. Each docstring is printed with its table, as `table.py` explains."""
 
-from statistics import mean
+from statistics import mean, median_low
 from typing import Any
 
 from tests.reference.results.table import Rows, Source, format_percent, format_verdict, read, table
@@ -60,6 +60,51 @@ def model_checking() -> Rows:
             format_verdict(violated == variant["violates"]),
         )
     yield f"Spin {run['spin']}. The result file lists the steps of each counterexample."
+    yield Source(name)
+
+
+@table("Finding a forger", "Simulated")
+def forgers() -> Rows:
+    """In each round, one owner lengthens one of its means by 2 %, which only recomputing that mean can show. The voters
+    together recompute a fifth of the chunks. The table counts the seeds in which an honest voter has named the owner,
+    with evidence that verifies, within 20 rounds. Voters would check a vector as small as this one whole, so the lab
+    switches that minimum off.
+
+    An owner that hides the inputs of its forgery leaves no proof, because a crash looks the same. It counts as named
+    once a voter warns of it, which that voter does the second time. The bar does not cover this case.
+    """
+    name = "faults/forgeries.json"
+    run = read(name)
+    yield "members", "the owner", "seeds", "named", "median round", "forgeries found", "honest peers named"
+    for case in run["forgers"]:
+        rounds = [number for number in case["named_in_round"] if number is not None]
+        yield (
+            case["members"],
+            "hides its inputs" if case["hides_inputs"] else "shows its inputs",
+            len(case["named_in_round"]),
+            format_percent(len(rounds) / len(case["named_in_round"]), decimals=0),
+            median_low(rounds) if rounds else "",
+            f"{case['found']:,} of {case['forgeries']:,}",
+            case["honest_named"],
+        )
+    yield f"The bar of 95 % of the seeds is {format_verdict(run['bars']['forger_named'])}."
+    yield Source(name)
+
+
+@table("Recomputing honest means", "Simulated")
+def honest_means() -> Rows:
+    """Real owners average awkward updates without a network, and a voter's code recomputes every mean from its signed
+    inputs. The updates have idle chunks, zeros, outliers, tiny values and peers that are far too long or late, and
+    carry their errors from round to round. Empty means are checked too, but not counted. All of it runs on one machine.
+    """
+    name = "faults/forgeries.json"
+    run = read(name)
+    yield "swarm", "means", "with a scaled input", "scaled to the limit", "with a carried error", "owners named"
+    for case in run["honest"]:
+        counts = (case[key] for key in ("means", "with_scaled_input", "scaled", "with_carried_error"))
+        yield case["name"], *(f"{count:,}" for count in counts), len(case["faults"])
+    total = sum(case["means"] for case in run["honest"])
+    yield f"{total:,} means in all. The bar of none in 100,000 is {format_verdict(run['bars']['no_honest_named'])}."
     yield Source(name)
 
 

@@ -1,7 +1,8 @@
 """Builds the charters that `tapestry found` writes, with the simulation's keys and a vector of a few chunks."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from string import ascii_lowercase
 
 from benchmarks.home.charters import TEXT
 from peers.founding import members
@@ -20,12 +21,15 @@ from tests.simulation import CREATED_S, MEMBER_KEYS, peer_identity, with_initial
 CHUNK_ELEMENTS = 256
 CHUNKS = 8
 ROUND_S = 5.0
+FOUR_MEMBERS = ("DE",) * 4
 
 
-def founded_charter(kind: str, parameters: int = 6_000_000, round_s: float | None = ROUND_S) -> Charter:
+def founded_charter(
+    kind: str, parameters: int = 6_000_000, round_s: float | None = ROUND_S, countries: Sequence[str] = FOUR_MEMBERS
+) -> Charter:
     """Return the charter of a run without a warm-up.
 
-    The kinds are "plain" (`found --member` four times), "secure" (the same with `--secure`) and "open"
+    The kinds are "plain" (`found --member` for each of the `countries`), "secure" (the same with `--secure`) and "open"
     (`found --public --corpus`).
     """
     round_seconds = None if kind == "secure" else round_s
@@ -33,7 +37,7 @@ def founded_charter(kind: str, parameters: int = 6_000_000, round_s: float | Non
     if kind == "open":
         return _complete(_with_founder_and_server(options), HOME_LINKS, parameters, Data(corpora=(TEXT,)))
     options = replace(options, aggregation="secure_sum" if kind == "secure" else "mean")
-    return members_charter(options, dict.fromkeys("abcd", "DE"), parameters)
+    return members_charter(options, dict(zip(ascii_lowercase, countries, strict=False)), parameters)
 
 
 def members_charter(options: RunOptions, countries: Mapping[str, str], parameters: int) -> Charter:
@@ -69,12 +73,12 @@ def _with_founder_and_server(options: RunOptions) -> RunOptions:
     )
 
 
-def shrink_charter(charter: Charter) -> Charter:
-    """Return the same charter for a vector with `CHUNKS` small chunks in each fragment."""
-    elements = CHUNK_ELEMENTS * CHUNKS * charter.training.fragments
+def shrink_charter(charter: Charter, chunks: int = CHUNKS, chunk_elements: int = CHUNK_ELEMENTS) -> Charter:
+    """Return the same charter for a vector with `chunks` small chunks in each fragment."""
+    elements = chunk_elements * chunks * charter.training.fragments
     if Run(charter).secure is not None:
-        charter = change_charter(charter, aggregation={"block_elements": CHUNK_ELEMENTS})
-    charter = change_charter(charter, model={"parameters": elements}, reduce={"chunk_elements": CHUNK_ELEMENTS})
+        charter = change_charter(charter, aggregation={"block_elements": chunk_elements})
+    charter = change_charter(charter, model={"parameters": elements}, reduce={"chunk_elements": chunk_elements})
     charter = with_needs(with_initial_state_digest(charter))
     check_charter(charter)
     return charter

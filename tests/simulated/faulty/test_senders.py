@@ -5,17 +5,44 @@ Each test corrupts one peer of a "plain", "secure" or "open" swarm (see `scenari
 still has its way. An override receives the honest function first.
 """
 
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
 import pytest
 
+from swarm.chain.roster import Roster
 from swarm.reduce import exchange
+from swarm.reduce.owner import Owner
 from swarm.reduce.secure.driver import SecureSumDriver
 from swarm.reduce.secure.parts import MaskedParts
+from swarm.round import follow
+from swarm.round.context import Context
 from tests.simulated.faulty.charters import CHUNK_ELEMENTS, CHUNKS
-from tests.simulated.faulty.scenario import DIRECTION_N, UNSOLVED, opposed_updates, running_scenario, unsolved
-from tests.simulated.swarm_helpers import in_virtual_time
+from tests.simulated.faulty.forgeries import is_faulty_owner
+from tests.simulated.faulty.scenario import (
+    DIRECTION_N,
+    MIN_ROUNDS,
+    THREE_MEMBERS,
+    UNSOLVED,
+    Scenario,
+    running_scenario,
+    unsolved,
+)
+from tests.simulated.swarm_helpers import contributors_by_chunk, in_virtual_time
+
+
+def withhold_parts(scenario: Scenario) -> None:
+    """Let the faulty peer join with an update, and then send none of its parts."""
+
+    def is_faulty(attempt: Any, *_: Any) -> bool:
+        return attempt.roster.peers[attempt.index] == scenario.faulty_id
+
+    scenario.override(exchange, "_send_parts", is_faulty, send_nothing)
+
+
+async def send_nothing(*_: Any) -> None:
+    return None
 
 
 @pytest.mark.parametrize(
@@ -34,10 +61,12 @@ from tests.simulated.swarm_helpers import in_virtual_time
 @in_virtual_time
 async def test_an_opposed_update_costs_at_most_its_share(kind: str, norm: float, claim_factor: int) -> None:
     async with running_scenario(kind) as scenario:
-        scenario.spoil_update = opposed_updates(norm, claim_factor)
+        scenario.oppose_updates(norm, claim_factor)
         outcome = await scenario.observe()
         roster = scenario.records()[-1].roster
 
+    scenario.require_struck("update")
+    assert outcome.min_progress < 0.6, "its updates have counted"
     claimed_tokens = roster.participants[roster.index[scenario.faulty_ctx.me]].tokens
     assert claimed_tokens >= claim_factor * min(roster.claimed_tokens())
     # In a plain run, a member's claim may raise its weight up to the charter's cap.
@@ -51,10 +80,9 @@ async def test_an_opposed_update_costs_at_most_its_share(kind: str, norm: float,
 @in_virtual_time
 async def test_a_wrong_mask_costs_at_most_its_share(offset: int) -> None:
     """The sender shifts each of its masked 16-bit codes by `offset` against the honest direction."""
-    shift_N = (-offset * np.sign(DIRECTION_N)).astype(np.int32).astype(np.uint16)
-    shift_by_chunk = shift_N.reshape(CHUNKS, CHUNK_ELEMENTS)
-
     async with running_scenario("secure") as scenario:
+        shift_N = (-offset * np.sign(DIRECTION_N)).astype(np.int32).astype(np.uint16)
+        shift_by_chunk = shift_N.reshape(CHUNKS, CHUNK_ELEMENTS)
 
         def is_faulty(parts: MaskedParts, _chunk: int) -> bool:
             return parts.driver.roster.peers[parts.driver.index] == scenario.faulty_ctx.me
@@ -65,6 +93,7 @@ async def test_a_wrong_mask_costs_at_most_its_share(offset: int) -> None:
         scenario.override(MaskedParts, "masked", is_faulty, mask_wrongly)
         outcome = await scenario.observe(limit_s=120)
 
+    scenario.require_struck("masked")
     outcome.assert_unharmed(min_progress=scenario.progress_with_one_opposed())
 
 
@@ -74,16 +103,47 @@ async def test_a_member_that_drops_out_of_every_attempt_does_not_stop_the_run(ki
     """It joins with an update, and then does not send it, or in a secure sum withholds the mask that opens the sum."""
     async with running_scenario(kind) as scenario:
 
-        def is_faulty(attempt: Any, *_: Any) -> bool:
-            return attempt.roster.peers[attempt.index] == scenario.faulty_ctx.me
-
-        async def send_nothing(*_: Any) -> None:
-            return None
+        def is_faulty(driver: SecureSumDriver) -> bool:
+            return driver.roster.peers[driver.index] == scenario.faulty_id
 
         if kind == "secure":
             scenario.override(SecureSumDriver, "_reveal", is_faulty, send_nothing)
         else:
-            scenario.override(exchange, "_send_parts", is_faulty, send_nothing)
-        outcome = await scenario.observe(limit_s=120)
+            withhold_parts(scenario)
+        outcome = await scenario.observe(rounds=4, limit_s=120)
+
+    scenario.require_struck("_reveal" if kind == "secure" else "_send_parts")
+    outcome.assert_unharmed()
+    first_record = scenario.records()[0]
+    assert first_record.roster.is_contributor(scenario.faulty_id)
+    assert any(scenario.faulty_id not in contributors for contributors in contributors_by_chunk(first_record))
+
+
+@in_virtual_time
+async def test_a_member_with_half_of_the_weight_that_never_delivers_is_left_out_of_the_next_attempts() -> None:
+    """A mean needs more than half of the weight, so no roster with this member's update can have one."""
+    async with running_scenario(THREE_MEMBERS) as scenario:
+        rosters: list[Roster] = []
+
+        def note_roster(honest: Any, ctx: Context, roster: Roster, *rest: Any, **keywords: Any) -> Any:
+            rosters.append(roster)
+            return honest(ctx, roster, *rest, **keywords)
+
+        def leave_own_update_out(_honest: Any, owner: Owner, chunk: int) -> None:
+            owner._finish(chunk)
+
+        scenario.spoil_update = lambda update: replace(update, tokens=100 * update.tokens)
+        withhold_parts(scenario)
+        scenario.override(
+            Owner, "_add_own_and_finish", lambda owner, _: is_faulty_owner(scenario, owner), leave_own_update_out
+        )
+        scenario.override(follow, "begin_reduction", scenario.is_faulty, note_roster)
+        outcome = await scenario.observe(rounds=MIN_ROUNDS)
 
     outcome.assert_unharmed()
+    failed = next(
+        roster for roster in rosters if 2 * roster.weights[roster.index[scenario.faulty_id]] >= sum(roster.weights)
+    )
+    committed = scenario.sim.decided(0, failed.round).roster
+    assert committed.ballot.attempt > failed.ballot.attempt
+    assert scenario.faulty_id not in committed.index

@@ -1,0 +1,83 @@
+"""Makes the faulty peer of a `Scenario` forge means, and decides what the honest voters happen to check."""
+
+import asyncio
+from collections.abc import Collection
+from typing import Any
+
+import numpy as np
+
+from swarm.reduce.open_sums import ClosedSum
+from swarm.reduce.owner import Owner
+from swarm.reduce.sampling import Sampling
+from swarm.round.convictions import Convictions
+from swarm.round.sample_check import RosterMeans
+from swarm.round.verification import Verifier
+from tests.simulated.faulty.scenario import Scenario
+from tests.simulated.swarm_helpers import id_of, ids_of
+
+SUBTLE_FACTOR = 1.02
+"""A mean times this keeps its direction and its limits, so only recomputing it shows the forgery."""
+
+
+def is_faulty_owner(scenario: Scenario, owner: Owner) -> bool:
+    return owner._attempt.roster.peers[owner._attempt.index] == scenario.faulty_id
+
+
+def forge_subtly(scenario: Scenario, *, is_sum: bool = False) -> dict[bytes, tuple[int, int]]:
+    """Let the faulty owner lengthen one of its results a little in each attempt, or with `is_sum`, one of its sums.
+
+    Returns:
+        The round and the chunk of each forgery, by its roster's digest. This grows while the swarm runs.
+    """
+    forged: dict[bytes, tuple[int, int]] = {}
+
+    def is_due(owner: Owner, chunk: int, *_: Any) -> bool:
+        is_first = owner._attempt.roster.digest not in forged
+        return is_faulty_owner(scenario, owner) and is_first and owner._is_root_owner(chunk) != is_sum
+
+    def lengthen(honest: Any, owner: Owner, chunk: int, closed: ClosedSum, codec: Any) -> Any:
+        roster = owner._attempt.roster
+        forged[roster.digest] = (roster.round, chunk)
+        closed.values_n[:] *= np.float32(SUBTLE_FACTOR)
+        return honest(owner, chunk, closed, codec)
+
+    scenario.override(Owner, "_encode", is_due, lengthen)
+    skip_own_checks(scenario)
+    return forged
+
+
+def skip_own_checks(scenario: Scenario) -> None:
+    """Let the faulty peer support any value and ignore accusations, because its honest code would convict itself."""
+    verifier = scenario.faulty_ctx.verifier
+
+    async def do_nothing(*_: Any) -> None:
+        return None
+
+    for name in ("verify", "check_before_adopting"):
+        scenario.override(Verifier, name, lambda checker, *_: checker is verifier, do_nothing)
+    scenario.override(Verifier, "check_sample", lambda checker, _: checker is verifier, lambda *_: None)
+    scenario.override(Convictions, "judge", lambda judge, *_: judge is verifier.convictions, do_nothing)
+
+
+def sample_nothing(scenario: Scenario, numbers: Collection[int]) -> None:
+    """Give these voters empty samples. The samples of a real model miss most forgeries, but a tiny one's miss none."""
+    peers = ids_of(numbers)
+
+    def is_unlucky(sampling: Sampling, checker: int, _secret: bytes) -> bool:
+        return sampling._roster.peers[checker] in peers
+
+    scenario.override(Sampling, "draw", is_unlucky, lambda *_: frozenset())
+
+
+def check_slowly(scenario: Scenario, number: int) -> None:
+    """Delay a voter's checks of the faulty owner's means, so that the others decide before it has found anything."""
+    peer = id_of(number)
+
+    def is_slow(means: RosterMeans, signed: Any, *_: Any) -> bool:
+        return means.caller.peer_id == peer and signed.author == scenario.faulty_id
+
+    async def examine_later(honest: Any, *arguments: Any) -> Any:
+        await asyncio.sleep(2.0)
+        return await honest(*arguments)
+
+    scenario.override(RosterMeans, "examine", is_slow, examine_later)

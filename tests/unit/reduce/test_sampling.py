@@ -1,0 +1,83 @@
+"""Tests that the voters together check a fifth of each owner's chunks, and that each stays within its quota."""
+
+import math
+from collections import Counter
+from collections.abc import Sequence
+
+import pytest
+
+from swarm.chain.run import Run
+from swarm.reduce.plan import ReducePlan
+from swarm.reduce.sampling import CHECKED_SHARE, Sampling
+from tests.governing import change_charter
+from tests.simulation import make_charter
+from tests.unit.reduce.rosters import roster_in_regions
+
+ROUNDS = 120
+LARGE_CHUNK_ELEMENTS = 2**18
+
+
+def make_sampling(
+    regions: Sequence[str], chunks: int, *, voters: int | None = None, chunk_elements: int = LARGE_CHUNK_ELEMENTS
+) -> tuple[Sampling, ReducePlan]:
+    """Return the sampling of a roster whose first peers vote. By default all do."""
+    charter = make_charter(len(regions), min_contributors=3)
+    run = Run(
+        change_charter(
+            charter, model={"parameters": chunks * chunk_elements}, reduce={"chunk_elements": chunk_elements}
+        )
+    )
+    roster = roster_in_regions(regions)
+    plan = ReducePlan(roster, chunks, levels=2, min_members=run.min_members)
+    return Sampling(run, roster, plan, set(roster.peers[:voters])), plan
+
+
+def count_checks(sampling: Sampling, checkers: Sequence[int]) -> Counter[int]:
+    """Return how often these voters have drawn each chunk in `ROUNDS` rounds."""
+    secrets = [(checker, f"{checker}/{number}".encode()) for checker in checkers for number in range(ROUNDS)]
+    return Counter(chunk for checker, secret in secrets for chunk in sampling.draw(checker, secret))
+
+
+@pytest.mark.parametrize(("peers", "voters", "chunks"), [(4, 4, 40), (4, 4, 4), (9, 9, 18), (9, 1, 45), (9, 3, 45)])
+def test_the_voters_together_check_a_fifth_of_the_other_owners_chunks(peers: int, voters: int, chunks: int) -> None:
+    sampling, plan = make_sampling(("eu",) * peers, chunks, voters=voters)
+    checkable = [chunk for chunk in range(chunks) if voters > 1 or chunk not in plan.owned(0)]
+
+    checks = count_checks(sampling, range(voters))
+
+    assert sorted(checks) == checkable
+    expected = CHECKED_SHARE * ROUNDS * len(checkable)
+    assert checks.total() == pytest.approx(expected, abs=3 * math.sqrt(expected))  # three standard deviations
+    assert min(checks.values()) > ROUNDS * CHECKED_SHARE / 3, "no chunk is a safe place for a forgery"
+
+
+def test_each_region_checks_all_chunks_because_it_has_a_sum_in_each() -> None:
+    sampling, _ = make_sampling(("eu",) * 3 + ("asia",) * 3, chunks=12)
+
+    for checkers in ((0, 1, 2), (3, 4, 5)):
+        checks = count_checks(sampling, checkers)
+        assert len(checks) == 12
+        assert checks.total() / (ROUNDS * 12) > 0.85 * CHECKED_SHARE
+
+
+@pytest.mark.parametrize("regions", [("eu",) * 4, ("eu",) * 3 + ("asia",) * 4], ids=["one region", "two regions"])
+def test_an_honest_sample_leaves_room_in_every_owners_quota(regions: tuple[str, ...]) -> None:
+    sampling, plan = make_sampling(regions, chunks=240)
+
+    for number in range(20):
+        sample = sampling.draw(0, bytes([number]))
+        for owner in plan.neighbours(0) - {0}:
+            assert len(sample.intersection(plan.owned(owner))) < sampling.quota(owner) < len(plan.owned(owner)) / 5
+
+
+def test_a_sample_follows_from_the_secret_alone() -> None:
+    sampling, _ = make_sampling(("eu",) * 4, chunks=240)
+
+    assert sampling.draw(0, b"secret") == sampling.draw(0, b"secret")
+    assert sampling.draw(0, b"secret") != sampling.draw(0, b"another")
+
+
+def test_a_tiny_model_is_checked_whole() -> None:
+    sampling, plan = make_sampling(("eu",) * 4, chunks=8, chunk_elements=256)
+
+    assert sampling.draw(0, b"secret") == set(range(8)) - set(plan.owned(0))
