@@ -51,6 +51,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream, AuditedTransport
 from swarm.net.server import Server
+from swarm.net.transport import DHT, Transport
 from swarm.node.engine import Engine
 from swarm.node.training.interface import Update
 from swarm.round.acceptor import Acceptor
@@ -403,8 +404,8 @@ class Simulation:
             identity=peer.identity,
             passport=passport,
             charter_bytes=b"",
-            transport=self.network.transport(peer.id, dialable=dialable),
-            dht=self.dht.of(peer.id),
+            transport=self.transport_for(peer, dialable=dialable),
+            dht=self.dht_for(peer),
             ledger=ledger,
             gate=gate,
             store=self._mount(peer),
@@ -418,6 +419,14 @@ class Simulation:
         peer.task = asyncio.create_task(self._live(peer, training_s or self.training_s))
         peer.task.add_done_callback(self._note_error)
         return peer
+
+    def transport_for(self, peer: SimPeer, *, dialable: bool) -> Transport:
+        """Return the access to the network for a peer's new process. A subclass may put a layer in between."""
+        return self.network.transport(peer.id, dialable=dialable)
+
+    def dht_for(self, peer: SimPeer) -> DHT:
+        """Return the access to the DHT for a peer's new process."""
+        return self.dht.of(peer.id)
 
     def _note_error(self, task: asyncio.Task[None]) -> None:
         error = None if task.cancelled() else task.exception()

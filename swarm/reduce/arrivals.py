@@ -131,7 +131,10 @@ class Arrivals:
         for chunk in range(attempt.run.grid.chunks):
             if chunk not in attempt.results:
                 continue
-            owner = attempt.upstream(chunk)
+            try:
+                owner = attempt.upstream(chunk)
+            except LookupError:
+                continue  # all its owners have failed since the result came
             if owner is not None and participants[owner].down_bps > 2 * participants[attempt.index].up_bps:
                 bitmaps.add(attempt.results[chunk].contributors)
         return bitmaps

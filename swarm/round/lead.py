@@ -311,6 +311,8 @@ class Leader:
         reduction = await begin_reduction(ctx, roster, self._offer, form_s=monotonic_s() - self._forming.began_s)
         self._send_roster(roster, empty_value.roster)
         await reduce(ctx, reduction)
+        if ctx.open_round.undelivered_in == self._ballot.attempt:
+            raise AttemptError("most means are empty, because announced updates have not arrived")
         self._watch_for_silence()
 
         chunk_results = [reduction.results[chunk] for chunk in range(ctx.run.grid.chunks)]

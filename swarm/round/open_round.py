@@ -103,7 +103,7 @@ class OpenRound:
     saved_values: dict[bytes, bytes] = field(default_factory=dict[bytes, bytes])
     """The last few encoded values whose results this peer has saved, whether or not it then voted, by their digests."""
     undelivered: frozenset[PeerId] = frozenset()
-    """The peers whose missing updates have left every mean of the attempt `undelivered_in` with too little weight."""
+    """The peers whose missing updates have left most means of the attempt `undelivered_in` with too little weight."""
     undelivered_in: int = 0
     wanted_since_s: float | None = None
     """When this peer first learnt that it or another peer wants an attempt, or None if none is wanted."""

@@ -28,6 +28,7 @@ from swarm.round.context import Context
 from swarm.round.deadlines import reduce_limit_s
 from swarm.round.outcome import Committed, ComputedState, Offer
 from swarm.round.replica import Replica
+from swarm.round.undelivered import find_undelivered
 from swarm.storage.head import Successor, unchanged_successor
 from swarm.storage.stored_chain import Archive, save_decided
 from swarm.sync.results import fetch_results
@@ -163,27 +164,13 @@ async def reduce(ctx: Context, reduction: Reduction) -> None:
             ctx.aggregator.note_slow_link(roster.round)
 
     ctx.verifier.check_sample(reduction)
-    ctx.open_round.note_undelivered(roster.ballot.attempt, _find_undelivered(reduction))
+    if ctx.run.verifies_means:
+        results = [reduction.results[chunk] for chunk in range(ctx.run.grid.chunks)]
+        ctx.open_round.note_undelivered(roster.ballot.attempt, find_undelivered(roster, results))
     took_s = monotonic_s() - began_s
     reduction.arrivals.took_s = took_s
     chunks = ctx.run.grid.chunks
     ctx.sink(events.Reduced(round=roster.round, attempt=roster.ballot.attempt, chunks=chunks, reduce_s=took_s))
-
-
-def _find_undelivered(reduction: Reduction) -> frozenset[PeerId]:
-    """Return the contributors whose updates reached no owner, if all results are empty for lack of their weight."""
-    roster = reduction.roster
-    arrived: set[int] = set()
-    for chunk in range(len(reduction.results.digests())):
-        result = reduction.results[chunk]
-        if any(result.contributors) or result.made is None:
-            return frozenset()
-        bitmap = wire.decode(result.made.payload, wire.MeanMade).arrived
-        with suppress(ProtocolError):  # the bitmap is empty or malformed
-            arrived.update(roster.contributors(bitmap))
-    if not arrived:
-        return frozenset()
-    return frozenset(roster.peers[index] for index in roster.contributors(roster.update_bitmap) if index not in arrived)
 
 
 async def verify_candidate(

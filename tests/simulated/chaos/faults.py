@@ -88,8 +88,8 @@ class Schedule:
         self.frame_triggers: list[Trigger] = []
         self.write_triggers: list[Trigger] = []
         numbers = {id_of(number): number for number in range(WITNESS + 1)}
-        self.sim.network.on_send = lambda source, _target: _count_down(self.frame_triggers, numbers.get(source, -1))
-        self.sim.on_write = lambda number: _count_down(self.write_triggers, number)
+        self.sim.network.on_send = lambda source, _target: count_down(self.frame_triggers, numbers.get(source, -1))
+        self.sim.on_write = lambda number: count_down(self.write_triggers, number)
 
     # --- drawing the swarm --------------------------------------------------------------------------------------------
 
@@ -520,7 +520,7 @@ class TimedSchedule(Schedule):
         return number in self.sim.peers and self.sim.is_alive(number)
 
 
-def _count_down(triggers: list[Trigger], number: int) -> None:
+def count_down(triggers: list[Trigger], number: int) -> None:
     """Count one frame or write of a peer, and fire the triggers that were waiting for it."""
     own_triggers = [trigger for trigger in triggers if trigger.number == number]
     for trigger in own_triggers:

@@ -207,7 +207,7 @@ def check_agreement(sim: "Simulation", chain: list[Decided]) -> None:
         assert first_value == vote.value_digest, f"two values in one ballot of round {vote.round}"
 
     # Every vote with a quorum is for the value in the round's record.
-    voter_sets = _voter_sets_by_round(sim, chain)
+    voter_sets = voter_sets_by_round(sim, chain)
     recorded = {decided.value.round: decided.digest for decided in chain}
     decisions: dict[int, Vote] = {}
     for vote, voters in sorted(voters_by_vote.items()):
@@ -240,7 +240,8 @@ def _collect_votes(sim: "Simulation") -> dict[Vote, set[str]]:
     return voters_by_vote
 
 
-def _voter_sets_by_round(sim: "Simulation", chain: list[Decided]) -> dict[int, VoterSet]:
+def voter_sets_by_round(sim: "Simulation", chain: list[Decided]) -> dict[int, VoterSet]:
+    """Return the voters of each round in a chain, and of the round after it."""
     voter_sets = {1: VoterSet.genesis(sim.run_info)}
     for decided in chain:
         number = decided.value.round

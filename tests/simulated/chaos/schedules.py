@@ -9,6 +9,7 @@ seeds from     kind of schedule
 30,000,000     any rules, starting from the disks of release 0.8 or 0.9 (`upgraded.py`)
 40,000,000     any rules, with the adaptive outer step
 50,000,000     the first three kinds in turn, with all work on chunks in delayed threads (`late_threads.py`)
+60,000,000     a member that behaves arbitrarily, in a run that tolerates faults (`arbitrary/`)
 """
 
 import argparse
@@ -22,6 +23,7 @@ from benchmarks.memory_network import run_virtual
 from benchmarks.shared_work import memoised
 from tests.hash_seed import hold_hash_seed, replay
 from tests.simulated.chaos.any_rules import AdaptiveSchedule, AnyRulesSchedule
+from tests.simulated.chaos.arbitrary.schedule import ArbitrarySchedule
 from tests.simulated.chaos.faults import SEEDS_PER_KIND, Schedule, TimedSchedule
 from tests.simulated.chaos.late_threads import late_threads
 from tests.simulated.chaos.seeds import Outcome, OverdueError, play_all, processor_time_limit
@@ -34,6 +36,7 @@ ANY_RULES = 20_000_000
 UPGRADED = 30_000_000
 ADAPTIVE = 40_000_000
 THREADED = 50_000_000
+ARBITRARY = 60_000_000
 _KINDS = (Schedule, TimedSchedule, AnyRulesSchedule, UpgradedSchedule, AdaptiveSchedule)
 TIME_LIMIT_S = 120.0
 """The processor time after which a schedule fails. One usually takes about two seconds."""
@@ -43,6 +46,8 @@ def play(seed: int, notify: Callable[[str], None] = lambda text: None) -> Outcom
     """Play one schedule. If a check fails, the AssertionError says how to replay it."""
     try:
         with memoised(), processor_time_limit(TIME_LIMIT_S):
+            if seed >= ARBITRARY:
+                return run_virtual(ArbitrarySchedule(seed, notify).run())
             if seed >= THREADED:
                 kind = _KINDS[seed % 3]
                 with late_threads(seed):

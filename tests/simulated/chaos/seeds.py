@@ -6,7 +6,7 @@ import signal
 import time
 import traceback
 from collections import Counter
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
@@ -35,6 +35,8 @@ class Outcome:
     """Virtual seconds from the last fault to three more rounds."""
     events_digest: str = ""
     """A hash of all faults and events with their times, which a change that only moves code must not alter."""
+    counts: Mapping[str, Counter[str]] = field(default_factory=dict[str, Counter[str]])
+    """Further counts that only some kinds of schedule have, by their key in the summary."""
 
 
 def extend_digest(digest: str, text: str) -> str:
@@ -89,6 +91,7 @@ class Tally:
     faults: Counter[str] = field(default_factory=Counter[str])
     recoveries_s: list[float] = field(default_factory=list[float])
     events_digest: str = ""
+    counts: dict[str, Counter[str]] = field(default_factory=dict[str, Counter[str]])
 
     def add(self, seed: int, outcome: Outcome | AssertionError) -> None:
         self.seeds += 1
@@ -99,6 +102,8 @@ class Tally:
         self.rounds += outcome.rounds
         self.faults += outcome.kinds
         self.recoveries_s.append(outcome.recovery_s)
+        for key, counts in outcome.counts.items():
+            self.counts.setdefault(key, Counter[str]()).update(counts)
 
     def figures(self) -> dict[str, object]:
         """Return the totals for a summary. Rounds, faults and recoveries count only the seeds that passed."""
@@ -108,6 +113,7 @@ class Tally:
             "rounds": self.rounds,
             "faults": dict(self.faults.most_common()),
             "recovery_s": Spread.of(self.recoveries_s) if self.recoveries_s else None,
+            **{key: dict(counts.most_common()) for key, counts in self.counts.items()},
         }
 
 
