@@ -282,7 +282,7 @@ audits: setup #: four real trainers spot-check each other: their statistics, and
 claims: setup #: the held-out loss that honest peers of unequal speeds give up for bounded claims; ten CPU minutes
 	$(BIN)/python -m tests.lab.claims --out benchmarks/results/faults/claims.json
 
-forgeries: setup #: how soon a subtly forging owner is named, and whether an honest one is in 100,000 chunks; eight CPU minutes
+forgeries: setup #: how soon a subtly forging owner is named, and whether an honest one is in 100,000 chunks; nine CPU minutes
 	$(BIN)/python -m tests.lab.forgeries --out benchmarks/results/faults/forgeries.json
 
 verification: setup #: what verified means and one tolerated fault add to the upload, and to a round's time beside release 0.10 (needs a quiet machine)

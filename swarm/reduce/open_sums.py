@@ -21,7 +21,7 @@ from dataclasses import dataclass, field, replace
 
 import numpy as np
 
-from swarm.chain.lengths import MeanLimits
+from swarm.chain.lengths import ZERO_RMS, MeanLimits
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run, max_quantised_norm
 from swarm.errors import ProtocolError
@@ -403,7 +403,8 @@ class GuardedOpenSums(OpenSums):
         stated_rms = group_sum.length / math.sqrt(elements)
         if not 0 <= stated_rms <= max_quantised_norm(codec, self._run.charter.reduce.max_rms):  # NaN fails as well
             raise ProtocolError("a sum whose length is above the charter's norm bound (reduce.max_rms)")
-        if not codec.is_within(group_sum.data, elements, max_quantised_norm(codec, stated_rms)):
+        # An honest owner states a length of 0 for values so tiny that their squares underflow.
+        if not codec.is_within(group_sum.data, elements, max_quantised_norm(codec, stated_rms) + ZERO_RMS):
             raise ProtocolError("a sum that is longer than its updates are")
 
     def _max_rms(self, index: int) -> float:

@@ -39,6 +39,8 @@ MIN_SEEDS = 100
 MIN_HONEST_MEANS = 100_000
 _SWARM_ROUNDS = 12
 """The rounds of one honest swarm, after which a new one begins with another seed."""
+_FIRST_LENGTH = 0.01
+"""A swarm's first updates are this much shorter, so that owners must scale the next means down to their limits."""
 _LATE_SHARE = 0.2
 """The share of the honest rounds in which one peer's parts are late."""
 
@@ -162,10 +164,12 @@ async def measure_honest(name: str, setup: Setup, means: int) -> HonestTally:
         seed += 1
         swarm = HandSwarm(replace(setup, chunks=66, chunk_elements=1024), seed)
         random = np.random.default_rng(seed)
-        for _ in range(_SWARM_ROUNDS):
+        for number in range(_SWARM_ROUNDS):
+            length = np.float32(_FIRST_LENGTH if number == 0 else 1.0)
+            updates = [length * update_N for update_N in awkward_updates(random, len(swarm.peers), swarm.run.grid)]
             is_late = not setup.is_masked and random.random() < _LATE_SHARE
             late = [int(random.integers(len(swarm.peers)))] if is_late else []
-            tally.add(await swarm.reduce(awkward_updates(random, len(swarm.peers), swarm.run.grid), late), seed)
+            tally.add(await swarm.reduce(updates, late), seed)
             if tally.means >= means:
                 break
     return tally

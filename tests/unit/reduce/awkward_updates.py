@@ -70,14 +70,15 @@ _PATTERNS: tuple[_Pattern, ...] = (
     _idle_but_for_one_peer,
     _one_peer_too_long,
     _outliers,
-    _times(1.0, 1.0, 1.0, 12.0, 40.0),  # sometimes above the limit on a mean
+    _times(1.0, 1.0, 1.0, 12.0),
     _zeros_from_some,
     _times(0.0, 1e-13, 1e-20, 1e-38),  # around the length that counts as zero, and where squares or values underflow
     _few_rows,
-    _cancelling,
     lambda updates_Pn, _: np.copyto(updates_Pn, UPDATE_RMS * np.sign(updates_Pn)),  # as after one step of Adam
     lambda updates_Pn, random: np.multiply(updates_Pn, random.lognormal(-0.5, 1.0, updates_Pn.shape), out=updates_Pn),
 )
+_PASSING_PATTERNS = (*_PATTERNS, _cancelling)
+"""No chunk always cancels, because the guards would then leave out half of the peers, and most means would be empty."""
 
 
 def usual_updates(random: np.random.Generator, peers: int, elements: int) -> np.ndarray:
@@ -91,8 +92,10 @@ def awkward_updates(random: np.random.Generator, peers: int, grid: Grid) -> list
     """Return one update for each peer. Most chunks keep their pattern from round to round, as a model's layers do."""
     updates_PN = usual_updates(random, peers, grid.elements)
     for chunk in range(grid.chunks):
-        number = random.integers(len(_PATTERNS)) if random.random() < _CHANGING_SHARE else chunk % len(_PATTERNS)
+        pattern = _PATTERNS[chunk % len(_PATTERNS)]
+        if random.random() < _CHANGING_SHARE:
+            pattern = _PASSING_PATTERNS[random.integers(len(_PASSING_PATTERNS))]
         updates_Pn = updates_PN[:, grid.bounds(chunk)].astype(np.float64)
-        _PATTERNS[number](updates_Pn, random)
+        pattern(updates_Pn, random)
         updates_PN[:, grid.bounds(chunk)] = updates_Pn
     return list(updates_PN)

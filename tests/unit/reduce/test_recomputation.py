@@ -104,6 +104,16 @@ def test_a_mean_that_its_owner_has_scaled_down_to_the_limit_recomputes(name: str
     assert {hand_round.find_fault(mean) for mean in hand_round.means} == {""}
 
 
+def test_a_regions_sum_of_values_whose_squares_underflow_is_not_refused() -> None:
+    swarm = HandSwarm(Setup(TWO_REGIONS))
+    updates_PN = 1e-22 * usual_updates(np.random.default_rng(0), len(swarm.peers), swarm.run.grid.elements)
+
+    hand_round = run_virtual(swarm.reduce(list(updates_PN)))
+
+    assert {result.contributors for result in hand_round.results} == {hand_round.roster.update_bitmap}
+    assert {hand_round.find_fault(mean) for mean in hand_round.means} == {""}
+
+
 def test_a_mean_needs_more_than_half_of_the_weight_and_is_empty_otherwise() -> None:
     hand_round = usual_round(Setup(), late=(0, 1))
     late_ids = {peer.identity.peer_id for peer in HandSwarm(Setup()).peers[:2]}
