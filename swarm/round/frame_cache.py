@@ -26,6 +26,8 @@ _CACHED_FRAMES = 8
 """A round has up to five long messages: roster, candidate, proposal, certificate and record."""
 _CACHED_BYTES = 2 * wire.MAX_CONTROL_BYTES
 _MIN_PATIENCE_S = 10.0
+_MIN_WAIT_S = 0.05
+"""Another peer chooses how long to wait for each holder. With almost no wait, a fetch would occupy the processor."""
 
 
 @dataclass
@@ -84,6 +86,7 @@ class FrameCache:
 
         The next holder is asked as soon as one fails, or after `wait_s`. Earlier requests stay open meanwhile.
         """
+        wait_s = max(wait_s, _MIN_WAIT_S)
         # Give a running fetch a head start, but do not wait for its end, because it may have only bad holders.
         if self._fetching[digest]:
             await self._until_cached(digest, wait_s)

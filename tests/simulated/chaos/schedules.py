@@ -47,7 +47,7 @@ def play(seed: int, notify: Callable[[str], None] = lambda text: None) -> Outcom
     try:
         with memoised(), processor_time_limit(TIME_LIMIT_S):
             if seed >= ARBITRARY:
-                return run_virtual(ArbitrarySchedule(seed, notify).run())
+                return ArbitrarySchedule(seed, notify).play()
             if seed >= THREADED:
                 kind = _KINDS[seed % 3]
                 with late_threads(seed):

@@ -20,7 +20,7 @@ from unittest.mock import patch
 
 import numpy as np
 
-from benchmarks.memory_network import Link, MemoryNetwork
+from benchmarks.memory_network import Link, MemoryNetwork, run_virtual
 from swarm import events
 from swarm.identity.peer_id import PeerId
 from swarm.node.training.interface import Update
@@ -103,26 +103,31 @@ class ArbitrarySchedule(Schedule):
 
     # --- playing ------------------------------------------------------------------------------------------------------
 
-    async def run(self) -> Outcome:
-        """Play the schedule, and raise AssertionError if a check fails."""
-        self.log(f"{self.swarm}; ids end in {[id_of(number)[-4:] for number in self.swarm.peers]}")
+    def play(self) -> Outcome:
+        """Play the schedule on a loop of its own, and raise AssertionError if a check fails."""
+        # The patches are made outside the loop, so that they are undone even if a time limit abandons its tasks.
         with (
             patch.object(FakeTrainer, "make_update", _make_update),
             self._safety.watching_signatures(),
             self._adversary.corrupting_nodes(),
         ):
-            try:
-                self._adversary.start()
-                await self._start_honest_peers()
-                recoveries_s = []
-                for _ in range(STORMS):
-                    await self._storm()
-                    recoveries_s.append(await self._calm())
-            finally:
-                # A fork or a bug explains a stall better than the stall itself, so its error takes precedence.
-                self._adversary.stop()
-                await self.sim.finish()
-                self._safety.check()
+            return run_virtual(self.run())
+
+    async def run(self) -> Outcome:
+        self.log(f"{self.swarm}; ids end in {[id_of(number)[-4:] for number in self.swarm.peers]}")
+        try:
+            self._adversary.start()
+            await self._start_honest_peers()
+            recoveries_s = []
+            for _ in range(STORMS):
+                await self._storm()
+                recoveries_s.append(await self._calm())
+        except AssertionError:
+            self._safety.check()  # a fork or a bug explains a stall better than the stall itself
+            raise
+        self._adversary.stop()
+        await self.sim.finish()
+        self._safety.check()
 
         counts = {
             "swarms": Counter(self.swarm.features),
