@@ -13,6 +13,7 @@ from swarm.charter.manifest import Charter
 from swarm.net import wire
 from swarm.round import acceptor
 from tests.governing import change_charter
+from tests.simulated.chaos.arbitrary import moods, schedule
 from tests.simulated.chaos.arbitrary.schedule import RESUMED_ROUNDS, STORMS
 from tests.simulated.chaos.arbitrary.swarms import Swarm
 from tests.simulated.chaos.schedules import ARBITRARY, play
@@ -52,6 +53,22 @@ def without_faults() -> Generator[None]:
         yield
 
 
+@contextmanager
+def only_attacks_on_locks() -> Generator[None]:
+    """Narrow the schedules to four members, interrupted votes, and a faulty leader that ignores locks.
+
+    Few other schedules fork a weakened protocol, and any change to its timing changes which ones.
+    """
+    four_members = Swarm(("DE",) * 4, faulty_members=(0,), has_witness=False, is_secure=False, is_timed=False)
+    with (
+        patch.object(Swarm, "draw", return_value=four_members),
+        patch.object(schedule, "_SHARE_OF_STORMS_ON_VOTES", 1.0),
+        patch.object(moods, "_CHANCE_OF_COMMON_LIES", dict.fromkeys(moods.Lie, 0.0) | {moods.Lie.IGNORE_LOCKS: 1.0}),
+        patch.object(moods.Mood, "rule_for", lambda *_: None),
+    ):
+        yield
+
+
 def forks(seed: int) -> bool:
     try:
         play(seed)
@@ -62,8 +79,12 @@ def forks(seed: int) -> bool:
 
 @pytest.mark.parametrize("weakened", (without_locks, without_faults))
 def test_some_schedule_forks_a_weakened_protocol(weakened: Callable[[], AbstractContextManager[None]]) -> None:
-    # The first seed forks. The others are there because any change to the protocol's timing may end that.
-    seeds = range(ARBITRARY + 79, ARBITRARY + 179)
+    with weakened(), only_attacks_on_locks():
+        assert any(forks(ARBITRARY + offset) for offset in range(10))
 
-    with weakened():
-        assert any(forks(seed) for seed in seeds)
+
+def test_locks_withstand_the_same_attack() -> None:
+    with only_attacks_on_locks():
+        outcomes = (play(ARBITRARY + offset) for offset in range(10))
+
+        assert any(outcome.counts["faulty_peers"]["locks ignored"] for outcome in outcomes)
