@@ -68,6 +68,12 @@ def in_force_for(
             return rules, tuple(applied)
 
 
+def may_revoke_alone(rules: Rules, key: PeerId) -> bool:
+    """Return whether a member's key has room in its quota for one more revocation of its own passports."""
+    revocations = sum(revocation.key == key for revocation in rules.revoked.entries)
+    return not rules.charter.quorum.faults or revocations < MAX_OWN_REVOCATIONS
+
+
 def keys_over_quota(rules: Rules, held: Iterable[bytes]) -> frozenset[PeerId]:
     """Return the members' keys that have more revocations than a member may make alone, if members may be faulty.
 

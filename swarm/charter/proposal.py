@@ -17,6 +17,7 @@ from swarm.charter import restart as restarts
 from swarm.charter.amendment import AMENDMENT_DOMAIN, Amendment, SignedAmendment, amendment_bytes, check_amendment
 from swarm.charter.cosigning import Signature, is_canonical_hex, verify_signature, with_signature
 from swarm.charter.epochs import Rules, amendment_signers, revocation_signers
+from swarm.charter.holdings import may_revoke_alone
 from swarm.charter.manifest import Charter
 from swarm.charter.restart import SignedRestart
 from swarm.charter.revocation import REVOCATION_DOMAIN, SignedRevocation, check_revocation, revocation_bytes
@@ -159,8 +160,8 @@ def count_signatures(document: Document, rules: Rules) -> tuple[int, int]:
             return len(amendment_signers(document, rules.member_keys)), rules.threshold
         case SignedRevocation():
             signers = revocation_signers(document, rules.member_keys)
-            is_self_revocation = document.revocation.key in signers
-            needed = 1 if is_self_revocation else rules.threshold
+            key = document.revocation.key
+            needed = 1 if key in signers and may_revoke_alone(rules, key) else rules.threshold
             return len(signers), needed
 
 

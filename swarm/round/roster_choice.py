@@ -15,12 +15,13 @@ from swarm.round.waiting import is_empty_attempt
 
 def choose_followers(ctx: Context, followers: Sequence[FollowerConnection]) -> list[FollowerConnection]:
     """Return the followers for the roster of the current attempt."""
-    chosen = list(followers)
-    for peer in (*_unwanted_contributors(ctx, followers), *_irreplaceable_suspects(ctx, followers)):
-        others = [follower for follower in chosen if follower.peer != peer]
-        if ctx.voter_set.may_close([ctx.me, *(follower.peer for follower in others)]):
-            chosen = others
-    return chosen
+    unwanted = {*_unwanted_contributors(ctx, followers), *_irreplaceable_suspects(ctx, followers)}
+    voter_set = ctx.voter_set
+    present_voters = voter_set.peers.intersection([ctx.me, *(follower.peer for follower in followers)])
+    for voter in sorted(unwanted & present_voters):
+        if voter_set.may_close(present_voters - {voter}):
+            present_voters -= {voter}
+    return [follower for follower in followers if follower.peer in present_voters or follower.peer not in unwanted]
 
 
 def _unwanted_contributors(ctx: Context, followers: Sequence[FollowerConnection]) -> list[PeerId]:

@@ -221,13 +221,18 @@ class Verifier:
         if self._empties_most_results(value, roster, other_chunks):
             return _Objection("the leader has replaced most results by empty ones", is_proven=False)
 
-        second_result = self._find_second_result(roster, statements, other_chunks)
+        second_result = self._find_second_result(value, roster, statements)
         if second_result is not None:
             self._suspects.note_withheld(second_result, roster.digest, self._replica.round)
             return _Objection(f"{second_result.author} has signed two results for one chunk", is_proven=False)
 
         if self._peer.me not in roster.index:
-            return None  # it may read no parts, and every quorum has an honest voter inside the roster
+            # This voter may read no parts, and relies on an honest voter inside the roster. Every quorum has one,
+            # unless the roster was closed with the help of witnesses, which recompute nothing.
+            voter_set = self._replica.voter_set
+            if voter_set.faults and not voter_set.has_quorum(roster.peers):
+                return _Objection("the roster lacks this peer, and is too small to be checked", is_proven=False)
+            return None
         attempt = self.attempt
         if attempt is None or attempt.means.roster.digest != roster.digest:
             # A leader could otherwise evade every check, by sending its roster to nobody.
@@ -276,14 +281,16 @@ class Verifier:
         return dict(zip(chunks, shown.statements, strict=True))
 
     def _find_second_result(
-        self, roster: Roster, statements: dict[int, wire.Sealed], other_chunks: list[int]
+        self, value: Value, roster: Roster, statements: dict[int, wire.Sealed]
     ) -> wire.Sealed | None:
         """Return a statement in a value whose owner has sent this peer another result, perhaps to learn its sample."""
         reduction = self._aggregator.reduction
         if reduction is None or reduction.roster.digest != roster.digest:
             return None
-        for chunk in other_chunks:
-            received = reduction.results[chunk].made if chunk in reduction.results else None
+        for chunk, digest in enumerate(value.chunk_digests):
+            if reduction.results.digest(chunk) in (None, digest):
+                continue
+            received = reduction.results[chunk].made
             if received is not None and received.author == statements[chunk].author:
                 return statements[chunk]
         return None

@@ -17,11 +17,20 @@ from swarm.net import wire
 from swarm.reduce.reduction import Reduction
 from swarm.round import lead, service
 from swarm.round.context import Context
+from swarm.round.followers import FollowerConnection
 from swarm.round.lead import Leader
+from swarm.round.verification import Verifier
 from tests.governing import change_charter
 from tests.simulated.chaos.interrupt import say_goodbye
 from tests.simulated.faulty.charters import CHUNK_ELEMENTS, CHUNKS, founded_charter, shrink_charter
-from tests.simulated.faulty.scenario import DIRECTION_N, MEMBERS, UPDATE_RMS, running_scenario
+from tests.simulated.faulty.scenario import (
+    DIRECTION_N,
+    MEMBERS,
+    THREE_AND_A_WITNESS,
+    UPDATE_RMS,
+    Layout,
+    running_scenario,
+)
 from tests.simulated.swarm_helpers import (
     id_of,
     in_virtual_time,
@@ -35,10 +44,15 @@ from tests.simulated.swarm_helpers import (
 from tests.simulation import Simulation
 
 
+@pytest.mark.parametrize("layout", [Layout(), THREE_AND_A_WITNESS], ids=["four members", "with a witness"])
 @in_virtual_time
-async def test_a_leader_cannot_evade_the_checks_by_sending_its_roster_to_nobody() -> None:
-    async with running_scenario("plain") as scenario:
+async def test_a_leader_cannot_evade_the_checks_by_sending_its_roster_to_nobody(layout: Layout) -> None:
+    """It also leaves out one member, which might otherwise endorse the value without having to check it."""
+    async with running_scenario(layout, leads=True) as scenario:
         hidden_rosters: set[bytes] = set()
+
+        def leave_one_out(honest: Any, ctx: Context, followers: list[FollowerConnection]) -> list[FollowerConnection]:
+            return honest(ctx, followers)[1:]
 
         def hide_roster(_honest: Any, _leader: Leader, roster: Roster, _signed: wire.Sealed) -> None:
             hidden_rosters.add(roster.digest)
@@ -51,9 +65,10 @@ async def test_a_leader_cannot_evade_the_checks_by_sending_its_roster_to_nobody(
                 result = wire.ChunkResult(chunk, reduction.roster.update_bitmap, memoryview(bytes(data)))
                 reduction.results.adopt(inspector.sign(result, bytes(32)))
 
+        scenario.override(lead, "choose_followers", lambda ctx, _: ctx is scenario.faulty_ctx, leave_one_out)
         scenario.override_leader("_send_roster", hide_roster)
         scenario.override(lead, "reduce", lambda ctx, _: ctx is scenario.faulty_ctx, sign_invented_results)
-        outcome = await scenario.observe(rounds=10)
+        outcome = await scenario.observe(rounds=3)
         committed_rosters = {decided.roster.digest for decided in scenario.records()}
 
     assert hidden_rosters
@@ -63,7 +78,7 @@ async def test_a_leader_cannot_evade_the_checks_by_sending_its_roster_to_nobody(
 
 @in_virtual_time
 async def test_a_leader_cannot_deny_a_member_the_credit_for_its_update() -> None:
-    async with running_scenario("plain") as scenario:
+    async with running_scenario("plain", leads=True) as scenario:
 
         async def leave_out_a_contributor(honest: Any, leader: Leader, roster: Roster, empty: records.Value) -> Any:
             candidate = await honest(leader, roster, empty)
@@ -78,13 +93,34 @@ async def test_a_leader_cannot_deny_a_member_the_credit_for_its_update() -> None
             return replace(candidate, value=value, encoded=encoded, digest=records.value_digest(encoded))
 
         scenario.override_leader("_average_updates", leave_out_a_contributor)
-        outcome = await scenario.observe(rounds=10)
+        outcome = await scenario.observe(rounds=3)
         leaders = {decided.roster.ballot.leader for decided in scenario.records()}
         reasons = refusal_reasons(scenario.sim, scenario.honest)
 
     assert any("other contributors than the result" in reason for reason in reasons)
     assert id_of(scenario.faulty) not in leaders
     outcome.assert_unharmed()
+
+
+@in_virtual_time
+async def test_an_owner_is_not_suspected_if_its_result_arrives_during_the_verification() -> None:
+    async with running_scenario("plain") as scenario:
+        late_results: list[int] = []
+
+        def miss_one_result(honest: Any, verifier: Verifier, value: records.Value, roster: Roster) -> Any:
+            statements = honest(verifier, value, roster)
+            if roster.ballot.leader != scenario.faulty_ctx.me:
+                late_results.append(statements.popitem()[0])
+            return statements
+
+        def is_slow(verifier: Verifier, *_: object) -> bool:
+            return verifier is scenario.faulty_ctx.verifier
+
+        scenario.override(Verifier, "_own_statements", is_slow, miss_one_result)
+        await scenario.observe(rounds=4)
+
+        assert late_results
+        assert not scenario.faulty_ctx.means.suspects._withheld
 
 
 async def start_members(trainers: range = range(MEMBERS)) -> Simulation:

@@ -6,8 +6,9 @@ import pytest
 
 from swarm.chain.run import Run
 from swarm.charter import holdings
-from swarm.charter.epochs import Rules
+from swarm.charter.epochs import Rules, decode
 from swarm.charter.holdings import Accepted, Rejected, judge, newest_of
+from swarm.charter.proposal import count_signatures
 from tests.governing import change_charter, make_revocation
 from tests.simulation import MEMBER_KEYS, make_charter, peer_identity
 
@@ -71,6 +72,14 @@ def test_the_other_members_can_still_ban_a_flooder() -> None:
     assert "as many signatures as an amendment" in refusal.reason
     assert judge(rules, held, ban) == Accepted(ban)
     assert newest_of(rules, [*held, ban]).revoked.has_key(FLOODER.peer_id)
+
+
+def test_a_member_that_has_used_up_its_quota_is_asked_for_more_signatures() -> None:
+    rules = rules_with(faults=1)
+    *earlier, last_alone, one_more = own_revocations(rules, QUOTA + 1)
+
+    assert count_signatures(decode(last_alone), newest_of(rules, earlier)) == (1, 1)
+    assert count_signatures(decode(one_more), newest_of(rules, [*earlier, last_alone])) == (1, rules.threshold)
 
 
 def test_a_run_without_faults_has_no_quota() -> None:
