@@ -17,7 +17,7 @@ RELAYED = b"RelayData"
 TEXT = b"Text"
 REDUCED = (b"Part", b"Sum", b"ChunkResult")
 """The frames of the all-reduce: parts of updates, partial sums and means."""
-_NOT_COORDINATION = (*REDUCED, b"StateChunk", TEXT, RELAYED)
+_NOT_COORDINATION = (*REDUCED, b"InputData", b"StateChunk", TEXT, RELAYED)
 
 _GOODPUT = 0.94
 """The share of a link's rate that remains after headers and acknowledgements."""

@@ -1,7 +1,8 @@
 """Decides which chunks each voter recomputes, and how many an owner has to show to it (`reduce.verified`).
 
 Together the voters check about a fifth of every owner's chunks, whatever their number. That adds about a tenth to the
-upload, and exposes an owner that forges one chunk a round within 20 rounds, with a probability of 98 %.
+upload, and exposes an owner that forges one chunk a round within 20 rounds, with a probability of 98 %. Only a
+committee of a large run checks less, because its links could not carry that much.
 
 Each voter draws its sample from a secret of its own, so no owner can know it, and no shared randomness is needed.
 """
@@ -20,6 +21,10 @@ from swarm.reduce.plan import ReducePlan
 CHECKED_SHARE = 0.2
 MIN_SAMPLE_BYTES = 32 * 1024
 """A voter always fetches up to this much in a round, because less would save nothing. Tiny models are checked whole."""
+_DOWNLOAD_SHARE = 0.05
+"""A voter's sample takes its downlink at most this share of a timed round."""
+_AFFORDABLE_UPDATES = 2
+"""A sample as large as this many updates is affordable whatever the link's rate and the round's length."""
 _EXTRA_CHUNKS = 3
 """How many chunks a voter may ask one owner for beyond its sample: inherited ones, and those that look suspicious."""
 
@@ -57,12 +62,30 @@ class Sampling:
             if owner is not None and (owner != checker or self._plan.depth > 1):
                 chunks_by_owner.setdefault(owner, []).append(chunk)
 
+        wanted_chunks = sum(self.rate(owner) * len(chunks) for owner, chunks in chunks_by_owner.items())
+        affordable_share = min(1.0, self._affordable_chunks(checker) / wanted_chunks) if wanted_chunks else 1.0
+
         sample: set[int] = set()
         for owner, chunks in chunks_by_owner.items():
             # Rounding at random keeps the rate even for an owner with very few chunks.
-            count = math.floor(self.rate(owner) * len(chunks) + _uniform(secret, f"count/{owner}"))
+            expected_count = affordable_share * self.rate(owner) * len(chunks)
+            count = math.floor(expected_count + _uniform(secret, f"count/{owner}"))
             sample.update(shuffled(chunks, secret)[:count])
         return frozenset(sample)
+
+    def _affordable_chunks(self, checker: int) -> float:
+        """Return how many chunks a voter can check without delaying the round.
+
+        A check needs that chunk of every update. A committee's voters do not multiply with the trainers, so in a large
+        run their full share would be many updates' worth.
+        """
+        run = self._run
+        roster = self._roster
+        round_bytes = roster.participants[checker].down_bps / 8 * run.charter.training.round_seconds
+        budget_bytes = max(_DOWNLOAD_SHARE * round_bytes, _AFFORDABLE_UPDATES * run.part_bytes_total, MIN_SAMPLE_BYTES)
+        contributors = roster.contributors(roster.update_bitmap)
+        readable_updates = sum(may_read_parts(run, roster, checker, index) for index in contributors)
+        return run.grid.chunks * budget_bytes / (run.part_bytes_total * max(1, readable_updates))
 
     def _owner_to_check(self, checker: int, chunk: int) -> int | None:
         """Return the owner of a chunk's result, or if the voter may not read its parts, the voter's own group's."""

@@ -109,7 +109,7 @@ async def test_a_voter_that_reports_a_vote_for_a_made_up_value_stops_no_round(mo
     real_form = Leader.form
 
     async def fail_first_attempts(
-        ctx: Context, ballot: wire.Ballot, candidate: shared_steps.Candidate
+        ctx: Context, ballot: wire.Ballot, candidate: shared_steps.Candidate, *_: object
     ) -> wire.Sealed | None:
         """Cast no follower's vote in a round's first attempt, and derive the rogue's made-up value from it."""
         if ballot.attempt > 1:

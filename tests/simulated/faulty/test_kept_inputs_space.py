@@ -15,7 +15,7 @@ from swarm.storage.chunk_stores import ChunkStores, Kind
 from swarm.storage.placement import IN_FILES
 from swarm.vector.chunk_store import ChunkStore
 from tests.simulated.faulty.charters import CHUNKS
-from tests.simulated.faulty.scenario import OPEN_RUN_PEERS, SERVER, Scenario
+from tests.simulated.faulty.scenario import OPEN_RUN_PEERS, SERVER, Layout, Scenario
 from tests.simulated.swarm_helpers import round_context
 
 TRAINERS = OPEN_RUN_PEERS - 1
@@ -24,7 +24,7 @@ TRAINERS = OPEN_RUN_PEERS - 1
 async def start_server_of_all_chunks(patch: pytest.MonkeyPatch) -> Scenario:
     """Commit two rounds of an open run whose only dialable peer is the server, which has memory for one update."""
     patch.setattr(input_space, "_MEMORY_BYTES", 0)
-    scenario = Scenario("open", patch)
+    scenario = Scenario(Layout("open"), patch)
     for number in range(OPEN_RUN_PEERS):
         await scenario.sim.start(number, trains=number != SERVER, dialable=number == SERVER)
     await scenario.sim.until_round(2)

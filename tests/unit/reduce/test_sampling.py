@@ -51,6 +51,17 @@ def test_the_voters_together_check_a_fifth_of_the_other_owners_chunks(peers: int
     assert min(checks.values()) > ROUNDS * CHECKED_SHARE / 3, "no chunk is a safe place for a forgery"
 
 
+def test_a_lone_voter_among_many_trainers_fetches_no_more_than_two_updates() -> None:
+    peers = 50
+    chunks = 200
+    sampling, _ = make_sampling(("eu",) * peers, chunks, voters=1)
+
+    checks = count_checks(sampling, [0])
+
+    fetched_updates = checks.total() / ROUNDS * peers / chunks
+    assert fetched_updates == pytest.approx(2, rel=0.1)
+
+
 def test_each_region_checks_all_chunks_because_it_has_a_sum_in_each() -> None:
     sampling, _ = make_sampling(("eu",) * 3 + ("asia",) * 3, chunks=12)
 
