@@ -166,6 +166,11 @@ class Reduction:
 
     # --- life cycle ---------------------------------------------------------------------------------------------------
 
+    @property
+    def failed_owners(self) -> frozenset[PeerId]:
+        """The owners that this peer has given up on."""
+        return frozenset(self.roster.peers[index] for index in self._attempt.failed)
+
     async def run(self) -> None:
         """Take part in the all-reduce until this peer has a result for every chunk.
 

@@ -8,6 +8,7 @@ fields, but change them only through its methods. Each attempt takes the round t
        +-------end_attempt--------+---------------------------+
 """
 
+from collections import Counter
 from collections.abc import Set
 from dataclasses import dataclass, field
 from enum import Enum, auto
@@ -105,6 +106,8 @@ class OpenRound:
     undelivered: frozenset[PeerId] = frozenset()
     """The peers whose missing updates have left most means of the attempt `undelivered_in` with too little weight."""
     undelivered_in: int = 0
+    owner_failures: Counter[PeerId] = field(default_factory=Counter[PeerId])
+    """In how many of this round's attempts this peer has given up on each owner."""
     wanted_since_s: float | None = None
     """When this peer first learnt that it or another peer wants an attempt, or None if none is wanted."""
     no_record_until_s: float = 0.0
@@ -173,6 +176,10 @@ class OpenRound:
         """The peers whose updates the current attempt does without, so that the others have most of its weight."""
         is_recent = self.attempt <= self.undelivered_in + _ATTEMPTS_SAT_OUT
         return self.undelivered if is_recent else frozenset()
+
+    def note_failed_owners(self, owners: Set[PeerId]) -> None:
+        """Note the owners that this peer has given up on in one attempt."""
+        self.owner_failures.update(owners)
 
     def note_lost_leader(self, leader: PeerId) -> None:
         """Note that the stream to a leader broke."""

@@ -6,16 +6,23 @@ quorum. A member that is left out still receives the proposal, and keeps its upd
 
 from collections.abc import Sequence
 
+from swarm.charter.rules import OPEN_MEMBER
 from swarm.identity.peer_id import PeerId
 from swarm.round.context import Context
 from swarm.round.followers import FollowerConnection
 from swarm.round.handover import is_scoring
 from swarm.round.waiting import is_empty_attempt
 
+_REPEATED_FAILURES = 2
+
 
 def choose_followers(ctx: Context, followers: Sequence[FollowerConnection]) -> list[FollowerConnection]:
     """Return the followers for the roster of the current attempt."""
-    unwanted = {*_unwanted_contributors(ctx, followers), *_irreplaceable_suspects(ctx, followers)}
+    unwanted = {
+        *_unwanted_contributors(ctx, followers),
+        *_failing_member(ctx, followers),
+        *_irreplaceable_suspects(ctx, followers),
+    }
     voter_set = ctx.voter_set
     present_voters = voter_set.peers.intersection([ctx.me, *(follower.peer for follower in followers)])
     for voter in sorted(unwanted & present_voters):
@@ -30,6 +37,25 @@ def _unwanted_contributors(ctx: Context, followers: Sequence[FollowerConnection]
     if ctx.voter_set.faults and (is_empty_attempt(ctx) or is_scoring(ctx)):
         return contributors
     return [peer for peer in contributors if peer in ctx.open_round.sitting_out]
+
+
+def _failing_member(ctx: Context, followers: Sequence[FollowerConnection]) -> list[PeerId]:
+    """Return the peers of one member that keeps failing as an owner, in a round that tolerates faults.
+
+    An owner that stays connected and sends no results can empty most means, because its heirs start too late. The
+    owners that pass its results on then seem to fail too, so attempts do without the failing members in turn.
+    """
+    if not ctx.voter_set.faults:
+        return []
+    failures = ctx.open_round.owner_failures
+    failing = [follower for follower in followers if failures[follower.peer] >= _REPEATED_FAILURES]
+    members = sorted({follower.participant.member for follower in failing})
+    if not members:
+        return []
+    member = members[ctx.open_round.attempt % len(members)]
+    if member == OPEN_MEMBER:  # volunteers do not answer for each other
+        followers = failing
+    return [follower.peer for follower in followers if follower.participant.member == member]
 
 
 def _irreplaceable_suspects(ctx: Context, followers: Sequence[FollowerConnection]) -> list[PeerId]:

@@ -154,12 +154,14 @@ async def reduce(ctx: Context, reduction: Reduction) -> None:
         StreamLostError: No owner is left.
     """
     roster = reduction.roster
+    open_round = ctx.open_round
     began_s = monotonic_s()
     measuring = asyncio.create_task(ctx.peer.link.measure())
     try:
         await reduction.run()
     finally:
         measuring.cancel()
+        open_round.note_failed_owners(reduction.failed_owners)
         if reduction.arrivals.is_holding_up():
             ctx.aggregator.note_slow_link(roster.round)
 

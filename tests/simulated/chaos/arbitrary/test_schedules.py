@@ -13,13 +13,17 @@ from swarm.charter.manifest import Charter
 from swarm.net import wire
 from swarm.round import acceptor
 from tests.governing import change_charter
+from tests.long import LAB
 from tests.simulated.chaos.arbitrary import moods, schedule
 from tests.simulated.chaos.arbitrary.schedule import RESUMED_ROUNDS, STORMS
 from tests.simulated.chaos.arbitrary.swarms import Swarm
 from tests.simulated.chaos.schedules import ARBITRARY, play
 
+SILENT_OWNER_OFFSET = 261
+"""A schedule with two regions, in which the faulty member stays connected and sends neither parts nor results."""
 
-@pytest.mark.parametrize("offset", (48, 50, 52, 53, 55))
+
+@pytest.mark.parametrize("offset", (48, 50, 52, 53, 55, SILENT_OWNER_OFFSET))
 def test_arbitrary_member_neither_forks_nor_stops_the_run(offset: int) -> None:
     outcome = play(ARBITRARY + offset)
 
@@ -77,7 +81,7 @@ def forks(seed: int) -> bool:
     return False
 
 
-@pytest.mark.parametrize("weakened", (without_locks, without_faults))
+@pytest.mark.parametrize("weakened", (without_locks, pytest.param(without_faults, marks=LAB)))
 def test_some_schedule_forks_a_weakened_protocol(weakened: Callable[[], AbstractContextManager[None]]) -> None:
     with weakened(), only_attacks_on_locks():
         assert any(forks(ARBITRARY + offset) for offset in range(10))
