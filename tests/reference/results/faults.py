@@ -39,6 +39,30 @@ def schedules() -> Rows:
         yield Source(name)
 
 
+@table("An arbitrary member", "Simulated")
+def arbitrary_member() -> Rows:
+    """In each schedule, one member drops, delays, duplicates, alters and invents messages, and signs what it alters.
+    The honest members crash and are partitioned meanwhile. A schedule fails if a round can have two records, if an
+    honest member is named, or if rounds with honest updates do not resume once the honest members are connected.
+
+    Deadlines have a ceiling of 3 s instead of 60 s, so real recoveries take longer. Under secure aggregation, rounds
+    must resume only while the faulty member leaves the sums alone.
+    """
+    name = "faults/arbitrary.json"
+    run = read(name)
+    yield "figure", "value"
+    yield "schedules", f"{run['seeds']:,}"
+    yield "failed", len(run["failed"])
+    yield "rounds", f"{run['rounds']:,}"
+    yield "median recovery, s", f"{run['recovery_s']['middle']:.1f}"
+    yield "longest recovery, s", f"{run['recovery_s']['most']:.0f}"
+    for trait, count in sorted(run["swarms"].items()):
+        yield f"schedules with {trait}", f"{count:,}"
+    yield "actions of the faulty members", f"{sum(run['faulty_peers'].values()):,}"
+    yield "crashes, partitions and other faults", f"{sum(run['faults'].values()):,}"
+    yield Source(name)
+
+
 @table("Model checking", "Measured")
 def model_checking() -> Rows:
     """Spin searches the states of two models of the voting, with four members and two values. A property holds only if
