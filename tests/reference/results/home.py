@@ -103,7 +103,8 @@ def rough_day() -> Rows:
     stated rate, ten lose packets, and households share a link whose address changes daily. The first server is down for
     four hours while the night PCs arrive. Three PCs are broken: one claims 16 times its tokens without computing, one
     sends noise, and one repeats old updates. Because they contribute nothing, the learning rate decays later than
-    planned, and the founder may need to extend the run.
+    planned, and the founder may need to extend the run. Seed 0 is a public run with three admitted peers and verified
+    means. The other seeds have the open charter of release 0.10.
 
     A PC counts as *named* once any peer objects to its work. These assumptions differ from those of the plain day:
 
