@@ -252,7 +252,7 @@ def all_reduce(
         result_codec: The encoding on the way back, by default `codec`.
         weights: The weights of the updates, by default all equal.
         sweep_rounds: The number of rounds that cover all layers of the model, by which the judges measure time.
-        bounds_claims: Whether the guards permit no longer update for a larger weight.
+        bounds_claims: Whether a larger weight leaves the guards' limit on an update's norm unchanged.
     """
     peer_count = len(x_MF)
     if result_codec is None:

@@ -65,7 +65,7 @@ class GuardedSum:
         sum_n: The buffer for the sum, whose initial content does not matter.
         votes: Each peer's weight in medians, 1 by default. This must not depend on claimed tokens, or one peer with a
             large claim would be the median, and all honest updates would be scaled down to its length.
-        bounds_claims: `Run.bounds_claims`, under which a larger weight permits no longer update.
+        bounds_claims: `Run.bounds_claims`, under which a larger weight does not raise the limit on an update's norm.
     """
 
     def __init__(

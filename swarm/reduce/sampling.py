@@ -1,8 +1,8 @@
 """Decides which chunks each voter recomputes, and how many an owner has to show to it (`reduce.verified`).
 
 Together the voters check about a fifth of every owner's chunks, whatever their number. That adds about a tenth to the
-upload, and exposes an owner that forges one chunk a round within 20 rounds, with a probability of 98 %. Only a
-committee of a large run checks less, because its links could not carry that much.
+upload, and exposes an owner that forges one chunk a round within 20 rounds in nearly all cases
+(`make lab NAME=forgeries`). Only a committee of a large run checks less, because its links could not carry more.
 
 Each voter draws its sample from a secret of its own, so no owner can know it, and no shared randomness is needed.
 """
