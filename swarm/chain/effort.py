@@ -13,7 +13,7 @@ from functools import cached_property
 from statistics import median_low
 from typing import NamedTuple
 
-from swarm.chain.roster import Roster
+from swarm.chain.roster import Roster, reference_tokens_of
 from swarm.chain.run import Run
 from swarm.chain.token_limit import limit_round_tokens
 from swarm.charter.manifest import WARM_UP_SHARE
@@ -103,9 +103,7 @@ class RoundEffort:
         """The most tokens that count towards a reach. With bounded claims, no peer can widen a limit by its own."""
         if not self._run.bounds_claims:
             return self._max_claim
-        contributors = [entry for entry in self._roster.participants if entry.contributes]
-        tokens = [entry.tokens for entry in contributors]
-        return self._run.reference_tokens(tokens, [entry.member for entry in contributors])
+        return reference_tokens_of(self._run, self._roster.participants)
 
     @cached_property
     def _max_claim(self) -> int:

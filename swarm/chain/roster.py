@@ -8,6 +8,7 @@ chunk, travels as a *bitmap* over those indices.
 
 import hashlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property, lru_cache
 from statistics import median_high
@@ -349,6 +350,22 @@ def _assign_weights(
         raise ProtocolError(f"this roster cannot keep the charter's cap: {error}") from None
     weights = tuple(weight_of.get(participant.peer, 0) for participant in participants)
     return weights, run.capped(claims, members)
+
+
+def reference_tokens_of(run: Run, participants: Sequence[Participant]) -> int:
+    """Return `Run.reference_tokens` for a roster's participants.
+
+    The cap on unchecked volunteers applies to their votes in the median too, because keys are free.
+    """
+    trainers = [index for index, entry in enumerate(participants) if entry.contributes and entry.tokens]
+    members = [participants[index].member for index in trainers]
+    vote_of = dict(zip(trainers, run.median_votes(members), strict=True))
+    votes = tuple(vote_of.get(index, 0) for index in range(len(participants)))
+    with suppress(ProtocolError):  # only volunteers have trained, and the charter caps each member
+        votes = cap_unchecked_volunteers(run.charter, participants, votes)
+
+    tokens = [participants[index].tokens for index in trainers]
+    return run.reference_tokens(tokens, [votes[index] for index in trainers])
 
 
 def sites_of(run: Run, participants: Sequence[Participant], same_address: Sequence[Sequence[int]]) -> dict[PeerId, int]:

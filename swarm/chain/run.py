@@ -12,7 +12,6 @@ A *part* is one chunk of one peer's update, a *sum* is a group's mean of a chunk
 """
 
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property
 
@@ -321,20 +320,23 @@ class Run:
         uncapped = uncapped_weights(self.charter, tokens, is_guarded=self.is_guarded)
         return capped_members(uncapped, members, member_cap(self.charter, tokens, members))
 
-    def reference_tokens(self, tokens: Sequence[int], members: Sequence[str]) -> int:
-        """Return the tokens behind an update of full length, given the contributors' claims and members.
+    def median_votes(self, members: Sequence[str]) -> tuple[int, ...]:
+        """Return how much each of these members' trainers counts in a median: its weight if all claims were equal.
 
-        That is the highest claim, or the median if claims are bounded. The cap on a member's weight applies in that
-        median too, so that a member cannot determine it with many peers.
+        The cap on a member's weight, if the charter has one, thus keeps a member with many peers from setting a median.
         """
-        claims = [(count, member) for count, member in zip(tokens, members, strict=True) if count]
-        counts = [count for count, _ in claims]
-        if not self.bounds_claims:
-            return max(counts, default=0)
-        votes = (1,) * len(claims)
-        with suppress(ValueError):  # fewer than two members have trained
-            votes = self.weights(votes, [member for _, member in claims])
-        return median_claim(counts, votes)
+        equal_claims = (1,) * len(members)
+        try:
+            return self.weights(equal_claims, members)
+        except ValueError:  # fewer than two members have trained
+            return equal_claims
+
+    def reference_tokens(self, tokens: Sequence[int], votes: Sequence[int]) -> int:
+        """Return the tokens behind an update of full length, given the trainers' claims and `median_votes`.
+
+        That is the highest claim, or the median if claims are bounded.
+        """
+        return median_claim(tokens, votes) if self.bounds_claims else max(tokens, default=0)
 
     def update_scale(self, tokens: int, reference_tokens: int) -> float:
         """Return the factor that lengthens a slow peer's updates, given its tokens per round and `reference_tokens`."""

@@ -14,6 +14,7 @@ Two exceptions keep the cap from wasting the work of honest volunteers:
 from collections.abc import Sequence
 
 from swarm.chain.participant import Participant
+from swarm.chain.token_weights import member_cap
 from swarm.chain.verdicts import MIN_TRAINERS_FOR_CHECKS, Standing, standings
 from swarm.charter.manifest import Charter
 from swarm.charter.rules import OPEN_MEMBER
@@ -80,8 +81,9 @@ def _within_member_cap(
 ) -> dict[int, int]:
     """Apply the charter's cap on each member again. It has priority, and the volunteers' loss is the members' gain."""
     members = [participants[index].member for index in weights]
+    tokens = [participants[index].tokens for index in weights]
     try:
-        capped = capped_weights(list(weights.values()), members, charter.weights.cap)
+        capped = capped_weights(list(weights.values()), members, member_cap(charter, tokens, members))
     except ValueError as error:
         raise ProtocolError(f"this roster cannot keep the charter's cap: {error}") from None
     return dict(zip(weights, capped, strict=True))

@@ -145,7 +145,7 @@ class DiLoCo:
         )
 
         # 5. Real peers now vote (round/round.py). Only a committed round changes residuals (round/aggregation.py).
-        reference_tokens = run.reference_tokens(tokens, members)
+        reference_tokens = run.reference_tokens(tokens, run.median_votes(members))
         for replica, residual_F in zip(contributors, reduced.residuals_MF, strict=True):
             replica.scale = run.update_scale(replica.tokens, reference_tokens)
             replica.residual_N[indices_F] = residual_F

@@ -55,11 +55,10 @@ def loss_stalled(good_round: int, good_loss: float, round_number: int, loss: flo
 
 def halted(round_number: int, reason: str, evidence: str) -> str:
     """Raise the alarm that a peer has halted, and say how the run can continue."""
-    good_round = round_number - 1
     return (
         f"{ALARM} halted: {reason}. Restarting the peer changes nothing. Send the file evidence/{evidence} in its "
         "state folder to the founders, who can check it with `tapestry audit evidence FILE`. They continue the run "
-        f"with `tapestry run rollback INVITE --identity KEY --before {good_round + 1}`, or if no peer has that round, "
+        f"with `tapestry run rollback INVITE --identity KEY --before {round_number}`, or if no peer has that round, "
         "with `tapestry run recover INVITE --identity KEY`. To take part again without them, move that file away"
     )
 

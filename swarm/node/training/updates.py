@@ -24,7 +24,7 @@ from dataclasses import dataclass
 
 from swarm import events
 from swarm.chain.records import Decided
-from swarm.chain.roster import Roster
+from swarm.chain.roster import Roster, reference_tokens_of
 from swarm.chain.run import Run
 from swarm.errors import StateError
 from swarm.identity.peer_id import PeerId
@@ -128,10 +128,7 @@ class UpdateTracker:
         """Derive the factor for this peer's updates from a roster, unless it had no tokens in that round."""
         own_tokens = roster.participants[roster.index[self._me]].tokens
         if own_tokens:
-            contributors = [entry for entry in roster.participants if entry.contributes]
-            tokens = [entry.tokens for entry in contributors]
-            members = [entry.member for entry in contributors]
-            self._scale = self.run.update_scale(own_tokens, self.run.reference_tokens(tokens, members))
+            self._scale = self.run.update_scale(own_tokens, reference_tokens_of(self.run, roster.participants))
 
     async def next_offer(self, head: Head) -> Offer:
         """Have the trainer make an update for the round after `head`, and return it with the residual added."""

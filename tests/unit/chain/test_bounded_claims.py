@@ -127,16 +127,16 @@ def test_a_claim_does_not_widen_the_limits_on_updates_and_means() -> None:
 @pytest.mark.parametrize("peers", [1, 20])
 def test_a_member_does_not_change_the_others_scaling_with_any_number_of_peers(peers: int) -> None:
     tokens = [STEP_TOKENS] * 3 + [HUGE] * peers
-    members = ["a", "b", "c"] + ["d"] * peers
+    votes = RUN.median_votes(["a", "b", "c"] + ["d"] * peers)
 
-    assert Run(UNBOUNDED_CHARTER).reference_tokens(tokens, members) == HUGE
-    assert RUN.update_scale(STEP_TOKENS, RUN.reference_tokens(tokens, members)) == 1
+    assert Run(UNBOUNDED_CHARTER).reference_tokens(tokens, votes) == HUGE
+    assert RUN.update_scale(STEP_TOKENS, RUN.reference_tokens(tokens, votes)) == 1
 
 
 def test_a_slow_member_among_faster_ones_still_scales_its_updates_up() -> None:
     tokens = [STEP_TOKENS] + [4 * STEP_TOKENS] * 3
 
-    assert RUN.update_scale(STEP_TOKENS, RUN.reference_tokens(tokens, "abcd")) == 2
+    assert RUN.update_scale(STEP_TOKENS, RUN.reference_tokens(tokens, RUN.median_votes("abcd"))) == 2
 
 
 def test_a_claimed_pace_does_not_shorten_a_round_that_is_due_after_tokens() -> None:

@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from swarm.chain.participant import Participant
-from swarm.chain.roster import check_next_leader
+from swarm.chain.roster import check_next_leader, reference_tokens_of
 from swarm.chain.run import Run
 from swarm.chain.verdicts import Standing, Verdict, pack_verdicts, verdict_key
 from swarm.chain.volunteer_weights import cap_unchecked_volunteers
@@ -125,6 +125,22 @@ def test_the_cap_on_each_member_has_priority() -> None:
     charter = change_charter(PUBLIC, weights={"cap_percent": 50})
 
     assert unchecked_share(["admitted"] * 3 + ["unchecked"] * 3, charter) == pytest.approx(0.5, rel=1e-3)
+
+
+def test_with_bounded_claims_a_low_cap_on_members_gives_way_to_equal_shares_here_too() -> None:
+    """Only one member and the volunteers are present, and two cannot each stay below 34 %."""
+    charter = change_charter(PUBLIC, weights={"cap_percent": 34, "bounded_claims": True})
+
+    assert unchecked_share(["admitted"] * 3 + ["unchecked"] * 3, charter) == pytest.approx(0.5, rel=1e-3)
+
+
+def test_many_unchecked_volunteers_do_not_set_the_median_claim_that_limits_and_scales_updates() -> None:
+    run = Run(change_charter(PUBLIC, weights={"bounded_claims": True}))
+    server, *trainers = make_participants(["checked"] * 3 + ["unchecked"] * 40)
+    honest = trainers[:3]
+    boasting = [replace(trainer, tokens=10**12) for trainer in trainers[3:]]
+
+    assert reference_tokens_of(run, [server, *honest, *boasting]) == honest[0].tokens
 
 
 @settings(max_examples=60)
