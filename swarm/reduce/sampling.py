@@ -1,80 +1,106 @@
-"""Decides which chunks each voter recomputes, and how many an owner has to show to it (`reduce.verified`).
+"""Decides who recomputes which chunks, and how many an owner has to show to each of them (`reduce.verified`).
 
-Together the voters check about a fifth of every owner's chunks, whatever their number. That adds about a tenth to the
-upload, and exposes an owner that forges one chunk a round within 20 rounds in nearly all cases
+The *checkers* of a roster are its voters. In a round that tolerates no fault, all its other peers that have a member's
+passport are checkers too. Other volunteers never are, because any number of strangers could then ask for inputs.
+
+Together the checkers recompute about a fifth of every owner's chunks, whatever their number. That adds about a tenth to
+the upload, and exposes an owner that forges one chunk a round within 20 rounds in nearly all cases
 (`make lab NAME=forgeries`). Only a committee of a large run checks less, because its links could not carry more.
 
-Each voter draws its sample from a secret of its own, so no owner can know it, and no shared randomness is needed.
+That fifth is divided among members first, so a member cannot shrink the others' samples by running many peers. Each
+checker draws its sample from a secret of its own, so no owner can know it, and no shared randomness is needed.
 """
 
 import math
-from collections.abc import Iterable, Set
+from collections import Counter
+from collections.abc import Iterable
 
 import blake3
 
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
-from swarm.identity.peer_id import PeerId
+from swarm.chain.voter_set import VoterSet
+from swarm.charter.rules import OPEN_MEMBER
 from swarm.reduce.input_lists import may_read_parts
 from swarm.reduce.plan import ReducePlan
 
 CHECKED_SHARE = 0.2
 MIN_SAMPLE_BYTES = 32 * 1024
-"""A voter always fetches up to this much in a round, because less would save nothing. Tiny models are checked whole."""
+"""A checker may always fetch this much in a round, because less would save nothing. Tiny models are checked whole."""
 _DOWNLOAD_SHARE = 0.05
-"""A voter's sample takes its downlink at most this share of a timed round."""
+"""A checker's sample takes its downlink at most this share of a timed round."""
 _AFFORDABLE_UPDATES = 2
 """A sample as large as this many updates is affordable whatever the link's rate and the round's length."""
 _EXTRA_CHUNKS = 3
-"""How many chunks a voter may ask one owner for beyond its sample: inherited ones, and those that look suspicious."""
+"""How many chunks a checker may ask one owner for beyond its sample: inherited ones, and suspicious ones."""
 
 
 class Sampling:
-    """The rates at which the voters in one roster check its owners. Every peer computes the same ones."""
+    """The rates at which the checkers in one roster check its owners. Every peer computes the same ones."""
 
-    def __init__(self, run: Run, roster: Roster, plan: ReducePlan, voters: Set[PeerId]) -> None:
+    def __init__(self, run: Run, roster: Roster, plan: ReducePlan, voter_set: VoterSet) -> None:
         self._run = run
         self._roster = roster
         self._plan = plan
-        self.checkers = frozenset(roster.index[peer] for peer in voters if peer in roster.index)
-        """The indices of the voters."""
-        self._rates: dict[int, float] = {}
+        self._member_of = _members_of_checkers(roster, voter_set)
+        self.checkers = frozenset(self._member_of)
+        """The indices of the checkers."""
+        self._readers: dict[int, Counter[str]] = {}
 
-    def rate(self, owner: int) -> float:
-        """Return the share of an owner's chunks that each voter checks."""
-        if owner not in self._rates:
-            readers = sum(may_read_parts(self._run, self._roster, index, owner) for index in self.checkers - {owner})
-            all_parts_bytes = self._run.part_bytes_total * len(self._roster.participants)
-            rate = max(CHECKED_SHARE / max(1, readers), MIN_SAMPLE_BYTES / all_parts_bytes)
-            self._rates[owner] = min(1.0, rate)
-        return self._rates[owner]
+    def rate(self, checker: int, owner: int) -> float:
+        """Return the share of an owner's chunks that a checker recomputes."""
+        readers = self._readers_by_member(owner)
+        member_rate = CHECKED_SHARE / max(1, len(readers))
+        fellow_readers = readers[self._member_of[checker]]
+        if checker == owner:
+            rate = member_rate  # with several levels, it checks the sums that have gone into its own results
+        elif fellow_readers:
+            rate = member_rate / fellow_readers
+        else:
+            rate = 0.0
+        all_parts_bytes = self._run.part_bytes_total * len(self._roster.participants)
+        return min(1.0, max(rate, MIN_SAMPLE_BYTES / all_parts_bytes))
 
-    def quota(self, owner: int) -> int:
-        """Return for how many chunks one voter may get an owner's inputs. This bounds what a curious voter can read."""
-        return math.ceil(self.rate(owner) * len(self._plan.owned(owner))) + _EXTRA_CHUNKS
+    def _readers_by_member(self, owner: int) -> Counter[str]:
+        """Return how many peers of each member check an owner. Its own member does so only if no other one may."""
+        if owner not in self._readers:
+            readers = Counter(
+                member
+                for index, member in self._member_of.items()
+                if index != owner and may_read_parts(self._run, self._roster, index, owner)
+            )
+            owners_member = self._member_of.get(owner)
+            if owners_member in readers and len(readers) > 1:
+                del readers[owners_member]
+            self._readers[owner] = readers
+        return self._readers[owner]
+
+    def quota(self, checker: int, owner: int) -> int:
+        """Return for how many chunks a checker may get an owner's inputs. This bounds what a curious one can read."""
+        return math.ceil(self.rate(checker, owner) * len(self._plan.owned(owner))) + _EXTRA_CHUNKS
 
     def draw(self, checker: int, secret: bytes) -> frozenset[int]:
-        """Return a voter's sample, which has its share of each owner's chunks."""
+        """Return a checker's sample, which has its share of each owner's chunks."""
         chunks_by_owner: dict[int, list[int]] = {}
         for chunk in range(self._run.grid.chunks):
             owner = self._owner_to_check(checker, chunk)
-            # With several levels, even the voter's own chunks have other owners below it.
+            # With several levels, even the checker's own chunks have other owners below it.
             if owner is not None and (owner != checker or self._plan.depth > 1):
                 chunks_by_owner.setdefault(owner, []).append(chunk)
 
-        wanted_chunks = sum(self.rate(owner) * len(chunks) for owner, chunks in chunks_by_owner.items())
+        wanted_chunks = sum(self.rate(checker, owner) * len(chunks) for owner, chunks in chunks_by_owner.items())
         affordable_share = min(1.0, self._affordable_chunks(checker) / wanted_chunks) if wanted_chunks else 1.0
 
         sample: set[int] = set()
         for owner, chunks in chunks_by_owner.items():
             # Rounding at random keeps the rate even for an owner with very few chunks.
-            expected_count = affordable_share * self.rate(owner) * len(chunks)
+            expected_count = affordable_share * self.rate(checker, owner) * len(chunks)
             count = math.floor(expected_count + _uniform(secret, f"count/{owner}"))
             sample.update(shuffled(chunks, secret)[:count])
         return frozenset(sample)
 
     def _affordable_chunks(self, checker: int) -> float:
-        """Return how many chunks a voter can check without delaying the round.
+        """Return how many chunks a checker can recompute without delaying the round.
 
         A check needs that chunk of every update. A committee's voters do not multiply with the trainers, so in a large
         run their full share would be many updates' worth.
@@ -88,12 +114,24 @@ class Sampling:
         return run.grid.chunks * budget_bytes / (run.part_bytes_total * max(1, readable_updates))
 
     def _owner_to_check(self, checker: int, chunk: int) -> int | None:
-        """Return the owner of a chunk's result, or if the voter may not read its parts, the voter's own group's."""
+        """Return the owner of a chunk's result, or if the checker may not read its parts, its own group's."""
         root_owner = self._plan.owner(self._plan.root, chunk, frozenset())
         if root_owner is None or may_read_parts(self._run, self._roster, checker, root_owner):
             return root_owner
         upstream = self._plan.upstream(checker, chunk, frozenset())
         return upstream if upstream in self._plan.neighbours(checker) else checker
+
+
+def _members_of_checkers(roster: Roster, voter_set: VoterSet) -> dict[int, str]:
+    """Return the member of each checker, by its index. In a committee, each voter counts as a member of its own."""
+    member_of_voter = dict(voter_set.members)
+    member_of: dict[int, str] = {}
+    for index, participant in enumerate(roster.participants):
+        if participant.peer in voter_set.peers:
+            member_of[index] = member_of_voter.get(participant.peer, participant.peer)
+        elif not voter_set.faults and participant.member != OPEN_MEMBER:
+            member_of[index] = participant.member
+    return member_of
 
 
 def shuffled(chunks: Iterable[int], secret: bytes) -> list[int]:

@@ -30,6 +30,7 @@ from swarm.round.broadcast import Broadcast
 from swarm.round.checks import MeanChecks
 from swarm.round.deadlines import AdaptiveDeadlines, Phase, scaled_deadlines
 from swarm.round.due import due_rule
+from swarm.round.evidence_exchange import EvidenceExchange
 from swarm.round.followers import Followers
 from swarm.round.fork_watch import ForkWatch
 from swarm.round.halting import HALTED
@@ -57,6 +58,7 @@ class Context:
         self.aggregator = Aggregator(peer, replica, self.deadlines)
         self.means = MeanChecks(peer, replica)
         self.verifier = Verifier(peer, replica, self.aggregator, self.means.suspects)
+        self.evidence_exchange = EvidenceExchange(peer, replica, self.verifier.convictions)
         self.hardware = HardwareCheck(peer, replica, self.aggregator)
         self.quality = QualityFloor(peer, replica, self.broadcast, self.deadlines, self.followers.changed)
         self.leaves_from: int | None = None

@@ -1,11 +1,12 @@
-"""Acts on the proof that a peer has forged a mean: names it, keeps the evidence, and tells the other voters.
+"""Acts on the proof that a peer has forged a mean: names it, keeps the evidence, and tells the other checkers.
 
-The proof against an owner contains chunks of single updates. So an *accusation* carries only the owner's signed
-statement, and a voter that may read those chunks then fetches them from the accuser and judges for itself. A voter in
-another region cannot, and believes it once more members accuse the same owner than may be faulty, and at least two.
+*Checkers* are the peers that recompute samples of a roster's means (`swarm.reduce.sampling`). The proof against an
+owner contains chunks of single updates. So an *accusation* carries only the owner's signed statement, and a checker
+that may read those chunks then fetches them from the accuser and judges for itself. A checker in another region cannot,
+and believes it once more members accuse the same owner than may be faulty, and at least two.
 
 A run that tolerates no fault cannot outvote a voter that forges. If such a voter's forgery is committed, this peer
-halts (`halting.py`), and the founders can roll the run back.
+halts (`halting.py`) and offers its evidence to the others (`evidence_exchange.py`). The founders can then roll back.
 """
 
 from collections import Counter, deque
@@ -23,6 +24,7 @@ from swarm.errors import ProtocolError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.reduce.recomputation import UnverifiableError
+from swarm.round.examination import prove_forgery
 from swarm.round.local_peer import LocalPeer
 from swarm.round.replica import Replica
 from swarm.round.sample_check import Forged, RosterMeans
@@ -34,7 +36,7 @@ _KEPT_ROSTERS = 4
 _KEPT_CONVICTIONS = 8
 _MAX_ACCUSED = 256
 _MAX_ACCUSATIONS = 4
-"""How many of one voter's accusations about one attempt are judged. Each costs the download of one chunk's inputs."""
+"""How many of one checker's accusations about one attempt are judged. Each costs the download of one chunk's inputs."""
 
 
 @dataclass(frozen=True)
@@ -63,17 +65,18 @@ class _KnownRoster:
 
     means: RosterMeans
     voters: frozenset[PeerId]
+    checkers: frozenset[PeerId]
     tolerates_faults: bool
     judged: Counter[PeerId] = field(default_factory=Counter[PeerId])
-    """How many accusations from each voter this peer has looked at."""
+    """How many accusations from each checker this peer has looked at."""
     proofs: dict[PeerId, Forged] = field(default_factory=dict[PeerId, Forged])
     """The proof against each convicted owner."""
     shown: set[tuple[PeerId, PeerId]] = field(default_factory=set[tuple[PeerId, PeerId]])
-    """The pairs of a voter and a convicted owner whose proof that voter has fetched."""
+    """The pairs of a checker and a convicted owner whose proof that checker has fetched."""
 
 
 class Convictions:
-    """The faults that this peer has proof of, and other voters' accusations."""
+    """The faults that this peer has proof of, and other checkers' accusations."""
 
     def __init__(self, peer: LocalPeer, replica: Replica, suspects: Suspects) -> None:
         self._peer = peer
@@ -84,10 +87,11 @@ class Convictions:
         self._accusers: dict[PeerId, set[str]] = {}
         """For each owner that this peer cannot judge, the members that accuse it."""
 
-    def remember(self, means: RosterMeans) -> None:
+    def remember(self, means: RosterMeans, checker_indices: Set[int]) -> None:
         """Remember the roster of an attempt that begins, in order to judge accusations about it."""
         voter_set = self._replica.voter_set
-        self._rosters.append(_KnownRoster(means, voter_set.peers, voter_set.faults > 0))
+        checkers = frozenset(means.roster.peers[index] for index in checker_indices)
+        self._rosters.append(_KnownRoster(means, voter_set.peers, checkers, voter_set.faults > 0))
 
     def _known(self, roster_digest: bytes) -> _KnownRoster | None:
         for known in self._rosters:
@@ -122,8 +126,8 @@ class Convictions:
         name = self._keep(means.run, roster, owner, result_digest, proof, f"its mean {fault}", known.voters)
         if is_first:
             self._suspects.convict(forged.statement, f"{fault}. The proof is evidence/{name} in the state folder")
-            voters = sorted(known.voters.intersection(roster.peers) - {self._peer.me})
-            self._peer.in_background(self._peer.push(voters, wire.Accuse(forged.statement)))
+            others = sorted(known.checkers - {self._peer.me})
+            self._peer.in_background(self._peer.push(others, wire.Accuse(forged.statement)))
 
     def convict_leader(self, run: Run, encoded: bytes, roster: Roster, answer: wire.Sealed, fault: str) -> None:
         """Act on a leader's signed answer which shows that no owner has signed a result in its encoded value."""
@@ -138,10 +142,10 @@ class Convictions:
         self, run: Run, roster: Roster, culprit: PeerId, subject: bytes, proof: Proof, reason: str, voters: Set[PeerId]
     ) -> str:
         """Keep a proof in memory and on disk, and return the name of its file."""
-        name = f"forgery-{roster.ballot.term}-{roster.round}-{roster.ballot.attempt}-{culprit[-8:]}"
+        name = _evidence_name(roster, culprit)
         evidence = encode_evidence(run, self._replica.store.load_record, roster.round, proof)
-        is_admitted = roster.participants[roster.index[culprit]].member != OPEN_MEMBER
-        conviction = _Conviction(culprit, roster, subject, name, evidence, reason, is_admitted and culprit in voters)
+        is_by_admitted_voter = _is_admitted_voter(culprit, roster, voters)
+        conviction = _Conviction(culprit, roster, subject, name, evidence, reason, is_by_admitted_voter)
         self._convictions.append(conviction)
         self._peer.in_background(self._save(conviction))
         return name
@@ -153,9 +157,13 @@ class Convictions:
             self._peer.warn(f"the evidence against …{conviction.culprit[-8:]} cannot be saved: {error}")
 
         # A check may end, or an accusation arrive, only after the round is committed.
-        decided = self._replica.archive.committed(conviction.roster.round)
         known = self._known(conviction.roster.digest)
-        if decided is not None and known is not None and not known.tolerates_faults:
+        if known is not None and not known.tolerates_faults:
+            await self._halt_if_committed(conviction)
+
+    async def _halt_if_committed(self, conviction: _Conviction) -> None:
+        decided = self._replica.archive.committed(conviction.roster.round)
+        if decided is not None:
             await self.halt_if_forged(decided)
 
     async def halt_if_forged(self, decided: Decided) -> None:
@@ -173,36 +181,61 @@ class Convictions:
                 )
                 return
 
+    async def judge_evidence(self, evidence: bytes) -> None:
+        """Verify a halted peer's evidence, and halt if this peer has adopted that forgery, or when it is about to.
+
+        Only a current voter's forgery counts, and only while no fault is tolerated. Such a voter could stop the run in
+        any case, whereas a former one must not be able to do so by incriminating itself.
+
+        Raises:
+            ProtocolError: The evidence proves no forgery.
+        """
+        forgery = prove_forgery(self._replica.run, evidence)
+        roster = forgery.roster
+        culprit = forgery.culprit
+        voter_set = self._replica.voter_set
+        is_current_term = roster.ballot.term == voter_set.term
+        if voter_set.faults or not is_current_term or not _is_admitted_voter(culprit, roster, voter_set.peers):
+            return
+        name = _evidence_name(roster, culprit)
+        reason = "a halted peer has shown the proof"
+        conviction = _Conviction(culprit, roster, forgery.subject, name, evidence, reason, is_by_admitted_voter=True)
+        if conviction not in self._convictions:
+            self._convictions.append(conviction)
+        await self._halt_if_committed(conviction)
+
     # --- accusations --------------------------------------------------------------------------------------------------
 
-    def take_proof_for(self, voter: PeerId, request: wire.GetInputs) -> tuple[RosterMeans, Forged] | None:
-        """Return the forged mean that a voter asks for after this peer's accusation. Each voter gets it only once."""
+    def take_proof_for(self, checker: PeerId, request: wire.GetInputs) -> tuple[RosterMeans, Forged] | None:
+        """Return the forged mean that a checker asks for after this peer's accusation. Each gets it only once."""
         known = self._known(request.roster)
-        if known is None or voter not in known.voters or voter not in known.means.roster.index:
+        if known is None or checker not in known.checkers:
             return None
         for owner, forged in known.proofs.items():
             is_wanted = chunk_digest(forged.inputs.encoded_list) == request.input_list
-            if is_wanted and (voter, owner) not in known.shown:
-                known.shown.add((voter, owner))
+            if is_wanted and (checker, owner) not in known.shown:
+                known.shown.add((checker, owner))
                 return known.means, forged
         return None
 
     async def judge(self, accuser: PeerId, signed: wire.Sealed) -> None:
-        """Judge a voter's accusation that the mean with this statement is forged.
+        """Judge a checker's accusation that the mean with this statement is forged.
 
         Raises:
             ProtocolError: The accusation is malformed, false, or one too many.
         """
         statement = read_statement(signed, self._replica.run.id)
         known = self._known(statement.roster)
-        if known is None or self._peer.me not in known.voters:
+        if known is None or self._peer.me not in known.checkers:
             return  # it is about an attempt that is long over, or in which this peer has no say
         means = known.means
         roster = means.roster
         owner = signed.author
-        are_in_roster = {accuser, owner} <= roster.index.keys() and statement.round == roster.round
-        if accuser not in known.voters or not are_in_roster or not 0 <= statement.chunk < means.run.grid.chunks:
-            raise ProtocolError("an accusation from a peer that is no voter, or about a mean that does not exist")
+        if accuser not in known.checkers:
+            raise ProtocolError("an accusation from a peer that does not check this roster's means")
+        is_of_roster = owner in roster.index and statement.round == roster.round
+        if not is_of_roster or not 0 <= statement.chunk < means.run.grid.chunks:
+            raise ProtocolError("an accusation about a mean that does not exist")
         if owner in known.proofs:
             return
         known.judged[accuser] += 1
@@ -230,3 +263,14 @@ class Convictions:
         if len(members) > max(1, self._replica.voter_set.max_faults):
             del self._accusers[owner]
             self._suspects.convict(signed, f"was found forged by {', '.join(sorted(members))}, who keep the proof")
+
+
+def _evidence_name(roster: Roster, culprit: PeerId) -> str:
+    return f"forgery-{roster.ballot.term}-{roster.round}-{roster.ballot.attempt}-{culprit[-8:]}"
+
+
+def _is_admitted_voter(peer: PeerId, roster: Roster, voters: Set[PeerId]) -> bool:
+    """Return whether a peer is one of these voters, and is in a roster with a member's passport."""
+    if peer not in voters or peer not in roster.index:
+        return False
+    return roster.participants[roster.index[peer]].member != OPEN_MEMBER

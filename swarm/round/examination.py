@@ -1,5 +1,7 @@
 """Verifies an evidence file (`swarm.chain.evidence`) from the run's charter alone, and says what it proves."""
 
+from dataclasses import dataclass
+
 from swarm.chain.evidence import (
     Evidence,
     Examined,
@@ -21,11 +23,26 @@ from swarm.charter.epochs import apply_record_documents
 from swarm.errors import CharterError, ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.reduce.input_lists import verify_list
+from swarm.reduce.input_lists import VerifiedList, verify_list
 from swarm.reduce.kept_inputs import MeanInputs
 from swarm.reduce.recomputation import Recomputation, UnverifiableError
 from swarm.vector.digest import chunk_digest
 from swarm.vector.secure_codes import unpack_ranges
+
+
+@dataclass(frozen=True)
+class ProvenForgery:
+    """A forged mean or result, according to a verified proof."""
+
+    finding: Finding
+    culprit: PeerId
+    roster: Roster
+    subject: bytes
+    """The digest of the result or value that is wrong. It is empty for a group's sum, which no record names."""
+    fewest_members: int = 0
+    """The number of members in the smallest input that the proof contains, or 0 if it contains none."""
+    shows_updates: bool = False
+    """Whether those inputs are not masked."""
 
 
 def examine_evidence(run: Run, data: bytes) -> Examined:
@@ -47,13 +64,29 @@ def examine_evidence(run: Run, data: bytes) -> Examined:
         match evidence.proof:
             case ForkProof(records):
                 finding = describe_fork(prove_fork(run, position, *records))
-            case ForgedMeanProof():
-                finding = _examine_forged_mean(run, position, evidence.proof)
-            case UnsignedResultProof():
-                finding = _examine_unsigned_result(run, position, evidence.proof)
+            case _:
+                finding = _prove_forgery(run, position, evidence.proof).finding
     except ProtocolError as error:
         raise ProtocolError(f"it proves nothing: {error}") from None
     return Examined(str(evidence.proof.__struct_config__.tag), evidence.round, position.digest, finding)
+
+
+def prove_forgery(run: Run, data: bytes) -> ProvenForgery:
+    """Verify a file about a forged mean or result.
+
+    Raises:
+        ProtocolError: The file is malformed, is about a fork or another run, or proves nothing.
+    """
+    evidence = decode_evidence(data)
+    if evidence.run_id != run.id or isinstance(evidence.proof, ForkProof):
+        raise ProtocolError("evidence that is not about a forgery in this run")
+    return _prove_forgery(run.genesis, _position_before(run.genesis, evidence), evidence.proof)
+
+
+def _prove_forgery(run: Run, position: ChainPosition, proof: ForgedMeanProof | UnsignedResultProof) -> ProvenForgery:
+    if isinstance(proof, ForgedMeanProof):
+        return _examine_forged_mean(run, position, proof)
+    return _examine_unsigned_result(run, position, proof)
 
 
 def _position_before(run: Run, evidence: Evidence) -> ChainPosition:
@@ -64,7 +97,7 @@ def _position_before(run: Run, evidence: Evidence) -> ChainPosition:
     return position
 
 
-def _examine_forged_mean(run: Run, position: ChainPosition, proof: ForgedMeanProof) -> Finding:
+def _examine_forged_mean(run: Run, position: ChainPosition, proof: ForgedMeanProof) -> ProvenForgery:
     round_number = position.round + 1
     try:
         rules = apply_record_documents(position.rules, proof.documents, round_number)
@@ -81,31 +114,42 @@ def _examine_forged_mean(run: Run, position: ChainPosition, proof: ForgedMeanPro
     if chunk_digest(proof.input_list) != statement.inputs:
         raise ProtocolError("the list of inputs is not the one that the owner has signed")
 
-    fault = _find_fault(run, roster, roster.index[owner], statement, proof)
+    fault, verified = _find_fault(run, roster, roster.index[owner], statement, proof)
     if not fault:
         raise ProtocolError("the mean follows from its inputs")
     detail = (
         f"Proven: {_name_peer(roster, owner)} signed a mean for chunk {statement.chunk} in attempt "
         f"{roster.ballot.attempt}, and that mean {fault}. Faulty memory or a faulty processor has this effect too."
     )
-    return Finding(f"…{owner[-8:]} has forged a mean in round {round_number}", (owner,), (), (detail,))
+    finding = Finding(f"…{owner[-8:]} has forged a mean in round {round_number}", (owner,), (), (detail,))
+    return ProvenForgery(
+        finding=finding,
+        culprit=owner,
+        roster=roster,
+        subject=b"" if statement.is_sum else statement.digest,
+        fewest_members=verified.fewest_members(roster),
+        shows_updates=bool(verified.inputs) and run.secure is None,
+    )
 
 
-def _find_fault(run: Run, roster: Roster, owner: int, statement: wire.MeanMade, proof: ForgedMeanProof) -> str:
+def _find_fault(
+    run: Run, roster: Roster, owner: int, statement: wire.MeanMade, proof: ForgedMeanProof
+) -> tuple[str, VerifiedList]:
+    """Return what is wrong with a mean, if anything, and its list of inputs, which is empty if that is the fault."""
     try:
         verified = verify_list(proof.input_list, run, roster, statement.chunk, owner)
     except ProtocolError as error:
-        return f"lists {error}"
+        return f"lists {error}", VerifiedList()
 
     ranges_K = None if run.secure is None else unpack_ranges(proof.ranges, run.secure_codes.blocks(run.grid.elements))
     inputs = MeanInputs(proof.input_list, verified, dict(zip(verified.digests, proof.data, strict=False)))
     try:
-        return Recomputation(run, roster, ranges_K).find_fault(statement, inputs)
+        return Recomputation(run, roster, ranges_K).find_fault(statement, inputs), verified
     except UnverifiableError as error:
         raise ProtocolError(str(error)) from None
 
 
-def _examine_unsigned_result(run: Run, position: ChainPosition, proof: UnsignedResultProof) -> Finding:
+def _examine_unsigned_result(run: Run, position: ChainPosition, proof: UnsignedResultProof) -> ProvenForgery:
     value = wire.decode(proof.value, Value)
     if value.round != position.round + 1:
         raise ProtocolError("the value is of another round")
@@ -120,7 +164,8 @@ def _examine_unsigned_result(run: Run, position: ChainPosition, proof: UnsignedR
         raise ProtocolError("an owner has signed each of the results")
     leader = roster.ballot.leader
     detail = f"Proven: {_name_peer(roster, leader)} led attempt {roster.ballot.attempt}, and its proposed {fault}."
-    return Finding(f"…{leader[-8:]} has proposed a forged result in round {value.round}", (leader,), (), (detail,))
+    finding = Finding(f"…{leader[-8:]} has proposed a forged result in round {value.round}", (leader,), (), (detail,))
+    return ProvenForgery(finding, leader, roster, value_digest(proof.value))
 
 
 def _name_peer(roster: Roster, peer: PeerId) -> str:

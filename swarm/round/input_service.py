@@ -1,7 +1,7 @@
-"""Answers the requests with which voters verify a round's means (`verification.py`).
+"""Answers the requests with which checkers verify a round's means (`verification.py`).
 
 An owner shows the inputs of its means, and a leader shows who has signed its results. Inputs are chunks of single
-updates, so they go only to voters that are in the roster, only within their region, and only for a few chunks each.
+updates, so they go only to the roster's checkers, only within their region, and only for a few chunks each.
 """
 
 import asyncio
@@ -38,11 +38,12 @@ async def serve_inputs(ctx: Context, stream: AuditedStream, request: wire.GetInp
         return
 
     roster = attempt.means.roster
-    if roster.index.get(stream.remote) not in attempt.sampling.checkers:
-        raise ProtocolError("a request for the inputs of a mean, from a peer that is no voter in its roster")
+    checker = roster.index.get(stream.remote)
+    if checker is None or checker not in attempt.sampling.checkers:
+        raise ProtocolError("a request for the inputs of a mean, from a peer that does not check its roster's means")
     own_index = roster.index[ctx.me]
     shown = attempt.shown[stream.remote]
-    is_within_quota = len(shown.keys() | {request.chunk}) <= attempt.sampling.quota(own_index)
+    is_within_quota = len(shown.keys() | {request.chunk}) <= attempt.sampling.quota(checker, own_index)
     if not is_within_quota or shown[request.chunk] >= _MAX_REQUESTS_PER_CHUNK:
         raise ProtocolError("more requests for the inputs of means than a voter's sample has")
     shown[request.chunk] += 1

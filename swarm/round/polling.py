@@ -75,6 +75,7 @@ async def keep_polling(ctx: Context) -> None:
         known_outdated = outdated
         if not ctx.attendance.have_trainer():
             read_documents(ctx)  # without trainers, no round begins that would read them
+        ctx.evidence_exchange.ask_halted_peers()
 
         polled_round = ctx.round
         polled_attempt = max(1, ctx.open_round.attempt)

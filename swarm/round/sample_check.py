@@ -237,7 +237,8 @@ class SampleCheck:
             if owner in self._failed:
                 return self._failed[owner]
             asked = self._asked[owner]
-            if len(asked | {statement.chunk}) > self._sampling.quota(self._roster.index[owner]):
+            quota = self._sampling.quota(self._roster.index[self._me], self._roster.index[owner])
+            if len(asked | {statement.chunk}) > quota:
                 return None
             asked.add(statement.chunk)
 

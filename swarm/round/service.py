@@ -74,6 +74,8 @@ async def serve_round(ctx: Context, stream: AuditedStream, request: wire.Request
             await serve_owner_statements(ctx, stream, request)
         case wire.Accuse(statement):
             await ctx.verifier.convictions.judge(stream.remote, statement)
+        case wire.GetEvidence():
+            await ctx.evidence_exchange.serve(stream, region)
         case wire.PushRestarts(documents):
             ctx.replica.receive_restarts(documents)
         case wire.GetRestarts():

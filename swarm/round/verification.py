@@ -10,7 +10,8 @@ the owners have by then signed their results. If the value names other results, 
 
 A forged mean is a proof against its owner, which `convictions.py` acts on. An owner that does not show its inputs may
 merely have crashed, so it only loses its chunks for a while (`suspects.py`). In both cases, the voter refuses the
-value. The other voters may decide it all the same, because their samples differ.
+value. The other voters may decide it all the same, because their samples differ. So in a run that tolerates no fault,
+every peer that votes or has a member's passport also finishes these checks before it adopts a record.
 """
 
 import asyncio
@@ -24,6 +25,7 @@ from swarm.chain.records import Decided, Record, Value, value_digest
 from swarm.chain.result_signatures import find_unsigned_result, read_owner_statements
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
+from swarm.charter.rules import OPEN_MEMBER
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -94,7 +96,7 @@ class Verifier:
 
         # An Ed25519 signature that is never sent is a secret, and makes the same draw again when a run is replayed.
         secret = self._peer.identity.sign("sample of means", roster.digest)
-        sampling = Sampling(run, roster, plan, self._replica.voter_set.peers)
+        sampling = Sampling(run, roster, plan, self._replica.voter_set)
         own_index = roster.index[self._peer.me]
         sample = sampling.draw(own_index, secret) if own_index in sampling.checkers else frozenset[int]()
         kept = KeptInputs(run, roster, self._peer.identity, self._replica.archive.hold_input, sample)
@@ -103,7 +105,7 @@ class Verifier:
         means = RosterMeans(
             run, roster, Recomputation(run, roster, ranges_K), self._peer.caller, self._replica.rulebook.unrecorded
         )
-        self.convictions.remember(means)
+        self.convictions.remember(means, sampling.checkers)
         check = SampleCheck(means, sampling, kept, limits, partial(self._on_finding, means))
         opposed_results = OpposedResults(run) if own_index in sampling.checkers else None
         self.attempt = VerifiedAttempt(means, sampling, secret, sample, kept, check, opposed_results)
@@ -134,6 +136,8 @@ class Verifier:
             ProtocolError: A result is forged, or no owner has signed it.
             AttemptError: A result cannot be checked.
         """
+        if not self._is_voter:
+            return  # this peer's support counts towards no quorum
         value, roster = self._replica.head.position.read(self._replica.run, encoded)
         objection = await self._objection_to(encoded, value, roster)
         if objection is None:
@@ -155,9 +159,16 @@ class Verifier:
 
     async def check_before_adopting(self, decided: Decided) -> None:
         """Verify a decided value if the run tolerates no fault, and halt if a voter has provably forged it."""
-        if not self._replica.voter_set.faults:
+        if self._replica.voter_set.faults:
+            return
+        is_admitted = self._peer.passport.signed().payload.member != OPEN_MEMBER
+        if self._is_voter or is_admitted:
             await self._objection_to(wire.decode(decided.record, Record).value, decided.value, decided.roster)
-            await self.convictions.halt_if_forged(decided)
+        await self.convictions.halt_if_forged(decided)
+
+    @property
+    def _is_voter(self) -> bool:
+        return self._peer.me in self._replica.voter_set.peers
 
     def begin_round(self) -> None:
         """Forget the values of the round that has ended, and set a time for dropping its inputs."""
@@ -191,8 +202,7 @@ class Verifier:
 
     async def _objection_to(self, encoded: bytes, value: Value, roster: Roster) -> _Objection | None:
         """Verify a value once. The work outlives a cancelled caller, so that a forger is named after a commit too."""
-        is_voter = self._peer.me in self._replica.voter_set.peers
-        if not is_voter or value.keeps_base or not self._replica.run_of(value).verifies_means:
+        if value.keeps_base or not self._replica.run_of(value).verifies_means:
             return None
         own_vote = self._replica.acceptor.accepted_in(value.round)
         if own_vote is not None and own_vote.value == encoded:
@@ -237,6 +247,8 @@ class Verifier:
         if attempt is None or attempt.means.roster.digest != roster.digest:
             # A leader could otherwise evade every check, by sending its roster to nobody.
             return _Objection("this peer is in the roster, but has not seen the all-reduce", is_proven=False)
+        if roster.index[self._peer.me] not in attempt.sampling.checkers:
+            return None  # it was still a volunteer when it joined this roster
         for chunk in self._choose_chunks(attempt, other_chunks):
             attempt.check.begin(chunk, statements[chunk], value.contributors[chunk])
         finding = await attempt.check.finding_among(value.chunk_digests)

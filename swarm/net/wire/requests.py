@@ -10,7 +10,7 @@ from swarm.net.wire.frame import Frame, Sealed
 from swarm.net.wire.governance import AnswerInvitation, ShareProposals
 from swarm.net.wire.spot_checks import GetClaim, GetCosines, OpenAudit
 from swarm.net.wire.statements import Ballot
-from swarm.net.wire.verification import Accuse, GetInputs, GetOwnerStatements
+from swarm.net.wire.verification import Accuse, GetEvidence, GetInputs, GetOwnerStatements
 from swarm.sovereignty.signed import Signed
 
 
@@ -354,6 +354,7 @@ Request = (
     | GetInputs
     | GetOwnerStatements
     | Accuse
+    | GetEvidence
     | GetRecords
     | FetchFrom
     | GetPassed

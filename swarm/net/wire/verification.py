@@ -70,7 +70,7 @@ class InputListIs(Frame, frozen=True):
 
 
 class InputData(Frame, frozen=True):
-    """Delivers the bytes that one digest in an `InputList` stands for."""
+    """Delivers the bytes that one digest in an `InputList` stands for, or a piece of evidence that contains such."""
 
     data: memoryview
 
@@ -105,3 +105,13 @@ class Accuse(Frame, frozen=True):
     """
 
     statement: Sealed
+
+
+class GetEvidence(Frame, frozen=True):
+    """Asks a halted peer for its evidence of a committed forgery. The answer is `EvidenceFollows` or `Refusal`."""
+
+
+class EvidenceFollows(Frame, frozen=True):
+    """Announces an evidence file, which follows as `InputData` in pieces of 256 KiB."""
+
+    size_bytes: int

@@ -165,5 +165,5 @@ async def test_a_volunteer_can_neither_read_parts_nor_accuse() -> None:
     outcome.assert_unharmed()
     assert not answer
     assert not requests
-    assert outcome.has_accusation("from a peer that is no voter in its roster")
-    assert outcome.has_accusation("an accusation from a peer that is no voter")
+    assert outcome.has_accusation("a request for the inputs of a mean, from a peer that does not check")
+    assert outcome.has_accusation("an accusation from a peer that does not check")

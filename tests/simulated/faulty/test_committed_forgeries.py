@@ -1,9 +1,28 @@
-"""Tests what follows when a run that tolerates no fault has committed a forgery, which a voter finds afterwards."""
+"""Tests what follows when a run that tolerates no fault has committed a forgery, which another peer finds."""
+
+import asyncio
+from dataclasses import replace
+from typing import Any
+
+import pytest
 
 from swarm import events
+from swarm.round.convictions import Convictions
+from swarm.round.evidence_exchange import EvidenceExchange
 from tests.simulated.faulty.forgeries import check_slowly, forge_subtly, sample_nothing
-from tests.simulated.faulty.scenario import MIN_ROUNDS, THREE_MEMBERS, Layout, running_scenario
-from tests.simulated.swarm_helpers import in_virtual_time, swarm_events, voting_peers
+from tests.simulated.faulty.scenario import MIN_ROUNDS, THREE_MEMBERS, Layout, Scenario, running_scenario
+from tests.simulated.swarm_helpers import in_virtual_time, swarm_events, voting_peers, wait_until
+
+
+def is_halted(scenario: Scenario, number: int) -> bool:
+    return bool(scenario.sim.peers[number].events_of(events.RunHalted))
+
+
+def lose_accusations(scenario: Scenario) -> None:
+    async def lose(*_: Any) -> None:
+        return None
+
+    scenario.override(Convictions, "judge", lambda *_: True, lose)
 
 
 @in_virtual_time
@@ -25,6 +44,81 @@ async def test_three_members_halt_with_evidence_once_a_members_forgery_is_commit
         assert scenario.faulty_id[-8:] in halt.reason
         assert halt.evidence in scenario.sim.peers[number].store.evidence_names()
         assert outcome.proofs[number] == ["forged_mean"]
+
+
+@in_virtual_time
+async def test_an_admitted_peer_without_a_vote_checks_before_it_adopts_and_the_volunteers_halt_too() -> None:
+    layout = Layout("open", open_peers=6, admitted=frozenset({1, 2, 3}), honest_rounds=3)
+    async with running_scenario(layout) as scenario:
+        voters = voting_peers(scenario.sim, 0)
+        assert scenario.faulty in voters
+        (non_voter,) = layout.admitted - voters
+        forge_subtly(scenario)
+        sample_nothing(scenario, voters)
+        check_slowly(scenario, non_voter)
+        await wait_until(lambda: all(is_halted(scenario, number) for number in scenario.honest))
+        outcome = scenario.measure()
+
+    assert not outcome.false_accusations
+    assert scenario.records(0), "the voters have committed the forgery"
+    assert not scenario.records(non_voter)
+    assert outcome.proofs == {number: ["forged_mean"] for number in scenario.honest}
+
+
+@pytest.mark.parametrize("kind", ["plain", "secure"])
+@in_virtual_time
+async def test_a_member_that_has_missed_the_accusation_halts_with_the_evidence_after_a_restart(kind: str) -> None:
+    """A newcomer was not in that roster, so it gets the evidence only if the updates in it are masked."""
+    async with running_scenario(replace(THREE_MEMBERS, kind=kind), leads=True) as scenario:
+        sim = scenario.sim
+        unlucky, slow = scenario.honest
+        newcomer = len(sim.peers)
+        forge_subtly(scenario)
+        sample_nothing(scenario, [unlucky])
+        check_slowly(scenario, slow)
+        lose_accusations(scenario)
+        await wait_until(lambda: sim.committed(unlucky) >= scenario.first_round, every_s=0.01)
+        sim.kill(unlucky)
+        await wait_until(lambda: is_halted(scenario, slow))
+        sim.kill(slow)
+        assert not is_halted(scenario, unlucky)
+
+        for number in (slow, unlucky, newcomer):
+            await sim.start(number)
+        outcome = await scenario.observe(limit_s=30)
+
+    assert not outcome.false_accusations
+    assert outcome.proofs == {unlucky: ["forged_mean"], slow: ["forged_mean"]}
+    (halt,) = sim.peers[unlucky].events_of(events.RunHalted)
+    assert halt.round == scenario.first_round
+    assert scenario.faulty_id[-8:] in halt.reason
+    assert is_halted(scenario, newcomer) == (kind == "secure")
+    assert bool(scenario.evidence(newcomer)) == (kind == "secure")
+
+
+@pytest.mark.parametrize("is_altered", [False, True], ids=["replayed", "altered"])
+@in_virtual_time
+async def test_evidence_of_a_forgery_that_was_not_committed_halts_nobody(is_altered: bool) -> None:
+    async with running_scenario(THREE_MEMBERS) as scenario:
+        forge_subtly(scenario)
+        store = scenario.sim.peers[0].store
+        await wait_until(lambda: bool(store.evidence_names()))
+        evidence = store.load_evidence(store.evidence_names()[0])
+        assert evidence is not None
+
+        async def alter(honest: Any, *arguments: Any) -> bytes:
+            downloaded = bytearray(await honest(*arguments))
+            downloaded[-100] ^= is_altered
+            return bytes(downloaded)
+
+        scenario.override(EvidenceExchange, "_download", lambda *_: True, alter)
+        await scenario.faulty_ctx.replica.halt("forgery", evidence, "it pretends that the run has gone wrong")
+        await asyncio.sleep(60)
+        outcome = scenario.measure()
+
+    assert 2 <= scenario.strikes["_download"] <= 4 * len(scenario.honest), "the pauses between requests grow"
+    outcome.assert_unharmed()
+    assert not any(is_halted(scenario, number) for number in scenario.honest)
 
 
 @in_virtual_time

@@ -3,10 +3,13 @@
 import math
 from collections import Counter
 from collections.abc import Sequence
+from dataclasses import replace
 
 import pytest
 
 from swarm.chain.run import Run
+from swarm.chain.voter_set import VoterSet
+from swarm.charter.rules import OPEN_MEMBER
 from swarm.reduce.plan import ReducePlan
 from swarm.reduce.sampling import CHECKED_SHARE, Sampling
 from tests.governing import change_charter
@@ -18,9 +21,18 @@ LARGE_CHUNK_ELEMENTS = 2**18
 
 
 def make_sampling(
-    regions: Sequence[str], chunks: int, *, voters: int | None = None, chunk_elements: int = LARGE_CHUNK_ELEMENTS
+    regions: Sequence[str],
+    chunks: int,
+    *,
+    voters: int | None = None,
+    members: Sequence[str] = (),
+    faults: int = 0,
+    chunk_elements: int = LARGE_CHUNK_ELEMENTS,
 ) -> tuple[Sampling, ReducePlan]:
-    """Return the sampling of a roster whose first peers vote. By default all do."""
+    """Return the sampling of a roster whose first peers vote. By default all do.
+
+    Without `members`, each voter is a member of its own, and the other peers are volunteers.
+    """
     charter = make_charter(len(regions), min_contributors=3)
     run = Run(
         change_charter(
@@ -28,8 +40,14 @@ def make_sampling(
         )
     )
     roster = roster_in_regions(regions)
+    voting = roster.participants[:voters]
+    members = members or [entry.member if entry in voting else OPEN_MEMBER for entry in roster.participants]
+    participants = tuple(replace(entry, member=name) for entry, name in zip(roster.participants, members, strict=True))
+    roster = replace(roster, participants=participants)
+    voter_members = frozenset((entry.peer, entry.member) for entry in participants[:voters])
+    voter_set = VoterSet(frozenset(roster.peers[:voters]), frozenset(), members=voter_members, max_faults=faults)
     plan = ReducePlan(roster, chunks, levels=2, min_members=run.min_members)
-    return Sampling(run, roster, plan, set(roster.peers[:voters])), plan
+    return Sampling(run, roster, plan, voter_set), plan
 
 
 def count_checks(sampling: Sampling, checkers: Sequence[int]) -> Counter[int]:
@@ -49,6 +67,26 @@ def test_the_voters_together_check_a_fifth_of_the_other_owners_chunks(peers: int
     expected = CHECKED_SHARE * ROUNDS * len(checkable)
     assert checks.total() == pytest.approx(expected, abs=3 * math.sqrt(expected))  # three standard deviations
     assert min(checks.values()) > ROUNDS * CHECKED_SHARE / 3, "no chunk is a safe place for a forgery"
+
+
+def test_a_member_with_many_peers_cannot_shrink_the_samples_of_the_others() -> None:
+    members = ("a", "b", "c", *["faulty"] * 29)
+    sampling, _ = make_sampling(("eu",) * 32, chunks=320, members=members, faults=1)
+
+    honest_rates = [sampling.rate(checker, owner=3) for checker in range(3)]
+    rates_of_its_peers = [sampling.rate(checker, owner=0) for checker in range(3, 32)]
+
+    assert sum(honest_rates) == pytest.approx(CHECKED_SHARE)
+    assert sum(rates_of_its_peers) == pytest.approx(CHECKED_SHARE / 3)
+
+
+@pytest.mark.parametrize(("faults", "checkers"), [(0, 5), (1, 4)])
+def test_a_members_peer_without_a_vote_checks_unless_a_fault_is_tolerated(faults: int, checkers: int) -> None:
+    members = ("a", "b", "c", "d", "e", OPEN_MEMBER)
+    sampling, _ = make_sampling(("eu",) * 6, chunks=60, voters=4, members=members, faults=faults)
+
+    assert sampling.checkers == set(range(checkers))
+    assert sum(sampling.rate(checker, owner=5) for checker in sampling.checkers) == pytest.approx(CHECKED_SHARE)
 
 
 def test_a_lone_voter_among_many_trainers_fetches_no_more_than_two_updates() -> None:
@@ -78,7 +116,7 @@ def test_an_honest_sample_leaves_room_in_every_owners_quota(regions: tuple[str, 
     for number in range(20):
         sample = sampling.draw(0, bytes([number]))
         for owner in plan.neighbours(0) - {0}:
-            assert len(sample.intersection(plan.owned(owner))) < sampling.quota(owner) < len(plan.owned(owner)) / 5
+            assert len(sample.intersection(plan.owned(owner))) < sampling.quota(0, owner) < len(plan.owned(owner)) / 5
 
 
 def test_a_sample_follows_from_the_secret_alone() -> None:
