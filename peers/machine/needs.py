@@ -36,7 +36,7 @@ _RESIDUAL_BYTES = 1
 _DEADLINE_FACTOR = 2
 """A round lasts at most this many times as long as the charter's slowest link needs."""
 _VERIFIED_SHARE = 0.2
-"""The share of the chunks that all voters together recompute, if means are verified."""
+"""The share of the chunks that all voters together recompute, as in `swarm.reduce.sampling`."""
 
 _LOGS_BYTES = 32 * 10**6
 """The size of the two files of events."""

@@ -209,7 +209,7 @@ def _reduction_rows(charter: Charter) -> list[_Row]:
 def _describe_claims(charter: Charter) -> str:
     if not charter.bounds_claims:
         return "a peer's tokens and link speed are taken largely on trust"
-    text = "a peer's tokens and link speed gain it only a capped weight and at most half of the chunks"
+    text = "a claim of many tokens permits no larger update, and one of a fast link at most half of the chunks"
     limit = max_round_tokens(charter)
     return text if limit is None else f"{text}; a round counts at most {limit:,} tokens"
 

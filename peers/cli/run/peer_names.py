@@ -3,6 +3,7 @@
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from swarm.charter.rules import OPEN_MEMBER
 from swarm.errors import UsageError
 from swarm.identity.peer_id import PeerId
 from swarm.text.display_names import skeleton
@@ -50,8 +51,8 @@ def resolve_peer(
         cause = f"{text!r} fits {len(matches)} peers"
     elif not matches:
         cause = (
-            f"no peer online or in recent records is named {text!r}, or ends so "
-            f"({purpose.min_id_letters} letters at least)"
+            f"no peer online or in recent records is named {text!r}, or has an id that ends with it "
+            f"(the end of an id needs at least {purpose.min_id_letters} letters)"
         )
     elif matches[0] not in member_by_peer:
         raise UsageError(f"{matches[0]} is in no recent record: {purpose.absent_remedy}. {purpose.nothing_done}")
@@ -59,7 +60,7 @@ def resolve_peer(
         # A name counts only if it is exact, and if no peer's name may be missing from the list.
         return matches[0]
     elif has_all_names:
-        cause = f"no peer is named exactly {text!r}"
+        cause = f"no peer is named exactly {text!r} (capitals and accents matter)"
     else:
         cause = "a peer that keeps the names does not answer"
 
@@ -78,9 +79,12 @@ def _unresolved_error(
     message: str, candidates: Sequence[PeerId], member_by_peer: Mapping[PeerId, str], names: Mapping[PeerId, str]
 ) -> UsageError:
     """Return an error whose notes list the peers that the user may have meant."""
-    rows = [
-        f"{peer}  {member_by_peer.get(peer, 'away')}  {names.get(peer, '')}" for peer in candidates[:_MAX_SUGGESTIONS]
-    ]
+    rows: list[str] = []
+    for peer in candidates[:_MAX_SUGGESTIONS]:
+        member = member_by_peer.get(peer, "away")
+        shown_member = "volunteer" if member == OPEN_MEMBER else member
+        rows.append(f"{peer}  {shown_member}  {names.get(peer, '')}")
+
     error = UsageError(message)
     error.add_note("\n".join(rows))
     if len(candidates) > _MAX_SUGGESTIONS:

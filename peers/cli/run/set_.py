@@ -331,7 +331,10 @@ def amend_charter(charter: Charter, wanted: SetOptions, revoked: Revoked = NOTHI
         charter = with_member_cap(charter)
     if wanted.round_tokens is not None:
         if not charter.weights.bounded_claims:
-            raise CharterError("--round-tokens: this run has no weights.bounded_claims, so it needs no such plan")
+            raise CharterError(
+                "--round-tokens: this run does not limit the tokens of a round. Add --faults, even with 0, to turn "
+                "that limit on"
+            )
         charter = replace(charter, weights=replace(charter.weights, round_tokens=wanted.round_tokens))
     return charter
 

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 def evidence(
     source: Annotated[
-        Path, typer.Argument(metavar="FILE_OR_STATE", help="An evidence file, or a state folder to check all of its.")
+        Path, typer.Argument(metavar="FILE_OR_STATE", help="An evidence file, or a state folder for all its evidence.")
     ],
     state: Annotated[
         Path | None, typer.Option(help="Your own state folder, to check somebody else's file against its records.")

@@ -143,7 +143,7 @@ def test_ban_by_name_needs_a_unique_match_and_all_name_keepers_online(tmp_path: 
         services.start(second_keeper.number)
         with pytest.raises(UsageError, match="'attic' fits 2 peers") as refusal:
             await run_ban(sim, ["<b>", "attic"])
-        assert f"{sim.peers[2].id}  open  Attic" in refusal.value.__notes__[0]
+        assert f"{sim.peers[2].id}  volunteer  Attic" in refusal.value.__notes__[0]
 
         outcome = await run_ban(sim, [" <b> "])
         assert outcome.fields["in_force"]

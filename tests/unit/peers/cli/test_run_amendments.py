@@ -81,6 +81,13 @@ def test_faults_that_the_run_cannot_tolerate_are_refused(charter: Charter, fault
         amend_charter(charter, SetOptions(faults=faults))
 
 
+def test_a_plan_for_the_tokens_of_a_round_needs_the_limits_that_faults_turns_on() -> None:
+    with pytest.raises(CharterError, match="Add --faults"):
+        amend_charter(CHARTER, SetOptions(round_tokens=1000))
+
+    assert amend_charter(CHARTER, SetOptions(round_tokens=1000, faults=0)).weights.round_tokens == 1000
+
+
 def test_a_member_that_has_left_is_no_fourth_vote_but_volunteers_are() -> None:
     revoked = NOTHING_REVOKED.plus(Revocation(run_id=FIRST_RULES.run_id, key=MEMBER_KEYS[3].peer_id, reason="left"))
 
