@@ -4,6 +4,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from string import ascii_lowercase
 
+import msgspec
+
 from benchmarks.home.charters import TEXT
 from peers.founding import members
 from peers.founding.charter import draft_charter
@@ -15,9 +17,12 @@ from swarm.charter.needs import with_needs
 from swarm.charter.rules import check_charter
 from swarm.compat.charters import without_older_peers
 from swarm.governance.draft import membership_tables
+from swarm.identity.peer_id import PeerId
 from tests.governing import change_charter
 from tests.simulation import CREATED_S, MEMBER_KEYS, peer_identity, with_initial_state_digest
 
+PARAMETERS = 6_000_000
+"""The size of the model for which `found` chooses the settings, before the vector is shrunk."""
 CHUNK_ELEMENTS = 256
 CHUNKS = 8
 ROUND_S = 5.0
@@ -25,7 +30,7 @@ FOUR_MEMBERS = ("DE",) * 4
 
 
 def founded_charter(
-    kind: str, parameters: int = 6_000_000, round_s: float | None = ROUND_S, countries: Sequence[str] = FOUR_MEMBERS
+    kind: str, parameters: int = PARAMETERS, round_s: float | None = ROUND_S, countries: Sequence[str] = FOUR_MEMBERS
 ) -> Charter:
     """Return the charter of a run without a warm-up.
 
@@ -40,11 +45,14 @@ def founded_charter(
     return members_charter(options, dict(zip(ascii_lowercase, countries, strict=False)), parameters)
 
 
-def members_charter(options: RunOptions, countries: Mapping[str, str], parameters: int) -> Charter:
+def members_charter(
+    options: RunOptions, countries: Mapping[str, str], parameters: int = PARAMETERS, witnesses: Sequence[PeerId] = ()
+) -> Charter:
     """Return the charter of `found --member` for members with these names and countries, and one peer each."""
     options = members.with_members(replace(options, peers=len(countries)), countries, [])
     keys = {name: (MEMBER_KEYS[number].peer_id, peer_identity(number).peer_id) for number, name in enumerate(countries)}
     named_members, founders, genesis = membership_tables(keys)
+    genesis = msgspec.structs.replace(genesis, witnesses=tuple(witnesses))
     options = replace(options, members=named_members, founders=founders.keys, genesis=genesis)
     return _complete(options, members.preset_for_members(HOME_LINKS), parameters, Data(corpora=()))
 

@@ -87,28 +87,28 @@ def has_parts(frames: list[wire.Frame]) -> bool:
 
 @in_virtual_time
 async def test_false_forged_and_replayed_accusations_name_nobody_and_cost_a_few_requests() -> None:
-    """Each round brings a flood of another kind, while the voters still remember that round's roster."""
+    """Each round brings a flood of another kind. The last one is about a roster that the voters have forgotten."""
     async with running_scenario(Layout()) as scenario:
         victim = 0
         request_counts: list[Counter[PeerId]] = []
 
         async def accuse_in_every_way() -> None:
-            for way in ("true inputs", "altered part", "altered list", "altered statement"):
+            for way in ("altered statement", "true inputs", "altered part", "altered list"):
                 signed = last_statements(scenario, victim)[0]
                 inputs = inputs_of(scenario, signed)
                 encoded_list = inputs.encoded_list
                 data = [bytes(inputs.data[digest]) for digest in inputs.verified.digests]
-                if way == "altered part":
-                    data.reverse()
+                if way == "altered statement":
+                    # This flood fails at the signature, so only its age can stop a replay of the true statement.
+                    replayed = (signed, encoded_list, data)
+                    signed = msgspec.structs.replace(signed, payload=wire.with_fields(signed.payload, digest=bytes(32)))
+                elif way == "altered part":
+                    data[0] = data[1]  # a swap of equally weighted parts would not change the mean
                 elif way == "altered list":
                     encoded_list = wire.with_fields(encoded_list, scale=0.5)
-                elif way == "altered statement":
-                    signed = msgspec.structs.replace(signed, payload=wire.with_fields(signed.payload, digest=bytes(32)))
-                if way == "true inputs":
-                    oldest = (signed, encoded_list, data)
                 request_counts.append(await accuse(scenario, signed, encoded_list, data))
                 await run_more_rounds(scenario.sim, 1)
-            request_counts.append(await accuse(scenario, *oldest))
+            request_counts.append(await accuse(scenario, *replayed))
 
         outcome = await scenario.observe(accuse_in_every_way(), rounds=5)
 
@@ -117,7 +117,7 @@ async def test_false_forged_and_replayed_accusations_name_nobody_and_cost_a_few_
     assert outcome.has_accusation("accusations about one attempt")
     assert outcome.has_accusation("MeanMade with a signature that is not its author's")
     most_requests = [max(requests.values(), default=0) for requests in request_counts]
-    assert most_requests == [_MAX_ACCUSATIONS] * 3 + [0, 0]
+    assert most_requests == [0, _MAX_ACCUSATIONS, _MAX_ACCUSATIONS, _MAX_ACCUSATIONS, 0]
 
 
 @in_virtual_time

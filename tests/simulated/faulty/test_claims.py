@@ -17,7 +17,7 @@ from swarm.storage.tokens import TokensOnRecord, limit_claims
 from tests.governing import change_charter, make_amendment
 from tests.simulated.faulty import scenario as scenarios
 from tests.simulated.faulty.charters import CHUNKS, founded_charter
-from tests.simulated.faulty.scenario import KINDS, Scenario, running_scenario
+from tests.simulated.faulty.scenario import KINDS, Layout, Scenario, running_scenario
 from tests.simulated.swarm_helpers import in_virtual_time, round_context, run_more_rounds, wait_until
 from tests.simulation import MEMBER_KEYS
 
@@ -71,7 +71,7 @@ async def test_a_claimed_link_gains_at_most_half_of_the_chunks_even_if_all_other
 
 @in_virtual_time
 async def test_a_token_claim_gains_a_third_of_the_weight_while_another_member_is_absent() -> None:
-    async with running_scenario("plain") as scenario:
+    async with running_scenario(Layout()) as scenario:
         claim_absurd_tokens(scenario)
         scenario.sim.kill(scenario.honest.pop())
         outcome = await scenario.observe(rounds=4)
@@ -91,9 +91,9 @@ async def test_an_amendment_limits_later_rounds_and_leaves_the_count_of_earlier_
     unbounded = change_charter(founded_charter("plain"), weights={"bounded_claims": False, "round_tokens": 0})
     monkeypatch.setattr(scenarios, "founded_charter", lambda *_, **__: unbounded)
 
-    async with running_scenario("plain") as scenario:
+    async with running_scenario(Layout()) as scenario:
         sim = scenario.sim
-        honest_round_tokens = sum(sim.decided(0, 3).roster.claimed_tokens())
+        honest_round_tokens = sum(sim.decided(0, 1).roster.claimed_tokens())
         claim_absurd_tokens(scenario)
         await run_more_rounds(sim, 2, 0)
         earlier = last_record(scenario)
@@ -115,7 +115,7 @@ async def test_an_amendment_limits_later_rounds_and_leaves_the_count_of_earlier_
 
 @in_virtual_time
 async def test_the_founder_of_a_swarm_that_outruns_its_plan_is_told_and_can_raise_it() -> None:
-    async with running_scenario("open") as scenario:
+    async with running_scenario(Layout("open", open_peers=3)) as scenario:
         sim = scenario.sim
         server = sim.peers[0]
         assert not server.events_of(events.TokensLimited)

@@ -65,9 +65,9 @@ async def test_a_leader_cannot_evade_the_checks_by_sending_its_roster_to_nobody(
                 result = wire.ChunkResult(chunk, reduction.roster.update_bitmap, memoryview(bytes(data)))
                 reduction.results.adopt(inspector.sign(result, bytes(32)))
 
-        scenario.override(lead, "choose_followers", lambda ctx, _: ctx is scenario.faulty_ctx, leave_one_out)
+        scenario.override(lead, "choose_followers", scenario.is_faulty, leave_one_out)
         scenario.override_leader("_send_roster", hide_roster)
-        scenario.override(lead, "reduce", lambda ctx, _: ctx is scenario.faulty_ctx, sign_invented_results)
+        scenario.override(lead, "reduce", scenario.is_faulty, sign_invented_results)
         outcome = await scenario.observe(rounds=3)
         committed_rosters = {decided.roster.digest for decided in scenario.records()}
 
@@ -78,7 +78,7 @@ async def test_a_leader_cannot_evade_the_checks_by_sending_its_roster_to_nobody(
 
 @in_virtual_time
 async def test_a_leader_cannot_deny_a_member_the_credit_for_its_update() -> None:
-    async with running_scenario("plain", leads=True) as scenario:
+    async with running_scenario(Layout(), leads=True) as scenario:
 
         async def leave_out_a_contributor(honest: Any, leader: Leader, roster: Roster, empty: records.Value) -> Any:
             candidate = await honest(leader, roster, empty)
@@ -104,7 +104,7 @@ async def test_a_leader_cannot_deny_a_member_the_credit_for_its_update() -> None
 
 @in_virtual_time
 async def test_an_owner_is_not_suspected_if_its_result_arrives_during_the_verification() -> None:
-    async with running_scenario("plain") as scenario:
+    async with running_scenario(Layout()) as scenario:
         late_results: list[int] = []
 
         def miss_one_result(honest: Any, verifier: Verifier, value: records.Value, roster: Roster) -> Any:

@@ -96,6 +96,12 @@ def negate_results(scenario: Scenario, *, signs_them: bool = False) -> None:
     skip_own_checks(scenario)
 
 
+def with_other_results(candidate: Candidate) -> bytes:
+    """Return an encoded value that is like the candidate's, but names its results in reverse order."""
+    value = candidate.value
+    return pack_value(msgspec.structs.replace(value, chunk_digests=value.chunk_digests[::-1]))
+
+
 def push_own_records(scenario: Scenario, forged_for: Callable[[int], bool]) -> None:
     """Let the faulty volunteer push records with only its own vote, as soon as it knows the first proposal.
 
@@ -109,7 +115,7 @@ def push_own_records(scenario: Scenario, forged_for: Callable[[int], bool]) -> N
 
     async def verify_and_push(honest: Any, ctx: Context, *arguments: Any) -> Candidate:
         candidate = await honest(ctx, *arguments)
-        forged = pack_value(msgspec.structs.replace(candidate.value, chunk_digests=candidate.value.chunk_digests[::-1]))
+        forged = with_other_results(candidate)
         for number in scenario.honest:
             record = with_own_vote(ctx, forged if forged_for(number) else candidate.encoded)
             ctx.peer.in_background(ctx.peer.push([id_of(number)], record))
@@ -278,6 +284,7 @@ async def test_a_volunteer_with_two_keys_cannot_gain_a_quorum_by_leaving_the_ser
         admit_only(scenario, lambda: {second_key.number})
         outcome = await scenario.observe(scenario.keep_calling(), rounds=5)
 
+    outcome.assert_unharmed()
     assert {scenario.faulty, second_key.number} <= counted_peers(scenario.sim, SERVER)
     assert outcome.has_accusation(NO_SUCH_BALLOT)
     assert_only_the_server_has_voted(scenario)
@@ -475,15 +482,21 @@ async def test_a_voter_cannot_harm_the_run_by_reporting_a_vote_that_never_was(
     assert outcome.has_accusation("a value that no quorum has endorsed in its ballot")
 
 
+@pytest.mark.parametrize("has_results", [False, True])
 @in_virtual_time
-async def test_a_volunteer_cannot_choose_the_value_by_reporting_a_vote() -> None:
-    """The server's first attempt fails before it votes. The volunteer holds that value's results, and reports it."""
+async def test_a_volunteer_cannot_choose_the_value_by_reporting_a_vote(has_results: bool) -> None:
+    """The server's first attempt fails before it votes.
+
+    The volunteer reports a vote for that value, whose results it holds, or for one whose results nobody has.
+    """
     async with running_scenario("open") as scenario:
         invented_votes: dict[int, wire.Accepted] = {}
 
         async def propose_and_fail(honest: Any, leader: Leader, voting: Any) -> None:
             await honest(leader, voting)
-            invented_votes[leader._ctx.round] = wire.Accepted(leader._ballot, leader._candidate.encoded)
+            candidate = leader._candidate
+            encoded = candidate.encoded if has_results else with_other_results(candidate)
+            invented_votes[leader._ctx.round] = wire.Accepted(leader._ballot, encoded)
             raise AttemptError("its disk is too slow")
 
         def has_vote_to_report(ctx: Context) -> bool:
@@ -495,4 +508,6 @@ async def test_a_volunteer_cannot_choose_the_value_by_reporting_a_vote() -> None
 
     outcome.assert_unharmed()
     scenario.require_struck("_reported_vote")
-    assert scenario.records()[0].digest != value_digest(invented_votes[scenario.first_round].value)
+    first_record = scenario.records()[0]
+    assert first_record.digest != value_digest(invented_votes[scenario.first_round].value)
+    assert first_record.roster.ballot.attempt == 2, "the report has not even cost an attempt"

@@ -77,6 +77,12 @@ def is_admitted(sim: Simulation, number: int) -> bool:
     return not engine_of(sim, number).passport.is_volunteer
 
 
+async def kill_until_missed(sim: Simulation, number: int, *, by: int) -> None:
+    """Kill a peer, and wait until another one no longer sees its announcement."""
+    sim.kill(number)
+    await wait_until(lambda: id_of(number) not in engine_of(sim, by).announced())
+
+
 def leaders_so_far(sim: Simulation) -> set[str]:
     return {attempt.leader for attempt in swarm_events(sim, events.AttemptStarted)}
 
@@ -182,8 +188,7 @@ async def test_an_amendment_takes_the_votes_from_volunteers_by_every_way_of_read
 @in_virtual_time
 async def test_a_run_is_not_made_public_while_no_admitted_peer_could_lead() -> None:
     sim = await start_timed_run(3, charter=OPEN_CHARTER)
-    sim.kill(SERVER)
-    await wait_until(lambda: id_of(SERVER) not in engine_of(sim, 1).announced())
+    await kill_until_missed(sim, SERVER, by=1)
 
     with pytest.raises(UsageError, match="no admitted peer with an open port"):
         await run_set(sim, SetOptions(is_public=True), through=1)
@@ -227,8 +232,7 @@ async def test_an_absent_volunteer_gets_its_passport_later_even_from_a_restarted
     run = PublicRun(tmp_path)
     sim = run.sim
     await run.begin("ada", "bo")
-    sim.kill(1)
-    await wait_until(lambda: id_of(1) not in engine_of(sim, SERVER).announced())
+    await kill_until_missed(sim, 1, by=SERVER)
 
     outcome = await run.trust("ada")
     with pytest.raises(UsageError, match="give --jurisdiction"):
@@ -277,8 +281,7 @@ async def test_recovery_and_rollback_name_a_volunteer_only_once_it_is_trusted(tm
     run = PublicRun(tmp_path)
     sim = run.sim
     await run.begin("ada", "bo")
-    sim.kill(SERVER)
-    await wait_until(lambda: id_of(SERVER) not in engine_of(sim, 1).announced())
+    await kill_until_missed(sim, SERVER, by=1)
     recover = partial(restart._recover, anyway=False)
 
     with pytest.raises(NetworkError, match="tapestry run trust"):

@@ -138,3 +138,7 @@ async def test_a_leader_that_floods_its_followers_with_endorsements_gets_no_vote
 
     outcome.assert_unharmed()
     assert outcome.has_accusation("# endorsements, where # peers vote")
+    states = [state for number in scenario.honest for state in scenario.sim.peers[number].disk.promises]
+    votes = [state.accepted for state in states if state.round >= scenario.first_round and state.accepted is not None]
+    assert votes
+    assert all(vote.ballot.leader != scenario.faulty_id for vote in votes)

@@ -4,27 +4,17 @@ import random
 from dataclasses import dataclass, replace
 from functools import lru_cache
 
-import msgspec
-
-from peers.founding import members
-from peers.founding.charter import draft_charter
 from peers.founding.options import RunOptions
-from peers.founding.presets import HOME_LINKS
 from swarm.charter.manifest import Charter
-from swarm.compat.charters import without_older_peers
-from swarm.governance.draft import membership_tables
 from tests.governing import change_charter
 from tests.simulated.chaos.faults import WITNESS
-from tests.simulated.faulty.charters import shrink_charter
+from tests.simulated.faulty.charters import members_charter, shrink_charter
 from tests.simulated.swarm_helpers import id_of
-from tests.simulation import CREATED_S, MEMBER_KEYS
 
 ROUND_S = 2.0
 FLOOR_S = 1.0
 CEILING_S = 3.0
 """A twentieth of the usual ceiling on deadlines, because peers poll, so that every virtual second costs real time."""
-_PARAMETERS = 6_000_000
-"""The size of the model for which `found` chooses the settings, before the vector is shrunk."""
 
 
 @dataclass(frozen=True)
@@ -123,28 +113,15 @@ def _founded_charter(
     countries: tuple[str, ...], faults: int, has_witness: bool, is_secure: bool, is_timed: bool
 ) -> Charter:
     """Return the charter of `found --member ...`, with the simulation's keys, a short vector and short deadlines."""
-    names = [f"m{member}" for member in range(len(countries))]
     options = RunOptions(
         name="arbitrary",
         config_json="{}",
         warmup_steps=0,
-        peers=len(names),
         faults=faults,
         aggregation="secure_sum" if is_secure else "mean",
         round_seconds=ROUND_S if is_timed else None,
         rounds=None if is_timed or is_secure else 1000,
     )
-    options = members.with_members(options, dict(zip(names, countries, strict=True)), [])
-    keys = {name: (MEMBER_KEYS[member].peer_id, id_of(member)) for member, name in enumerate(names)}
-    named_members, founders, genesis = membership_tables(keys)
-    if has_witness:
-        genesis = msgspec.structs.replace(genesis, witnesses=(id_of(WITNESS),))
-    options = replace(options, members=named_members, founders=founders.keys, genesis=genesis)
-
-    draft = change_charter(
-        draft_charter(options),
-        run={"created": CREATED_S, "expires": CREATED_S + 90 * 86_400},
-        model={"parameters": _PARAMETERS, "tokenizer_digest": "0" * 64},
-    )
-    charter = without_older_peers(members.preset_for_members(HOME_LINKS).complete(draft, options))
+    country_by_name = {f"m{member}": country for member, country in enumerate(countries)}
+    charter = members_charter(options, country_by_name, witnesses=[id_of(WITNESS)] if has_witness else [])
     return shrink_charter(change_charter(charter, deadlines={"floor_s": FLOOR_S, "ceiling_s": CEILING_S}))
