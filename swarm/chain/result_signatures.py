@@ -2,7 +2,8 @@
 
 A *value* is a round's proposed outcome, and names its *results*, the means of its chunks, by their digests. A voter
 that has received other results, or none, asks the leader for the owners' statements. The leader signs its answer, so an
-answer with a wrong statement proves that it has proposed a result which no owner made.
+answer with a wrong statement proves that it has proposed a result which no owner made. Any peer of the roster counts as
+an owner here, because it may have inherited the chunk, and its signature makes it answerable for that mean.
 """
 
 from swarm.chain.owner_statements import read_statement
@@ -37,12 +38,7 @@ def find_unsigned_result(shown: wire.OwnerStatements, run: Run, value: Value, ro
         except ProtocolError:
             return fault
         subject = (statement.round, statement.roster, statement.chunk, statement.is_sum, statement.digest)
-        if signed.author not in roster.index or subject != (
-            roster.round,
-            roster.digest,
-            chunk,
-            False,
-            value.chunk_digests[chunk],
-        ):
+        expected_subject = (roster.round, roster.digest, chunk, False, value.chunk_digests[chunk])
+        if signed.author not in roster.index or subject != expected_subject:
             return fault
     return ""

@@ -262,9 +262,8 @@ class Attempt:
         if self.opposed_results is None or contribution is None or self.delivery.is_committed:
             return
         if self.index in self.roster.contributors(result.contributors):
-            self.opposed_results.compare(
-                result.chunk, result.data, contribution.x_N[self.run.grid.bounds(result.chunk)]
-            )
+            update_n = contribution.x_N[self.run.grid.bounds(result.chunk)]
+            self.opposed_results.compare(result.chunk, result.data, update_n)
 
     def encode_part(self, chunk: int) -> wire.Part:
         """Encode this peer's part of a chunk, and sign it if means are verified. This may run in a thread."""

@@ -1,8 +1,9 @@
 """Computes a chunk's mean from its signed inputs, with the same bits on every machine (`reduce.verified`).
 
-The owner of a chunk and the voters that check it both use these functions, so an honest owner's bytes always match. A
-float sum depends on its order, so inputs are added in the order of the roster, however they have arrived. Only
-operations that IEEE 754 rounds correctly are used.
+The owner of a chunk and the voters that check it perform the same operations, so an honest owner's bytes always match.
+A float sum depends on its order, so inputs are added in the order of the roster, however they have arrived. Only
+operations that IEEE 754 rounds correctly are used. An owner with guards needs the sum for them too, and usually takes
+its mean from `GuardedSum`, whose arithmetic must therefore stay that of `average`.
 
 An *input* is a *part*, which is a chunk of one update, or a *sum*, which is the mean of another group of peers.
 

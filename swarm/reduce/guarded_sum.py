@@ -56,7 +56,7 @@ class GuardedSum:
     """Collects the updates for one chunk, and merges them into a guarded mean.
 
     Updates are summed as they arrive, since the guards rarely intervene. They are also kept, so that `merge` can redo
-    the sum with other factors.
+    the sum with other factors. They are not copied, so their memory must not change while this object is in use.
 
     Args:
         codec: The encoding of the inputs.
@@ -66,6 +66,8 @@ class GuardedSum:
         votes: Each peer's weight in medians, 1 by default. This must not depend on claimed tokens, or one peer with a
             large claim would be the median, and all honest updates would be scaled down to its length.
         bounds_claims: `Run.bounds_claims`, under which a larger weight does not raise the limit on an update's norm.
+        roster_indices: If given, `merge` sums the updates in this order instead, so that the mean has the same bits as
+            that of `exact_mean.average`.
     """
 
     def __init__(
@@ -77,12 +79,14 @@ class GuardedSum:
         votes: Mapping[PeerId, int] | None = None,
         *,
         bounds_claims: bool = False,
+        roster_indices: Mapping[PeerId, int] | None = None,
     ) -> None:
         self._codec = codec
         self._judge = judge
         self._round_weight = weight
         self._votes = votes or {}
         self._bounds_claims = bounds_claims
+        self._roster_indices = roster_indices
         self.sum_n = sum_n
         self._length_per_rms = math.sqrt(sum_n.size)
         """Converts a root mean square to a length."""
@@ -101,18 +105,18 @@ class GuardedSum:
 
         Args:
             peer: The sender.
-            data: The encoded values, which the caller has validated. They are copied.
+            data: The encoded values, which the caller has validated.
             weight: The update's weight in the mean.
             may_be_noise: Whether the peer adds noise for differential privacy.
             max_rms: An update above this root mean square is left out. Unlike the median, this limit works even if most
                 updates are broken.
         """
-        self._add_update(peer, bytes(data), weight, may_be_noise=may_be_noise, max_rms=max_rms)
+        self._add_update(peer, data, weight, may_be_noise=may_be_noise, max_rms=max_rms)
 
     def add_own(
-        self, peer: PeerId, x_n: Vector | bytes, weight: int, *, may_be_noise: bool = False, max_rms: float = math.inf
+        self, peer: PeerId, x_n: Vector | Buffer, weight: int, *, may_be_noise: bool = False, max_rms: float = math.inf
     ) -> None:
-        """Add this peer's own update, encoded or not, without copying it. It is judged like those of `add_part`."""
+        """Add this peer's own update, encoded or not. It is judged like those of `add_part`."""
         self._own_peer = peer
         self._add_update(peer, x_n, weight, may_be_noise=may_be_noise, max_rms=max_rms)
 
@@ -121,7 +125,7 @@ class GuardedSum:
         group_mean = MeanInput(
             author=None,
             peers=peers,
-            values=bytes(data),
+            values=data,
             weight=weight,
             votes=self._votes_of(peers),
             norm=math.sqrt(sum_of_squares(self._decode(data))),
@@ -132,7 +136,7 @@ class GuardedSum:
         self._add_input(serial_number, group_mean)
 
     def _add_update(
-        self, peer: PeerId, values: Vector | bytes, weight: int, *, may_be_noise: bool, max_rms: float
+        self, peer: PeerId, values: Vector | Buffer, weight: int, *, may_be_noise: bool, max_rms: float
     ) -> None:
         x_n = self._decode(values)
         norm = math.sqrt(sum_of_squares(x_n))
@@ -157,7 +161,7 @@ class GuardedSum:
 
     def _add_input(self, key: InputKey, mean_input: MeanInput) -> None:
         self._inputs[key] = mean_input
-        if not self._is_left_out(key):
+        if self._roster_indices is None and not self._is_left_out(key):
             self._accumulate(key, mean_input)
 
     def _votes_of(self, peers: Collection[PeerId]) -> int:
@@ -177,7 +181,7 @@ class GuardedSum:
         scale = mean_input.weight * mean_input.factor
         is_first = not self._summed_factors
         self._summed_factors[key] = mean_input.factor
-        if isinstance(values, bytes):
+        if not isinstance(values, np.ndarray):
             self._codec.accumulate(values, self.sum_n.size, scale, self.sum_n, is_first, is_checked=True)
         elif is_first:
             np.multiply(values, np.float32(scale), out=self.sum_n)
@@ -242,12 +246,18 @@ class GuardedSum:
         guard = LengthGuard(allowed.values(), self._round_weight, presumed_peak, bounds_claims=self._bounds_claims)
         counted = {key: self._scale(mean_input, guard) for key, mean_input in allowed.items()}
 
-        # The running sum was made without limits. Redo it only if an input has dropped out or has a new factor.
+        # A running sum was made without limits. Redo it only if an input has dropped out or has a new factor.
         if self._summed_factors != {key: mean_input.factor for key, mean_input in counted.items()}:
             self._summed_factors.clear()
-            for key, mean_input in counted.items():
-                self._accumulate(key, mean_input)
+            for key in self._summing_order(counted):
+                self._accumulate(key, counted[key])
         return counted, guard
+
+    def _summing_order(self, inputs: Mapping[InputKey, MeanInput]) -> list[InputKey]:
+        roster_indices = self._roster_indices
+        if roster_indices is None:
+            return list(inputs)
+        return sorted(inputs, key=lambda key: min(roster_indices[peer] for peer in inputs[key].peers))
 
     def _scale(self, mean_input: MeanInput, guard: LengthGuard) -> MeanInput:
         """Return an input with the factor that limits its length, and let the judge know how long it was."""

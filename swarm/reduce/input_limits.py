@@ -6,7 +6,8 @@ that, but they depend on what the owner remembers of earlier rounds, which no vo
 mean's own inputs:
 
 - After scaling, no single update is much longer than the median one.
-- No part is scaled to less than the shortest input.
+- No input is scaled to less than the shortest one. That may be the owner's own part, so an owner that gives up its own
+  update can still shrink all the others.
 - The error that an auxiliary peer carries from earlier rounds is a small share of the mean.
 
 Lengths are root mean squares, which two machines may measure a little differently. So an owner keeps to the limits
@@ -72,12 +73,19 @@ class InputLimits:
     def clip(
         self, inputs: Sequence[SignedInput], lengths_rms: Sequence[float], max_mean_rms: float
     ) -> list[SignedInput]:
-        """Return the inputs with their factors lowered as far as the limits demand."""
+        """Return the inputs with their factors changed as far as the limits demand."""
         limits_rms = self._limits_rms(inputs, lengths_rms, max_mean_rms, idle_share=_IDLE_SHARE)
+        shortest_rms = min(lengths_rms)
         clipped: list[SignedInput] = []
         for signed_input, rms, limit_rms in zip(inputs, lengths_rms, limits_rms, strict=True):
-            is_too_long = signed_input.factor * rms > limit_rms
-            clipped.append(replace(signed_input, factor=limit_rms / rms) if is_too_long else signed_input)
+            scaled_rms = signed_input.factor * rms
+            if scaled_rms > limit_rms:
+                clipped.append(replace(signed_input, factor=limit_rms / rms))
+            elif scaled_rms < shortest_rms:
+                # The guards scale a sum by the length that its sender states for its updates, which no voter knows.
+                clipped.append(replace(signed_input, factor=shortest_rms / rms))
+            else:
+                clipped.append(signed_input)
         return clipped
 
     def find_fault(self, inputs: Sequence[SignedInput], lengths_rms: Sequence[float], max_mean_rms: float) -> str:
@@ -88,7 +96,7 @@ class InputLimits:
             scaled_rms = signed_input.factor * rms
             if exceeds(scaled_rms, limit_rms):
                 return f"counts an update of length {scaled_rms:.3g}, where the others allow {limit_rms:.3g}"
-            if not signed_input.is_sum and exceeds(shortest_rms, scaled_rms):
+            if exceeds(shortest_rms, scaled_rms):
                 return "scales an update down further than the guards would"
         return ""
 

@@ -2,7 +2,7 @@
 
 An *input* is a *part*, which is a chunk of one update, or a *sum*, which is the mean of another group. An owner
 commits to the *list* of a mean's inputs when it signs that mean (`wire.InputList`). The list has only signatures and
-digests, so any peer of the roster may see it. The inputs' values stay within their region.
+digests, so any peer of the roster may see it. The inputs' values obey the rules on borders.
 """
 
 from collections import Counter
@@ -145,6 +145,8 @@ def _check_authors_of_sums(inputs: Sequence[SignedInput], run: Run, roster: Rost
     if len(own_sums) > 1:
         raise ProtocolError("several sums of the same owner")
 
+    owners_region = _region_of(run, roster, owner)
+    owners_region_size = sum(_region_of(run, roster, index) == owners_region for index in roster.index.values())
     for signed_input in inputs:
         if not signed_input.is_sum:
             continue
@@ -157,10 +159,8 @@ def _check_authors_of_sums(inputs: Sequence[SignedInput], run: Run, roster: Rost
             # An owner that takes over from the one above it starts with its own sum, which has all its group's parts.
             if not all(other.is_sum for other in inputs):
                 raise ProtocolError("parts beside a sum of the same owner")
-        elif region == _region_of(run, roster, owner):
-            region_size = sum(_region_of(run, roster, index) == region for index in range(len(roster.participants)))
-            if region_size <= MAX_GROUP_PEERS:
-                raise ProtocolError("a sum from the owner's own group")
+        elif region == owners_region and owners_region_size <= MAX_GROUP_PEERS:
+            raise ProtocolError("a sum from the owner's own group")
 
 
 def _region_of(run: Run, roster: Roster, index: int) -> str:
@@ -169,7 +169,7 @@ def _region_of(run: Run, roster: Roster, index: int) -> str:
 
 
 def may_read_parts(run: Run, roster: Roster, reader: int, owner: int) -> bool:
-    """Return whether a peer may read the parts that an owner receives, because it could have owned them itself."""
+    """Return whether a peer may read an owner's parts: if it is in the same region, or if parts may cross borders."""
     return run.min_members <= 1 or roster.participants[reader].region == roster.participants[owner].region
 
 

@@ -30,8 +30,8 @@ class MeanInput:
     """The peer that trained this update. A group's mean has no single author."""
     peers: Collection[PeerId]
     """All peers whose updates are in this input."""
-    values: Vector | bytes
-    """A copy of the encoded values, or the unquantised values of this peer's own update."""
+    values: Vector | Buffer
+    """The encoded values, or the unquantised values of this peer's own update."""
     weight: int
     """Its weight in the mean."""
     votes: int

@@ -292,6 +292,22 @@ class GuardedOpenSums(OpenSums):
         """For each chunk without a result, the factor by which the guards have scaled this peer's own update."""
 
     def add_part(self, chunk: int, sender: int, data: Buffer) -> bool:
+        if not self._accept_part(chunk, sender, data):
+            return False
+        self._add_copied_part(chunk, sender, bytes(data))
+        return True
+
+    def add_signed_part(self, chunk: int, part: SignedInput) -> None:
+        assert self._kept is not None
+        sender = min(part.indices)
+        if self._accept_part(chunk, sender, part.data):
+            # One copy serves both the guards and the voters.
+            copied_part = self._kept.copy(part)
+            self._add_copied_part(chunk, sender, copied_part.data)
+            self._open_sum(chunk).inputs.append(copied_part)
+
+    def _accept_part(self, chunk: int, sender: int, data: Buffer) -> bool:
+        """Validate a part, and return whether it may count. If so, it is also offered for spot checks."""
         elements = self._run.grid.length(chunk)
         if not self._may_count(chunk, {sender}):
             self._run.codec.check(data, elements)
@@ -299,13 +315,14 @@ class GuardedOpenSums(OpenSums):
         self._run.check_part(data, elements)
         if self._keep_part is not None:
             self._keep_part(chunk, sender, data)
+        return True
 
+    def _add_copied_part(self, chunk: int, sender: int, data: Buffer) -> None:
         guarded = self._guarded_sum(chunk)
         entry = self._roster.participants[sender]
         weight = self._roster.weights[sender]
         guarded.add_part(entry.peer, data, weight, may_be_noise=entry.adds_noise, max_rms=self._max_rms(sender))
         self._mark_counted(self._open_sum(chunk), {sender}, guarded.sum_n)
-        return True
 
     def _add_sum(self, indices: Set[int], group_sum: wire.Sum) -> bool:
         self.check_sum(group_sum)
@@ -314,7 +331,7 @@ class GuardedOpenSums(OpenSums):
 
         guarded = self._guarded_sum(group_sum.chunk)
         peers = [self._roster.peers[index] for index in indices]
-        guarded.add_mean(group_sum.data, self._weight_of(indices), group_sum.length, peers)
+        guarded.add_mean(bytes(group_sum.data), self._weight_of(indices), group_sum.length, peers)
         self._mark_counted(self._open_sum(group_sum.chunk), indices, guarded.sum_n)
         return True
 
@@ -325,10 +342,10 @@ class GuardedOpenSums(OpenSums):
     def _add_own_encoded(self, chunk: int, own_index: int, data: Buffer) -> bool:
         if not self._may_count(chunk, {own_index}):
             return False
-        self._add_own(chunk, own_index, bytes(data))
+        self._add_own(chunk, own_index, data)
         return True
 
-    def _add_own(self, chunk: int, own_index: int, x_n: Vector | bytes) -> None:
+    def _add_own(self, chunk: int, own_index: int, x_n: Vector | Buffer) -> None:
         guarded = self._guarded_sum(chunk)
         entry = self._roster.participants[own_index]
         weight = self._roster.weights[own_index]
@@ -351,8 +368,10 @@ class GuardedOpenSums(OpenSums):
         own_factor = merged.own_factor
         inputs: list[SignedInput] = []
         if self._kept is not None:
-            inputs = self._scale_inputs(chunk, open_sum.inputs, guarded, counted)
-            average(self._run, self._roster, inputs, merged.values_n)
+            summed_inputs, lengths_rms = self._as_summed(open_sum.inputs, guarded)
+            inputs = self._clip_inputs(chunk, summed_inputs, lengths_rms, counted)
+            if inputs != summed_inputs:  # otherwise the guards' mean is already the exact one
+                average(self._run, self._roster, inputs, merged.values_n)
             own_parts = [part for part in inputs if not part.is_sum and own_index in part.indices]
             own_factor = min([own_factor, *(part.factor for part in own_parts)])
 
@@ -375,21 +394,26 @@ class GuardedOpenSums(OpenSums):
             derivation=Derivation(tuple(inputs)),
         )
 
-    def _scale_inputs(
-        self, chunk: int, inputs: list[SignedInput], guarded: GuardedSum, counted: frozenset[int]
-    ) -> list[SignedInput]:
-        """Return the inputs that the guards have counted, with their factors, within the limits that voters check."""
-        assert self._limits is not None
-        scalings = guarded.counted_inputs()
-        length_per_rms = math.sqrt(self._run.grid.length(chunk))
-        scaled: list[SignedInput] = []
+    def _as_summed(self, inputs: list[SignedInput], guarded: GuardedSum) -> tuple[list[SignedInput], list[float]]:
+        """Return the inputs that the guards have counted, with their factors, and their lengths before scaling."""
+        counted_inputs = guarded.counted_inputs()
+        length_per_rms = math.sqrt(guarded.sum_n.size)
+        summed_inputs: list[SignedInput] = []
         lengths_rms: list[float] = []
         for signed_input in inputs:
-            scaling = scalings.get(frozenset(self._roster.peers[index] for index in signed_input.indices))
-            if scaling is not None:
-                scaled.append(replace(signed_input, factor=scaling.factor))
-                lengths_rms.append(scaling.norm / length_per_rms)
-        return self._input_limits.clip(scaled, lengths_rms, self._limits.max_rms(chunk, self._roster.bitmap(counted)))
+            mean_input = counted_inputs.get(frozenset(self._roster.peers[index] for index in signed_input.indices))
+            if mean_input is not None:
+                summed_inputs.append(replace(signed_input, factor=mean_input.factor))
+                lengths_rms.append(mean_input.norm / length_per_rms)
+        return summed_inputs, lengths_rms
+
+    def _clip_inputs(
+        self, chunk: int, inputs: list[SignedInput], lengths_rms: list[float], counted: frozenset[int]
+    ) -> list[SignedInput]:
+        """Return the inputs with their factors brought within the limits that voters check."""
+        assert self._limits is not None
+        max_mean_rms = self._limits.max_rms(chunk, self._roster.bitmap(counted))
+        return self._input_limits.clip(inputs, lengths_rms, max_mean_rms)
 
     def discard(self, chunk: int) -> None:
         super().discard(chunk)
@@ -423,5 +447,6 @@ class GuardedOpenSums(OpenSums):
                 sum_n,
                 self._input_limits.median_votes,
                 bounds_claims=run.bounds_claims,
+                roster_indices=None if self._kept is None else self._roster.index,
             )
         return self._guarded_sums[chunk]

@@ -13,7 +13,7 @@ import numpy as np
 
 from swarm.chain.run import Run
 from swarm.vector.grid import Buffer, Vector, sum_of_squares
-from swarm.vector.threads import scratch
+from swarm.vector.threads import on_loop, scratch
 
 _OPPOSED_COSINE = -0.1
 """Unrelated vectors, such as those of a chunk that this peer has not trained, stay well above this."""
@@ -35,7 +35,7 @@ class OpposedResults:
             return
         norms = math.sqrt(sum_of_squares(result_n) * sum_of_squares(update_n))
         if norms > 0 and product / norms < _OPPOSED_COSINE:
-            self._cosines[chunk] = product / norms
+            on_loop(self._cosines.__setitem__, chunk, product / norms)
 
     @property
     def most_opposed(self) -> int | None:

@@ -8,6 +8,7 @@ Shape letters: n elements of the chunk, K blocks of the round's fragment.
 """
 
 from dataclasses import replace
+from itertools import zip_longest
 
 import numpy as np
 
@@ -34,10 +35,11 @@ class UnverifiableError(Exception):
 def _check_digests(inputs: MeanInputs) -> None:
     """Check that the bytes of all inputs are those that the list names, and raise UnverifiableError otherwise."""
     verified = inputs.verified
-    bitmap_of = {signed_input.digest: signed_input.bitmap for signed_input in verified.inputs}
-    for digest in verified.digests:
+    # Each entry is checked with its own bitmap, or an owner could list one sum again for peers that are not in it.
+    bitmaps = [signed_input.bitmap for signed_input in verified.inputs]
+    for digest, bitmap in zip_longest(verified.digests, bitmaps, fillvalue=b""):
         data = inputs.data.get(digest)
-        if data is None or digest != result_digest(bitmap_of.get(digest, b""), data):
+        if data is None or digest != result_digest(bitmap, data):
             raise UnverifiableError("an input is not the one that its list names")
 
 

@@ -69,13 +69,13 @@ def footprint(charter: Charter, placement: Placement, *, has_trainer: bool) -> F
     # An outer step writes its fragment beside the old one, which readers may have pinned.
     state_elements = model_elements + fragment_elements
     bytes_per_state_element = state_bytes(charter.outer)
-    chunk_bytes = result_bytes(charter.reduce) * fragment_elements
+    results_bytes = result_bytes(charter.reduce) * fragment_elements
     if placement.state == "memory":
-        own_bytes += (bytes_per_state_element - FLOAT_BYTES) * state_elements + chunk_bytes
+        own_bytes += (bytes_per_state_element - FLOAT_BYTES) * state_elements + results_bytes
         shared_bytes += FLOAT_BYTES * state_elements  # the base
     else:
-        file_bytes += bytes_per_state_element * state_elements + chunk_bytes
-        written_bytes += bytes_per_state_element * fragment_elements + chunk_bytes
+        file_bytes += bytes_per_state_element * state_elements + results_bytes
+        written_bytes += bytes_per_state_element * fragment_elements + results_bytes
 
     # An owner keeps the inputs of its means for the voters. In a usual round, they add up to one update.
     in_memory_bytes = input_memory_bytes(charter) if placement.state == "memory" else 0

@@ -337,8 +337,10 @@ class AskPassport(Frame, frozen=True):
 
 
 class GivePassport(Frame, frozen=True):
-    """Leaves a passport for a waiting peer. The answer is `PassportTaken` or `Refusal`. Anyone may deliver it, and a
-    member's peer may also deliver one for a volunteer (`swarm.node.admissions`)."""
+    """Leaves a passport for a waiting peer. The answer is `PassportTaken` or `Refusal`. Anyone may deliver it.
+
+    A member's peer may also deliver one for a volunteer (`swarm.node.admissions`).
+    """
 
     passport: bytes
 

@@ -73,7 +73,7 @@ def change_inputs(scenario: Scenario, change: Callable[[int, SignedInput], Signe
     def scale_and_change(honest: Any, open_sums: GuardedOpenSums, chunk: int, *arguments: Any) -> list[SignedInput]:
         return [change(chunk, signed_input) for signed_input in honest(open_sums, chunk, *arguments)]
 
-    scenario.override(GuardedOpenSums, "_scale_inputs", is_faulty, scale_and_change)
+    scenario.override(GuardedOpenSums, "_clip_inputs", is_faulty, scale_and_change)
     skip_own_checks(scenario)
 
 

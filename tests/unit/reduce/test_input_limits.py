@@ -63,6 +63,18 @@ def test_an_owners_part_among_sums_is_not_its_own_median() -> None:
     assert limits.find_fault(inputs, (0.6, 5), MAX_MEAN_RMS)
 
 
+def test_an_owner_cannot_scale_the_sums_of_other_regions_down_to_nothing() -> None:
+    limits = InputLimits(RUN, roster_with_weights((1, 1, 1, 1, 1, 1)))
+    inputs = [make_input(0, 1, 2, factor=0.0), make_input(3, 4, factor=0.0), make_input(5)]
+    lengths_rms = (0.6, 0.8, 1)
+
+    clipped = limits.clip(inputs, lengths_rms, MAX_MEAN_RMS)
+
+    assert limits.find_fault(inputs, lengths_rms, MAX_MEAN_RMS).startswith("scales an update down further")
+    assert [signed_input.factor for signed_input in clipped] == pytest.approx([1, 0.75, 1])
+    assert not limits.find_fault(clipped, lengths_rms, MAX_MEAN_RMS)
+
+
 def test_what_an_owner_has_clipped_passes_a_voter_that_measures_a_little_differently() -> None:
     draw = random.Random(0)
     clipped_means = 0

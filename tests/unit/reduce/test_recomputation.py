@@ -91,6 +91,23 @@ def test_one_changed_bit_is_a_forgery_in_a_mean_but_proves_nothing_in_an_input(n
             hand_round.recomputation.find_fault(statement, replace(mean.inputs, data=altered))
 
 
+def test_a_sum_cannot_be_listed_again_for_a_peer_that_is_not_in_it() -> None:
+    hand_round = usual_round(Setup((*TWO_REGIONS, "JP")), late=(6,))
+    roster = hand_round.roster
+    mean, group_sum = next(
+        (mean, signed_input)
+        for mean in hand_round.means
+        for signed_input in mean.inputs.verified.inputs
+        if signed_input.is_sum and len(mean.inputs.verified.indices) == 6
+    )
+    absent = frozenset(roster.index.values()) - mean.inputs.verified.indices
+    repeated_sum = replace(group_sum, indices=absent, bitmap=roster.bitmap(absent))
+    verified = replace(mean.inputs.verified, inputs=(repeated_sum, *mean.inputs.verified.inputs))
+
+    with pytest.raises(UnverifiableError):
+        hand_round.recomputation.find_fault(mean.statement, replace(mean.inputs, verified=verified))
+
+
 @pytest.mark.parametrize("name", ["int8", "int2, an auxiliary owner", "int4, two regions, an auxiliary owner"])
 def test_a_mean_that_its_owner_has_scaled_down_to_the_limit_recomputes(name: str) -> None:
     swarm = HandSwarm(SETUPS[name])
