@@ -4,6 +4,9 @@ Normally, the peers of one round's roster vote on the next. A faulty leader coul
 after another, until the rest need its vote. So in a run with `quorum.faults`, a member that has no peer in the roster
 keeps its voters, and the round's value lists them. A member loses its vote only by signing that it leaves, or by an
 amendment or a revocation.
+
+A member that has a peer in the roster votes through that peer, and its missing ones are dropped. Its dialable ones stay
+only if all the other members that could lead the next round may be faulty.
 """
 
 import msgspec

@@ -40,7 +40,7 @@ class VoterSet:
     """The voters of one round."""
 
     peers: frozenset[PeerId]
-    """The voters that hold the model: the last committed roster, its committee, or the charter's genesis peers."""
+    """The voters that hold the model: the last roster with `absent`, its committee, or the genesis peers."""
     witnesses: frozenset[PeerId]
     """The voters that hold no model."""
     undialable: frozenset[PeerId] = frozenset()
@@ -207,25 +207,41 @@ class VoterSet:
         max_faults = run.genesis.charter.quorum.faults
         return cls(frozenset(genesis.peers), frozenset(genesis.witnesses), members=members, max_faults=max_faults)
 
-    def kept_without(self, missing: Iterable[PeerId], present_members: Set[str]) -> frozenset[PeerId]:
-        """Return the missing voters that would keep their vote after a roster of these members' peers."""
+    def _kept_without(self, missing: Set[PeerId], present_members: Set[str], dialable_members: Set[str]) -> set[PeerId]:
+        """Return the missing voters that would keep their vote after a roster.
+
+        Args:
+            present_members: The members that have a peer in that roster which stays.
+            dialable_members: Those of them for which such a peer is dialable.
+        """
         member_of = dict(self.members)
-        named = (peer for peer in missing if member_of.get(peer, OPEN_MEMBER) != OPEN_MEMBER)
-        return frozenset(peer for peer in named if member_of[peer] not in present_members)
+        named = {peer for peer in missing if member_of.get(peer, OPEN_MEMBER) != OPEN_MEMBER}
+        kept = {peer for peer in named if member_of[peer] not in present_members}
+
+        # Only dialable peers lead. A faulty leader that left out those of all other members would lead every attempt.
+        dialable = named - self.undialable
+        leading_members = {*dialable_members, *(member_of[peer] for peer in kept & dialable)} - {OPEN_MEMBER}
+        if self.faults and len(leading_members) <= self.faults:
+            kept |= {peer for peer in dialable if member_of[peer] not in leading_members}
+        return kept
 
     def replaceable(self, missing: Set[PeerId]) -> frozenset[PeerId]:
         """Return the missing voters that a record would replace, as opposed to those that keep their vote anyway."""
         if not self.max_faults:
             return frozenset(missing)
-        present_members = {member for peer, member in self.members if peer not in missing}
-        return frozenset(missing - self.kept_without(missing, present_members))
+        present = {peer: member for peer, member in self.members if peer not in missing}
+        dialable_members = {member for peer, member in present.items() if peer not in self.undialable}
+        return frozenset(missing - self._kept_without(missing, set(present.values()), dialable_members))
 
     def absent_from(self, run: Run, roster: Roster) -> tuple[AbsentVoter, ...]:
         """Return the voters that a value with this roster must list as absent. `run` has the value's rules."""
         if not run.charter.quorum.faults or roster.ballot.term < self.term:
             return ()
-        staying_members = {participant.member for participant in roster.participants if not participant.leaves}
-        absent = self._list_absent(run, self.kept_without(self.peers - roster.index.keys(), staying_members))
+        staying = [participant for participant in roster.participants if not participant.leaves]
+        staying_members = {participant.member for participant in staying}
+        dialable_members = {participant.member for participant in staying if participant.dialable}
+        missing = self.peers.difference(roster.index)
+        absent = self._list_absent(run, self._kept_without(missing, staying_members, dialable_members))
         leaving = {participant.peer for participant in roster.participants if participant.leaves} & self.peers
         if not absent or not leaving or not staying_members:
             return absent
@@ -235,8 +251,7 @@ class VoterSet:
         next_voters = VoterSet.after(run, roster, self, absent=absent)
         if next_voters.has_quorum(next_voters.voters - next_voters.absent):
             return absent
-        missing = (self.peers - roster.index.keys()) | leaving
-        return self._list_absent(run, self.kept_without(missing, staying_members))
+        return self._list_absent(run, self._kept_without(missing | leaving, staying_members, dialable_members))
 
     def _list_absent(self, run: Run, peers: Iterable[PeerId]) -> tuple[AbsentVoter, ...]:
         """Return the entries of those among some voters that the rules still admit."""

@@ -118,9 +118,10 @@ def endorse(
     # The locked value may be decided. Only a later quorum for another value proves that it is not. A vote of an earlier
     # term is no lock, because the founders have overruled it.
     lock = of_round.accepted
-    is_locked_on_other = lock is not None and lock.ballot.term == ballot.term and lock.value != value
-    if lock is not None and is_locked_on_other and (justified_in is None or justified_in <= lock.ballot):
-        return None
+    if lock is not None and lock.ballot.term == ballot.term and lock.value != value:
+        is_unlocked = justified_in is not None and justified_in > lock.ballot
+        if not is_unlocked:
+            return None
     return _with_round(promised, replace(of_round, endorsed=endorsement))
 
 

@@ -97,7 +97,7 @@ class Witness:
         await self.chain.restart(documents, begin_term)
 
     async def prepare(self, request: wire.Prepare, remote: PeerId) -> wire.PromiseIs | Elsewhere:
-        """Promise durably to vote in no lower ballot of the open round, and report the highest vote so far."""
+        """Report the highest vote in the open round, and if the ballot is credible, promise it durably first."""
         redirect = self._redirect(request.round, request.ballot, remote)
         if redirect is not None:
             return redirect
@@ -122,11 +122,8 @@ class Witness:
         position = self.chain.position
         voter_set = position.voter_set
         ballot, authors = read_endorsements(request.endorsements, self.run, position, request.value)
-        if (
-            not voter_set.faults
-            or ballot != proposal.ballot
-            or not voter_set.includes_honest(authors & voter_set.peers)
-        ):
+        has_honest_holder = ballot == proposal.ballot and voter_set.includes_honest(authors & voter_set.peers)
+        if not voter_set.faults or not has_honest_holder:
             return _TOO_FEW_HOLDERS
         justified_in = read_justification(request.justification, self.run, position, request.value, ballot)
         if justified_in is None and self._objects_to(request.value, ballot):

@@ -1,4 +1,4 @@
-"""Asks a witness for its promise, endorsement and vote on behalf of a leader. Its side is in `witness.py`.
+"""Asks a witness for its promise, endorsement and vote on behalf of a leader. It answers in `witness.py`.
 
 A witness answers only about the round after its last record. If it has missed records, the leader sends them and asks
 again. If it is already past the leader's round, it sends the record that the leader has missed.
