@@ -126,8 +126,8 @@ anyrules: setup #: 3,000 schedules under any due rule and quorum, with secure su
 threads: setup #: 300 schedules in which worker threads are late at random
 	$(BIN)/python -m tests.simulated.chaos.schedules --seed 50000000 --count 300 --processes $$(nproc)
 
-arbitrary: setup #: 1,000 schedules in which a member behaves arbitrarily, on all cores (half an hour of one)
-	$(BIN)/python -m tests.simulated.chaos.schedules --seed 60000000 --count 1000 --processes $$(nproc) \
+arbitrary: setup #: 1,000 schedules with one arbitrary member of four or more, and 223 with a witness (40 CPU minutes)
+	$(BIN)/python -m tests.simulated.chaos.schedules --seed 60000000 --count 1223 --processes $$(nproc) \
 		--summary benchmarks/results/faults/arbitrary.json
 
 upgraded: setup #: 300 schedules that begin from stored states of 0.8 and 0.9

@@ -352,20 +352,24 @@ def _assign_weights(
     return weights, run.capped(claims, members)
 
 
-def reference_tokens_of(run: Run, participants: Sequence[Participant]) -> int:
-    """Return `Run.reference_tokens` for a roster's participants.
+def median_votes_of(run: Run, participants: Sequence[Participant], counted: Sequence[int]) -> list[int]:
+    """Return `Run.median_votes` for the participants with the indices in `counted`.
 
-    The cap on unchecked volunteers applies to their votes in the median too, because keys are free.
+    The cap on unchecked volunteers applies to their votes too, because keys are free.
     """
-    trainers = [index for index, entry in enumerate(participants) if entry.contributes and entry.tokens]
-    members = [participants[index].member for index in trainers]
-    vote_of = dict(zip(trainers, run.median_votes(members), strict=True))
+    members = [participants[index].member for index in counted]
+    vote_of = dict(zip(counted, run.median_votes(members), strict=True))
     votes = tuple(vote_of.get(index, 0) for index in range(len(participants)))
     with suppress(ProtocolError):  # only volunteers have trained, and the charter caps each member
         votes = cap_unchecked_volunteers(run.charter, participants, votes)
+    return [votes[index] for index in counted]
 
+
+def reference_tokens_of(run: Run, participants: Sequence[Participant]) -> int:
+    """Return `Run.reference_tokens` for a roster's participants."""
+    trainers = [index for index, entry in enumerate(participants) if entry.contributes and entry.tokens]
     tokens = [participants[index].tokens for index in trainers]
-    return run.reference_tokens(tokens, [votes[index] for index in trainers])
+    return run.reference_tokens(tokens, median_votes_of(run, participants, trainers))
 
 
 def sites_of(run: Run, participants: Sequence[Participant], same_address: Sequence[Sequence[int]]) -> dict[PeerId, int]:

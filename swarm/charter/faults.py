@@ -34,7 +34,7 @@ def max_faults(votes: int) -> int:
 def fault_tolerance(charter: Charter, revoked: Revoked = NOTHING_REVOKED) -> FaultTolerance:
     """Return the votes of a charter's members that have not been revoked, and the faults that these tolerate."""
     votes = sum(1 for member in charter.members if not revoked.has_key(member.key))
-    if charter.admits_volunteers:
+    if charter.volunteers_may_vote:
         votes += 1
     if votes > 1:  # The witnesses of a single member share its vote (`swarm.chain.vote_weights`).
         votes += len(charter.genesis.witnesses)

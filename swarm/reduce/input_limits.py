@@ -20,7 +20,7 @@ from dataclasses import replace
 from functools import cached_property
 
 from swarm.chain.lengths import MAX_TIMES_RECENT, ZERO_RMS
-from swarm.chain.roster import Roster
+from swarm.chain.roster import Roster, median_votes_of
 from swarm.chain.run import Run
 from swarm.identity.peer_id import PeerId
 from swarm.reduce.exact_mean import SignedInput
@@ -60,15 +60,12 @@ class InputLimits:
     def median_votes(self) -> dict[PeerId, int]:
         """Each peer's vote in medians: the weight that it would have if all claimed equally many tokens.
 
-        The charter's cap on a member's weight thus keeps a member with many peers from determining the median.
+        The caps on weights thus keep a member with many peers, or unchecked volunteers, from determining the median.
         """
         roster = self._roster
-        weighted = [entry for entry, weight in zip(roster.participants, roster.weights, strict=True) if weight]
-        try:
-            votes = self._run.weights([1] * len(weighted), [entry.member for entry in weighted])
-        except ValueError:  # there are too many peers for integer weights under the cap
-            return {}
-        return {entry.peer: vote for entry, vote in zip(weighted, votes, strict=True)}
+        weighted = [index for index, weight in enumerate(roster.weights) if weight]
+        votes = median_votes_of(self._run, roster.participants, weighted)
+        return {roster.peers[index]: vote for index, vote in zip(weighted, votes, strict=True)}
 
     def clip(
         self, inputs: Sequence[SignedInput], lengths_rms: Sequence[float], max_mean_rms: float

@@ -7,13 +7,17 @@ Together the checkers recompute about a fifth of every owner's chunks, whatever 
 the upload, and exposes an owner that forges one chunk a round within 20 rounds in nearly all cases
 (`make lab NAME=forgeries`). Only a committee of a large run checks less, because its links could not carry more.
 
-That fifth is divided among members first, so a member cannot shrink the others' samples by running many peers. Each
-checker draws its sample from a secret of its own, so no owner can know it, and no shared randomness is needed.
+That fifth is divided among the members by what their links can carry, so that a server makes up for a home PC. No
+member counts for more than one that could check it all alone, so neither many peers nor a false link rate let it take
+over the checks.
+
+Each checker draws its sample from a secret of its own, so no owner can know it, and no shared randomness is needed.
 """
 
 import math
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Iterable
+from functools import cached_property
 
 import blake3
 
@@ -45,35 +49,35 @@ class Sampling:
         self._member_of = _members_of_checkers(roster, voter_set)
         self.checkers = frozenset(self._member_of)
         """The indices of the checkers."""
-        self._readers: dict[int, Counter[str]] = {}
+        self._shares: dict[int, dict[int, float]] = {}
 
     def rate(self, checker: int, owner: int) -> float:
         """Return the share of an owner's chunks that a checker recomputes."""
-        readers = self._readers_by_member(owner)
-        member_rate = CHECKED_SHARE / max(1, len(readers))
-        fellow_readers = readers[self._member_of[checker]]
-        if checker == owner:
-            rate = member_rate  # with several levels, it checks the sums that have gone into its own results
-        elif fellow_readers:
-            rate = member_rate / fellow_readers
-        else:
-            rate = 0.0
+        if owner not in self._shares:
+            self._shares[owner] = self._divide_checks(owner)
+        shares = self._shares[owner]
+        # With several levels, an owner checks the sums that have gone into its own results, as often as any other does.
+        share = 1 / max(1, len(shares)) if checker == owner else shares.get(checker, 0.0)
         all_parts_bytes = self._run.part_bytes_total * len(self._roster.participants)
-        return min(1.0, max(rate, MIN_SAMPLE_BYTES / all_parts_bytes))
+        return min(1.0, max(CHECKED_SHARE * share, MIN_SAMPLE_BYTES / all_parts_bytes))
 
-    def _readers_by_member(self, owner: int) -> Counter[str]:
-        """Return how many peers of each member check an owner. Its own member does so only if no other one may."""
-        if owner not in self._readers:
-            readers = Counter(
-                member
-                for index, member in self._member_of.items()
-                if index != owner and may_read_parts(self._run, self._roster, index, owner)
-            )
-            owners_member = self._member_of.get(owner)
-            if owners_member in readers and len(readers) > 1:
-                del readers[owners_member]
-            self._readers[owner] = readers
-        return self._readers[owner]
+    def _divide_checks(self, owner: int) -> dict[int, float]:
+        """Return each checker's share in the checks of an owner. Its own member has one only if no other may check."""
+        readers_by_member = defaultdict[str, list[int]](list)
+        for index, member in self._member_of.items():
+            if index != owner and may_read_parts(self._run, self._roster, index, owner):
+                readers_by_member[member].append(index)
+        if owner in self._member_of and len(readers_by_member) > 1:
+            readers_by_member.pop(self._member_of[owner], None)
+
+        all_checked_chunks = CHECKED_SHARE * self._run.grid.chunks
+        weights: dict[int, float] = {}
+        for readers in readers_by_member.values():
+            members_chunks = sum(self._affordable_chunks[index] for index in readers)
+            for index in readers:
+                weights[index] = self._affordable_chunks[index] / max(members_chunks, all_checked_chunks)
+        total_weight = sum(weights.values())
+        return {index: weight / total_weight for index, weight in weights.items()}
 
     def quota(self, checker: int, owner: int) -> int:
         """Return for how many chunks a checker may get an owner's inputs. This bounds what a curious one can read."""
@@ -89,7 +93,7 @@ class Sampling:
                 chunks_by_owner.setdefault(owner, []).append(chunk)
 
         wanted_chunks = sum(self.rate(checker, owner) * len(chunks) for owner, chunks in chunks_by_owner.items())
-        affordable_share = min(1.0, self._affordable_chunks(checker) / wanted_chunks) if wanted_chunks else 1.0
+        affordable_share = min(1.0, self._affordable_chunks[checker] / wanted_chunks) if wanted_chunks else 1.0
 
         sample: set[int] = set()
         for owner, chunks in chunks_by_owner.items():
@@ -99,7 +103,11 @@ class Sampling:
             sample.update(shuffled(chunks, secret)[:count])
         return frozenset(sample)
 
-    def _affordable_chunks(self, checker: int) -> float:
+    @cached_property
+    def _affordable_chunks(self) -> dict[int, float]:
+        return {checker: self._count_affordable_chunks(checker) for checker in self._member_of}
+
+    def _count_affordable_chunks(self, checker: int) -> float:
         """Return how many chunks a checker can recompute without delaying the round.
 
         A check needs that chunk of every update. A committee's voters do not multiply with the trainers, so in a large

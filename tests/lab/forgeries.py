@@ -27,6 +27,7 @@ from swarm.reduce import sampling
 from swarm.round import service
 from swarm.round.context import Context
 from swarm.round.verification import Verifier
+from tests.lab.verification.large_runs import VOLUNTEERS, measure_large_run
 from tests.simulated.faulty.forgeries import forge_subtly
 from tests.simulated.faulty.scenario import WITHHOLDING_WARNING, Layout, Outcome, Scenario, running_scenario
 from tests.simulated.swarm_helpers import has_noted, wait_until
@@ -213,6 +214,7 @@ def main() -> int:
         "machine": machine,
         "command": "make lab NAME=forgeries",
         "forgers": forgers,
+        "large_runs": [asdict(measure_large_run(volunteers)) for volunteers in VOLUNTEERS],
         "honest": [asdict(tally) for tally in tallies],
         "bars": bars,
     }

@@ -115,6 +115,21 @@ def forgers() -> Rows:
     yield Source(name)
 
 
+@table("Samples in large runs", "Simulated and predicted")
+def large_runs() -> Rows:
+    """The voters of a public run with a billion parameters draw their real samples, without a swarm. A voter downloads
+    at most what its link carries in 5 % of a round, or two updates' worth if that is more, so they check less as the
+    run grows. The last column follows from the share, for an owner that forges one chunk in every round.
+    """
+    name = "faults/forgeries.json"
+    yield "volunteers", "servers", "voters", "chunks checked", "named within 20 rounds"
+    for case in read(name)["large_runs"]:
+        named_share = 1 - (1 - case["checked_share"]) ** 20
+        counts = (f"{case[key]:,}" for key in ("volunteers", "servers", "voters"))
+        yield *counts, format_percent(case["checked_share"]), format_percent(named_share, decimals=0)
+    yield Source(name)
+
+
 @table("Recomputing honest means", "Simulated")
 def honest_means() -> Rows:
     """Real owners average awkward updates without a network, and a voter's code recomputes every mean from its signed

@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from swarm.chain.participant import Participant
-from swarm.chain.roster import check_next_leader, reference_tokens_of
+from swarm.chain.roster import Roster, check_next_leader, reference_tokens_of
 from swarm.chain.run import Run
 from swarm.chain.verdicts import Standing, Verdict, pack_verdicts, verdict_key
 from swarm.chain.volunteer_weights import cap_unchecked_volunteers
@@ -17,6 +17,8 @@ from swarm.charter.manifest import Charter, Mean
 from swarm.charter.needs import with_needs
 from swarm.charter.rules import OPEN_MEMBER, check_charter
 from swarm.errors import CharterError, ProtocolError
+from swarm.net import wire
+from swarm.reduce.input_limits import InputLimits
 from swarm.vector.weights import MAX_WEIGHT
 from tests.governing import change_charter
 from tests.simulation import REGIONS, make_charter, peer_identity, with_timed_rounds
@@ -141,6 +143,15 @@ def test_many_unchecked_volunteers_do_not_set_the_median_claim_that_limits_and_s
     boasting = [replace(trainer, tokens=10**12) for trainer in trainers[3:]]
 
     assert reference_tokens_of(run, [server, *honest, *boasting]) == honest[0].tokens
+
+
+def test_many_unchecked_volunteers_do_not_set_the_median_length_that_the_guards_allow() -> None:
+    participants = tuple(make_participants(["checked"] * 3 + ["unchecked"] * 40))
+    roster = Roster(1, wire.Ballot(1, PEER_IDS[0]), participants, weights=(0, *[1] * 43))
+
+    votes = list(InputLimits(Run(PUBLIC), roster).median_votes.values())
+
+    assert sum(votes[3:]) / sum(votes) == pytest.approx(1 / 4, rel=1e-3)
 
 
 @settings(max_examples=60)

@@ -23,6 +23,11 @@ def verified_charter(members: int, faults: int, witnesses: int = 0, **tables: An
         pytest.param(verified_charter(4, 1), FaultTolerance(4, 1), id="members"),
         pytest.param(verified_charter(3, 1, witnesses=1), FaultTolerance(4, 1), id="a witness"),
         pytest.param(verified_charter(3, 1, admission={"kind": "mixed"}), FaultTolerance(4, 1), id="volunteers"),
+        pytest.param(
+            verified_charter(3, 1, admission={"kind": "mixed", "volunteers": "train"}),
+            FaultTolerance(3, 0),
+            id="volunteers without a vote",
+        ),
         pytest.param(verified_charter(3, 1), FaultTolerance(3, 0), id="too few are left"),
         pytest.param(verified_charter(1, 1, witnesses=3), FaultTolerance(1, 0), id="a lone member's witnesses"),
     ],

@@ -13,7 +13,7 @@ from swarm.charter.rules import OPEN_MEMBER
 from swarm.reduce.plan import ReducePlan
 from swarm.reduce.sampling import CHECKED_SHARE, Sampling
 from tests.governing import change_charter
-from tests.simulation import make_charter
+from tests.simulation import make_charter, with_timed_rounds
 from tests.unit.reduce.rosters import roster_in_regions
 
 ROUNDS = 120
@@ -27,19 +27,20 @@ def make_sampling(
     voters: int | None = None,
     members: Sequence[str] = (),
     faults: int = 0,
+    rates_bps: Sequence[int] = (),
     chunk_elements: int = LARGE_CHUNK_ELEMENTS,
 ) -> tuple[Sampling, ReducePlan]:
     """Return the sampling of a roster whose first peers vote. By default all do.
 
     Without `members`, each voter is a member of its own, and the other peers are volunteers.
     """
-    charter = make_charter(len(regions), min_contributors=3)
+    charter = with_timed_rounds(make_charter(len(regions), min_contributors=3))
     run = Run(
         change_charter(
             charter, model={"parameters": chunks * chunk_elements}, reduce={"chunk_elements": chunk_elements}
         )
     )
-    roster = roster_in_regions(regions)
+    roster = roster_in_regions(regions, rates_bps=rates_bps)
     voting = roster.participants[:voters]
     members = members or [entry.member if entry in voting else OPEN_MEMBER for entry in roster.participants]
     participants = tuple(replace(entry, member=name) for entry, name in zip(roster.participants, members, strict=True))
@@ -77,7 +78,17 @@ def test_a_member_with_many_peers_cannot_shrink_the_samples_of_the_others() -> N
     rates_of_its_peers = [sampling.rate(checker, owner=0) for checker in range(3, 32)]
 
     assert sum(honest_rates) == pytest.approx(CHECKED_SHARE)
-    assert sum(rates_of_its_peers) == pytest.approx(CHECKED_SHARE / 3)
+    assert sum(rates_of_its_peers) < 2 / 3 * CHECKED_SHARE
+
+
+def test_a_server_makes_up_for_a_voter_on_a_home_link() -> None:
+    peers = 50
+    sampling, _ = make_sampling(("eu",) * peers, chunks=200, voters=2, rates_bps=[10**12, *[10**6] * (peers - 1)])
+
+    server_rate, home_rate = (sampling.rate(checker, owner=2) for checker in (0, 1))
+
+    assert server_rate + home_rate == pytest.approx(CHECKED_SHARE)
+    assert home_rate * peers < 2, "it fetches less than two updates"
 
 
 @pytest.mark.parametrize(("faults", "checkers"), [(0, 5), (1, 4)])
