@@ -99,7 +99,7 @@ class MeanChecks:
         inspector = self._inspector
         if inspector is not None and inspector.limits is not None and inspector.roster.digest == roster.digest:
             known_rms = inspector.measured
-            known_faults = {} if self._is_too_late_to_object(roster) else inspector.leaders_faults
+            known_faults = inspector.leaders_faults
             limits = inspector.limits
         else:
             known_rms = {}
@@ -136,15 +136,6 @@ class MeanChecks:
             self._peer.warn(warnings.scaled_down(value.round, chunks_at_limit, len(value.contributors)))
         self._warn_of_useless_updates(value, roster)
         return limits.after(value.contributors, lengths_rms)
-
-    def _is_too_late_to_object(self, roster: Roster) -> bool:
-        """Return whether a roster's value is proposed in a later attempt, in a run that tolerates faults.
-
-        A quorum has then endorsed it, and the voters that are locked on it can endorse no other. A fault that its
-        leader has shown only to this peer must not make this peer refuse it, or the round could never end.
-        """
-        promised = self._replica.acceptor.promised_in(roster.round)
-        return self._replica.voter_set.faults > 0 and promised is not None and promised > roster.ballot
 
     def _warn_of_useless_updates(self, value: Value, roster: Roster) -> None:
         """Warn if many peers' updates have not counted for two rounds in a row.

@@ -323,10 +323,12 @@ async def endorse(
         AttemptError: A result cannot be verified.
     """
     round_number = candidate.value.round
-    await ctx.means.check(candidate.encoded, candidate.results)
-    await save_results(ctx, candidate)
     # A value that a quorum has endorsed may be decided. Refusing it now would only deadlock with the locked voters.
-    if justified_in is None:
+    needs_checks = justified_in is None
+    if needs_checks:
+        await ctx.means.check(candidate.encoded, candidate.results)
+    await save_results(ctx, candidate)
+    if needs_checks:
         await ctx.verifier.verify(candidate.encoded, ballot)
     if ctx.replica.is_halted:
         return None
