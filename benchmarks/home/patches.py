@@ -43,7 +43,13 @@ _KEPT_ANNOUNCEMENTS = 4096
 @contextmanager
 def coarse_chunks(network: HomeNetwork) -> Generator[None]:
     """Within the block, adapt the node's limits to a small vector, each of whose chunks stands for many real ones."""
-    with _shrunken_limits(network.scale), _patience_with_slow_messages(network), _real_message_sizes(network.scale):
+    scale = network.scale
+    with (
+        _shrunken_limits(scale),
+        _larger_samples(scale),
+        _patience_with_slow_messages(network),
+        _real_message_sizes(scale),
+    ):
         yield
 
 
@@ -59,6 +65,21 @@ def _shrunken_limits(scale: Scale) -> Generator[None]:
         patch.object(catchup, "_COLLECTED_BYTES", scale.shrink(catchup._COLLECTED_BYTES)),
         patch.object(write_budget, "BYTES_A_DAY", write_budget.BYTES_A_DAY / scale.element_factor),
         patch.object(coordinator, "spot_check_bytes", return_value=spot_check_bytes / scale.element_factor),
+    ):
+        yield
+
+
+@contextmanager
+def _larger_samples(scale: Scale) -> Generator[None]:
+    """Let the voters draw `check_factor` times as many chunks. The network charges each that much less."""
+    real_max_bytes = sampling.max_sample_bytes
+
+    def max_sample_bytes(run: Run, down_bps: float) -> float:
+        return scale.check_factor * real_max_bytes(run, down_bps)
+
+    with (
+        patch.object(sampling, "CHECKED_SHARE", scale.check_factor * sampling.CHECKED_SHARE),
+        patch.object(sampling, "max_sample_bytes", max_sample_bytes),
     ):
         yield
 

@@ -62,7 +62,8 @@ def play(
     computer = fingerprint()
     began_cpu_s = thread_cpu_s()
     keyed_charter = charters.with_our_keys(charter, setup.seed, setup.servers, has_text=setup.rough)
-    scale = Scale(keyed_charter, setup.peers, _chunks_a_round(charter, setup), _min_elements(setup))
+    fastest_bps = max(setup.server_mbit, setup.down_mbit) * 1e6
+    scale = Scale(keyed_charter, setup.peers, _chunks_a_round(charter, setup), _min_elements(setup), fastest_bps)
     identities = [charters.identity(number, setup.seed) for number in range(setup.servers + setup.peers)]
     if not hosts:
         hosts = day.hosts(setup)

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from swarm.chain.run import Run
 from swarm.charter.manifest import BLOCK_ELEMENTS, Charter
 from swarm.node.spot_checks.trainer_side import max_sampled_chunks
+from swarm.reduce.sampling import CHECKED_SHARE, max_sample_bytes
 from swarm.vector.digest import LEAF_BYTES, state_digest
 from swarm.vector.grid import Grid
 
@@ -34,9 +35,18 @@ class Scale:
     """A real run (`real`), its small copy that the simulation runs (`run`), and the factors between them."""
 
     def __init__(
-        self, charter: Charter, peers: int, chunks_a_round: int = CHUNKS_A_ROUND, min_elements: int = 1
+        self,
+        charter: Charter,
+        peers: int,
+        chunks_a_round: int = CHUNKS_A_ROUND,
+        min_elements: int = 1,
+        fastest_bps: float = 1e9,
     ) -> None:
-        """Shrink the run of a charter to at most `chunks_a_round` chunks a round, and at least `min_elements`."""
+        """Shrink the run of a charter to at most `chunks_a_round` chunks a round, and at least `min_elements`.
+
+        Args:
+            fastest_bps: The real rate of the fastest downlink.
+        """
         real = Run(charter)
         self.real = real
         fragments = real.fragments.count
@@ -52,6 +62,12 @@ class Scale:
         """The number of real elements that each simulated one stands for."""
         self.chunk_factor = real.grid.chunks / chunks
         """The number of real chunks that each simulated one stands for."""
+        self.check_factor = min(self.chunk_factor, 1 / _largest_sample(real, peers, fastest_bps))
+        """How many times more often a simulated chunk is verified than a real one, at that fraction of its size.
+
+        A real voter fetches a few small chunks from every owner. With the simulation's large chunks it would instead
+        fetch nothing in most rounds, and minutes' worth from one owner in the others.
+        """
         self.base_N = np.random.default_rng(0).standard_normal(elements, np.float32) * _INITIAL_WEIGHT_STD
         """The initial weights."""
         self.run = Run(self._shrink_charter(charter, elements, chunk_elements))
@@ -116,7 +132,17 @@ class Scale:
         if kind == b"StateChunk" and size_bytes < payload_bytes:  # a piece of a momentum in bfloat16
             payload_bytes //= 2
         header_bytes = size_bytes - payload_bytes
-        return payload_bytes * self.element_factor + header_bytes * self.chunk_factor, self.chunk_factor
+        real_bytes = payload_bytes * self.element_factor + header_bytes * self.chunk_factor
+        if kind == b"InputData":
+            return real_bytes / self.check_factor, self.chunk_factor / self.check_factor
+        return real_bytes, self.chunk_factor
+
+
+def _largest_sample(real: Run, peers: int, down_bps: float) -> float:
+    """Return the largest share of a round's chunks that one voter recomputes while all PCs train."""
+    run = real.of_round(1)
+    affordable_share = max_sample_bytes(run, down_bps) / (peers * run.part_bytes_total)
+    return min(CHECKED_SHARE, affordable_share)
 
 
 def processing_time_s(size_bytes: float) -> float:

@@ -115,8 +115,7 @@ class Sampling:
         """
         run = self._run
         roster = self._roster
-        round_bytes = roster.participants[checker].down_bps / 8 * run.charter.training.round_seconds
-        budget_bytes = max(_DOWNLOAD_SHARE * round_bytes, _AFFORDABLE_UPDATES * run.part_bytes_total, MIN_SAMPLE_BYTES)
+        budget_bytes = max_sample_bytes(run, roster.participants[checker].down_bps)
         contributors = roster.contributors(roster.update_bitmap)
         readable_updates = sum(may_read_parts(run, roster, checker, index) for index in contributors)
         return run.grid.chunks * budget_bytes / (run.part_bytes_total * max(1, readable_updates))
@@ -128,6 +127,12 @@ class Sampling:
             return root_owner
         upstream = self._plan.upstream(checker, chunk, frozenset())
         return upstream if upstream in self._plan.neighbours(checker) else checker
+
+
+def max_sample_bytes(run: Run, down_bps: float) -> float:
+    """Return how much a checker with this downlink fetches in a round at most. `run` has that round's fragment."""
+    round_bytes = down_bps / 8 * run.charter.training.round_seconds
+    return max(_DOWNLOAD_SHARE * round_bytes, _AFFORDABLE_UPDATES * run.part_bytes_total, MIN_SAMPLE_BYTES)
 
 
 def _members_of_checkers(roster: Roster, voter_set: VoterSet) -> dict[int, str]:

@@ -42,7 +42,7 @@ class LargeRun:
 def measure_large_run(volunteers: int) -> LargeRun:
     """Draw the voters' samples in a run with this many volunteers, and as many servers as `found` asks for."""
     charter = charters.as_public(charters.founded_charter(10**9, 20))
-    run = Run(charter)
+    run = Run(charter).of_round(1)
     servers = max(_MIN_SERVERS, charters.servers_needed(charter, volunteers))
     admitted = max(servers, charters.ADMITTED_PEERS)
     participants = tuple(_make_participant(index, servers, admitted) for index in range(admitted + volunteers))

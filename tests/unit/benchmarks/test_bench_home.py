@@ -192,6 +192,20 @@ def test_disk_writes_include_the_state_if_it_is_stored_in_files(parameters: int,
     assert disk.written_bytes == pytest.approx(round_bytes if is_in_files else 0, rel=1e-3)
 
 
+@pytest.mark.parametrize(("peers", "chunks", "check_factor"), [(50, 32, 5), (1000, 8, 954 / 32)])
+def test_verification_draws_more_chunks_and_charges_each_that_much_less(
+    peers: int, chunks: int, check_factor: float
+) -> None:
+    scale = Scale(charters.founded_charter(10**9, 20), peers, chunks)
+    frame_bytes = scale.run.part_bytes(0) + 40
+
+    part_bytes, _ = scale.real_size(b"Part", frame_bytes)
+    input_bytes, _ = scale.real_size(b"InputData", frame_bytes)
+
+    assert scale.check_factor == pytest.approx(check_factor)
+    assert scale.check_factor * input_bytes == pytest.approx(part_bytes)
+
+
 def test_the_rules_of_release_0_8_keep_the_first_gpu_waiting() -> None:
     lines = run_bench_home("--rules", "0.8", "--days", "0.002").stdout.splitlines()
 
