@@ -3,13 +3,13 @@
 The *checkers* of a roster are its voters. In a round that tolerates no fault, all its other peers that have a member's
 passport are checkers too. Other volunteers never are, because any number of strangers could then ask for inputs.
 
-Together the checkers recompute about a fifth of every owner's chunks, whatever their number. That adds about a tenth to
+Together the voters recompute about a fifth of every owner's chunks, whatever their number. That adds about a tenth to
 the upload, and exposes an owner that forges one chunk a round within 20 rounds in nearly all cases
 (`make lab NAME=forgeries`). Only a committee of a large run checks less, because its links could not carry more.
 
 That fifth is divided among the members by what their links can carry, so that a server makes up for a home PC. No
 member counts for more than one that could check it all alone, so neither many peers nor a false link rate let it take
-over the checks.
+over the checks. Checkers without a vote cannot refuse a value, so they take no part of it, and add a little instead.
 
 Each checker draws its sample from a secret of its own, so no owner can know it, and no shared randomness is needed.
 """
@@ -31,6 +31,8 @@ from swarm.reduce.plan import ReducePlan
 CHECKED_SHARE = 0.2
 MIN_SAMPLE_BYTES = 32 * 1024
 """A checker may always fetch this much in a round, because less would save nothing. Tiny models are checked whole."""
+_NON_VOTERS_SHARE = 0.25
+"""Checkers without a vote together add this share of the voters' checks. They do all checks if no voter can."""
 _DOWNLOAD_SHARE = 0.05
 """A checker's sample takes its downlink at most this share of a timed round."""
 _AFFORDABLE_UPDATES = 2
@@ -49,6 +51,7 @@ class Sampling:
         self._member_of = _members_of_checkers(roster, voter_set)
         self.checkers = frozenset(self._member_of)
         """The indices of the checkers."""
+        self._voters = frozenset(index for index in self.checkers if roster.peers[index] in voter_set.peers)
         self._shares: dict[int, dict[int, float]] = {}
 
     def rate(self, checker: int, owner: int) -> float:
@@ -62,11 +65,19 @@ class Sampling:
         return min(1.0, max(CHECKED_SHARE * share, MIN_SAMPLE_BYTES / all_parts_bytes))
 
     def _divide_checks(self, owner: int) -> dict[int, float]:
-        """Return each checker's share in the checks of an owner. Its own member has one only if no other may check."""
+        """Return each checker's share of `CHECKED_SHARE` for an owner."""
+        shares = self._divide_among(self._voters, owner)
+        non_voters_total = _NON_VOTERS_SHARE if shares else 1.0
+        for index, share in self._divide_among(self.checkers - self._voters, owner).items():
+            shares[index] = non_voters_total * share
+        return shares
+
+    def _divide_among(self, checkers: frozenset[int], owner: int) -> dict[int, float]:
+        """Return shares that sum to 1, if any checker may read an owner's parts. Its own member is the last resort."""
         readers_by_member = defaultdict[str, list[int]](list)
-        for index, member in self._member_of.items():
-            if index != owner and may_read_parts(self._run, self._roster, index, owner):
-                readers_by_member[member].append(index)
+        for index in sorted(checkers - {owner}):
+            if may_read_parts(self._run, self._roster, index, owner):
+                readers_by_member[self._member_of[index]].append(index)
         if owner in self._member_of and len(readers_by_member) > 1:
             readers_by_member.pop(self._member_of[owner], None)
 

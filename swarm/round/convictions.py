@@ -93,6 +93,10 @@ class Convictions:
         checkers = frozenset(means.roster.peers[index] for index in checker_indices)
         self._rosters.append(_KnownRoster(means, voter_set.peers, checkers, voter_set.faults > 0))
 
+    def has_checked(self, peer: PeerId) -> bool:
+        """Return whether a peer was a checker in a recent attempt that tolerated no fault."""
+        return any(peer in known.checkers and not known.tolerates_faults for known in self._rosters)
+
     def _known(self, roster_digest: bytes) -> _KnownRoster | None:
         for known in self._rosters:
             if known.means.roster.digest == roster_digest:
@@ -190,13 +194,18 @@ class Convictions:
         Raises:
             ProtocolError: The evidence proves no forgery.
         """
-        forgery = prove_forgery(self._replica.run, evidence)
+        forgery = prove_forgery(self._replica.run, self._replica.store.load_record, evidence)
         roster = forgery.roster
         culprit = forgery.culprit
         voter_set = self._replica.voter_set
         is_current_term = roster.ballot.term == voter_set.term
         if voter_set.faults or not is_current_term or not _is_admitted_voter(culprit, roster, voter_set.peers):
             return
+        # No record names a group's sums, so a voter could sign a false one later, and have the run rolled back at will.
+        is_recent = self._replica.head.round - roster.round < self._replica.run.kept_rounds
+        if not forgery.subject and not is_recent:
+            return
+
         name = _evidence_name(roster, culprit)
         reason = "a halted peer has shown the proof"
         conviction = _Conviction(culprit, roster, forgery.subject, name, evidence, reason, is_by_admitted_voter=True)

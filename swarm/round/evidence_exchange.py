@@ -67,7 +67,7 @@ class EvidenceExchange:
     async def _fetch_and_judge(self, peer: PeerId) -> None:
         try:
             # A peer that is still halted is asked again later.
-            with suppress(StreamLostError, ProtocolError, TimeoutError):
+            with suppress(StreamLostError, ProtocolError, StateError, TimeoutError):
                 async with asyncio.timeout(_DOWNLOAD_LIMIT_S):
                     evidence = await self._download(peer)
                 await self._convictions.judge_evidence(evidence)
@@ -123,8 +123,9 @@ class EvidenceExchange:
             return None
         if self._served is None or self._served[0] != name:
             try:
-                evidence = self._replica.store.load_evidence(name) or b""
-                self._served = (name, evidence, prove_forgery(self._replica.run, evidence))
+                store = self._replica.store
+                evidence = store.load_evidence(name) or b""
+                self._served = (name, evidence, prove_forgery(self._replica.run, store.load_record, evidence))
             except (ProtocolError, StateError):
                 return None  # it is about a fork, is not written yet, or was moved away
         _, evidence, forgery = self._served

@@ -15,7 +15,7 @@ from swarm.chain.evidence import (
 from swarm.chain.forks import prove_fork
 from swarm.chain.owner_statements import read_statement
 from swarm.chain.position import ChainPosition, stored_position
-from swarm.chain.records import Value, round_of, rules_after, value_digest
+from swarm.chain.records import LoadRecord, Value, round_of, rules_after, value_digest
 from swarm.chain.result_signatures import find_unsigned_result, read_owner_statements
 from swarm.chain.roster import Roster, read_roster
 from swarm.chain.run import Run
@@ -71,16 +71,23 @@ def examine_evidence(run: Run, data: bytes) -> Examined:
     return Examined(str(evidence.proof.__struct_config__.tag), evidence.round, position.digest, finding)
 
 
-def prove_forgery(run: Run, data: bytes) -> ProvenForgery:
-    """Verify a file about a forged mean or result.
+def prove_forgery(run: Run, load_record: LoadRecord, data: bytes) -> ProvenForgery:
+    """Verify a file about a forged mean or result in a running peer, whose own records `load_record` reads.
+
+    The records in the file are ignored. Nobody has verified them, and rules that follow from records are cached.
 
     Raises:
-        ProtocolError: The file is malformed, is about a fork or another run, or proves nothing.
+        ProtocolError: The file is malformed, is about a fork, another run or a future round, or proves nothing.
     """
     evidence = decode_evidence(data)
     if evidence.run_id != run.id or isinstance(evidence.proof, ForkProof):
         raise ProtocolError("evidence that is not about a forgery in this run")
-    return _prove_forgery(run.genesis, _position_before(run.genesis, evidence), evidence.proof)
+    position = stored_position(run.genesis, load_record, evidence.round - 1)
+    if position is None:
+        raise ProtocolError("evidence about a round that this peer has not reached")
+    # A run remembers all rules that it was ever put under, and a proof may bring any number of its own.
+    temporary_run = Run(run.genesis.charter)
+    return _prove_forgery(temporary_run, position, evidence.proof)
 
 
 def _prove_forgery(run: Run, position: ChainPosition, proof: ForgedMeanProof | UnsignedResultProof) -> ProvenForgery:

@@ -109,8 +109,11 @@ def _receive_statements(ctx: Context, statements: tuple[wire.Sealed, ...], sende
     ctx.means.suspects.receive_proofs(statements, known_peers)
     if ctx.run.checks_means:
         ctx.means.suspects.count_disputes(statements, sender, known_peers)
-    if ctx.run.verifies_means and sender in ctx.voter_set.peers:
-        member = dict(ctx.voter_set.members).get(sender, sender)
+    is_voter = sender in ctx.voter_set.peers
+    is_other_checker = not ctx.voter_set.faults and ctx.verifier.convictions.has_checked(sender)
+    if ctx.run.verifies_means and (is_voter or is_other_checker):
+        # All checkers without a vote complain as one member, which has no name.
+        member = dict(ctx.voter_set.members).get(sender, sender) if is_voter else ""
         about_others = [signed for signed in statements if signed.author != ctx.me]
         ctx.means.suspects.note_complaints(member, about_others[-max(1, ctx.voter_set.faults) :])
 

@@ -4,14 +4,22 @@ import asyncio
 from dataclasses import replace
 from typing import Any
 
+import msgspec
 import pytest
 
 from swarm import events
+from swarm.chain.evidence import ForgedMeanProof, decode_evidence, encode_evidence
+from swarm.net import wire
+from swarm.round import service
+from swarm.round.context import Context
 from swarm.round.convictions import Convictions
 from swarm.round.evidence_exchange import EvidenceExchange
+from swarm.round.examination import prove_forgery
+from swarm.vector.digest import chunk_digest
+from swarm.versioning import serialization
 from tests.simulated.faulty.forgeries import check_slowly, forge_subtly, sample_nothing
 from tests.simulated.faulty.scenario import MIN_ROUNDS, THREE_MEMBERS, Layout, Scenario, running_scenario
-from tests.simulated.swarm_helpers import in_virtual_time, swarm_events, voting_peers, wait_until
+from tests.simulated.swarm_helpers import id_of, in_virtual_time, round_context, swarm_events, voting_peers, wait_until
 
 
 def is_halted(scenario: Scenario, number: int) -> bool:
@@ -119,6 +127,62 @@ async def test_evidence_of_a_forgery_that_was_not_committed_halts_nobody(is_alte
     assert 2 <= scenario.strikes["_download"] <= 4 * len(scenario.honest), "the pauses between requests grow"
     outcome.assert_unharmed()
     assert not any(is_halted(scenario, number) for number in scenario.honest)
+
+
+def incriminate_itself(scenario: Scenario, round_number: int) -> bytes:
+    """Return evidence that the faulty peer has forged a sum, which it signs only now, in a committed round."""
+    ctx = scenario.faulty_ctx
+    roster = scenario.sim.decided(0, round_number).roster
+    assert roster.envelope is not None
+    input_list = b"no list"
+    statement = wire.MeanMade(
+        ctx.run.id, round_number, roster.digest, 0, True, bytes(32), 1.0, 0.0, 2.0, inputs=chunk_digest(input_list)
+    )
+    proof = ForgedMeanProof(roster.envelope, (), ctx.peer.seal(statement), input_list, data=(), ranges=b"")
+    return encode_evidence(ctx.run, ctx.replica.store.load_record, round_number, proof)
+
+
+@in_virtual_time
+async def test_a_voter_cannot_have_old_rounds_rolled_back_by_incriminating_itself() -> None:
+    async with running_scenario(THREE_MEMBERS) as scenario:
+        kept_rounds = scenario.faulty_ctx.run.kept_rounds
+        await scenario.sim.until_round(kept_rounds + 1)
+        convictions = round_context(scenario.sim, 0).verifier.convictions
+
+        await convictions.judge_evidence(incriminate_itself(scenario, round_number=1))
+        assert not is_halted(scenario, 0)
+        await convictions.judge_evidence(incriminate_itself(scenario, round_number=kept_rounds))
+        assert is_halted(scenario, 0)
+
+
+@in_virtual_time
+async def test_a_running_peer_judges_evidence_by_its_own_records() -> None:
+    async with running_scenario(replace(THREE_MEMBERS, honest_rounds=2)) as scenario:
+        evidence = decode_evidence(incriminate_itself(scenario, round_number=2))
+        altered = serialization.to_msgpack(msgspec.structs.replace(evidence, earlier_records=(b"no record",)))
+
+        forgery = prove_forgery(scenario.sim.run_info, scenario.sim.peers[0].store.load_record, altered)
+
+    assert forgery.culprit == scenario.faulty_id
+
+
+@in_virtual_time
+async def test_an_owner_that_hides_its_inputs_from_a_peer_without_a_vote_loses_its_chunks() -> None:
+    layout = Layout("open", open_peers=5, admitted=frozenset({2, 3, 4}), honest_rounds=3)
+    async with running_scenario(layout) as scenario:
+        (non_voter,) = layout.admitted - voting_peers(scenario.sim, 0)
+
+        def is_non_voters_request(ctx: Context, stream: Any, _request: wire.GetInputs) -> bool:
+            return scenario.is_faulty(ctx) and stream.remote == id_of(non_voter)
+
+        async def refuse(_honest: Any, _ctx: Context, stream: Any, _request: wire.GetInputs) -> None:
+            await stream.send(wire.Refusal("not_kept", "it has lost them"))
+
+        scenario.override(service, "serve_inputs", is_non_voters_request, refuse)
+        outcome = await scenario.observe(rounds=4)
+
+    outcome.assert_unharmed()
+    assert scenario.faulty_id in {signed.author for signed in scenario.records()[-1].roster.refused}
 
 
 @in_virtual_time

@@ -97,7 +97,8 @@ def test_a_members_peer_without_a_vote_checks_unless_a_fault_is_tolerated(faults
     sampling, _ = make_sampling(("eu",) * 6, chunks=60, voters=4, members=members, faults=faults)
 
     assert sampling.checkers == set(range(checkers))
-    assert sum(sampling.rate(checker, owner=5) for checker in sampling.checkers) == pytest.approx(CHECKED_SHARE)
+    assert sum(sampling.rate(voter, owner=5) for voter in range(4)) == pytest.approx(CHECKED_SHARE)
+    assert faults or sampling.rate(4, owner=5) == pytest.approx(CHECKED_SHARE / 4)
 
 
 def test_a_lone_voter_among_many_trainers_fetches_no_more_than_two_updates() -> None:
