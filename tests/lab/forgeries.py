@@ -22,13 +22,12 @@ import numpy as np
 from benchmarks.harness import fingerprint, print_progress, to_json
 from benchmarks.memory_network import run_virtual
 from benchmarks.shared_work import memoised
+from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.reduce import sampling
-from swarm.round import service
-from swarm.round.context import Context
 from swarm.round.verification import Verifier
 from tests.lab.verification.large_runs import VOLUNTEERS, measure_large_run
-from tests.simulated.faulty.forgeries import forge_subtly
+from tests.simulated.faulty.forgeries import forge_subtly, hide_inputs
 from tests.simulated.faulty.scenario import WITHHOLDING_WARNING, Layout, Outcome, Scenario, running_scenario
 from tests.simulated.swarm_helpers import has_noted, wait_until
 from tests.unit.reduce.awkward_updates import SETUPS, awkward_updates
@@ -75,13 +74,10 @@ class Trial(NamedTuple):
 
 
 def _hide_forged_inputs(scenario: Scenario, forged: dict[bytes, tuple[int, int]]) -> None:
-    def is_about_forgery(ctx: Context, _stream: Any, request: wire.GetInputs) -> bool:
-        return scenario.is_faulty(ctx) and forged.get(request.roster, (0, None))[1] == request.chunk
+    def is_about_forgery(_asker: PeerId, request: wire.GetInputs) -> bool:
+        return forged.get(request.roster, (0, None))[1] == request.chunk
 
-    async def refuse(_honest: Any, _ctx: Context, stream: Any, _request: wire.GetInputs) -> None:
-        await stream.send(wire.Refusal("not_kept", "it has lost them"))
-
-    scenario.override(service, "serve_inputs", is_about_forgery, refuse)
+    hide_inputs(scenario, is_about_forgery)
 
 
 async def _run_trial(forger: Forger, seed: int) -> Trial:

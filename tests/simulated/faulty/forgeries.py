@@ -1,14 +1,18 @@
 """Makes the faulty peer of a `Scenario` forge means, and decides what the honest voters happen to check."""
 
 import asyncio
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from typing import Any
 
 import numpy as np
 
+from swarm.identity.peer_id import PeerId
+from swarm.net import wire
 from swarm.reduce.open_sums import ClosedSum
 from swarm.reduce.owner import Owner
 from swarm.reduce.sampling import Sampling
+from swarm.round import service
+from swarm.round.context import Context
 from swarm.round.convictions import Convictions
 from swarm.round.sample_check import RosterMeans
 from swarm.round.verification import Verifier
@@ -57,6 +61,18 @@ def skip_own_checks(scenario: Scenario) -> None:
         scenario.override(Verifier, name, lambda checker, *_: checker is verifier, do_nothing)
     scenario.override(Verifier, "check_sample", lambda checker, _: checker is verifier, lambda *_: None)
     scenario.override(Convictions, "judge", lambda judge, *_: judge is verifier.convictions, do_nothing)
+
+
+def hide_inputs(scenario: Scenario, is_hidden: Callable[[PeerId, wire.GetInputs], bool]) -> None:
+    """Let the faulty owner refuse those requests for inputs that `is_hidden` selects, given who asks and for what."""
+
+    def is_refused(ctx: Context, stream: Any, request: wire.GetInputs) -> bool:
+        return scenario.is_faulty(ctx) and is_hidden(stream.remote, request)
+
+    async def refuse(_honest: Any, _ctx: Context, stream: Any, _request: wire.GetInputs) -> None:
+        await stream.send(wire.Refusal("not_kept", "it has lost them"))
+
+    scenario.override(service, "serve_inputs", is_refused, refuse)
 
 
 def sample_nothing(scenario: Scenario, numbers: Collection[int]) -> None:

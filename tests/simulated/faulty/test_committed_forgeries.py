@@ -10,14 +10,12 @@ import pytest
 from swarm import events
 from swarm.chain.evidence import ForgedMeanProof, decode_evidence, encode_evidence
 from swarm.net import wire
-from swarm.round import service
-from swarm.round.context import Context
 from swarm.round.convictions import Convictions
 from swarm.round.evidence_exchange import EvidenceExchange
 from swarm.round.examination import prove_forgery
 from swarm.vector.digest import chunk_digest
 from swarm.versioning import serialization
-from tests.simulated.faulty.forgeries import check_slowly, forge_subtly, sample_nothing
+from tests.simulated.faulty.forgeries import check_slowly, forge_subtly, hide_inputs, sample_nothing
 from tests.simulated.faulty.scenario import MIN_ROUNDS, THREE_MEMBERS, Layout, Scenario, running_scenario
 from tests.simulated.swarm_helpers import id_of, in_virtual_time, round_context, swarm_events, voting_peers, wait_until
 
@@ -171,14 +169,7 @@ async def test_an_owner_that_hides_its_inputs_from_a_peer_without_a_vote_loses_i
     layout = Layout("open", open_peers=5, admitted=frozenset({2, 3, 4}), honest_rounds=3)
     async with running_scenario(layout) as scenario:
         (non_voter,) = layout.admitted - voting_peers(scenario.sim, 0)
-
-        def is_non_voters_request(ctx: Context, stream: Any, _request: wire.GetInputs) -> bool:
-            return scenario.is_faulty(ctx) and stream.remote == id_of(non_voter)
-
-        async def refuse(_honest: Any, _ctx: Context, stream: Any, _request: wire.GetInputs) -> None:
-            await stream.send(wire.Refusal("not_kept", "it has lost them"))
-
-        scenario.override(service, "serve_inputs", is_non_voters_request, refuse)
+        hide_inputs(scenario, lambda asker, _: asker == id_of(non_voter))
         outcome = await scenario.observe(rounds=4)
 
     outcome.assert_unharmed()

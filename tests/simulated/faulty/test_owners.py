@@ -22,11 +22,9 @@ from swarm.reduce.guarded_sum import GuardedSum
 from swarm.reduce.inspector import Inspector
 from swarm.reduce.open_sums import ClosedSum, GuardedOpenSums
 from swarm.reduce.recomputation import Recomputation
-from swarm.round import service
-from swarm.round.context import Context
 from tests.faulty_owner import faulty_owners
 from tests.simulated.faulty.charters import CHUNKS
-from tests.simulated.faulty.forgeries import skip_own_checks
+from tests.simulated.faulty.forgeries import hide_inputs, skip_own_checks
 from tests.simulated.faulty.scenario import (
     DIRECTION_N,
     KINDS,
@@ -230,14 +228,7 @@ async def test_an_auxiliary_owner_cannot_pass_a_forgery_off_as_its_carried_error
 async def test_an_owner_that_withholds_its_inputs_from_one_voter_loses_its_chunks_and_stops_nothing() -> None:
     async with running_scenario(Layout()) as scenario:
         victim = 0
-
-        def is_victims_request(ctx: Context, stream: Any, _request: wire.GetInputs) -> bool:
-            return scenario.is_faulty(ctx) and stream.remote == id_of(victim)
-
-        async def refuse(_honest: Any, _ctx: Context, stream: Any, _request: wire.GetInputs) -> None:
-            await stream.send(wire.Refusal("not_kept", "it has lost them"))
-
-        scenario.override(service, "serve_inputs", is_victims_request, refuse)
+        hide_inputs(scenario, lambda asker, _: asker == id_of(victim))
         outcome = await scenario.observe(rounds=4)
         is_owner_by_round = [owns_chunks(scenario, record.roster) for record in scenario.records()]
 
