@@ -209,6 +209,9 @@ class Inspector:
         author = mean.made.author
         observed = self._statement(mean)
 
+        if claimed.roster != observed.roster:
+            # Its author may be honest, because a faulty leader can send each peer another roster.
+            raise ProtocolError("a mean that its owner has signed for another roster")
         if _subject(claimed) != _subject(observed):
             # Others could suspect a relay of changing the bytes, but this peer knows who is at the other end.
             if author == sender:

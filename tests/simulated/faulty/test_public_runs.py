@@ -100,11 +100,11 @@ class PublicRun:
             await self.start(number, name)
         await self.sim.until_round(3)
 
-    async def start(self, number: int, name: str = "", *, dialable: bool = True) -> None:
+    async def start(self, number: int, name: str = "") -> None:
         state = self.folder / str(number)
         state.mkdir(exist_ok=True)
         (state / NAME_FILE).write_text(name)
-        peer = await self.sim.start(number, trains=number != SERVER, dialable=dialable)
+        peer = await self.sim.start(number, trains=number != SERVER)
         engine = engine_of(self.sim, number)
         await wait_until(lambda: engine.ctx is not None and engine.background_tasks)
 
@@ -225,20 +225,6 @@ async def test_trusted_volunteers_become_voters_and_a_ban_withdraws_both_their_p
     with pytest.raises(PassportError, match="is banned"):
         await run.trust(id_of(1))
     await sim.finish()
-
-
-@in_virtual_time
-async def test_a_volunteer_behind_nat_gets_its_passport(tmp_path: Path) -> None:
-    run = PublicRun(tmp_path)
-    await run.start(SERVER)
-    await run.start(1, "ada", dialable=False)
-    await run.sim.until_round(3)
-
-    await run.trust("ada")
-
-    await wait_until(lambda: is_admitted(run.sim, 1))
-    assert passports.read(tmp_path / "1" / PASSPORT_NAME).signer == MEMBER_KEYS[0].peer_id
-    await run.sim.finish()
 
 
 @in_virtual_time

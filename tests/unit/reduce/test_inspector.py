@@ -5,6 +5,7 @@ A statement that breaks the limit is a proof, which bars its author from owning 
 this in their service list, which counts the rounds that a volunteer has served, or if negative, is still barred.
 """
 
+import dataclasses
 import math
 
 import numpy as np
@@ -113,6 +114,16 @@ def test_result_that_is_replayed_in_the_next_round_is_not_blamed_on_its_owner() 
 
     with pytest.raises(ProtocolError):
         inspector.check(VALID_RESULT, sender=RELAY_ID)
+
+    assert not refused
+
+
+def test_owner_is_not_blamed_if_the_leader_has_sent_it_another_roster() -> None:
+    other_roster = dataclasses.replace(ROSTER, digest=b"another roster of the same ballot")
+    refused: list[wire.Sealed] = []
+
+    with pytest.raises(ProtocolError, match="for another roster"):
+        make_inspector(0, roster=other_roster, refused=refused).check(signed_result(0.01), sender=PEER_IDS[OWNER])
 
     assert not refused
 
