@@ -4,14 +4,29 @@ tests/lab/nat.py builds the network: a bootstrap node, one public peer, and two 
 If this user cannot create network namespaces, the test asserts that the lab reports that in one line.
 """
 
+import json
+import sys
+from contextlib import ExitStack
 from pathlib import Path
 
 import msgspec
 
+from benchmarks.wan import inside, lab
 from swarm import events
 from swarm.telemetry.view import View
-from tests.lab.nat import BEHIND_NAT, PUBLIC, NatFleet, rounds_with_all_peers, start_nat_fleet
-from tests.processes.commands import STAND_IN_TRAINER, Peer, wait_for
+from tests.lab.nat import (
+    BEHIND_NAT,
+    BOOTSTRAP,
+    LISTEN,
+    PUBLIC,
+    TOPOLOGY,
+    NatFleet,
+    rounds_with_all_peers,
+    start_nat_fleet,
+)
+from tests.long import LAB
+from tests.processes.commands import STAND_IN_TRAINER, Peer, RunningCommand, wait_for, wait_for_bootstrap
+from tests.processes.founded_run import FoundedRun
 from tests.processes.namespace_support import refusal_expected_where_impossible
 
 ROUNDS = 3
@@ -73,3 +88,37 @@ def test_two_peers_behind_two_nats_and_a_public_one_train_together(tmp_path: Pat
         assert_observer_sees_all_peers(fleet)
         wait_for("relayed bytes", lambda: all(relayed_bytes(peer) > 0 for peer in peers_behind_nat))
         assert relayed_bytes(public_peer) == 0
+
+
+@LAB
+def test_founder_trusts_a_volunteer_behind_nat(cleanup: ExitStack, tmp_path: Path) -> None:
+    with refusal_expected_where_impossible(nat=True), lab.start_lab(TOPOLOGY) as network:
+
+        def on_host(host: int) -> tuple[str, ...]:
+            return (
+                sys.executable,
+                "-m",
+                inside.__name__,
+                str(network.namespace_of(host)),
+                sys.executable,
+                "-m",
+                "peers",
+            )
+
+        run = FoundedRun(tmp_path, cleanup, is_public=True)
+        options = ("--stay", "--json", "--charter", run.charter, "--listen", LISTEN)
+        server = Peer(tmp_path / "server", *options, subcommand="bootstrap", command=on_host(BOOTSTRAP))
+        cleanup.callback(server.kill)
+        invite = wait_for_bootstrap(server)["invite"]
+        options = (invite, "--data", run.data, "--listen", LISTEN, *STAND_IN_TRAINER)
+        volunteer = Peer(tmp_path / "ada", *options, subcommand="join", command=on_host(BEHIND_NAT[0]))
+        cleanup.callback(volunteer.kill)
+        volunteer.wait_for(events.FirstCounted)
+        volunteer.wait_for(events.Reachable, lambda event: event.how == "behind NAT")
+
+        options = ("trust", invite, "--identity", run.founder_key, "--json", volunteer.id)
+        trust = RunningCommand("run", *options, command=on_host(BEHIND_NAT[1]))
+
+        assert trust.end() == 0, trust.stderr
+        assert json.loads(trust.stdout)["member"] == "founder"
+        volunteer.wait_for(events.Note, lambda event: "has admitted this peer" in event.text)

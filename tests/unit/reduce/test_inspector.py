@@ -123,7 +123,7 @@ def test_owner_is_not_blamed_if_the_leader_has_sent_it_another_roster() -> None:
     refused: list[wire.Sealed] = []
 
     with pytest.raises(ProtocolError, match="for another roster"):
-        make_inspector(0, roster=other_roster, refused=refused).check(signed_result(0.01), sender=PEER_IDS[OWNER])
+        make_inspector(RECEIVER, roster=other_roster, refused=refused).check(VALID_RESULT, sender=PEER_IDS[OWNER])
 
     assert not refused
 
