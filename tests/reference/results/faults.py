@@ -118,8 +118,11 @@ def forgers() -> Rows:
 @table("Samples in large runs", "Simulated and predicted")
 def large_runs() -> Rows:
     """The voters of a public run with a billion parameters draw their real samples, without a swarm. A voter downloads
-    at most what its link carries in 5 % of a round, or two updates' worth if that is more, so they check less as the
-    run grows. The last column follows from the share, for an owner that forges one chunk in every round.
+    at most what its link carries in 5 % of a round, or two updates' worth if that is more, so they check less in a very
+    large run. The last column follows from the share, for an owner that forges one chunk in every round.
+
+    The two larger runs average in two levels. Their share includes the chunks that a server draws among its own
+    results, which checks the sums in them but not that server. A forging server therefore lasts longer than stated.
     """
     name = "faults/forgeries.json"
     yield "volunteers", "servers", "voters", "chunks checked", "named within 20 rounds"

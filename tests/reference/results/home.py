@@ -76,12 +76,15 @@ def _compare_simulations(folder: str, figures: dict[str, Any]) -> Rows:
 
 @table("A run of home PCs", "Simulated")
 def public_run() -> Rows:
-    """This is the *public run*: 50 home PCs and one server train a billion parameters under the charter of
-    `tapestry found --open`, using the real protocol code in virtual time. Each PC has 20 Mbit/s up and 100 down, 40 are
-    behind NAT, and 40 are on only at night, while the server has 1 Gbit/s. During the day newcomers arrive, PCs lose
-    power, and the server is twice down for an hour. The column `rules-0.8` uses the charter that release 0.8 wrote.
-    Each column's title links to its plot, and `benchmarks/home/figures.py` defines the figures. The decay meets its
-    target if it begins between days 72 and 90.
+    """This is the *public run*: 50 home PCs and two servers train a billion parameters under the charter of
+    `tapestry found --public`, using the real protocol code in virtual time. The servers and one PC are admitted. Each
+    PC has 20 Mbit/s up and 100 down, 40 are behind NAT, and 40 are on only at night, while a server has 1 Gbit/s.
+    During the day newcomers arrive, PCs lose power, and the first server is twice down for an hour. Each column's title
+    links to its plot, and `benchmarks/home/figures.py` defines the figures. The decay meets its target if it begins
+    between days 72 and 90.
+
+    Seeds 1 and 2 have one server and the open charter of release 0.10, without verified means. The column `rules-0.8`
+    has one server and the charter that release 0.8 wrote.
 
     The simulation rests on these assumptions, which no real home network has confirmed:
 
@@ -91,6 +94,7 @@ def public_run() -> Rows:
       memory and a 12 GB card.
     - Nodes take outer steps and use their disks at 500 MB/s, and their other work takes no time.
     - A round has 32 chunks instead of 239, so two time limits for single messages and the rate limits are lifted.
+      Voters draw five times as many of these chunks, and each costs a fifth.
     - The sizes of ledgers and receipts are calculated from [real ones](#a-volunteers-disk).
     - Text downloads, the file system's journal, validity checks of chunks and the model's quality are left out.
     """
@@ -99,12 +103,12 @@ def public_run() -> Rows:
 
 @table("A rough day", "Simulated")
 def rough_day() -> Rows:
-    """The same PCs now have two servers and the misfortunes of a real public run. Links vary from half to twice their
-    stated rate, ten lose packets, and households share a link whose address changes daily. The first server is down for
-    four hours while the night PCs arrive. Three PCs are broken: one claims 16 times its tokens without computing, one
-    sends noise, and one repeats old updates. Because they contribute nothing, the learning rate decays later than
-    planned, and the founder may need to extend the run. Seed 0 is a public run with three admitted peers and verified
-    means. The other seeds have the open charter of release 0.10.
+    """The same machines now have the misfortunes of a real public run. Links vary from half to twice their stated rate,
+    ten lose packets, and households share a link whose address changes daily. The first server is down for four hours
+    while the night PCs arrive. Three PCs are broken: one claims 16 times its tokens without computing, one sends noise,
+    and one repeats old updates. Because they contribute nothing, the learning rate decays later than planned, and the
+    founder may need to extend the run. Most late rounds fall in the server's outage, when home PCs own half of the
+    chunks and must also upload the voters' samples.
 
     A PC counts as *named* once any peer objects to its work. These assumptions differ from those of the plain day:
 
@@ -141,7 +145,8 @@ def decay() -> Rows:
     """`found` plans a run's tokens from `--peers` and `--tflops`, so that the learning rate starts to decay in the last
     fifth of the planned 90 days. Here it is given the true values, and the simulated progress is extrapolated.
     Downloads and outages delay the decay, here by up to nine days. The 200 PCs start with the weights and stay on all
-    day. A wrong estimate matters much more, since twice the expected swarm reaches the decay in half the time.
+    day, under the open charter of release 0.10. A wrong estimate matters much more, since twice the expected swarm
+    reaches the decay in half the time.
     """
     yield "PCs", "simulated hours", "planned tokens", "the decay begins", "and ends", "target"
     for name in ("home/decay-8.json", "home/seed-0/home.json", "home/decay-200.json"):
@@ -164,8 +169,8 @@ def thousand_pcs() -> Rows:
     """This simulation has the model and links of the public run, with 800 PCs behind NAT and as many servers as `found`
     asks for. It is simpler than the day of 50 PCs, because all PCs start together with the initial weights, none is
     limited to the night, and it ends before the first outage. It leaves out the servers' CPU time and the cost of a
-    thousand libp2p connections. The coordination figures exclude the first round, which exceeds the target slightly
-    because every PC starts in it.
+    thousand libp2p connections. The coordination figures exclude the first round, in which every PC starts. Most
+    of the leader's coordination is heartbeats and the DHT, and about 2 MB is the lists of its means' inputs.
 
     A server that fails during an all-reduce can cost its PCs that round and the next. This has not been simulated at
     this size.
