@@ -183,7 +183,7 @@ def test_the_plan_of_a_round_can_be_set_and_follows_the_length_of_rounds() -> No
 
 
 def test_a_plan_for_a_round_is_refused_without_bounded_claims() -> None:
-    with pytest.raises(CharterError, match="bounded_claims"):
+    with pytest.raises(CharterError, match="Add --faults"):
         amend_charter(UNBOUNDED_CHARTER, SetOptions(round_tokens=7))
     with pytest.raises(CharterError, match="bounded_claims"):
         check_charter(change_charter(shrink_charter(founded_charter("plain")), weights={"bounded_claims": False}))

@@ -57,6 +57,7 @@ NUMBERS = {
     "seeds",
     "setup.outer.lr",
     "setup.peers",
+    "warnings.py:round_number",
 }
 OWN_TEXTS = {
     "_INDEX",
