@@ -323,7 +323,6 @@ def test_dpo_peers_learn_both_members_preferences(tiny_model: Path) -> None:
             assert share_preferring_chosen >= 0.75
 
 
-@LAB
 def test_grpo_peers_learn_both_members_answers(tiny_model: Path) -> None:
     with follow_trl_section("GRPO", tiny_model) as reader:
         seed_by_member(reader, Path("trl_grpo.py"))
