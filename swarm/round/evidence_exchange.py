@@ -31,6 +31,8 @@ from swarm.sovereignty.permit import Denied
 _PIECE_BYTES = 256 * wire.KIB
 _FRAME_LIMIT_S = 15.0
 _DOWNLOAD_LIMIT_S = 600.0
+_MAX_DOWNLOADS = 2
+"""This bounds the memory, while one slow liar still cannot block the download from an honest peer."""
 _NOT_SHOWN = wire.Refusal("not_kept", "this peer has no evidence of a forgery that it may show to you now")
 
 
@@ -55,14 +57,19 @@ class EvidenceExchange:
         if replica.is_halted or replica.voter_set.faults or not replica.run.verifies_means:
             return
         for peer, announcement in self._peer.announced().items():
-            # Two downloads at a time bound the memory, and one slow liar cannot block an honest peer.
-            if announcement.phase != HALTED or peer in self._downloading or len(self._downloading) >= 2:
+            if announcement.phase != HALTED or peer == self._peer.me:
                 continue
-            is_admitted = passports.decode(announcement.passport).payload.member != OPEN_MEMBER
-            is_trusted = is_admitted or peer in replica.voter_set.peers
-            if peer != self._peer.me and is_trusted and self._requests.take_turn(peer):
+            has_room = peer not in self._downloading and len(self._downloading) < _MAX_DOWNLOADS
+            if has_room and self._is_worth_asking(announcement) and self._requests.take_turn(peer):
                 self._downloading.add(peer)
                 self._peer.in_background(self._fetch_and_judge(peer))
+
+    def _is_worth_asking(self, announcement: wire.Announcement) -> bool:
+        """Return whether a peer votes or is admitted. Any number of strangers could claim to have halted."""
+        if announcement.peer in self._replica.voter_set.peers:
+            return True
+        passport = passports.decode(announcement.passport).payload
+        return passport.member != OPEN_MEMBER
 
     async def _fetch_and_judge(self, peer: PeerId) -> None:
         try:

@@ -70,7 +70,7 @@ class InputListIs(Frame, frozen=True):
 
 
 class InputData(Frame, frozen=True):
-    """Delivers the bytes that one digest in an `InputList` stands for, or a piece of evidence that contains such."""
+    """Delivers the bytes that one digest in an `InputList` stands for, or a piece of an evidence file."""
 
     data: memoryview
 
