@@ -26,7 +26,7 @@ from swarm.sovereignty.gate import BorderRules
 from swarm.vector.codec import Codec, make_codec
 from swarm.vector.grid import Buffer, Fragments, Grid
 from swarm.vector.outer import AdamWRule, NesterovRule, OuterRule
-from swarm.vector.secure_codes import UINT16, SecureCodes
+from swarm.vector.secure_codes import SecureCodes
 from swarm.vector.weights import capped_members, capped_weights
 
 KEPT_ROUNDS = 8
@@ -203,9 +203,19 @@ class Run:
 
     @cached_property
     def secure_codes(self) -> SecureCodes:
-        """The integer codes that secure sums add up. The run must have secure sums."""
+        """The integer codes that secure sums add up, in a group of the full size. The run must have secure sums."""
         assert self.secure is not None
-        return SecureCodes(self.secure.bits, self.secure.block_elements)
+        return SecureCodes(self.secure.bits, self.secure.block_elements, self.secure.group_size)
+
+    @property
+    def masks_in_groups(self) -> bool:
+        """Whether sums are secure, and made in groups that survive dropouts (`aggregation.group_size`)."""
+        return self.charter.masks_in_groups
+
+    @property
+    def sums_stay_masked(self) -> bool:
+        """Whether all peers mask together although regions sum first, so that only the root's owner unmasks a chunk."""
+        return self.secure is not None and self.secure.across_regions and not self.masks_in_groups
 
     @property
     def min_members(self) -> int:
@@ -246,7 +256,7 @@ class Run:
     def part_bytes(self, chunk: int) -> int:
         """Return the size of one chunk of an update as it travels."""
         length = self.grid.length(chunk)
-        return self.codec.encoded_bytes(length) if self.secure is None else UINT16.itemsize * length
+        return self.codec.encoded_bytes(length) if self.secure is None else self.secure_codes.dtype.itemsize * length
 
     @cached_property
     def max_chunk_bytes(self) -> int:

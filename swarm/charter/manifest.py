@@ -223,10 +223,11 @@ class Mean(_Part, frozen=True, kw_only=True, tag="mean", tag_field="kind"):
 
 
 class SecureSum(_Part, frozen=True, kw_only=True, tag="secure_sum", tag_field="kind"):
-    """Secure aggregation: updates are masked and take 16 bits per element, and owners of chunks see only sums."""
+    """Secure aggregation: updates are masked, and owners of chunks see only sums."""
 
     bits: int = 8
-    """Bits of a quantised element before it is masked. The sum of all peers has to fit into 16."""
+    """The most bits of a quantised element before it is masked. With `group_size`, peers take as many levels as let
+    their group's sum fit into one byte. Without it, the sum of all peers has to fit into 16 bits."""
     block_elements: int = 4096
     """The number of elements that share one quantisation range. It must be a power of two."""
     initial_rms: float = 0.01
@@ -238,6 +239,10 @@ class SecureSum(_Part, frozen=True, kw_only=True, tag="secure_sum", tag_field="k
     across_regions: bool = False
     """False: each region masks its own sum, which crosses borders like a mean. True: all members of a round mask
     together, so only masked data crosses a border."""
+    group_size: int = 0
+    """If above 0, peers mask in groups of at most this many (3 to 16), and send one byte per element. A group's sum
+    then survives dropouts, and attempts leave out a member that spoils the sums. This requires `reduce.verified`.
+    With 0, elements take two bytes, and the loss of any peer ends the attempt."""
 
 
 Aggregation = Mean | SecureSum
@@ -442,6 +447,11 @@ class Charter(_Part, frozen=True, kw_only=True):
     def volunteers_may_vote(self) -> bool:
         """Whether anybody may join as a volunteer, and then become a voter."""
         return self.admits_volunteers and self.admission.volunteers == "vote"
+
+    @property
+    def masks_in_groups(self) -> bool:
+        """Whether sums are secure, and made in groups that survive dropouts (`aggregation.group_size`)."""
+        return isinstance(self.aggregation, SecureSum) and self.aggregation.group_size > 0
 
     @property
     def bounds_claims(self) -> bool:

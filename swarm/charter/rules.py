@@ -13,6 +13,7 @@ it. Signatures and expiry are checked in `signing.py`. The rules are:
  6. A chunk is a whole number of blocks, the deadlines' floor is not above their ceiling, and the run ends after it
     begins.
  7. Secure aggregation needs three members, uniform weights and a majority quorum, and each sum must fit in 16 bits.
+    Its groups have 3 to 16 peers, and require verified means.
  8. The quorum `available`, under which both sides of a partition continue, is only for open runs. It has no witnesses
     (machines that only vote), because no peer would wait for their votes.
  9. With several regions, a sum needs three members, unless it is masked across regions or single updates may cross.
@@ -104,6 +105,8 @@ SECURE_MEMBERS = 3
 """The minimum number of members in a secure sum. In a sum of two, each member can compute the other's update."""
 MAX_SECURE_BITS = 14
 """With this many bits, the sum of three members with a weight of 1 still fits in 16 bits."""
+MAX_GROUP_SIZE = 16
+"""The most peers in a masking group. Each of them then has 15 levels, so that their sum fits in one byte."""
 MAX_KAPPA = 1_000.0
 """The limit on `aggregation.kappa`, which scales the range that a secure sum's values are clipped to."""
 MIN_SECURE_RMS = 1e-30
@@ -459,6 +462,10 @@ def _check_secure_sum(charter: manifest.Charter, secure: manifest.SecureSum) -> 
     if not MIN_SECURE_RMS <= secure.floor_rms <= secure.initial_rms:
         raise CharterError(f"aggregation.floor_rms is below {MIN_SECURE_RMS:g} or above aggregation.initial_rms")
     check_number("aggregation.kappa", secure.kappa, 1.0, MAX_KAPPA)
+    if secure.group_size:
+        check_number("aggregation.group_size", secure.group_size, SECURE_MEMBERS, MAX_GROUP_SIZE)
+        if not charter.reduce.verified:
+            raise CharterError("aggregation.group_size needs reduce.verified = true: set both, or neither")
 
     members = _count_members(charter)
     if members < SECURE_MEMBERS:

@@ -29,6 +29,8 @@ def part_bytes(reduce: Reduce) -> float:
 
 def update_bytes(charter: Charter) -> float:
     """Return the bytes per parameter of an update on the wire, which may be masked."""
+    if charter.masks_in_groups:
+        return 1
     return _MASKED_BYTES if isinstance(charter.aggregation, SecureSum) else part_bytes(charter.reduce)
 
 

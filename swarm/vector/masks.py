@@ -1,6 +1,6 @@
 """The masks of secure aggregation, which make each peer's part look random, but cancel when all parts are added.
 
-    y_i = w_i code_i  +  sum over k > i of PRG(K_ik)  -  sum over k < i of PRG(K_ik)  +  PRG(b_i)      modulo 2**16
+    y_i = w_i code_i  +  sum over k > i of PRG(K_ik)  -  sum over k < i of PRG(K_ik)  +  PRG(b_i)   modulo 2**8 or 2**16
 
 A *part* y_i is peer i's masked update for one chunk, w_i is its weight, and code_i its quantised values. An *attempt*
 is one try at a round. The *pairwise masks* come from K_ik, a secret that peers i and k share, from X25519 with keys
@@ -19,7 +19,7 @@ the round, the roster and the quantiser's ranges. All functions are pure, and `s
 """
 
 import hashlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 
 import numpy as np
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
@@ -28,7 +28,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from swarm.errors import ProtocolError
-from swarm.vector.secure_codes import UINT16, Uint16Vector
+from swarm.vector.secure_codes import UINT16, Codes, Uint16Vector
 
 KEY_BYTES = 32
 SEED_BYTES = 32
@@ -59,6 +59,17 @@ def pair_secret(mine: X25519PrivateKey, theirs: bytes) -> bytes:
         raise ProtocolError("a mask key that gives no secret") from None
 
 
+def pair_seed(secret: bytes, group: bytes, index: int, other: int) -> bytes:
+    """Derive the seed of two peers' masks from their shared secret. It may be revealed if one of them drops out.
+
+    The seed is bound to both indices. A peer could otherwise announce another's public key as its own and drop out, and
+    the survivors would reveal the seeds that they share with that other peer.
+    """
+    low, high = sorted((index, other))
+    info = _DOMAIN + b"/pair seed/" + low.to_bytes(8, "little") + high.to_bytes(8, "little")
+    return HKDF(SHA256(), SEED_BYTES, group, info).derive(secret)
+
+
 def chunk_key(secret: bytes, group: bytes, purpose: str, chunk: int) -> bytes:
     """Derive the key of one chunk's stream. `purpose` separates pairwise masks, self-masks and rounding noise."""
     info = _DOMAIN + b"/" + purpose.encode() + b"/" + chunk.to_bytes(8, "little")
@@ -77,8 +88,8 @@ def stream(key: bytes, elements: int) -> Uint16Vector:
 
 
 def mask(
-    codes_N: Uint16Vector, weight: int, *, index: int, pairs: Mapping[int, bytes], own: bytes, stream: Stream = stream
-) -> Uint16Vector:
+    codes_N: Codes, weight: int, *, index: int, pairs: Mapping[int, bytes], own: bytes, stream: Stream = stream
+) -> Codes:
     """Weight and mask one peer's part of a chunk in place, and return it.
 
     Args:
@@ -95,17 +106,39 @@ def mask(
     for other, key in pairs.items():
         # Of each pair, the peer with the lower index adds the mask and the other subtracts it, so that they cancel.
         combine = np.add if other > index else np.subtract
-        combine(masked_N, stream(key, masked_N.size), out=masked_N)
-    return np.add(masked_N, stream(own, masked_N.size), out=masked_N)
+        combine(masked_N, _mask_like(masked_N, key, stream), out=masked_N)
+    return np.add(masked_N, _mask_like(masked_N, own, stream), out=masked_N)
 
 
-def add(sum_N: Uint16Vector, masked_N: Uint16Vector) -> None:
-    """Add a masked part or sum to a sum in place, modulo 2**16."""
+def add(sum_N: Codes, masked_N: Codes) -> None:
+    """Add a masked part or sum to a sum in place, wrapping around."""
     np.add(sum_N, masked_N, out=sum_N)
 
 
-def unmask(sum_N: Uint16Vector, own: Mapping[int, bytes], *, stream: Stream = stream) -> Uint16Vector:
-    """Subtract the self-masks with these keys from a complete sum in place, leaving the sum of the weighted codes."""
+def subtract(sum_N: Codes, masked_N: Codes) -> None:
+    """Take a masked part out of a sum again, in place."""
+    np.subtract(sum_N, masked_N, out=sum_N)
+
+
+def unmask(
+    sum_N: Codes, own: Mapping[int, bytes], pairs: Iterable[tuple[int, int, bytes]] = (), *, stream: Stream = stream
+) -> Codes:
+    """Remove the masks that have not cancelled from a sum in place, leaving the sum of the weighted codes.
+
+    Args:
+        own: The key of the self-mask of each peer in the sum.
+        pairs: For each pair of a peer in the sum and one that has dropped out, their two indices and their key.
+        stream: The generator of masks, which tests may replace.
+    """
     for key in own.values():
-        np.subtract(sum_N, stream(key, sum_N.size), out=sum_N)
+        np.subtract(sum_N, _mask_like(sum_N, key, stream), out=sum_N)
+    for index, other, key in pairs:
+        undo = np.subtract if other > index else np.add
+        undo(sum_N, _mask_like(sum_N, key, stream), out=sum_N)
     return sum_N
+
+
+def _mask_like(codes_N: Codes, key: bytes, stream: Stream) -> Codes:
+    """Return the start of a key's stream, with the length and type of `codes_N`."""
+    words = -(-codes_N.nbytes // UINT16.itemsize)
+    return stream(key, words).view(codes_N.dtype)[: codes_N.size]

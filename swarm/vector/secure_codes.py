@@ -1,10 +1,13 @@
-"""Rounds updates to small integers with public ranges, so that secure aggregation can add them exactly modulo 2**16.
+"""Rounds updates to small integers with public ranges, so that secure aggregation can add them exactly.
 
-Each block has a clipping range C. With L = 2**(bits - 1) - 1 and the step s = C / L, an element x becomes one of 2L + 1
-codes. The second line decodes a sum with the weights w_i, whose total is W:
+Each block has a clipping range C. With L steps on each side of zero and the step s = C / L, an element x becomes one of
+2L + 1 codes. The second line decodes a sum with the weights w_i, whose total is W:
 
     code = floor(clip(x, -C, C) / s + u) + L        u is uniform in (0, 1), which makes the rounding unbiased
-    sum of w_i x_i = (sum of w_i code_i - W L) s    the sum does not wrap around while W (2**bits - 1) < 2**16
+    sum of w_i x_i = (sum of w_i code_i - W L) s
+
+The sum must not wrap around. A group of n peers adds codes modulo 2**8, so it takes L = 255 // 2n and weights of 1.
+Without groups, codes are added modulo 2**16, with L = 2**(bits - 1) - 1.
 
 All peers must use the same ranges, so these cannot depend on anyone's private update. A block's range is its root mean
 square in the last round's mean update, times the charter's factor `kappa`. The charter also sets a floor for that root
@@ -15,6 +18,7 @@ Shape letters: N elements of a slice, K blocks, B elements of a block.
 """
 
 from dataclasses import dataclass
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -25,10 +29,12 @@ from swarm.vector.grid import Vector
 from swarm.vector.kernels import kernels
 
 Uint16Vector = npt.NDArray[np.uint16]
-"""Codes, noise, masks or sums, which are all integers modulo 2**16."""
+Codes = npt.NDArray[np.unsignedinteger[Any]]
+"""Codes, masks or sums, which are integers modulo 2**8 or 2**16."""
 
+UINT8 = np.dtype("u1")
 UINT16 = np.dtype("<u2")
-"""The type of an element on the wire."""
+_MAX_BYTE = 255
 _RANGE_CODEC = Bfloat16Codec()
 
 
@@ -38,26 +44,36 @@ class SecureCodes:
 
     bits: int
     block_elements: int
+    group_peers: int = 0
+    """The number of peers whose codes must add up to one byte, or 0 for sums of 16 bits."""
+
+    @property
+    def dtype(self) -> np.dtype[Any]:
+        """The type of an element on the wire."""
+        return UINT8 if self.group_peers else UINT16
 
     @property
     def zero(self) -> int:
         """The code of the value 0, which is L. It is also the number of steps from 0 to either end of the range."""
-        return 2 ** (self.bits - 1) - 1
+        steps = 2 ** (self.bits - 1) - 1
+        if self.group_peers:
+            return min(steps, _MAX_BYTE // (2 * self.group_peers))
+        return steps
 
     @property
     def largest(self) -> int:
-        """The largest number that fits into `bits`, which bounds the codes. It is 2L + 1, one above the top code."""
-        return 2**self.bits - 1
+        """The bound on a code. It is the top code 2L in a group, and otherwise the largest number of `bits` bits."""
+        return 2 * self.zero if self.group_peers else 2**self.bits - 1
 
     def fits(self, total_weight: int) -> bool:
-        """Return whether every sum of codes whose weights add up to `total_weight` fits into 16 bits."""
-        return total_weight * self.largest < 2**16
+        """Return whether every sum of codes whose weights add up to `total_weight` fits into an element."""
+        return self.zero > 0 and total_weight * self.largest < 256**self.dtype.itemsize
 
     def blocks(self, elements: int) -> int:
         """Return the number of blocks, and so of ranges, for this many elements."""
         return -(-elements // self.block_elements)
 
-    def encode(self, x_N: Vector, ranges_K: Vector, noise_N: Uint16Vector, lost_N: Vector) -> Uint16Vector:
+    def encode(self, x_N: Vector, ranges_K: Vector, noise_N: Uint16Vector, lost_N: Vector) -> Codes:
         """Return the codes of `x_N`, and write the error from clipping and rounding to `lost_N`.
 
         `noise_N` holds uniform 16-bit integers, which decide whether each value is rounded up or down. It must come
@@ -67,18 +83,18 @@ class SecureCodes:
         codes_N = np.empty(x_N.size, np.uint16)
         steps_K = ranges_K / np.float32(self.zero)
         kernels.round_randomly(x_N, self.block_elements, steps_K, self.zero, noise_N, codes_N, lost_N)
-        return codes_N
+        return codes_N.astype(self.dtype, copy=False)
 
     def ranges_of(self, ranges_K: Vector, bounds: slice) -> Vector:
         """Return the ranges of the blocks in one chunk, given the chunk's place in the vector."""
         first_block = bounds.start // self.block_elements
         return ranges_K[first_block : first_block + self.blocks(bounds.stop - bounds.start)]
 
-    def is_sum(self, sum_N: Uint16Vector, total_weight: int) -> bool:
-        """Return whether these values can be sums of codes. Masks that did not cancel nearly always fail this test."""
+    def is_sum(self, sum_N: Codes, total_weight: int) -> bool:
+        """Return whether these values can be sums of codes. In 16 bits, wrong masks nearly always fail this test."""
         return sum_N.size == 0 or int(sum_N.max()) <= total_weight * self.largest
 
-    def decode_sum(self, sum_N: Uint16Vector, ranges_K: Vector, total_weight: int, out_N: Vector) -> Vector:
+    def decode_sum(self, sum_N: Codes, ranges_K: Vector, total_weight: int, out_N: Vector) -> Vector:
         """Decode an unmasked sum of codes into the weighted sum of their values, and return it in `out_N`."""
         steps_K = ranges_K / np.float32(self.zero)
         np.copyto(out_N, sum_N)
