@@ -19,6 +19,8 @@ _ALL_SCRIPTS_RELEASE = "0.9"
 """Earlier releases mistake joiners and wide spaces in a name for control characters."""
 _CLUSTERS_RELEASE = "0.10"
 """Earlier releases refuse secure sums with fragments, and models above `EARLIER_MAX_PARAMETERS`."""
+_MASKED_OVERLAP_RELEASE = "0.11"
+"""Earlier releases refuse secure sums whose trainers do not wait."""
 EARLIER_MAX_PARAMETERS = 10**12
 
 
@@ -30,10 +32,15 @@ def with_needs(charter: Charter) -> Charter:
     if serialization.is_newer(_ALL_SCRIPTS_RELEASE, release) and _has_joiners_in_names(charter):
         release = _ALL_SCRIPTS_RELEASE
 
-    has_masked_fragments = charter.training.fragments > 1 and isinstance(charter.aggregation, SecureSum)
+    is_masked = isinstance(charter.aggregation, SecureSum)
+    has_masked_fragments = is_masked and charter.training.fragments > 1
     is_very_large = charter.model.parameters > EARLIER_MAX_PARAMETERS
     if (has_masked_fragments or is_very_large) and serialization.is_newer(_CLUSTERS_RELEASE, release):
         release = _CLUSTERS_RELEASE
+
+    has_masked_overlap = is_masked and not charter.training.waits
+    if has_masked_overlap and serialization.is_newer(_MASKED_OVERLAP_RELEASE, release):
+        release = _MASKED_OVERLAP_RELEASE
 
     needs = "" if release == serialization.FIRST_RELEASE else release
     return msgspec.structs.replace(charter, needs=needs)

@@ -23,8 +23,7 @@ it. Signatures and expiry are checked in `signing.py`. The rules are:
 13. Corpora have distinct names and digests, have licences, and use the run's tokenizer. Either all or none have a
     share (mixing weight).
 14. Each fragment (the part of the model that one round averages) has at least sixteen chunks and one inner step.
-    Fragments require the mode `diloco`. Trainers that keep stepping during a round (`waits = false`) require that mode
-    too, and no secure aggregation.
+    Fragments require the mode `diloco`, and so do trainers that keep stepping during a round (`waits = false`).
 15. A round is due after either `round_seconds` or `target_tokens`, never both. The quorum `committee` allows at most
     one member, and no witnesses.
 16. Tolerating faulty members requires the quorum `majority` and verified means.
@@ -293,9 +292,8 @@ def _check_fragments(charter: manifest.Charter) -> None:
     check_number("training.fragments", training.fragments, 1, training.inner_steps)
     if training.fragments > 1 and training.mode == "gradient":
         raise CharterError("training.fragments is for mode diloco: leave it out")
-    is_masked = isinstance(charter.aggregation, manifest.SecureSum)
-    if not training.waits and (training.mode == "gradient" or is_masked):
-        raise CharterError("training.waits = false is for plain means of mode diloco: leave it out")
+    if not training.waits and training.mode == "gradient":
+        raise CharterError("training.waits = false is for mode diloco: leave it out")
 
     chunks = _divide_up(charter.model.parameters, charter.reduce.chunk_elements)
     needed_chunks = MIN_CHUNKS_PER_FRAGMENT * training.fragments

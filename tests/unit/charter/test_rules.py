@@ -140,13 +140,20 @@ def test_fragments_need_diloco_and_a_release_that_has_them() -> None:
     assert_refused(replace(FOUR_FRAGMENTS, aggregation=SecureSum()), 'add needs = "0.10"')
 
 
-def test_training_during_a_round_needs_diloco_and_plain_means() -> None:
+def test_training_during_a_round_needs_diloco() -> None:
     without_waiting = change(LARGE_MODEL, "training", waits=False)
     in_gradient_mode = change(replace(without_waiting, outer=AdamW()), "training", mode="gradient")
 
     check_charter(without_waiting)
-    assert_refused(replace(without_waiting, aggregation=SecureSum()), "for plain means")
-    assert_refused(in_gradient_mode, "is for plain means of mode diloco")
+    assert_refused(in_gradient_mode, "is for mode diloco")
+
+
+def test_training_during_a_secure_sum_needs_release_0_11() -> None:
+    masked = replace(change(LARGE_MODEL, "training", waits=False), aggregation=SecureSum())
+    masked = change(masked, "weights", policy="uniform")
+
+    assert_refused(replace(masked, needs="0.10"), 'add needs = "0.11"')
+    check_charter(replace(masked, needs="0.11"))
 
 
 @pytest.mark.parametrize(("field", "value"), [("from_round", 2**41), ("rounds", 0)])
