@@ -289,6 +289,17 @@ verification: setup #: what verified means and one tolerated fault add to the up
 	$(BIN)/python -m tests.lab.verification.upload --out benchmarks/results/faults/verification-upload.json
 	$(BIN)/python -m tests.lab.verification.round_time --out benchmarks/results/faults/verification-time.json
 
+# Flower gets an environment of its own, because it is only a competitor.
+.cache/flower/.ready: tests/lab/flower/requirements.txt | $(READY)
+	$(BIN)/python -m venv --clear --without-pip $(@D)
+	$(BIN)/uv pip install --quiet --python $(@D) --requirement $<
+	@touch $@
+
+secure_round: setup .cache/flower/.ready #: a secure round beside hivemind's unmasked averaging and Flower's SecAgg+ (ten minutes; needs a quiet machine)
+	$(BIN)/tapestry bench allreduce --peers 4 --mb 128 --codec secagg8 --rounds 5 --repetitions 3 --baseline hivemind --json > .cache/4x128-secure.json
+	mv .cache/4x128-secure.json benchmarks/results/allreduce/
+	$(BIN)/python -m tests.lab.flower --python .cache/flower/bin/python --out benchmarks/results/flower.json
+
 alarms: setup #: real held-out curves, healthy and damaged, for the test of the loss's alarms
 	$(BIN)/python -m tests.lab.alarms --out benchmarks/results/faults/alarms.json
 

@@ -67,8 +67,11 @@ def allreduce(
     peers: Annotated[int, typer.Option(min=2, max=64, help="Peers, each a process of its own.")] = 4,
     mb: Annotated[int, typer.Option(min=1, help="Float32 vector per peer, in 10^6 bytes.")] = 128,
     codec: Annotated[
-        Literal["int8", "int4", "int2", "bfloat16", "float32", "secagg16"],
-        typer.Option(help="Wire format; secagg16: secure aggregation. Baselines take their nearest."),
+        Literal["int8", "int4", "int2", "bfloat16", "float32", "secagg16", "secagg8"],
+        typer.Option(
+            help="Wire format. secagg8 is secure aggregation as `found` writes it, and secagg16 is that without "
+            "groups, in 16 bits. Baselines take their nearest, without masks."
+        ),
     ] = "int8",
     rounds: Annotated[int, typer.Option(min=1, max=1000, help="Counted rounds, after two of warm-up.")] = 5,
     repetitions: Annotated[

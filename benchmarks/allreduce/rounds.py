@@ -63,7 +63,7 @@ def measure_in_turns(plans: Mapping[str, Plan], rounds: int, notify: ProgressLog
             workers = stack.enter_context(start_workers(plan))
             engines.append(workers)
             resting_bytes = [process_group.memory_bytes(pids) for pids in workers.pids()]
-            round_runners[name] = partial(_round, workers, resting_bytes)
+            round_runners[name] = partial(measure_round, workers, resting_bytes)
         results = take_turns(round_runners, PROGRESS, rounds=rounds, warm_up=WARM_UP_ROUNDS, notify=notify)
         for workers in engines:
             workers.ask("close")
@@ -76,7 +76,7 @@ def measure(plan: Plan, rounds: int, notify: ProgressLog) -> tuple[list[Sample],
     return result.samples, result.incomplete
 
 
-def _round(workers: Workers, resting_bytes: Sequence[int], index: int) -> Sample | None:
+def measure_round(workers: Workers, resting_bytes: Sequence[int], index: int) -> Sample | None:
     """Run and measure one round. Return None if it was incomplete."""
     workers.ask("fill", index)
     peak_bytes = list(resting_bytes)

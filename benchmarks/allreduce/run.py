@@ -37,7 +37,10 @@ from swarm.errors import UsageError
 OURS = "tapestry"
 SECURE = "secagg16"
 """Secure aggregation, which is chosen like a codec. Masked updates have 16 bits, and results are int8."""
-CODECS = ("int8", "int4", "int2", "bfloat16", "float32", SECURE)
+SECURE_IN_GROUPS = "secagg8"
+"""Secure aggregation as `found` writes it: one byte per element, verified means, and a tolerated fault if possible."""
+SECURE_CODECS = (SECURE, SECURE_IN_GROUPS)
+CODECS = ("int8", "int4", "int2", "bfloat16", "float32", *SECURE_CODECS)
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,7 +174,7 @@ def run(
         UsageError: The machine has too little memory, or there are too few peers for secure aggregation.
         BenchError: An engine failed.
     """
-    if codec == SECURE and peers < SECURE_MEMBERS:
+    if codec in SECURE_CODECS and peers < SECURE_MEMBERS:
         raise UsageError(
             f"secure aggregation takes {SECURE_MEMBERS} peers: of two, each can compute the other's update"
         )

@@ -19,14 +19,18 @@ import torch
 from msgspec.structs import replace
 from multiaddr import Multiaddr
 
-from benchmarks.allreduce.run import SECURE
+from benchmarks.allreduce.run import SECURE_CODECS, SECURE_IN_GROUPS
 from benchmarks.workers.interface import WorkerContext
+from peers.founding.claims import with_member_cap
+from peers.founding.faults import USUAL_FAULTS, with_faults
 from swarm import events
 from swarm.chain.run import Run
 from swarm.charter import files, manifest
+from swarm.charter.faults import max_faults
 from swarm.charter.manifest import BLOCK_ELEMENTS, CROSSING_MEMBERS, RESULT_CODECS, Charter, Codec, Reduce
 from swarm.charter.needs import with_needs
 from swarm.charter.passport import SignedPassport, issue
+from swarm.charter.rules import MAX_GROUP_SIZE
 from swarm.charter.signing import SignedCharter, sign_charter, verify_charter
 from swarm.clock import unix_s
 from swarm.identity.key import Identity
@@ -220,7 +224,7 @@ def bench_charter(context: WorkerContext, introductions: list[Introduction]) -> 
 
     Its outer step simply subtracts the mean from the base.
     """
-    is_secure = context.plan.codec == SECURE
+    is_secure = context.plan.codec in SECURE_CODECS
     now_s = int(unix_s())
     codec = "int8" if is_secure else cast(Codec, context.plan.codec)
     reduce = Reduce(
@@ -253,4 +257,13 @@ def bench_charter(context: WorkerContext, introductions: list[Introduction]) -> 
             peers=tuple(introduction.peer for introduction in introductions if not introduction.is_late)
         ),
     )
+    if context.plan.codec == SECURE_IN_GROUPS:
+        in_groups = replace(charter.aggregation, group_size=MAX_GROUP_SIZE)
+        charter = replace(with_verified_means(charter), aggregation=in_groups)
     return with_needs(charter)
+
+
+def with_verified_means(charter: Charter) -> Charter:
+    """Return the charter with verified means, and from four members on a tolerated fault, as after `found --member`."""
+    faults = min(USUAL_FAULTS, max_faults(len(charter.members)))
+    return with_member_cap(with_faults(charter, faults))

@@ -19,14 +19,11 @@ from pathlib import Path
 import torch
 from msgspec.structs import replace
 
-from benchmarks.engines.tapestry_peer import Introduction, PeerSetup, bench_charter, connect_peers
+from benchmarks.engines.tapestry_peer import Introduction, PeerSetup, bench_charter, connect_peers, with_verified_means
 from benchmarks.engines.volatile_store import VolatileStore
 from benchmarks.workers.interface import RoundFigures, Worker, WorkerContext
-from peers.founding.claims import with_member_cap
-from peers.founding.faults import USUAL_FAULTS, with_faults
 from swarm import events
 from swarm.chain.run import Run
-from swarm.charter.faults import max_faults
 from swarm.charter.manifest import Charter, Mean, Nesterov
 from swarm.charter.needs import with_needs
 from swarm.clock import monotonic_s, process_cpu_s, process_s, thread_cpu_s, unix_s
@@ -230,9 +227,7 @@ class VerifiedWorker(StoredWorker):
     """A whole node that verifies its means, and from four peers on tolerates a fault, as after `found --member`."""
 
     def _draft_charter(self, context: WorkerContext, introductions: list[Introduction]) -> Charter:
-        charter = super()._draft_charter(context, introductions)
-        faults = min(USUAL_FAULTS, max_faults(len(charter.members)))
-        return with_needs(with_member_cap(with_faults(charter, faults)))
+        return with_needs(with_verified_means(super()._draft_charter(context, introductions)))
 
 
 def counted_peers(engine: Engine, round_number: int) -> list[int]:

@@ -46,7 +46,7 @@ from swarm.vector.digest import (
     state_leaf,
     state_leaves_async,
 )
-from swarm.vector.grid import Grid, Vector
+from swarm.vector.grid import Grid, Quantised, Vector
 from swarm.vector.outer import OuterStep
 from swarm.vector.secure_codes import pack_ranges
 from swarm.vector.stored import StoredVector, pin_all, release_all
@@ -339,7 +339,7 @@ def _step_chunk(inputs: _StepInputs, chunk: int) -> _SteppedChunk:
     run = inputs.run
     mean_n = scratch(run.fragments.whole.length(chunk))
     codec = run.result_codec
-    if isinstance(codec, BlockCodec) and run.secure is None:
+    if isinstance(codec, BlockCodec) and not _ranges_need_values(run, chunk, codec):
         mean = codec.parse(inputs.results[chunk], mean_n.size)  # the step decodes it on the way, which saves a pass
     else:
         codec.decode_into(inputs.results[chunk], mean_n)
@@ -360,11 +360,23 @@ def _step_chunk(inputs: _StepInputs, chunk: int) -> _SteppedChunk:
         )
         leaves = [state_leaf(number, chunk, chunk_bytes(output_n)) for number, output_n in enumerate(outputs)]
 
-    ranges = _next_ranges(run, chunk, mean_n)
+    ranges = _next_ranges(run, chunk, mean)
     return _SteppedChunk(leaves, checksums, ranges, cpu_s=thread_cpu_s() - began_cpu_s)
 
 
-def _next_ranges(run: Run, chunk: int, mean_n: Vector) -> Vector | None:
+def _ranges_need_values(run: Run, chunk: int, codec: BlockCodec) -> bool:
+    """Return whether `_next_ranges` needs a chunk's mean decoded, because it cannot measure the codes."""
+    if run.secure is None:
+        return False
+    return _count_statistics(run, chunk) > 0 or not run.secure_codes.takes_codes(codec.block_elements)
+
+
+def _count_statistics(run: Run, chunk: int) -> int:
+    """Return how many running statistics, such as BatchNorm's, remain from this chunk on. They begin the vector."""
+    return max(0, run.charter.model.statistics - run.fragments.whole.bounds(chunk).start)
+
+
+def _next_ranges(run: Run, chunk: int, mean: Vector | Quantised) -> Vector | None:
     """Return the ranges to which the next secure sum clips a chunk's updates, or None without secure aggregation.
 
     A range is `kappa` times the expected size of an update, which is estimated from this round's mean.
@@ -372,6 +384,5 @@ def _next_ranges(run: Run, chunk: int, mean_n: Vector) -> Vector | None:
     secure = run.secure
     if secure is None:
         return None
-    # Running statistics, such as BatchNorm's, are at the front of the vector and get ranges of their own.
-    statistic_elements = max(0, run.charter.model.statistics - run.fragments.whole.bounds(chunk).start)
-    return run.secure_codes.next_ranges(mean_n, statistic_elements, kappa=secure.kappa, floor_rms=secure.floor_rms)
+    statistic_elements = _count_statistics(run, chunk)
+    return run.secure_codes.next_ranges(mean, statistic_elements, kappa=secure.kappa, floor_rms=secure.floor_rms)

@@ -234,6 +234,82 @@ VECTORISED static void round_randomly(const float *values, size elements, size b
     FOR_BLOCKS(round_block(values + start, count, steps_K[k], limit, noise + start, codes + start, lost + start));
 }
 
+/* The keystreams of a part in one byte: rows of `elements` bytes. The first is the rounding noise, the next `added` are
+ * masks to add, and all others are masks to subtract. */
+typedef struct {
+    const uint8_t *bytes;
+    size rows, added;
+} Keystreams;
+
+/* Rounds in fixed point, with 8 bits below the step, so that clipping, adding noise and flooring are done in integers. */
+INLINED void round_to_bytes(const float *restrict values, size count, float step, int32_t limit,
+                            const uint8_t *restrict noise, uint8_t *restrict codes, float *restrict lost)
+{
+    const float inverse = 256.0f / step;
+    const int32_t lowest = as_bits(ROUNDER) - 256 * limit, highest = as_bits(ROUNDER) + 256 * limit;
+    for (size i = 0; i < count; i++) {
+        /* Positive floats order as their bits do, and negative ones are negative integers. So this clips any value. */
+        const int32_t raised = most(as_bits(values[i] * inverse + ROUNDER), lowest);
+        const int32_t code = ((raised < highest ? raised : highest) - lowest + noise[i]) >> 8;
+        lost[i] = values[i] - (float)(code - limit) * step;
+        codes[i] = (uint8_t)code;
+    }
+}
+
+INLINED void add_masks(uint8_t *restrict part, size count, Keystreams streams, size elements, size start)
+{
+    for (size row = 1; row < streams.rows; row++) {
+        const uint8_t *restrict mask = streams.bytes + row * elements + start;
+        if (row <= streams.added)
+            for (size i = 0; i < count; i++)
+                part[i] += mask[i];
+        else
+            for (size i = 0; i < count; i++)
+                part[i] -= mask[i];
+    }
+}
+
+/* Rounds, masks and encodes the losses tile by tile, so that codes and losses stay in the first-level cache. */
+VECTORISED static float round_and_mask(const float *values, size elements, size block, const float *steps_K,
+                                       int32_t limit, Keystreams streams, uint8_t *part, uint16_t *lost_bits_K,
+                                       int8_t *lost_codes)
+{
+    float lost[TILE];
+    int32_t top = 0;
+    for (size start = 0, count; (count = least(TILE, elements - start)) > 0; start += count) {
+        /* A block may be longer or shorter than a tile. */
+        for (size here = start, stop; here < start + count; here = stop) {
+            const size k = here / block;
+            stop = least(start + count, (k + 1) * block);
+            for (size run; (run = least(LOST_BLOCK, stop - here)) > 0; here += run) {
+                prefetch(values + here, run * (size)sizeof(float));
+                round_to_bytes(values + here, run, steps_K[k], limit, streams.bytes + here, part + here,
+                               lost + (here - start));
+            }
+        }
+        add_masks(part + start, count, streams, elements, start);
+        top = most(top, encode_tile(lost, count, LOST_BLOCK, LOST_LIMIT, lost_bits_K + start / LOST_BLOCK,
+                                    lost_codes + start, NULL));
+    }
+    return as_float(top);
+}
+
+INLINED void decode_sum_block(const void *restrict sums, int is_wide, size start, size count, float step, float zero,
+                              float *restrict out)
+{
+    for (size i = start; i < start + count; i++)
+        out[i] = ((float)(is_wide ? ((const uint16_t *)sums)[i] : ((const uint8_t *)sums)[i]) - zero) * step;
+}
+
+VECTORISED static void decode_sum(const void *sums, int is_wide, size elements, size block, const float *steps_K,
+                                  float zero, float *out)
+{
+    if (is_wide)
+        FOR_BLOCKS(decode_sum_block(sums, 1, start, count, steps_K[k], zero, out));
+    else
+        FOR_BLOCKS(decode_sum_block(sums, 0, start, count, steps_K[k], zero, out));
+}
+
 INLINED double folded_squares(const float *restrict values, size count, double *restrict sums)
 {
     for (size i = 0; i < count; i++)
@@ -250,6 +326,37 @@ INLINED double folded_squares(const float *restrict values, size count, double *
 VECTORISED static void mean_squares(const float *values, size elements, size block, double *sums, double *means_K)
 {
     FOR_BLOCKS(means_K[k] = folded_squares(values + start, count, sums) / (double)count);
+}
+
+/* Whether the squares of some decoded codes add up in float64 without any rounding, and so alike in every order. A code
+ * has 7 bits and a scale 8, so a square has 30. The spread of the scales' exponents and the count need the others. */
+INLINED int adds_exactly(const uint16_t *bits_K, size blocks, size count)
+{
+    int32_t lowest = INT32_MAX, highest = 0;
+    for (size k = 0; k < blocks; k++) {
+        const int32_t exponent = bits_K[k] >> 7;
+        lowest = bits_K[k] != 0 && exponent < lowest ? exponent : lowest;
+        highest = most(highest, exponent);
+    }
+    const int32_t spare_bits = DBL_MANT_DIG - 30 - 2 * most(0, highest - lowest);
+    return spare_bits >= 0 && count <= (size)1 << spare_bits;
+}
+
+/* As `dequantise` and `mean_squares`, whose blocks have `span` elements here. `block` divides `span`. */
+VECTORISED static void mean_squares_of_codes(const int8_t *codes, size elements, size block, const uint16_t *bits_K,
+                                             size span, float *values, double *sums, double *means)
+{
+    for (size start = 0, count; (count = least(span, elements - start)) > 0; start += count) {
+        const uint16_t *bits = bits_K + start / block;
+        double sum;
+        if (adds_exactly(bits, blocks_of(count, block), count)) {
+            sum = squares(codes + start, count, block, bits);
+        } else {
+            dequantise(codes + start, count, block, bits, 1.0f, values);
+            sum = folded_squares(values, count, sums);
+        }
+        means[start / span] = sum / (double)count;
+    }
 }
 
 /* --- arguments --------------------------------------------------------------------------------------------------- */
@@ -399,6 +506,74 @@ static PyObject *call_round_randomly(PyObject *Py_UNUSED(module), PyObject *args
     return fits ? Py_NewRef(Py_None) : NULL;
 }
 
+static PyObject *call_round_and_mask(PyObject *Py_UNUSED(module), PyObject *args)
+{
+    Arguments a = {.count = 6};
+    Py_buffer *v = a.views;
+    unsigned char limit;
+    size added;
+    float largest = 0.0f;
+    if (!PyArg_ParseTuple(args, "y*ny*by*nw*w*w*", &v[0], &a.block, &v[1], &limit, &v[2], &added, &v[3], &v[4], &v[5]))
+        return NULL;
+    const size elements = v[0].len / (size)sizeof(float);
+    const size rows = elements > 0 && v[2].len > elements ? v[2].len / elements : 1;
+    const int fits = holds(&a, 0, elements, sizeof(float)) && holds_per_block(&a, 1, elements, sizeof(float))
+                     && holds(&a, 2, rows * elements, 1) && holds(&a, 3, elements, 1)
+                     && holds(&a, 4, blocks_of(elements, LOST_BLOCK), sizeof(uint16_t)) && holds(&a, 5, elements, 1);
+    if (fits) {
+        const Keystreams streams = {v[2].buf, rows, added};
+        Py_BEGIN_ALLOW_THREADS
+        largest = round_and_mask(v[0].buf, elements, a.block, v[1].buf, limit, streams, v[3].buf, v[4].buf, v[5].buf);
+        Py_END_ALLOW_THREADS
+    }
+    release(&a);
+    return fits ? PyFloat_FromDouble(largest) : NULL;
+}
+
+static PyObject *call_decode_sum(PyObject *Py_UNUSED(module), PyObject *args)
+{
+    Arguments a = {.count = 3};
+    float zero;
+    if (!PyArg_ParseTuple(args, "y*ny*fw*", &a.views[0], &a.block, &a.views[1], &zero, &a.views[2]))
+        return NULL;
+    const int is_wide = a.views[0].itemsize == sizeof(uint16_t);
+    const size width = is_wide ? sizeof(uint16_t) : 1, elements = a.views[0].len / width;
+    const int fits = holds(&a, 0, elements, width) && holds_per_block(&a, 1, elements, sizeof(float))
+                     && holds(&a, 2, elements, sizeof(float));
+    if (fits) {
+        Py_BEGIN_ALLOW_THREADS
+        decode_sum(a.views[0].buf, is_wide, elements, a.block, a.views[1].buf, zero, a.views[2].buf);
+        Py_END_ALLOW_THREADS
+    }
+    release(&a);
+    return fits ? Py_NewRef(Py_None) : NULL;
+}
+
+static PyObject *call_mean_squares_of_codes(PyObject *Py_UNUSED(module), PyObject *args)
+{
+    Arguments a = {.count = 3};
+    Py_buffer *v = a.views;
+    size span;
+    if (!PyArg_ParseTuple(args, "y*ny*nw*", &v[0], &a.block, &v[1], &span, &v[2]))
+        return NULL;
+    const size elements = v[0].len;
+    const int fits = holds_scales(&a, 1, elements)
+                     && ((span >= 1 && span % a.block == 0)
+                         || PyErr_Format(PyExc_ValueError, "a block must divide the span of %zd", span))
+                     && holds(&a, 2, blocks_of(elements, span), sizeof(double));
+    const size longest = least(span, elements);
+    double *sums = fits ? PyMem_Calloc((size_t)longest, sizeof(double) + sizeof(float)) : NULL;
+    PyObject *outcome = sums ? Py_NewRef(Py_None) : fits ? PyErr_NoMemory() : NULL;
+    if (sums) {
+        Py_BEGIN_ALLOW_THREADS
+        mean_squares_of_codes(v[0].buf, elements, a.block, v[1].buf, span, (float *)(sums + longest), sums, v[2].buf);
+        Py_END_ALLOW_THREADS
+    }
+    PyMem_Free(sums);
+    release(&a);
+    return outcome;
+}
+
 static PyObject *call_mean_squares(PyObject *Py_UNUSED(module), PyObject *args)
 {
     Arguments a = {.count = 2};
@@ -430,6 +605,11 @@ static PyMethodDef METHODS[] = {
     {"squared_norm", call_squared_norm, METH_VARARGS, "squared_norm(values_N) -> the sum of their squares"},
     {"round_randomly", call_round_randomly, METH_VARARGS,
      "round_randomly(values_N, block, steps_K, limit, noise_N, codes_N, lost_N)"},
+    {"round_and_mask", call_round_and_mask, METH_VARARGS,
+     "round_and_mask(values_N, block, steps_K, limit, streams_SN, added, part_N, lost_bits_K, lost_codes_N) -> largest"},
+    {"decode_sum", call_decode_sum, METH_VARARGS, "decode_sum(sums_N, block, steps_K, zero, out_N)"},
+    {"mean_squares_of_codes", call_mean_squares_of_codes, METH_VARARGS,
+     "mean_squares_of_codes(codes_N, block, bits_K, span, means)"},
     {"mean_squares", call_mean_squares, METH_VARARGS, "mean_squares(values_N, block, means_K)"},
     {NULL, NULL, 0, NULL},
 };

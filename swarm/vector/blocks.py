@@ -61,6 +61,11 @@ class BlockCodec(Codec):
         kernels.encode(np.array([MAX_MAGNITUDE], np.float32), 1, self._limit, bits_1, np.empty(1, np.int8), None)
         self._max_scale_bits = int(bits_1[0])
 
+    @property
+    def block_elements(self) -> int:
+        """The number of values that share a scale."""
+        return self._block
+
     def encoded_bytes(self, elements: int) -> int:
         return self._blocks(elements) * _SCALE.itemsize + self._code_bytes(elements)
 

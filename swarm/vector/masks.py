@@ -23,7 +23,7 @@ from collections.abc import Callable, Iterable, Mapping
 
 import numpy as np
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
-from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
+from cryptography.hazmat.primitives.ciphers import Cipher, CipherContext, algorithms, modes
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
@@ -76,14 +76,23 @@ def chunk_key(secret: bytes, group: bytes, purpose: str, chunk: int) -> bytes:
     return HKDF(SHA256(), KEY_BYTES, group, info).derive(secret)
 
 
+class Keystream:
+    """The AES-256-CTR keystream for a key, which is read piece by piece from its start."""
+
+    def __init__(self, key: bytes) -> None:
+        self._encryptor: CipherContext = Cipher(algorithms.AES(key), modes.CTR(bytes(16))).encryptor()
+
+    def read_into(self, out: memoryview) -> None:
+        """Fill `out` with the next bytes."""
+        for start in range(0, len(out), len(_ZEROS)):
+            target = out[start : start + len(_ZEROS)]
+            self._encryptor.update_into(_ZEROS[: len(target)], target)
+
+
 def stream(key: bytes, elements: int) -> Uint16Vector:
     """Return the AES-256-CTR keystream for a key, as this many little-endian 16-bit integers."""
-    encryptor = Cipher(algorithms.AES(key), modes.CTR(bytes(16))).encryptor()
     keystream = np.empty(elements, UINT16)
-    out = keystream.view(np.uint8).data
-    for start in range(0, len(out), len(_ZEROS)):
-        target = out[start : start + len(_ZEROS)]
-        encryptor.update_into(_ZEROS[: len(target)], target)
+    Keystream(key).read_into(keystream.view(np.uint8).data)
     return keystream
 
 

@@ -25,7 +25,7 @@ import numpy.typing as npt
 
 from swarm.errors import ProtocolError
 from swarm.vector.floats import Bfloat16Codec
-from swarm.vector.grid import Vector
+from swarm.vector.grid import Quantised, Vector
 from swarm.vector.kernels import kernels
 
 Uint16Vector = npt.NDArray[np.uint16]
@@ -73,6 +73,10 @@ class SecureCodes:
         """Return the number of blocks, and so of ranges, for this many elements."""
         return -(-elements // self.block_elements)
 
+    def steps(self, ranges_K: Vector) -> Vector:
+        """Return the distance between two neighbouring codes in each block, which is s."""
+        return ranges_K / np.float32(self.zero)
+
     def encode(self, x_N: Vector, ranges_K: Vector, noise_N: Uint16Vector, lost_N: Vector) -> Codes:
         """Return the codes of `x_N`, and write the error from clipping and rounding to `lost_N`.
 
@@ -81,8 +85,7 @@ class SecureCodes:
         """
         assert x_N.shape == noise_N.shape == lost_N.shape, (x_N.shape, noise_N.shape, lost_N.shape)
         codes_N = np.empty(x_N.size, np.uint16)
-        steps_K = ranges_K / np.float32(self.zero)
-        kernels.round_randomly(x_N, self.block_elements, steps_K, self.zero, noise_N, codes_N, lost_N)
+        kernels.round_randomly(x_N, self.block_elements, self.steps(ranges_K), self.zero, noise_N, codes_N, lost_N)
         return codes_N.astype(self.dtype, copy=False)
 
     def ranges_of(self, ranges_K: Vector, bounds: slice) -> Vector:
@@ -96,36 +99,46 @@ class SecureCodes:
 
     def decode_sum(self, sum_N: Codes, ranges_K: Vector, total_weight: int, out_N: Vector) -> Vector:
         """Decode an unmasked sum of codes into the weighted sum of their values, and return it in `out_N`."""
-        steps_K = ranges_K / np.float32(self.zero)
-        np.copyto(out_N, sum_N)
-        out_N -= np.float32(total_weight * self.zero)
-
-        whole_blocks = sum_N.size // self.block_elements
-        whole_elements = whole_blocks * self.block_elements
-        out_KB = out_N[:whole_elements].reshape(whole_blocks, self.block_elements)
-        out_KB *= steps_K[:whole_blocks, None]
-        out_N[whole_elements:] *= steps_K[whole_blocks:]  # a short last block, if there is one
+        kernels.decode_sum(sum_N, self.block_elements, self.steps(ranges_K), total_weight * self.zero, out_N)
         return out_N
 
-    def next_ranges(self, mean_N: Vector, statistics: int = 0, *, kappa: float, floor_rms: float) -> Vector:
+    def next_ranges(self, mean: Vector | Quantised, statistics: int = 0, *, kappa: float, floor_rms: float) -> Vector:
         """Return the ranges that follow from the committed mean of one chunk, with the same bits on every CPU.
 
         The first `statistics` elements are running statistics, such as batch norm's. A few of these may need to change
         a lot, and yet would hardly raise their block's root mean square. Their blocks therefore get a range of at least
         twice the largest of their values in this mean.
+
+        A mean without statistics may still be quantised, if `takes_codes` allows it, which gives the same ranges.
         """
         # Only operations that IEEE 754 rounds correctly are used, in a fixed order: + * / and square roots.
-        mean_squares_K = np.empty(self.blocks(mean_N.size), np.float64)
-        kernels.mean_squares(mean_N, self.block_elements, mean_squares_K)
-        ranges_K = kappa * np.maximum(np.sqrt(mean_squares_K), floor_rms)
+        ranges_K = kappa * np.maximum(np.sqrt(self._mean_squares(mean)), floor_rms)
 
-        # Raise each block's range to twice the largest change of a statistic in it. `maximum.at` does so in place.
-        changes = np.abs(mean_N[:statistics])
-        block_of_each_change = np.arange(changes.size) // self.block_elements
-        np.maximum.at(ranges_K, block_of_each_change, 2 * changes)
+        if statistics:
+            assert not isinstance(mean, Quantised)
+            # Raise each block's range to twice the largest change of a statistic in it. `maximum.at` does so in place.
+            changes = np.abs(mean[:statistics])
+            block_of_each_change = np.arange(changes.size) // self.block_elements
+            np.maximum.at(ranges_K, block_of_each_change, 2 * changes)
 
         packed = _RANGE_CODEC.encode(ranges_K.astype(np.float32))
         return _RANGE_CODEC.decode(packed, ranges_K.size)
+
+    def takes_codes(self, codec_block_elements: int) -> bool:
+        """Return whether `next_ranges` can measure a mean that is quantised in blocks of this size."""
+        return self.block_elements % codec_block_elements == 0
+
+    def _mean_squares(self, mean: Vector | Quantised) -> npt.NDArray[np.float64]:
+        if isinstance(mean, Quantised):
+            codes_N, codec_block_elements, scale_bits = mean
+            mean_squares_K = np.empty(self.blocks(codes_N.size), np.float64)
+            kernels.mean_squares_of_codes(
+                codes_N, codec_block_elements, scale_bits, self.block_elements, mean_squares_K
+            )
+        else:
+            mean_squares_K = np.empty(self.blocks(mean.size), np.float64)
+            kernels.mean_squares(mean, self.block_elements, mean_squares_K)
+        return mean_squares_K
 
 
 def pack_ranges(ranges_K: Vector) -> bytes:

@@ -15,6 +15,7 @@ from contextlib import AbstractContextManager
 from typing import Self
 
 import numpy as np
+import numpy.typing as npt
 
 from swarm.errors import StateError
 from swarm.vector.blocks import BlockCodec, Int8Block
@@ -165,7 +166,7 @@ class Int8Chunks:
 
     def put(self, chunk: int, values_n: Vector) -> None:
         """Quantise and store a chunk of finite values. A disk error raises StateError."""
-        with self._version.writing(chunk, self._chunk_bytes(chunk)) as data:
+        with self.writing(chunk) as data:
             INT8_CODEC.encode_into(data, values_n)
 
     def encode_keeping_error(self, chunk: int, values_n: Vector, codec: Codec, factor: float = 1.0) -> Encoded:
@@ -176,7 +177,7 @@ class Int8Chunks:
         try:
             # Some codecs can encode the values and quantise their error to int8 in a single pass.
             if isinstance(codec, BlockCodec) and codec.can_encode_twice:
-                with self._version.writing(chunk, self._chunk_bytes(chunk)) as error_out:
+                with self.writing(chunk) as error_out:
                     return codec.encode_twice(values_n, factor, error_out)
 
             error_n = scratch(values_n.size)
@@ -188,10 +189,14 @@ class Int8Chunks:
             return codec.encode(values_n)
         return data
 
+    def writing(self, chunk: int) -> AbstractContextManager[npt.NDArray[np.uint8]]:
+        """Provide a buffer for a chunk's new encoding in `INT8_CODEC`. A disk error raises StateError."""
+        return self._version.writing(chunk, self._chunk_bytes(chunk))
+
     def put_codes(self, chunk: int, codes: Buffer) -> None:
         """Store a chunk that is already encoded. Invalid codes raise ProtocolError, and a disk error StateError."""
         INT8_CODEC.check(codes, self.grid.length(chunk))
-        with self._version.writing(chunk, self._chunk_bytes(chunk)) as data:
+        with self.writing(chunk) as data:
             data[:] = np.frombuffer(codes, np.uint8)
 
     def take(self, chunk: int, other: "Int8Chunks") -> None:

@@ -7,7 +7,7 @@ as fast. Numpy has cheaper calls, and accepts the read-only bytes that torch ref
 In the arguments, `block` is the number of elements that share a scale, `bits_K` holds the scales as the bits of
 bfloat16, `limit` is the largest magnitude of a code, and `lost_N` receives the quantisation error.
 
-Shapes: N values, K blocks, B elements of a block, n elements of a tile, R blocks of a tile.
+Shapes: N values, K blocks, B elements of a block, n elements of a tile, R blocks of a tile, S keystreams.
 """
 
 import math
@@ -21,13 +21,14 @@ import torch
 from swarm.vector.fallback.few_bits import from_bfloat16
 from swarm.vector.grid import MIN_SCALE_BITS, Codes, ScaleBits, Vector
 
+_Bytes = npt.NDArray[np.uint8]
 _Uint16Vector = npt.NDArray[np.uint16]
 _TILE_ELEMENTS = 262_144
 """The length of a default chunk. Smaller tiles fit a nearer cache, but their extra calls cost more than they gain."""
 _ROUNDER = np.float32(1.5 * 2.0**23)
 """Adding this to a float32 below 2**22 in magnitude rounds it half to even, and leaves the integer in the low bits.
 Subtracting it again gives that integer as a float, which is never a negative zero."""
-# `encode_twice` stores errors in the format of `Int8Block(128)`.
+# `encode_twice` and `round_and_mask` store errors in the format of `Int8Block(128)`.
 _ERROR_BLOCK = 128
 _ERROR_LIMIT = 127
 
@@ -179,6 +180,59 @@ def round_randomly(
         rounded_n = np.floor(scaled_n + noise_N[tile] * np.float32(2.0**-16) + np.float32(2.0**-17))
         lost_N[tile] = values_N[tile] - (rounded_n.reshape(shape_RB) * steps_R1).ravel()
         codes_N[tile] = rounded_n + limit
+
+
+def round_and_mask(
+    values_N: Vector,
+    block: int,
+    steps_K: Vector,
+    limit: int,
+    streams_SN: _Bytes,
+    added: int,
+    part_N: _Bytes,
+    error_bits: ScaleBits,
+    error_codes_N: Codes,
+) -> float:
+    """Write masked codes of one byte, encode their error in int8, and return the error's largest magnitude.
+
+    The first row of `streams_SN` is the rounding noise. The next `added` rows are added to the codes modulo 2**8, and
+    the others are subtracted. The outputs are meaningless if any value is not finite.
+    """
+    error_N = np.empty_like(values_N)
+    for tile, blocks in _tiles(values_N.size, block):
+        steps_R1 = steps_K[blocks, None]
+        values_RB = values_N[tile].reshape(blocks.stop - blocks.start, -1)
+        # Values are rounded in fixed point, with 8 bits below the step, which the noise then carries up or not.
+        with np.errstate(over="ignore", invalid="ignore"):
+            scaled_RB = np.clip(values_RB * (256 / steps_R1), -256 * limit, 256 * limit)
+            fixed_RB = np.rint(scaled_RB).astype(np.int32)
+        signed_codes_RB = (fixed_RB + streams_SN[0, tile].reshape(fixed_RB.shape)) >> 8
+        error_N[tile] = (values_RB - signed_codes_RB.astype(np.float32) * steps_R1).ravel()
+        part_N[tile] = (signed_codes_RB + limit).ravel()
+
+    for mask_N in streams_SN[1 : 1 + added]:
+        np.add(part_N, mask_N, out=part_N)
+    for mask_N in streams_SN[1 + added :]:
+        np.subtract(part_N, mask_N, out=part_N)
+    return encode(error_N, _ERROR_BLOCK, _ERROR_LIMIT, error_bits, error_codes_N, None)
+
+
+def decode_sum(sums_N: _Bytes | _Uint16Vector, block: int, steps_K: Vector, zero: float, out_N: Vector) -> None:
+    """Write (sum - zero) * step to `out_N`."""
+    np.copyto(out_N, sums_N)
+    out_N -= np.float32(zero)
+    for tile, blocks in _tiles(out_N.size, block):
+        out_RB = out_N[tile].reshape(blocks.stop - blocks.start, -1)
+        out_RB *= steps_K[blocks, None]
+
+
+def mean_squares_of_codes(
+    codes_N: Codes, block: int, bits_K: ScaleBits, span: int, means: npt.NDArray[np.float64]
+) -> None:
+    """Write the `mean_squares` of every `span` decoded values. `span` must be a multiple of `block`."""
+    values_N = np.empty(codes_N.size, np.float32)
+    dequantise(codes_N, block, bits_K, 1.0, values_N)
+    mean_squares(values_N, span, means)
 
 
 def mean_squares(values_N: Vector, block: int, means_K: npt.NDArray[np.float64]) -> None:

@@ -10,6 +10,9 @@ from tests.reference.results.table import Rows, Source, format_percent, format_v
 
 _MAIN_RESULT = "allreduce/4x128.json"
 _TARGET_SPEEDUP = 5
+_SECURE_RESULT = "allreduce/4x128-secure.json"
+_TARGET_SECURE_SPEEDUP = 3
+_TARGET_SECURE_MB = 57
 _TARGET_LOOP_NS = 3
 """The most CPU time that a node's event loop should take per parameter and round."""
 _TARGET_COMPUTE_SHARES = {"1b-100mbit": 0.97, "7b-1gbit": 0.95}
@@ -20,6 +23,8 @@ def _cite_allreduce(name: str) -> Source:
     """Return a result file of `bench allreduce` as a source, with the command that reproduces it."""
     tapestry, *other_engines = read(name)["results"]
     command = f"tapestry bench allreduce --peers {tapestry['peers']} --mb {tapestry['mb']}"
+    if tapestry["codec"] != "int8":
+        command += f" --codec {tapestry['codec']}"
     command += f" --rounds {tapestry['rounds']}"
     repetitions = len(tapestry.get("repetitions_whole_s", ()))
     if repetitions:
@@ -92,6 +97,59 @@ def whole_round() -> Rows:
         f"of which its event loop takes {loop_ns:.1f} (target {_TARGET_LOOP_NS}: {loop_verdict})."
     )
     yield _cite_allreduce(_MAIN_RESULT)
+
+
+@table("A secure round", "Measured")
+def secure_round() -> Rows:
+    """Four processes average 128 MB of float32 as above, but with secure aggregation in one byte, verified means and
+    one tolerated fault. Tapestry's time includes the vote and the outer step. hivemind averages in 8 bits without
+    masks.
+    """
+    tapestry, hivemind = msgspec.convert(read(_SECURE_RESULT)["results"], list[Result])[:2]
+
+    yield "engine", "seconds", "CPU seconds a peer", "MB sent by a peer", "error"
+    for label, result in {"Tapestry, masked": tapestry, "hivemind, unmasked": hivemind}.items():
+        sent_mb = f"{result.wire_bytes_per_peer / 1e6:.1f}"
+        yield label, f"{result.whole_s:.2f}", f"{result.whole_cpu_s:.2f}", sent_mb, format_percent(result.rms_error)
+
+    ratio = speedup(tapestry, hivemind)
+    speed_verdict = format_verdict(ratio.median >= _TARGET_SECURE_SPEEDUP)
+    yield f"{ratio} The target of {_TARGET_SECURE_SPEEDUP} is {speed_verdict}."
+    traffic_verdict = format_verdict(tapestry.wire_bytes_per_peer <= _TARGET_SECURE_MB * 1e6)
+    yield f"The target of at most {_TARGET_SECURE_MB} MB a peer is {traffic_verdict}."
+    yield (
+        f"In a separate run with ledger and disk, a node takes {tapestry.node_ns_per_parameter:.1f} ns of CPU time per "
+        f"parameter, of which its event loop takes {tapestry.loop_ns_per_parameter:.1f}."
+    )
+    yield _cite_allreduce(_SECURE_RESULT)
+
+
+@table("Flower's SecAgg+", "Measured")
+def flower() -> Rows:
+    """The secure round above takes turns with Flower's own client mod and server workflow, on the same vectors.
+
+    The comparison favours Flower. Its clients are threads that hand their messages to the server by reference, so its
+    figures include no transport and no encryption, and its bytes are those of the masked vectors alone. Its round ends
+    when the server has the mean, which no client receives. Its CPU time includes a quarter of the server's. In both
+    systems all pairs mask. Flower's mean is far more exact, because it sends 64-bit integers whatever the range of its
+    quantiser, whereas Tapestry relies on error feedback.
+    """
+    run = read("flower.json")
+    labels = {"tapestry": "Tapestry: whole round", "flower": f"Flower {run['flower']}: without transport"}
+
+    yield "engine", "seconds", "CPU seconds a peer", "MB sent by a peer", "error"
+    for engine, label in labels.items():
+        figures = run["engines"][engine]
+        yield (
+            label,
+            f"{figures['whole_s']:.2f}",
+            f"{figures['cpu_s_per_peer']:.2f}",
+            f"{figures['sent_bytes_per_peer'] / 1e6:.1f}",
+            format_percent(figures["rms_error"], decimals=4),
+        )
+    ratios = tuple(run["ratios"])
+    yield str(Speedup(engine="Flower", median=run["ratio"], min=min(ratios), max=max(ratios), ratios=ratios))
+    yield Source("flower.json")
 
 
 @table("The effect of chunk size", "Measured")

@@ -20,6 +20,7 @@ from swarm.vector.kernels import ARE_COMPILED, kernels
 from swarm.vector.outer import AdamWRule, NesterovRule, OuterRule
 from swarm.vector.stored import INT8_CODEC, Int8Chunks
 from tests.extensions import CAN_COMPILE, TARGETS, build_extension
+from tests.unit.vector import masked_cases
 from tests.unit.vector.arrays import BFLOAT16_ONE, count_blocks, gaussian
 
 COMPILED_AND_PLAIN = pytest.mark.parametrize("loops", [kernels, plain_kernels], ids=["compiled", "plain"])
@@ -155,6 +156,8 @@ def test_every_instruction_set_gives_the_same_bits(target: str, tmp_path: Path) 
     for elements, block in ELEMENTS_AND_BLOCKS:
         expected = encode_check_and_sum(kernels, elements, block)
         assert encode_check_and_sum(built_for_target, elements, block) == expected, (elements, block)
+    for name in masked_cases.CASES:
+        assert masked_cases.compute_case(name, built_for_target) == masked_cases.compute_case(name, kernels), name
 
 
 @COMPILED_AND_PLAIN
@@ -295,7 +298,9 @@ def test_the_loops_of_secure_sums_give_the_same_bits(elements: int, block: int) 
         mean_squares = np.empty(blocks)
         loops.round_randomly(values, block, step_sizes, MAX_CODE, noise, codes, error)
         loops.mean_squares(values, block, mean_squares)
-        return [array.tobytes() for array in (codes, error, mean_squares)]
+        decoded = np.empty_like(values)
+        loops.decode_sum(noise, block, step_sizes, 3 * MAX_CODE, decoded)
+        return [array.tobytes() for array in (codes, error, mean_squares, decoded)]
 
     assert compute_outputs(kernels) == compute_outputs(plain_kernels)
 
