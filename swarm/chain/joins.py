@@ -9,6 +9,7 @@ from swarm.chain.run import Run
 from swarm.chain.verdicts import newest_verdicts
 from swarm.charter import passport as passports
 from swarm.charter.admission import Admitted, Refused
+from swarm.charter.checks import MAX_NAME_CHARACTERS
 from swarm.charter.rules import OPEN_MEMBER
 from swarm.errors import PassportError, ProtocolError
 from swarm.identity.peer_id import AuthorCache, PeerId
@@ -89,6 +90,8 @@ def _check_figures(join: wire.Join, run: Run) -> None:
     needs_mask_key = run.secure is not None and join.contributes
     if len(join.mask_key) != (KEY_BYTES if needs_mask_key else 0):
         raise ProtocolError("a join without the mask key that the charter's aggregation takes, or with one too many")
+    if len(join.leave_out) > (MAX_NAME_CHARACTERS if run.masks_in_groups else 0):
+        raise ProtocolError("a join that asks to leave out an impossible member")
     if join.held_out is not None and not 0 <= join.held_out <= MAX_HELD_OUT:
         raise ProtocolError("a join with an impossible held-out loss")
     if not 0 <= join.held_out_age <= MAX_HELD_OUT_AGE:
@@ -129,6 +132,7 @@ def participant_of(peer: PeerId, join: wire.Join) -> Participant:
         held_out=join.held_out,
         held_out_age=join.held_out_age,
         verdicts=join.verdicts,
+        leave_out=join.leave_out,
     )
 
 

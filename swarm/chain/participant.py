@@ -59,3 +59,5 @@ class Participant:
     """Whether this is a compact entry, which rests on the leader's claim and has neither a signature nor a passport."""
     verdicts: bytes | None = field(default=None, repr=False)
     """The packed verdicts of the peer's spot checks (`verdicts.py`)."""
+    leave_out: str = ""
+    """The member that the peer asks secure sums to do without."""

@@ -309,10 +309,10 @@ def _check_closing(run: Run, voter_set: VoterSet, roster: Roster) -> None:
 
 
 def _check_ranges(run: Run, value: Value) -> None:
-    """Check that a value has clipping ranges exactly if its sums are secure, and then one set of contributors."""
+    """Check that a value has clipping ranges exactly if its sums are secure, and contributors that they allow."""
     if run.secure is not None:
         unpack_ranges(value.ranges, run.secure_codes.blocks(run.grid.elements))  # raises if they are malformed
-        if len(set(value.contributors)) > 1:
+        if len(set(value.contributors)) > 1 and not run.masks_in_groups:
             raise ProtocolError("a value of secure sums whose chunks hold different peers")
     elif value.ranges:
         raise ProtocolError("a value with ranges where no sums are secure")
@@ -376,7 +376,7 @@ def lacks_weight(run: Run, roster: Roster, indices: Collection[int]) -> bool:
     """Return whether a result of these contributors must be replaced by an empty one, under `reduce.verified`.
 
     An owner could otherwise count only itself, and its mean would still be exact. A secure sum needs no such rule,
-    because its contributors are fixed.
+    because its contributors have all signed the list of who is in it.
     """
     if not run.verifies_means or run.secure is not None or not indices:
         return False

@@ -244,7 +244,7 @@ class Reduced(Event, frozen=True, kw_only=True):
 
 
 class SecureSumEnded(Event, frozen=True, kw_only=True):
-    """A secure sum failed, and with it the attempt."""
+    """This peer's secure sum failed, or continues without it. The attempt fails unless a sum can still be opened."""
 
     round: int
     attempt: int

@@ -90,6 +90,8 @@ FRAME_KINDS: dict[type[wire.Frame], Kind] = {
     wire.NeedRecords: Kind.CONTROL,
     wire.KeptIs: Kind.CONTROL,
     wire.AllKeptIs: Kind.CONTROL,
+    wire.PartsReport: Kind.CONTROL,
+    wire.PeersMissing: Kind.CONTROL,
     wire.InputListIs: Kind.CONTROL,
     wire.OwnerStatementsAre: Kind.CONTROL,
     wire.Accuse: Kind.CONTROL,

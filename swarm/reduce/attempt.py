@@ -40,6 +40,10 @@ _DELAY_PER_LEVEL = 0.5
 """How much later an owner closes its sums than the owners one level below, as a share of the deadline."""
 _WINDOW_GRACE = 0.5
 """How much longer an owner waits for parts that its window has held back, as a share of the deadline."""
+_MIN_ANSWER_S = 1.0
+_ANSWER_SHARE = 0.25
+_MIN_OPENING_S = 20.0
+"""Each peer writes to its disk before it reveals its self-mask, and giving up on that would waste all updates."""
 
 UpwardFrame = wire.Part | wire.Sum | wire.GetReduced
 """What a sender gives an owner for a chunk: its part, its group's sum, or only a request for the result."""
@@ -184,7 +188,24 @@ class Attempt:
 
     def closes_after_s(self, level: int) -> float:
         """Return how long an owner at this level of the plan waits for parts and sums."""
-        return self.limit_s * (1 + _DELAY_PER_LEVEL * level) + self.window_grace_s * level
+        return self.limit_s * (1 + _DELAY_PER_LEVEL * level) + self.window_grace_s * level + self.recovery_s
+
+    @property
+    def answer_limit_s(self) -> float:
+        """How long a masking group and its coordinator wait for each other, once the deadline for parts has passed."""
+        return _MIN_ANSWER_S + _ANSWER_SHARE * self.limit_s
+
+    @property
+    def opening_limit_s(self) -> float:
+        """How long the peers on a masking group's list may take to sign it, and to reveal their self-masks."""
+        return _MIN_OPENING_S + self.run.chunk_transfer_s + self.run.state_pass_s
+
+    @property
+    def recovery_s(self) -> float:
+        """The time in which a masking group can drop late peers, send their chunks again, and open its sum."""
+        if not self.run.masks_in_groups:
+            return 0.0
+        return 2 * self.answer_limit_s + self.limit_s + self.opening_limit_s
 
     @property
     def window_chunks(self) -> int:

@@ -69,6 +69,11 @@ class Delivery:
         self.is_committed = False
         """Whether the round is committed. From then on, only `settle_chunk` may read the contribution."""
 
+    @property
+    def sends_parts(self) -> bool:
+        """Whether this peer has parts for other owners. Otherwise it only requests their results."""
+        return self.contribution is not None
+
     def encode_part(self, chunk: int) -> Encoded:
         """Encode this peer's part of a chunk. After the commit, when no part can count any more, encode zeros."""
         if self.is_committed:

@@ -50,7 +50,7 @@ def data_digest(data: Buffer) -> bytes:
 
 def is_masked(run: Run, signed_input: SignedInput) -> bool:
     """Return whether an input consists of masked integers, which are added up before they are decoded."""
-    return run.secure is not None and (run.secure.across_regions or not signed_input.is_sum)
+    return run.secure is not None and (run.sums_stay_masked or not signed_input.is_sum)
 
 
 def in_roster_order(inputs: Iterable[SignedInput]) -> list[SignedInput]:

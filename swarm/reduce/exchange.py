@@ -47,16 +47,18 @@ async def _send_parts(attempt: Attempt, stream: AuditedStream, chunks: Sequence[
     recipient = attempt.roster.index[stream.remote]
     # A single update never leaves the peer's lowest group in the plan, which is at most its region.
     if contribution is None or recipient not in attempt.plan.neighbours(attempt.index):
-        for start in range(0, len(chunks), _MAX_CHUNKS_PER_REQUEST):
-            await stream.send(_result_request(attempt, chunks[start : start + _MAX_CHUNKS_PER_REQUEST]))
+        await _request_results(attempt, stream, chunks)
         return
 
     yielder = Yielder()  # on a fast link, `send` never yields to other tasks
     rate_bps = attempt.lane_rate_bps(recipient, len(chunks))
     with attempt.parts_pacer.lane(stream, len(chunks), rate_bps) as pace:
-        for chunk in chunks:
+        for position, chunk in enumerate(chunks):
             await pace.wait_for_turn()
             if attempt.is_closed:
+                return
+            if not attempt.delivery.sends_parts:  # the sum of its masking group is complete, or has failed
+                await _request_results(attempt, stream, chunks[position:])
                 return
             part = await attempt.jobs.run(attempt.encode_part, chunk)
             if attempt.is_closed:
@@ -64,6 +66,11 @@ async def _send_parts(attempt: Attempt, stream: AuditedStream, chunks: Sequence[
             await stream.send(part, contribution.permit)
             pace.mark_sent()
             await yielder.after(attempt.run.grid.length(chunk))
+
+
+async def _request_results(attempt: Attempt, stream: AuditedStream, chunks: Sequence[int]) -> None:
+    for start in range(0, len(chunks), _MAX_CHUNKS_PER_REQUEST):
+        await stream.send(_result_request(attempt, chunks[start : start + _MAX_CHUNKS_PER_REQUEST]))
 
 
 async def _send_sums(attempt: Attempt, local_owner: Owner, stream: AuditedStream, chunks: Sequence[int]) -> None:

@@ -78,7 +78,7 @@ class GroupBuilder:
         """Build a region's group, which is divided into cohorts if it is large."""
         cohort_count = -(-len(indices) // MAX_GROUP_PEERS)
         if cohort_count <= 1:
-            return self._build_leaf(indices)
+            return self.build_leaf(indices)
 
         # Each round shuffles the peers differently. Dialable ones are dealt first, which spreads them over the cohorts.
         def dealing_order(index: int) -> tuple[bool, bytes]:
@@ -90,14 +90,14 @@ class GroupBuilder:
         if self._limits is not None and self._limits.owner_bps_per_peer:
             return self._build_region_by_links(shuffled, self._limits)
 
-        children = tuple(self._build_leaf(sorted(shuffled[start::cohort_count])) for start in range(cohort_count))
+        children = tuple(self.build_leaf(sorted(shuffled[start::cohort_count])) for start in range(cohort_count))
         return Group(frozenset(indices), children)
 
     def _build_region_by_links(self, shuffled: Sequence[int], limits: OwnerLimits) -> Group:
         """Build a region whose cohorts are as large as their owners can carry, dealing peers in the given order."""
         eligible, proven = self._eligible_owners(shuffled)
         if not eligible:
-            return self._build_leaf(sorted(shuffled))
+            return self.build_leaf(sorted(shuffled))
 
         proven_bps = {index: self._rate_bps(index, limits, is_proven=True) for index in proven}
         unproven_bps = {
@@ -162,7 +162,7 @@ class GroupBuilder:
         first = tuple(candidates[turn] for turn in turns)
         return Group(frozenset(indices), candidates=candidates, first_owners=first)
 
-    def _build_leaf(self, indices: Sequence[int]) -> Group:
+    def build_leaf(self, indices: Sequence[int]) -> Group:
         """Build a leaf group whose owners share the chunks according to their rates."""
         candidates = tuple(self._choose_candidates(indices))
         if not candidates:

@@ -17,6 +17,7 @@ from swarm.identity.key import Identity
 from swarm.net import wire
 from swarm.reduce.exact_mean import SignedInput, data_digest
 from swarm.reduce.group_tree import MAX_GROUP_PEERS
+from swarm.reduce.secure.grouping import divide_roster
 from swarm.vector.grid import Buffer
 
 _MAX_PART_STATEMENT_BYTES = 256
@@ -145,6 +146,10 @@ def _check_authors_of_sums(inputs: Sequence[SignedInput], run: Run, roster: Rost
     if len(own_sums) > 1:
         raise ProtocolError("several sums of the same owner")
 
+    if run.masks_in_groups:
+        _check_sums_of_groups(inputs, run, roster)
+        return
+
     owners_region = _region_of(run, roster, owner)
     owners_region_size = sum(_region_of(run, roster, index) == owners_region for index in roster.index.values())
     for signed_input in inputs:
@@ -161,6 +166,15 @@ def _check_authors_of_sums(inputs: Sequence[SignedInput], run: Run, roster: Rost
                 raise ProtocolError("parts beside a sum of the same owner")
         elif region == owners_region and owners_region_size <= MAX_GROUP_PEERS:
             raise ProtocolError("a sum from the owner's own group")
+
+
+def _check_sums_of_groups(inputs: Sequence[SignedInput], run: Run, roster: Roster) -> None:
+    """Check that each sum is one that its author's masking group may have opened."""
+    grouping = divide_roster(run, roster)
+    for signed_input in inputs:
+        author = roster.index[signed_input.statement.author]
+        if signed_input.is_sum and not grouping.may_open(grouping.group_of(author), signed_input.indices):
+            raise ProtocolError("a sum of another group than its author's, or of too few of its members")
 
 
 def _region_of(run: Run, roster: Roster, index: int) -> str:

@@ -2,7 +2,7 @@
 
 Peers average in a tree of groups (`group_tree.py`). The peers of a region form one *leaf group*, or if they are many,
 several leaf groups called *cohorts*. The regions are the children of the root. With a single region, that region's
-group is the root.
+group is the root. Secure sums in groups have those groups as their leaves instead (`secure/grouping.py`).
 
 A peer sends its *part* of a chunk to the owner in its leaf group, that owner sends the group's *sum* to the owner one
 level up, and the root's owner computes the *result*.
@@ -14,7 +14,7 @@ group therefore also owns that chunk in its own child group.
 Every peer computes the plan for itself, so the choice of owners uses only integer arithmetic on data that all share.
 """
 
-from collections.abc import Iterator, Set
+from collections.abc import Iterator, Sequence, Set
 from functools import cached_property
 from typing import NamedTuple
 
@@ -46,6 +46,7 @@ class ReducePlan:
         fastest_bps: The rate at which faster links are capped.
         claim_limits: Limits on the effects of the peers' link rates, if the run has any.
         avoided: Peers that are the last choice of owner at every level.
+        leaves: The peers of each leaf group, if those are not the regions.
     """
 
     def __init__(
@@ -58,6 +59,7 @@ class ReducePlan:
         fastest_bps: int = MAX_RATE_BPS,
         claim_limits: LinkClaimLimits | None = None,
         avoided: frozenset[PeerId] = frozenset(),
+        leaves: Sequence[Set[int]] = (),
     ) -> None:
         self._roster = roster
         self._avoided = frozenset(roster.index[peer] for peer in avoided if peer in roster.index)
@@ -70,11 +72,14 @@ class ReducePlan:
             by_region.setdefault(region, []).append(index)
 
         builder = GroupBuilder(roster, chunks, limits, fastest_bps, claim_limits, avoided)
-        regions = tuple(builder.build_region(indices) for _, indices in sorted(by_region.items()))
-        if len(regions) == 1:
-            self.root = regions[0]
+        if leaves:
+            children = tuple(builder.build_leaf(sorted(leaf)) for leaf in leaves)
         else:
-            self.root = Group(frozenset(range(len(roster.participants))), regions)
+            children = tuple(builder.build_region(indices) for _, indices in sorted(by_region.items()))
+        if len(children) == 1:
+            self.root = children[0]
+        else:
+            self.root = Group(frozenset(range(len(roster.participants))), children)
 
         self._confined: set[int] = set()
         """The peers of regions with too few members. A mean that included their updates could not leave the region."""
@@ -184,6 +189,16 @@ class ReducePlan:
         """Return the chunks of which a peer is the first owner in its leaf group."""
         leaf = self._paths[index][0]
         return [chunk for chunk, owner in enumerate(leaf.first_owners) if owner == index]
+
+    def leaf_owners(self, index: int, failed: Set[int]) -> dict[int, set[int]]:
+        """Return the chunks of each current owner in a peer's leaf group."""
+        leaf = self._paths[index][0]
+        chunks_by_owner: dict[int, set[int]] = {}
+        for chunk in range(self._chunks):
+            owner = self.owner(leaf, chunk, failed)
+            if owner is not None:
+                chunks_by_owner.setdefault(owner, set()).add(chunk)
+        return chunks_by_owner
 
     def _branch_group(self, receiver: int, sender: int) -> Group | None:
         """Return the largest group with the sender but not the receiver, or None if they share a leaf group."""

@@ -22,10 +22,12 @@ from swarm.reduce.input_limits import InputLimits, exceeds, max_carried_rms
 from swarm.reduce.inspector import measure_rms
 from swarm.reduce.kept_inputs import MeanInputs
 from swarm.reduce.mean_limiting import MAX_QUANTISATION_GROWTH, rms_of
+from swarm.reduce.secure.group_codes import GroupCodes
+from swarm.reduce.secure.grouping import divide_roster
 from swarm.vector import masks
 from swarm.vector.codec_base import Encoded
 from swarm.vector.grid import Buffer, Vector, check_size
-from swarm.vector.secure_codes import UINT16, Uint16Vector, pack_ranges
+from swarm.vector.secure_codes import Codes, pack_ranges
 
 
 class UnverifiableError(Exception):
@@ -83,9 +85,8 @@ class Recomputation:
             raise ProtocolError("counts too few of the updates")
 
         masked = [signed_input for signed_input in inputs if is_masked(run, signed_input)]
-        stays_masked = statement.is_sum and run.secure is not None and run.secure.across_regions
-        if stays_masked:
-            return _add_masked(masked, elements).tobytes()
+        if statement.is_sum and run.sums_stay_masked:
+            return _add_masked(run, masked, elements).tobytes()
 
         codec = run.codec if statement.is_sum else run.result_codec
         mean_n = np.zeros(elements, np.float32)
@@ -114,7 +115,7 @@ class Recomputation:
         try:
             for signed_input in inputs:
                 if is_masked(self._run, signed_input):
-                    check_size(signed_input.data, UINT16.itemsize * elements)
+                    check_size(signed_input.data, self._run.secure_codes.dtype.itemsize * elements)
                 else:
                     self._run.codec.check(signed_input.data, elements)
         except ProtocolError as error:
@@ -134,19 +135,25 @@ class Recomputation:
         indices = frozenset[int]().union(*(signed_input.indices for signed_input in masked))
         sum_id = masks.group_id(run.id, roster.round, roster.digest, self.packed_ranges)
 
-        keys: dict[int, bytes] = {}
-        for index, self_mask in self._read_self_masks(self_masks, indices).items():
-            if self_mask.group != sum_id:
-                # Whoever presents a proof supplies the ranges, so a mismatch must not count against the owner.
-                raise UnverifiableError("its self-masks belong to another secure sum")
-            keys[index] = masks.chunk_key(self_mask.seed, sum_id, "self", chunk)
+        revealed = self._read_self_masks(self_masks, indices)
+        if any(self_mask.group != sum_id for self_mask in revealed.values()):
+            # Whoever presents a proof supplies the ranges, so a mismatch must not count against the owner.
+            raise UnverifiableError("its self-masks belong to another secure sum")
 
-        codes_n = masks.unmask(_add_masked(masked, out_n.size), keys)
-        weight = sum(roster.weights[index] for index in indices)
-        if not run.secure_codes.is_sum(codes_n, weight):
-            raise ProtocolError("is no sum of updates when its masks are off")
+        group = indices
+        if run.masks_in_groups:
+            grouping = divide_roster(run, roster)
+            group = grouping.group_of(min(indices))
+            if not grouping.may_open(group, indices):
+                raise ProtocolError("counts parts of several groups, or of too few of a group's members")
+        for self_mask in revealed.values():
+            if sorted(other for other, _ in self_mask.pair_seeds) != sorted(group - indices):
+                raise ProtocolError("counts other parts than those that its senders have listed")
+
         ranges = run.secure_codes.ranges_of(self._ranges_K, run.grid.bounds(chunk))
-        run.secure_codes.decode_sum(codes_n, ranges, weight, out_n)
+        sum_n = _add_masked(run, masked, out_n.size)
+        if not GroupCodes(run, roster, group).open_sum(chunk, sum_n, revealed, ranges, out_n):
+            raise ProtocolError("is no sum of updates when its masks are off")
 
     def _read_self_masks(self, data: Buffer, indices: frozenset[int]) -> dict[int, wire.SelfMask]:
         try:
@@ -161,8 +168,8 @@ class Recomputation:
             raise ProtocolError(f"lists invalid self-masks ({error})") from None
 
 
-def _add_masked(inputs: list[SignedInput], elements: int) -> Uint16Vector:
-    sum_n = np.zeros(elements, UINT16)
+def _add_masked(run: Run, inputs: list[SignedInput], elements: int) -> Codes:
+    sum_n = np.zeros(elements, run.secure_codes.dtype)
     for signed_input in inputs:
-        masks.add(sum_n, np.frombuffer(signed_input.data, UINT16))
+        masks.add(sum_n, np.frombuffer(signed_input.data, sum_n.dtype))
     return sum_n

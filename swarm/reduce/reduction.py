@@ -55,6 +55,7 @@ _PROBE_LIMIT_S = 2.0
 _PACE_LIMIT_S = 5.0
 """How long a lane may wait for another lane that is not moving, in runs that detect silent peers."""
 _SILENT_REASON = "it has fallen silent"
+_MISSING_REASON = "it has dropped out of the secure sum"
 
 _Upstreams = dict[int, int | None]
 """For each chunk, the owner to which this peer sends its part or sum, or None if it computes the result itself."""
@@ -74,16 +75,26 @@ class PlainSums:
         """Create the `Owner` that handles this peer's chunks."""
         return Owner(attempt, self._open_sums)
 
-    def begin(self, abandon: Callable[[str], None]) -> None:
-        """Prepare for the all-reduce. Sums that can fail as a whole report this by calling `abandon` with a reason."""
+    def begin(self, abandon: Callable[[str], None], drop_peer: Callable[[int], None]) -> None:
+        """Prepare for the all-reduce.
+
+        Sums that can fail as a whole report this by calling `abandon` with a reason. They call `drop_peer` with each
+        peer that they continue without, although this peer may not have lost it.
+        """
 
     def lane(self, stream: AuditedStream, index: int) -> AbstractContextManager[AuditedStream]:
         """Wrap the stream that carries parts and results to or from another peer."""
         return nullcontext(stream)
 
-    def continue_without(self, reason: str) -> bool:
+    async def agree_on_loss(self, owner: int, reason: str) -> None:
+        """Wait until the chunks of an owner that this peer has lost may go to its heirs, which is at once."""
+
+    def continue_without(self, index: int, reason: str) -> bool:
         """Handle the loss of a peer, and return whether the sums can continue. If not, they fail with this reason."""
         return True
+
+    def end_attempt(self) -> None:
+        """Note that this peer's attempt has ended, although its lanes stay open for slower peers."""
 
     def close(self) -> None:
         """Free all memory, once the attempt has ended and the residual has been updated."""
@@ -153,6 +164,9 @@ class Reduction:
         self._lane_timeouts: dict[int, set[asyncio.Timeout]] = {}
         """The timeouts of this peer's open lanes, by the owner at their other end."""
         self._silent: set[int] = set()
+        self._dropped: set[int] = set()
+        """The peers that the sums continue without, whether or not their lanes still work."""
+        self._is_abandoned = False
         self.arrivals = Arrivals(self._attempt)
 
         self._owner = sums.create_owner(self._attempt)
@@ -171,6 +185,11 @@ class Reduction:
         """The owners that this peer has given up on."""
         return frozenset(self.roster.peers[index] for index in self._attempt.failed)
 
+    @property
+    def recovery_s(self) -> float:
+        """The time that the all-reduce may need beyond its deadline, if peers drop out of a secure sum."""
+        return self._attempt.recovery_s
+
     async def run(self) -> None:
         """Take part in the all-reduce until this peer has a result for every chunk.
 
@@ -178,7 +197,9 @@ class Reduction:
             StreamLostError: Every possible owner of a chunk has failed.
             ProtocolError: The attempt was abandoned, or this peer leads it and has computed a wrong result.
         """
-        self.sums.begin(self._abandon)
+        self.sums.begin(self._abandon, self._drop_peer)
+        if self._is_abandoned:
+            raise self._errors[0]
         if self._detects_silence:
             self._spawn(self._silence.watch(self._review_awaited, self._attempt.run.min_heartbeat_s))
         self._route_all_chunks()
@@ -215,6 +236,7 @@ class Reduction:
 
     def _abandon(self, reason: str) -> None:
         """End the attempt and all its lanes, so that `run` raises ProtocolError with this reason."""
+        self._is_abandoned = True
         self._fail(ProtocolError(reason))
         self._cancel_tasks()
 
@@ -287,17 +309,19 @@ class Reduction:
     async def _run_lane(self, owner: int, chunks: list[int]) -> None:
         """Exchange `chunks` with one owner. If it fails, send those that have no result yet to their next owners."""
         failure = await self._exchange_with(owner, chunks)
-        unfinished = [chunk for chunk in chunks if chunk not in self.results]
-        if not failure or not unfinished:
+        if not failure or all(chunk in self.results for chunk in chunks):
             return
 
+        reason = f"{self.roster.peers[owner]}: {failure}"
+        await self.sums.agree_on_loss(owner, reason)
         if owner not in self._attempt.failed:
             self._attempt.failed.add(owner)
             self._attempt.report_lost(owner, "owner", failure)
-            if not self.sums.continue_without(f"{self.roster.peers[owner]}: {failure}"):
+            if not self.sums.continue_without(owner, reason):
                 return
             self._owner.lose(owner)
-        self._route_to_heirs(unfinished)
+        if not self._is_abandoned:
+            self._route_to_heirs(chunk for chunk in chunks if chunk not in self.results)
 
     async def _exchange_with(self, owner: int, chunks: list[int]) -> str | None:
         """Open a lane to an owner and exchange `chunks` on it. Return the reason if that fails."""
@@ -328,6 +352,8 @@ class Reduction:
         """Register a lane's timeout, so that `_on_silent` can end the lane early if its owner falls silent."""
         timeouts = self._lane_timeouts.setdefault(owner, set())
         timeouts.add(timeout)
+        if owner in self._dropped:  # while this lane was being opened
+            self._time_out_lanes(owner)
         try:
             yield
         finally:
@@ -371,6 +397,8 @@ class Reduction:
         sender = self.roster.index.get(stream.remote)
         if sender is None:
             raise ProtocolError("a lane from a peer that is not in the roster")
+        if self._is_abandoned:
+            return  # the end of the stream tells the sender at once that no results will come
         if self._detects_silence:
             stream.send_timeout_s = None
         with self.sums.lane(stream, sender) as lane:
@@ -443,7 +471,7 @@ class Reduction:
 
     def _lose_sender(self, sender: int, reason: str = "its stream ended early") -> None:
         self._attempt.report_lost(sender, "sender", reason)
-        if self.sums.continue_without(f"{self.roster.peers[sender]} left before its results were there"):
+        if self.sums.continue_without(sender, f"{self.roster.peers[sender]} left before its results were there"):
             self._owner.lose(sender)
 
     def _review_awaited(self) -> dict[PeerId, float]:
@@ -465,10 +493,23 @@ class Reduction:
         """Stop waiting for a silent peer's parts, and time out the lanes to it, which moves its chunks to the heirs."""
         index = self.roster.index[peer]
         self._silent.add(index)
-        for timeout in self._lane_timeouts.pop(index, ()):
-            timeout.reschedule(monotonic_s())
+        self._time_out_lanes(index)
         if index in self._owner.awaited():
             self._lose_sender(index, _SILENT_REASON)
+
+    def _drop_peer(self, index: int) -> None:
+        """Stop waiting for a peer's parts, and end the lanes to it, which moves its chunks to the heirs."""
+        is_owner = index in self.plan.leaf_owners(self.index, self._attempt.failed)
+        self._attempt.report_lost(index, "owner" if is_owner else "sender", _MISSING_REASON)
+        self._dropped.add(index)
+        self._attempt.failed.add(index)
+        self._time_out_lanes(index)
+        self._owner.lose(index)
+
+    def _time_out_lanes(self, owner: int) -> None:
+        for timeout in self._lane_timeouts.pop(owner, ()):
+            if not timeout.expired():
+                timeout.reschedule(monotonic_s())
 
     def _on_suspect(self, owner: int) -> None:
         """Probe, only once, an owner in another group whose heir has sent a sum in its place."""

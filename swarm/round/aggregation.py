@@ -5,8 +5,8 @@ The charter names the kind of sum: a plain mean, a mean with guards against outl
 may send any of it.
 
 An *offer* is this peer's update plus its residual, and a *join* is its signed request to enter a roster. A secure sum
-fails unless every update that a join announces arrives. Once this peer has helped to unmask such a sum, its offer is
-*spent*, and must not enter a second one.
+waits for every update that a join announces. Once this peer has helped to unmask such a sum, its offer is *spent*, and
+must not enter a second one.
 
 Shape letters: N elements of the model, K blocks of it, each of which a secure sum clips to a range of its own.
 """
@@ -20,11 +20,12 @@ from swarm.chain.avoided_owners import avoided_owners
 from swarm.chain.committee import refused_owners, unproven_volunteers
 from swarm.chain.lengths import MeanLimits
 from swarm.chain.records import Value
-from swarm.chain.roster import Roster
+from swarm.chain.roster import Roster, read_roster
 from swarm.chain.run import Run
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
+from swarm.net.transport import Buffer
 from swarm.reduce.attempt import denial_event
 from swarm.reduce.delivery import AuxiliaryResidual, Contribution, Delivery
 from swarm.reduce.judge import Judge
@@ -33,11 +34,14 @@ from swarm.reduce.link_claims import LinkClaimLimits
 from swarm.reduce.open_sums import GuardedOpenSums, KeepPart, OpenSums
 from swarm.reduce.plan import ReducePlan
 from swarm.reduce.reduction import PlainSums, Reduction
-from swarm.reduce.secure.masking_groups import count_members, form_masking_groups
+from swarm.reduce.secure.grouping import count_members, divide_roster
+from swarm.reduce.secure.masking_groups import form_masking_groups
 from swarm.reduce.secure.peer_state import SecurePeerState
 from swarm.reduce.secure.sums import MaskedSums
 from swarm.reduce.shares import OwnerLimits
 from swarm.round.deadlines import AdaptiveDeadlines, Phase
+from swarm.round.leave_one_out import LeaveOneOut
+from swarm.round.length_bound import check_mean_length
 from swarm.round.local_peer import LocalPeer
 from swarm.round.masking import Masking
 from swarm.round.outcome import Offer
@@ -45,7 +49,7 @@ from swarm.round.replica import Replica
 from swarm.sovereignty.permit import Denied, basis_of
 from swarm.sovereignty.reasons import Reason
 from swarm.vector.grid import Vector
-from swarm.vector.secure_codes import pack_ranges
+from swarm.vector.secure_codes import pack_ranges, unpack_ranges
 from swarm.vector.threads import on_loop
 
 _SLOW_ROUNDS = 3
@@ -113,6 +117,11 @@ class Aggregator:
         """The error feedback of an auxiliary peer."""
         self.judge = Judge(partial(on_loop, self._peer.note), self._peer.me)
         """Remembers whose updates have contradicted all the others."""
+        self._leave_one_out = LeaveOneOut()
+        self._noted_failure: bytes | None = None
+        """The digest of the last roster whose failure `_leave_one_out` has learnt of."""
+        self._noted_round = self._replica.head.round
+        """The last round whose record it has learnt from."""
 
     def serve_reduction(self, reduction: Reduction) -> None:
         """Make a new reduction the one that serves other peers. Call `end_reduction` first."""
@@ -128,11 +137,17 @@ class Aggregator:
         self.reduction.close()
         self.reduction = None
 
+    def end_attempt(self) -> None:
+        """Tell the latest sums that their attempt has ended for this peer."""
+        if self.reduction is not None:
+            self.reduction.sums.end_attempt()
+
     def end_round(self) -> None:
         """End the last reduction, unless its attempt was committed.
 
         A committed one stays open for slower peers, and so that the deadlines can learn from their late parts.
         """
+        self._learn_from_record()
         if self.reduction is None:
             return
         roster = self.reduction.roster
@@ -152,11 +167,16 @@ class Aggregator:
             owner_limits = OwnerLimits.for_run(run, unproven, refused_owners(roster, service))
 
         avoided = avoided_owners(roster, self._replica.voter_set) if run.verifies_means else frozenset[PeerId]()
+        leaves: tuple[frozenset[int], ...] = ()
+        if run.masks_in_groups:
+            grouping = divide_roster(run, roster)
+            leaves = grouping.leaves
+            avoided |= {entry.peer for entry in roster.participants if entry.member == grouping.left_out}
         levels = run.charter.reduce.levels
         fastest_bps = run.charter.deadlines.fastest_bps
         claim_limits = LinkClaimLimits.for_run(run)
         return ReducePlan(
-            roster, run.grid.chunks, levels, run.min_members, owner_limits, fastest_bps, claim_limits, avoided
+            roster, run.grid.chunks, levels, run.min_members, owner_limits, fastest_bps, claim_limits, avoided, leaves
         )
 
     async def create_sums(
@@ -193,6 +213,7 @@ class Aggregator:
         self, run: Run, roster: Roster, plan: ReducePlan, offer: Offer | None, kept: KeptInputs | None
     ) -> MaskedSums:
         masking = Masking(self._peer, run, self.masks, roster, plan, self._ranges())
+        masking.report_left_out()
         masked_offer = offer if offer is not None and masking.admits(offer) else None
         masking_group = masking.masking_groups.summed_by(plan.neighbours(roster.index[self._peer.me]))
         contribution = await self._ask_gate(
@@ -285,17 +306,84 @@ class Aggregator:
                 self._peer.sink(denial_event(self._replica.round, denied))
         return offer.is_withheld
 
+    def member_to_leave_out(self) -> str:
+        """Return the member that this peer's next join asks secure sums to do without, which is usually none."""
+        run = self._replica.run
+        if not run.masks_in_groups:
+            return ""
+        # A peer joins a round again only if its last attempt has failed.
+        roster = None if self.reduction is None else self.reduction.roster
+        if roster is not None and roster.round == self._replica.round and roster.digest != self._noted_failure:
+            self._noted_failure = roster.digest
+            self._leave_one_out.note_failure(divide_roster(run, roster), roster.index.values(), self._lost_in(roster))
+        return self._leave_one_out.member
+
+    def _learn_from_record(self) -> None:
+        run = self._replica.run
+        round_number = self._replica.head.round
+        if not run.masks_in_groups or round_number == self._noted_round:
+            return
+        self._noted_round = round_number
+        decided = self._replica.archive.committed(round_number)
+        if decided is not None and not decided.value.is_empty:
+            self._leave_one_out.note_record(decided, divide_roster(run, decided.roster), self._lost_in(decided.roster))
+
+    def _lost_in(self, roster: Roster) -> frozenset[int]:
+        """Return the peers that this one has given up on in a roster's secure sums."""
+        reduction = self.reduction
+        if reduction is None or reduction.roster.digest != roster.digest or not isinstance(reduction.sums, MaskedSums):
+            return frozenset()
+        return reduction.sums.driver.blamed or frozenset(roster.index[peer] for peer in reduction.failed_owners)
+
+    async def check_length(
+        self, value: Value, results: Sequence[Buffer], ballot: wire.Ballot, offer: Offer | None
+    ) -> None:
+        """Check that the mean of a new value's secure sums is not far longer than this peer's own update.
+
+        A value from an earlier attempt than `ballot` may be decided, so it is too late to object to that.
+
+        Raises:
+            AttemptError: The mean is too long.
+        """
+        run = self._replica.run
+        if not run.masks_in_groups or value.keeps_base or offer is None:
+            return
+        roster = read_roster(value.roster, self._replica.run_of(value), value.base_digest)
+        if roster.ballot == ballot:
+            await check_mean_length(run, roster, results, offer, self._ranges())
+
+    def next_ranges(self, run: Run, from_mean: bytes, contributors: Sequence[bytes]) -> bytes:
+        """Return the encoded ranges that a value must state, given those that follow from its mean.
+
+        A chunk without contributors says nothing about the size of updates, so it keeps its ranges.
+        """
+        empty_chunks = [chunk for chunk, bitmap in enumerate(contributors) if not any(bitmap)]
+        if not run.masks_in_groups or not empty_chunks:
+            return from_mean
+        codes = run.secure_codes
+        current_K = self._ranges()
+        next_K = unpack_ranges(from_mean, current_K.size).copy()
+        for chunk in empty_chunks:
+            bounds = run.grid.bounds(chunk)
+            codes.ranges_of(next_K, bounds)[:] = codes.ranges_of(current_K, bounds)
+        return pack_ranges(next_K)
+
     def current_ranges(self) -> bytes:
         """Return the encoded clipping ranges of the open round's secure sums, which a value without results repeats."""
         return b"" if self._replica.run.secure is None else pack_ranges(self._ranges())
 
     def check_counted(self, run: Run, roster: Roster, contributors: Sequence[bytes]) -> None:
-        """Check that every chunk of a secure sum has exactly the expected contributors. Otherwise masks do not cancel.
+        """Check that every chunk of a secure sum has contributors whose masks may have been removed.
 
         Raises:
             ProtocolError: Other peers were counted.
         """
         if run.secure is None:
+            return
+        if run.masks_in_groups:
+            grouping = divide_roster(run, roster)
+            if not all(grouping.may_count(frozenset(roster.contributors(bitmap))) for bitmap in set(contributors)):
+                raise ProtocolError("a chunk with too few of a masking group's members, or one that was left out")
             return
         expected = form_masking_groups(run, roster, self.make_plan(run, roster), self._ranges()).contributors
         if set(contributors) != {roster.bitmap(expected)}:

@@ -123,6 +123,8 @@ class Follower:
             self._reducing.task.cancel()  # the leader has every result, so the missing ones can be fetched by digest
 
         self._candidate = await verify_candidate(ctx, encoded, [self._ballot.leader], self._early_step)
+        if ctx.is_voter:
+            await ctx.aggregator.check_length(self._candidate.value, self._candidate.results, self._ballot, self._offer)
         endorsements: tuple[wire.Sealed, ...] = ()
         if ctx.is_voter and ctx.voter_set.faults:
             endorsements = await self._exchange_endorsements(self._candidate, justified_in)
@@ -252,7 +254,8 @@ class Follower:
 
         reduction = await begin_reduction(ctx, roster, self._offer, form_s=now_s - join_times.own_join_s)
         # Allow for two reductions, because an owner may fail at its deadline, and its successor then starts anew.
-        self._leader.expect_by("proposal", now_s + 2 * reduction.limit_s + self._limit_s(Phase.VOTE))
+        reducing_s = 2 * reduction.limit_s + reduction.recovery_s
+        self._leader.expect_by("proposal", now_s + reducing_s + self._limit_s(Phase.VOTE))
         self._reducing = _TimedTask(asyncio.create_task(_reduce_or_report(ctx, reduction)), now_s)
         self._early_step = EarlyStep(ctx.replica, reduction, self._reducing.task)
 

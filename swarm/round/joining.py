@@ -68,6 +68,7 @@ def make_signed_join(
             is_spent=_is_spent(ctx),
             release=stated_release(ctx.run.charter),
             verdicts=None if spot_checker is None else spot_checker.verdicts(),
+            leave_out=ctx.aggregator.member_to_leave_out(),
         )
     )
 

@@ -331,6 +331,9 @@ class Leader:
         computed = ComputedState(digests, means, successor)
         quality = await ctx.quality.hold_quality_vote(roster, self._forming.followers, computed, self._trainer.scorer)
         final_step_settings = ctx.replica.step_for(run, roster, contributors, is_rejected=quality.is_rejected)
+        ranges = empty_value.ranges
+        if not quality.is_rejected:
+            ranges = ctx.aggregator.next_ranges(run, quality.successor.ranges, contributors)
         value = msgspec.structs.replace(
             empty_value,
             chunk_digests=digests,
@@ -340,13 +343,14 @@ class Leader:
             quality=quality.votes,
             is_rejected=quality.is_rejected,
             service=service,
-            ranges=empty_value.ranges if quality.is_rejected else quality.successor.ranges,
+            ranges=ranges,
             step=final_step_settings,
         )
         value = msgspec.structs.replace(value, lengths=await ctx.means.summary(value, roster, means))
 
         encoded = records.pack_value(value)
         results = () if quality.is_rejected else means
+        await ctx.aggregator.check_length(value, results, self._ballot, self._offer)
         return Candidate(encoded, records.value_digest(encoded), value, results, quality.successor)
 
     def _check_contributors(self, roster: Roster, contributors: tuple[bytes, ...]) -> Service:

@@ -7,12 +7,14 @@ not enter a second sum. An *offer* is this peer's update plus its residual.
 Shape letter: K blocks of the model, each of which is clipped to a range of its own.
 """
 
+from swarm import events
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
 from swarm.charter.rules import SECURE_MEMBERS
 from swarm.reduce.attempt import denial_event
 from swarm.reduce.plan import ReducePlan
 from swarm.reduce.secure.driver import SecureSumDriver
+from swarm.reduce.secure.grouping import divide_roster
 from swarm.reduce.secure.masking_groups import MaskingGroups, form_masking_groups
 from swarm.reduce.secure.peer_state import SecurePeerState
 from swarm.round.local_peer import LocalPeer
@@ -36,11 +38,23 @@ class Masking:
         self._secrets = masks.take(roster.ballot)
         self._ranges_K = ranges_K
         self.masking_groups: MaskingGroups = form_masking_groups(run, roster, plan, ranges_K)
+        self._left_out = divide_roster(run, roster).left_out if run.masks_in_groups else ""
+
+    def report_left_out(self) -> None:
+        """Tell the user if the sums leave out a member that has joined."""
+        if any(entry.member == self._left_out for entry in self._roster.participants):
+            text = (
+                f"round {self._roster.round} leaves out {self._left_out}: after failed secure sums, members are left "
+                "out in turn, which accuses none of them"
+            )
+            self._peer.sink(events.Note(text=text, is_warning=True))
 
     def admits(self, offer: Offer) -> bool:
         """Return whether the offer enters a secure sum. If its region is too small for one, report that."""
         # A spent update must never enter a second sum, because comparing the two sums could expose it.
         if not self._roster.participants[self._index].contributes or offer.is_spent or self._secrets is None:
+            return False
+        if self._roster.participants[self._index].member == self._left_out:
             return False
         if self._index not in self.masking_groups.contributors:
             reason = f"fewer than {SECURE_MEMBERS} members near this peer take part: no sum would hide its update"

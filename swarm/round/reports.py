@@ -7,6 +7,7 @@ from swarm.chain.quality import tally_of
 from swarm.chain.records import Decided
 from swarm.chain.run import Run
 from swarm.charter.manifest import CROSSING_MEMBERS
+from swarm.reduce.secure.grouping import divide_roster
 from swarm.round.context import Context
 
 
@@ -60,7 +61,8 @@ def _describe_crossing(run: Run, decided: Decided) -> Literal["", "members", "fe
     if len({participant.region for participant in roster.participants}) == 1:
         return ""
     if run.secure is not None and run.secure.across_regions:
-        return "masked"
+        has_several_groups = run.masks_in_groups and len(divide_roster(run, roster).leaves) > 1
+        return "members" if has_several_groups else "masked"
 
     member_counts: list[int] = []
     for bitmap in set(decided.value.contributors):

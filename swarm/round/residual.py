@@ -3,7 +3,7 @@
 Error feedback adds the *residual* to a peer's next update, so that nothing is lost for good. This peer's *offer* is the
 vector that it brought to the round: its update plus the previous residual. Each chunk of the offer leaves one of these:
 
-    the round did not count it      all of its values
+    the round did not count it      all of its values, unless it is spent
     the round counted it            its quantisation error, or that of the chunk's mean if this peer computed that
     the members rejected the round  nothing if it was averaged, because the trainer starts again from the same base
 
@@ -57,7 +57,9 @@ async def settle_residual(
         contributors = roster.contributors(decided.value.contributors[chunk])
         was_counted = was_offered and own_index in contributors
         if not was_counted:
-            residual.put(chunk, x_N[run.grid.bounds(chunk)])
+            # An owner may have opened a sum that no result includes, so a spent update is lost in that chunk.
+            if not offer.is_spent:
+                residual.put(chunk, x_N[run.grid.bounds(chunk)])
         elif decided.value.is_rejected:
             return
         elif sent_by is not None:

@@ -188,6 +188,7 @@ async def _run_attempt(ctx: Context, trainer: TrainerLink, attempt: int, offer: 
         return task.result()
     finally:
         ctx.open_round.end_attempt()
+        ctx.aggregator.end_attempt()
         await cancel_all(task)
 
 

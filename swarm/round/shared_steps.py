@@ -225,7 +225,7 @@ async def verify_candidate(
         successor = await ctx.hardware.compute_again(value, results, successor)
     if successor.state_digest != value.state_digest:
         _refuse_other_state(ctx, value, roster, successor)
-    if successor.ranges != value.ranges:
+    if ctx.aggregator.next_ranges(run, successor.ranges, value.contributors) != value.ranges:
         raise ProtocolError(f"round {value.round} leads to other ranges of secure sums here than at its leader")
     return Candidate(encoded, digest, value, results, successor)
 

@@ -217,6 +217,27 @@ class KeptIs(Frame, frozen=True):
     receipt: Sealed
 
 
+class PartsReport(Frame, frozen=True):
+    """Tells the coordinator of a masking group what its sender has received, and whom it has lost."""
+
+    group: bytes
+    missing: tuple[int, ...]
+    """The roster indices of the peers that the sender knows to be declared missing."""
+    lost: tuple[int, ...]
+    """Those that the sender has itself given up on."""
+    has_all_parts: bool
+    """Whether the sender has the parts of all who are not missing, for all the chunks that it now owns."""
+
+
+class PeersMissing(Frame, frozen=True):
+    """Tells a masking group which of its peers have dropped out, according to its coordinator."""
+
+    group: bytes
+    missing: tuple[int, ...]
+    is_final: bool
+    """Whether the owners have all other parts, so that the remaining contributors can sign this list."""
+
+
 class AllKeptIs(Frame, frozen=True):
     """Delivers a peer's signed `AllKept`, either from its author or passed on by another peer."""
 

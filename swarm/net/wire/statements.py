@@ -128,6 +128,8 @@ class Join(Frame, frozen=True):
     """The peer's release, in runs that earlier releases would run with another protocol (`swarm.compat.charters`)."""
     verdicts: bytes | None = None
     """The packed verdicts of spot checks, if the peer is a server that runs them (`swarm.chain.verdicts`)."""
+    leave_out: str = ""
+    """The member that secure sums should do without, because earlier ones have failed (`swarm.round.leave_one_out`)."""
 
 
 class Name(Frame, frozen=True):
@@ -213,10 +215,12 @@ class PartsKept(Frame, frozen=True):
 
 
 class AllKept(Frame, frozen=True):
-    """The author has all its receipts, and will reveal its self-mask once every contributor has stated the same."""
+    """The author signs who is in a secure sum, and will reveal its self-mask once all of those have signed the same."""
 
     run_id: str
     group: bytes
+    missing: tuple[int, ...] = ()
+    """The roster indices of the contributors in the author's masking group that are not in the sum."""
 
 
 class SelfMask(Frame, frozen=True):
@@ -225,6 +229,8 @@ class SelfMask(Frame, frozen=True):
     run_id: str
     group: bytes
     seed: bytes
+    pair_seeds: tuple[tuple[int, bytes], ...] = ()
+    """For each contributor that is not in the sum, its roster index and the seed that the author shares with it."""
 
 
 class Proposal(Frame, frozen=True):

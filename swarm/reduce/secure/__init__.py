@@ -5,11 +5,16 @@ cancel in the sum of a *masking group*. A *self-mask*, known only to its peer, k
 peer reveals it. An update stays private because of four invariants:
 
 1. Masks are never reused. Every attempt has fresh secrets, which serve only one roster (`peer_state.py`).
-2. A masking group has at least three members, and a sum is unmasked only if it includes all of the group's parts
-   (`masking_groups.py`, `masked_open_sums.py`).
-3. No self-mask is revealed until every contributor has confirmed that the owners have all its parts (`phases.py`).
+2. A sum is opened only if it has the parts of at least three members (`masking_groups.py`, `grouping.py`).
+3. A peer signs one list of who is in the sum, and reveals nothing until everybody on that list has signed the same one.
+   It reveals its pairwise masks only with peers that are not on the list (`phases.py`).
 4. An update is in at most one readable sum, because the difference between two sums could expose it. A peer therefore
    saves to disk that its update is *spent* before it reveals its self-mask (`driver.py`).
 
-`sums.py` connects all this to the ordinary all-reduce, and `parts.py` encodes and masks this peer's parts.
+With `aggregation.group_size`, each group has its own list, which leaves out the peers that have dropped out
+(`dropouts.py`, `coordination.py`). Without it, the only possible list is that of all contributors, and a peer signs it
+once it has the owners' receipts (`receipts.py`).
+
+`sums.py` connects all this to the ordinary all-reduce, and `parts.py` encodes and masks this peer's parts, with the
+arithmetic of `group_codes.py`.
 """

@@ -4,19 +4,19 @@ A contributor hides each *part* (one chunk of its update) under pairwise masks, 
 group*, and under a *self-mask* that only it knows. It reveals the self-mask once the owners have everybody's parts. Its
 update is then *spent*, and must not enter another sum.
 
-The machine's events and actions travel as signed *statements* on the *lanes*, the streams that also carry the parts. A
-receipt goes from an owner to one sender. Acknowledgements and self-masks are gossiped: each lane carries, once, those
-of this peer and those that it has received from others. A self-mask that has reached one peer therefore reaches all
-owners that need it, even if its author has died. Statements are verified before they count or are passed on.
+The machine's events and actions travel as *statements* on the *lanes*, the streams that also carry the parts. A receipt
+goes from an owner to one sender. Acknowledgements and self-masks are signed, and go out on every lane. They are also
+passed on, so that they reach peers to which their author has no lane: in a group by its coordinator, and without groups
+by everybody. Statements are verified before they count or are passed on.
 
-If the sum cannot be completed, the driver forgets its secrets, and ends the attempt with all its lanes.
+If a sum cannot be completed, the driver ends the attempt with all its lanes. Only if the roster has other groups does
+this peer stay, to receive their results and to average the chunks that it owns for them.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass
 
-import blake3
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from swarm import events
@@ -27,17 +27,30 @@ from swarm.net import wire
 from swarm.net.transport import Buffer
 from swarm.reduce.plan import ReducePlan
 from swarm.reduce.secure import phases
+from swarm.reduce.secure.coordination import Coordination, Message
+from swarm.reduce.secure.dropouts import Decision, Dropouts
+from swarm.reduce.secure.group_codes import GroupCodes
+from swarm.reduce.secure.grouping import divide_roster
 from swarm.reduce.secure.masking_groups import MaskingGroups
 from swarm.reduce.secure.phases import Code
+from swarm.reduce.secure.receipts import ReceiptDigests
 from swarm.vector.grid import Vector
-from swarm.vector.masks import KEY_BYTES, SEED_BYTES, chunk_key, pair_secret
+from swarm.vector.masks import KEY_BYTES, SEED_BYTES, chunk_key, pair_secret, pair_seed
 from swarm.vector.threads import on_loop
 
-Statement = wire.KeptIs | wire.AllKeptIs | wire.SelfMaskIs
-"""A signed receipt, acknowledgement or self-mask, which a lane carries in either direction."""
+Statement = wire.KeptIs | wire.AllKeptIs | wire.SelfMaskIs | Message
+"""A receipt, an acknowledgement, a self-mask or a message about dropouts, which a lane carries in either direction."""
 Random = Callable[[int], bytes]
 """Returns this many secret random bytes. It is the operating system's generator, except in tests."""
 _MAX_SELF_MASK_BYTES = 256
+_PAIR_SEED_BYTES = SEED_BYTES + 8
+"""The size of one encoded entry in `wire.SelfMask.pair_seeds`."""
+_REASONS = {
+    Code.BAD_MASK: "a peer has revealed two different self-masks",
+    Code.OTHER_LIST: "the peers of this group have signed different lists of who is in the sum",
+    Code.DROPPED_OUT: "this peer's group continues without it",
+}
+"""Describes the failures that the state machine finds by itself."""
 
 
 @dataclass(frozen=True)
@@ -63,6 +76,15 @@ class Secrets:
         return self.private.public_key().public_bytes_raw()
 
 
+@dataclass(frozen=True)
+class Opening:
+    """All that the peers in a sum have revealed, by their indices. It is what an owner unmasks their sum with."""
+
+    self_masks: Mapping[int, wire.SelfMask]
+    encoded: bytes
+    """The same as signed `wire.SelfMasks`, with which a voter can unmask the sum again."""
+
+
 @dataclass(kw_only=True, eq=False, repr=False)  # a repr would show the secrets
 class SecureSumDriver:
     """One peer's part in the secure sum of one attempt."""
@@ -76,7 +98,7 @@ class SecureSumDriver:
     ranges_K: Vector
     """For each of the vector's K blocks, the public range to which its values are clipped."""
     secrets: Secrets | None
-    """None if this peer contributes nothing, and after the sum has ended."""
+    """None if this peer contributes nothing, and after `close`."""
     seal: Callable[[wire.Frame], wire.Sealed]
     """Signs a statement with this peer's key."""
     spend: Callable[[], Awaitable[None]]
@@ -86,10 +108,21 @@ class SecureSumDriver:
     def __post_init__(self) -> None:
         self.masking_group = self.masking_groups.summed_by(self.plan.neighbours(self.index))
         """The peers whose masked parts this peer adds up as an owner, and with which it masks its own."""
+        self.group_codes = GroupCodes(self.run, self.roster, self.masking_group)
         self.on_change: Callable[[], None] = lambda: None
-        """Called whenever another self-mask becomes known."""
+        """Called whenever an owner may be able to close its sums."""
+        self.on_missing: Callable[[int], None] = lambda index: None
+        """Called with each peer that the group's coordinator declares missing."""
         self.on_end: Callable[[str], None] = lambda reason: None
-        """Called once, if the sum fails."""
+        """Called once, if this peer has to leave the attempt."""
+        self.opening: Opening | None = None
+        """None until all peers in the sum have revealed their self-masks, and again if the sum fails."""
+        self.missing = frozenset[int]()
+        """The peers of this peer's group that are declared missing, including owners without an update."""
+        self.blamed = frozenset[int]()
+        """The peers for lack of which the sum has failed, as far as this peer can tell."""
+        self.has_left = False
+        """Whether this peer has left the attempt, because the sum has failed."""
         self.rounding = b"" if self.secrets is None else self.secrets.rounding
         """The rounding seed. It outlives the masks, because a part's error may be recomputed after the commit."""
 
@@ -100,14 +133,31 @@ class SecureSumDriver:
         """The first self-mask of each peer, which is the one that this peer unmasks with."""
         self._outboxes: dict[asyncio.Queue[Statement], int] = {}
         """The queue of each open lane, with the peer at its other end."""
-        self._sent_hashes: dict[int, blake3.blake3] = {}
-        """For each owner, a running hash of the masked frames sent to it, which its receipt must match."""
-        self._received_hashes: dict[int, tuple[blake3.blake3, int]] = {}
-        """For each sender, a running hash of its masked frames, and the number of those still to come."""
+        self._receipts = ReceiptDigests(self.plan, self.run.grid.chunks, self.index)
         self._reveal_task: asyncio.Task[None] | None = None
+        self._opening_limit_s = 0.0
+        self._opening_timer: asyncio.TimerHandle | None = None
+        self._coordination = self._create_coordination()
         self._phases = self._initial_phases()
 
+    def _create_coordination(self) -> Coordination | None:
+        if not self.run.masks_in_groups or not self.masking_group:
+            return None
+        return Coordination(
+            dropouts=Dropouts(self.roster, self.plan, self.index, self.masking_group),
+            index=self.index,
+            peers=self.plan.neighbours(self.index),
+            sum_id=self.masking_groups.sum_id,
+            send=lambda message: self._broadcast(self.index, message),
+            on_decision=self._follow_decision,
+            on_stalled=lambda: self.fail(Code.TOO_LATE, "no coordinator has listed in time who is in the sum"),
+        )
+
     def _initial_phases(self) -> phases.Phases:
+        if self.run.masks_in_groups:
+            index = self.index if self.index in self.masking_group else None
+            return phases.Phases(index, self.masking_group, awaited_receipts=frozenset(), missing=None)
+
         contributors = self.masking_groups.contributors
         if self.index not in contributors:
             return phases.Phases(index=None, contributors=contributors, awaited_receipts=frozenset())
@@ -119,18 +169,44 @@ class SecureSumDriver:
     def start(self) -> None:
         """Derive the secret that this peer shares with each other peer of its group, and take the first actions."""
         if self.secrets is not None and self.contributes:
-            for other in sorted(self.masking_group - {self.index}):
-                public_key = self.roster.participants[other].mask_key
-                try:
-                    self._pair_secrets[other] = pair_secret(self.secrets.private, public_key)
-                except ProtocolError:
-                    self.fail(Code.BAD_KEY, f"the mask key of {self.roster.peers[other]} gives no secret")
-                    return
-        self._apply(phases.begin(self._phases))
+            self._derive_pair_secrets(self.secrets)
+        if not self.is_over:
+            self._apply(phases.begin(self._phases))
 
-    def fail(self, code: Code, reason: str) -> None:
-        """End this secure sum, and with it the attempt. Only the first failure has any effect."""
+    def _derive_pair_secrets(self, secrets: Secrets) -> None:
+        pair_secrets: dict[int, bytes] = {}
+        for other in sorted(self.masking_group - {self.index}):
+            peer = self.roster.peers[other]
+            try:
+                secret = pair_secret(secrets.private, self.roster.participants[other].mask_key)
+            except ProtocolError:
+                self.leave(Code.BAD_KEY, f"the mask key of {peer} gives no secret", {other})
+                return
+            if self.run.masks_in_groups:
+                secret = pair_seed(secret, self.masking_groups.sum_id, self.index, other)
+            # If one peer had copied another's key, the two masks could cancel within this peer's own parts.
+            if secret in pair_secrets.values():
+                self.leave(Code.BAD_KEY, f"the mask key of {peer} gives the same secret as another peer's")
+                return
+            pair_secrets[other] = secret
+        self._pair_secrets = pair_secrets
+
+    def watch_for_dropouts(self, *, parts_limit_s: float, answer_limit_s: float, opening_limit_s: float) -> None:
+        """Begin the group's agreement on dropouts, if there is one. `Attempt` describes the limits."""
+        self._opening_limit_s = opening_limit_s
+        if self._coordination is not None and not self.is_over:
+            self._coordination.start(parts_limit_s, answer_limit_s)
+
+    def fail(self, code: Code, reason: str, blamed: Iterable[int] = ()) -> None:
+        """End this peer's secure sum. Only the first failure has any effect."""
+        if not self.is_over:
+            self.blamed = frozenset(blamed)
         self._apply(phases.advance(self._phases, phases.Failure(code)), reason)
+
+    def leave(self, code: Code, reason: str, blamed: Iterable[int] = ()) -> None:
+        """End this peer's secure sum and its part in the attempt, even if other groups continue."""
+        self.fail(code, reason, blamed)
+        self._leave_attempt(code, reason)
 
     def close(self) -> None:
         """Forget the secrets, so that a self-mask that has not been revealed yet never will be."""
@@ -138,8 +214,15 @@ class SecureSumDriver:
         # second. If it finds no pair secrets, it must find no self-mask either, or it would omit the pairwise masks.
         self.secrets = None
         self._pair_secrets = {}
+        self._stop_tasks()
+
+    def _stop_tasks(self) -> None:
         if self._reveal_task is not None:
             self._reveal_task.cancel()
+        if self._opening_timer is not None:
+            self._opening_timer.cancel()
+        if self._coordination is not None:
+            self._coordination.close()
 
     @property
     def contributes(self) -> bool:
@@ -150,6 +233,80 @@ class SecureSumDriver:
     def is_over(self) -> bool:
         """Whether the sum has failed."""
         return self._phases.ended is not None
+
+    @property
+    def has_revealed(self) -> bool:
+        """Whether this peer has revealed its self-mask, or is about to."""
+        return self._phases.is_revealed
+
+    @property
+    def awaits_list(self) -> bool:
+        """Whether this peer's group has yet to list who is in its sum."""
+        return self._coordination is not None and self._phases.missing is None and not self.is_over
+
+    @property
+    def needs_parts(self) -> bool:
+        """Whether a part that this peer sends now can still count. Once a group has its list, none is lacking."""
+        return self.awaits_list or not self.run.masks_in_groups
+
+    @property
+    def has_other_groups(self) -> bool:
+        """Whether the attempt has sums that can succeed without that of this peer's group."""
+        return self.run.masks_in_groups and len(self.masking_groups.groups) > 1
+
+    # --- dropouts -----------------------------------------------------------------------------------------------------
+
+    def note_part(self, sender: int, chunk: int) -> None:
+        """Note that this peer has added another's part to a chunk's sum."""
+        if self._coordination is not None:
+            self._coordination.note_part(sender, chunk)
+
+    def note_lost(self, index: int, reason: str) -> None:
+        """Handle the loss of a peer."""
+        if not self.run.masks_in_groups:
+            self.fail(Code.MEMBER_LOST, reason)
+        elif self._coordination is None or index not in self.plan.neighbours(self.index):
+            return
+        elif not self.awaits_list:
+            if index in self.unrevealed:
+                self.fail(Code.MEMBER_LOST, reason, {index})
+        elif self.roster.peers[index] == self.roster.ballot.leader:
+            self.leave(Code.MEMBER_LOST, reason)  # nobody would propose the sum, so opening it would waste the updates
+        else:
+            self._coordination.note_lost(index)
+
+    def _follow_decision(self, decision: Decision) -> None:
+        newly_missing = decision.missing - self.missing
+        self.missing |= decision.missing
+        survivors = self.masking_group - decision.missing
+        if self.index in decision.missing:
+            self.leave(Code.DROPPED_OUT, "this peer's group continues without it")
+            return
+        if self.roster.index.get(self.roster.ballot.leader) in decision.missing:
+            self.leave(Code.MEMBER_LOST, f"the leader {self.roster.ballot.leader} has dropped out")
+            return
+
+        # The coordinator may lie, so this check is what keeps a sum from having too few members.
+        if not divide_roster(self.run, self.roster).may_open(self.masking_group, survivors):
+            reason = f"too few members remain without {self._names(decision.missing)}"
+            self.fail(Code.TOO_FEW, reason, decision.missing)
+        if not self.has_left:
+            for index in sorted(newly_missing):
+                self.on_missing(index)
+
+        if decision.is_final and not self.is_over:
+            self._opening_timer = asyncio.get_running_loop().call_later(self._opening_limit_s, self._give_up_opening)
+            self._apply(phases.advance(self._phases, phases.Listed(self.masking_group - survivors)))
+
+    def _give_up_opening(self) -> None:
+        unsigned = self._phases.survivors - self._phases.acks.keys()
+        awaited = unsigned or self.unrevealed
+        lacking = "signatures" if unsigned else "self-masks"
+        reason = f"after {self._opening_limit_s:.1f} s {lacking} are missing: {self._names(awaited)}"
+        self.fail(Code.TOO_LATE, reason, awaited)
+
+    def _names(self, indices: Iterable[int]) -> str:
+        return ", ".join(self.roster.peers[index] for index in sorted(indices))
 
     # --- ranges and keys ----------------------------------------------------------------------------------------------
 
@@ -173,57 +330,31 @@ class SecureSumDriver:
             raise ProtocolError("the secure sum is over")
         return chunk_key(secrets.seed, self.masking_groups.sum_id, "self", chunk)
 
-    def revealed_keys(self, chunk: int) -> Mapping[int, bytes]:
-        """Return the keys for a chunk of the self-masks that have been revealed, by their peers' indices."""
-        sum_id = self.masking_groups.sum_id
-        return {index: chunk_key(seed, sum_id, "self", chunk) for index, seed in self._phases.seeds.items()}
-
-    def encoded_self_masks(self) -> bytes:
-        """Return the signed self-masks of the whole masking group, with which a voter can unmask a sum again."""
-        return wire.encode(
-            wire.SelfMasks(tuple(self._signed_self_masks[index] for index in sorted(self.masking_group)))
-        )
-
     @property
     def unrevealed(self) -> frozenset[int]:
-        """The peers of this peer's masking group whose self-masks it does not know yet."""
-        return self.masking_group - self._phases.seeds.keys()
+        """The peers in the sum of this peer's masking group whose self-masks it does not know yet."""
+        return (self.masking_group & self._phases.survivors) - self._phases.seeds.keys()
 
     # --- receipts -----------------------------------------------------------------------------------------------------
 
+    def needs_receipts(self, other: int) -> bool:
+        """Return whether the masked frames between this peer and another are confirmed by receipts."""
+        return not self.run.masks_in_groups and self._is_masked_between(other)
+
     def note_sent(self, owner: int, chunk: int, data: Buffer) -> None:
         """Hash a masked part or sum that goes to an owner, so that its receipt can be checked. May run in a thread."""
-        if not self._is_masked_between(owner):
-            return
-        hasher = self._sent_hashes.setdefault(owner, blake3.blake3())
-        hasher.update(chunk.to_bytes(8, "little"))
-        hasher.update(data)
+        self._receipts.note_sent(owner, chunk, data)
 
     def note_received(self, sender: int, chunk: int, data: Buffer, outbox: "asyncio.Queue[Statement]") -> None:
         """Hash a sender's masked part or sum, and after its last one queue a receipt for all. May run in a thread."""
-        if not self._is_masked_between(sender):
-            return
-        if sender not in self._received_hashes:
-            self._received_hashes[sender] = blake3.blake3(), self._count_chunks_from(sender)
-
-        hasher, remaining = self._received_hashes[sender]
-        hasher.update(chunk.to_bytes(8, "little"))
-        hasher.update(data)
-        remaining -= 1
-        self._received_hashes[sender] = hasher, remaining
-
-        if remaining == 0 and not self.is_over:
-            peer = self.roster.peers[sender]
-            receipt = wire.PartsKept(self.run.id, self.masking_groups.sum_id, peer, hasher.digest())
+        digest = self._receipts.note_received(sender, chunk, data)
+        if digest is not None and not self.is_over:
+            receipt = wire.PartsKept(self.run.id, self.masking_groups.sum_id, self.roster.peers[sender], digest)
             on_loop(outbox.put_nowait, wire.KeptIs(self.seal(receipt)))
 
     def _is_masked_between(self, other: int) -> bool:
         """Return whether what this peer exchanges with another is masked, instead of being a group's plain mean."""
         return self.masking_groups.across_regions or other in self.plan.neighbours(self.index)
-
-    def _count_chunks_from(self, sender: int) -> int:
-        owners = [self.plan.upstream(sender, chunk, frozenset()) for chunk in range(self.run.grid.chunks)]
-        return owners.count(self.index)
 
     # --- incoming statements ------------------------------------------------------------------------------------------
 
@@ -240,48 +371,72 @@ class SecureSumDriver:
                 self._receive_ack(ack)
             case wire.SelfMaskIs(self_mask):
                 self._receive_self_mask(self_mask)
+            case wire.PartsReport() | wire.PeersMissing():
+                self._receive_about_dropouts(sender, statement)
+
+    def _receive_about_dropouts(self, sender: int, message: Message) -> None:
+        if self._coordination is None or sender not in self._coordination.peers:
+            raise ProtocolError("a message about dropouts, from a peer that shares no group with this one")
+        if message.group != self.masking_groups.sum_id:
+            # This ends only its lane, so that no single peer can end a group's sum before there is a list.
+            raise ProtocolError("a message about the dropouts of another roster")
+        self._coordination.receive(sender, message)
 
     def _receive_receipt(self, owner: int, sealed: wire.Sealed) -> None:
         receipt = wire.unseal(sealed, wire.PartsKept)
         author = self._check_author(sealed, receipt.run_id, must_contribute=False)
-        if author != owner or receipt.sender != self.roster.peers[self.index]:
+        if author != owner or receipt.sender != self.roster.peers[self.index] or self.run.masks_in_groups:
             raise ProtocolError("a receipt of or for somebody else")
         if not self._check_sum_id(owner, receipt.group):
             return
 
-        hasher = self._sent_hashes.get(owner)
-        if hasher is None or hasher.digest() != receipt.digest:
+        if self._receipts.digest_of_sent(owner) != receipt.digest:
             self.fail(Code.BAD_RECEIPT, f"{self.roster.peers[owner]} signed for other parts than it was sent")
             return
         self._apply(phases.advance(self._phases, phases.OwnerReceipt(owner)))
 
     def _receive_ack(self, sealed: wire.Sealed) -> None:
+        self._check_size(sealed)
         ack = wire.unseal(sealed, wire.AllKept)
         author = self._check_author(sealed, ack.run_id)
+        missing = self._read_missing(ack.missing)
         if self._check_sum_id(author, ack.group) and author not in self._phases.acks:
             self._broadcast(author, wire.AllKeptIs(sealed))
-            self._apply(phases.advance(self._phases, phases.Ack(author)))
+            self._apply(phases.advance(self._phases, phases.Ack(author, missing)))
 
     def _receive_self_mask(self, sealed: wire.Sealed) -> None:
-        # An owner shows these statements to the voters, and would look as if it withheld them if they did not fit.
-        if len(sealed.payload) > _MAX_SELF_MASK_BYTES:
-            raise ProtocolError(f"a self-mask of more than {_MAX_SELF_MASK_BYTES} bytes")
+        self._check_size(sealed)
         self_mask = wire.unseal(sealed, wire.SelfMask)
         author = self._check_author(sealed, self_mask.run_id)
-        if author not in self.masking_group or len(self_mask.seed) != SEED_BYTES:
+        seeds = (self_mask.seed, *(seed for _, seed in self_mask.pair_seeds))
+        if author not in self.masking_group or any(len(seed) != SEED_BYTES for seed in seeds):
             raise ProtocolError("a self-mask that is malformed, or from another masking group")
+        event = phases.Seed(author, self_mask.seed, self._read_missing(other for other, _ in self_mask.pair_seeds))
 
         # A repeated seed is ignored. A second, different seed is queued for the lanes, and then ends the sum.
-        if self._check_sum_id(author, self_mask.group) and self._phases.seeds.get(author) != self_mask.seed:
+        if self._check_sum_id(author, self_mask.group) and self._phases.seeds.get(author) != event:
             self._signed_self_masks.setdefault(author, sealed)
             self._broadcast(author, wire.SelfMaskIs(sealed))
-            self._apply(phases.advance(self._phases, phases.Seed(author, self_mask.seed)))
-            self.on_change()
+            self._apply(phases.advance(self._phases, event))
+
+    def _check_size(self, sealed: wire.Sealed) -> None:
+        # An owner shows the self-masks to the voters, and would look as if it withheld them if they did not fit.
+        max_missing = len(self.masking_group) if self.run.masks_in_groups else 0
+        max_bytes = _MAX_SELF_MASK_BYTES + _PAIR_SEED_BYTES * max_missing
+        if len(sealed.payload) > max_bytes:
+            raise ProtocolError(f"a self-mask or acknowledgement of more than {max_bytes} bytes")
+
+    def _read_missing(self, indices: Iterable[int]) -> frozenset[int]:
+        listed = list(indices)
+        missing = frozenset(listed)
+        if len(missing) < len(listed) or not missing <= self.masking_group:
+            raise ProtocolError("a statement that repeats a missing peer, or names one of another masking group")
+        return missing
 
     def _check_author(self, sealed: wire.Sealed, run_id: str, *, must_contribute: bool = True) -> int:
         """Return the index of a statement's author, or raise ProtocolError if it has no part in this sum."""
         author = self.roster.index.get(sealed.author)
-        has_role = not must_contribute or author in self.masking_groups.contributors
+        has_role = not must_contribute or author in self._phases.contributors
         if author is None or run_id != self.run.id or not has_role:
             raise ProtocolError("a statement of a secure sum by a peer that has no part in it")
         return author
@@ -294,7 +449,9 @@ class SecureSumDriver:
         """
         if sum_id != self.masking_groups.sum_id:
             peer = self.roster.peers[author]
-            self.fail(Code.OTHER_GROUP, f"{peer} is in another roster, or goes by other ranges, in the same attempt")
+            self.fail(
+                Code.OTHER_GROUP, f"{peer} is in another roster, or goes by other ranges, in the same attempt", {author}
+            )
         return not self.is_over
 
     # --- actions and outgoing statements ------------------------------------------------------------------------------
@@ -305,12 +462,29 @@ class SecureSumDriver:
         for action in actions:
             match action:
                 case phases.SendAck():
-                    ack = wire.AllKept(self.run.id, self.masking_groups.sum_id)
+                    ack = wire.AllKept(self.run.id, self.masking_groups.sum_id, self._listed_as_missing)
                     self._broadcast(self.index, wire.AllKeptIs(self.seal(ack)))
                 case phases.Reveal():
                     self._reveal_task = asyncio.create_task(self._reveal())
                 case phases.End(code, is_spent):
                     self._end(code, reason, is_spent=is_spent)
+        self._open_if_revealed()
+        self.on_change()
+
+    @property
+    def _listed_as_missing(self) -> tuple[int, ...]:
+        return tuple(sorted(self._phases.contributors - self._phases.survivors))
+
+    def _open_if_revealed(self) -> None:
+        if self.opening is not None or self._phases.missing is None or self.is_over or self.unrevealed:
+            return
+        signed = {
+            index: self._signed_self_masks[index] for index in sorted(self.masking_group & self._phases.survivors)
+        }
+        self_masks = {index: wire.decode(sealed.payload, wire.SelfMask) for index, sealed in signed.items()}
+        self.opening = Opening(self_masks, wire.encode(wire.SelfMasks(tuple(signed.values()))))
+        if self._opening_timer is not None:
+            self._opening_timer.cancel()
 
     async def _reveal(self) -> None:
         assert self.secrets is not None
@@ -324,19 +498,29 @@ class SecureSumDriver:
             return  # the sum failed during the write
 
         seed = self.secrets.seed
-        self_mask = self.seal(wire.SelfMask(self.run.id, self.masking_groups.sum_id, seed))
+        missing = self._listed_as_missing
+        pair_seeds = tuple((other, self._pair_secrets[other]) for other in missing)
+        self_mask = self.seal(wire.SelfMask(self.run.id, self.masking_groups.sum_id, seed, pair_seeds))
         self._signed_self_masks[self.index] = self_mask
         self._broadcast(self.index, wire.SelfMaskIs(self_mask))
-        self._apply(phases.advance(self._phases, phases.Seed(self.index, seed)))
-        self.on_change()
+        self._apply(phases.advance(self._phases, phases.Seed(self.index, seed, frozenset(missing))))
 
     def _end(self, code: Code, reason: str, *, is_spent: bool) -> None:
-        self.close()
+        reason = reason or _REASONS[code]
+        self.opening = None
+        self._stop_tasks()
         event = events.SecureSumEnded(
             round=self.roster.round, attempt=self.roster.ballot.attempt, code=code, reason=reason, is_spent=is_spent
         )
         self.sink(event)
-        self.on_end(f"the secure sum failed ({code}): {reason}")
+        if not self.has_other_groups:
+            self._leave_attempt(code, reason)
+
+    def _leave_attempt(self, code: Code, reason: str) -> None:
+        if not self.has_left:
+            self.has_left = True
+            self.close()
+            self.on_end(f"the secure sum failed ({code}): {reason}")
 
     def open_outbox(self, recipient: int) -> "asyncio.Queue[Statement]":
         """Return the queue of statements for a new lane, which gets all statements so far and then each new one."""
@@ -356,9 +540,17 @@ class SecureSumDriver:
             self._enqueue(outbox, recipient, author, statement)
 
     def _enqueue(self, outbox: "asyncio.Queue[Statement]", recipient: int, author: int, statement: Statement) -> None:
-        """Queue a statement, unless the recipient is its author or it is a self-mask of another masking group."""
-        if recipient == author:
-            return
-        sums_authors_parts = self.masking_groups.across_regions or recipient in self.plan.neighbours(author)
-        if sums_authors_parts or not isinstance(statement, wire.SelfMaskIs):
+        if recipient != author and self._is_for(recipient, author, statement):
             outbox.put_nowait(statement)
+
+    def _is_for(self, recipient: int, author: int, statement: Statement) -> bool:
+        """Return whether this peer sends a statement, its own or another's, to a recipient."""
+        is_in_authors_group = recipient in self.plan.neighbours(author)
+        if self._coordination is None:
+            is_self_mask = isinstance(statement, wire.SelfMaskIs)
+            return self.masking_groups.across_regions or is_in_authors_group or not is_self_mask
+
+        dropouts = self._coordination.dropouts
+        if isinstance(statement, wire.PartsReport):
+            return recipient in dropouts.coordinators
+        return is_in_authors_group and self.index in (author, dropouts.coordinator)

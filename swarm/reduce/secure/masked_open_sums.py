@@ -3,12 +3,13 @@
 A *part* is one chunk of one peer's update. It is hidden by pairwise masks, which the peers of a *masking group* share,
 and by a *self-mask*, which its peer reveals once all parts have arrived.
 
-Masked parts are added modulo 2**16. If peers mask by region, an owner unmasks its own group's sum and then treats it
-like any other mean, and the sums from other groups arrive as plain means. If peers mask across regions, sums stay
-masked on their way up, and only the root's owner unmasks the total.
+An owner unmasks its own group's sum and then treats it like any other mean, and the sums from other groups arrive as
+plain means. If all peers form one masking group although regions sum first, sums stay masked on their way up, and only
+the root's owner unmasks the total.
 
-Pairwise masks cancel only when the parts of the whole masking group are added. Unlike a plain sum, a masked one can
-therefore never close without a late peer.
+Masks can be removed only from the sum of exactly the peers that have revealed their self-masks. The parts of a peer
+that has dropped out are therefore subtracted again. Under `aggregation.group_size`, a chunk closes without this peer's
+group if its sum has failed, or if the chunk was inherited from an owner whose own part is gone with it.
 """
 
 from collections.abc import Set
@@ -22,11 +23,12 @@ from swarm.net import wire
 from swarm.reduce.kept_inputs import Derivation, KeptInputs
 from swarm.reduce.open_sums import OpenSums
 from swarm.reduce.secure.driver import SecureSumDriver
+from swarm.reduce.secure.grouping import divide_roster
 from swarm.reduce.secure.parts import MaskedParts
 from swarm.reduce.secure.phases import Code
 from swarm.vector import masks
 from swarm.vector.grid import Buffer, Vector, check_size
-from swarm.vector.secure_codes import UINT16, Uint16Vector
+from swarm.vector.secure_codes import Codes
 from swarm.vector.threads import on_loop
 
 
@@ -44,12 +46,15 @@ class MaskedOpenSums(OpenSums):
         self._contributors = driver.masking_groups.contributors
         self._driver = driver
         self._parts = parts
-        self._masked_sums: dict[int, Uint16Vector] = {}
+        self._masked_sums: dict[int, Codes] = {}
         self._masked_indices: dict[int, set[int]] = {}
         """For each chunk, the peers whose parts are in its masked sum."""
 
     def add_part(self, chunk: int, sender: int, data: Buffer) -> bool:
-        return self._add_masked(chunk, {sender}, data)
+        is_counted = self._add_masked(chunk, {sender}, data)
+        if is_counted:
+            on_loop(self._driver.note_part, sender, chunk)
+        return is_counted
 
     def _add_own_encoded(self, chunk: int, own_index: int, data: Buffer) -> bool:
         return self._add_masked(chunk, {own_index}, data)
@@ -57,6 +62,7 @@ class MaskedOpenSums(OpenSums):
     def _add_sum(self, indices: Set[int], group_sum: wire.Sum) -> bool:
         if self._driver.masking_groups.across_regions:
             return self._add_masked(group_sum.chunk, indices, group_sum.data)
+        self._check_contributors(group_sum)
         return super()._add_sum(indices, group_sum)
 
     def add_own(self, chunk: int, own_index: int, x_n: Vector) -> None:
@@ -65,57 +71,89 @@ class MaskedOpenSums(OpenSums):
             self._accumulate(chunk, {own_index}, self._parts.masked(chunk))
 
     def copy_for_later(self, group_sum: wire.Sum) -> wire.Sum:
-        """Refuse a sum from a failed owner's substitute, because the failure of an owner ends a secure sum."""
-        raise ProtocolError("a secure sum from an heir: no owner is replaced there")
+        if not self._run.masks_in_groups:
+            raise ProtocolError("a secure sum from an heir: no owner is replaced there")
+        self._check_contributors(group_sum)
+        return super().copy_for_later(group_sum)
+
+    def _check_contributors(self, group_sum: wire.Sum) -> None:
+        """Refuse a sum that no group may have opened, because it would make the whole round's value invalid."""
+        indices = frozenset(self._roster.contributors(group_sum.contributors))
+        if self._run.masks_in_groups and not divide_roster(self._run, self._roster).may_count(indices):
+            raise ProtocolError("a secure sum of too few of its group's members")
 
     def waits_for(self, chunk: int, scope: Set[int]) -> Set[int]:
         """Return the peers in `scope` whose parts are missing, or whose self-masks this owner still needs."""
+        driver = self._driver
         missing_parts = super().waits_for(chunk, scope)
         if not self._unmasks(scope):
             return missing_parts
-        return missing_parts | (self._driver.unrevealed & scope)
+        if not driver.needs_parts:
+            missing_parts -= driver.masking_group
+        if driver.is_over:
+            return missing_parts
+        return missing_parts | (driver.unrevealed - driver.missing)
 
     def may_close(self, scope: Set[int]) -> bool:
         """Return whether a sum that has all its parts may close, which it may not while it needs a self-mask."""
-        return not self._unmasks(scope) or not self._driver.unrevealed
+        driver = self._driver
+        if not driver.masking_group or not self._unmasks(scope):
+            return True
+        return driver.opening is not None or driver.is_over
 
     def unmask(self, chunk: int, scope: Set[int]) -> bool:
         """Unmask the group's sum of a chunk and add it to the plain sum, if `scope` includes the whole masking group.
 
         Returns:
-            False if the secure sum has failed, because parts are missing or the values cannot be a sum of updates.
+            Whether the chunk's sum may close, with or without the group. Otherwise the attempt has failed.
         """
-        masking_group = self._driver.masking_group
-        if not masking_group or not self._unmasks(scope):
+        driver = self._driver
+        if not driver.masking_group or not self._unmasks(scope):
             return True
 
-        counted = frozenset(self._masked_indices.pop(chunk, ()))
-        if counted != masking_group:
-            absent = [self._roster.peers[index] for index in sorted(masking_group - counted)]
-            reason = f"chunk {chunk} was closed without the parts of {', '.join(absent)}"
-            on_loop(self._driver.fail, Code.INCOMPLETE, reason)
+        opening = driver.opening  # read once, because the event loop may clear it while a thread is here
+        added = frozenset(self._masked_indices.pop(chunk, ()))
+        if opening is None:
+            self._remove_parts(chunk, added)
+            return driver.has_other_groups
+
+        survivors = frozenset(opening.self_masks)
+        if not survivors <= added:
+            if self._run.masks_in_groups:
+                self._remove_parts(chunk, added)
+                return True
+            absent = [self._roster.peers[index] for index in sorted(survivors - added)]
+            on_loop(driver.fail, Code.INCOMPLETE, f"chunk {chunk} was closed without the parts of {', '.join(absent)}")
             return False
 
-        # With every part in the sum, the pairwise masks have cancelled, and only the self-masks remain.
+        self._remove_parts(chunk, added - survivors)
         codes_n = self._masked_sums.pop(chunk)
-        weight = self._weight_of(counted)
-        masks.unmask(codes_n, self._driver.revealed_keys(chunk))
-        if not self._run.secure_codes.is_sum(codes_n, weight):
-            on_loop(self._driver.fail, Code.OUT_OF_RANGE, f"chunk {chunk} is no sum of updates when its masks are off")
-            return False
+        decoded_n = self._allocate(codes_n.size)
+        if not driver.group_codes.open_sum(chunk, codes_n, opening.self_masks, driver.ranges(chunk), decoded_n):
+            on_loop(driver.fail, Code.OUT_OF_RANGE, f"chunk {chunk} is no sum of updates when its masks are off")
+            self._remove_parts(chunk, survivors)
+            return driver.has_other_groups
 
         open_sum = self._open_sum(chunk)
-        decoded_n = self._allocate(codes_n.size)
-        self._run.secure_codes.decode_sum(codes_n, self._driver.ranges(chunk), weight, decoded_n)
         if open_sum.sum_n is None:
             open_sum.sum_n = decoded_n
         else:
             open_sum.sum_n += decoded_n
             self.recycle(decoded_n)
-        open_sum.counted |= counted
+        open_sum.counted |= survivors
         if self._kept is not None:
-            open_sum.self_masks = self._driver.encoded_self_masks()
+            open_sum.self_masks = opening.encoded
         return True
+
+    def _remove_parts(self, chunk: int, indices: Set[int]) -> None:
+        """Take some peers' parts out of a chunk's masked sum and its inputs. Groups verify means, so they are kept."""
+        open_sum = self._open_sum(chunk)
+        sum_n = self._masked_sums.get(chunk)
+        removed = [entry for entry in open_sum.inputs if not entry.is_sum and entry.indices <= indices]
+        open_sum.inputs = [entry for entry in open_sum.inputs if entry.is_sum or not entry.indices <= indices]
+        if sum_n is not None:
+            for part in removed:
+                masks.subtract(sum_n, np.frombuffer(part.data, sum_n.dtype))
 
     def take_masked(self, chunk: int) -> tuple[frozenset[int], bytes, Derivation]:
         """Close a sum that goes up still masked. Return the peers whose parts are in it, its bytes and its inputs."""
@@ -124,7 +162,7 @@ class MaskedOpenSums(OpenSums):
         open_sum = self._open_sums.pop(chunk, None)
         inputs = () if open_sum is None else tuple(open_sum.inputs)
         if sum_n is None:
-            sum_n = np.zeros(self._run.grid.length(chunk), UINT16)
+            sum_n = np.zeros(self._run.grid.length(chunk), self._run.secure_codes.dtype)
         return counted, sum_n.tobytes(), Derivation(inputs)
 
     def discard(self, chunk: int) -> None:
@@ -138,19 +176,19 @@ class MaskedOpenSums(OpenSums):
 
     def _add_masked(self, chunk: int, indices: Set[int], data: Buffer) -> bool:
         """Validate the masked part or sum of these peers, and add it. Return False if one of them is settled."""
-        check_size(data, UINT16.itemsize * self._run.grid.length(chunk))
+        check_size(data, self._run.part_bytes(chunk))
         open_sum = self._open_sum(chunk)
         if not indices <= self._driver.masking_group:
             raise ProtocolError("a masked part from a peer outside this peer's masking group")
         if not open_sum.settled.isdisjoint(indices):
             return False
-        self._accumulate(chunk, indices, np.frombuffer(data, UINT16))
+        self._accumulate(chunk, indices, np.frombuffer(data, self._run.secure_codes.dtype))
         return True
 
-    def _accumulate(self, chunk: int, indices: Set[int], masked_n: Uint16Vector) -> None:
+    def _accumulate(self, chunk: int, indices: Set[int], masked_n: Codes) -> None:
         sum_n = self._masked_sums.get(chunk)
         if sum_n is None:
-            self._masked_sums[chunk] = masked_n.astype(np.uint16)  # a copy, since a frame's bytes are only borrowed
+            self._masked_sums[chunk] = masked_n.copy()  # a copy, since a frame's bytes are only borrowed
         else:
             masks.add(sum_n, masked_n)
         self._masked_indices.setdefault(chunk, set()).update(indices)

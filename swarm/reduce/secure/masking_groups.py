@@ -1,12 +1,13 @@
 """Decides which peers of a roster mask their updates with each other.
 
 A *masking group* is a set of peers whose pairwise masks cancel in the sum of their parts. It consists of the
-contributors in one leaf group of the plan (a region, or a cohort of it), or in all of them if the charter masks across
-regions. It needs at least three distinct members, because from a sum of two, each could compute the other's update. A
-peer that is in no masking group contributes nothing to this round.
+contributors in one leaf group of the plan. It needs at least three distinct members, because from a sum of two, each
+could compute the other's update. A peer that is in no masking group contributes nothing to this round. All peers
+compute the same groups, or refuse the roster for the same reason.
 
-All peers compute the same groups, or refuse the roster for the same reason. The groups of a roster also proceed
-together: no peer reveals its *self-mask*, the last mask on a sum, until the contributors of all groups are ready.
+With `aggregation.group_size`, the leaves are made for this purpose (`grouping.py`), and each group proceeds by itself.
+Without it, they are regions or their cohorts, which form a single masking group if the charter masks across regions.
+No peer then reveals its *self-mask*, the last mask on a sum, until the contributors of all groups are ready.
 """
 
 from collections.abc import Iterable
@@ -18,6 +19,8 @@ from swarm.chain.run import Run
 from swarm.charter.rules import SECURE_MEMBERS
 from swarm.errors import ProtocolError
 from swarm.reduce.plan import ReducePlan
+from swarm.reduce.secure.group_codes import MAX_GROUP_CONTRIBUTORS, GroupCodes
+from swarm.reduce.secure.grouping import count_members, divide_roster
 from swarm.vector.grid import Vector
 from swarm.vector.masks import group_id
 from swarm.vector.secure_codes import pack_ranges
@@ -36,7 +39,7 @@ class MaskingGroups:
 
     @cached_property
     def contributors(self) -> frozenset[int]:
-        """The peers in any of the groups. Every chunk of a committed round includes exactly their updates."""
+        """The peers in any of the groups."""
         return frozenset().union(*self.groups)
 
     def summed_by(self, neighbours: Iterable[int]) -> frozenset[int]:
@@ -52,16 +55,17 @@ def form_masking_groups(run: Run, roster: Roster, plan: ReducePlan, ranges_K: Ve
     """Return the masking groups of a roster, for a secure sum with the public clipping ranges `ranges_K`.
 
     Raises:
-        ProtocolError: No group has enough members, or the weighted sum of a group could overflow 16 bits.
+        ProtocolError: No group has enough members, or the weighted sum of a group could overflow.
     """
     rule = run.secure
     assert rule is not None
     contributors = frozenset(index for index, participant in enumerate(roster.participants) if participant.contributes)
+    if run.masks_in_groups:
+        contributors = divide_roster(run, roster).contributors
     candidates = [leaf & contributors for leaf in plan.summing_groups]
-    min_members = SECURE_MEMBERS
-    if rule.across_regions:
+    min_members = divide_roster(run, roster).min_members if run.masks_in_groups else SECURE_MEMBERS
+    if run.sums_stay_masked:
         candidates = [frozenset[int]().union(*candidates)]
-        min_members = max(SECURE_MEMBERS, run.min_members)
 
     groups = [group for group in candidates if count_members(roster, group) >= min_members]
     if not rule.across_regions:
@@ -71,19 +75,24 @@ def form_masking_groups(run: Run, roster: Roster, plan: ReducePlan, ranges_K: Ve
         raise ProtocolError(f"secure aggregation needs updates from {min_members} distinct members, but {shortage}")
 
     for group in groups:
-        weight = sum(roster.weights[index] for index in group)
-        if not run.secure_codes.fits(weight):
-            raise ProtocolError(
-                f"weights of {weight} together at {rule.bits} bits do not fit into the 16 bits of a secure sum"
-            )
+        _check_fit(run, roster, group)
 
     sum_id = group_id(run.id, roster.round, roster.digest, pack_ranges(ranges_K))
-    return MaskingGroups(sum_id, tuple(sorted(groups, key=min)), rule.across_regions)
+    return MaskingGroups(sum_id, tuple(sorted(groups, key=min)), run.sums_stay_masked)
 
 
-def count_members(roster: Roster, indices: Iterable[int]) -> int:
-    """Return the number of distinct members to which these peers belong."""
-    return len({roster.participants[index].member for index in indices})
+def _check_fit(run: Run, roster: Roster, group: frozenset[int]) -> None:
+    group_codes = GroupCodes(run, roster, group)
+    if group_codes.fits:
+        return
+    if run.masks_in_groups:
+        raise ProtocolError(
+            f"a secure sum takes {MAX_GROUP_CONTRIBUTORS} peers at most, and {len(group)} cannot be divided into "
+            "groups that each have three members and a dialable peer: let each member run fewer peers"
+        )
+    weight = sum(roster.weights[index] for index in group)
+    bits = group_codes.codes.bits
+    raise ProtocolError(f"weights of {weight} together at {bits} bits do not fit into the 16 bits of a secure sum")
 
 
 def _may_cross(roster: Roster, group: frozenset[int], all_groups: list[frozenset[int]], min_members: int) -> bool:

@@ -15,27 +15,28 @@ from swarm.vector.chunk_store import ChunkStore
 from swarm.vector.codec_base import Encoded
 from swarm.vector.grid import Vector
 from swarm.vector.masks import chunk_key, mask, stream
-from swarm.vector.secure_codes import UINT16, Uint16Vector
+from swarm.vector.secure_codes import Codes
 from swarm.vector.threads import scratch
 
 
 class MaskedParts(Delivery):
-    """One peer's masked parts in one attempt. The peer applies its own `weight`, since owners only add."""
+    """One peer's masked parts in one attempt. The peer applies its own weight, since owners only add."""
 
-    def __init__(
-        self, run: Run, contribution: Contribution | None, driver: SecureSumDriver, weight: int, store: ChunkStore
-    ) -> None:
+    def __init__(self, run: Run, contribution: Contribution | None, driver: SecureSumDriver, store: ChunkStore) -> None:
         super().__init__(run, contribution, store)
         self.driver = driver
-        self._weight = weight
+
+    @property
+    def sends_parts(self) -> bool:
+        return super().sends_parts and self.driver.needs_parts
 
     def encode_part(self, chunk: int) -> Encoded:
         """Return the bytes of this peer's masked part of a chunk, or zeros after the commit."""
         if self.is_committed:
-            return bytes(UINT16.itemsize * self._run.grid.length(chunk))
+            return bytes(self._run.part_bytes(chunk))
         return self.masked(chunk).data.cast("B")
 
-    def masked(self, chunk: int) -> Uint16Vector:
+    def masked(self, chunk: int) -> Codes:
         """Return this peer's masked part of a chunk, and keep the error from clipping and rounding it.
 
         Raises:
@@ -49,8 +50,8 @@ class MaskedParts(Delivery):
         # leave without its pairwise masks.
         pair_keys = self.driver.pair_keys(chunk)
         own_key = self.driver.own_key(chunk)
-        masked_n = mask(codes_n, self._weight, index=self.driver.index, pairs=pair_keys, own=own_key)
-        return masked_n.astype(UINT16, copy=False)
+        weight = self.driver.group_codes.multiplier(self.driver.index)
+        return mask(codes_n, weight, index=self.driver.index, pairs=pair_keys, own=own_key)
 
     @property
     def quantises_own_part(self) -> bool:
@@ -60,10 +61,12 @@ class MaskedParts(Delivery):
         _, error_n = self._round_to_codes(chunk)
         return error_n
 
-    def _round_to_codes(self, chunk: int) -> tuple[Uint16Vector, Vector]:
+    def _round_to_codes(self, chunk: int) -> tuple[Codes, Vector]:
         """Return this peer's part of a chunk as integer codes, and their error in this thread's scratch buffer."""
         x_n = self._own_part(chunk)
         key = chunk_key(self.driver.rounding, self.driver.masking_groups.sum_id, "rounding", chunk)
         error_n = scratch(x_n.size)
-        codes_n = self._run.secure_codes.encode(x_n, self.driver.ranges(chunk), stream(key, x_n.size), error_n)
+        group_codes = self.driver.group_codes
+        ranges_k = group_codes.ranges_of_peer(self.driver.index, self.driver.ranges(chunk))
+        codes_n = group_codes.codes.encode(x_n, ranges_k, stream(key, x_n.size), error_n)
         return codes_n, error_n

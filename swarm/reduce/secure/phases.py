@@ -4,13 +4,16 @@ A *part* is one chunk of an update. Each contributor hides its parts under pairw
 its *masking group*, and under a *self-mask*, which keeps that sum unreadable until the contributor reveals it.
 
     phase  the peer waits for                                          and then
-    A      a signed receipt from each owner of its masked parts        acknowledges that it has them all (`SendAck`)
-    B      such an acknowledgement from every contributor              reveals its self-mask (`Reveal`)
+    A      the list of who is in the sum, and the owners' receipts     signs that list (`SendAck`)
+    B      the signature of everybody on it, under the same list       reveals its self-mask (`Reveal`)
     C      the self-masks of its masking group                         can unmask the sums that it owns
 
-If a peer is missing in phase A or B, the attempt ends before this peer has revealed its self-mask. Its masked parts
-then reveal nothing, so the same update may enter another attempt under fresh keys. From phase C on, the update is
-*spent*: it counts in this sum or in none. `driver.py` feeds the machine and carries out its actions.
+In groups, a coordinator makes the list (`dropouts.py`), and there are no receipts. A peer then also reveals its
+pairwise masks with the peers that are not on it. Without groups, the list has all contributors from the start.
+
+If the sum fails in phase A or B, or this peer is not on the list, it never reveals its self-mask. Its masked parts then
+reveal nothing, so the same update may enter another sum under fresh keys. From phase C on, the update is *spent*: it
+counts in this sum or in none. `driver.py` feeds the machine and carries out its actions.
 """
 
 from dataclasses import dataclass, field, replace
@@ -21,7 +24,13 @@ class Code(StrEnum):
     """The reason why a secure sum failed. These values appear in events, and are stable."""
 
     MEMBER_LOST = "member_lost"
-    """A peer in the roster is gone."""
+    """A peer without which the sum cannot be opened is gone."""
+    TOO_FEW = "too_few"
+    """So many peers have dropped out that fewer than three members remain, or no more than half of the group's."""
+    DROPPED_OUT = "dropped_out"
+    """This peer's group continues without it, because its parts or results did not arrive. Its update counts later."""
+    OTHER_LIST = "other_list"
+    """A peer has signed another list of who is in the sum. The group's coordinator may have shown two."""
     TOO_LATE = "too_late"
     """A part or self-mask missed its deadline, or a peer could not save that its update is spent."""
     INCOMPLETE = "incomplete"
@@ -46,18 +55,27 @@ class OwnerReceipt:
 
 
 @dataclass(frozen=True)
+class Listed:
+    """The event that the coordinator has listed who is in the sum: all contributors but those in `missing`."""
+
+    missing: frozenset[int]
+
+
+@dataclass(frozen=True)
 class Ack:
-    """The event that a contributor has acknowledged having all its receipts."""
+    """The event that a contributor has signed the list without the peers in `missing`."""
 
     index: int
+    missing: frozenset[int] = frozenset()
 
 
 @dataclass(frozen=True)
 class Seed:
-    """The event that a contributor has revealed the seed of its self-mask."""
+    """The event that a contributor has revealed the seed of its self-mask, and its pairwise seeds with `missing`."""
 
     index: int
     seed: bytes
+    missing: frozenset[int] = frozenset()
 
 
 @dataclass(frozen=True)
@@ -67,22 +85,22 @@ class Failure:
     code: Code
 
 
-Event = OwnerReceipt | Ack | Seed | Failure
+Event = OwnerReceipt | Listed | Ack | Seed | Failure
 
 
 @dataclass(frozen=True)
 class SendAck:
-    """The action of signing and sending this peer's acknowledgement."""
+    """The action of signing the list, and sending that acknowledgement."""
 
 
 @dataclass(frozen=True)
 class Reveal:
-    """The action of saving durably that the update is spent, and then sending the self-mask."""
+    """The action of saving durably that the update is spent, and then sending the self-mask and pairwise seeds."""
 
 
 @dataclass(frozen=True)
 class End:
-    """The action of forgetting this attempt's secrets, after which nothing more is sent for it."""
+    """The action of ending the sum, after which nothing more is signed or revealed for it."""
 
     code: Code
     is_spent: bool
@@ -100,14 +118,21 @@ class Phases:
     contributors: frozenset[int]
     awaited_receipts: frozenset[int]
     """The owners that have yet to send this peer a receipt."""
-    acks: frozenset[int] = frozenset()
-    """The contributors that have acknowledged, including this peer."""
-    seeds: dict[int, bytes] = field(default_factory=dict[int, bytes])
+    missing: frozenset[int] | None = frozenset()
+    """The contributors that are not on the list, or None until there is one."""
+    acks: dict[int, Ack] = field(default_factory=dict[int, Ack])
+    """The first acknowledgement of each contributor, including this peer."""
+    seeds: dict[int, Seed] = field(default_factory=dict[int, Seed])
     """The self-masks that have been revealed so far."""
     has_acked: bool = False
     is_revealed: bool = False
     ended: Code | None = None
     """The reason for the failure, once the sum has failed."""
+
+    @property
+    def survivors(self) -> frozenset[int]:
+        """The contributors that are on the list, or may still be."""
+        return self.contributors - (self.missing or frozenset[int]())
 
 
 def begin(phases: Phases) -> tuple[Phases, tuple[Action, ...]]:
@@ -123,24 +148,40 @@ def advance(phases: Phases, event: Event) -> tuple[Phases, tuple[Action, ...]]:
     match event:
         case OwnerReceipt(owner):
             return _take_due_actions(replace(phases, awaited_receipts=phases.awaited_receipts - {owner}))
+        case Listed(missing):
+            # A second list would let the peers of one list reveal the masks that hide a peer of the other.
+            if phases.missing is not None:
+                return phases, ()
+            return _take_due_actions(replace(phases, missing=missing))
         case Ack(index):
-            return _take_due_actions(replace(phases, acks=phases.acks | {index}))
-        case Seed(index, seed):
-            if index in phases.seeds and phases.seeds[index] != seed:
+            return _take_due_actions(replace(phases, acks={index: event} | phases.acks))
+        case Seed(index):
+            if phases.seeds.get(index, event) != event:
                 return _end(phases, Code.BAD_MASK)
-            return replace(phases, seeds=phases.seeds | {index: seed}), ()
+            return _take_due_actions(replace(phases, seeds=phases.seeds | {index: event}))
         case Failure(code):
             return _end(phases, code)
 
 
 def _take_due_actions(phases: Phases) -> tuple[Phases, tuple[Action, ...]]:
+    missing = phases.missing
+    if missing is None:
+        return phases, ()
+    statements = (*phases.acks.values(), *phases.seeds.values())
+    if any(statement.missing != missing for statement in statements if statement.index not in missing):
+        return _end(phases, Code.OTHER_LIST)
+    if phases.index is None:
+        return phases, ()
+    if phases.index in missing:
+        return _end(phases, Code.DROPPED_OUT)
+
     actions: list[Action] = []
-    if phases.index is not None and not phases.awaited_receipts and not phases.has_acked:
-        phases = replace(phases, has_acked=True, acks=phases.acks | {phases.index})
+    if not phases.awaited_receipts and not phases.has_acked:
+        phases = replace(phases, has_acked=True, acks=phases.acks | {phases.index: Ack(phases.index, missing)})
         actions.append(SendAck())
 
-    # Revealing spends the update, so it waits until the owners are known to have every contributor's parts.
-    if phases.has_acked and phases.acks >= phases.contributors and not phases.is_revealed:
+    # Each peer on the list has now promised never to reveal the masks that it shares with the others on it.
+    if phases.has_acked and phases.acks.keys() >= phases.survivors and not phases.is_revealed:
         phases = replace(phases, is_revealed=True)
         actions.append(Reveal())
     return phases, tuple(actions)

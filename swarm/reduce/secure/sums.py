@@ -5,12 +5,14 @@ A `Reduction` that is given `MaskedSums` instead of `PlainSums` routes its chunk
 - Its *lanes*, the streams between senders and owners, also carry the signed *statements* of `driver.py`.
 - Its owner sees only masked *parts*, which are chunks of single updates. It can read their sum once every contributor
   has revealed its *self-mask*.
-- The loss of any peer ends the attempt.
+- Within a masking group, only its coordinator decides that a peer is missing (`dropouts.py`). Without
+  `aggregation.group_size`, the loss of any peer ends the attempt.
 """
 
 import asyncio
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from typing import Any
 
 from swarm.chain.roster import Roster
@@ -25,8 +27,8 @@ from swarm.reduce.kept_inputs import KeptInputs
 from swarm.reduce.owner import Owner
 from swarm.reduce.reduction import PlainSums
 from swarm.reduce.secure.driver import SecureSumDriver, Statement
+from swarm.reduce.secure.grouping import count_members
 from swarm.reduce.secure.masked_open_sums import MaskedOpenSums
-from swarm.reduce.secure.masking_groups import count_members
 from swarm.reduce.secure.parts import MaskedParts
 from swarm.reduce.secure.phases import Code
 from swarm.sovereignty.permit import Permit
@@ -56,6 +58,7 @@ class MaskedLane(AuditedStream):
         self._driver = driver
         self._remote_index = remote_index
         self._on_heard = on_heard
+        self._needs_receipts = driver.needs_receipts(remote_index)
         self._unhashed: _DataFrame | None = None
         """The last part or sum that was received, until it has been hashed for the receipt."""
 
@@ -69,8 +72,11 @@ class MaskedLane(AuditedStream):
 
     async def send(self, frame: wire.Frame, permit: Permit | None = None) -> None:
         """Send a frame. A part or sum is hashed first, so that the owner's receipt can be checked."""
-        if isinstance(frame, _DataFrame):
+        if self._needs_receipts and isinstance(frame, _DataFrame):
             await compute(len(frame.data), self._driver.note_sent, self._remote_index, frame.chunk, frame.data)
+        # The last result ends a lane, so it must not overtake a statement.
+        while isinstance(frame, wire.ChunkResult) and not self._outbox.empty():
+            await self._send_statement(self._outbox.get_nowait())
         await super().send(frame, permit)
 
     async def receive(self, expected: Any, max_bytes: int) -> Any:
@@ -87,7 +93,7 @@ class MaskedLane(AuditedStream):
         while True:
             frame = await super().receive(expected | Statement, max_bytes)
             if not isinstance(frame, Statement):
-                self._unhashed = frame if isinstance(frame, _DataFrame) else None
+                self._unhashed = frame if self._needs_receipts and isinstance(frame, _DataFrame) else None
                 return frame
             self._on_heard(self.remote)
             self._driver.receive(self._remote_index, frame)
@@ -98,14 +104,16 @@ class MaskedLane(AuditedStream):
     async def _send_statements(self) -> None:
         try:
             while True:
-                statement = await self._outbox.get()
-                if self._driver.is_over:
-                    return  # after a failure, not even a self-mask that is already queued may leave
-                await self.send(statement)
+                await self._send_statement(await self._outbox.get())
         except StreamLostError:
             return  # the task that reads from the lane handles its loss
         finally:
             self._driver.close_outbox(self._outbox)
+
+    async def _send_statement(self, statement: Statement) -> None:
+        # After a failure, not even a self-mask that is already queued may leave. The group may still learn the cause.
+        if not self._driver.is_over or isinstance(statement, wire.PeersMissing):
+            await super().send(statement)
 
 
 class MaskedOwner(Owner):
@@ -115,6 +123,12 @@ class MaskedOwner(Owner):
         super().__init__(attempt, open_sums)
         self._masked_sums = open_sums
         self._driver = driver
+        self._closable = set(attempt.plan.owned(attempt.index))
+        """The chunks that may close. An inherited one must not before the neighbours were asked for its result."""
+
+    async def close_by_deadline(self, chunks: Sequence[int]) -> None:
+        self._closable.update(chunks)
+        await super().close_by_deadline(chunks)
 
     async def wait_for_window(self, chunk: int, frame: UpwardFrame) -> None:
         """Wait only until this peer owns the chunk.
@@ -137,15 +151,26 @@ class MaskedOwner(Owner):
         return members
 
     def _give_up_waiting(self, chunk: int, level: int) -> None:
-        """Fail the secure sum if a chunk is incomplete at its last deadline. Self-masks may miss the earlier ones."""
-        if level >= self._scope(chunk).level and not self._is_complete(chunk):
+        """Fail the secure sum if a chunk is incomplete at its last deadline. Self-masks may miss the earlier ones.
+
+        A group must have opened its sum by the first deadline. Other groups are then waited for as in a plain mean.
+        """
+        driver = self._driver
+        if self._attempt.run.masks_in_groups:
+            is_late = not self._masked_sums.may_close(self._scope_indices(chunk))
+        else:
+            is_late = level >= self._scope(chunk).level and not self._is_complete(chunk)
+
+        if is_late:
             waited_s = self._attempt.closes_after_s(level)
             peers = ", ".join(self._attempt.roster.peers[index] for index in sorted(self._missing(chunk)))
-            self._driver.fail(Code.TOO_LATE, f"after {waited_s:.1f} s parts or self-masks are missing: {peers}")
+            driver.fail(Code.TOO_LATE, f"after {waited_s:.1f} s parts or self-masks are missing: {peers}")
+        if self._attempt.run.masks_in_groups and not driver.has_left:
+            super()._give_up_waiting(chunk, level)
 
     def _is_complete(self, chunk: int) -> bool:
         """Return whether a sum has all its parts and self-masks, including this peer's own self-mask."""
-        if self._driver.is_over or not super()._is_complete(chunk):
+        if self._driver.has_left or chunk not in self._closable or not super()._is_complete(chunk):
             return False
         return self._masked_sums.may_close(self._scope_indices(chunk))
 
@@ -174,7 +199,7 @@ class MaskedSums(PlainSums):
         store: ChunkStore,
         kept: KeptInputs | None,
     ) -> None:
-        parts = MaskedParts(run, contribution, driver, roster.weights[driver.index], store)
+        parts = MaskedParts(run, contribution, driver, store)
         self._masked_sums = MaskedOpenSums(run, roster, driver, parts, kept)
         super().__init__(parts, self._masked_sums)
         self.driver = driver
@@ -184,20 +209,51 @@ class MaskedSums(PlainSums):
         self._owner = MaskedOwner(attempt, self._masked_sums, self.driver)
         return self._owner
 
-    def begin(self, abandon: Callable[[str], None]) -> None:
-        self.driver.on_change = self._owner.close_complete_sums
-        self.driver.on_end = abandon
-        self.driver.start()
-        if self.driver.contributes and self.delivery.contribution is None:
+    def begin(self, abandon: Callable[[str], None], drop_peer: Callable[[int], None]) -> None:
+        driver = self.driver
+        attempt = self._attempt
+        driver.on_change = self._on_driver_change
+        driver.on_missing = drop_peer
+        driver.on_end = abandon
+        driver.start()
+        if driver.contributes and self.delivery.contribution is None:
             # The other peers' pairwise masks cannot cancel without this peer's parts.
-            self.driver.fail(Code.INCOMPLETE, "this peer's own gate lets nothing out")
+            driver.leave(Code.INCOMPLETE, "this peer's own gate lets nothing out")
+        driver.watch_for_dropouts(
+            parts_limit_s=attempt.limit_s,
+            answer_limit_s=attempt.answer_limit_s,
+            opening_limit_s=attempt.opening_limit_s,
+        )
 
-    def lane(self, stream: AuditedStream, index: int) -> MaskedLane:
+    def _on_driver_change(self) -> None:
+        if self.driver.opening is not None or self.driver.is_over:
+            self._owner.close_complete_sums()
+        self._attempt.changed.fire()
+
+    def lane(self, stream: AuditedStream, index: int) -> AbstractContextManager[AuditedStream]:
+        if self._attempt.run.masks_in_groups and index not in self._attempt.plan.neighbours(self.driver.index):
+            return super().lane(stream, index)  # groups exchange only opened sums and results
         return MaskedLane(stream, self.driver, index, self._attempt.on_heard)
 
-    def continue_without(self, reason: str) -> bool:
-        self.driver.fail(Code.MEMBER_LOST, reason)
-        return False
+    async def agree_on_loss(self, owner: int, reason: str) -> None:
+        """Wait for the coordinator's decision, because all parts of a chunk must go to the same owner."""
+        driver = self.driver
+        if not driver.awaits_list or owner not in self._attempt.plan.neighbours(driver.index):
+            return
+        driver.note_lost(owner, reason)
+        while driver.awaits_list and owner not in driver.missing:
+            await self._attempt.changed.wait()
+
+    def continue_without(self, index: int, reason: str) -> bool:
+        self.driver.note_lost(index, reason)
+        return not self.driver.has_left
+
+    def end_attempt(self) -> None:
+        """Make sure that a group opens no sum that nobody would propose, which would spend this peer's update."""
+        driver = self.driver
+        is_open = driver.opening is not None or driver.has_revealed
+        if self._attempt.run.masks_in_groups and driver.masking_group and not is_open and not driver.is_over:
+            driver.leave(Code.MEMBER_LOST, "the attempt has ended before the sum was complete")
 
     def close(self) -> None:
         super().close()

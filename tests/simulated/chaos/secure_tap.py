@@ -1,7 +1,7 @@
 """Watches the secure sums of a simulated swarm, and fails as soon as a peer breaks one of their safety rules.
 
 In a secure sum, each contributor sends its update in masked *parts*. Most masks cancel in the sum, but each peer also
-adds a *self-mask*. It may reveal that only after every contributor has acknowledged the sum with an `AllKeptIs` frame.
+adds a *self-mask*. It may reveal that only after everybody in the sum has signed the same list in an `AllKeptIs` frame.
 From then on its update is *spent*, and must never enter another sum.
 """
 
@@ -31,8 +31,8 @@ class SecureSumTap:
     kind: str = ""
     source: PeerId | None = None
     nth: int = 1
-    acknowledgements: dict[bytes, set[PeerId]] = field(default_factory=dict[bytes, set[PeerId]])
-    """For each sum, the peers that have acknowledged it."""
+    signed_lists: dict[tuple[bytes, PeerId], tuple[int, ...]] = field(default_factory=dict)
+    """For each sum and peer, the contributors that it has signed as missing."""
     revealed: dict[PeerId, list[bytes]] = field(default_factory=dict[PeerId, list[bytes]])
     """For each peer, the sums for which it has revealed a self-mask."""
     parts: list[tuple[PeerId, wire.Part]] = field(default_factory=list[tuple[PeerId, wire.Part]])
@@ -43,8 +43,9 @@ class SecureSumTap:
         kind = frame_kind(frame)
         if kind == "AllKeptIs":
             sealed = wire.decode(frame, wire.AllKeptIs).statement
-            sum_id = wire.unseal(sealed, wire.AllKept).group
-            self.acknowledgements.setdefault(sum_id, set()).add(sealed.author)
+            ack = wire.unseal(sealed, wire.AllKept)
+            first_list = self.signed_lists.setdefault((ack.group, sealed.author), ack.missing)
+            assert ack.missing == first_list, "a peer has signed two lists"
         elif kind == "SelfMaskIs":
             self._check_self_mask(source, wire.decode(frame, wire.SelfMaskIs).statement)
         elif kind == "Part":
@@ -57,22 +58,25 @@ class SecureSumTap:
                 self.sim.kill(number_of(self.sim, source))
 
     def _check_self_mask(self, sender: PeerId, sealed: wire.Sealed) -> None:
-        sum_id = wire.unseal(sealed, wire.SelfMask).group
-        contributors = self._contributors(sender, sum_id)
-        assert self.acknowledgements[sum_id] == contributors, "a self-mask went out before all had acknowledged"
+        self_mask = wire.unseal(sealed, wire.SelfMask)
+        sum_id = self_mask.group
+        missing = tuple(index for index, _seed in self_mask.pair_seeds)
+        for peer in self._survivors(sender, sum_id, missing):
+            assert self.signed_lists.get((sum_id, peer)) == missing, "a self-mask went out before all had acknowledged"
 
         sums = self.revealed.setdefault(sealed.author, [])
         if sum_id not in sums:
             sums.append(sum_id)
 
-    def _contributors(self, peer: PeerId, sum_id: bytes) -> set[PeerId]:
-        """Return the contributors of a peer's current sum, which must be `sum_id`."""
+    def _survivors(self, peer: PeerId, sum_id: bytes, missing: tuple[int, ...]) -> set[PeerId]:
+        """Return the contributors that remain in a peer's current sum, which must be `sum_id`."""
         reduction = round_context(self.sim, number_of(self.sim, peer)).aggregator.reduction
         assert reduction is not None
         assert isinstance(reduction.sums, MaskedSums)
-        masking_groups = reduction.sums.driver.masking_groups
-        assert masking_groups.sum_id == sum_id
-        return {reduction.roster.peers[index] for index in masking_groups.contributors}
+        driver = reduction.sums.driver
+        assert driver.masking_groups.sum_id == sum_id
+        contributors = driver.masking_group if driver.run.masks_in_groups else driver.masking_groups.contributors
+        return {reduction.roster.peers[index] for index in contributors.difference(missing)}
 
 
 def track_spent_updates(monkeypatch: pytest.MonkeyPatch) -> set[tuple[PeerId, bytes]]:

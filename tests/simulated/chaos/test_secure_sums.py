@@ -70,9 +70,9 @@ def install_tap(sim: Simulation) -> SecureSumTap:
     return tap
 
 
-def committed_mean(sim: Simulation, round_number: int) -> np.ndarray:
-    """Return a round's mean, in a run whose codec is float32."""
-    chunks = sim.peers[0].disk.results[sim.decided(0, round_number).digest]
+def committed_mean(sim: Simulation, round_number: int, number: int = 0) -> np.ndarray:
+    """Return a round's mean at one peer, in a run whose codec is float32."""
+    chunks = sim.peers[number].disk.results[sim.decided(number, round_number).digest]
     return np.concatenate([np.frombuffer(chunk, "<f4") for chunk in chunks])
 
 

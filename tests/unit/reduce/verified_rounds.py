@@ -187,7 +187,7 @@ class _Side:
         self.owner = self.sums.create_owner(self.attempt)
         self.owner.spawn = lambda work: self.tasks.append(asyncio.create_task(work))
         self.owner.open_chunks(c for c in range(run.grid.chunks) if terms.plan.scope(self.index, c, frozenset()))
-        self.sums.begin(abandon=_fail)
+        self.sums.begin(abandon=_fail, drop_peer=_fail)
 
     def _make_driver(self, terms: _Terms, secrets: Secrets) -> SecureSumDriver:
         assert terms.ranges_K is not None

@@ -1,0 +1,126 @@
+"""Divides a roster into the groups that mask among themselves, under a charter with `aggregation.group_size`.
+
+Each group becomes a leaf of the all-reduce's plan, so its own peers add up its masked parts and open their sum. Peers
+that bring no update belong to a group too, in which they receive the results and may own chunks.
+
+All pairs in a group mask with each other. With a sparse graph, whoever decides on dropouts could report all of a peer's
+neighbours as missing, and so unmask it.
+
+The division follows from the roster alone, so every peer computes the same one, and so can whoever checks a proof.
+"""
+
+import hashlib
+from collections import Counter
+from collections.abc import Iterable, Sequence, Set
+from dataclasses import dataclass
+from functools import lru_cache
+
+from swarm.chain.roster import Roster
+from swarm.chain.run import Run
+from swarm.charter.rules import SECURE_MEMBERS
+
+_CACHED_ROSTERS = 4
+
+
+@dataclass(frozen=True)
+class Grouping:
+    """The groups of one roster. Peers are identified by their indices in it."""
+
+    roster: Roster
+    leaves: tuple[frozenset[int], ...]
+    """All peers of each group."""
+    contributors: frozenset[int]
+    """The peers that bring an update, and are not left out."""
+    left_out: str
+    """The member that neither contributes nor owns chunks, because sums have failed. It is usually empty."""
+    min_members: int
+
+    def leaf_of(self, index: int) -> frozenset[int]:
+        """Return all peers of a peer's group."""
+        return next(leaf for leaf in self.leaves if index in leaf)
+
+    def group_of(self, index: int) -> frozenset[int]:
+        """Return the contributors of a peer's group."""
+        return self.leaf_of(index) & self.contributors
+
+    def may_open(self, group: Set[int], survivors: Set[int]) -> bool:
+        """Return whether the sum of some of a group's contributors may be opened, the others having dropped out."""
+        members = count_members(self.roster, survivors)
+        keeps_most = 2 * members > count_members(self.roster, group)
+        return survivors <= group and keeps_most and members >= self.min_members
+
+    def may_count(self, indices: Set[int]) -> bool:
+        """Return whether these peers can be the contributors of a mean, which consists of opened sums of groups."""
+        by_group = [(leaf & self.contributors, leaf & indices) for leaf in self.leaves]
+        return all(self.may_open(group, survivors) for group, survivors in by_group if survivors)
+
+
+def count_members(roster: Roster, indices: Iterable[int]) -> int:
+    """Return the number of distinct members to which these peers belong."""
+    return len({roster.participants[index].member for index in indices})
+
+
+@lru_cache(_CACHED_ROSTERS)
+def divide_roster(run: Run, roster: Roster) -> Grouping:
+    """Return the groups of a roster. A group stays within one region, unless the charter masks across regions."""
+    rule = run.secure
+    assert rule is not None
+    min_members = max(SECURE_MEMBERS, run.min_members)
+
+    by_region: dict[str, list[int]] = {}
+    for index, participant in enumerate(roster.participants):
+        region = "" if rule.across_regions else participant.region
+        by_region.setdefault(region, []).append(index)
+    regions = [indices for _, indices in sorted(by_region.items())]
+
+    left_out = _requested_member(roster)
+    contributors = _contributors_without(roster, left_out)
+    if all(count_members(roster, contributors.intersection(region)) < min_members for region in regions):
+        left_out = ""  # no sum would remain
+        contributors = _contributors_without(roster, left_out)
+
+    leaves: list[frozenset[int]] = []
+    for region in regions:
+        leaves += _divide_region(roster, region, contributors, rule.group_size, min_members)
+    return Grouping(roster, tuple(leaves), contributors, left_out, min_members)
+
+
+def _requested_member(roster: Roster) -> str:
+    """Return the member that most joins ask to leave out, provided that more than half of the members ask for any."""
+    requests = {entry.member: entry.leave_out for entry in roster.participants if entry.leave_out}
+    if 2 * len(requests) <= count_members(roster, roster.index.values()):
+        return ""
+    counts = Counter(requests.values())
+    return min(counts, key=lambda member: (-counts[member], member))
+
+
+def _contributors_without(roster: Roster, left_out: str) -> frozenset[int]:
+    participants = enumerate(roster.participants)
+    return frozenset(index for index, entry in participants if entry.contributes and entry.member != left_out)
+
+
+def _divide_region(
+    roster: Roster, region: Sequence[int], contributors: frozenset[int], group_size: int, min_members: int
+) -> list[frozenset[int]]:
+    """Deal a region's peers into the fewest groups of up to `group_size` contributors.
+
+    The groups become larger if one of them would otherwise have too few members, or nobody who could own its chunks.
+    """
+
+    def dealing_order(index: int) -> tuple[bool, bool, bytes, int]:
+        # Members are shuffled anew in each round. A member's peers follow each other, which spreads them evenly.
+        entry = roster.participants[index]
+        rank = hashlib.sha256(f"{roster.round}/{entry.member}".encode()).digest()
+        return index not in contributors, not entry.dialable, rank, index
+
+    def can_sum(leaf: frozenset[int]) -> bool:
+        has_owner = any(roster.participants[index].dialable for index in leaf)
+        return has_owner and count_members(roster, leaf & contributors) >= min_members
+
+    shuffled = sorted(region, key=dealing_order)
+    wanted_count = -(-len(contributors.intersection(region)) // group_size)
+    for count in range(wanted_count, 1, -1):
+        leaves = [frozenset(shuffled[start::count]) for start in range(count)]
+        if all(can_sum(leaf) for leaf in leaves):
+            return leaves
+    return [frozenset(region)]
