@@ -505,6 +505,7 @@ class Reduction:
         self._attempt.failed.add(index)
         self._time_out_lanes(index)
         self._owner.lose(index)
+        self._changed.fire()
 
     def _time_out_lanes(self, owner: int) -> None:
         for timeout in self._lane_timeouts.pop(owner, ()):
