@@ -131,18 +131,7 @@ class DiLoCo:
         weights = run.weights(tokens, members)
 
         # 4. The all-reduce gives every peer the same weighted mean (reduce/reduction.py).
-        judges = {replica.name: replica.judge for replica in contributors} if run.is_guarded else None
-        reduced = all_reduce(
-            run.of_round(number).grid,
-            run.codec,
-            x_MF,
-            round_number=number,
-            judges=judges,
-            result_codec=run.result_codec,
-            weights=weights,
-            sweep_rounds=run.fragments.sweep_rounds,
-            bounds_claims=run.bounds_claims,
-        )
+        reduced = self.average(number, contributors, x_MF, weights)
 
         # 5. Real peers now vote (round/round.py). Only a committed round changes residuals (round/aggregation.py).
         reference_tokens = run.reference_tokens(tokens, run.median_votes(members))
@@ -177,6 +166,24 @@ class DiLoCo:
         pseudo_gradient_F = replica.start_N[indices_F] - weights_F
         replica.start_N[indices_F] = weights_F  # so that no inner step counts twice
         return np.float32(replica.scale) * pseudo_gradient_F + replica.residual_N[indices_F]
+
+    def average(
+        self, number: int, contributors: Sequence[Replica], x_MF: Sequence[Vector], weights: Sequence[int]
+    ) -> "Reduced":
+        """Return the weighted mean of a round's offers, under the charter's codecs and guards."""
+        run = self.run
+        judges = {replica.name: replica.judge for replica in contributors} if run.is_guarded else None
+        return all_reduce(
+            run.of_round(number).grid,
+            run.codec,
+            x_MF,
+            round_number=number,
+            judges=judges,
+            result_codec=run.result_codec,
+            weights=weights,
+            sweep_rounds=run.fragments.sweep_rounds,
+            bounds_claims=run.bounds_claims,
+        )
 
     def outer_step(self) -> None:
         """Apply the mean in flight as a gradient g of the Shared Base (storage/head.py), and rebase every peer."""

@@ -3,12 +3,14 @@
 Each docstring is printed with its table, as `table.py` explains.
 """
 
+from statistics import mean
 from typing import Any
 
 from benchmarks.report import changes_percent
-from tests.reference.results.table import Rows, Source, format_verdict, read, table
+from tests.reference.results.table import Rows, Source, format_percent, format_verdict, read, table
 
 _MAX_LOSS_INCREASE_PERCENT = 1.5
+_MAX_SECURE_INCREASE_PERCENT = 0.5
 
 
 def _format_loss_cells(variant: Any) -> tuple[str, str, str]:
@@ -76,6 +78,66 @@ def overlap_losses() -> Rows:
         verdict = "" if trainers == "wait" else format_verdict(is_met)
         yield trainers, outer_step, *_format_loss_cells(variant), verdict
     yield Source("pacing.json")
+
+
+def _losses_by_seed(outcomes: Any) -> list[float]:
+    """Return each seed's held-out loss, as the mean over the languages."""
+    return [mean(outcome["bits_by_language"]) for outcome in outcomes]
+
+
+def _format_changes(changes: list[float]) -> tuple[str, str]:
+    """Return the mean of the seeds' changes, and all of them."""
+    return f"{mean(changes):+z.2f} %", ", ".join(f"{change:+z.2f}" for change in changes) + " %"
+
+
+@table("Secure sums in one byte", "Simulated")
+def secure_losses() -> Rows:
+    """One group of members trains a model of 32,000 parameters from scratch, with the codes, ranges and outer step that
+    `found` plans. No two members share any text. Four members have a language each, and among sixteen, three are alone
+    with theirs. Each row is compared with plain int8 averaging under the same overlap, initial weights and batches.
+    The loss is the mean over the languages, and positive changes are worse.
+
+    Each of four fragments is averaged every 16 steps, 42 times in all. A round has four steps, and its result arrives
+    three steps late. `found` plans a cluster's sum to take at most four fifths of a round, so this is nearly the
+    longest delay. With the 32 fragments of a 70 B model, it would be an eighth as long in relation to a pass. Masks
+    cancel exactly and are left out, nobody drops out, and residuals are kept in float32.
+    """
+    name = "secure-loss.json"
+    target = f"target of {_MAX_SECURE_INCREASE_PERCENT} %"
+    yield "members", "plain, bits per byte", "secure", "change", "by seed", f"{target}, mean", "every seed", "clipped"
+    for swarm in read(name)["swarms"]:
+        plain = _losses_by_seed(swarm["plain"])
+        secure = _losses_by_seed(swarm["secure"])
+        changes = changes_percent(secure, plain)
+        yield (
+            swarm["members"],
+            f"{mean(plain):.3f}",
+            f"{mean(secure):.3f}",
+            *_format_changes(changes),
+            format_verdict(mean(changes) <= _MAX_SECURE_INCREASE_PERCENT),
+            format_verdict(max(changes) <= _MAX_SECURE_INCREASE_PERCENT),
+            format_percent(mean(outcome["clipped_share"] for outcome in swarm["secure"]), decimals=2),
+        )
+    yield Source(name)
+
+
+@table("Overlap against waiting under secure sums", "Simulated")
+def secure_overlap_losses() -> Rows:
+    """The secure runs of the previous table are compared with trainers that wait for every sum, also in one byte.
+    Those idle for 43 % of their time, so in equal time they make four sevenths of the steps, with a learning rate that
+    is planned for that length. A positive change means that overlap is worse.
+
+    These short runs end while the loss still falls quickly, so a long run gains less from the additional steps.
+    """
+    name = "secure-loss.json"
+    yield "members", "compared at", "waiting, bits per byte", "overlap", "change", "by seed"
+    for swarm in read(name)["swarms"]:
+        overlap = _losses_by_seed(swarm["secure"])
+        for label, key in (("equal steps", "waiting_equal_steps"), ("equal time", "waiting_equal_time")):
+            waiting = _losses_by_seed(swarm[key])
+            changes = changes_percent(overlap, waiting)
+            yield swarm["members"], label, f"{mean(waiting):.3f}", f"{mean(overlap):.3f}", *_format_changes(changes)
+    yield Source(name)
 
 
 def _cite_outer_step_result(name: str) -> Source:

@@ -1,0 +1,1 @@
+"""The held-out loss under secure sums in one byte: `make lab NAME=secure_loss`."""
