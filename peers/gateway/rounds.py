@@ -22,6 +22,7 @@ from enum import Enum, auto
 from pathlib import Path
 
 import numpy as np
+from msgspec.structs import replace
 
 from peers.gateway.contract import Counts, DivergedError, HandOverError, RefusedError
 from peers.gateway.folder import Job, JobGoneError, SharedFolder
@@ -108,6 +109,8 @@ class Gateway:
         self._phase = _Phase.WAITING_FOR_BASE
         self._due_s = math.inf
         """The time at which to collect the update. It is infinite if the round is counted in steps."""
+        self._has_held_back = False
+        """Whether the node was told that this round's update lacks steps for a secure sum."""
         self._steps_began_s = 0.0
         self._hand_over_s = 0.0
         """The duration of the last hand-over. The next one is ordered that much earlier."""
@@ -179,7 +182,8 @@ class Gateway:
         # A round of 0 seconds means that the node wants to send an earlier update that missed its round. An update of
         # zeros lets it do so without waiting for a step.
         is_wanted_at_once = self._phase is _Phase.UPDATE_AWAITED and self._base.seconds == 0.0
-        if is_wanted_at_once and not (self._weights and self._weights.new_work.steps):
+        needs_no_steps = is_wanted_at_once and not self._base.account.min_steps
+        if needs_no_steps and not (self._weights and self._weights.new_work.steps):
             self._hand_over_zeros()
 
         self.folder.poll()
@@ -195,28 +199,47 @@ class Gateway:
 
         work = weights.new_work
         if self._is_update_due(work):
-            self._collect_update(weights)
-        elif self._phase is not _Phase.WAITING_FOR_BASE:
+            if self._missing_steps(weights) <= 0:
+                self._collect_update(weights)
+                return
+            self._report_held_back()
+        if self._phase is not _Phase.WAITING_FOR_BASE:
             self._keep_training(weights, work)
 
     def _is_update_due(self, work: Counts) -> bool:
         if self._phase is not _Phase.UPDATE_AWAITED or not work.steps:
             return False
-        return process_s() >= self._due_s or self._steps_left(work) <= 0
+        has_round_steps = self._base.seconds is None and work.steps >= self._training.round_steps
+        return has_round_steps or process_s() >= self._due_s
+
+    def _missing_steps(self, weights: JobWeights) -> int:
+        """Return how many more steps this round's update needs to hide the others in a secure sum."""
+        return self._base.account.min_steps - weights.fragment_steps(self._fragments.of_round(self._base.round))
+
+    def _report_held_back(self) -> None:
+        if not self._has_held_back:
+            self._has_held_back = True
+            self._reporter.send(messages.HeldBack(self._base.round))
 
     def _collect_update(self, weights: JobWeights) -> None:
         """Fetch the job's update for this round's fragment, and hand it over to the node."""
         if self._training.waits:  # the charter allows no steps during the averaging
             weights.pause()
+        elif weights.rates_left < RATES_AHEAD:  # the job trains on while the gateway reads its files
+            self._give_rates(weights)
         began_s = process_s()
         fragment = self._fragments.of_round(self._base.round)
-        self._hand_over(weights.take_update(self._base_N, fragment, self._shared.update_F))
+        work, fragment_steps = weights.take_update(self._base_N, fragment, self._shared.update_F)
+        # Running statistics remember earlier batches, which must not be in the next secure sum too.
+        if self._base.is_secure and not self._training.waits:
+            weights.reset_statistics(self._base_N, fragment)
+        self._hand_over(work, fragment_steps)
         self._hand_over_s = process_s() - began_s
         self._retry_s = RETRY_S
 
     def _keep_training(self, weights: JobWeights, work: Counts) -> None:
         """Renew the job's rates before they run out, notice if it hangs, and report its progress."""
-        if weights.rates_left < min(RATES_AHEAD // 2, self._steps_left(work)):
+        if weights.rates_left < min(RATES_AHEAD // 2, self._steps_left(weights)):
             self._give_rates(weights)
         if weights.rates_left > 0:
             self.folder.check_for_overdue_step(weights.job)
@@ -272,6 +295,9 @@ class Gateway:
         self._base = base
         self._run_tokens.on_base(base.round, base.tokens)
         self._phase = _Phase.UPDATE_AWAITED
+        self._has_held_back = False
+        if base.waits is not None:
+            self._training = replace(self._training, waits=base.waits)
         if base.is_fresh:
             self._must_reset = True
 
@@ -299,7 +325,7 @@ class Gateway:
             return share_by_tokens(training, base.lr_decay, base.round, tokens)
 
         inner_lr = base.inner_lr or training.inner_lr
-        rates = [inner_lr * share_of_peak(steps_ahead) for steps_ahead in range(self._steps_left(work))]
+        rates = [inner_lr * share_of_peak(steps_ahead) for steps_ahead in range(self._steps_left(weights))]
         outer = base.outer_step
         if outer is None:
             weights.train(rates)
@@ -307,23 +333,33 @@ class Gateway:
             scaled_rates = [rate * outer.inner_lr_factor for rate in rates]
             weights.train(scaled_rates, outer.weight_decay_share, outer.max_inner_lag)
 
-    def _steps_left(self, work: Counts) -> int:
+    def _steps_left(self, weights: JobWeights) -> int:
         """Return the number of steps for which the job may get rates now."""
         is_due_by_steps = self._phase is _Phase.UPDATE_AWAITED and self._base.seconds is None
-        if is_due_by_steps:
-            return min(RATES_AHEAD, self._training.round_steps - work.steps)
-        return RATES_AHEAD
+        # A job that does not wait never runs out of rates, so it also trains until the gateway has noticed its steps.
+        if not (is_due_by_steps and self._training.waits):
+            return RATES_AHEAD
+        round_steps_left = self._training.round_steps - weights.new_work.steps
+        return min(RATES_AHEAD, max(round_steps_left, self._missing_steps(weights)))
 
     def _hand_over_zeros(self) -> None:
         for _, in_fragment in self._fragments.chunk_slices(self._fragments.of_round(self._base.round)):
             self._shared.update_F[in_fragment] = np.zeros(in_fragment.stop - in_fragment.start, np.float32)
-        self._hand_over(Counts())
+        self._hand_over(Counts(), fragment_steps=0)
 
-    def _hand_over(self, work: Counts) -> None:
+    def _hand_over(self, work: Counts, fragment_steps: int) -> None:
         """Tell the node that the update for this work is in the shared vector."""
         step_s = (process_s() - self._steps_began_s) / work.steps if work.steps else 0.0
         self._reporter.send(
-            messages.UpdateMade(self._base.round, work.tokens, work.loss, work.steps, self._tokens_per_s(work), step_s)
+            messages.UpdateMade(
+                self._base.round,
+                work.tokens,
+                work.loss,
+                work.steps,
+                self._tokens_per_s(work),
+                step_s,
+                fragment_steps=fragment_steps,
+            )
         )
         self._phase = _Phase.WAITING_FOR_BASE if self._training.waits else _Phase.TRAINING_AHEAD
         self._run_tokens.handed_over = work.tokens

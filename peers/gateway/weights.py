@@ -38,6 +38,7 @@ from peers.gateway.folder import Job, SharedFolder
 from peers.gateway.tensors import CheckpointTensors, Piece, TensorRows
 from swarm.diloco.layout import from_vector_form, is_statistic, to_vector_form
 from swarm.net.wire import MAX_ROUND
+from swarm.node.training.short_updates import UnsentSteps
 from swarm.vector.chunk_store import write_all
 from swarm.vector.grid import Fragments, Readable, Vector, Writable
 
@@ -87,6 +88,7 @@ class JobWeights:
         self._on_load = on_load
         self._y: dict[int, _FileVector] = {}
         """The value of y for each fragment in which it is not the base."""
+        self._unsent_steps = UnsentSteps(fragments.count)
         self._rates_end = 0
         """The first step for which the job has no rate, or 0 while it is paused."""
         self.had_rates = False
@@ -110,6 +112,10 @@ class JobWeights:
     def rates_left(self) -> int:
         """The number of steps for which the job still has a rate."""
         return self._rates_end - self._counts_at_update.steps - self.new_work.steps
+
+    def fragment_steps(self, fragment: int) -> int:
+        """Return the steps that an update of a fragment would hold, as of the job's last heartbeat."""
+        return self._unsent_steps.count(fragment, self.new_work.steps)
 
     def train(self, rates: Sequence[float], weight_decay_share: float = 1.0, max_lag: float | None = None) -> None:
         """Let the job make one step at each of these rates, beginning after the last step that it has reported."""
@@ -138,8 +144,12 @@ class JobWeights:
         """Overwrite some of the job's rows with their values in a base."""
         self._send("set", batch, lambda rows: from_vector_form(rows.name, torch.tensor(base_N[rows.in_vector])))
 
-    def take_update(self, base_N: Readable, fragment: int, out_F: Writable) -> Counts:
-        """Write a fragment's y - z into the first elements of `out_F`, and return the work since the last update."""
+    def take_update(self, base_N: Readable, fragment: int, out_F: Writable) -> tuple[Counts, int]:
+        """Write a fragment's y - z into the first elements of `out_F`.
+
+        Returns:
+            The work since the last update of any fragment, and the steps since the last update of this one.
+        """
         pieces = self._tensors.of_fragment(self._fragments, fragment)
         y_F = self._y.get(fragment)
         z_F = _FileVector(self._scratch) if y_F is None else y_F  # z becomes the next y, so it may overwrite this one
@@ -162,7 +172,14 @@ class JobWeights:
         self._counts_at_update = answer
         self._y[fragment] = z_F
         self._was_paused_at_update = self._rates_end == 0
-        return work
+        fragment_steps = self._unsent_steps.count(fragment, work.steps)
+        self._unsent_steps.note_update(fragment, work.steps)
+        return work, fragment_steps
+
+    def reset_statistics(self, base_N: Readable, fragment: int) -> None:
+        """Set the running statistics in a fragment to those of a base."""
+        pieces = self._tensors.of_fragment(self._fragments, fragment)
+        self.set_rows(base_N, [rows for rows in pieces if is_statistic(rows.name)])
 
     def move_to_base(self, previous_N: Readable, base_N: Readable, changed: Iterable[int]) -> None:
         """Move the job from one base to the next, in which the fragments `changed` differ.
@@ -189,7 +206,7 @@ class JobWeights:
         # A job that has paused since its update gets the base's statistics. Otherwise a part of its own would be in the
         # next update too, and so in two secure sums.
         if y_F is not None and self._was_paused_at_update:
-            self.set_rows(base_N, [rows for rows in pieces if is_statistic(rows.name)])
+            self.reset_statistics(base_N, fragment)
 
     def losses(self, tokens: Sequence[int] | None = None) -> list[float]:
         """Return the job's loss on each of these tokens, or by default on each piece of its held-out text."""

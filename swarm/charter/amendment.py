@@ -41,7 +41,7 @@ _DIGEST_CHARACTERS = 64
 MAY_CHANGE: dict[str, tuple[str, ...]] = {
     "needs": (),
     "run": ("expires", "final_rounds", "scoring_seconds", "description", "contact", "install_from"),
-    "training": ("round_seconds", "inner_lr"),
+    "training": ("round_seconds", "inner_lr", "waits"),
     "lr_decay": (),
     "reduce": ("min_contributors", "single_update_may_cross", "max_rms", "verified"),
     "aggregation": ("checked",),
@@ -131,6 +131,11 @@ def _check_changes(old: Charter, new: Charter) -> None:
                 f"the amendment changes what belongs to region {region.name}, inside which single updates travel: "
                 "add another region for it"
             )
+    stops_waiting_for_secure_sums = not new.training.waits and not isinstance(new.aggregation, Mean)
+    if old.training.waits != new.training.waits and not stops_waiting_for_secure_sums:
+        raise CharterError(
+            "an amendment can change training.waits only to false, and only with secure sums: found another run for it"
+        )
     if bool(old.training.round_seconds) != bool(new.training.round_seconds):
         raise CharterError("an amendment cannot change training.round_seconds from or to 0: found another run for it")
     if _is_checked(old) != _is_checked(new) and not new.reduce.verified:

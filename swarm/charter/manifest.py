@@ -454,6 +454,11 @@ class Charter(_Part, frozen=True, kw_only=True):
         return isinstance(self.aggregation, SecureSum) and self.aggregation.group_size > 0
 
     @property
+    def refuses_short_updates(self) -> bool:
+        """Whether secure sums take only updates with half of the planned steps: in groups, or without waiting."""
+        return isinstance(self.aggregation, SecureSum) and (self.masks_in_groups or not self.training.waits)
+
+    @property
     def bounds_claims(self) -> bool:
         """Whether `weights.bounded_claims` is set, and there are several parties to protect from each other."""
         return self.weights.bounded_claims and (self.admits_volunteers or len(self.members) > 1)

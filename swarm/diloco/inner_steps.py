@@ -24,6 +24,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from swarm.diloco.layout import is_statistic
 from swarm.diloco.ranks import Ranks
 from swarm.errors import ModelError
 from swarm.vector.bfloat16 import Bfloat16Bits, from_bfloat16, to_bfloat16
@@ -62,6 +63,8 @@ class InnerSteps:
         self._base_N = base_N
         self._fragments = Fragments(Grid(base_N.size, base_N.size)) if fragments is None else fragments
         self._anchors: dict[int, _Anchor] = {}
+        self._sent_fragment: int | None = None
+        """The last update's fragment, until the next base arrives."""
         self._paused_fragment: int | None = None
         """The last update's fragment, while training is paused. Its anchor equals its weights, so it is not stored."""
         self._spare_anchor: _Anchor = None
@@ -75,6 +78,7 @@ class InnerSteps:
         """Load a base into the model, discarding all steps."""
         write_spans(base_N, self._weights)
         self._base_N = base_N
+        self._sent_fragment = None
         self._paused_fragment = None
         self._anchors.clear()
 
@@ -94,7 +98,13 @@ class InnerSteps:
 
         if keeps_training:
             self._anchors[fragment] = next_anchor
+        self._sent_fragment = fragment
         self._paused_fragment = None if keeps_training else fragment
+
+    def reset_statistics(self, fragment: int) -> None:
+        """Set the running statistics in a fragment to those of the base."""
+        pieces = (piece for piece in self._pieces(fragment) if is_statistic(piece.span.name))
+        write_pieces((piece, self._base_N[piece.in_vector]) for piece in pieces)
 
     def resume(self) -> None:
         """Prepare for more steps after an update, although no new base has arrived."""
@@ -113,11 +123,11 @@ class InnerSteps:
         # Plain 16-bit weights would lose steps when they are rounded, so their anchor has to keep the difference.
         loses_steps_to_rounding = any(span.tensor.itemsize < 4 and not span.is_corrected for span in self._weights)
 
-        # The paused fragment is reset even if it has not changed. After secure aggregation has failed, the node asks
-        # for a new update on the same base, and that must not repeat the steps that were in the failed sum.
+        # The last update's fragment moves even if it has not changed. After a secure sum has failed, the node asks for
+        # a new update on the same base. This takes the failed update out of the weights, and keeps any later steps.
         fragments = set(changed)
-        if self._paused_fragment is not None:
-            fragments.add(self._paused_fragment)
+        if self._sent_fragment is not None:
+            fragments.add(self._sent_fragment)
 
         for fragment in sorted(fragments):
             anchor = self._anchors.pop(fragment, None)
@@ -133,6 +143,7 @@ class InnerSteps:
                 self._spare_anchor = anchor
 
         self._base_N = base_N
+        self._sent_fragment = None
         self._paused_fragment = None
 
     def _rebase(

@@ -26,7 +26,7 @@ _MAX_RETRIES = 3
 """How many updates may be sent in addition to one for each fragment."""
 _FIRST_PROGRESS_S = 2.0
 _PROGRESS_EVERY_S = 15.0
-_TOO_SHORT = "they were too few to hide the other members' updates in a secure sum"
+TOO_SHORT = "they were too few to hide the other members' updates in a secure sum"
 _NOT_COUNTED = "the run went on or ended without them"
 
 
@@ -126,7 +126,7 @@ class LastSteps:
         if self._to_send or self._unconfirmed_round is not None:
             self.note_failure(_NOT_COUNTED)
         if self._too_short:
-            self.note_failure(_TOO_SHORT)
+            self.note_failure(TOO_SHORT)
         if self._failure:
             _log.warning(
                 "the model holds the Shared Base of round %d, which lacks this loop's last steps: %s",

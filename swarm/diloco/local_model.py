@@ -26,6 +26,7 @@ from swarm.node.training.messages import (
     Base,
 )
 from swarm.node.training.shared_vectors import SharedVectors
+from swarm.node.training.short_updates import UnsentSteps
 from swarm.vector.flatten import check_length, schema, schema_digest, tensor_spans, write_spans
 from swarm.vector.grid import Fragments, Grid, Readable
 from swarm.vector.stored import StoredVector
@@ -62,8 +63,10 @@ class LocalModel:
         self._named = named
         self._buffers = buffers
         self._shared = shared
-        self._training = training
         self._ranks = ranks
+        self._has_waited = training.waits
+        """Whether the loop was to wait after its last update."""
+        self._is_secure = False
 
         self.weights = tensor_spans(named)
         """Each tensor, with its position in the run's vector."""
@@ -79,6 +82,7 @@ class LocalModel:
         self.base_N = StoredVector.zeros(shared.grid, shared.bases)
         """The newest base, which is borrowed from the node."""
         self.inner_steps = InnerSteps(own_weights, self.base_N, self.fragments)
+        self._unsent_steps = UnsentSteps(self.fragments.count)
 
     def schema_digest(self) -> str:
         """Return the digest of the tensors' names and shapes, which the node compares with the charter's."""
@@ -101,19 +105,35 @@ class LocalModel:
         if self._gradient_sum_N is not None:
             self._gradient_sum_N[:] = 0
 
-    def write_update(self, round_number: int, steps: int) -> None:
-        """Write this rank's part of a round's update, which has `steps` inner steps, to the shared vector."""
+    def fragment_steps(self, round_number: int, steps: int) -> int:
+        """Return the steps in a round's update, given the `steps` since the last update of any fragment."""
+        return self._unsent_steps.count(self.fragments.of_round(round_number), steps)
+
+    def write_update(self, round_number: int, steps: int, *, waits: bool) -> None:
+        """Write this rank's part of a round's update to the shared vector.
+
+        Args:
+            steps: The inner steps since the last update.
+            waits: Whether the loop makes no further step until the next base arrives.
+        """
         update_F = self._shared.update_F
         self._buffers.read()
         if steps:
             self._buffers.warn_of_unshared()
 
-        if self._gradient_sum_N is None:
-            fragment = self.fragments.of_round(round_number)
-            self.inner_steps.take_update(fragment, update_F, keeps_training=not self._training.waits)
-        else:
+        fragment = self.fragments.of_round(round_number)
+        self._unsent_steps.note_update(fragment, steps)
+        self._has_waited = waits
+        if self._gradient_sum_N is not None:
             self._gradient_sum_N /= np.float32(max(1, steps))
             update_F[:] = self._gradient_sum_N
+            return
+
+        self.inner_steps.take_update(fragment, update_F, keeps_training=not waits)
+        # Running statistics remember earlier batches, which must not be in the next secure sum too.
+        if self._is_secure and not waits:
+            self.inner_steps.reset_statistics(fragment)
+            self._buffers.write()
 
     # --- loading bases ------------------------------------------------------------------------------------------------
 
@@ -128,6 +148,9 @@ class LocalModel:
         self.base_N = self._shared.base(base.table)
         check_length(self._named, self.base_N)
         drop_gathered_weights(self.module)
+        self._is_secure = base.is_secure
+        if not base.keeps_steps:
+            self._unsent_steps.clear()
 
         # With several fragments, even a trainer that has waited holds unsent steps in the other fragments.
         has_unsent_steps = steps > 0 or (previous_round > 0 and self.fragments.count > 1)
@@ -139,7 +162,7 @@ class LocalModel:
             # Running statistics are measurements, so adding their change to a base that has made the same change would
             # overshoot. A trainer that has waited has no such change, and takes the base's statistics so that its last
             # ones do not recur in a second secure sum.
-            self._buffers.write(statistics=self._training.waits and not steps)
+            self._buffers.write(statistics=self._has_waited and not steps)
         else:
             self.inner_steps.begin(self.base_N)
             # On later ranks, `inner_steps` covers only the sharded parameters.

@@ -3,7 +3,7 @@
 It exchanges messages with its node, always between two steps. A round goes like this:
 
 1. A `Base` message brings the new Shared Base (*base*), and may state how long to train on it.
-2. The loop makes inner steps until the update is due (`pace.py`).
+2. The loop makes inner steps until the update is due (`pace.py`), and has enough steps for a secure sum.
 3. The optimizer writes the update to the shared vector, and sends `UpdateMade`. This is called a *handover*.
 4. It waits for the next base, unless the charter's `training.waits` is false. In that case the loop continues at once,
    and its newer steps are later reapplied on top of the new base.
@@ -32,7 +32,7 @@ from swarm.charter.manifest import RateDecay, Reduce, Training
 from swarm.clock import process_s
 from swarm.diloco.buffers import Buffers
 from swarm.diloco.hyperparameters import apply_outer_step_limits
-from swarm.diloco.last_steps import LastSteps, RoundWait
+from swarm.diloco.last_steps import TOO_SHORT, LastSteps, RoundWait
 from swarm.diloco.local_model import LocalModel
 from swarm.diloco.optimizer_list import hookable_parts
 from swarm.diloco.pace import StepPace
@@ -49,6 +49,7 @@ from swarm.node.training.messages import (
     Finish,
     FromNode,
     GoOn,
+    HeldBack,
     Idle,
     Release,
     Released,
@@ -135,6 +136,9 @@ class SwarmOptimizer(torch.optim.Optimizer):
         self._evaluated_round = 0
         """The last round in which `evaluate_base` has evaluated the base."""
         self._request = _UpdateRequest.NONE
+        self._is_secure = False
+        self._has_held_back = False
+        """Whether the node was told that this round's update lacks steps."""
         self._pace = StepPace(training, ranks)
         self._run_tokens = RunTokenEstimate()
 
@@ -355,6 +359,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
                 break
             self._handle_between_steps(message)
         self._hand_over_if_due()
+        self._wait_if_ahead_of_budget()
 
     def idle(self, seconds: float) -> bool:
         """Wait up to `seconds` for the node while your loop cannot train. Return False once the node has stopped.
@@ -416,7 +421,38 @@ class SwarmOptimizer(torch.optim.Optimizer):
         if self.is_finished or not self._is_update_awaited:
             return
         if self._request is _UpdateRequest.NOW or self._pace.is_due(self.least_tokens):
+            self._hand_over_unless_short()
+
+    @property
+    def _is_update_short(self) -> bool:
+        """Whether this round's update would have too few steps to hide the others in a secure sum."""
+        return self._model.fragment_steps(self._round, self.steps) < self._account.min_steps
+
+    def _hand_over_unless_short(self) -> None:
+        """Hand over an update that is due, or tell the node that it comes once it has enough steps."""
+        if not self._is_update_short:
             self._hand_over()
+        elif not self._has_held_back:
+            self._has_held_back = True
+            self._link.send(HeldBack(self._round))
+
+    def _wait_if_ahead_of_budget(self) -> None:
+        """Wait for the next base, if further steps would spend privacy that later rounds need, or that none uses."""
+        if not self._is_ahead_of_budget:
+            return
+        while self._is_ahead_of_budget:
+            self._handle_between_steps(self._link.receive())
+        self._pace.exclude_wait()
+
+    @property
+    def _is_ahead_of_budget(self) -> bool:
+        is_private = self.receipt is not None
+        is_training_ahead = not (self._training.waits or self._is_update_awaited or self.is_finished)
+        if not (is_private and self._is_secure and is_training_ahead):
+            return False
+        # The noise is planned for `round_steps` in each round, and a secure sum fails without its members' updates.
+        has_next_update = self._training.due == "steps" and self.steps >= self._training.round_steps
+        return has_next_update or self._account.is_last_update
 
     def _hand_over(self) -> None:
         """Hand the update over, and then wait for the next base if the charter says so."""
@@ -427,9 +463,11 @@ class SwarmOptimizer(torch.optim.Optimizer):
 
     def _send_update(self, tokens: int | None = None) -> None:
         """Give the node this round's update, which counts for `tokens`, or by default for the tokens of its steps."""
-        self._model.write_update(self._round, self.steps)
+        fragment_steps = self._model.fragment_steps(self._round, self.steps)
+        self._model.write_update(self._round, self.steps, waits=self._training.waits)
         receipt = None if self.receipt is None else self.receipt(self.steps)
         message = self._pace.describe_update(self._round, self.least_tokens, receipt)
+        message = replace(message, fragment_steps=fragment_steps)
         if tokens is not None:
             message = replace(message, tokens=tokens)
         if message.steps:
@@ -510,7 +548,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
         if self._last_steps is not None:  # the loop has ended, so `finish` decides about further updates
             self._last_steps.on_base(base)
         elif self._is_due_on_arrival(base, is_first_base=is_first_base):
-            self._hand_over()
+            self._hand_over_unless_short()
 
     def _is_due_on_arrival(self, base: Base, *, is_first_base: bool) -> bool:
         """Return whether the update for a new base is due before the loop makes another step."""
@@ -539,6 +577,10 @@ class SwarmOptimizer(torch.optim.Optimizer):
     def _begin_round(self, base: Base) -> None:
         """Adopt the round's number, schedule and planned duration from a base."""
         self._round = base.round
+        self._is_secure = base.is_secure
+        self._has_held_back = False
+        if base.waits is not None:
+            self._training = replace(self._training, waits=base.waits)
         self.lr_decay = base.lr_decay
         self.outer_step = base.outer_step
         self.inner_lr = base.inner_lr or self._training.inner_lr
@@ -603,6 +645,9 @@ class SwarmOptimizer(torch.optim.Optimizer):
                 self._handle(message)
             elif self._is_update_awaited:
                 if not last_steps.needs_update(self._round, self._account):
+                    return
+                if self._is_update_short:
+                    last_steps.give_up(TOO_SHORT)
                     return
                 tokens = last_steps.take_update(self._round)
                 round_wait = self._start_round_wait()

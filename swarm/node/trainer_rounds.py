@@ -108,12 +108,26 @@ class TrainerRounds:
         await self._checkpoints.keep(self._ctx.head, self._residual, self.updates.carried_tokens)
 
     def account(self) -> Account:
-        """Return the last round that counted an update, the tokens still to be sent, and how long a round may take."""
+        """Return what the trainer is told with each base about its earlier updates and about the open round."""
         ctx = self._ctx
         # The update has to go out, and the results have to come back.
         transfer_s = 2 * ctx.run.vector_transfer_s
         limit_s = handover.handover_limit_s(ctx.run) + transfer_s
-        return Account(self.updates.counted_round, self.updates.carried_into(ctx.round), limit_s)
+        return Account(
+            counted_round=self.updates.counted_round,
+            carried_tokens=self.updates.carried_into(ctx.round),
+            round_limit_s=limit_s,
+            min_steps=self.updates.min_steps(ctx.round),
+            is_last_update=_takes_last_update(ctx),
+        )
+
+    def note_held_back(self, round_number: int) -> None:
+        """Note that the trainer's update is due but too short for a secure sum, so that no attempt waits for it."""
+        ctx = self._ctx
+        if round_number == ctx.round:
+            self.updates.note_held_back(round_number)
+            ctx.open_round.note_held_back()
+            ctx.inbox.changed.fire()
 
     def scored(self, round_number: int, loss: float) -> None:
         """Store the trainer's loss for a base on the run's held-out text, which the next join requests will report."""
@@ -184,7 +198,7 @@ class TrainerRounds:
         # A trainer that was idle and has resumed stops counting as idle once it delivers new steps.
         peer = self._ctx.peer
         has_resumed = peer.trainer_returned_s is not None
-        if has_resumed and offer.tokens > self.updates.carried_tokens:
+        if has_resumed and offer.tokens > self.updates.carried_into(head.round + 1):
             peer.end_idleness()
             self.updates.set_idle(is_idle=False)
         await wait_for_slower_peers(self._ctx, self._state_server.last_sent_s)
@@ -198,6 +212,12 @@ class TrainerRounds:
         else:
             self._presence.set_phase("ready")
         return offer
+
+
+def _takes_last_update(ctx: Context) -> bool:
+    """Return whether this peer or the run ends after the open round, or only scores the final model then."""
+    rules = ctx.head.rules
+    return ctx.round in (ctx.last_round, rules.last_round, rules.scoring_round - 1)
 
 
 def _discard_if_unusable(ctx: Context, saved: SavedResidual, spent_round: int) -> SavedResidual:

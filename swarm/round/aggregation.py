@@ -284,7 +284,7 @@ class Aggregator:
         if self._replica.run.secure is None:
             return True, b""
 
-        if offer.is_spent or self._is_withheld(offer):
+        if offer.is_spent or self._is_withheld(offer) or offer.is_short:
             return False, b""
         # Everybody knows that an update without tokens is zero. As the third in a sum, it would not hide the other two.
         if offer.tokens <= 0 or not self.masks.may_contribute(self._replica.run, self._replica.round):

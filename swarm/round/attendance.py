@@ -142,6 +142,20 @@ class Attendance:
         training_members = {member_of.get(peer, peer) for peer in training_peers}
         return len(training_members) < SECURE_MEMBERS
 
+    def lack_updates(self) -> bool:
+        """Return whether enough members train for a secure sum, but too few of them have their updates yet."""
+        member_of = dict(self._replica.voter_set.members)
+        training_members: set[str] = set()
+        ready_members: set[str] = set()
+        for peer, entry in self._peer.announced().items():
+            if entry.round != self._replica.round or entry.phase not in TRAINING_PHASES:
+                continue
+            member = member_of.get(peer, peer)
+            training_members.add(member)
+            if entry.phase == "ready":
+                ready_members.add(member)
+        return len(ready_members) < SECURE_MEMBERS <= len(training_members)
+
     def have_dialable(self) -> bool:
         """Return whether a peer other than this one could lead."""
         others = (entry for peer, entry in self._peer.announced().items() if peer != self._peer.me)

@@ -77,10 +77,11 @@ def _is_spent(ctx: Context) -> bool:
     """Return whether this peer can enter no further secure sum in this round.
 
     That is so once it has voted, because its update then belongs to the value that it voted for. It is also so if,
-    before a restart, it revealed the mask that kept its update's sum unreadable (its *self-mask*) in this round.
+    before a restart, it revealed the mask that kept its update's sum unreadable (its *self-mask*) in this round,
+    or if it does not replace an update that a failed sum has spent.
     """
     has_voted = ctx.run.secure is not None and ctx.replica.acceptor.accepted_in(ctx.round) is not None
-    return has_voted or ctx.aggregator.masks.spent_before == ctx.round
+    return has_voted or ctx.open_round.is_update_spent or ctx.aggregator.masks.spent_before == ctx.round
 
 
 def _held_out(ctx: Context, score: HeldOutScore | None) -> tuple[float | None, int]:

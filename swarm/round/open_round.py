@@ -112,6 +112,10 @@ class OpenRound:
     """When this peer first learnt that it or another peer wants an attempt, or None if none is wanted."""
     no_record_until_s: float = 0.0
     """Until this time, this voter does not ask for a record without updates."""
+    is_update_held_back: bool = False
+    """Whether this peer's trainer had too few steps for a secure sum when its update was due."""
+    is_update_spent: bool = False
+    """Whether a failed secure sum has spent this peer's update, and no other one will come in this round."""
 
     @property
     def is_attempting(self) -> bool:
@@ -148,6 +152,14 @@ class OpenRound:
     def clear_want(self) -> None:
         """Forget that an attempt was wanted."""
         self.wanted_since_s = None
+
+    def note_held_back(self) -> None:
+        """Note that this peer's trainer holds its update back until it has more steps."""
+        self.is_update_held_back = True
+
+    def note_spent(self) -> None:
+        """Note that this peer has spent its only update of this round."""
+        self.is_update_spent = True
 
     def set_call(self, call: Call) -> None:
         """Set whom this leader's status calls to join."""

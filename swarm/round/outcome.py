@@ -32,6 +32,8 @@ class Offer:
     is_withheld: bool = False
     """Whether the gate kept the update out of a secure sum. Later joins then announce no update, because such a sum
     waits for every announced one."""
+    is_short: bool = False
+    """Whether it holds too few steps to hide the other updates in a secure sum, so that no join announces it."""
     has_diverged: bool = False
     """Whether the gate kept the update out of a plain mean because of its values, which no later attempt changes."""
     is_damaged: bool = False

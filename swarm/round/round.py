@@ -227,8 +227,19 @@ async def _recover_from_failure(ctx: Context, trainer: TrainerLink, outcome: Abo
     ctx.open_round.clear_want()
     await poll_voters(ctx)
     if _is_offer_lost(ctx, trainer.offer, outcome):
-        trainer.start_over()
+        _replace_offer(ctx, trainer)
     _handle_partition(ctx, trainer)
+
+
+def _replace_offer(ctx: Context, trainer: TrainerLink) -> None:
+    """Have the trainer replace a lost update, or if that would take many rounds' time, let this round go without it."""
+    charter = ctx.run.charter
+    # A fragment's next update needs the steps of half a pass over all fragments, which would hold up the others.
+    is_slow_to_replace = charter.refuses_short_updates and charter.training.fragments > 1
+    if is_slow_to_replace and trainer.offer is not None and trainer.offer.is_spent:
+        ctx.open_round.note_spent()
+    else:
+        trainer.start_over()
 
 
 def _handle_partition(ctx: Context, trainer: TrainerLink) -> None:

@@ -7,9 +7,10 @@
 
 A run without trainers therefore makes no rounds, and a slow trainer votes and receives results without delaying anyone.
 
-There are three exceptions. While too few members train for a secure sum, the others hold their updates back. The last
-round of a run may only record the final model's score, and then takes no updates. And a trainer that has just
-*returned* from being idle, such as a cluster's next job, is asked for whatever steps it has when an attempt is wanted.
+There are three exceptions. While too few members train for a secure sum, or have enough steps for one, the others wait
+with their updates. The last round of a run may only record the final model's score, and then takes no updates. And a
+trainer that has just *returned* from being idle, such as a cluster's next job, is asked for its steps when an attempt
+is wanted.
 """
 
 import asyncio
@@ -108,13 +109,24 @@ def _time_to_wait_s(ctx: Context, *, has_update: bool) -> float:
     if wanted_since_s is not None:
         return _wait_before_wanted_attempt_s(ctx, wanted_since_s, has_update=has_update)
     if has_update:
-        return _wait_with_update_s(ctx)
+        return poll_interval_s(ctx.run) if _awaits_slow_members(ctx) else _wait_with_update_s(ctx)
     has_followers = bool(ctx.followers.connected(ctx.round, ctx.ballot(ctx.open_round.attempt)))
     return poll_interval_s(ctx.run) if has_followers else time_to_next_poll_s(ctx)
 
 
+def _awaits_slow_members(ctx: Context) -> bool:
+    """Return whether another attempt at a timed round would fail for lack of a slow member's update."""
+    charter = ctx.run.charter
+    # Announcements are a few seconds old, so a round's first attempt does not wait for them.
+    is_retry = ctx.open_round.attempt > 1
+    is_timed = charter.training.due == "seconds"
+    return is_retry and is_timed and charter.refuses_short_updates and ctx.attendance.lack_updates()
+
+
 def _wait_before_wanted_attempt_s(ctx: Context, wanted_since_s: float, *, has_update: bool) -> float:
     """Return how long an attempt that is already wanted should still wait for this peer's update."""
+    if ctx.open_round.is_update_held_back and not has_update:
+        return 0.0
     returned_s = ctx.peer.trainer_returned_s
     if returned_s is not None and takes_updates(ctx):
         return _first_steps_deadline_s(ctx, returned_s, wanted_since_s) - monotonic_s()

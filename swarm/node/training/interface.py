@@ -23,6 +23,8 @@ class Update:
     """How long the trainer's shortest step takes."""
     receipt: Receipt | None = None
     """The privacy spent so far, if the trainer uses differential privacy."""
+    fragment_steps: int | None = None
+    """The steps since the last update of the same fragment, or None if the trainer does not count them."""
 
 
 class Trainer(Protocol):

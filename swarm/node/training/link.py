@@ -21,6 +21,7 @@ from dataclasses import dataclass
 
 import msgspec
 
+from swarm.charter.manifest import SecureSum
 from swarm.clock import process_s
 from swarm.errors import ModelError, NetworkError
 from swarm.node.training import messages
@@ -217,7 +218,14 @@ class NodeEnd:
         if not self._unanswered_releases:
             self._is_free.set()
         if self._update is not None and not self._update.done():
-            update = Update(self.shared.update_F, message.tokens, message.tokens_per_s, message.step_s, message.receipt)
+            update = Update(
+                self.shared.update_F,
+                message.tokens,
+                message.tokens_per_s,
+                message.step_s,
+                message.receipt,
+                message.fragment_steps,
+            )
             self._update.set_result(update)
 
     def _on_released(self) -> None:
@@ -260,6 +268,8 @@ class NodeEnd:
             since_s=None if seconds is None or charter.training.waits else process_s(),
             inner_lr=charter.training.inner_lr if is_amended else None,
             outer_step=head.step_settings,
+            waits=charter.training.waits if is_amended else None,
+            is_secure=isinstance(charter.aggregation, SecureSum),
         )
         if self._round == head.rules.scoring_round:  # the run's last round, which only scores the final model
             order = msgspec.structs.replace(order, seconds=0.0, is_final=True)

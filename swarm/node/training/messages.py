@@ -66,6 +66,14 @@ class UpdateMade(Message, frozen=True):
     """How long the shortest step takes."""
     receipt: Receipt | None = None
     """The privacy that all steps so far have cost, or None without differential privacy."""
+    fragment_steps: int | None = None
+    """The steps since the last update of the same fragment, or None if the trainer does not count them."""
+
+
+class HeldBack(Message, frozen=True):
+    """The update for a round is due, but lacks steps for a secure sum. It follows as soon as it has them."""
+
+    round: int
 
 
 class Imported(Message, frozen=True):
@@ -151,7 +159,10 @@ class Begin(Message, frozen=True):
 
 
 class Account(msgspec.Struct, frozen=True):
-    """What has become of a trainer's updates. A loop that ends by itself waits until its last one counts."""
+    """What has become of a trainer's updates, and what the coming round needs of the next one.
+
+    A loop that ends by itself waits until its last update counts.
+    """
 
     counted_round: int = 0
     """The last round whose base includes an update of this trainer."""
@@ -159,6 +170,10 @@ class Account(msgspec.Struct, frozen=True):
     """The tokens of the updates that have missed their own rounds, and that the node keeps for the coming one."""
     round_limit_s: float = 0.0
     """The longest that a round takes, provided that the run can commit it."""
+    min_steps: int = 0
+    """The fewest steps that the next update must hold, however early it is due (`short_updates.py`)."""
+    is_last_update: bool = False
+    """Whether no round after the coming one will take an update of this trainer."""
 
 
 class Base(Message, frozen=True):
@@ -186,6 +201,10 @@ class Base(Message, frozen=True):
     is_final: bool = False
     """Whether this is the run's final model. The trainer scores it before its update, which no round will take."""
     account: Account = Account()
+    waits: bool | None = None
+    """The value of `training.waits` in force, if the charter has been amended."""
+    is_secure: bool = False
+    """Whether updates go into secure sums."""
 
 
 class Release(Message, frozen=True):
@@ -229,6 +248,7 @@ FromTrainer = (
     | Skipped
     | Progress
     | UpdateMade
+    | HeldBack
     | HeldOut
     | Scored
     | Released

@@ -64,6 +64,8 @@ class Reports:
                 self._sink(events.Note(text=message.text, holds_up="trainer", done=message.done))
             case messages.Idle() if self.engine is not None and self.engine.training is not None:
                 self.engine.training.set_idle(is_idle=message.is_idle)
+            case messages.HeldBack() if self.engine is not None and self.engine.training is not None:
+                self.engine.training.note_held_back(message.round)
             case messages.Skipped():
                 self._sink(events.StepsSkipped(round=message.round, steps=message.steps, in_a_row=message.in_a_row))
             case messages.Progress():

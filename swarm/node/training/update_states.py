@@ -14,6 +14,10 @@ Two terms recur. A *whole update* is an entire offer that no round took and that
 otherwise holds only what quantisation has lost. An update is *spent* once this peer has revealed its *self-mask*, the
 random mask that kept a secure sum unreadable. A spent update must not enter a second sum, so it is never carried.
 
+Secure sums add two cases. A trainer *holds back* an update that is too short for one (`short_updates.py`). Such steps
+are not late, so they are kept however many rounds go by. And a sum in groups may commit without a contributor of its
+roster, whose offer is then carried unless it is spent.
+
 Some actions are *requests*, which take time and are answered by another event. A request is always the last action.
 
     RoundEnded --> SubtractResidual --> ResidualSubtracted --+
@@ -23,6 +27,7 @@ Some actions are *requests*, which take time and are answered by another event. 
         +--------> Settle --> Settled
 """
 
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
@@ -39,6 +44,9 @@ TOO_OLD = "three rounds in a row were committed without it"
 PARTITIONED = "it was made while this peer was cut off"
 TOO_LARGE = "it is above the charter's norm bound"
 SPENT = "its self-mask had gone out when its secure sum failed"
+GROUP_FAILED = "its self-mask had gone out, and the round's mean lacks its group's sum"
+LEFT_OUT = "the round's secure sum was made without it"
+TOO_FEW_STEPS = "it has too few steps to hide the other updates in a secure sum"
 DAMAGED = "a bit of its base had flipped"
 RESTARTED = "the round counted one from before this peer's restart"
 TAKEN_BACK = "founders have taken back the rounds that it was made on"
@@ -96,6 +104,8 @@ class TrackerState:
     batches, so it is spent too."""
     counted_round: int = 0
     """The last round whose base includes an update of this process."""
+    held_back_round: int = 0
+    """The last round for which the trainer has held its update back."""
     missed_rounds: int = 0
     """How many rounds in a row were committed without any update of this peer."""
     left_out_rounds: int = 0
@@ -137,6 +147,7 @@ class OfferSummary:
     is_spent: bool
     was_sent: bool
     """Whether it has entered the all-reduce of any attempt."""
+    is_short: bool = False
 
 
 class RoundResult(Enum):
@@ -161,6 +172,8 @@ class Origin(Enum):
     """It arrived when its round was over."""
     EMPTY_ROUND = auto()
     MISSED_ROUND = auto()
+    TOO_SHORT = auto()
+    """The round went by without it because it had too few steps for a secure sum."""
 
 
 @dataclass(frozen=True)
@@ -199,6 +212,13 @@ class RoundBegan:
 @dataclass(frozen=True)
 class TrainerAsked:
     """The trainer has got a new base, and was told what to do with its earlier steps."""
+
+
+@dataclass(frozen=True)
+class UpdateHeldBack:
+    """The trainer's update for a round is due, but has too few steps for a secure sum."""
+
+    round: int
 
 
 @dataclass(frozen=True)
@@ -281,9 +301,13 @@ class Settled:
     """Answers `Settle`."""
 
     round: int
-    tokens: int
+    offer: OfferSummary
     is_within_bound: bool
     """Whether the offer was within the charter's norm bound."""
+    is_stored: bool
+    """Whether the disk has taken the new residual."""
+    averaged_share: float
+    """The share of the chunks whose means include the offer."""
     is_left_out: bool
     """Whether no chunk's mean includes it, although other updates from its region were averaged."""
     is_rejected: bool
@@ -341,6 +365,7 @@ Event = (
     | IdlenessChanged
     | RoundBegan
     | TrainerAsked
+    | UpdateHeldBack
     | UpdateArrived
     | UpdateMeasured
     | OfferMade
@@ -423,6 +448,8 @@ def advance(state: TrackerState, event: Event, run: Run) -> Transition:
             return _on_round_began(state, event, run)
         case TrainerAsked():
             return replace(state, activity=Activity.ASKED, steps_fate=StepsFate.KEPT), []
+        case UpdateHeldBack():
+            return replace(state, held_back_round=event.round), []
         case UpdateArrived():
             has_carried_past_empty_round = state.has_carried_past_empty_round and not event.is_in_time
             return replace(
@@ -432,8 +459,10 @@ def advance(state: TrackerState, event: Event, run: Run) -> Transition:
             return replace(state, zero_updates=state.zero_updates + 1 if event.is_zero else 0), []
         case OfferMade():
             # A spent update repeats batches from before the restart. Those steps have also changed the weights of the
-            # other fragments, from where they must not reach a later sum.
-            if event.round == state.spent_round and run.fragments.count > 1:
+            # other fragments, from where they must not reach a later sum. A trainer that does not wait may even repeat
+            # more of the spent batches after this update.
+            has_further_steps = run.fragments.count > 1 or (run.secure is not None and not run.charter.training.waits)
+            if event.round == state.spent_round and has_further_steps:
                 state = replace(state, steps_fate=StepsFate.DROPPED)
             return state, []
         case LateUpdateAdded():
@@ -553,6 +582,11 @@ def _on_steps_missed(state: TrackerState, event: RoundEnded, run: Run) -> Transi
     if state.is_first_round and event.result is RoundResult.UNKNOWN:
         state, actions = _forget(state, run, event.round)  # the round may have counted the saved residual
 
+    # If held-back steps grew old, a slow member would never gather enough of them.
+    if event.round == state.held_back_round and state.steps_fate is StepsFate.KEPT:
+        report = Report(event.round, event.step_tokens, TOO_FEW_STEPS, kept=True)
+        return replace(state, missed_rounds=0), [*actions, report]
+
     # One step may outlast many rounds, so steps that were too old stay so until the trainer has been told.
     was_dropped_before = state.steps_fate is StepsFate.DROPPED
     is_too_old = _carries_late_work(run) and (_is_too_old(state, run) or was_dropped_before)
@@ -583,7 +617,8 @@ def _on_offer_missed(
     # Without the record, an update that may have been sent may also have been counted, and nothing may count twice.
     if not is_known and (offer.was_sent or state.is_first_round):
         return _drop(state, run, round_number, offer.tokens, UNKNOWN)
-    return state, [CheckNorm(Leftover(round_number, offer.tokens, Origin.MISSED_ROUND))]
+    origin = Origin.TOO_SHORT if offer.is_short and offer.tokens else Origin.MISSED_ROUND
+    return state, [CheckNorm(Leftover(round_number, offer.tokens, origin))]
 
 
 def _on_norm_checked(state: TrackerState, event: NormChecked, run: Run) -> Transition:
@@ -591,11 +626,10 @@ def _on_norm_checked(state: TrackerState, event: NormChecked, run: Run) -> Trans
     leftover = event.leftover
     if not event.is_within_bound:
         return _drop(replace(state, steps_fate=StepsFate.DIVERGED), run, leftover.round, leftover.tokens, TOO_LARGE)
-    if leftover.origin is Origin.MISSED_ROUND:
-        if not _carries_late_work(run):
-            return state, [Report(leftover.round, leftover.tokens, NOT_IN_ROSTER, kept=False)]
-        if _is_too_old(state, run):
-            return _drop(state, run, leftover.round, leftover.tokens, TOO_OLD)
+    if leftover.origin is Origin.MISSED_ROUND and not _carries_late_work(run):
+        return state, [Report(leftover.round, leftover.tokens, NOT_IN_ROSTER, kept=False)]
+    if leftover.origin in (Origin.MISSED_ROUND, Origin.TOO_SHORT) and _is_too_old(state, run):
+        return _drop(state, run, leftover.round, leftover.tokens, TOO_OLD)
     return state, [Store(leftover)]
 
 
@@ -609,6 +643,8 @@ def _on_stored(state: TrackerState, leftover: Leftover, run: Run) -> Transition:
         case Origin.MISSED_ROUND:
             reason = PARTITIONED if state.activity is Activity.WITHOUT_QUORUM else NOT_IN_ROSTER
             return state, [Report(leftover.round, leftover.tokens, reason, kept=True)]
+        case Origin.TOO_SHORT:
+            return state, [Report(leftover.round, leftover.tokens, TOO_FEW_STEPS, kept=True)]
 
 
 def _on_settled(state: TrackerState, event: Settled, run: Run) -> Transition:
@@ -618,11 +654,38 @@ def _on_settled(state: TrackerState, event: Settled, run: Run) -> Transition:
     elif event.is_rejected:
         state = replace(state, steps_fate=StepsFate.DROPPED)  # the later steps build on the rejected update
 
+    if run.charter.masks_in_groups and event.averaged_share < 1:
+        return _on_missing_from_sum(state, event, run)
+
     left_out_rounds = state.left_out_rounds + 1 if event.is_left_out else 0
     if left_out_rounds < max_missed_rounds(run):
         return replace(state, left_out_rounds=left_out_rounds), []
     state, actions = _forget_all(replace(state, left_out_rounds=0), run)
-    return state, [*actions, Report(event.round, event.tokens, TOO_OLD, kept=False)]
+    return state, [*actions, Report(event.round, event.offer.tokens, TOO_OLD, kept=False)]
+
+
+def _on_missing_from_sum(state: TrackerState, event: Settled, run: Run) -> Transition:
+    """Handle an offer that a committed sum in groups lacks. It is in the residual as a whole, unless it is spent."""
+    offer = event.offer
+    if offer.is_spent:
+        lost_tokens = math.ceil(offer.tokens * (1 - event.averaged_share))
+        return replace(state, left_out_rounds=0), [Report(event.round, lost_tokens, GROUP_FAILED, kept=False)]
+    if not event.is_within_bound:
+        return _drop(state, run, event.round, offer.tokens, TOO_LARGE)
+    if not event.is_stored:
+        return _drop(state, run, event.round, offer.tokens, DISK_FULL)
+    if not _carries_late_work(run):
+        return _drop(state, run, event.round, offer.tokens, LEFT_OUT)
+
+    state = _with_carried(state, run, event.round, offer.tokens)
+    left_out_rounds = state.left_out_rounds + 1
+    if left_out_rounds < max_missed_rounds(run):
+        return replace(state, left_out_rounds=left_out_rounds), [Report(event.round, offer.tokens, LEFT_OUT, kept=True)]
+
+    # A member may be left out for many rounds. All their updates together would be far longer than anyone else's.
+    report = Report(event.round, state.carried_tokens, TOO_OLD, kept=False)
+    state, actions = _forget_all(replace(state, left_out_rounds=0), run)
+    return state, [*actions, report]
 
 
 def _on_round_closed(state: TrackerState, event: RoundClosed, run: Run) -> Transition:
@@ -658,6 +721,7 @@ def _on_rolled_back(state: TrackerState, event: RolledBack, run: Run) -> Transit
         inherited_tokens=0,
         spent_round=0,
         counted_round=0,
+        held_back_round=0,
         missed_rounds=0,
         left_out_rounds=0,
     )

@@ -20,6 +20,7 @@ elements, one for each element of the *fragment*, which is the part of the model
 """
 
 import asyncio
+from collections import Counter
 from dataclasses import dataclass
 
 from swarm import events
@@ -31,6 +32,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.node.training import update_states as states
 from swarm.node.training.interface import Trainer, Update
 from swarm.node.training.round_length import step_budget
+from swarm.node.training.short_updates import min_update_steps
 from swarm.node.training.update_states import Activity, OfferSummary, RoundResult, StepsFate, max_missed_rounds
 from swarm.reduce.reduction import Reduction
 from swarm.round.outcome import Offer
@@ -82,6 +84,8 @@ class UpdateTracker:
         """The update that the trainer was last asked for."""
         self._scale = 1.0
         """The factor for this peer's updates, which is above 1 if it makes far fewer steps than the fastest peer."""
+        self._offered_steps: dict[int, int] = {}
+        """For each fragment, the steps in its latest offer or late update. A carried one keeps them."""
         self._addition_lock = asyncio.Lock()
         """Held while vectors are being added, because cancelling a task in the middle would leave half a sum."""
 
@@ -103,6 +107,28 @@ class UpdateTracker:
     def carried_into(self, round_number: int) -> int:
         """Return the tokens that are carried into this peer's offer for a round."""
         return self._state.carried_into(self.run, round_number)
+
+    def min_steps(self, round_number: int) -> int:
+        """Return the fewest steps that the trainer's update must add to the carried ones for a round's secure sum."""
+        enters_no_sum = round_number in (self._state.spent_round, self.run.rules.scoring_round)
+        if enters_no_sum:
+            return 0
+        return max(0, min_update_steps(self.run.charter, round_number) - self._carried_steps(round_number))
+
+    def _carried_steps(self, round_number: int) -> int:
+        """Return the steps that are carried into the offer for a round. Those of an earlier process are not known."""
+        if not self.carried_into(round_number):
+            return 0
+        return self._offered_steps.get(self._fragment(round_number), 0)
+
+    def _count_steps(self, update: Update, round_number: int) -> None:
+        """Note how many steps an update holds together with the carried ones."""
+        steps = self._carried_steps(round_number) + (update.fragment_steps or 0)
+        self._offered_steps[self._fragment(round_number)] = steps
+
+    def note_held_back(self, round_number: int) -> None:
+        """Note that the trainer's update for a round is due, but has too few steps for a secure sum."""
+        self._apply(states.UpdateHeldBack(round_number))
 
     def set_spent_round(self, round_number: int) -> None:
         """Note the last round in which this peer, before it restarted, revealed a self-mask.
@@ -139,12 +165,17 @@ class UpdateTracker:
 
         tokens = await self._effective_tokens(update, round_number)
         tokens += self.carried_into(round_number)
+        # A trainer holds a short update back, unless it can make no more steps.
+        is_short = update.fragment_steps is not None and update.fragment_steps < self.min_steps(round_number)
         async with self._addition_lock:
             rms = await self._residual.add_to(self._fragment(round_number), update.update_N, self._scale)
 
+        self._count_steps(update, round_number)
         self._apply(states.OfferMade(round_number))
         is_spent = round_number == self._state.spent_round
-        return Offer(update.update_N, tokens, update.tokens_per_s, update.receipt, is_spent=is_spent, rms=rms)
+        return Offer(
+            update.update_N, tokens, update.tokens_per_s, update.receipt, is_spent=is_spent, is_short=is_short, rms=rms
+        )
 
     async def _request_update(self, head: Head) -> Update:
         """Give the trainer the base of `head`, and wait for its update."""
@@ -206,6 +237,7 @@ class UpdateTracker:
             return
         async with self._addition_lock:
             await self._residual.add_to(self._fragment(round_number), update.update_N, self._scale)
+            self._count_steps(update, round_number)
             request = self._apply(states.LateUpdateAdded(round_number, update.tokens))
             await self._carry_if_requested(request, update.update_N)
 
@@ -313,15 +345,34 @@ class UpdateTracker:
     async def _keep_uncounted_part(self, offer: Offer, decided: Decided, reduction: Reduction | None) -> states.Settled:
         """Replace the residual by the part of the offer that a round with this peer's update has not counted."""
         round_number = decided.value.round
+        is_stored = True
         try:
             with self._residual.replacing(self._fragment(round_number)) as new_residual:
                 is_within_bound = await settle_residual(self.run, self._me, offer, decided, reduction, new_residual)
         except StateError as error:
+            is_stored = False
             is_within_bound = True  # the write failed, and only an offer within the norm bound is written at all
             text = f"round {round_number}: what is left over of this peer's update is dropped: {error}"
             self._sink(events.Note(text=text, is_warning=True))
-        is_left_out = decided.has_left_out(self._me)
-        return states.Settled(round_number, offer.tokens, is_within_bound, is_left_out, decided.value.is_rejected)
+        return states.Settled(
+            round_number,
+            _summarise(offer),
+            is_within_bound=is_within_bound,
+            is_stored=is_stored,
+            averaged_share=self._averaged_share(offer, decided),
+            is_left_out=decided.has_left_out(self._me),
+            is_rejected=decided.value.is_rejected,
+        )
+
+    def _averaged_share(self, offer: Offer, decided: Decided) -> float:
+        """Return the share of a round's chunks whose means include the offer."""
+        roster = decided.roster
+        if roster.ballot not in offer.ballots:
+            return 0.0
+        own_index = roster.index[self._me]
+        chunks_by_bitmap = Counter(decided.value.contributors)
+        chunks = sum(count for bitmap, count in chunks_by_bitmap.items() if own_index in roster.contributors(bitmap))
+        return chunks / chunks_by_bitmap.total()
 
     async def _carry_if_requested(self, request: states.Request | None, offer_N: Readable) -> None:
         """Make an entire offer that no round has taken the new residual, unless the state machine drops it.
@@ -376,4 +427,4 @@ class UpdateTracker:
 
 
 def _summarise(offer: Offer) -> OfferSummary:
-    return OfferSummary(offer.tokens, offer.is_spent, was_sent=bool(offer.ballots))
+    return OfferSummary(offer.tokens, offer.is_spent, was_sent=bool(offer.ballots), is_short=offer.is_short)

@@ -51,6 +51,18 @@ def test_signers_are_told_that_every_peer_must_upgrade() -> None:
     assert "every peer and server must then run Tapestry 0.11" in effects(drafted, rules)[0]
 
 
+def test_only_the_trainers_of_secure_sums_may_stop_waiting() -> None:
+    secure = change_charter(OF_0_10, aggregation=SecureSum(block_elements=64))
+    assert drafted_needs(secure, training={"waits": False}) == "0.11"
+
+    overlapped = amend(secure, needs="0.11", training={"waits": False})
+
+    assert not overlapped.training.waits
+    for charter, waits in ((overlapped, True), (OF_0_10, False)):
+        with pytest.raises(CharterError, match="only to false, and only with secure sums"):
+            amend(charter, training={"waits": waits})
+
+
 def test_a_run_of_0_10_adopts_faults_and_its_restarts_keep_their_terms() -> None:
     amended = amend(OF_0_10, needs="0.11", quorum={"faults": 1}, **VERIFIED)
 

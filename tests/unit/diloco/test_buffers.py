@@ -208,6 +208,15 @@ def test_waiting_trainer_drops_the_statistics_of_a_discarded_update(run: Founded
     assert loop.model.norm.running_var[0] == 1
 
 
+def test_statistics_of_one_secure_sum_are_not_in_the_next(run: FoundedRun, loop: TrainingLoop) -> None:
+    loop.node.send(Base(1, keeps_steps=True, is_secure=True))
+
+    update_N = loop.make_update(mean=100, deviation=60)
+
+    assert update_N[:STATISTICS].all()
+    assert read_buffers(loop.model) == approx_buffers(mean=0, variance=1, bias=2 * BIAS_STEP)
+
+
 def test_an_outer_step_that_overshoots_leaves_no_negative_variance(run: FoundedRun, loop: TrainingLoop) -> None:
     update_N = loop.make_update(mean=0, deviation=0.25)
 

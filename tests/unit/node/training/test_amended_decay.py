@@ -47,7 +47,8 @@ async def test_the_trainer_gets_an_amended_rate_and_the_end_of_the_plan_is_repor
     async with open_trainer_link() as link:
         message = await begin_round(link, dataclasses.replace(HEAD, rules=rules))
 
-    assert message == Base(round=1, lr_decay=RateDecay(tokens=planned_tokens), tokens=TOKENS_SO_FAR, inner_lr=0.5)
+    decay = RateDecay(tokens=planned_tokens)
+    assert message == Base(round=1, lr_decay=decay, tokens=TOKENS_SO_FAR, inner_lr=0.5, waits=True)
     assert link.reports.qsize() == 1
     warning = link.reports.get_nowait()
     assert isinstance(warning, Warned)

@@ -22,20 +22,23 @@ from msgspec.structs import replace
 from swarm import events
 from swarm.chain.records import Decided
 from swarm.chain.run import Run
-from swarm.charter.manifest import Training
+from swarm.charter.manifest import SecureSum, Training
 from swarm.clock import monotonic_s
 from swarm.net import wire
 from swarm.node.training.interface import Update
 from swarm.node.training.round_length import StepBudget
 from swarm.node.training.update_states import (
     DISK_FULL,
+    GROUP_FAILED,
     LEFT,
+    LEFT_OUT,
     MAX_MISSED,
     NOT_IN_ROSTER,
     NOT_READY,
     PARTITIONED,
     RESTARTED,
     SPENT,
+    TOO_FEW_STEPS,
     TOO_LARGE,
     TOO_OLD,
     UNKNOWN,
@@ -106,8 +109,9 @@ class FakeTrainer:
 
     def hand_over(self, step_s: float = 1.0) -> None:
         assert self._pending_update is not None
-        tokens = TOKENS_PER_STEP * int(np.count_nonzero(self._update_N))
-        self._pending_update.set_result(Update(self._update_N, tokens, tokens_per_s=10.0, step_s=step_s))
+        steps = int(np.count_nonzero(self._update_N))
+        update = Update(self._update_N, TOKENS_PER_STEP * steps, tokens_per_s=10.0, step_s=step_s, fragment_steps=steps)
+        self._pending_update.set_result(update)
         self._update_N = np.zeros(ELEMENTS, np.float32)
 
     def begin(
@@ -172,9 +176,16 @@ class Peer:
     """An `UpdateTracker` with a fake trainer, which a test takes through rounds."""
 
     def __init__(
-        self, *, late: Literal["carry", "drop"] = "carry", target_tokens: int = 0, carried_tokens: int = 0
+        self,
+        *,
+        late: Literal["carry", "drop"] = "carry",
+        target_tokens: int = 0,
+        carried_tokens: int = 0,
+        masks_in_groups: bool = False,
     ) -> None:
         charter = make_charter(2, elements=ELEMENTS, chunk_elements=256)
+        if masks_in_groups:
+            charter = replace(charter, aggregation=SecureSum(block_elements=64, group_size=16))
         self.run = Run(replace(charter, training=Training(late=late, target_tokens=target_tokens)))
         self.trainer = FakeTrainer()
         self.residual = Residual(self.run.fragments)
@@ -605,3 +616,76 @@ async def test_a_slow_peer_scales_a_late_update_like_one_in_time() -> None:
 
     assert steps_in(offer.x_N) == [0, 0, 1, 1], "both the late step and the new one are doubled"
     update_scale.assert_called_once_with(me.tokens, fastest_contributor.tokens)
+
+
+# --- secure sums in groups, for which the charter plans ten steps -----------------------------------------------------
+
+
+@in_virtual_time
+async def test_a_short_update_is_marked_and_counts_later() -> None:
+    peer = Peer(masks_in_groups=True)
+    short_offer = await peer.train_in_time(1, steps=4)
+    await peer.miss_round(1, short_offer)
+
+    assert short_offer.is_short
+    assert peer.late_reports == [carried(TOO_FEW_STEPS, round_number=1, tokens=40)]
+    assert peer.tracker.min_steps(2) == 1
+
+    offer = await peer.train_in_time(2, steps=1)
+    assert not offer.is_short
+    assert steps_in(offer.x_N) == list(range(5))
+
+
+@pytest.mark.parametrize("late", ["carry", "drop"])
+@in_virtual_time
+async def test_held_back_steps_never_grow_too_old(late: Literal["carry", "drop"]) -> None:
+    peer = Peer(late=late, masks_in_groups=True)
+
+    for round_number in range(1, MAX_MISSED + 2):
+        await peer.train_too_slowly(round_number, steps=1)
+        peer.tracker.note_held_back(round_number)
+        await peer.miss_round(round_number, trainers_tokens=round_number * TOKENS_PER_STEP)
+    offer = await peer.train_in_time(MAX_MISSED + 2, steps=1)
+
+    assert {(report.reason, report.is_carried) for report in peer.late_reports} == {(TOO_FEW_STEPS, True)}
+    assert steps_in(offer.x_N) == list(range(MAX_MISSED + 2))
+
+
+@in_virtual_time
+async def test_an_unspent_update_that_a_sum_lacks_is_credited_later() -> None:
+    peer = Peer(masks_in_groups=True)
+    first_offer = await peer.train_in_time(1, steps=10)
+
+    await peer.take_part(1, first_offer, counted_index=OTHER_REGION_INDEX)
+    offer = await peer.train_in_time(2, steps=2)
+
+    assert peer.late_reports == [carried(LEFT_OUT, round_number=1, tokens=100)]
+    assert steps_in(offer.x_N) == list(range(12))
+    assert (offer.tokens, offer.is_short) == (120, False)
+
+
+@in_virtual_time
+async def test_a_spent_update_that_a_sum_lacks_is_reported_as_lost() -> None:
+    peer = Peer(masks_in_groups=True)
+    offer = await peer.train_in_time(1, steps=10)
+    offer.is_spent = True
+
+    await peer.take_part(1, offer, counted_index=OTHER_REGION_INDEX)
+
+    assert peer.late_reports == [dropped(GROUP_FAILED, round_number=1, tokens=100)]
+    assert peer.tracker.carried_tokens == 0
+    assert peer.tracker.min_steps(2) == 5
+
+
+@in_virtual_time
+async def test_a_member_that_is_left_out_for_long_returns_with_a_few_rounds_of_steps() -> None:
+    rounds = 16
+    peer = Peer(masks_in_groups=True)
+
+    for round_number in range(1, rounds + 1):
+        offer = await peer.train_in_time(round_number, steps=10)
+        assert len(steps_in(offer.x_N)) <= MAX_MISSED * 10
+        await peer.take_part(round_number, offer, counted_index=OTHER_REGION_INDEX)
+
+    lost_tokens = sum(report.tokens for report in peer.late_reports if not report.is_carried)
+    assert lost_tokens + peer.tracker.carried_tokens == rounds * 100

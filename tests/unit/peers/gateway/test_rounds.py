@@ -33,8 +33,10 @@ from swarm.charter.manifest import Recipe, Training
 from swarm.clock import process_s
 from swarm.errors import UsageError
 from swarm.node.training.messages import (
+    Account,
     Finish,
     GoOn,
+    HeldBack,
     HeldOut,
     Idle,
     Release,
@@ -603,3 +605,35 @@ def test_another_row_order_is_refused_even_in_an_untrained_model(tmp_path: Path,
     node = play_first_round_with_probe(tmp_path, model, precision)
 
     assert "computes another model" in warnings_so_far(node)
+
+
+@pytest.mark.parametrize("waits", [True, False])
+def test_a_hurried_job_gets_the_steps_that_a_secure_sum_needs(tmp_path: Path, waits: bool) -> None:
+    min_steps = 5 * STEPS
+    job = CountingJob(step_s=0.03)
+
+    with ScriptedNode(tmp_path, TENSORS, replace(TRAINING, waits=waits)) as node, job.running(tmp_path):
+        node.begin_round(account=Account(min_steps=min_steps), is_secure=True)
+        node.send(Finish(1))
+        (steps,) = update_values(node)
+
+    assert steps >= min_steps
+    assert last_update(node).fragment_steps == steps
+    assert node.received_of_type(HeldBack) == [HeldBack(1)]
+
+
+def test_a_job_that_does_not_wait_keeps_its_later_steps_when_a_secure_sum_fails(tmp_path: Path) -> None:
+    """The charter's job waits, but an amendment has ended that."""
+    job = CountingJob(step_s=0.005)
+
+    with ScriptedNode(tmp_path, TENSORS, TRAINING) as node, job.running(tmp_path):
+        (spent_steps,) = play_round(node, waits=False, is_secure=True)
+        wait_for("later steps", lambda: job.steps_begun > spent_steps + 2 * STEPS)
+
+        node.round = 0  # the node asks for the same round again
+        (new_steps,) = play_round(node, waits=False, is_secure=True)
+
+    assert new_steps == last_update(node).steps >= 2 * STEPS
+    assert spent_steps + new_steps <= job.steps_begun
+    # The job's weights lack exactly the spent steps, apart from one that may have been under way at the end.
+    assert job.steps_begun - spent_steps + min(job.weight_values) in (0, 1)
