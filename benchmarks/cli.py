@@ -2,7 +2,7 @@
 
 from enum import StrEnum
 from pathlib import Path
-from typing import Annotated, Literal, cast
+from typing import Annotated, Any, Literal, cast
 
 import typer
 from msgspec.structs import replace
@@ -22,12 +22,19 @@ Device = Annotated[
     typer.Option("--device", help="The device to measure; auto takes an accelerator if there is one."),
 ]
 
+_PC_OPTIONS = ("peers", "charter", "down_mbit", "server_mbit", "servers", "nat_share", "night_share", "rough")
+_CONSORTIUM_OPTIONS = ("secure", "rounds", "tflops", "failure_share", "job_hours", "queue_minutes", "folder_gb_per_s")
 
 # typer takes the choices of a repeatable option only from an enumeration.
 Baseline = StrEnum("Baseline", "hivemind gloo")
 Variant = StrEnum("Variant", "disk files verified")
 CurveCodec = StrEnum("CurveCodec", "float32 bfloat16 int8 int4 int2")
 CurvePart = StrEnum("CurvePart", "codecs pacing faults million crews")
+
+
+def _consortium(text: str, *names: str, **limits: Any) -> Any:
+    """Declare an option of `bench home` that only a consortium has."""
+    return typer.Option(*names, help=text, rich_help_panel="A consortium", **limits)
 
 
 @app.callback(invoke_without_command=True)
@@ -166,9 +173,10 @@ def overlap(json: Json = False) -> None:
 
 @app.command()
 def home(
+    context: typer.Context,
     peers: Annotated[int, typer.Option(min=1, max=1000, help="Home PCs; above 100, all begin with the state.")] = 50,
     parameters: Annotated[
-        str | None, typer.Option(metavar="N", help="Size of the model, such as 300M. Default: 1B.")
+        str | None, typer.Option(metavar="N", help="Size of the model, such as 300M. Default: 1B; 70B with --members.")
     ] = None,
     days: Annotated[float, typer.Option(min=0.001, max=90, help="Simulated time; 0.2 has every kind of event.")] = 1.0,
     seed: Annotated[int, typer.Option(min=0, max=2**32, help="Seed for keys, speeds, routers and times.")] = 0,
@@ -177,9 +185,14 @@ def home(
         typer.Option(exists=True, dir_okay=False, help="Use this charter. Default: that of `found --public`."),
     ] = None,
     rules: Annotated[
-        Literal["today", "0.8"], typer.Option(help="0.8: the charter that `found` wrote in that release.")
+        Literal["today", "0.8", "0.10"],
+        typer.Option(
+            help="0.8: the charter that `found` wrote in that release. 0.10, with --members: its secure sums."
+        ),
     ] = "today",
-    link_mbit: Annotated[float, typer.Option(min=1, max=1e5, help="The PCs' uplinks, in Mbit/s.")] = 20.0,
+    link_mbit: Annotated[
+        float, typer.Option(min=1, max=1e5, help="The PCs' uplinks, in Mbit/s; members' links, which have 10,000.")
+    ] = 20.0,
     down_mbit: Annotated[float, typer.Option(min=1, max=1e5, help="The PCs' downlinks.")] = 100.0,
     server_mbit: Annotated[float, typer.Option(min=1, max=1e5, help="A server's link, each way.")] = 1000.0,
     servers: Annotated[
@@ -194,6 +207,26 @@ def home(
         bool,
         typer.Option("--rough", help="Add lossy links, households, broken PCs and a long outage."),
     ] = False,
+    members: Annotated[
+        int | None, _consortium("Simulate this many clusters instead of PCs, each in its own country.", min=3, max=128)
+    ] = None,
+    secure: Annotated[bool, _consortium("Secure sums, which members in different countries need.", "--secure")] = False,
+    rounds: Annotated[
+        int | None, _consortium("Simulate this many rounds, instead of --days. Default: 60.", min=2, max=10_000)
+    ] = None,
+    tflops: Annotated[
+        float | None, _consortium("A job's mean TFLOP/s. Default: 25,600; 64,000 for 235B.", min=1000, max=1e6)
+    ] = None,
+    failure_share: Annotated[
+        float, _consortium("Share of the rounds in which each member's node dies.", min=0, max=0.5)
+    ] = 0.0,
+    job_hours: Annotated[
+        float, _consortium("A job's time limit, after which it is requeued.", min=0.5, max=1e4)
+    ] = 24.0,
+    queue_minutes: Annotated[float, _consortium("A requeued job's wait.", min=2, max=1e4)] = 10.0,
+    folder_gb_per_s: Annotated[
+        float, _consortium("The rate at which a whole job reads and writes the shared folder.", min=0.1, max=1000)
+    ] = 10.0,
     out: Annotated[
         Path | None, typer.Option(file_okay=False, help="Write home.json and the plot home.png into this folder.")
     ] = None,
@@ -205,7 +238,37 @@ def home(
 
     A simulated day of the default run takes one core for about ten minutes. Smaller models have more rounds a day, and
     take longer.
+
+    With --members, it simulates a consortium of clusters under the charter of `found --member`. --parameters 235B is a
+    mixture of experts with 22 billion active parameters, and other sizes are dense. --out then writes no plot.
     """
+    _check_home_options(context)
+    if members is not None:
+        from benchmarks.home.consortium import play as consortium_play
+        from benchmarks.home.consortium import report as consortium_report
+        from benchmarks.home.consortium.setup import setup_from_options
+
+        consortium = setup_from_options(
+            members=members,
+            parameters=parameters,
+            rules=rules,
+            seed=seed,
+            rounds=rounds,
+            days=days if _is_typed(context, "days") else None,
+            tflops=tflops,
+            link_mbit=link_mbit if _is_typed(context, "link_mbit") else None,
+            failure_share=failure_share,
+            job_hours=job_hours,
+            queue_minutes=queue_minutes,
+            folder_gb_per_s=folder_gb_per_s,
+        )
+        make_out_folder(out)
+        result = consortium_play.play(consortium, print_progress)
+        show(result, consortium_report.lines(result), as_json=json)
+        if out is not None:
+            save(out, "home", result)
+        return
+
     from benchmarks.home import charters, report
     from benchmarks.home.day import Setup
     from benchmarks.home.play import play
@@ -232,6 +295,27 @@ def home(
     if out is not None:
         save(out, "home", document, report.plot(document))
     print_progress("--out FOLDER writes a plot" if out is None else f"the plot is {out / 'home.png'}")
+
+
+def _check_home_options(context: typer.Context) -> None:
+    """Refuse the options of `bench home` that do not suit the kind of run."""
+    has_members = context.params["members"] is not None
+    for name in context.params:
+        flag = "--" + name.replace("_", "-")
+        if not _is_typed(context, name):
+            continue
+        if has_members and name in _PC_OPTIONS:
+            raise UsageError(f"{flag} is for a run of home PCs: leave it out, or leave out --members")
+        if not has_members and name in _CONSORTIUM_OPTIONS:
+            raise UsageError(f"{flag} is for a consortium: add --members N")
+    if not has_members and context.params["rules"] == "0.10":
+        raise UsageError("--rules 0.10 is for a consortium: add --members N")
+
+
+def _is_typed(context: typer.Context, name: str) -> bool:
+    """Return whether the user has given an option."""
+    source = context.get_parameter_source(name)
+    return source is not None and source.name != "DEFAULT"
 
 
 @app.command()

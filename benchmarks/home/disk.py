@@ -8,7 +8,7 @@ import asyncio
 import math
 from collections.abc import Callable, Iterable, Sequence
 
-from benchmarks.home.scale import Scale, processing_time_s
+from benchmarks.home.scale import Scale
 from peers.machine.daily import PAGE_BYTES
 from peers.machine.needs import needs_of
 from peers.machine.trainer_memory import TrainerSetup, inner_state_bytes
@@ -77,7 +77,7 @@ class Disk(MemoryStore):
 
     async def fetch_snapshot(self, round_number: int) -> tuple[Readable, ...] | None:
         vectors = await super().fetch_snapshot(round_number)
-        await asyncio.sleep(processing_time_s(bytes_of(vectors or ()) * self._scale.element_factor))
+        await asyncio.sleep(self._scale.processing_time_s(bytes_of(vectors or ()) * self._scale.element_factor))
         if vectors is not None:
             # A PC with its state in files rewrites them for the checkpoint, and one fragment for each later round.
             replayed_rounds = last_round(lambda number: self.load_record(number) is not None) - round_number
@@ -110,7 +110,7 @@ class Disk(MemoryStore):
         """Count a save of the inner optimizer's state, if one is due."""
         now_s = monotonic_s()
         if self._inner_saves is not None and self._inner_saves.is_due(now_s, is_last=is_last):
-            self._inner_saves.note_saved(now_s - processing_time_s(self._inner_bytes), now_s)
+            self._inner_saves.note_saved(now_s - self._scale.processing_time_s(self._inner_bytes), now_s)
             self._inner_saved_s = now_s
             self.written_bytes += self._inner_bytes
 
@@ -120,7 +120,7 @@ class Disk(MemoryStore):
         self.written_bytes += 4 * self._scale.real.grid.elements
 
     async def _write(self, size_bytes: float) -> None:
-        await asyncio.sleep(_SYNC_S + processing_time_s(size_bytes))
+        await asyncio.sleep(_SYNC_S + self._scale.processing_time_s(size_bytes))
         self.written_bytes += _in_pages(size_bytes)
 
 

@@ -90,6 +90,11 @@ class Direction:
         self._transfers = sorted(remaining)  # a sorted list is a heap
         self._set_timer()
 
+    def remaining_bytes(self, done: Done) -> float:
+        """Return what is left of the transfer that was begun with this callback, or 0 if it has ended."""
+        self._advance()
+        return sum(end - self._served_bytes for end, _, callback in self._transfers if callback == done)
+
     def carry_short(self, now_s: float, size_bytes: float) -> float:
         """Carry a short message without setting a timer, and return the time at which it has passed.
 

@@ -20,7 +20,6 @@ from swarm.identity.peer_id import PeerId
 from swarm.net.dht.listing import MAX_SAMPLE_ENTRIES
 from swarm.net.tasks import all_of
 from swarm.net.transport import AnnouncementSample, StreamLostError
-from swarm.reduce.shares import MAX_RATE_BPS
 
 _LATENCY = Link(min_latency_s=0.01, max_latency_s=0.05)
 FRAMING_BYTES = 150
@@ -176,7 +175,8 @@ class HomeTransport(MemoryTransport):
         up_bps = max((up for up, _ in peaks_bps), default=0.0)
         down_bps = max((down for _, down in peaks_bps), default=0.0)
         scale = self._network.scale
-        return scale.shrink(min(MAX_RATE_BPS, up_bps)), scale.shrink(min(MAX_RATE_BPS, down_bps))
+        fastest_bps = scale.real.charter.deadlines.fastest_bps
+        return scale.shrink(min(fastest_bps, up_bps)), scale.shrink(min(fastest_bps, down_bps))
 
     async def measure(self) -> None:
         await self._network.links[self.peer_id].measure()

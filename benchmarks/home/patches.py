@@ -16,8 +16,9 @@ from functools import lru_cache
 from unittest.mock import patch
 
 from benchmarks.home.network import HomeNetwork, kind_of
-from benchmarks.home.scale import Scale, processing_time_s
+from benchmarks.home.scale import Scale
 from benchmarks.shared_work import memoised, shared_work
+from swarm.chain import link_times
 from swarm.chain.run import Run
 from swarm.identity.peer_id import PeerId
 from swarm.net import audited
@@ -63,6 +64,7 @@ def _shrunken_limits(scale: Scale) -> Generator[None]:
         patch.object(upload, "_UNMEASURED_BPS", scale.shrink(upload._UNMEASURED_BPS)),
         patch.object(catchup, "_BYTES_AT_ONCE", scale.shrink(catchup._BYTES_AT_ONCE)),
         patch.object(catchup, "_COLLECTED_BYTES", scale.shrink(catchup._COLLECTED_BYTES)),
+        patch.object(link_times, "_MAX_PASS_BYTES_PER_S", link_times._MAX_PASS_BYTES_PER_S / scale.element_factor),
         patch.object(write_budget, "BYTES_A_DAY", write_budget.BYTES_A_DAY / scale.element_factor),
         patch.object(coordinator, "spot_check_bytes", return_value=spot_check_bytes / scale.element_factor),
     ):
@@ -156,7 +158,7 @@ class _OuterSteps:
 
     def __init__(self, scale: Scale) -> None:
         self._real_step = head._step_in_place
-        self._pass_s = processing_time_s(scale.real.state_bytes / scale.real.fragments.count)
+        self._pass_s = scale.processing_time_s(scale.real.state_bytes / scale.real.fragments.count)
         """The virtual time of one outer step, which passes once over one fragment of the real state."""
         self._cache: dict[tuple[int, bytes, tuple[float, ...], OuterStep | None, bytes], Successor] = {}
 

@@ -16,6 +16,7 @@ conduct.py    tracks blame and credit, in a rough run
 figures.py    defines the result, which `measure.py` computes
 bars.py       compares the result with its targets
 report.py     formats it as a table and a plot
+consortium/   simulates clusters with secure sums instead of PCs
 """
 
 import asyncio

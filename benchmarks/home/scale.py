@@ -13,7 +13,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from swarm.chain.run import Run
-from swarm.charter.manifest import BLOCK_ELEMENTS, Charter
+from swarm.charter.manifest import BLOCK_ELEMENTS, Charter, SecureSum
 from swarm.node.spot_checks.trainer_side import max_sampled_chunks
 from swarm.reduce.sampling import CHECKED_SHARE, max_sample_bytes
 from swarm.vector.digest import LEAF_BYTES, state_digest
@@ -24,9 +24,11 @@ CHUNKS_A_ROUND = 32
 CHUNKS_OF_SERVERS = 8
 """The number if only servers own chunks. Fewer would lengthen a round, since each chunk waits for its last part."""
 _PROCESSING_BYTES_PER_S = 500e6
-"""The assumed rate of a node's outer step with its hashing, and of its disk."""
+"""The assumed rate of a PC's outer step with its hashing, and of its disk."""
 _INITIAL_WEIGHT_STD = np.float32(0.02)
 _FLOAT32_BYTES = 4
+_RANGE_BYTES = 2
+_MAX_INPUT_HEADER_BYTES = 64
 _ENCODING_BYTES = 2
 """The bytes that msgpack puts before a short byte string, such as a digest or a bitmap."""
 
@@ -41,12 +43,15 @@ class Scale:
         chunks_a_round: int = CHUNKS_A_ROUND,
         min_elements: int = 1,
         fastest_bps: float = 1e9,
+        processing_bytes_per_s: float = _PROCESSING_BYTES_PER_S,
     ) -> None:
         """Shrink the run of a charter to at most `chunks_a_round` chunks a round, and at least `min_elements`.
 
         Args:
             fastest_bps: The real rate of the fastest downlink.
+            processing_bytes_per_s: The real rate of a node's outer step, and of its disk.
         """
+        self._processing_bytes_per_s = processing_bytes_per_s
         real = Run(charter)
         self.real = real
         fragments = real.fragments.count
@@ -77,12 +82,15 @@ class Scale:
         record_bytes_per_chunk = LEAF_BYTES + math.ceil(peers / 8) + 2 * _ENCODING_BYTES
         self.extra_record_bytes = omitted_chunks / fragments * record_bytes_per_chunk
         """How much longer a real commit record is than a simulated one."""
+        if real.secure is not None:  # the record also has the clipping range of each block
+            self.extra_record_bytes += _RANGE_BYTES * real.secure_codes.blocks(real.grid.elements) / fragments
         self.sampled_chunks = min(max_sampled_chunks(real), real.grid.chunks // fragments)
         """The number of chunks of an update that a real spot check examines."""
 
+        sum_bytes = self.run.part_bytes(0) if real.sums_stay_masked else self.run.codec.encoded_bytes(chunk_elements)
         self._payload_bytes = {
             b"Part": self.run.part_bytes(0),
-            b"Sum": self.run.part_bytes(0),
+            b"Sum": sum_bytes,
             b"InputData": self.run.part_bytes(0),
             b"ChunkResult": self.run.encoded_bytes(0),
             b"StateChunk": _FLOAT32_BYTES * chunk_elements,
@@ -93,8 +101,12 @@ class Scale:
     def _shrink_charter(self, charter: Charter, elements: int, chunk_elements: int) -> Charter:
         outer_state = self.real.outer_optimizer.zero_state(elements)
         digest = state_digest(Grid(elements, chunk_elements), self.base_N, outer_state)
+        aggregation = charter.aggregation
+        if isinstance(aggregation, SecureSum):
+            aggregation = replace(aggregation, block_elements=BLOCK_ELEMENTS["int8"])
         return replace(
             charter,
+            aggregation=aggregation,
             model=replace(charter.model, parameters=elements, state_digest=digest.hex()),
             reduce=replace(charter.reduce, chunk_elements=chunk_elements),
             deadlines=replace(charter.deadlines, slowest_bps=self.shrink(charter.deadlines.slowest_bps)),
@@ -134,8 +146,15 @@ class Scale:
         header_bytes = size_bytes - payload_bytes
         real_bytes = payload_bytes * self.element_factor + header_bytes * self.chunk_factor
         if kind == b"InputData":
+            are_seeds = self.real.secure is not None and not 0 <= header_bytes <= _MAX_INPUT_HEADER_BYTES
+            if are_seeds:  # the seeds of a secure sum's masks are sent for each chunk, but do not grow with it
+                real_bytes = size_bytes * self.chunk_factor
             return real_bytes / self.check_factor, self.chunk_factor / self.check_factor
         return real_bytes, self.chunk_factor
+
+    def processing_time_s(self, size_bytes: float) -> float:
+        """Return the time that a machine needs to compute on, read or write this many real bytes."""
+        return size_bytes / self._processing_bytes_per_s
 
 
 def _largest_sample(real: Run, peers: int, down_bps: float) -> float:
@@ -143,8 +162,3 @@ def _largest_sample(real: Run, peers: int, down_bps: float) -> float:
     run = real.of_round(1)
     affordable_share = max_sample_bytes(run, down_bps) / (peers * run.part_bytes_total)
     return min(CHECKED_SHARE, affordable_share)
-
-
-def processing_time_s(size_bytes: float) -> float:
-    """Return the time that a machine needs to compute on, read or write this many real bytes."""
-    return size_bytes / _PROCESSING_BYTES_PER_S

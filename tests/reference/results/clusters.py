@@ -2,7 +2,8 @@
 
 from typing import Any
 
-from tests.reference.results.table import Rows, Source, format_verdict, read, table
+from benchmarks.home.consortium.report import FIGURES, STALLS, format_figure
+from tests.reference.results.table import Rows, Source, format_percent, format_verdict, list_results, read, table
 
 _MAX_LOSS_RATIO = 1.01
 _LOSS_TOLERANCE_BY_MODEL = {"Llama in float32": 1e-5, "Qwen3-MoE": 1e-3}
@@ -68,6 +69,73 @@ def cluster_checks() -> Rows:
 
     for stem in ("quality", "requeue", "fragments", "kills", "titan", "quality-overloaded"):
         yield Source(f"cluster/{stem}.json")
+
+
+def _cite_consortium(name: str) -> Source:
+    """Return a result file of `bench home --members` as a source, with the command that reproduces it."""
+    setup = read(name)["consortium"]
+    command = f"tapestry bench home --members {setup['members']} --secure --parameters {setup['parameters'] / 1e9:g}B"
+    command += f" --rounds {setup['rounds']}" if setup["rounds"] else f" --days {setup['days']:g}"
+    command += f" --rules {setup['rules']}"
+    if setup["failure_share"]:
+        command += f" --failure-share {setup['failure_share']:g}"
+    return Source(name, command)
+
+
+def _format_judged_figure(run: Any, field: str) -> str:
+    """Return a figure of a simulated consortium, with its target if it has missed that."""
+    figure = format_figure(field, run[field])
+    for target in run["bars"]:
+        if target["name"] == field and target["met"] is False:
+            return f"{figure}, **missed** {format_figure(field, target['limit'])}"
+    return figure
+
+
+def _compare_consortia(cases: tuple[str, ...]) -> Rows:
+    """Yield a table with a row for each figure, and a column for each of these cases under each kind of rules."""
+    names = [name for case in cases for name in list_results(f"consortium/*/{case}/home.json")]
+    runs = [read(name) for name in names]
+    setups = [run["consortium"] for run in runs]
+
+    yield "rules", *(setup["rules"] for setup in setups)
+    yield "parameters", *(f"{setup['parameters'] / 1e9:g} B" for setup in setups)
+    yield "members", *(setup["members"] for setup in setups)
+    for field, (title, _) in FIGURES.items():
+        yield title, *(_format_judged_figure(run, field) for run in runs)
+    for activity, title in STALLS.items():
+        yield f"jobs' time: {title}", *(format_percent(run["job_time_shares"][activity]) for run in runs)
+    for name in names:
+        yield _cite_consortium(name)
+
+
+@table("A consortium of clusters", "Simulated")
+def consortium() -> Rows:
+    """Five members in five countries train under the charter of `tapestry found --secure`, with the real protocol code
+    in virtual time. Their GPUs should compute for 95 % of the time in which their job runs, with no more steps in a
+    pass than release 0.10 planned. The rules `0.10` have that release's 16-bit sums, waiting jobs and steps, but
+    today's verified means and tolerated fault. The 70 B model is dense, with jobs of 25,600 TFLOP/s. The 235 B model
+    has 22 B active parameters, and jobs of 64,000 TFLOP/s.
+
+    **All rates are assumptions.** Speeds range from 0.8 to 1.2 times the stated one, and links from 6 to 14 Gbit/s. A
+    node keeps four cores busy, at the cost for each parameter that small nodes were measured to have, and its disk
+    moves 2 GB/s. A gateway converts 1 GB/s, and a whole job reads or writes the shared folder at 10 GB/s
+    (`--folder-gb-per-s`). Jobs are requeued after 24 hours and wait ten minutes. One of them is requeued early in each
+    simulation, so loading takes a larger share than in a long run. The gateway's checks of a new job are left out, and
+    so is the scoring of held-out text after every third pass, which takes as long as a load.
+    """
+    yield from _compare_consortia(("70b", "235b"))
+
+
+@table("Large and failing consortia", "Simulated")
+def large_consortia() -> Rows:
+    """With 30 members, each node loses power in 2 % of the rounds, at a random moment of the all-reduce, and restarts
+    from its disk. At most 10 % of all uploaded bytes should then be *repeated*, which means that they belong to updates
+    that were sent again or in vain. The run of 64 members has no such failures, and should commit its rounds.
+
+    These runs have few rounds, so their shares are rough. Each member owns only one of the simulated chunks, which
+    overstates the time of an all-reduce after a member has left.
+    """
+    yield from _compare_consortia(("failures", "large"))
 
 
 @table("The node of a large model", "Measured and predicted")

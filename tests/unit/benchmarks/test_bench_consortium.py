@@ -1,0 +1,106 @@
+"""`tapestry bench home --members` simulates a consortium of clusters with secure sums."""
+
+import asyncio
+import json
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from benchmarks.home.consortium import charters, report
+from benchmarks.home.consortium.job import Job, JobTimes
+from benchmarks.home.consortium.play import play
+from benchmarks.home.consortium.setup import MOE_PARAMETERS, ConsortiumSetup
+from benchmarks.memory_network import run_virtual
+from swarm.chain.run import Run
+from swarm.net.tasks import Signal
+from tests.unit.benchmarks.home_runs import STORED_RESULT, run_bench_home
+
+SMALL_RUN = ConsortiumSetup(members=4, parameters=10**9, tflops=1000, rounds=4)
+
+
+@pytest.fixture(scope="module")
+def healthy_run() -> Any:
+    options = ["--members", "4", "--secure", "--parameters", "1B", "--tflops", "1000", "--rounds", "4", "--json"]
+    result = run_bench_home(*options)
+    assert result.exit_code == 0, result.output
+    return json.loads(result.stdout)
+
+
+def test_a_healthy_consortium_commits_its_rounds_and_repeats_nothing(healthy_run: Any) -> None:
+    assert healthy_run["errors"] == []
+    assert healthy_run["rounds"] == 4
+    assert healthy_run["failed_sums"] == 0
+    assert healthy_run["repeated_upload_share"] == 0
+
+
+def test_the_result_has_the_fields_of_a_run_of_pcs(healthy_run: Any) -> None:
+    assert json.loads(STORED_RESULT.read_bytes()).keys() <= healthy_run.keys()
+
+
+def test_all_of_the_jobs_time_is_accounted_for(healthy_run: Any) -> None:
+    shares = healthy_run["job_time_shares"]
+
+    assert sum(shares.values()) == pytest.approx(1, abs=0.001)
+    assert shares["computing"] == healthy_run["compute_share"]
+
+
+def test_under_the_rules_of_0_10_a_dead_node_makes_everybody_send_again() -> None:
+    document = play(replace(SMALL_RUN, members=5, rules="0.10", failure_share=0.1), notify=lambda line: None)
+
+    assert document.errors == []
+    assert document.failures > 0
+    assert document.failed_sums > 0
+    assert document.repeated_upload_share is not None and document.repeated_update_share is not None
+    assert 0 < document.repeated_upload_share < document.repeated_update_share < 1
+    assert "the bars on computing time and on steps are for runs without --failure-share" in report.lines(document)
+
+
+@pytest.mark.parametrize(
+    ("parameters", "tflops", "inner_steps"), [(70 * 10**9, 25_600, 96), (MOE_PARAMETERS, 64_000, 420)]
+)
+def test_the_baseline_keeps_the_plan_of_release_0_10(parameters: int, tflops: float, inner_steps: int) -> None:
+    charter = charters.planned_charter(ConsortiumSetup(members=5, parameters=parameters, tflops=tflops, rules="0.10"))
+
+    assert charter.training.inner_steps == inner_steps
+    assert charter.training.waits
+    assert Run(charter).secure_codes.dtype.itemsize == 2
+    assert len(charter.regions) == 5
+
+
+def test_a_job_obeys_an_order_only_after_its_step_and_stands_still_for_it() -> None:
+    async def scenario() -> None:
+        times = JobTimes()
+        job = Job(10.0, times, Signal())
+        running = asyncio.create_task(job.run())
+        job.allow_steps(2)
+        await asyncio.sleep(1)
+
+        await job.ask("exchanging", 3.0)
+        assert job.steps == 1
+
+        await asyncio.sleep(15)
+        assert times.take() == pytest.approx({"computing": 20, "exchanging": 3, "waiting": 5})
+        running.cancel()
+
+    run_virtual(scenario())
+
+
+@pytest.mark.parametrize(
+    ("arguments", "advice"),
+    [
+        (["--secure"], "add --members"),
+        (["--rules", "0.10"], "add --members"),
+        (["--members", "4", "--rough"], "leave it out"),
+        (["--members", "4", "--rules", "0.8"], "take --rules 0.10"),
+        (["--members", "4", "--rounds", "5", "--days", "1"], "not both"),
+        (["--members", "4", "--parameters", "5M"], "1B or more"),
+        (["--members", "4", "--link-mbit", "20"], "100 or more"),
+        (["--members", "4", "--failure-share", "nan"], "Invalid value for '--failure-share'"),
+    ],
+)
+def test_options_that_do_not_go_together_are_refused(arguments: list[str], advice: str) -> None:
+    result = run_bench_home(*arguments)
+
+    assert result.exit_code != 0
+    assert advice in f"{result.output} {result.exception}"
