@@ -14,6 +14,7 @@ from swarm import events
 from swarm.charter.manifest import Charter, SecureSum
 from swarm.charter.needs import with_needs
 from swarm.net import wire
+from swarm.node.training.interface import Update
 from swarm.reduce import exchange
 from swarm.reduce.attempt import Attempt
 from swarm.reduce.secure.driver import SecureSumDriver
@@ -34,7 +35,7 @@ from tests.simulated.swarm_helpers import (
     round_context,
     swarm_events,
 )
-from tests.simulation import Simulation, make_charter
+from tests.simulation import FakeTrainer, Simulation, make_charter
 
 CHUNKS = 10
 CHUNK_ELEMENTS = 128
@@ -237,6 +238,12 @@ async def test_a_withheld_self_mask_costs_only_its_own_group(
 
 @in_virtual_time
 async def test_a_member_whose_parts_are_late_is_dropped_and_counts_later(monkeypatch: pytest.MonkeyPatch) -> None:
+    random = np.random.default_rng(0)
+
+    def make_unrelated_update(*_: object) -> Update:
+        return Update(random.normal(0, 0.1, CHUNKS * CHUNK_ELEMENTS).astype(np.float32), tokens=100)
+
+    monkeypatch.setattr(FakeTrainer, "make_update", make_unrelated_update)
     run = GroupedRun(monkeypatch, grouped_charter(*ONE_GROUP))
     await run.start()
     victim = run.followers[0]

@@ -1,0 +1,41 @@
+"""Builds the runs and rosters for tests of secure sums in groups, without signatures."""
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from swarm.chain.participant import Participant
+from swarm.chain.roster import Roster
+from swarm.chain.run import Run
+from swarm.charter.manifest import SecureSum
+from swarm.identity.peer_id import PeerId
+from swarm.net import wire
+from tests.simulation import make_charter
+
+
+def grouped_run(group_size: int = 16, *, across_regions: bool = True) -> Run:
+    """Return a run whose vector has 16 chunks."""
+    rule = SecureSum(block_elements=64, across_regions=across_regions, group_size=group_size)
+    return Run(make_charter(4, elements=1024, chunk_elements=64, aggregation=rule, min_contributors=3))
+
+
+def roster_of(members: Sequence[str], round_number: int = 1, attempt: int = 1, leave_out: str = "") -> Roster:
+    """Return a roster with one contributing peer for each entry of `members`, which the first of them leads."""
+    participants = tuple(
+        Participant(
+            PeerId(f"p{index:03}"), member, "eu", contributes=True, dialable=True, tokens=1, leave_out=leave_out
+        )
+        for index, member in enumerate(members)
+    )
+    ballot = wire.Ballot(attempt, leader=participants[0].peer)
+    return Roster(round_number, ballot, participants, weights=(1,) * len(members))
+
+
+def with_entry(roster: Roster, index: int, **changes: object) -> Roster:
+    """Return a roster in which one participant differs."""
+    participants = list(roster.participants)
+    participants[index] = replace(participants[index], **changes)
+    return replace(roster, participants=tuple(participants))
+
+
+def numbered_members(count: int) -> list[str]:
+    return [f"m{number}" for number in range(count)]
