@@ -1,8 +1,8 @@
-"""Shortens the imports of torch and transformers, which the tests of one CI run repeat in more than 100 processes.
+"""Shortens the imports that the tests of one CI run repeat in hundreds of processes, above all torch and transformers.
 
 `python -m tests.quick_imports` copies this file into the virtual environment, where sandboxed processes find it too.
-It acts only where TAPESTRY_QUICK_IMPORTS is set, as in `.ci/run`, and only once a process imports those libraries.
-They load the same modules and give the same answers as without it.
+It acts only where TAPESTRY_QUICK_IMPORTS is set, as in `.ci/run`, and only once a process imports a patched module.
+Processes load the same modules and give the same answers as without it.
 """
 
 import atexit
@@ -11,11 +11,16 @@ import marshal
 import os
 import sys
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
-from types import ModuleType
+from importlib.util import source_hash
+from types import CodeType, FrameType, ModuleType, SimpleNamespace
 
 _INSTALLED = "_tapestry_quick_imports"
 _MODELS = f"{_INSTALLED}.models"
+_METHODS = f"{os.path.dirname(__file__)}/{_INSTALLED}.methods"
+_FILES = SourceFileLoader(_INSTALLED, __file__)
+"""Reads and writes files as imports do, so that tests which replace `open` do not notice."""
 
 
 def _collect_less(_: ModuleType) -> None:
@@ -34,6 +39,43 @@ def _name_callers_directly(module: ModuleType) -> None:
     module.get_source = get_source
 
 
+def _find_modules_by_name(module: ModuleType) -> None:
+    """Replace torch's lookup of the module that registers an operator, which resolves the paths of all modules."""
+    inspect = module.inspect
+
+    def getmodule(target: object) -> ModuleType | None:
+        if isinstance(target, FrameType):
+            named = sys.modules.get(target.f_globals.get("__name__"))
+            if getattr(named, "__file__", None) == target.f_code.co_filename:
+                return named
+        return inspect.getmodule(target)
+
+    module.inspect = SimpleNamespace(**vars(inspect) | {"getmodule": getmodule})
+
+
+def _compile_methods_once(module: ModuleType) -> None:
+    """Cache the bytecode of the methods that `dataclasses` generates, of which a trainer would compile thousands."""
+
+    def run(source: str, global_names: dict[str, object], local_names: dict[str, object]) -> None:
+        exec(_compiled(source), global_names, local_names)
+
+    module.exec = run
+
+
+def _compiled(source: str) -> CodeType:
+    """Return the bytecode of a source text, from a cache that works like `__pycache__` and may be read-only too."""
+    path = f"{_METHODS}/{source_hash(source.encode()).hex()}"
+    with suppress(OSError, EOFError, ValueError):
+        stored_source, code = marshal.loads(_FILES.get_data(path))
+        if stored_source == source:
+            return code
+
+    code = compile(source, "<string>", "exec", dont_inherit=True)
+    if not sys.dont_write_bytecode:
+        _FILES.set_data(path, marshal.dumps((source, code)))  # atomic, and silent if it fails
+    return code
+
+
 def _list_models_once(module: ModuleType) -> None:
     """Use a stored list of transformers' models, for which it would read all their sources twice in every process."""
     scan = module.create_import_structure_from_path
@@ -49,6 +91,8 @@ def _list_models_once(module: ModuleType) -> None:
 
 
 _AFTER: dict[str, Callable[[ModuleType], None]] = {
+    "dataclasses": _compile_methods_once,
+    "torch.library": _find_modules_by_name,
     "torch.version": _collect_less,  # among the first of torch's modules
     "torch._library.utils": _name_callers_directly,
     "transformers.utils.import_utils": _list_models_once,
