@@ -131,6 +131,7 @@ def enrol(given_options: PeerOptions, invitation: Invitation) -> Enrolled:
 
         options = replace(options, invite=_final_invite(state, invitation, expected_fingerprint))
         options = _with_private_policy(options)
+        _explain_abstention(options, selection)
 
     print_message(f"{invitation.name} is a member. Its key is {key_file}: keep a copy, since every vote needs it")
     print_message(f"its state folder, for `tapestry export` and `tapestry audit`, is {state}")
@@ -388,6 +389,16 @@ def _with_private_policy(options: PeerOptions) -> PeerOptions:
     dp = write_policy(path, select_data(options.data, options.policy), charter)
     print_message(f"differential privacy, as the charter demands: epsilon {dp.epsilon:g} for each {dp.unit}")
     return replace(options, policy=path)
+
+
+def _explain_abstention(options: PeerOptions, selection: DataSelection | None) -> None:
+    """Tell a member whose policy allows no quality votes how to cast them. Only the member may relax its policy."""
+    charter = files.read(options.folder / _OFFERED_CHARTER_NAME).charter
+    if isinstance(charter.quality, QualityVotes) and selection is not None and not selection.held_out:
+        print_message(
+            "this peer casts no votes on the model's quality. To vote, add a data set to your policy with "
+            'uses = ["evaluation"], and with votes = true if it is private'
+        )
 
 
 def format_terms(rules: Rules, country: str) -> list[str]:

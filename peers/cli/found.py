@@ -110,6 +110,14 @@ def found(
     rounds: Annotated[
         int | None, _members("N", "Plan this many rounds of equal steps, instead of --tokens.", min=1, max=10**6)
     ] = None,
+    wait: Annotated[
+        bool | None,
+        _members(None, "Trainers wait for each round. Secure runs do if it costs under 3 %.", "--wait/--no-wait"),
+    ] = None,
+    votes: Annotated[
+        bool | None,
+        _members(None, "Members vote on the held-out loss; if left out, where that is cheap.", "--votes/--no-votes"),
+    ] = None,
     tokens: Annotated[
         str | None, _training("N", "Tokens of all peers together, such as 20B; the rate decays at their end.")
     ] = None,
@@ -157,6 +165,8 @@ def found(
     invited = _parse_invited(member or [])
     if not invited and (secure or epsilon or region or rounds):
         raise UsageError("--secure, --epsilon, --region and --rounds are for several members: give --member for each")
+    if not invited and (wait is not None or votes is not None):
+        raise UsageError("--wait, --votes and their opposites are for several members: give --member for each")
     if open_ and public:
         raise UsageError("give --public if you will publish the invite, or --open for a run among friends, not both")
     if invited and public:
@@ -225,6 +235,8 @@ def found(
         epsilon=epsilon or 0.0,
         faults=faults,
         rounds=rounds,
+        wait=wait,
+        votes=votes,
         peers=peers,
         tflops=tflops,
     )
@@ -250,7 +262,7 @@ def found(
                 founder.save(key_file)
         staging.rename(folder)
 
-    people = report_draft(charter, invited) if invited else report_lone_founder(charter, key_file)
+    people = report_draft(charter, options, invited) if invited else report_lone_founder(charter, key_file)
     report = report_run(folder, charter, options, warnings, people, is_own_model=is_own_model)
     print_result(report.fields, "\n".join(report.lines), as_json=as_json)
 

@@ -14,7 +14,7 @@ from peers.founding.options import RunOptions
 from peers.founding.throughput import is_for_cpus
 from peers.terminal.figures import format_size
 from swarm.charter.faults import describe_faults
-from swarm.charter.manifest import Charter, SecureSum
+from swarm.charter.manifest import Charter, QualityVotes, SecureSum
 from swarm.charter.signing import run_id
 from swarm.node.lifecycle.paths import CHARTER_NAME
 from swarm.text.escaping import shell_word
@@ -122,8 +122,9 @@ def _describe_admission(charter: Charter) -> list[str]:
     return [f"you admit each machine: `{join}` shows the line for it there"]
 
 
-def report_draft(charter: Charter, countries: dict[str, str]) -> Report:
-    """Describe who has to sign the draft, and how their updates are protected."""
+def report_draft(charter: Charter, options: RunOptions, countries: dict[str, str]) -> Report:
+    """Describe who has to sign the draft, how their updates are protected, and whether they vote on quality."""
+    from peers.founding.quality_votes import describe_quality_votes
     from peers.privacy.demanded import PLANNED_EXAMPLES
     from swarm.governance.wording import format_names
 
@@ -134,6 +135,7 @@ def report_draft(charter: Charter, countries: dict[str, str]) -> Report:
         lines.append("updates are masked, so that none can be read alone, and every round needs three members")
     else:
         lines.append("members of a region can read each other's updates; --secure masks them")
+    lines.append(describe_quality_votes(charter, options))
     lines.append("the server has no vote and reads no update. It needs one open port, and so does at least one member")
 
     if not charter.model.config_json:
@@ -143,7 +145,14 @@ def report_draft(charter: Charter, countries: dict[str, str]) -> Report:
             f"differential privacy with noise multiplier {privacy.noise_multiplier:g}: epsilon {privacy.epsilon:g} "
             f"lasts the planned rounds for a member with at least {PLANNED_EXAMPLES:,} examples"
         )
-    fields = {"draft": True, "members": countries, "secure": is_secure, "epsilon": privacy.epsilon or None}
+    fields = {
+        "draft": True,
+        "members": countries,
+        "secure": is_secure,
+        "epsilon": privacy.epsilon or None,
+        "waits": charter.training.waits,
+        "quality_votes": isinstance(charter.quality, QualityVotes),
+    }
     return Report(fields, lines)
 
 

@@ -109,6 +109,7 @@ class Consortium:
         options = {
             "--name": "three-region pilot",
             "--secure": True,
+            "--wait": True,  # as in the baselines, with which the run is compared at equal steps
             "--member": [f"{member.name}={member.home}" for member in self.members],
             "--region": regions,
             "--adopt": settings.untrained_model,

@@ -9,7 +9,7 @@ The pilot uses secure aggregation, in which peers hide their updates under *mask
 
 import hashlib
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
@@ -22,6 +22,7 @@ from peers.demo.members import PilotMember
 from peers.demo.result import LedgerDuring, Left, MaskedWire, PeerPrivacy, RoundRecord, Spending
 from swarm import events
 from swarm.events.tail import LOG_NAME, Tail
+from swarm.identity.key import Identity
 from swarm.identity.peer_id import parse_peer_id
 from swarm.net import wire
 from swarm.net.audited import DIRECTORY
@@ -32,8 +33,7 @@ from swarm.sovereignty.uses import Privacy
 from swarm.vector.grid import Grid
 
 EventT = TypeVar("EventT")
-_MASKED_ELEMENT_BYTES = 2
-"""The size of a masked element. The codec for plain updates needs a little more than half of that."""
+_DIGEST_BYTES = 32
 
 
 @dataclass(eq=False)
@@ -139,7 +139,7 @@ def count_masked_frames(
     grid: Grid,
     group_sizes: Mapping[str, tuple[int, ...]],
     failed_sums: Iterable[events.SecureSumEnded],
-    kinds: Collection[Kind] = (Kind.UPDATE,),
+    element_bytes: int = 2,
 ) -> MaskedWire:
     """Count the masked and the other frames that the peers' ledgers list for a run with secure sums.
 
@@ -151,9 +151,9 @@ def count_masked_frames(
         grid: The division of the model into chunks.
         group_sizes: For each masking group, the number of members in its sum in every round.
         failed_sums: The events of the secure sums that ended without a result.
-        kinds: The kinds of frames that must be masked. If all regions mask together, these include a region's sum.
+        element_bytes: The size of a masked element. A plain chunk has another length, because it carries scales.
     """
-    masked_sizes = _masked_frame_sizes(grid)
+    masked_sizes = _masked_frame_sizes(grid, element_bytes)
     masked_parts = 0
     masked_bytes = 0
     other_parts = 0
@@ -163,7 +163,7 @@ def count_masked_frames(
         for entry in _read_sent_frames(ledger):
             if entry.kind == Kind.MASK:  # the frame reveals a self-mask, which does not cancel in the sum
                 self_masks += 1
-            if entry.kind not in kinds:
+            if entry.kind != Kind.UPDATE:
                 continue
 
             if entry.bytes in masked_sizes:
@@ -224,13 +224,16 @@ def summarize_outbound_traffic(
     return traffic_by_region
 
 
-def _masked_frame_sizes(grid: Grid) -> set[int]:
-    """Return every length in bytes that a frame with one masked chunk of `grid` can have."""
+def _masked_frame_sizes(grid: Grid, element_bytes: int) -> set[int]:
+    """Return every length in bytes that a part with one masked chunk of `grid` can have, signed or not."""
+    sender = Identity.generate()
+    digest = bytes(_DIGEST_BYTES)
     sizes: set[int] = set()
     for chunk in range(grid.chunks):
         # The cast is safe, because bytes are encoded in the same way as a memoryview.
-        content = cast(memoryview, bytes(_MASKED_ELEMENT_BYTES * grid.length(chunk)))
-        for frame in (wire.Part(chunk, content), wire.Sum(chunk, b"\0", content)):
+        content = cast(memoryview, bytes(element_bytes * grid.length(chunk)))
+        statement = wire.seal(sender, wire.PartSent(digest.hex(), digest, chunk, digest))
+        for frame in (wire.Part(chunk, content), wire.Part(chunk, content, statement)):
             sizes.add(len(wire.encode(frame)))
     return sizes
 

@@ -41,10 +41,10 @@ from peers.demo.training import PilotError, SharedRounds
 from peers.tools.build.console import require_libraries
 from swarm import events
 from swarm.charter.manifest import Charter
+from swarm.charter.sizes import update_bytes
 from swarm.clock import process_s
 from swarm.errors import UsageError
 from swarm.sovereignty.ledger import read_totals
-from swarm.sovereignty.permit import Kind
 from swarm.vector.grid import Grid
 
 _MARKER_FILE = ".tapestry-demo"
@@ -175,7 +175,7 @@ def _summarize_run_privacy(
         grid=Grid(charter.model.parameters, charter.reduce.chunk_elements),
         group_sizes={name: _count_contributing_members(group, rounds) for name, group in masking_groups.items()},
         failed_sums=failed_sums,
-        kinds=(Kind.UPDATE, Kind.SUM) if masks_across_regions else (Kind.UPDATE,),
+        element_bytes=round(update_bytes(charter)),
     )
     return PrivacyOfRun(tier=settings.setup.privacy.value, peers=privacy_by_peer, masked=masked_traffic)
 

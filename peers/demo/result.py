@@ -69,7 +69,7 @@ class MaskedWire(msgspec.Struct, frozen=True, kw_only=True):
     """Counts of the frames that a run's secure sums sent, according to the peers' ledgers."""
 
     masked_parts: int
-    """The number of frames with a part of an update that have exactly the length of masked 16-bit elements."""
+    """The number of frames with a part of an update that have exactly the length of a masked chunk."""
     masked_bytes: int
     """The total size of those frames."""
     other_parts: int

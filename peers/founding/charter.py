@@ -18,6 +18,7 @@ from peers.founding import default_model
 from peers.founding.corpora import with_shares
 from peers.founding.faults import with_faults
 from peers.founding.hyperparameters import DAY_S, usual_decay, usual_optimizer_settings, with_spare_days
+from peers.founding.masking_groups import with_masking_groups
 from peers.founding.options import RunOptions
 from peers.founding.presets import Preset
 from peers.models.lora.options import parse_lora_options
@@ -198,6 +199,8 @@ def draft_charter(options: RunOptions) -> manifest.Charter:
     )
     if options.faults is not None:
         charter = with_faults(charter, options.faults)
+    if options.is_secure and charter.reduce.verified:
+        charter = with_masking_groups(charter, options.peers or 0)
     charter = with_needs(charter)
     with name_options_in_errors(OPTION_BY_KEY):
         check_charter(charter)
@@ -298,9 +301,8 @@ def _refuse_contradictions(options: RunOptions) -> None:
         (
             options.weights == "tokens",
             "--weights tokens",
-            "they have uniform weights, since token counts do not fit 16 bits",
+            "they have uniform weights, since token counts do not fit into their sums",
         ),
-        (options.wait is False, "--no-wait", "their trainers wait for each round"),
         (options.quorum == "committee", "--quorum committee", "a majority commits their rounds"),
     )
     for is_typed, option, reason in conflicts:

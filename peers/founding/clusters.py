@@ -9,16 +9,19 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from peers.founding.hyperparameters import MIN_ROUND_S, MIN_STEP_S, round_to_two_digits
+from peers.founding.hyperparameters import MIN_ROUND_S, round_to_two_digits
 from peers.founding.options import RunOptions
 from peers.founding.pacing import fragments_by_size, with_codec
 from peers.founding.throughput import (
     NODE_CORES,
+    SYNC_HEADROOM,
     USUAL_CLUSTERS,
     active_parameters,
     link_seconds,
     node_seconds,
-    peer_step_seconds,
+    pass_seconds,
+    planned_step_seconds,
+    sync_seconds,
 )
 from peers.terminal.figures import format_count, format_duration
 from swarm.charter.manifest import Charter, Deadlines, Reduce
@@ -28,8 +31,6 @@ from swarm.charter.sizes import part_bytes
 MAX_CHUNK_ELEMENTS = 2**22
 _CHUNKS_PER_OWNER = 4
 _PASS_STEPS = 100
-_HEADROOM = 1.25
-"""A margin on the time to average. Links and nodes also serve newcomers, and idle while a round forms or votes."""
 _SLOWEST_SHARE = 0.5
 """The deadlines of a round allow for a link that has only this fraction of the stated rate."""
 _LIMIT_EXPLANATIONS = {
@@ -44,7 +45,7 @@ def with_cluster_rounds(charter: Charter, options: RunOptions) -> Charter:
 
     Its batch size must have been chosen already, because the time of a step depends on it.
     """
-    step_s = _step_seconds(charter, options)
+    step_s = planned_step_seconds(charter, options)
     fragments = min(fragments_by_size(charter), options.inner_steps or MAX_INNER_STEPS)
     wanted_elements = chunk_elements(charter.model.parameters // fragments, options.peers or USUAL_CLUSTERS)
     reduce = replace(charter.reduce, chunk_elements=max(wanted_elements, charter.reduce.chunk_elements))
@@ -55,14 +56,14 @@ def with_cluster_rounds(charter: Charter, options: RunOptions) -> Charter:
 
     # Fall back to two-bit updates if the link is slower than both the node and the steps.
     charter = with_codec(charter, options.codec or "int8")
-    link_budget_s = max(node_seconds(charter, options), round_s * fragments / _HEADROOM)
+    link_budget_s = max(node_seconds(charter, options), round_s * fragments / SYNC_HEADROOM)
     is_link_slow = link_seconds(charter, options) > link_budget_s
     if is_link_slow and not (options.codec or options.is_secure or options.rounds):
         charter = with_codec(charter, "int2")
 
     # Lengthen the round, in whole steps, until link and node can keep up.
     if not options.round_seconds:
-        min_round_s = max(MIN_ROUND_S, _HEADROOM * _sync_seconds(charter, options) / fragments)
+        min_round_s = max(MIN_ROUND_S, SYNC_HEADROOM * sync_seconds(charter, options) / fragments)
         round_s = min(MAX_ROUND_S, max(round_s, step_s * math.ceil(min_round_s / step_s)))
     round_steps = min(max(1, round(round_s / step_s)), MAX_INNER_STEPS // fragments)
 
@@ -101,22 +102,17 @@ def chunk_elements(round_elements: int, peers: float) -> int:
 def predict_pass(charter: Charter, options: RunOptions) -> dict[str, Any]:
     """Return the predicted times of a pass, and what limits it, as fields for `--json`."""
     training = charter.training
-    step_s = _step_seconds(charter, options)
+    step_s = planned_step_seconds(charter, options)
     link_s = link_seconds(charter, options)
     node_s = node_seconds(charter, options)
     sync_s = max(link_s, node_s)
-
-    if training.round_seconds:
-        training_s = training.round_seconds * training.fragments
-    else:
-        training_s = training.inner_steps * step_s
 
     if options.round_seconds:
         wanted_s = options.round_seconds * training.fragments
     else:
         wanted_s = (options.inner_steps or _PASS_STEPS) * step_s
 
-    if _HEADROOM * sync_s <= wanted_s:
+    if SYNC_HEADROOM * sync_s <= wanted_s:
         limit = "steps"
     elif link_s > node_s:
         limit = "link"
@@ -127,7 +123,7 @@ def predict_pass(charter: Charter, options: RunOptions) -> dict[str, Any]:
         "fragments": training.fragments,
         "active_parameters": active_parameters(charter.model),
         "step_s": step_s,
-        "pass_s": training_s + sync_s if training.waits else max(training_s, sync_s),
+        "pass_s": pass_seconds(charter, options),
         "link_s": link_s,
         "node_s": node_s,
         "limit": limit,
@@ -141,17 +137,13 @@ def format_prediction(charter: Charter, options: RunOptions) -> list[str]:
     pass_time = format_duration(prediction["pass_s"])
     link_time = format_duration(prediction["link_s"])
     node_time = format_duration(prediction["node_s"])
-    lines = [
+    return [
         "predicted for clusters; no real cluster has run it:",
         f"  a step takes {prediction['step_s']:.3g} s, with {prediction['active_parameters']:,} active parameters",
         f"  a pass over {fragments} takes {pass_time}: the link needs "
         f"{link_time} of it, and a node with {NODE_CORES} cores {node_time}",
         f"  {_LIMIT_EXPLANATIONS[prediction['limit']]}",
     ]
-    if charter.training.waits:
-        share = _sync_seconds(charter, options) / prediction["pass_s"]
-        lines.append(f"  jobs wait for rounds {share:.0%} of the time: longer rounds lower that share")
-    return lines
 
 
 def round_warnings(charter: Charter, options: RunOptions) -> list[str]:
@@ -160,21 +152,12 @@ def round_warnings(charter: Charter, options: RunOptions) -> list[str]:
 
     training = charter.training
     warnings: list[str] = []
-    needed_s = _sync_seconds(charter, options) / training.fragments
+    needed_s = sync_seconds(charter, options) / training.fragments
     if 0 < training.round_seconds < needed_s:
         warnings.append(f"link and node need rounds of {math.ceil(needed_s):,} s: raise --round-seconds")
 
-    steps = int(training.round_seconds / _step_seconds(charter, options))
+    steps = int(training.round_seconds / planned_step_seconds(charter, options))
     tokens = steps * training.batch_size * training.sequence_length
     if tokens_on_record(charter, [tokens]) < tokens:
         warnings.append(f"a round holds {steps:,} steps, more than its record counts: raise --inner-steps")
     return warnings
-
-
-def _step_seconds(charter: Charter, options: RunOptions) -> float:
-    return max(MIN_STEP_S, peer_step_seconds(charter, options))
-
-
-def _sync_seconds(charter: Charter, options: RunOptions) -> float:
-    """Return the time to average every parameter once, which the slower of link and node decides."""
-    return max(link_seconds(charter, options), node_seconds(charter, options))

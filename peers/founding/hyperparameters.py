@@ -49,8 +49,6 @@ _MIN_STEPS = 500
 
 # Steps and rounds.
 MIN_ROUND_S = 1.0
-MIN_STEP_S = 0.05
-"""The step of a tiny model takes this long on any device, because its overhead outweighs its arithmetic."""
 _INNER_STEPS = 30
 _SWARM_STEP_TOKENS = 2**21
 """The tokens in one step of all peers together, at a billion parameters."""
@@ -135,20 +133,20 @@ def with_hyperparameters(charter: Charter, options: RunOptions) -> Charter:
         inner_lr=rate if options.inner_lr is None else options.inner_lr,
         recipe=replace(charter.training.recipe, warmup_steps=min(wanted_warmup_steps, max_warmup_steps)),
     )
-    return _with_decay(replace(charter, training=training), options, tokens)
+    return replace(charter, training=training, lr_decay=RateDecay(tokens=tokens))
 
 
 def _is_tiny(model: Model) -> bool:
     return model.all_parameters < TINY_MODEL_PARAMETERS
 
 
-def _with_decay(charter: Charter, options: RunOptions, tokens: int) -> Charter:
-    """Return the draft with a learning rate that decays over the run's tokens."""
-    if options.is_secure and not options.tokens:
-        # With secure sums, trainers wait for the links, so fewer tokens fit into the run than were planned.
-        run_s = charter.run.expires - charter.run.created
-        tokens = max(1, min(tokens, int(tokens_per_s(charter, options) * run_s)))
-    return replace(charter, lr_decay=RateDecay(tokens=tokens))
+def with_reachable_tokens(charter: Charter, options: RunOptions) -> Charter:
+    """Return the draft with no more planned tokens than fit into the run, given the time that its trainers wait."""
+    if options.tokens or not charter.lr_decay.tokens:
+        return charter
+    run_s = charter.run.expires - charter.run.created
+    reachable_tokens = max(1, int(tokens_per_s(charter, options) * run_s))
+    return replace(charter, lr_decay=RateDecay(tokens=min(charter.lr_decay.tokens, reachable_tokens)))
 
 
 def _usual_warmup_steps(model: Model) -> int:

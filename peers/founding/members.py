@@ -1,8 +1,8 @@
 """Adapts the options and the preset of `tapestry found` to a run of equal members, which `--member` asks for.
 
 Such a run commits by majority, and from four members on it tolerates a dishonest one. It uses secure sums if a region
-has too few members to hide a single update. With secure sums or `--rounds`, each round waits for every member's steps,
-instead of beginning after a fixed time.
+has too few members to hide a single update. With secure sums, `--rounds` or `--wait`, each round waits for every
+member's steps, instead of beginning after a fixed time. Only clusters keep their timed rounds under secure sums.
 
 A *preset* (`presets.py`) completes the *draft*, the unfinished charter, with the settings that the founder left open.
 """
@@ -15,16 +15,24 @@ from msgspec.structs import replace
 
 from peers.founding.claims import with_bounded_claims, with_member_cap
 from peers.founding.faults import USUAL_FAULTS
-from peers.founding.hyperparameters import usual_decay
+from peers.founding.hyperparameters import usual_decay, with_reachable_tokens
 from peers.founding.options import RunOptions
-from peers.founding.pacing import LONG_RUN_OUTER, usual_fragments, usual_outer, with_codec
+from peers.founding.pacing import (
+    LONG_RUN_OUTER,
+    MAX_WAIT_SHARE,
+    usual_fragments,
+    usual_outer,
+    with_codec,
+)
 from peers.founding.presets import Preset, with_secure_sum_ranges
+from peers.founding.quality_votes import with_quality_votes
+from peers.founding.throughput import SYNC_HEADROOM, is_for_clusters, planned_step_seconds, sync_seconds, waiting_share
 from peers.privacy.demanded import BATCH_EXAMPLES, PLANNED_EXAMPLES
 from swarm.charter.countries import format_country
 from swarm.charter.faults import max_faults
 from swarm.charter.manifest import WARM_UP_SHARE, Charter, RateDecay, Region
 from swarm.charter.needs import with_needs
-from swarm.charter.rules import MAX_FOUNDERS, MAX_NOISE, SECURE_MEMBERS
+from swarm.charter.rules import MAX_FOUNDERS, MAX_INNER_STEPS, MAX_NOISE, SECURE_MEMBERS
 from swarm.errors import UsageError
 from swarm.governance.draft import has_small_region, membership_tables
 from swarm.identity.key import Identity
@@ -97,12 +105,12 @@ def preset_for_members(preset: Preset) -> Preset:
 
         if not charter.model.is_adapter:  # Any member may bring a cluster, which needs this layout.
             charter = replace(charter, training=replace(charter.training, fragment_layout="contiguous"))
-        if options.is_secure or options.rounds:
-            charter = _with_synchronous_rounds(replace(charter, weights=draft.weights), options)
+        if options.is_secure or options.rounds or options.wait:
+            charter = _with_member_rounds(replace(charter, weights=draft.weights), options)
         if options.epsilon:
             charter = _with_noise(charter, options)
         charter = with_bounded_claims(with_member_cap(charter), options)
-        return with_needs(charter)
+        return with_needs(with_quality_votes(charter, options))
 
     return preset._replace(complete=complete)
 
@@ -116,32 +124,87 @@ def with_planned_tokens(charter: Charter, options: RunOptions) -> Charter:
     return replace(charter, lr_decay=RateDecay(tokens=steps * training.batch_size * training.sequence_length))
 
 
-def _with_synchronous_rounds(charter: Charter, options: RunOptions) -> Charter:
-    """Make rounds wait for everybody's steps, because rounds of a fixed time would leave a slow member out too often.
-
-    `--rounds` counts the rounds of each fragment.
-    """
-    rounds = options.rounds
+def _with_member_rounds(charter: Charter, options: RunOptions) -> Charter:
+    """Return the draft with the rounds for secure sums, `--rounds` or `--wait`, and the settings that follow."""
+    charter = with_codec(charter, options.codec or "int8")
     training = replace(charter.training, fragments=usual_fragments(charter))
     actual_steps = training.round_steps * training.fragments  # A privacy budget must count all of them.
-    training = replace(training, waits=True, inner_steps=actual_steps, round_seconds=options.round_seconds or 0.0)
+    charter = replace(charter, training=replace(training, inner_steps=actual_steps))
 
-    if not training.round_seconds:  # The warm-up then counts one peer's steps, not those of all peers.
-        warmup_steps = math.ceil(training.recipe.warmup_steps / len(charter.members))
-        if rounds:
-            warmup_steps = min(warmup_steps, int(WARM_UP_SHARE * rounds * training.inner_steps))
-        training = replace(training, recipe=replace(training.recipe, warmup_steps=warmup_steps))
+    # Rounds of a fixed time would leave a slow machine out too often, and a secure sum needs three updates. A cluster's
+    # steps are planned to fit into a round, however, and a fast cluster must not idle until a slow one has finished.
+    keeps_cluster_rounds = is_for_clusters(charter.model, options) and not (options.rounds or options.wait)
+    if not (options.round_seconds or keeps_cluster_rounds):
+        charter = _with_equal_steps(charter, options)
+    elif options.round_seconds:
+        charter = _with_steps_that_fit_rounds(charter, options)
+
+    waits = _should_trainers_wait(charter, options)
+    charter = replace(charter, training=replace(charter.training, waits=waits))
+    if not waits:
+        charter = _with_steps_that_outlast_rounds(charter, options)
+    charter = with_reachable_tokens(_with_outer_step(charter, options), options)
+    return with_secure_sum_ranges(charter, options)
+
+
+def _with_equal_steps(charter: Charter, options: RunOptions) -> Charter:
+    """Return the draft with rounds that are due after everybody's steps. `--rounds` counts those of each fragment."""
+    training = charter.training
+    rounds = options.rounds
+    # The warm-up then counts one peer's steps, not those of all peers.
+    warmup_steps = math.ceil(training.recipe.warmup_steps / len(charter.members))
+    if rounds:
+        warmup_steps = min(warmup_steps, int(WARM_UP_SHARE * rounds * training.inner_steps))
+    training = replace(training, round_seconds=0.0, recipe=replace(training.recipe, warmup_steps=warmup_steps))
 
     decay = usual_decay(rounds * training.fragments) if rounds else charter.lr_decay
-    charter = replace(charter, training=training, lr_decay=decay)
+    return replace(charter, training=training, lr_decay=decay)
 
-    if charter.model.config_json:
-        outer = usual_outer(charter, options, waits=True)
-        # A long run from scratch keeps the preset's adaptive outer step. With differential privacy it does not, because
-        # that step's higher momentum would multiply the added noise.
-        if outer != LONG_RUN_OUTER or options.epsilon:
-            charter = replace(charter, outer=outer)
-    return with_secure_sum_ranges(with_codec(charter, options.codec or "int8"))
+
+def _with_steps_that_fit_rounds(charter: Charter, options: RunOptions) -> Charter:
+    """Return the draft with no more inner steps than a timed round holds, because secure sums demand half of them."""
+    training = charter.training
+    if options.inner_steps or not charter.model.config_json:
+        return charter
+    fitting_steps = max(1, int(training.round_seconds / planned_step_seconds(charter, options)))
+    round_steps = min(training.round_steps, fitting_steps)
+    return replace(charter, training=replace(training, inner_steps=round_steps * training.fragments))
+
+
+def _should_trainers_wait(charter: Charter, options: RunOptions) -> bool:
+    """Return whether trainers wait for each round. Steps on older weights cost some loss, so a short wait is better."""
+    if options.wait is not None:
+        return options.wait
+    if not options.is_secure:
+        return True  # `--rounds` alone has always meant that.
+    if not charter.model.config_json:
+        return False  # Nothing is known about the speed of the members' own loops.
+    waiting = replace(charter, training=replace(charter.training, waits=True))
+    return waiting_share(waiting, options) < MAX_WAIT_SHARE
+
+
+def _with_steps_that_outlast_rounds(charter: Charter, options: RunOptions) -> Charter:
+    """Return the draft with enough inner steps to keep trainers busy during a round, if their number is still open."""
+    training = charter.training
+    if training.round_seconds or options.inner_steps or options.rounds or not charter.model.config_json:
+        return charter
+    round_s = SYNC_HEADROOM * sync_seconds(charter, options) / training.fragments
+    needed_steps = math.ceil(round_s / planned_step_seconds(charter, options))
+    round_steps = min(max(training.round_steps, needed_steps), MAX_INNER_STEPS // training.fragments)
+    return replace(charter, training=replace(training, inner_steps=round_steps * training.fragments))
+
+
+def _with_outer_step(charter: Charter, options: RunOptions) -> Charter:
+    """Return the draft with the outer optimizer that suits its model, its length, and whether its trainers wait."""
+    if not charter.model.config_json:
+        return charter
+    outer = usual_outer(charter, options, waits=charter.training.waits)
+    # A run from scratch keeps the preset's adaptive outer step if it is long, or has the overlap for which that step is
+    # made. With differential privacy it does not, because that step's higher momentum would multiply the added noise.
+    suits_adaptive_step = outer == LONG_RUN_OUTER or not charter.training.waits
+    if suits_adaptive_step and not (charter.model.checkpoint_digest or options.epsilon):
+        return charter
+    return replace(charter, outer=outer)
 
 
 def _with_noise(charter: Charter, options: RunOptions) -> Charter:

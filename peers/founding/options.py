@@ -72,6 +72,8 @@ class RunOptions:
     """The training speed of one expected machine."""
     epsilon: float = 0.0
     """The budget of differential privacy, or 0 for none."""
+    votes: bool | None = None
+    """Whether invited members vote on the held-out loss, or None if the cost of that is to decide."""
     tokens: int | None = None
     warmup_steps: int | None = None
 
@@ -208,8 +210,8 @@ class RunOptions:
     @property
     def waits(self) -> bool | None:
         """Whether trainers wait for each round, or None if the speed of the links is to decide that."""
-        if self.round_seconds:
-            return self.is_secure or bool(self.wait)
+        if self.round_seconds and self.wait is None:
+            return self.is_secure and self.faults is None  # such a charter stays readable for older releases
         return self.wait
 
     @property

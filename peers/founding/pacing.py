@@ -7,7 +7,8 @@ A round takes as long as a link needs for the model's bytes. `with_pacing` tries
 3. If a round is still long, trainers continue during it, which is called *overlap*. The model then travels in
    fragments, so that each fragment is in transit for only a part of the time.
 
-Mode `gradient`, in which peers average gradients instead of DiLoCo updates, and secure sums allow only the first.
+Mode `gradient`, in which peers average gradients instead of DiLoCo updates, allows only the first. Secure sums skip the
+second. Without groups, they take the third only if the founder asks for it, because older releases cannot follow.
 """
 
 from msgspec.structs import replace
@@ -17,7 +18,7 @@ from swarm.charter.manifest import BLOCK_ELEMENTS, RESULT_CODECS, Charter, Codec
 from swarm.charter.needs import with_needs
 from swarm.charter.rules import MAX_CHUNK_ELEMENTS, MIN_CHUNKS_PER_FRAGMENT
 
-_MAX_WAIT_SHARE = 0.03
+MAX_WAIT_SHARE = 0.03
 """Waiting for up to this share of the inner steps' time costs less than making steps on older weights."""
 _FRAGMENTS = 4
 _MAX_FRAGMENT_ELEMENTS = 2_250_000_000
@@ -44,12 +45,13 @@ _MIN_MEMBERS_FOR_ADAPTER_OUTER = 3
 
 def with_pacing(charter: Charter, options: RunOptions) -> Charter:
     """Return a draft, whose model is known, with the codec, overlap, fragments and outer step that suit its links."""
-    if _can_overlap(charter) and options.codec is None and not _is_round_short(charter, options):
+    has_plain_updates = charter.training.mode == "diloco" and isinstance(charter.aggregation, Mean)
+    if has_plain_updates and options.codec is None and not _is_round_short(charter, options):
         charter = with_codec(charter, "int2", charter.reduce.result_codec or None)
 
     waits = options.waits
     if waits is None:
-        waits = not _can_overlap(charter) or _is_round_short(charter, options)
+        waits = not _may_overlap_unasked(charter) or _is_round_short(charter, options)
 
     fragments = options.fragments
     if not fragments:
@@ -72,8 +74,10 @@ def explain_pacing(charter: Charter, options: RunOptions) -> str:
 
     if training.waits:
         text += ": trainers wait for it"
-        if not _can_overlap(charter):
-            text += ", as gradients and secure sums need"
+        if training.mode == "gradient":
+            text += ", as gradients need"
+        elif options.wait is None and not _is_round_short(charter, options):
+            text += "; --no-wait lets them continue"
         return text
 
     text += ": trainers continue meanwhile"
@@ -102,13 +106,14 @@ def usual_outer(charter: Charter, options: RunOptions, *, waits: bool) -> Outer:
     return LONG_RUN_OUTER
 
 
-def _can_overlap(charter: Charter) -> bool:
-    """Return whether trainers may continue during a round, which mode `gradient` and secure sums do not allow."""
-    return charter.training.mode == "diloco" and isinstance(charter.aggregation, Mean)
+def _may_overlap_unasked(charter: Charter) -> bool:
+    """Return whether trainers continue during a long round if the founder has typed neither --wait nor --no-wait."""
+    is_plain = isinstance(charter.aggregation, Mean)
+    return charter.training.mode == "diloco" and (is_plain or charter.masks_in_groups)
 
 
 def _is_round_short(charter: Charter, options: RunOptions) -> bool:
-    return _round_seconds(charter, options) <= _MAX_WAIT_SHARE * _inner_steps_seconds(charter, options)
+    return _round_seconds(charter, options) <= MAX_WAIT_SHARE * _inner_steps_seconds(charter, options)
 
 
 def _round_seconds(charter: Charter, options: RunOptions) -> float:

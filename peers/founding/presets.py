@@ -7,7 +7,7 @@ A *draft* is a charter that is still being filled in, and `options` holds what t
 a pretrained one that the run begins from. A *sync* averages every parameter once, which takes one round per fragment.
 """
 
-import dataclasses
+import math
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -17,7 +17,6 @@ from peers.founding import clusters
 from peers.founding.claims import with_bounded_claims
 from peers.founding.hyperparameters import (
     MIN_ROUND_S,
-    MIN_STEP_S,
     TINY_MODEL_PARAMETERS,
     round_to_two_digits,
     usual_optimizer_settings,
@@ -27,7 +26,7 @@ from peers.founding.hyperparameters import (
 )
 from peers.founding.options import RunOptions
 from peers.founding.pacing import PRETRAINED_OUTER, usual_chunk_elements, usual_fragments, with_codec, with_pacing
-from peers.founding.throughput import is_for_clusters, peer_step_seconds, step_seconds
+from peers.founding.throughput import is_for_clusters, peer_step_seconds, planned_step_seconds, step_seconds
 from swarm.charter.manifest import MEASURED_DEADLINES, Charter, Mean, Nesterov, Quorum, SecureSum, Training, Weights
 from swarm.charter.needs import with_needs
 from swarm.charter.rules import MAX_ROUND_S
@@ -37,7 +36,7 @@ _ROUND_TRANSFERS = 4.4
 """A round's length as a multiple of `transfer_seconds`.
 
 Only peers that accept connections can average chunks. If four of five peers are behind NAT, each of the others has to
-send for 3.2 times that time, and the rest of the round is left for newcomers' downloads.
+send for 3.2 times that time. The rest of the round is left for the voters' samples and for newcomers' downloads.
 """
 FROM_SCRATCH_OUTER = Nesterov(lr=1.8, momentum=0.93, full_lr_peers=8, schedule="adaptive", state_dtype="bfloat16")
 """The upper limits of the adaptive outer step (`swarm.chain.schedule`).
@@ -82,13 +81,8 @@ def with_home_link_settings(draft: Charter, options: RunOptions) -> Charter:
         deadlines=MEASURED_DEADLINES,
         quorum=Quorum(kind="committee", spread=True),
     )
-    if not has_clusters:
-        return with_needs(with_bounded_claims(_with_pc_rounds(charter, options), options))
-
-    charter = clusters.with_cluster_rounds(charter, options)
-    # Plan the tokens again, because they depend on the inner steps if trainers wait for rounds.
-    options = dataclasses.replace(options, inner_steps=charter.training.inner_steps)
-    return with_needs(with_bounded_claims(with_hyperparameters(charter, options), options))
+    charter = clusters.with_cluster_rounds(charter, options) if has_clusters else _with_pc_rounds(charter, options)
+    return with_needs(with_bounded_claims(charter, options))
 
 
 def _with_pc_rounds(charter: Charter, options: RunOptions) -> Charter:
@@ -124,7 +118,7 @@ def with_released_defaults(draft: Charter, options: RunOptions) -> Charter:
     if charter.model.checkpoint_digest:
         charter = with_safe_rate(charter, options)
         if options.initial_rms is None:
-            charter = with_secure_sum_ranges(charter)
+            charter = with_secure_sum_ranges(charter, options)
     return with_pacing(charter, options)
 
 
@@ -153,7 +147,7 @@ def link_round_seconds(charter: Charter, link_mbit: float) -> float:
     return round_to_two_digits(_ROUND_TRANSFERS * transfer_seconds(charter, link_mbit))
 
 
-def with_secure_sum_ranges(charter: Charter) -> Charter:
+def with_secure_sum_ranges(charter: Charter, options: RunOptions) -> Charter:
     """Return the draft with the range of its secure sums fitted to the updates that its rate and warm-up will give.
 
     Secure sums add integers, so updates are quantised to a range that is agreed beforehand. An adopted model's first
@@ -165,16 +159,20 @@ def with_secure_sum_ranges(charter: Charter) -> Charter:
         return charter
 
     steps = training.inner_steps
+    warmup_steps = max(1, training.recipe.warmup_steps)
     if training.due == "seconds":  # rounds last a fixed time, so estimate the steps that fit
-        round_steps = int(training.round_seconds / max(MIN_STEP_S, step_seconds(charter)))
+        round_steps = int(training.round_seconds / planned_step_seconds(charter, options))
         steps = max(1, training.fragments * round_steps)
+        warmup_steps = math.ceil(warmup_steps / (options.peers or 1))  # it counts the steps of all peers
 
     # During the linear warm-up, step k has k / warmup_steps of the peak rate. Summing that over the rising steps, and
     # adding 1 for each later one, gives the equivalent number of steps at the full rate.
-    warmup_steps = max(1, training.recipe.warmup_steps)
     rising_steps = min(steps, warmup_steps)
     full_rate_steps = rising_steps * (rising_steps + 1) / (2 * warmup_steps) + steps - rising_steps
-    initial_rms = round_to_two_digits(_FIRST_UPDATE_SHARE * training.inner_lr * full_rate_steps)
+    update_rms = _FIRST_UPDATE_SHARE * training.inner_lr * full_rate_steps
+    # A large run has a higher kappa because its means are short. This estimate is of a single update, so that kappa
+    # would only waste the few levels of a group.
+    initial_rms = round_to_two_digits(update_rms * (SecureSum().kappa / aggregation.kappa))
 
     smallest_rms = initial_rms
     if training.due == "seconds":

@@ -17,6 +17,7 @@ from peers.founding import clusters, expected_swarm, throughput
 from peers.founding.default_model import usual_memory_gb
 from peers.founding.hyperparameters import DAY_S, MAX_EPOCHS, TOKENS_PER_PARAMETER, epochs, peak_learning_rate
 from peers.founding.options import RunOptions
+from peers.founding.pacing import MAX_WAIT_SHARE
 from peers.founding.presets import link_round_seconds
 from peers.founding.throughput import peer_step_seconds
 from peers.founding.useful_size import predict_useful_size
@@ -172,10 +173,11 @@ def _round_rows(charter: Charter, options: RunOptions) -> list[_Row]:
         rows.append(("DiLoCo", f"{steps}, outer rate {outer.lr:g}", "--inner-steps"))
     rows.append(round_row)
 
+    overlap = "wait for" if training.waits else "continue during"
     if throughput.is_secure(charter, options):
-        rows.append(("updates", "masked, in 16 bits; trainers wait for each round", "--secure"))
+        other_choice = "--no-wait" if training.waits else "--wait"
+        rows.append(("updates", f"masked, in one byte; trainers {overlap} rounds", other_choice))
     else:
-        overlap = "wait for" if training.waits else "continue during"
         rows.append(("updates", f"{charter.reduce.codec}; trainers {overlap} rounds", "--codec"))
 
     link_s = throughput.link_seconds(charter, options) / training.fragments
@@ -191,6 +193,7 @@ def plan_json(charter: Charter, options: RunOptions) -> dict[str, Any]:
         "tflops": options.tflops or GPU_TFLOPS,
         "assumed": [name for name, value in (("peers", options.peers), ("tflops", options.tflops)) if value is None],
         "tokens_per_day": round(tokens_per_day),
+        "waiting_share": throughput.waiting_share(charter, options),
         "decay_day": (1 - DECAY_SHARE) * charter.lr_decay.tokens / tokens_per_day,
         "decayed_day": charter.lr_decay.tokens / tokens_per_day,
     }
@@ -212,6 +215,9 @@ def format_plan(charter: Charter, options: RunOptions) -> list[str]:
         f"plan for {swarm}, at {planned['tflops']:g} TFLOP/s each{hint}:",
         f"  the rate begins to decay after about {decay_start}, and is at a hundredth after {decay_end}",
     ]
+
+    if planned["waiting_share"] >= MAX_WAIT_SHARE:
+        lines.append(f"  trainers wait {planned['waiting_share']:.0%} of the time: longer rounds lower that share")
 
     days = _valid_days(charter)
     if round(planned["decayed_day"], 1) > days:

@@ -14,7 +14,7 @@ from peers.founding.options import RunOptions
 from peers.machine.accelerator import GPU_TFLOPS
 from swarm.charter.manifest import Charter, SecureSum
 from swarm.charter.model import Model, text_config
-from swarm.charter.sizes import part_bytes, result_bytes
+from swarm.charter.sizes import GROUP_MASKED_BYTES, VERIFIED_SHARE, result_bytes, update_bytes
 
 # The expected swarm.
 REFERENCE_PEERS = 8
@@ -35,8 +35,11 @@ _SECURE_CPU_FACTOR = 1.35
 NODE_CORES = 8
 _NODE_SPEED_UP = 4.0
 """Plans assume that a node keeps half of its `NODE_CORES` busy."""
-_MASKED_BITS = 32
-"""The traffic for one parameter under secure sums: 16 bits of the update, and 16 of the sum."""
+
+MIN_STEP_S = 0.05
+"""The step of a tiny model takes this long on any device, because its overhead outweighs its arithmetic."""
+SYNC_HEADROOM = 1.25
+"""A margin on the time to average. Links and nodes also serve newcomers, and idle while a round forms or votes."""
 
 
 def is_for_cpus(options: RunOptions) -> bool:
@@ -112,12 +115,23 @@ def peer_step_seconds(charter: Charter, options: RunOptions) -> float:
     return peer_seconds(charter.model, training.batch_size * training.sequence_length, options)
 
 
+def planned_step_seconds(charter: Charter, options: RunOptions) -> float:
+    """Return `peer_step_seconds`, but at least the overhead that every step has."""
+    return max(MIN_STEP_S, peer_step_seconds(charter, options))
+
+
 def link_seconds(charter: Charter, options: RunOptions) -> float:
-    """Return the time that a link needs to average the whole model once: to send an update and receive the means."""
-    # `part_bytes` and `result_bytes` are the sizes of one parameter in an update and in a mean.
-    plain_bits = 8 * (part_bytes(charter.reduce) + result_bytes(charter.reduce))
-    bits = _MASKED_BITS if is_secure(charter, options) else plain_bits
-    return bits * charter.model.parameters / (options.link_mbit * 1e6)
+    """Return the time that a link needs to average the whole model once.
+
+    A peer uploads its update, its share of the means to everybody, and the inputs of those that voters recompute.
+    """
+    # These are the sizes of one parameter. A preset plans its rounds before the draft has its secure sums back.
+    will_be_masked = options.is_secure and not isinstance(charter.aggregation, SecureSum)
+    part_bytes = GROUP_MASKED_BYTES if will_be_masked else update_bytes(charter)
+    sent_bytes = part_bytes + result_bytes(charter.reduce)
+    if charter.reduce.verified:
+        sent_bytes += VERIFIED_SHARE * part_bytes
+    return 8 * sent_bytes * charter.model.parameters / (options.link_mbit * 1e6)
 
 
 def node_cpu_seconds(charter: Charter, options: RunOptions) -> float:
@@ -134,14 +148,39 @@ def node_seconds(charter: Charter, options: RunOptions) -> float:
     return node_cpu_seconds(charter, options) / _NODE_SPEED_UP
 
 
+def sync_seconds(charter: Charter, options: RunOptions) -> float:
+    """Return the time to average every parameter once, which the slower of link and node decides."""
+    return max(link_seconds(charter, options), node_seconds(charter, options))
+
+
 def waiting_seconds(charter: Charter, options: RunOptions) -> float:
-    """Return how long trainers wait for the rounds of all fragments. PCs wait noticeably only for secure sums."""
-    if is_for_clusters(charter.model, options):
-        if options.is_secure or charter.training.waits:
-            return max(link_seconds(charter, options), node_seconds(charter, options))
-    elif is_secure(charter, options):
-        return link_seconds(charter, options)
-    return 0.0
+    """Return how long trainers of equal speed wait in a *pass*, which is one round for each fragment."""
+    training = charter.training
+    if training.waits:
+        return sync_seconds(charter, options)
+    if training.round_seconds:
+        return 0.0
+    # A trainer that has made the steps of its next update waits for the round that is still under way.
+    steps_s = training.inner_steps * planned_step_seconds(charter, options)
+    return max(0.0, sync_seconds(charter, options) - steps_s)
+
+
+def pass_seconds(charter: Charter, options: RunOptions) -> float:
+    """Return the duration of a pass."""
+    training = charter.training
+    step_s = planned_step_seconds(charter, options)
+    if not training.round_seconds:
+        return training.inner_steps * step_s + waiting_seconds(charter, options)
+
+    needed_s = sync_seconds(charter, options)
+    if training.waits:
+        needed_s += training.fragments * step_s  # each round needs a step of its own
+    return max(training.round_seconds * training.fragments, needed_s)
+
+
+def waiting_share(charter: Charter, options: RunOptions) -> float:
+    """Return the share of their time for which trainers of equal speed wait."""
+    return waiting_seconds(charter, options) / pass_seconds(charter, options)
 
 
 def tokens_per_s(charter: Charter, options: RunOptions) -> float:

@@ -25,7 +25,7 @@ from peers.machine.trainer_memory import (
     inner_state_bytes,
 )
 from swarm.charter.manifest import Charter
-from swarm.charter.sizes import FLOAT_BYTES, result_bytes, state_bytes, update_bytes
+from swarm.charter.sizes import FLOAT_BYTES, VERIFIED_SHARE, result_bytes, state_bytes, update_bytes
 from swarm.storage import write_budget
 from swarm.storage.placement import IN_MEMORY, Placement, choose_placement, footprint
 
@@ -35,8 +35,6 @@ _RESIDUAL_BYTES = 1
 """The size of an element of the saved residual, which is int8."""
 _DEADLINE_FACTOR = 2
 """A round lasts at most this many times as long as the charter's slowest link needs."""
-_VERIFIED_SHARE = 0.2
-"""The share of the chunks that all voters together recompute, as in `swarm.reduce.sampling`."""
 
 _LOGS_BYTES = 32 * 10**6
 """The size of the two files of events."""
@@ -178,7 +176,7 @@ def round_traffic(
 
     if charter.reduce.verified:
         # For each sampled chunk, its owner sends a voter the other trainers' parts.
-        sample_bytes = _VERIFIED_SHARE * max(0, trainers - 1) * part_bytes
+        sample_bytes = VERIFIED_SHARE * max(0, trainers - 1) * part_bytes
         sent += owned_share * sample_bytes
         received += voter_share * sample_bytes
     return elements * sent, elements * received

@@ -7,11 +7,12 @@ the complete new charter, the digest of the previous epoch, and the round from w
 An amendment may change the keys in `MAY_CHANGE`. These include the members and their rules, the inner learning rate and
 its decay, the length of a round, the faults that the run tolerates, and its end. It may add regions, but not change an
 existing one, because peers' individual updates travel freely within it. It may raise `needs`, so that a run can adopt
-the fields of a newer release.
+the fields of a newer release. Secure sums may change their range and adopt groups, but the groups never shrink, because
+a smaller sum hides each update less well.
 
 Everything else is fixed, so that earlier training stays valid: the model and its initial weights, the other training
-rules, the outer optimizer, the layout of chunks, how updates are summed and kept private, the founders, and the voters
-of the first round (`genesis`).
+rules, the outer optimizer, the layout of chunks, whether and among whom updates are masked, the founders, and the
+voters of the first round (`genesis`).
 
 No amendment affects a member's own policy file, which the gate enforces, and a member needs no amendment to leave.
 """
@@ -25,7 +26,7 @@ import msgspec
 
 from swarm.charter.cosigning import Signature
 from swarm.charter.documents import canonical
-from swarm.charter.manifest import Charter, Corpus, Mean
+from swarm.charter.manifest import Charter, Corpus, Mean, SecureSum
 from swarm.charter.needs import check_readable
 from swarm.charter.rules import check_charter
 from swarm.charter.signing import content_of
@@ -44,7 +45,7 @@ MAY_CHANGE: dict[str, tuple[str, ...]] = {
     "training": ("round_seconds", "inner_lr", "waits"),
     "lr_decay": (),
     "reduce": ("min_contributors", "single_update_may_cross", "max_rms", "verified"),
-    "aggregation": ("checked",),
+    "aggregation": ("checked", "group_size", "kappa"),
     "weights": ("policy", "cap_percent", "audited", "bounded_claims", "round_tokens"),
     "deadlines": ("floor_s", "ceiling_s", "mad_factor", "slowest_bps", "fastest_bps"),
     "quorum": ("island", "faults"),
@@ -140,6 +141,8 @@ def _check_changes(old: Charter, new: Charter) -> None:
         raise CharterError("an amendment cannot change training.round_seconds from or to 0: found another run for it")
     if _is_checked(old) != _is_checked(new) and not new.reduce.verified:
         raise CharterError("an amendment can change aggregation.checked only to replace it: set reduce.verified = true")
+    if isinstance(new.aggregation, SecureSum) and new.aggregation.group_size < _group_size(old):
+        raise CharterError(f"an amendment can only raise aggregation.group_size: keep it at {_group_size(old)}")
 
     forbidden: list[str] = []
     for change in changes(old, new):
@@ -155,6 +158,10 @@ def _check_changes(old: Charter, new: Charter) -> None:
 
 def _is_checked(charter: Charter) -> bool:
     return isinstance(charter.aggregation, Mean) and charter.aggregation.checked
+
+
+def _group_size(charter: Charter) -> int:
+    return charter.aggregation.group_size if isinstance(charter.aggregation, SecureSum) else 0
 
 
 def check_reason(reason: str) -> None:

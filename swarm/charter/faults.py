@@ -65,6 +65,12 @@ def describe_faults(charter: Charter, revoked: Revoked = NOTHING_REVOKED) -> str
         tolerated = f"{tolerance.faults} may lie or be offline"
     else:
         tolerated = f"{spare_votes} may fail, {tolerance.faults} of them by lying"
+    # Attempts can leave a liar out only if three other members remain. A witness has a vote, but no update.
+    members = sum(1 for member in charter.members if not revoked.has_key(member.key))
+    if charter.masks_in_groups and members > SECURE_MEMBERS and tolerance.faults == 1:
+        return f"{need}, so {tolerated}; a liar can spoil some sums, but neither stop nor inflate them"
+    if charter.masks_in_groups and members > SECURE_MEMBERS:
+        return f"{need}, so {tolerated}; one liar can spoil some sums, and several can stop them"
     if is_masked:
         return f"{need}, so {tolerated}; a liar can still spoil the sums"
     return f"{need}, so {tolerated}, and the run neither forks nor stops"

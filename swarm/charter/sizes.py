@@ -11,7 +11,11 @@ if TYPE_CHECKING:
     from swarm.vector.grid import Fragments
 
 FLOAT_BYTES = 4
+GROUP_MASKED_BYTES = 1
+"""The size of an element of a secure sum in groups (`aggregation.group_size`)."""
 _MASKED_BYTES = 2
+VERIFIED_SHARE = 0.2
+"""The share of the chunks that all voters together recompute, as in `swarm.reduce.sampling`."""
 
 
 def fragments_of(charter: Charter) -> "Fragments":
@@ -30,7 +34,7 @@ def part_bytes(reduce: Reduce) -> float:
 def update_bytes(charter: Charter) -> float:
     """Return the bytes per parameter of an update on the wire, which may be masked."""
     if charter.masks_in_groups:
-        return 1
+        return GROUP_MASKED_BYTES
     return _MASKED_BYTES if isinstance(charter.aggregation, SecureSum) else part_bytes(charter.reduce)
 
 

@@ -276,7 +276,7 @@ class Swarm:
         """Let this peer vote on new bases, in runs whose charter asks its members to (`[quality]`).
 
         Args:
-            score: Returns the model's loss on this peer's own held-out data. It is called while the loop waits in
+            score: Returns the model's loss on this peer's own held-out data. It is called within
                 `optimizer.step()`, with the wrapped model, which temporarily holds a candidate base.
         """
         self._score = score

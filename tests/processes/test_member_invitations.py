@@ -9,16 +9,22 @@ import re
 import runpy
 import signal
 import sys
+import tomllib
 from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
+import tomli_w
 from safetensors.torch import load_file, save_model
 
 from swarm import events
+from swarm.charter import files
+from swarm.sovereignty.ledger import read_totals
+from swarm.sovereignty.permit import Kind
 from tests.long import LAB
 from tests.processes.charters import write_model_config
 from tests.processes.commands import Peer, run_in_process, run_json, wait_for, wait_for_bootstrap
+from tests.processes.credentials import TINY_MODEL
 from tests.processes.examples import VISION_EXAMPLE
 from tests.processes.member_texts import COUNTRIES, write_member_text
 from tests.processes.starting import start_bootstrap, start_join
@@ -121,6 +127,45 @@ def test_one_option_makes_every_member_train_privately(cleanup: ExitStack) -> No
         assert 0 < spent.epsilon < spent.budget
         assert {len(event.trained) for event in peer.events_of(events.RoundCommitted)} == {3}
         run_json("audit", "verify", peer.state)
+
+
+def write_text_with_evaluation(name: str) -> Path:
+    """Create a member's data folder, with a data set for evaluation that is cut from the end of its text."""
+    folder = write_member_text(name)
+    text = (folder / "text.txt").read_text("utf-8")
+    (folder / "text.txt").write_text(text[:-2048], "utf-8")
+    (folder / "evaluation").mkdir()
+    (folder / "evaluation/text.txt").write_text(text[-2048:], "utf-8")
+
+    policy = tomllib.loads((folder / "policy.toml").read_text())
+    trained = policy["dataset"][0] | {"privacy": "licence"}
+    scored = trained | {"name": "held out", "files": ["evaluation/*.txt"], "uses": ["evaluation"]}
+    (folder / "policy.toml").write_text(tomli_w.dumps({"version": 2, "dataset": [trained, scored]}))
+    return folder
+
+
+@LAB
+def test_honest_members_accept_each_base_while_they_train_through_secure_sums_of_fragments(cleanup: ExitStack) -> None:
+    two_fragments = TINY_MODEL | {"hidden_size": 512, "intermediate_size": 1280, "num_hidden_layers": 3}
+    Path("model.json").write_text(json.dumps(two_fragments))
+    training = ("--sequence-length=32", "--batch-size=4", "--inner-steps=6", "--inner-optimizer=adamw")
+    run_json("found", "run", "--name=r", "--config=model.json", *training, *THREE_MEMBERS, "--rounds=50", "--votes")
+    charter = files.read(Path("run/charter.toml")).charter
+    assert (charter.training.fragments, charter.training.waits) == (2, False)
+    invitations = wait_for_bootstrap(start_server(cleanup))["invitations"]
+
+    options = ("--yes", "--max-rounds=10")
+    peers = [
+        start_member(cleanup, name, invitations[name], "--data", write_text_with_evaluation(name), *options)
+        for name in COUNTRIES
+    ]
+
+    for peer in peers:
+        assert peer.end() == 0, peer.stderr
+        assert not peer.events_of(events.RoundRejected)
+        commits = peer.events_of(events.RoundCommitted)
+        assert len(commits) >= 9
+        assert read_totals(peer.state / "ledger.jsonl").get(Kind.VERDICT.value)
 
 
 def start_vision_member(cleanup: ExitStack, name: str, invitation: str) -> Peer:

@@ -275,7 +275,8 @@ def _describe_round(charter: Charter) -> str:
         end += f", and averages one of {training.fragments} {training.fragment_layout} fragments"
 
     fate = "goes into the next round" if training.late == "carry" else "is dropped"
-    return f"ends {end}; a late update {fate}"
+    overlap = "wait for it" if training.waits else "continue during it"
+    return f"ends {end}; a late update {fate}; trainers {overlap}"
 
 
 def _describe_outer_optimizer(charter: Charter) -> str:
@@ -301,8 +302,9 @@ def _describe_aggregation(rule: Aggregation) -> str:
         return text
 
     who = "all members of a round" if rule.across_regions else "the members of each region"
+    codes = f"one-byte codes in groups of up to {rule.group_size}" if rule.group_size else f"{rule.bits}-bit codes"
     return (
-        f"secure sums: {who} mask {rule.bits}-bit codes, blocks of {rule.block_elements:,}, clipped at {rule.kappa:g} "
+        f"secure sums: {who} mask {codes}, blocks of {rule.block_elements:,}, clipped at {rule.kappa:g} "
         f"times the root mean square of the round before (first {rule.initial_rms:g}, at least {rule.floor_rms:g})"
     )
 

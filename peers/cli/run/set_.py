@@ -1,4 +1,4 @@
-"""`tapestry run set`: members change the rate, the rounds, the text, the length, the admission or the quorum."""
+"""`tapestry run set`: members change the rate, the rounds, the text, the length, the admission or the safeguards."""
 
 import math
 from dataclasses import dataclass
@@ -16,11 +16,12 @@ from peers.cli.run.visit import InviteArgument, KeyOption, Outcome, Visit, check
 from peers.founding.claims import with_member_cap
 from peers.founding.corpora import parse_corpus_option
 from peers.founding.faults import with_faults
+from peers.founding.masking_groups import with_masking_groups
 from peers.terminal.figures import format_count, format_size
 from swarm.charter import proposal, rules
 from swarm.charter.amendment import SignedAmendment, changes, format_reason
 from swarm.charter.epochs import Rules
-from swarm.charter.manifest import Admission, Charter, Corpus
+from swarm.charter.manifest import Admission, Charter, Corpus, NoFloor, QualityVotes
 from swarm.charter.revocation import NOTHING_REVOKED, Revoked
 from swarm.clock import unix_s
 from swarm.compat.charters import passports_end_s
@@ -175,6 +176,10 @@ class SetOptions:
     """Whether to admit volunteers without a vote. With `closed=False` instead, they may vote."""
     text: NewCorpus | None = None
     faults: int | None = None
+    masks_in_groups: bool = False
+    stops_waiting: bool = False
+    votes: bool | None = None
+    """Whether the members vote on the held-out loss."""
 
 
 def set_(
@@ -214,6 +219,16 @@ def set_(
             help="Dishonest members to tolerate, which takes 3F + 1 votes. Any value, even 0, turns on verified means.",
         ),
     ] = None,
+    mask_in_groups: Annotated[
+        bool,
+        typer.Option("--mask-in-groups", help="Secure sums take one byte, and survive dropouts. Verifies the means."),
+    ] = False,
+    no_wait: Annotated[
+        bool, typer.Option("--no-wait", help="Trainers continue during secure sums. This cannot be undone.")
+    ] = False,
+    votes: Annotated[
+        bool | None, typer.Option("--votes/--no-votes", help="Members vote on the held-out loss of each new base.")
+    ] = None,
     as_json: JsonFlag = False,
 ) -> None:
     """Change a running run. Shows the old and new values, and waits until a record carries them."""
@@ -234,11 +249,14 @@ def set_(
         is_public=public,
         text=read_corpus(corpus[0]) if corpus else None,
         faults=faults,
+        masks_in_groups=mask_in_groups,
+        stops_waiting=no_wait,
+        votes=votes,
     )
     if wanted == SetOptions():
         raise UsageError(
             "say what to change: --inner-lr, --round-seconds, --corpus, --tokens, --round-tokens, --days, "
-            "--faults, --public or --closed"
+            "--faults, --mask-in-groups, --no-wait, --votes, --public or --closed"
         )
     visit_run(invite, identity, check_member, partial(set_values, wanted)).show(as_json=as_json)
 
@@ -316,6 +334,8 @@ def amend_charter(charter: Charter, wanted: SetOptions, revoked: Revoked = NOTHI
         charter = with_rate(charter, wanted.inner_lr)
     if wanted.round_seconds is not None:
         charter = _with_round_seconds(charter, wanted.round_seconds)
+    if wanted.stops_waiting:
+        charter = replace(charter, training=replace(charter.training, waits=False))
     if wanted.tokens is not None:
         charter = replace(charter, lr_decay=replace(charter.lr_decay, tokens=wanted.tokens))
     if wanted.days is not None:
@@ -329,6 +349,10 @@ def amend_charter(charter: Charter, wanted: SetOptions, revoked: Revoked = NOTHI
         charter = with_faults(charter, wanted.faults, revoked)
     if wanted.faults:
         charter = with_member_cap(charter)
+    if wanted.masks_in_groups:
+        charter = with_masking_groups(charter)
+    if wanted.votes is not None:
+        charter = _with_votes(charter, has_votes=wanted.votes)
     if wanted.round_tokens is not None:
         if not charter.weights.bounded_claims:
             raise CharterError(
@@ -344,6 +368,13 @@ def _with_round_seconds(charter: Charter, seconds: float) -> Charter:
     round_tokens = math.ceil(charter.weights.round_tokens * (seconds / charter.training.round_seconds))
     weights = replace(charter.weights, round_tokens=min(round_tokens, rules.MAX_RUN_TOKENS))
     return replace(charter, training=replace(charter.training, round_seconds=seconds), weights=weights)
+
+
+def _with_votes(charter: Charter, *, has_votes: bool) -> Charter:
+    """Return the charter with or without quality votes. A run that has them already keeps their settings."""
+    if has_votes == isinstance(charter.quality, QualityVotes):
+        return charter
+    return replace(charter, quality=QualityVotes() if has_votes else NoFloor())
 
 
 def _amend_admission(admission: Admission, wanted: SetOptions) -> Admission:

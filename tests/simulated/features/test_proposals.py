@@ -126,6 +126,30 @@ def test_a_run_of_0_10_adopts_faults_by_amendment_and_survives_a_crash(capsys: p
     run_virtual(main())
 
 
+def test_a_secure_run_of_0_10_adopts_groups_and_a_new_range_by_amendment() -> None:
+    async def main() -> None:
+        sim = await start_members(change_charter(FOUR_WITH_SECURE_SUMS, needs="0.10", aggregation={"kappa": 3.0}))
+        await sim.until_round(3)
+        old_bytes = round_context(sim, 0).run.part_bytes_total
+        sim.kill(3)
+
+        proposed = await run_set(sim, SetOptions(masks_in_groups=True))
+        await run_sign_file(sim, proposed.fields["file"], member=1)
+        assert (await run_sign_file(sim, proposed.fields["file"], member=2)).fields["in_force"]
+        await run_more_rounds(sim, 2, 0, 1, 2)
+
+        # A peer that was away replays rounds of both kinds, and then contributes to those of the new one.
+        await sim.start(3)
+        await run_more_rounds(sim, 4)
+        amended_run = round_context(sim, 3).run
+        assert amended_run.part_bytes_total == old_bytes / 2
+        assert amended_run.charter.aggregation.kappa == 4
+        assert counted_peers(sim, 0) == {0, 1, 2, 3}
+        await finish_and_check(sim)
+
+    run_virtual(main())
+
+
 def test_of_two_proposals_one_is_chosen_and_two_last_signers_enact_it() -> None:
     async def main() -> None:
         sim = await start_members(THREE_MEMBERS)

@@ -19,7 +19,7 @@ from peers.training.learning_rate import set_rate
 from swarm.chain.run import Run
 from swarm.charter import epochs, proposal
 from swarm.charter.epochs import Rules
-from swarm.charter.manifest import MIN_SHARE, Charter, Mean
+from swarm.charter.manifest import MIN_SHARE, Charter, Mean, NoFloor, QualityVotes, SecureSum
 from swarm.charter.revocation import NOTHING_REVOKED, Revocation
 from swarm.errors import CharterError
 from swarm.governance.invitations import admission_amendment
@@ -79,6 +79,44 @@ def test_no_faults_only_replaces_the_check_by_inner_products_and_suits_a_committ
 def test_faults_that_the_run_cannot_tolerate_are_refused(charter: Charter, faults: int, cause: str) -> None:
     with pytest.raises(CharterError, match=cause):
         amend_charter(charter, SetOptions(faults=faults))
+
+
+def secure_consortium(members: int) -> Charter:
+    return make_charter(members, members=members, aggregation=SecureSum(block_elements=512))
+
+
+def test_groups_bring_verification_and_need_the_new_release() -> None:
+    charter = change_charter(secure_consortium(4), needs="0.10")
+
+    amended = amend_charter(charter, SetOptions(masks_in_groups=True, stops_waiting=True))
+    proposed = proposal.next_epoch(Rules.genesis(charter), amended, "groups").amendment.charter
+
+    assert proposed.masks_in_groups
+    assert proposed.reduce.verified
+    assert not proposed.training.waits
+    assert proposed.needs == "0.11"
+
+
+def test_groups_need_secure_sums() -> None:
+    with pytest.raises(CharterError, match="found --secure --adopt"):
+        amend_charter(consortium(4), SetOptions(masks_in_groups=True))
+
+
+@pytest.mark.parametrize("group_size", [0, 3])
+def test_no_amendment_shrinks_the_groups(group_size: int) -> None:
+    charter = change_charter(amend_charter(secure_consortium(4), SetOptions(masks_in_groups=True)), needs="0.11")
+    shrunk = change_charter(charter, aggregation={"group_size": group_size})
+
+    with pytest.raises(CharterError, match="can only raise"):
+        proposal.next_epoch(Rules.genesis(charter), shrunk, "smaller groups")
+
+
+def test_votes_are_turned_on_and_off_and_keep_their_settings() -> None:
+    strict = change_charter(consortium(4), quality=QualityVotes(silence="reject"))
+
+    assert amend_charter(consortium(4), SetOptions(votes=True)).quality == QualityVotes()
+    assert amend_charter(strict, SetOptions(votes=True)) == strict
+    assert amend_charter(strict, SetOptions(votes=False)).quality == NoFloor()
 
 
 def test_a_plan_for_the_tokens_of_a_round_needs_the_limits_that_faults_turns_on() -> None:

@@ -5,6 +5,7 @@ A *tier* is the protection that a data policy demands. With "licence", the defau
 are masked, so that only the sum of at least three members can be read.
 """
 
+import hashlib
 import tomllib
 from pathlib import Path
 
@@ -19,9 +20,11 @@ from peers.demo.settings import PilotTier, Settings
 from peers.demo.text.folder import read_folder
 from swarm import events
 from swarm.errors import PolicyError
+from swarm.identity.key import Identity
 from swarm.net import wire
 from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.permit import Kind
+from swarm.vector.codec import make_codec
 from swarm.vector.grid import Grid
 from tests.long import LONG
 from tests.unit.peers.demo.sample_result import ASIA, EU, LATE, SEA, as_json_document, make_result, read_page_text
@@ -133,23 +136,19 @@ def test_ledger_summary_counts_unmasked_and_cross_region_parts(tmp_path: Path) -
     )
 
 
-def test_a_regions_sum_counts_as_a_part_where_all_regions_mask_together(tmp_path: Path) -> None:
+def test_a_signed_part_of_one_byte_an_element_is_told_from_a_plain_one(tmp_path: Path) -> None:
     ledger_paths = {EU: tmp_path / "ledger.jsonl"}
-    regions = {EU: "eu", ASIA: "asia"}
+    digest = hashlib.sha256().digest()
+    statement = wire.seal(Identity.generate(), wire.PartSent(digest.hex(), digest, 0, digest))
+    masked = bytes(GRID.length(0))
+    plain = bytes(make_codec("int8", 128).encoded_bytes(GRID.length(0)))
     with Ledger(ledger_paths[EU], lambda: 0.0) as ledger:
-        for is_masked in (True, True, False):
-            frame = wire.Sum(0, b"\1", make_payload(0, is_masked=is_masked))
-            ledger.record(ASIA, Kind.SUM, wire.encode(frame), "aggregate/3")
+        for data in (masked, masked, plain):
+            ledger.record(EU, Kind.UPDATE, wire.encode(wire.Part(0, memoryview(data), statement)), "update/1")
 
-    with_sums = count_masked_frames(
-        ledger_paths, regions, GRID, group_sizes={}, failed_sums=(), kinds=(Kind.UPDATE, Kind.SUM)
-    )
-    updates_only = count_masked_frames(ledger_paths, regions, GRID, group_sizes={}, failed_sums=())
+    counts = count_masked_frames(ledger_paths, {EU: "eu"}, GRID, group_sizes={}, failed_sums=(), element_bytes=1)
 
-    assert with_sums.masked_parts == 2
-    assert with_sums.other_parts == 1
-    assert with_sums.parts_abroad == 3
-    assert updates_only.parts_abroad == 0
+    assert (counts.masked_parts, counts.other_parts) == (2, 1)
 
 
 def render_report_text(

@@ -18,6 +18,7 @@ from peers.founding.charter import draft_charter
 from peers.founding.members import preset_for_members, with_members
 from peers.founding.options import RunOptions
 from peers.founding.presets import HOME_LINKS
+from peers.founding.quality_votes import describe_quality_votes
 from peers.founding.throughput import active_parameters, node_seconds
 from swarm.chain.run import Run
 from swarm.charter.manifest import Charter, Region
@@ -169,8 +170,36 @@ def test_a_large_model_has_fragments_under_secure_sums_too(parameters: int, frag
     assert last_round_of_decay == typed_rounds * fragments
 
 
+@pytest.mark.parametrize("link_mbit", [100, 1000, 10_000])
+@pytest.mark.parametrize("parameters", [DENSE_70B, MOE_235B])
+def test_secure_clusters_wait_neither_for_rounds_nor_for_each_other(parameters: int, link_mbit: int) -> None:
+    charter, options = plan_run(parameters, aggregation="secure_sum", link_mbit=link_mbit)
+
+    training = charter.training
+    assert charter.masks_in_groups
+    assert training.due == "seconds"
+    assert not training.waits
+    assert summary.plan_json(charter, options)["waiting_share"] == 0
+    assert not clusters.round_warnings(charter, options)
+    assert "scoring and waiting would take" in describe_quality_votes(charter, options)
+
+
+def test_the_first_range_of_timed_rounds_suits_the_steps_of_a_cluster() -> None:
+    timed, _ = plan_run(DENSE_70B, aggregation="secure_sum")
+    counted_in_steps, _ = plan_run(DENSE_70B, aggregation="secure_sum", wait=True)
+
+    assert timed.aggregation.initial_rms == pytest.approx(counted_in_steps.aggregation.initial_rms, rel=0.1)
+
+
+def test_the_link_carries_the_update_the_means_and_the_voters_samples() -> None:
+    charter, options = plan_run(DENSE_70B, aggregation="secure_sum")
+
+    sent_bytes = DENSE_70B * (1 + (1 + 2 / 128) + 0.2)
+    assert clusters.predict_pass(charter, options)["link_s"] == pytest.approx(8 * sent_bytes / 1e9)
+
+
 def test_the_wait_for_secure_sums_is_in_the_plan() -> None:
-    charter, options = plan_run(DENSE_70B, aggregation="secure_sum", link_mbit=1e5)
+    charter, options = plan_run(DENSE_70B, aggregation="secure_sum", link_mbit=1e5, wait=True)
 
     prediction = clusters.predict_pass(charter, options)
 

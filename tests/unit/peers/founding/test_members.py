@@ -11,8 +11,10 @@ import pytest
 from msgspec.structs import replace
 
 from peers.data.choice import select_data
-from peers.founding.pacing import ADAPTER_OUTER, PRETRAINED_OUTER, SHORT_RUN_OUTER
+from peers.founding.pacing import ADAPTER_OUTER, OVERLAPPED_OUTER, PRETRAINED_OUTER, SHORT_RUN_OUTER
 from peers.founding.presets import FROM_SCRATCH_OUTER
+from peers.founding.quality_votes import SCORED_BYTES
+from peers.models.scoring import MAX_SCORED_BYTES
 from peers.privacy.account import Charge, epsilon_of
 from peers.privacy.demanded import BATCH_EXAMPLES, PLANNED_EXAMPLES, write_policy
 from peers.privacy.examples import sample_rate
@@ -59,7 +61,9 @@ def test_lone_members_of_their_countries_mask_their_updates() -> None:
 
     assert [region.jurisdictions for region in charter.regions] == [("DE",), ("FR",), ("ES",)]
     assert charter.aggregation.across_regions
+    assert charter.aggregation.group_size == 16
     assert charter.training.due == "steps"
+    assert not charter.training.waits
     assert charter.quorum.kind == "majority"
     assert charter.outer == FROM_SCRATCH_OUTER
 
@@ -100,8 +104,27 @@ def test_the_summary_and_the_charter_explain_the_faults() -> None:
     assert faults["summary"] in summary
 
 
-def test_the_noise_lets_the_budget_last_the_planned_rounds() -> None:
-    charter = found_draft(f"{THREE_MEMBERS} --secure --epsilon 3 --rounds 20 --inner-steps 5")
+def test_the_founder_can_ask_for_waiting_and_for_votes() -> None:
+    report = run_json(*FOUND_COMMAND, *THREE_MEMBERS.split(), "--wait", "--votes")
+
+    assert report["waits"]
+    assert report["quality_votes"]
+    assert report["plan"]["waiting_share"] > 0
+
+
+def test_the_summary_says_why_members_do_not_vote() -> None:
+    summary = run_in_process(*FOUND_COMMAND, *THREE_MEMBERS.split()).stdout
+
+    assert "do not vote on the held-out loss, because scoring and waiting" in " ".join(summary.split())
+
+
+def test_the_plan_for_votes_knows_how_much_the_trainer_scores() -> None:
+    assert SCORED_BYTES == MAX_SCORED_BYTES
+
+
+@pytest.mark.parametrize(("wait_option", "outer"), [("--wait", SHORT_RUN_OUTER), ("", OVERLAPPED_OUTER)])
+def test_the_noise_lets_the_budget_last_the_planned_rounds(wait_option: str, outer: Nesterov) -> None:
+    charter = found_draft(f"{THREE_MEMBERS} --secure --epsilon 3 --rounds 20 --inner-steps 5 {wait_option}")
 
     # All planned steps together spend nearly the whole budget of epsilon 3, and no more.
     planned_steps = 20 * 5
@@ -109,7 +132,7 @@ def test_the_noise_lets_the_budget_last_the_planned_rounds() -> None:
     whole_run = Charge(charter.privacy.noise_multiplier, sample_rate(PLANNED_EXAMPLES, BATCH_EXAMPLES), planned_steps)
     assert 2.85 < epsilon_of([whole_run], delta) <= 3
     assert not charter.quorum.island, "peers that are cut off from the others must not train on by themselves"
-    assert charter.outer == SHORT_RUN_OUTER
+    assert charter.outer == outer
 
 
 @pytest.mark.parametrize(
@@ -135,6 +158,7 @@ def test_a_private_adapter_takes_the_plain_mean(tmp_path: Path, privacy_option: 
         pytest.param(TWO_MEMBERS, "--region both=DE,FR", id="two members in two regions"),
         pytest.param(f"{THREE_MEMBERS} --faults 1", "needs 4 votes, and this run has 3", id="a fault among three"),
         pytest.param("--faults 1", "4 or more members", id="a fault without members"),
+        pytest.param("--no-wait", "give --member", id="waiting without members"),
         pytest.param("--member a=DE", "2 to 256", id="one member"),
         pytest.param("--secure", "give --member", id="secure sum without members"),
         pytest.param(f"{THREE_MEMBERS} --member A=IT", "occurs 2 times", id="names differ only in case"),

@@ -151,10 +151,21 @@ def test_the_drafts_outer_step_is_kept_if_the_founder_typed_one() -> None:
     assert with_pacing(make_draft(LARGE), options).outer == make_draft(LARGE).outer
 
 
-def test_trainers_always_wait_for_a_secure_sum() -> None:
+def test_trainers_wait_for_a_secure_sum_that_older_releases_can_join() -> None:
     draft = replace(make_draft(LARGE), aggregation=SecureSum())
 
     charter = with_pacing(draft, make_options())
 
     assert charter.training == draft.training
-    assert explain_pacing(charter, make_options()).endswith("trainers wait for it, as gradients and secure sums need")
+    assert explain_pacing(charter, make_options()).endswith("trainers wait for it; --no-wait lets them continue")
+
+
+@pytest.mark.parametrize(("group_size", "wait"), [(16, None), (0, False)], ids=["in groups", "--no-wait"])
+def test_trainers_can_continue_during_a_secure_sum(group_size: int, wait: bool | None) -> None:
+    draft = replace(make_draft(LARGE), aggregation=SecureSum(group_size=group_size))
+
+    charter = with_pacing(draft, make_options(wait=wait))
+
+    assert not charter.training.waits
+    assert charter.reduce.codec == "int8"
+    assert charter.needs == "0.11"

@@ -13,7 +13,7 @@ import pytest
 from msgspec.structs import replace
 
 from peers.founding import expected_swarm, summary
-from peers.founding.hyperparameters import with_spare_days
+from peers.founding.hyperparameters import with_reachable_tokens, with_spare_days
 from peers.founding.options import RunOptions
 from swarm.charter.manifest import DECAY_SHARE, Corpus, Data, SecureSum
 from swarm.errors import UsageError
@@ -141,7 +141,8 @@ def test_the_report_of_a_secure_run_counts_the_wait_for_its_rounds() -> None:
     options = RunOptions(peers=3, aggregation="secure_sum")
     charter = make_home_run_charter(1e9, options)
     training = replace(charter.training, waits=True, fragments=1, round_seconds=0)
-    charter = replace(charter, training=training, aggregation=SecureSum())
+    charter = replace(charter, training=training, aggregation=SecureSum(group_size=16))
+    charter = with_reachable_tokens(charter, options)
 
     fields, lines = summary.report(charter, options)
 
@@ -152,7 +153,8 @@ def test_the_report_of_a_secure_run_counts_the_wait_for_its_rounds() -> None:
 
     round_tokens = 3 * 30 * 65_536  # Three peers make 30 steps of this many tokens.
     steps_s = 1180
-    wait_s = 1600
+    sent_bytes = 1e9 * (1 + 0.2 + 0.375 + 5 / 256)  # the masked update, a fifth of it for voters, and means in int3
+    wait_s = 8 * sent_bytes / 20e6
     assert fields["plan"]["tokens_per_day"] == pytest.approx(round_tokens * DAY_S / (steps_s + wait_s), rel=0.01)
     assert fields["plan"]["decay_day"] == pytest.approx((1 - DECAY_SHARE) * RUN_DAYS)
 

@@ -172,7 +172,8 @@ def plan_secure_sum(round_seconds: float, inner_steps: int = 10, fragments: int 
     training = replace(
         charter.training, inner_lr=INNER_LR, inner_steps=inner_steps, round_seconds=round_seconds, fragments=fragments
     )
-    rule = with_secure_sum_ranges(replace(charter, training=training, aggregation=SecureSum())).aggregation
+    charter = replace(charter, training=training, aggregation=SecureSum())
+    rule = with_secure_sum_ranges(charter, RunOptions()).aggregation
     assert isinstance(rule, SecureSum)
     return rule
 

@@ -114,7 +114,7 @@ def test_secure_sums_keep_uniform_weights_and_waiting_trainers(tmp_path: Path) -
     assert charter.training.waits
 
 
-@pytest.mark.parametrize("option", ["--weights tokens", "--no-wait", "--quorum committee"])
+@pytest.mark.parametrize("option", ["--weights tokens", "--quorum committee"])
 def test_options_that_contradict_secure_sums_are_refused_by_name(tmp_path: Path, option: str) -> None:
     error = run_charter_new(tmp_path, *option.split(), exit_code=1)
 

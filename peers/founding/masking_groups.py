@@ -1,0 +1,37 @@
+"""Makes a charter's secure sums use groups, for `tapestry found`, `tapestry charter new` and `tapestry run set`."""
+
+import math
+
+from msgspec.structs import replace
+
+from swarm.charter.manifest import Charter, SecureSum
+from swarm.charter.rules import MAX_GROUP_SIZE
+from swarm.errors import CharterError
+
+_MIN_RANGE_IN_UPDATES = 2
+"""The range covers at least this many times the root mean square of one update. A wider one would clip less, but round
+more coarsely, and a full group has only seven steps on each side of zero."""
+
+
+def with_masking_groups(charter: Charter, peers: int = 0) -> Charter:
+    """Return the charter with secure sums in groups, a range that suits its size, and the verification that they need.
+
+    Args:
+        peers: The number of peers that are expected to train, if that exceeds the number of members.
+
+    Raises:
+        CharterError: The run has no secure sums.
+    """
+    secure_sum = charter.aggregation
+    if not isinstance(secure_sum, SecureSum):
+        raise CharterError(
+            "--mask-in-groups is for a run with secure sums, and no amendment turns those on: `tapestry export` the "
+            "model, and continue with `tapestry found --secure --adopt`"
+        )
+
+    # The range is kappa times the last mean's root mean square, and the mean of n independent updates is sqrt(n) times
+    # shorter than one of them.
+    updates = max(peers, len(charter.members))
+    kappa = max(secure_sum.kappa, float(math.ceil(_MIN_RANGE_IN_UPDATES * math.sqrt(updates))))
+    secure_sum = replace(secure_sum, group_size=MAX_GROUP_SIZE, kappa=kappa)
+    return replace(charter, aggregation=secure_sum, reduce=replace(charter.reduce, verified=True))
