@@ -164,14 +164,14 @@ straggler: setup #: what one PC's slow link costs the others, in virtual time (f
 thousand: setup #: ten rounds of 1,000 home PCs on shared uplinks, in virtual time (ten minutes of one core)
 	$(BIN)/python -m tests.lab.thousand --out benchmarks/results/home/thousand.json
 
-members: setup #: consortia of 70 B and 235 B in virtual time, with the secure sums of 0.10 and of today (a quarter of an hour)
-	for rules in 0.10 today; do \
-		simulate="$(BIN)/tapestry bench home --secure --rules $$rules"; out=benchmarks/results/consortium/$$rules; \
-		$$simulate --members 5 --parameters 70B --days 0.05 --out $$out/70b && \
-		$$simulate --members 5 --parameters 235B --days 0.05 --out $$out/235b && \
-		$$simulate --members 30 --failure-share 0.02 --rounds 12 --out $$out/failures && \
-		$$simulate --members 64 --rounds 3 --out $$out/large || exit; \
-	done
+members: setup #: consortia of clusters in virtual time, with the secure sums of 0.10 and of today (a quarter of an hour)
+	for rules in 0.10 today; do for size in 70b 235b; do \
+		$(BIN)/tapestry bench home --members 5 --secure --parameters $$size --days 0.05 --rules $$rules \
+			--out benchmarks/results/consortium/$$rules/$$size || exit; \
+	done; done
+	$(BIN)/tapestry bench home --members 30 --secure --failure-share 0.02 --rounds 8 --rules 0.10 --out benchmarks/results/consortium/0.10/failures
+	$(BIN)/tapestry bench home --members 30 --secure --failure-share 0.02 --rounds 16 --out benchmarks/results/consortium/today/failures
+	$(BIN)/tapestry bench home --members 64 --secure --rounds 3 --out benchmarks/results/consortium/today/large
 
 epochs: setup #: the text that unequal peers leave unread in an epoch, in virtual time (a minute)
 	$(BIN)/python -m tests.lab.epochs

@@ -25,6 +25,7 @@ from swarm.clock import monotonic_s
 from swarm.net.tasks import Signal
 from swarm.node.engine import Engine
 from swarm.node.training.interface import Update
+from swarm.node.training.short_updates import UnsentSteps
 from swarm.storage.head import Head
 from swarm.vector.grid import Readable, Vector
 
@@ -51,6 +52,8 @@ class _Base:
     since_s: float | None
     keeps_steps: bool
     is_fresh: bool
+    min_steps: int
+    """The fewest steps that the update must hold to enter a secure sum."""
     update: asyncio.Future[Update]
 
 
@@ -106,6 +109,7 @@ class SimulatedGateway:
         self._base: _Base | None = None
         self._phase = _Phase.WAITING_FOR_BASE
         self._due_s = math.inf
+        self._has_held_back = False
         self._hand_over_s = 0.0
 
         # The job.
@@ -113,6 +117,7 @@ class SimulatedGateway:
         """The job that holds the base, if any does."""
         self._had_rates = False
         self._steps_at_update = 0
+        self._unsent_steps = UnsentSteps(self._training.fragments)
         self._given_fragments: set[int] = set()
         """The fragments that the job has given since it last moved onto a base."""
         self._loads_instantly = engine.head.round == 0
@@ -123,12 +128,14 @@ class SimulatedGateway:
     def begin(
         self, head: Head, seconds: float | None = None, *, keeps_steps: bool = False, is_fresh: bool = False
     ) -> asyncio.Future[Update]:
+        assert self._engine.training is not None
         self._newest_base = _Base(
             round=head.round + 1,
             seconds=seconds,
             since_s=None if self._training.waits else monotonic_s(),
             keeps_steps=keeps_steps,
             is_fresh=is_fresh,
+            min_steps=self._engine.training.account().min_steps,
             update=asyncio.get_running_loop().create_future(),
         )
         self._send(self._newest_base)
@@ -211,19 +218,29 @@ class SimulatedGateway:
             return
         if self._job is not None and self._job.is_gone:
             raise JobGoneError
-        if self._phase is _Phase.UPDATE_AWAITED and base.seconds == 0.0 and not self._new_steps:
-            self._hand_over(base, steps=0)
+        is_wanted_at_once = self._phase is _Phase.UPDATE_AWAITED and base.seconds == 0.0
+        if is_wanted_at_once and not (base.min_steps or self._new_steps):
+            self._hand_over(base, steps=0, fragment_steps=0)
 
         job = self._job
         if job is None:
             await self._admit_job()
-        elif self._is_update_due():
-            await self._collect_update(job, base)
-        else:
-            needs_rates = job.allowed_steps < min(RATES_AHEAD // 2, self._steps_left())
-            if needs_rates and self._phase is not _Phase.WAITING_FOR_BASE:
-                self._give_rates(job)
-            await self._wait_for_change()
+            return
+        if self._is_update_due(base):
+            if self._missing_steps(base) <= 0:
+                await self._collect_update(job, base)
+                return
+            self._report_held_back(base)
+
+        needs_rates = job.allowed_steps < min(RATES_AHEAD // 2, self._steps_left(base))
+        if needs_rates and self._phase is not _Phase.WAITING_FOR_BASE:
+            self._give_rates(job, base)
+        await self._wait_for_change()
+
+    def _report_held_back(self, base: _Base) -> None:
+        if not self._has_held_back and self._engine.training is not None:
+            self._has_held_back = True
+            self._engine.training.note_held_back(base.round)
 
     async def _wait_for_change(self) -> None:
         due_in_s = self._due_s - monotonic_s()
@@ -237,20 +254,26 @@ class SimulatedGateway:
         """The job's steps since its last update."""
         return 0 if self._job is None else self._job.steps - self._steps_at_update
 
-    def _steps_left(self) -> int:
-        """Return the number of steps for which the job may get rates now."""
-        is_due_by_steps = self._phase is _Phase.UPDATE_AWAITED and self._base is not None and self._base.seconds is None
-        if is_due_by_steps:
-            return min(RATES_AHEAD, self._training.round_steps - self._new_steps)
-        return RATES_AHEAD
+    def _missing_steps(self, base: _Base) -> int:
+        """Return how many more steps this round's update needs to hide the others in a secure sum."""
+        return base.min_steps - self._unsent_steps.count(self._run.fragments.of_round(base.round), self._new_steps)
 
-    def _is_update_due(self) -> bool:
+    def _steps_left(self, base: _Base) -> int:
+        """Return the number of steps for which the job may get rates now."""
+        is_due_by_steps = self._phase is _Phase.UPDATE_AWAITED and base.seconds is None
+        if not (is_due_by_steps and self._training.waits):
+            return RATES_AHEAD
+        round_steps_left = self._training.round_steps - self._new_steps
+        return min(RATES_AHEAD, max(round_steps_left, self._missing_steps(base)))
+
+    def _is_update_due(self, base: _Base) -> bool:
         if self._phase is not _Phase.UPDATE_AWAITED or not self._new_steps:
             return False
-        return monotonic_s() >= self._due_s or self._steps_left() <= 0
+        has_round_steps = base.seconds is None and self._new_steps >= self._training.round_steps
+        return has_round_steps or monotonic_s() >= self._due_s
 
-    def _give_rates(self, job: Job) -> None:
-        job.allow_steps(max(0, self._steps_left()))
+    def _give_rates(self, job: Job, base: _Base) -> None:
+        job.allow_steps(max(0, self._steps_left(base)))
         self._had_rates = True
 
     async def _admit_job(self) -> None:
@@ -267,6 +290,7 @@ class SimulatedGateway:
         self._job = job
         self._had_rates = False
         self._steps_at_update = job.steps
+        self._unsent_steps.clear()
         self._given_fragments.clear()
 
     def _forget_job(self) -> None:
@@ -297,6 +321,7 @@ class SimulatedGateway:
         previous_round = 0 if self._base is None else self._base.round
         self._base = base
         self._phase = _Phase.UPDATE_AWAITED
+        self._has_held_back = False
         training_s = math.inf if base.seconds is None else max(base.seconds / 2, base.seconds - self._hand_over_s)
         self._due_s = (base.since_s or monotonic_s()) + training_s
 
@@ -312,21 +337,26 @@ class SimulatedGateway:
             await asyncio.sleep(self._conversion_s)
             await job.ask("exchanging", self._folder_s)
         self._given_fragments.clear()
-        self._give_rates(job)
+        self._give_rates(job, base)
 
     async def _collect_update(self, job: Job, base: _Base) -> None:
         if self._training.waits:
             job.pause()
+        else:
+            self._give_rates(job, base)
         began_s = monotonic_s()
         await job.ask("exchanging", self._folder_s)
         steps = self._new_steps
         self._steps_at_update = job.steps
-        self._given_fragments.add(self._run.fragments.of_round(base.round))
+        fragment = self._run.fragments.of_round(base.round)
+        fragment_steps = self._unsent_steps.count(fragment, steps)
+        self._unsent_steps.note_update(fragment, steps)
+        self._given_fragments.add(fragment)
         await asyncio.sleep(self._conversion_s)
-        self._hand_over(base, steps)
+        self._hand_over(base, steps, fragment_steps)
         self._hand_over_s = monotonic_s() - began_s
 
-    def _hand_over(self, base: _Base, steps: int) -> None:
+    def _hand_over(self, base: _Base, steps: int, fragment_steps: int) -> None:
         tokens = steps * self._step_tokens
         self._phase = _Phase.WAITING_FOR_BASE if self._training.waits else _Phase.TRAINING_AHEAD
         self._session.open_tokens = self._new_steps * self._step_tokens
@@ -335,8 +365,9 @@ class SimulatedGateway:
 
         step_s = self._job.step_s if steps and self._job is not None else 0.0
         tokens_per_s = self._step_tokens / step_s if step_s else 0.0
+        update_F = self._make_update(base.round, steps)
         if not base.update.done():
-            base.update.set_result(Update(self._make_update(base.round, steps), tokens, tokens_per_s, step_s))
+            base.update.set_result(Update(update_F, tokens, tokens_per_s, step_s, fragment_steps=fragment_steps))
 
     def _make_update(self, round_number: int, steps: int) -> Vector:
         """Return an update of the size that the charter expects. Half of its variance is common to all members."""

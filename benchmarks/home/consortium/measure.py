@@ -72,7 +72,7 @@ class FinishedConsortium(FinishedSimulation):
             failures=consortium.failures,
             requeues=consortium.requeues,
         )
-        baseline = charters.with_secure_sums_of_release_0_10(self._charter, consortium.setup)
+        baseline = charters.planned_charter(replace(consortium.setup, rules="0.10"))
         return replace(figures, bars=judge(figures, baseline.training.inner_steps))
 
     def _plan(self) -> Plan:
