@@ -37,7 +37,7 @@ async def check_mean_length(
         AttemptError: The mean is too long.
     """
     claims = roster.claimed_tokens()
-    if not claims or offer.tokens < _FULL_SHARE * median_low(claims):
+    if not claims or offer.is_short or offer.tokens < _FULL_SHARE * median_low(claims):
         return
     max_ratio = MAX_TIMES_LONGER * _allowance_for_steps(claims, offer.tokens)
     mean_rms = await _measure_mean(run, results)

@@ -8,6 +8,7 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_model
 
+from tests.long import LAB
 from tests.processes.charters import issue_passport, new_key
 from tests.processes.commands import run_json, wait_for_address
 from tests.processes.conftest import LOOPBACK
@@ -30,6 +31,20 @@ with swarm.join(charter="charter.toml", bootstrap=address, listen=[listen], **ow
         optimizer.zero_grad()
 save_model(model, f"{name}.safetensors")
 """
+OVERLAPPING_LOOP = """
+import sys, time, torch, swarm
+address, listen, name, step_s = sys.argv[1:]
+model = torch.nn.Linear(8, 8)
+own_files = dict(identity=f"{name}-peer.key", passport=f"{name}.pass", policy="policy.toml", state=name)
+with swarm.join(charter="charter.toml", bootstrap=address, listen=[listen], **own_files) as run:
+    optimizer = run.wrap(model, torch.optim.SGD(model.parameters(), lr=0.001))
+    optimizer.handed_over = lambda: print("update", optimizer.round, optimizer.steps)
+    while optimizer.round <= 3:
+        time.sleep(float(step_s))
+        model(torch.randn(4, 8)).square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+"""
 POLICY = """version = 2
 
 [[dataset]]
@@ -44,13 +59,13 @@ uses = ["shared-base"]
 LOST_STEPS_WARNING = "lacks this loop's last steps"
 
 
-def write_run_files() -> None:
+def write_run_files(*charter_options: object) -> None:
     """Write the charter, and the keys, passports and policy that `LOOP` reads, into the current folder."""
     save_model(torch.nn.Linear(8, 8), "untrained.safetensors")
     Path("policy.toml").write_text(POLICY)
 
     options: list[object] = ["--name", "points", "--adopt", "untrained.safetensors", "--region=eu=DE"]
-    options += ["--aggregation", "secure_sum", "--inner-steps", ROUND_STEPS]
+    options += ["--aggregation", "secure_sum", "--inner-steps", ROUND_STEPS, *charter_options]
     peer_ids = {name: new_key(f"{name}-peer.key") for name in STEPS_BY_MEMBER}
     for name, peer_id in peer_ids.items():
         member_id = new_key(f"{name}.key")
@@ -82,3 +97,23 @@ def test_loop_that_ends_alone_warns_that_its_last_steps_are_not_shared(cleanup: 
     assert not trained.equal(load_file("untrained.safetensors")["weight"])
     for name in ("bo", "cy"):
         assert load_file(f"{name}.safetensors")["weight"].equal(trained)
+
+
+@LAB
+@pytest.mark.usefixtures("in_tmp_path")
+def test_timed_rounds_wait_for_the_steps_of_a_slow_loop_while_the_others_train_on(cleanup: ExitStack) -> None:
+    """One step of cy outlasts a round, and an update needs two."""
+    write_run_files("--no-wait", "--fragments", 1, "--round-seconds", 1)
+    address = wait_for_address(start_bootstrap(cleanup, Path("server"), "charter.toml"))
+    command = (sys.executable, "-c", OVERLAPPING_LOOP, address, LOOPBACK)
+    step_s_by_member = {"ada": 0.05, "bo": 0.05, "cy": 1.5}
+
+    loops = {name: start_script(cleanup, command, name, step_s) for name, step_s in step_s_by_member.items()}
+
+    steps: dict[str, list[int]] = {}
+    for name, loop in loops.items():
+        assert loop.end() == 0, loop.stderr
+        steps[name] = [int(line.split()[2]) for line in loop.stdout.splitlines() if line.startswith("update")]
+    assert len(steps["cy"]) >= 3
+    assert min(steps["cy"]) >= 2
+    assert sum(steps["ada"]) > 5 * sum(steps["cy"])

@@ -17,10 +17,11 @@ import torch
 from swarm import events
 from swarm.charter.manifest import SecureSum, Training
 from swarm.charter.needs import with_needs
+from swarm.charter.rules import SECURE_MEMBERS
 from swarm.diloco.inner_steps import InnerSteps
 from swarm.node.training.interface import Update
 from swarm.node.training.short_updates import UnsentSteps, min_update_steps
-from swarm.node.training.update_states import SPENT, TOO_FEW_STEPS
+from swarm.node.training.update_states import LEFT_OUT, SPENT, TOO_FEW_STEPS
 from swarm.reduce.secure.peer_state import SecurePeerState
 from swarm.round.aggregation import Aggregator
 from swarm.round.outcome import Offer
@@ -33,6 +34,7 @@ from tests.simulated.steering import roll_back
 from tests.simulated.swarm_helpers import (
     counted_peers,
     finish_and_check,
+    id_of,
     in_virtual_time,
     latest_round,
     number_of,
@@ -51,10 +53,6 @@ STEP_S = 1.0
 STEP_TOKENS = 100
 ROUND_STEPS = 4
 TIMED = ROUND_STEPS * STEP_S
-ALL_KINDS_OF_ROUND = pytest.mark.parametrize(
-    ("round_seconds", "fragments"),
-    [pytest.param(0.0, 1, id="by steps"), pytest.param(TIMED, 3, id="timed, with fragments")],
-)
 
 
 class OverlappingTrainer:
@@ -192,6 +190,7 @@ class OverlapSimulation(Simulation):
                 await asyncio.sleep(0.3)  # the others reveal their self-masks meanwhile
                 self.dies_after_spending.discard(number)
                 self.kill(number)
+                raise asyncio.CancelledError  # this task has died with its process
 
         monkeypatch.setattr(Aggregator, "announce_update", announce_update)
         monkeypatch.setattr(SecurePeerState, "spend", spend)
@@ -239,7 +238,7 @@ async def test_steps_made_during_a_round_count_toward_the_next(monkeypatch: pyte
     await finish_and_check(sim)
 
 
-@ALL_KINDS_OF_ROUND
+@pytest.mark.parametrize(("round_seconds", "fragments"), lab_after(1, [(TIMED, 3), (0.0, 1)]))
 @in_virtual_time
 async def test_a_failed_sum_costs_only_the_steps_that_were_in_it(
     round_seconds: float, fragments: int, monkeypatch: pytest.MonkeyPatch
@@ -293,15 +292,36 @@ async def test_timed_rounds_wait_quietly_for_a_slow_third_member(monkeypatch: py
     await finish_and_check(sim)
 
 
-@pytest.mark.parametrize("peers", lab_after(1, [4, 3]))
+@in_virtual_time
+async def test_a_member_that_sums_leave_out_is_credited_later(monkeypatch: pytest.MonkeyPatch) -> None:
+    left_out = 3
+    sim = OverlapSimulation(monkeypatch, peers=4, round_seconds=0.0, fragments=1, group_size=16)
+    monkeypatch.setattr(
+        Aggregator, "member_to_leave_out", lambda aggregator: f"m{left_out}" if aggregator._replica.round == 2 else ""
+    )
+    await start_peers(sim, range(4))
+
+    await sim.until_round(3)
+
+    assert counted_peers(sim, 0, 2) == {0, 1, 2}
+    assert sim.late_reasons(left_out, kept=True) == {LEFT_OUT}
+    assert sim.has_lost_no_batch(left_out)
+    roster = sim.decided(0, 3).roster
+    assert roster.participants[roster.index[id_of(left_out)]].tokens == 2 * ROUND_STEPS * STEP_TOKENS
+    await finish_and_check(sim)
+
+
+@pytest.mark.parametrize(("group_size", "peers"), lab_after(1, [(16, 4), (16, 3), (0, 4), (0, 3)]))
 @pytest.mark.parametrize("seed", lab_after(1, range(8)))
-@ALL_KINDS_OF_ROUND
+@pytest.mark.parametrize(("round_seconds", "fragments"), lab_after(1, [(0.0, 1), (TIMED, 3), (0.0, 3), (TIMED, 1)]))
 @in_virtual_time
 async def test_no_batch_is_in_two_sums_whoever_is_killed(
-    round_seconds: float, fragments: int, seed: int, peers: int, monkeypatch: pytest.MonkeyPatch
+    round_seconds: float, fragments: int, seed: int, group_size: int, peers: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     rng = random.Random(seed)
-    sim = OverlapSimulation(monkeypatch, peers=peers, round_seconds=round_seconds, fragments=fragments, seed=seed)
+    sim = OverlapSimulation(
+        monkeypatch, peers=peers, round_seconds=round_seconds, fragments=fragments, group_size=group_size, seed=seed
+    )
     sim.training_s = lambda: STEP_S * sim.random.uniform(0.5, 1.5)
     sim.write_s = lambda: sim.random.uniform(0.0, 0.1)
     await start_peers(sim, range(peers))
@@ -318,7 +338,8 @@ async def test_no_batch_is_in_two_sums_whoever_is_killed(
         await sim.start(victim)
     await sim.until_round(latest_round(sim) + fragments + 3, within_s=150)
 
-    assert counted_peers(sim, 0) == set(sim.peers)
+    # After failed sums, groups may still leave a member out.
+    assert len(counted_peers(sim, 0)) >= (SECURE_MEMBERS if group_size else peers)
     await finish_and_check(sim)
 
 
