@@ -63,7 +63,8 @@ MAX_PAUSE_S = 160.0
 WITHHOLDING_WARNING = "has again not shown how it computed a mean"
 KINDS = ("plain", "secure", "open")
 TWO_REGIONS = ("DE",) * 3 + ("JP",) * 3
-UNSOLVED = pytest.mark.xfail(strict=True, raises=AssertionError, reason="the protocol does not tolerate this fault yet")
+LOSS_PER_ROUND = 0.1
+"""The share by which a step of one honest mean lowers the held-out loss."""
 
 
 def common_direction(chunks: int) -> np.ndarray:
@@ -72,11 +73,6 @@ def common_direction(chunks: int) -> np.ndarray:
 
 
 DIRECTION_N = common_direction(CHUNKS)
-
-
-def unsolved(*parameters: object) -> Any:
-    """Return a test case in which the faulty participant still has its way."""
-    return pytest.param(*parameters, marks=UNSOLVED)
 
 
 @dataclass(frozen=True)
@@ -260,7 +256,7 @@ class Scenario:
         self.override(Leader, name, lambda leader, *_: leader._ctx is self.faulty_ctx, faulty)
 
     def require_struck(self, name: str) -> None:
-        """Fail the test unless an override has taken effect. This fails even a case that is expected to fail."""
+        """Fail the test unless an override has taken effect."""
         if not self.strikes[name]:
             pytest.fail(f"the fault in {name} has never happened")
 
@@ -343,7 +339,6 @@ class Scenario:
         try:
             check_bugs(self.sim)
         except AssertionError as error:
-            # A crash must not pass for the expected failure of an unsolved case.
             raise RuntimeError("a peer has crashed") from error
 
         means = self._committed_means()
@@ -410,6 +405,26 @@ class Scenario:
                 elif is_blame:
                     false_accusations.add(type(event).__name__)
         return accusations, false_accusations
+
+    def score_on_held_out_text(self) -> None:
+        """Give every trainer held-out text, whose loss falls as the base moves along the honest direction."""
+        direction_N = self.direction_N
+        honest_projection = float(direction_N @ direction_N) * UPDATE_RMS * math.sqrt(UPDATE_COSINE)
+
+        def loss(base_N: np.ndarray) -> float:
+            # Means are subtracted from the base.
+            return math.exp(LOSS_PER_ROUND * float(base_N[: direction_N.size] @ direction_N) / honest_projection)
+
+        for trainer in self.sim.trainers.values():
+            trainer.scores = loss
+
+    def failed_sums(self) -> int:
+        """Return how many attempts with updates have failed or were rejected since the fault began."""
+        records = [record for record in self.records() if not record.value.is_empty]
+        rosters = swarm_events(self.sim, events.RosterReady, self.honest)
+        last_round = max((record.value.round for record in records), default=math.inf)
+        attempts = {(event.round, event.attempt) for event in rosters if self.first_round <= event.round <= last_round}
+        return len(attempts) - sum(not record.value.is_rejected for record in records)
 
     def oppose_updates(self, norm: float, claim_factor: int = 1) -> None:
         """Turn the faulty peer's updates against the honest direction.

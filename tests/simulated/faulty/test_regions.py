@@ -23,8 +23,12 @@ from tests.simulated.faulty.scenario import TWO_REGIONS, Layout, Scenario, runni
 from tests.simulated.swarm_helpers import frame_kind, id_of, in_virtual_time, number_of, round_context
 
 PLAIN = Layout(countries=TWO_REGIONS)
-MASKED_ACROSS = Layout("secure", TWO_REGIONS)
+MASKED_ACROSS = Layout("secure", TWO_REGIONS, tables={"aggregation": {"group_size": 0}})
+"""Without groups, the regions' sums stay masked."""
 MASKED_BY_REGION = replace(MASKED_ACROSS, tables={"aggregation": {"across_regions": False}})
+MASKED_BY_REGION_WITHOUT_GROUPS = replace(
+    PLAIN, kind="secure", tables={"aggregation": {"across_regions": False, "group_size": 0}}
+)
 
 
 def count_forwarded_inputs(scenario: Scenario) -> Counter[str]:
@@ -50,6 +54,7 @@ def near_voters(scenario: Scenario) -> list[int]:
         pytest.param(PLAIN, True, id="sum"),
         pytest.param(PLAIN, False, id="result"),
         pytest.param(MASKED_BY_REGION, True, id="unmasked sum"),
+        pytest.param(MASKED_BY_REGION_WITHOUT_GROUPS, True, id="unmasked sum of 16 bits"),
         pytest.param(MASKED_BY_REGION, False, id="unmasked result", marks=LAB),
     ],
 )

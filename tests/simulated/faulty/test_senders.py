@@ -1,8 +1,7 @@
 """Tests that a faulty sender harms a round by no more than its share of the weight, and cannot stop the run.
 
 Each test corrupts one peer of a "plain", "secure" or "open" swarm (see `scenario.py`), and measures the rounds'
-*progress*, which is about 1 if all peers are honest. `UNSOLVED` and `unsolved` mark the cases in which the faulty peer
-still has its way. An override receives the honest function first.
+*progress*, which is about 1 if all peers are honest. An override receives the honest function first.
 """
 
 from dataclasses import replace
@@ -11,6 +10,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from swarm import events
 from swarm.chain.roster import Roster
 from swarm.reduce import exchange
 from swarm.reduce.owner import Owner
@@ -24,12 +24,11 @@ from tests.simulated.faulty.scenario import (
     DIRECTION_N,
     MIN_ROUNDS,
     THREE_MEMBERS,
-    UNSOLVED,
+    Layout,
     Scenario,
     running_scenario,
-    unsolved,
 )
-from tests.simulated.swarm_helpers import contributors_by_chunk, in_virtual_time
+from tests.simulated.swarm_helpers import contributors_by_chunk, in_virtual_time, swarm_events
 
 
 def withhold_parts(scenario: Scenario) -> None:
@@ -39,6 +38,29 @@ def withhold_parts(scenario: Scenario) -> None:
         return attempt.roster.peers[attempt.index] == scenario.faulty_id
 
     scenario.override(exchange, "_send_parts", is_faulty, send_nothing)
+
+
+def withhold_self_mask(scenario: Scenario) -> None:
+    """Let the faulty peer send its masked parts and sign the list, and then keep the mask that opens the sum."""
+
+    def is_faulty(driver: SecureSumDriver) -> bool:
+        return driver.roster.peers[driver.index] == scenario.faulty_id
+
+    scenario.override(SecureSumDriver, "_reveal", is_faulty, send_nothing)
+
+
+def shift_masked_codes(scenario: Scenario, offset: int) -> None:
+    """Let the faulty peer shift each of its masked bytes by `offset` against the honest direction."""
+    shift_N = (-offset * np.sign(DIRECTION_N)).astype(np.int32).astype(np.uint8)
+    shift_by_chunk = shift_N.reshape(CHUNKS, CHUNK_ELEMENTS)
+
+    def is_faulty(parts: MaskedParts, _chunk: int) -> bool:
+        return parts.driver.roster.peers[parts.driver.index] == scenario.faulty_ctx.me
+
+    def mask_wrongly(honest: Any, parts: MaskedParts, chunk: int) -> Any:
+        return honest(parts, chunk) + shift_by_chunk[chunk]
+
+    scenario.override(MaskedParts, "masked", is_faulty, mask_wrongly)
 
 
 async def send_nothing(*_: Any) -> None:
@@ -54,7 +76,6 @@ async def send_nothing(*_: Any) -> None:
         ("open", 2.0, 1),
         # It is eight times as long, and claims sixteen times the tokens to justify that.
         ("plain", 8.0, 16),
-        unsolved("secure", 8.0, 16),
         ("open", 8.0, 16),
     ],
 )
@@ -75,39 +96,73 @@ async def test_an_opposed_update_costs_at_most_its_share(kind: str, norm: float,
     outcome.assert_unharmed(min_progress=scenario.progress_with_one_opposed(share))
 
 
-@UNSOLVED
-@pytest.mark.parametrize("offset", [30_000, 200], ids=["any mask", "within the range of a sum"])
 @in_virtual_time
-async def test_a_wrong_mask_costs_at_most_its_share(offset: int) -> None:
-    """The sender shifts each of its masked 16-bit codes by `offset` against the honest direction."""
+async def test_a_long_opposed_update_under_a_mask_costs_at_most_its_share() -> None:
+    """It is eight times as long as an honest one, and claims sixteen times the tokens. Only held-out text shows it."""
     async with running_scenario("secure") as scenario:
-        shift_N = (-offset * np.sign(DIRECTION_N)).astype(np.int32).astype(np.uint16)
-        shift_by_chunk = shift_N.reshape(CHUNKS, CHUNK_ELEMENTS)
+        scenario.score_on_held_out_text()
+        scenario.oppose_updates(8.0, 16)
+        outcome = await scenario.observe()
 
-        def is_faulty(parts: MaskedParts, _chunk: int) -> bool:
-            return parts.driver.roster.peers[parts.driver.index] == scenario.faulty_ctx.me
-
-        def mask_wrongly(honest: Any, parts: MaskedParts, chunk: int) -> Any:
-            return honest(parts, chunk) + shift_by_chunk[chunk]
-
-        scenario.override(MaskedParts, "masked", is_faulty, mask_wrongly)
-        outcome = await scenario.observe(limit_s=120)
-
-    scenario.require_struck("masked")
+    scenario.require_struck("update")
+    first_record = scenario.records()[0]
+    faulty_index = first_record.roster.index[scenario.faulty_id]
+    assert faulty_index in first_record.averaged
+    assert first_record.roster.participants[faulty_index].tokens >= 16 * min(first_record.roster.claimed_tokens())
     outcome.assert_unharmed(min_progress=scenario.progress_with_one_opposed())
 
 
-@pytest.mark.parametrize("kind", ["plain", unsolved("secure"), "open"])
+@pytest.mark.parametrize("offset", [117, 20], ids=["any mask", "within the range of a sum"])
+@in_virtual_time
+async def test_a_wrong_mask_costs_at_most_its_share(offset: int) -> None:
+    async with running_scenario("secure") as scenario:
+        scenario.score_on_held_out_text()
+        shift_masked_codes(scenario, offset)
+        outcome = await scenario.observe(limit_s=120)
+
+    scenario.require_struck("masked")
+    assert outcome.growth < 2.1
+    outcome.assert_unharmed(min_progress=scenario.progress_with_one_opposed())
+
+
+@in_virtual_time
+async def test_a_wrong_mask_cannot_inflate_the_mean_even_if_nobody_scores_it() -> None:
+    """Each mean widens the range of the next sum, in which the same shift then goes further."""
+    async with running_scenario("secure") as scenario:
+        shift_masked_codes(scenario, 20)
+        outcome = await scenario.observe(rounds=8)
+
+    assert any("times as long as this peer's update" in reason for reason in scenario.abort_reasons())
+    assert outcome.rounds >= 8
+    assert outcome.growth < 3, "twice an update, which includes the rounding errors of the widened range"
+    assert not outcome.false_accusations
+
+
+@pytest.mark.parametrize("fault", ["wrong mask", "no self-mask"])
+@in_virtual_time
+async def test_three_quarters_of_the_sums_commit_although_one_of_five_members_always_spoils(fault: str) -> None:
+    rounds = 16
+    async with running_scenario(Layout("secure", ("DE",) * 5)) as scenario:
+        if fault == "wrong mask":
+            shift_masked_codes(scenario, 117)
+        else:
+            withhold_self_mask(scenario)
+        outcome = await scenario.observe(rounds=rounds, limit_s=400)
+
+    outcome.assert_unharmed()
+    assert outcome.rounds >= rounds
+    assert 0 < scenario.failed_sums() <= (outcome.rounds + scenario.failed_sums()) / 4
+    notes = swarm_events(scenario.sim, events.Note, scenario.honest)
+    assert any("left out in turn" in note.text for note in notes)
+
+
+@pytest.mark.parametrize("kind", ["plain", "secure", "open"])
 @in_virtual_time
 async def test_a_member_that_drops_out_of_every_attempt_does_not_stop_the_run(kind: str) -> None:
     """It joins with an update, and then does not send it, or in a secure sum withholds the mask that opens the sum."""
     async with running_scenario(kind) as scenario:
-
-        def is_faulty(driver: SecureSumDriver) -> bool:
-            return driver.roster.peers[driver.index] == scenario.faulty_id
-
         if kind == "secure":
-            scenario.override(SecureSumDriver, "_reveal", is_faulty, send_nothing)
+            withhold_self_mask(scenario)
         else:
             withhold_parts(scenario)
         outcome = await scenario.observe(rounds=4, limit_s=120)

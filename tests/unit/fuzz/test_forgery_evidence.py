@@ -30,15 +30,18 @@ from tests.unit.reduce.verified_rounds import HandSwarm, Setup, make_run
 from tests.unit.round.hand_reduction import make_decided
 
 IDENTITIES = {peer_identity(number).peer_id: peer_identity(number) for number in range(4)}
-PLAIN_AND_MASKED = pytest.mark.parametrize("is_masked", [False, True], ids=["plain", "masked"])
+PLAIN = Setup()
+MASKED = Setup(is_masked=True)
+ONE_BYTE = Setup(is_masked=True, group_size=16)
+PLAIN_AND_MASKED = pytest.mark.parametrize("setup", [PLAIN, MASKED, ONE_BYTE], ids=["plain", "masked", "one byte"])
 with_150_examples = settings(max_examples=example_count(150))
 
 
 class FirstRound:
     """An honest first round, with the proofs that somebody could make up about it."""
 
-    def __init__(self, is_masked: bool) -> None:
-        swarm = HandSwarm(Setup(is_masked=is_masked))
+    def __init__(self, setup: Setup) -> None:
+        swarm = HandSwarm(setup)
         updates = usual_updates(np.random.default_rng(0), len(swarm.peers), swarm.run.grid.elements)
         self.hand_round = run_virtual(swarm.reduce(list(updates)))
         self.run = swarm.run
@@ -110,8 +113,8 @@ def mutate(valid: Any, draw: st.DataObject) -> Any:
 
 
 @PLAIN_AND_MASKED
-def test_true_evidence_names_the_forger_and_the_same_about_honest_peers_is_refused(is_masked: bool) -> None:
-    sample = first_round(is_masked)
+def test_true_evidence_names_the_forger_and_the_same_about_honest_peers_is_refused(setup: Setup) -> None:
+    sample = first_round(setup)
 
     assert sample.culprits(sample.file(sample.about_mean(digest=bytes(32)))) == {sample.owner}
     assert sample.culprits(sample.file(sample.about_value(is_forged=True))) == {sample.leader}
@@ -122,7 +125,7 @@ def test_true_evidence_names_the_forger_and_the_same_about_honest_peers_is_refus
 
 
 def test_evidence_cannot_be_replayed_in_another_round_or_run_nor_signed_by_the_accuser() -> None:
-    sample = first_round(is_masked=False)
+    sample = first_round(PLAIN)
     other_run = make_run(Setup(codec="int4"))
     forged_mean = sample.about_mean(digest=bytes(32))
     forged_value = sample.about_value(is_forged=True)
@@ -140,7 +143,7 @@ def test_evidence_cannot_be_replayed_in_another_round_or_run_nor_signed_by_the_a
 
 
 def test_other_ranges_do_not_turn_an_honest_secure_sum_into_a_forgery() -> None:
-    sample = first_round(is_masked=True)
+    sample = first_round(MASKED)
     proof = sample.about_mean()
     other_ranges = bytes([proof.ranges[0] ^ 0x10]) + proof.ranges[1:]
 
@@ -151,8 +154,8 @@ def test_other_ranges_do_not_turn_an_honest_secure_sum_into_a_forgery() -> None:
 @PLAIN_AND_MASKED
 @with_150_examples
 @given(draw=st.data())
-def test_no_change_to_the_evidence_names_an_honest_peer(is_masked: bool, draw: st.DataObject) -> None:
-    sample = first_round(is_masked)
+def test_no_change_to_the_evidence_names_an_honest_peer(setup: Setup, draw: st.DataObject) -> None:
+    sample = first_round(setup)
     honest_proof = draw.draw(st.sampled_from((sample.about_mean(), sample.about_value(is_forged=False))))
 
     assert not sample.culprits(sample.file(mutate(honest_proof, draw)))
@@ -162,8 +165,8 @@ def test_no_change_to_the_evidence_names_an_honest_peer(is_masked: bool, draw: s
 @PLAIN_AND_MASKED
 @with_150_examples
 @given(draw=st.data())
-def test_whatever_an_owner_lists_or_states_names_only_that_owner(is_masked: bool, draw: st.DataObject) -> None:
-    sample = first_round(is_masked)
+def test_whatever_an_owner_lists_or_states_names_only_that_owner(setup: Setup, draw: st.DataObject) -> None:
+    sample = first_round(setup)
     listed = wire.decode(sample.mean.inputs.encoded_list, wire.InputList)
     with_other_input = replace(listed, inputs=(mutate(listed.inputs[0], draw), *listed.inputs[1:]))
     encoded_lists = [serialization.to_msgpack(other) for other in (mutate(listed, draw), with_other_input)]
@@ -179,7 +182,7 @@ def test_whatever_an_owner_lists_or_states_names_only_that_owner(is_masked: bool
 @with_150_examples
 @given(draw=st.data())
 def test_whatever_a_leader_proposes_or_answers_names_only_that_leader(draw: st.DataObject) -> None:
-    sample = first_round(is_masked=False)
+    sample = first_round(PLAIN)
     proof = sample.about_value(is_forged=False)
     answer = wire.decode(proof.answer.payload, wire.OwnerStatements)
     other_value = wire.encode(mutate(wire.decode(proof.value, Value), draw))

@@ -24,6 +24,8 @@ SETUPS = {
     "int8, twelve members": Setup(("DE",) * 12, steps=(1, 2, 4, 8, 16, 64) * 2),
     "int4, two regions, an auxiliary owner": Setup(("DE", *TWO_REGIONS), codec="int4", steps=(0, 4, 8, 16, 8, 8, 2)),
     "masked": Setup(is_masked=True),
+    "masked in one byte": Setup(is_masked=True, group_size=16),
+    "masked in two groups": Setup(TWO_REGIONS, is_masked=True, group_size=3),
     "masked across two regions": Setup(TWO_REGIONS, is_masked=True),
     "masked by region": Setup(TWO_REGIONS, is_masked=True, masks_across_regions=False),
 }

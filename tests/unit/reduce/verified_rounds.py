@@ -36,6 +36,7 @@ from swarm.reduce.plan import ReducePlan
 from swarm.reduce.recomputation import Recomputation, UnverifiableError
 from swarm.reduce.reduction import PlainSums
 from swarm.reduce.secure.driver import Secrets, SecureSumDriver
+from swarm.reduce.secure.grouping import divide_roster
 from swarm.reduce.secure.masking_groups import form_masking_groups
 from swarm.reduce.secure.sums import MaskedSums
 from swarm.round.outcome import Offer
@@ -65,6 +66,8 @@ class Setup:
     codec: Codec = "int8"
     is_masked: bool = False
     masks_across_regions: bool = True
+    group_size: int = 0
+    """The size of masking groups, or 0 for the secure sums of 16 bits that older charters have."""
     steps: tuple[int, ...] = ()
     """The inner steps of each peer, which decide its weight, or 0 for an auxiliary peer. By default all are equal."""
     chunks: int = CHUNKS
@@ -76,7 +79,8 @@ def make_run(setup: Setup) -> Run:
     charter = founded_charter("secure" if setup.is_masked else "plain", countries=setup.countries)
     charter = change_charter(with_codec(charter, setup.codec), training={"fragments": 1})
     if setup.is_masked:
-        charter = change_charter(charter, aggregation={"across_regions": setup.masks_across_regions})
+        aggregation = {"across_regions": setup.masks_across_regions, "group_size": setup.group_size}
+        charter = change_charter(charter, aggregation=aggregation)
     return Run(shrink_charter(charter, setup.chunks, setup.chunk_elements))
 
 
@@ -260,7 +264,8 @@ class HandSwarm:
         self._round += 1
         secrets = [None if run.secure is None else Secrets.fresh(self._random.bytes) for _ in self.peers]
         roster = self._sign_roster(secrets)
-        plan = ReducePlan(roster, run.grid.chunks, run.charter.reduce.levels, run.min_members)
+        leaves = divide_roster(run, roster).leaves if run.masks_in_groups else ()
+        plan = ReducePlan(roster, run.grid.chunks, run.charter.reduce.levels, run.min_members, leaves=leaves)
         limits = MeanLimits(run, roster, self._lengths) if run.secure is None else None
         terms = _Terms(run, roster, plan, limits, self._ranges_K)
 
@@ -337,7 +342,7 @@ class HandSwarm:
                 if isinstance(frame, wire.Sum):
                     sums += side.made(frame)
                 await receiver.owner.receive(side.index, chunk, frame)
-                if side.driver is not None and receiver.driver is not None:
+                if side.driver is not None and receiver.driver is not None and not self.run.masks_in_groups:
                     side.driver.note_sent(receiver.index, chunk, frame.data)
                     receiver.driver.note_received(side.index, chunk, frame.data, lanes[receiver, side])
             waiting = not_ready
