@@ -12,6 +12,7 @@ import math
 import numpy as np
 
 from swarm.chain.run import Run
+from swarm.vector.blocks import BlockCodec
 from swarm.vector.grid import Buffer, Vector, sum_of_squares
 from swarm.vector.threads import on_loop, scratch
 
@@ -28,8 +29,12 @@ class OpposedResults:
 
     def compare(self, chunk: int, result: Buffer, update_n: Vector) -> None:
         """Compare a validated result with the chunk of this peer's update that is said to be in it."""
+        codec = self._run.result_codec
+        if isinstance(codec, BlockCodec) and codec.inner_product(result, update_n) >= 0:
+            return  # the usual case, which needs no decoding
+
         result_n = scratch(update_n.size)
-        self._run.result_codec.decode_into(result, result_n, is_checked=True)
+        codec.decode_into(result, result_n, is_checked=True)
         product = float(np.dot(result_n, update_n))
         if product >= 0:
             return

@@ -214,6 +214,25 @@ VECTORISED static float accumulate(const int8_t *restrict codes, size elements, 
     return total;
 }
 
+INLINED void multiply_block(const int8_t *restrict codes, size count, float scale, const float *restrict values,
+                            float *restrict lanes)
+{
+    prefetch(values, count * (size)sizeof(float));
+    for (size start = 0; start < count; start += LANES)
+        for (size lane = 0; lane < least(LANES, count - start); lane++)
+            lanes[lane] += (float)codes[start + lane] * scale * values[start + lane];
+}
+
+VECTORISED static float inner_product(const int8_t *restrict codes, size elements, size block,
+                                      const uint16_t *restrict bits_K, const float *restrict values)
+{
+    float lanes[LANES] = {0}, total = 0.0f;
+    FOR_BLOCKS(multiply_block(codes + start, count, scale_of(bits_K[k]), values + start, lanes));
+    for (int lane = 0; lane < LANES; lane++)
+        total += lanes[lane];
+    return total;
+}
+
 INLINED void round_block(const float *restrict values, size count, float step, float limit,
                          const uint16_t *restrict noise, uint16_t *restrict codes, float *restrict lost)
 {
@@ -441,6 +460,23 @@ static PyObject *call_squares(PyObject *Py_UNUSED(module), PyObject *args)
     return fits ? PyFloat_FromDouble(sum) : NULL;
 }
 
+static PyObject *call_inner_product(PyObject *Py_UNUSED(module), PyObject *args)
+{
+    Arguments a = {.count = 3};
+    float product = 0.0f;
+    if (!PyArg_ParseTuple(args, "y*ny*y*", &a.views[0], &a.block, &a.views[1], &a.views[2]))
+        return NULL;
+    const size elements = a.views[0].len;
+    const int fits = holds_scales(&a, 1, elements) && holds(&a, 2, elements, sizeof(float));
+    if (fits) {
+        Py_BEGIN_ALLOW_THREADS
+        product = inner_product(a.views[0].buf, elements, a.block, a.views[1].buf, a.views[2].buf);
+        Py_END_ALLOW_THREADS
+    }
+    release(&a);
+    return fits ? PyFloat_FromDouble(product) : NULL;
+}
+
 static PyObject *call_sum(PyObject *args, int is_checksum)
 {
     Arguments a = {.count = 1};
@@ -601,6 +637,7 @@ static PyMethodDef METHODS[] = {
     {"dequantise", call_dequantise, METH_VARARGS, "dequantise(codes_N, block, bits_K, weight, out_N)"},
     {"accumulate", call_accumulate, METH_VARARGS, "accumulate(codes_N, block, bits_K, weight, sum_N) -> its squared norm"},
     {"squares", call_squares, METH_VARARGS, "squares(codes_N, block, bits_K) -> the sum of the squared values"},
+    {"inner_product", call_inner_product, METH_VARARGS, "inner_product(codes_N, block, bits_K, values_N) -> float"},
     {"checksum", call_checksum, METH_VARARGS, "checksum(values_N) -> the sum of their bits, modulo 2**32"},
     {"squared_norm", call_squared_norm, METH_VARARGS, "squared_norm(values_N) -> the sum of their squares"},
     {"round_randomly", call_round_randomly, METH_VARARGS,

@@ -144,6 +144,11 @@ class BlockCodec(Codec):
         bits_K, codes_N = self._split(data, sum_N.size)
         return kernels.accumulate(codes_N, self._block, bits_K, weight, sum_N)
 
+    def inner_product(self, data: Buffer, values_N: Vector) -> float:
+        """Return the inner product of already checked bytes with some values, without decoding them first."""
+        bits_K, codes_N = self._split(data, values_N.size)
+        return kernels.inner_product(codes_N, self._block, bits_K, values_N)
+
     def _accumulate(self, data: Buffer, weight: float, sum_N: Vector, is_first: bool) -> None:
         bits_K, codes_N = self._split(data, sum_N.size)
         kernel = kernels.dequantise if is_first else kernels.accumulate

@@ -43,7 +43,9 @@ class PartKeys:
     """The key of each pairwise mask, by the other peer's index."""
 
 
-def encode_masked(codes: SecureCodes, x_N: Vector, ranges_K: Vector, keys: PartKeys, error_out: Bytes) -> Bytes:
+def encode_masked(
+    codes: SecureCodes, x_N: Vector, ranges_K: Vector, keys: PartKeys, error_out: Bytes | None = None
+) -> Bytes:
     """Return a peer's masked part, and write the error from clipping and rounding to `error_out` in `INT8_CODEC`.
 
     Raises:
@@ -56,14 +58,14 @@ def encode_masked(codes: SecureCodes, x_N: Vector, ranges_K: Vector, keys: PartK
 
 
 def rounding_error(codes: SecureCodes, x_N: Vector, ranges_K: Vector, rounding_key: bytes) -> Vector:
-    """Return the error that `encode_masked` writes for this key of the rounding noise, decoded."""
-    error = np.empty(INT8_CODEC.encoded_bytes(x_N.size), np.uint8)
-    _round_and_mask(codes, x_N, ranges_K, [rounding_key], 0, error)
-    return INT8_CODEC.decode(error.data, x_N.size)
+    """Return the exact error of `encode_masked` for this key of the rounding noise, before it is quantised to int8."""
+    unmasked_N = _round_and_mask(codes, x_N, ranges_K, [rounding_key], 0, None)
+    sent_N = codes.decode_sum(unmasked_N, ranges_K, 1, np.empty(x_N.size, np.float32))
+    return np.subtract(x_N, sent_N, out=sent_N)
 
 
 def _round_and_mask(
-    codes: SecureCodes, x_N: Vector, ranges_K: Vector, keys: list[bytes], added: int, error_out: Bytes
+    codes: SecureCodes, x_N: Vector, ranges_K: Vector, keys: list[bytes], added: int, error_out: Bytes | None
 ) -> Bytes:
     """Run `kernels.round_and_mask` on each tile, with the keystreams of `keys` as its rows."""
     assert codes.dtype == np.uint8, codes
@@ -73,6 +75,8 @@ def _round_and_mask(
     keystreams = [Keystream(key) for key in keys]
 
     part_N = np.empty(x_N.size, np.uint8)
+    if error_out is None:
+        error_out = np.empty(INT8_CODEC.encoded_bytes(x_N.size), np.uint8)
     # An int8 encoding holds its scales first, and then one byte for each value.
     scale_bytes = error_out.size - x_N.size
     error_bits = np.empty(scale_bytes // 2, np.uint16)

@@ -33,7 +33,8 @@ from swarm.vector.secure_codes import UINT16, Codes, Uint16Vector
 KEY_BYTES = 32
 SEED_BYTES = 32
 _DOMAIN = b"tapestry/secagg/v1"
-_ZEROS = memoryview(bytes(2 * 65_536))
+_ZEROS = memoryview(bytes(2**18))
+_CTR_FROM_ZERO = modes.CTR(bytes(16))
 
 Stream = Callable[[bytes, int], Uint16Vector]
 """Expands a key into this many 16-bit integers, which look random to anyone without the key."""
@@ -80,7 +81,7 @@ class Keystream:
     """The AES-256-CTR keystream for a key, which is read piece by piece from its start."""
 
     def __init__(self, key: bytes) -> None:
-        self._encryptor: CipherContext = Cipher(algorithms.AES(key), modes.CTR(bytes(16))).encryptor()
+        self._encryptor: CipherContext = Cipher(algorithms.AES(key), _CTR_FROM_ZERO).encryptor()
 
     def read_into(self, out: memoryview) -> None:
         """Fill `out` with the next bytes."""

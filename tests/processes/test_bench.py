@@ -5,6 +5,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+from tests.long import LAB
+
 ELEMENT_BYTES = 4
 MB = 1_000_000
 FIGURES_WITH_SPREAD = ("form_s", "data_s", "cpu_s_per_peer", "wire_bytes_per_peer", "rss_extra_bytes")
@@ -33,6 +35,22 @@ def test_two_peers_average_with_the_whole_protocol() -> None:
     # Each of two peers sends half of its update and half of the result, at one byte an element, and little else.
     elements = result["mb"] * MB / ELEMENT_BYTES
     assert elements < result["wire_bytes_per_peer"] < 1.2 * elements
+
+
+@LAB
+def test_four_peers_sum_securely_in_one_byte() -> None:
+    command = [sys.executable, "-c", "from peers.cli import main; main()", "bench", "allreduce"]
+    command += ["--codec", "secagg8", "--peers", "4", "--mb", "16", "--rounds", "3", "--json"]
+
+    bench = subprocess.run(command, capture_output=True, text=True, timeout=480, check=False)
+
+    assert bench.returncode == 0, bench.stderr
+    (result,) = json.loads(bench.stdout)["results"]
+    assert (result["codec"], result["incomplete_rounds"]) == ("secagg8", 0)
+    # Each peer sends three quarters of its update, and its quarter of the result three times. With 16 bits an element
+    # of the update, that would be 2.25 bytes.
+    elements = result["mb"] * MB / ELEMENT_BYTES
+    assert 1.5 * elements < result["wire_bytes_per_peer"] < 2.1 * elements
 
 
 def test_bare_bench_trains_the_real_model_beside_a_users_packages(tmp_path: Path) -> None:

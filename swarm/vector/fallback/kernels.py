@@ -151,6 +151,14 @@ def squares(codes_N: Codes, block: int, bits_K: ScaleBits) -> float:
     return float(np.dot(sums_K, np.square(from_bfloat16(bits_K), dtype=np.float64)))
 
 
+def inner_product(codes_N: Codes, block: int, bits_K: ScaleBits, values_N: Vector) -> float:
+    """Return the sum of all code * scale * value in float32. The compiled version adds in a different order."""
+    decoded_N = np.empty(codes_N.size, np.float32)
+    dequantise(codes_N, block, bits_K, 1.0, decoded_N)
+    with np.errstate(over="ignore", invalid="ignore"):
+        return float(np.dot(decoded_N, values_N))
+
+
 def squared_norm(values_N: Vector) -> float:
     """Return the sum of all value**2 in float32. The compiled version adds in a different order."""
     with np.errstate(over="ignore", invalid="ignore"):

@@ -140,6 +140,18 @@ def test_squares_sums_the_squares_of_the_decoded_values(loops: ModuleType, eleme
     assert loops.squares(codes, block, scales) == pytest.approx(expected, rel=1e-9)
 
 
+@COMPILED_AND_PLAIN
+@pytest.mark.parametrize(("elements", "block"), ELEMENTS_AND_BLOCKS)
+def test_inner_product_is_that_of_the_decoded_values(loops: ModuleType, elements: int, block: int) -> None:
+    scales, codes, _ = quantise(plain_kernels, gaussian(elements, seed=1), block)
+    decoded = np.empty(elements, np.float32)
+    kernels.dequantise(codes, block, scales, 1.0, decoded)
+    values = gaussian(elements, seed=2) - decoded
+
+    expected = float(np.dot(decoded.astype(np.float64), values))
+    assert loops.inner_product(codes, block, scales, values) == pytest.approx(expected, rel=1e-4)
+
+
 def encode_check_and_sum(loops: ModuleType, elements: int, block: int) -> list[bytes]:
     """Run the three main loops, and return the bytes of all their outputs."""
     total = awkward_values(elements)

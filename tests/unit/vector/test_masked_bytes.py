@@ -106,8 +106,9 @@ def test_the_error_depends_on_the_rounding_key_and_can_be_recomputed_from_it() -
 
     _, error = encode(codes, update, ranges, keys)
 
-    assert np.array_equal(rounding_error(codes, update, ranges, keys.rounding), error)
-    assert not np.array_equal(rounding_error(codes, update, ranges, key("another")), error)
+    exact_error = rounding_error(codes, update, ranges, keys.rounding)
+    assert np.array_equal(INT8_CODEC.decode(INT8_CODEC.encode(exact_error), update.size), error)
+    assert not np.array_equal(rounding_error(codes, update, ranges, key("another")), exact_error)
 
 
 @COMPILED_AND_PLAIN
