@@ -97,6 +97,9 @@ def secure_losses() -> Rows:
     with theirs. Each row is compared with plain int8 averaging under the same overlap, initial weights and batches.
     The loss is the mean over the languages, and positive changes are worse.
 
+    The seeds that miss the target do so mainly in Korean, which only one member has. That loss also varies by about a
+    tenth between the seeds of plain averaging, so three seeds cannot resolve half a per cent.
+
     Each of four fragments is averaged every 16 steps, 42 times in all. A round has four steps, and its result arrives
     three steps late. `found` plans a cluster's sum to take at most four fifths of a round, so this is nearly the
     longest delay. With the 32 fragments of a 70 B model, it would be an eighth as long in relation to a pass. Masks
@@ -127,7 +130,8 @@ def secure_overlap_losses() -> Rows:
     Those idle for 43 % of their time, so in equal time they make four sevenths of the steps, with a learning rate that
     is planned for that length. A positive change means that overlap is worse.
 
-    These short runs end while the loss still falls quickly, so a long run gains less from the additional steps.
+    The delay is 3/16 of a pass here, as for a model with four fragments. Shorter delays were not measured. These short
+    runs end while the loss still falls quickly, so a long run would gain less from the additional steps.
     """
     name = "secure-loss.json"
     yield "members", "compared at", "waiting, bits per byte", "overlap", "change", "by seed"
