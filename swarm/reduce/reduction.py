@@ -19,6 +19,7 @@ then fetches the right one (`swarm.round.shared_steps`).
 
 import asyncio
 import math
+from collections import Counter
 from collections.abc import Callable, Coroutine, Generator, Iterable
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
 
@@ -177,6 +178,8 @@ class Reduction:
         self._errors: list[BaseException] = []
         self._received: dict[int, set[int]] = {}
         """The chunks that each peer has sent. None may come twice, since a peer that loses a lane turns to the heir."""
+        self._served_lanes = Counter[int]()
+        """For each peer that has opened a lane here, the number of its lanes that are still open."""
 
     # --- life cycle ---------------------------------------------------------------------------------------------------
 
@@ -309,6 +312,8 @@ class Reduction:
     async def _run_lane(self, owner: int, chunks: list[int]) -> None:
         """Exchange `chunks` with one owner. If it fails, send those that have no result yet to their next owners."""
         failure = await self._exchange_with(owner, chunks)
+        if self._is_abandoned or self._attempt.is_closed:
+            return  # a task group drops a cancellation that coincides with the error of a broken lane
         if not failure or all(chunk in self.results for chunk in chunks):
             return
 
@@ -413,6 +418,7 @@ class Reduction:
         sending_task = spawn(self._tasks, self._send_results(stream, ready))
         on_this_lane: set[int] = set()
         on_any_lane = self._received.setdefault(sender, set())
+        self._served_lanes[sender] += 1
         yielder = Yielder()
         try:
             while True:
@@ -444,6 +450,9 @@ class Reduction:
         finally:
             self._tasks.discard(serving_task)
             sending_task.cancel()
+            self._served_lanes[sender] -= 1
+            if sender in self._suspected:
+                self._changed.fire()
 
     async def _send_results(self, stream: AuditedStream, ready: "asyncio.Queue[int]") -> None:
         """Send the result of each chunk that appears in `ready`, until the lane ends."""
@@ -517,6 +526,8 @@ class Reduction:
         if owner not in self._suspected:
             self._suspected.add(owner)
             self._spawn(self._lose_if_dead(owner))
+            if self._attempt.run.masks_in_groups:
+                self._spawn(self._lose_if_dropped(owner))
 
     async def _lose_if_dead(self, owner: int) -> None:
         """Probe an owner whose heir has sent a sum. If it died before opening a lane here, no stream would show it."""
@@ -525,6 +536,19 @@ class Reduction:
             await self._caller.ask(peer, wire.GetStatus(), wire.Status, wire.MAX_REQUEST_BYTES, _PROBE_LIMIT_S)
         except (StreamLostError, ProtocolError):
             self._attempt.report_lost(owner, "owner", "another peer speaks for it, and it does not answer")
+            self._owner.lose(owner)
+
+    async def _lose_if_dropped(self, owner: int) -> None:
+        """Give up on an owner whose heir has sent a sum, as soon as it has no lane here.
+
+        An owner that its masking group has dropped ends its lanes, but still answers probes.
+        """
+        if owner not in self._served_lanes:
+            await asyncio.sleep(self._attempt.answer_limit_s)  # it may only have begun late, and the heir may lie
+        while self._served_lanes[owner]:
+            await self._changed.wait()
+        if not self.results.are_complete:
+            self._attempt.report_lost(owner, "owner", "another peer speaks for it, and it has left the secure sum")
             self._owner.lose(owner)
 
     # --- tasks --------------------------------------------------------------------------------------------------------

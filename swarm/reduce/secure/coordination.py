@@ -1,6 +1,6 @@
 """Carries out a group's agreement on dropouts (`dropouts.py`): it exchanges the messages, and keeps the deadlines.
 
-Reports and decisions travel only directly between a peer and a coordinator, on authenticated lanes, so they need no
+Reports and decisions are never passed on, and the lanes that carry them are authenticated, so they need no
 signatures. Peers are identified by their indices in the roster.
 """
 
@@ -28,7 +28,7 @@ class Coordination:
     on_decision: Callable[[Decision], None]
     """Called whenever more peers are declared missing, and when their list becomes final."""
     on_stalled: Callable[[], None]
-    """Called if no coordinator is left, or the coordinator has not decided in time."""
+    """Called if no coordinator is left, or this peer coordinates and cannot decide in time."""
 
     def __post_init__(self) -> None:
         self._limits_s: tuple[float, float] | None = None
@@ -70,6 +70,9 @@ class Coordination:
         if isinstance(message, wire.PartsReport):
             lost = self._read_indices(message.lost) - {author}
             self.dropouts.note_report(author, Report(missing, lost, message.has_all_parts))
+            # A peer that does not hear the coordinator must leave too, or other groups would not turn to its heirs.
+            if self.dropouts.is_reported_missing:
+                self.on_decision(Decision(frozenset({self.index})))
         elif author in self.dropouts.coordinators:
             self.dropouts.note_decision(author, Decision(missing, message.is_final))
         else:
@@ -113,13 +116,19 @@ class Coordination:
             self._timer = asyncio.create_task(self._keep_deadlines(*self._limits_s))
 
     async def _keep_deadlines(self, parts_limit_s: float, answer_limit_s: float) -> None:
-        """Give up on late senders, then let the coordinator decide on the reports, and then give up on it."""
+        """Give up on late senders, then let the coordinator decide on the reports, and then turn to the next."""
         await asyncio.sleep(parts_limit_s)
         self.dropouts.note_lost(self.dropouts.late_senders)
         self._review()
 
-        await asyncio.sleep(answer_limit_s)
-        self._review(is_overdue=True)
+        # Any decision restarts this timer, and so cancels this task.
+        while True:
+            await asyncio.sleep(answer_limit_s)
+            self._review(is_overdue=True)
 
-        await asyncio.sleep(answer_limit_s)
-        self.on_stalled()
+            await asyncio.sleep(answer_limit_s)
+            coordinator = self.dropouts.coordinator
+            if coordinator is None or coordinator == self.index:
+                self.on_stalled()
+                return
+            self.note_lost(coordinator)

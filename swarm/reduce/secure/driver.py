@@ -271,7 +271,8 @@ class SecureSumDriver:
             if index in self.unrevealed:
                 self.fail(Code.MEMBER_LOST, reason, {index})
         elif self.roster.peers[index] == self.roster.ballot.leader:
-            self.leave(Code.MEMBER_LOST, reason)  # nobody would propose the sum, so opening it would waste the updates
+            # Nobody would propose the sum, so opening it would waste the updates.
+            self.leave(Code.MEMBER_LOST, reason, {index})
         else:
             self._coordination.note_lost(index)
 
@@ -282,8 +283,9 @@ class SecureSumDriver:
         if self.index in decision.missing:
             self.leave(Code.DROPPED_OUT, "this peer's group continues without it")
             return
-        if self.roster.index.get(self.roster.ballot.leader) in decision.missing:
-            self.leave(Code.MEMBER_LOST, f"the leader {self.roster.ballot.leader} has dropped out")
+        leader = self.roster.ballot.leader
+        if self.roster.index[leader] in decision.missing:
+            self.leave(Code.MEMBER_LOST, f"the leader {leader} has dropped out", {self.roster.index[leader]})
             return
 
         # The coordinator may lie, so this check is what keeps a sum from having too few members.
@@ -552,5 +554,5 @@ class SecureSumDriver:
 
         dropouts = self._coordination.dropouts
         if isinstance(statement, wire.PartsReport):
-            return recipient in dropouts.coordinators
+            return recipient in dropouts.coordinators or recipient in statement.missing
         return is_in_authors_group and self.index in (author, dropouts.coordinator)

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 
 from swarm.chain.roster import Roster
 from swarm.reduce.plan import ReducePlan
+from swarm.reduce.secure.grouping import count_members
 
 _COORDINATORS = 3
 """The number of owners that may coordinate, one after the other."""
@@ -23,7 +24,7 @@ _COORDINATORS = 3
 
 @dataclass(frozen=True)
 class Report:
-    """What one peer tells the coordinators."""
+    """What one peer tells the coordinators, and the peers that are declared missing."""
 
     missing: frozenset[int]
     """The peers that it knows to be declared missing."""
@@ -92,6 +93,12 @@ class Dropouts:
     def report(self) -> Report:
         """This peer's current report."""
         return Report(self.decision.missing, self.lost, has_all_parts=not self.late_senders)
+
+    @property
+    def is_reported_missing(self) -> bool:
+        """Whether two members say that this peer is declared missing."""
+        authors = [author for author, report in self._reports.items() if self._index in report.missing]
+        return count_members(self._roster, authors) >= 2
 
     def has_parts_of(self, sender: int) -> bool:
         """Return whether this peer has a sender's parts of all the chunks that it owns."""

@@ -215,6 +215,8 @@ class MaskedSums(PlainSums):
         driver.on_change = self._on_driver_change
         driver.on_missing = drop_peer
         driver.on_end = abandon
+        if driver.has_left:  # a lane that was already waiting has been served first
+            abandon("the secure sum failed before it began")
         driver.start()
         if driver.contributes and self.delivery.contribution is None:
             # The other peers' pairwise masks cannot cancel without this peer's parts.
@@ -253,7 +255,8 @@ class MaskedSums(PlainSums):
         driver = self.driver
         is_open = driver.opening is not None or driver.has_revealed
         if self._attempt.run.masks_in_groups and driver.masking_group and not is_open and not driver.is_over:
-            driver.leave(Code.MEMBER_LOST, "the attempt has ended before the sum was complete")
+            leader = driver.roster.index[driver.roster.ballot.leader]
+            driver.leave(Code.MEMBER_LOST, "the attempt has ended before the sum was complete", {leader})
 
     def close(self) -> None:
         super().close()

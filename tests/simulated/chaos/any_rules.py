@@ -125,8 +125,11 @@ class AnyRulesSchedule(TimedSchedule):
         return super().possible_faults() + [self.roll_back] * 2
 
     async def roll_back(self) -> None:
-        """Let the founder roll the run back to a random round."""
         await asyncio.sleep(self.random.uniform(5.0, 30.0))
+        await self.roll_back_now()
+
+    async def roll_back_now(self) -> None:
+        """Let the founder roll the run back to a random round."""
         sim = self.sim
         dialable = [number for number in sim.peers if sim.is_alive(number) and number not in self.undialable]
         contacts = [number for number in dialable if sim.committed(number) > 1]

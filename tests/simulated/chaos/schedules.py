@@ -10,11 +10,13 @@ seeds from     kind of schedule
 40,000,000     any rules, with the adaptive outer step
 50,000,000     the first three kinds in turn, with all work on chunks in delayed threads (`late_threads.py`)
 60,000,000     a member that behaves arbitrarily, in a run that tolerates faults (`arbitrary/`)
+70,000,000     secure sums in groups, with dropouts in every phase (`grouped.py`); every fifth has delayed threads
 """
 
 import argparse
 import time
 from collections.abc import Callable
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 
@@ -25,6 +27,7 @@ from tests.hash_seed import hold_hash_seed, replay
 from tests.simulated.chaos.any_rules import AdaptiveSchedule, AnyRulesSchedule
 from tests.simulated.chaos.arbitrary.schedule import ArbitrarySchedule
 from tests.simulated.chaos.faults import SEEDS_PER_KIND, Schedule, TimedSchedule
+from tests.simulated.chaos.grouped import GroupedSchedule
 from tests.simulated.chaos.late_threads import late_threads
 from tests.simulated.chaos.seeds import Outcome, OverdueError, play_all, processor_time_limit
 from tests.simulated.chaos.upgraded import UpgradedSchedule
@@ -37,6 +40,7 @@ UPGRADED = 30_000_000
 ADAPTIVE = 40_000_000
 THREADED = 50_000_000
 ARBITRARY = 60_000_000
+GROUPED = 70_000_000
 _KINDS = (Schedule, TimedSchedule, AnyRulesSchedule, UpgradedSchedule, AdaptiveSchedule)
 TIME_LIMIT_S = 120.0
 """The processor time after which a schedule fails. One usually takes about two seconds."""
@@ -46,6 +50,9 @@ def play(seed: int, notify: Callable[[str], None] = lambda text: None) -> Outcom
     """Play one schedule. If a check fails, the AssertionError says how to replay it."""
     try:
         with memoised(), processor_time_limit(TIME_LIMIT_S):
+            if seed >= GROUPED:
+                with late_threads(seed) if seed % 5 == 2 else nullcontext():
+                    return run_virtual(GroupedSchedule(seed, notify).run())
             if seed >= ARBITRARY:
                 return ArbitrarySchedule(seed, notify).play()
             if seed >= THREADED:
