@@ -7,6 +7,7 @@ From then on its update is *spent*, and must never enter another sum.
 
 from dataclasses import dataclass, field
 
+import numpy as np
 import pytest
 
 from swarm.identity.peer_id import PeerId
@@ -77,6 +78,12 @@ class SecureSumTap:
         assert driver.masking_groups.sum_id == sum_id
         contributors = driver.masking_group if driver.run.masks_in_groups else driver.masking_groups.contributors
         return {reduction.roster.peers[index] for index in contributors.difference(missing)}
+
+
+def committed_mean(sim: Simulation, round_number: int, number: int = 0) -> np.ndarray:
+    """Return a round's mean at one peer, in a run whose codec is float32."""
+    chunks = sim.peers[number].disk.results[sim.decided(number, round_number).digest]
+    return np.concatenate([np.frombuffer(chunk, "<f4") for chunk in chunks])
 
 
 def track_spent_updates(monkeypatch: pytest.MonkeyPatch) -> set[tuple[PeerId, bytes]]:

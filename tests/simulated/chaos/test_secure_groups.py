@@ -24,8 +24,7 @@ from swarm.reduce.secure.sums import MaskedLane
 from swarm.vector.secure_codes import Codes
 from tests.governing import change_charter
 from tests.long import LONG
-from tests.simulated.chaos.secure_tap import SecureSumTap, track_spent_updates
-from tests.simulated.chaos.test_secure_sums import committed_mean
+from tests.simulated.chaos.secure_tap import SecureSumTap, committed_mean, track_spent_updates
 from tests.simulated.swarm_helpers import (
     contributors_by_chunk,
     id_of,

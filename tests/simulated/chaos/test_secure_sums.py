@@ -25,7 +25,7 @@ from swarm.sovereignty.reasons import Reason
 from swarm.vector.secure_codes import Uint16Vector
 from tests.long import LONG, long_after
 from tests.simulated.chaos.rogue import omit_one_join
-from tests.simulated.chaos.secure_tap import SecureSumTap, track_spent_updates
+from tests.simulated.chaos.secure_tap import SecureSumTap, committed_mean, track_spent_updates
 from tests.simulated.swarm_helpers import (
     contributors_by_chunk,
     id_of,
@@ -68,12 +68,6 @@ def install_tap(sim: Simulation) -> SecureSumTap:
     tap = SecureSumTap(sim)
     sim.network.on_frame = tap.on_frame
     return tap
-
-
-def committed_mean(sim: Simulation, round_number: int, number: int = 0) -> np.ndarray:
-    """Return a round's mean at one peer, in a run whose codec is float32."""
-    chunks = sim.peers[number].disk.results[sim.decided(number, round_number).digest]
-    return np.concatenate([np.frombuffer(chunk, "<f4") for chunk in chunks])
 
 
 def quantised_update(sim: Simulation, number: int) -> np.ndarray:
