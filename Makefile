@@ -169,8 +169,8 @@ members: setup #: consortia of clusters in virtual time, with the secure sums of
 		$(BIN)/tapestry bench home --members 5 --secure --parameters $$size --days 0.05 --rules $$rules \
 			--out benchmarks/results/consortium/$$rules/$$size || exit; \
 	done; done
-	$(BIN)/tapestry bench home --members 30 --secure --failure-share 0.02 --rounds 8 --rules 0.10 --out benchmarks/results/consortium/0.10/failures
-	$(BIN)/tapestry bench home --members 30 --secure --failure-share 0.02 --rounds 16 --out benchmarks/results/consortium/today/failures
+	$(BIN)/tapestry bench home --members 30 --secure --failure-share 0.02 --rounds 9 --rules 0.10 --out benchmarks/results/consortium/0.10/failures
+	$(BIN)/tapestry bench home --members 30 --secure --failure-share 0.02 --rounds 17 --out benchmarks/results/consortium/today/failures
 	$(BIN)/tapestry bench home --members 64 --secure --rounds 3 --out benchmarks/results/consortium/today/large
 
 epochs: setup #: the text that unequal peers leave unread in an epoch, in virtual time (a minute)

@@ -9,7 +9,6 @@ but those are lost, so the simulated one stands still.
 """
 
 import asyncio
-import random
 from dataclasses import dataclass, field
 from statistics import median
 
@@ -17,7 +16,7 @@ from benchmarks.home.charters import identity
 from benchmarks.home.consortium import charters
 from benchmarks.home.consortium.gateway import SimulatedGateway
 from benchmarks.home.consortium.job import Job, JobTimes
-from benchmarks.home.consortium.setup import ConsortiumSetup
+from benchmarks.home.consortium.setup import ConsortiumSetup, draw_failures
 from benchmarks.home.consortium.uploads import Uploads
 from benchmarks.home.day import HOUR_S, MINUTE_S
 from benchmarks.home.log import Session
@@ -136,7 +135,7 @@ class Member(Machine):
         super()._on_event(event)
         match event:
             case events.RosterReady():
-                self._draw_failure(event.round)
+                self._schedule_failure(event.round)
             case events.Reduced():
                 self._consortium.reduce_times_s.append(event.reduce_s)
             case events.UpdateLate(kept=False) if event.tokens:
@@ -144,15 +143,15 @@ class Member(Machine):
             case _:
                 pass
 
-    def _draw_failure(self, round_number: int) -> None:
-        """Decide, once in each round, whether and when the node dies. A seed draws the same under all rules."""
+    def _schedule_failure(self, round_number: int) -> None:
+        """Schedule the power cut if the node fails in this round. Only its first attempt at the round does so."""
         reduce_times_s = self._consortium.reduce_times_s
         if round_number <= self._last_drawn_round or not reduce_times_s:
             return
         self._last_drawn_round = round_number
-        rng = random.Random(f"{self._setup.seed}/{self._number}/{round_number}")
-        if rng.random() < self._setup.failure_share:
-            asyncio.get_running_loop().call_later(rng.random() * median(reduce_times_s), self._power_cut.set)
+        progress = draw_failures(self._setup, round_number).get(self._number)
+        if progress is not None:
+            asyncio.get_running_loop().call_later(progress * median(reduce_times_s), self._power_cut.set)
 
     def _on_new_record(self, round_number: int) -> None:
         super()._on_new_record(round_number)

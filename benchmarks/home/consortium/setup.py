@@ -4,6 +4,7 @@ A member has a *job* on a cluster, and a host with its *node* and its *gateway*,
 through a shared folder. No real cluster has run a gateway, so all the rates here are assumptions.
 """
 
+import math
 import random
 from typing import Literal
 
@@ -24,6 +25,7 @@ _MOE_TFLOPS = 256 * 250.0
 _USUAL_LINK_MBIT = 10_000.0
 _MIN_LINK_MBIT = 100
 _USUAL_ROUNDS = 60
+_FAILURE_BLOCK_ROUNDS = 4
 
 _SPEED_FACTORS = (0.8, 1.2)
 _LINK_FACTORS = (0.6, 1.4)
@@ -111,6 +113,21 @@ def load_seconds(setup: ConsortiumSetup) -> float:
     """Return how long a job takes to load the model. The gateway writes each fragment, and then the job reads it."""
     model_bytes = 4 * setup.parameters
     return model_bytes / GATEWAY_BYTES_PER_S + model_bytes / (1e9 * setup.folder_gb_per_s)
+
+
+def draw_failures(setup: ConsortiumSetup, round_number: int) -> dict[int, float]:
+    """Return the members whose nodes die in a round, each with the share of the all-reduce that has then passed.
+
+    Every few rounds together get their expected number of failures, because independent draws would leave some short
+    simulations without any. A seed draws the same failures under all rules.
+    """
+    # Round 1 has none, since the time of an all-reduce is not known yet.
+    block, round_in_block = divmod(round_number - 2, _FAILURE_BLOCK_ROUNDS)
+    rng = random.Random(f"failures {setup.seed}/{block}")
+    chances = [(position, member) for position in range(_FAILURE_BLOCK_ROUNDS) for member in range(setup.members)]
+    count = math.floor(setup.failure_share * len(chances) + rng.random())
+    failures = [(position, member, rng.random()) for position, member in rng.sample(chances, count)]
+    return {member: progress for position, member, progress in failures if position == round_in_block}
 
 
 def draw_links(setup: ConsortiumSetup, run: Run) -> list[HostLink]:

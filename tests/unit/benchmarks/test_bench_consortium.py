@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from benchmarks.home.consortium import charters, report
 from benchmarks.home.consortium.job import Job, JobTimes
 from benchmarks.home.consortium.play import play
-from benchmarks.home.consortium.setup import MOE_PARAMETERS, ConsortiumSetup
+from benchmarks.home.consortium.setup import MOE_PARAMETERS, ConsortiumSetup, draw_failures
 from benchmarks.memory_network import run_virtual
 from swarm.chain.run import Run
 from swarm.net.tasks import Signal
@@ -54,6 +54,14 @@ def test_under_the_rules_of_0_10_a_dead_node_makes_everybody_send_again() -> Non
     assert document.repeated_upload_share is not None and document.repeated_update_share is not None
     assert 0 < document.repeated_upload_share < document.repeated_update_share < 1
     assert "the bars on computing time and on steps are for runs without --failure-share" in report.lines(document)
+
+
+def test_even_a_short_run_has_the_stated_share_of_failures() -> None:
+    setup = replace(SMALL_RUN, members=25, failure_share=0.02)
+
+    failures = sum(len(draw_failures(setup, round_number)) for round_number in range(2, 10))
+
+    assert failures == 0.02 * 25 * 8
 
 
 @pytest.mark.parametrize(
