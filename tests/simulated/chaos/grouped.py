@@ -4,7 +4,8 @@ A peer drops out by being killed, by hanging, or by losing its link to one other
 once. The faults of `any_rules.py` strike as well. Beyond the checks of that file, these schedules demand that:
 
 - no self-mask goes out before everybody on its list has signed that list (`secure_tap.py`);
-- every committed chunk is the mean of exactly what its contributors have put in.
+- every committed chunk is the mean of exactly what its contributors have put in;
+- after the faults, every trainer counts again in all chunks of some round, unless its region has too few members.
 """
 
 import asyncio
@@ -22,6 +23,7 @@ from swarm.chain.position import walk_stored_chain
 from swarm.chain.records import Decided
 from swarm.charter.manifest import MEASURED_DEADLINES, Charter
 from swarm.charter.needs import with_needs
+from swarm.charter.rules import SECURE_MEMBERS
 from swarm.compat.charters import without_older_peers
 from swarm.identity.peer_id import PeerId
 from swarm.reduce.secure.grouping import divide_roster
@@ -34,9 +36,10 @@ from tests.simulated.chaos.secure_phases import Ambush, CuttableNetwork, Phase, 
 from tests.simulated.chaos.secure_tap import SecureSumTap
 from tests.simulated.chaos.seeds import Outcome
 from tests.simulated.chaos.shapes import Shape
-from tests.simulated.swarm_helpers import id_of, swarm_events
+from tests.simulated.swarm_helpers import contributors_by_chunk, id_of, ids_of, swarm_events
 from tests.simulation import Simulation
 
+MAX_AWAY_S = 30.0
 _PATIENCE_S = 3.0
 """How long an ambush waits for its role, and then for any role. Some rosters lack a role, or never reach a phase."""
 _FAULTS_PER_OTHER_FAULT = 3
@@ -133,9 +136,10 @@ class GroupedSchedule(AnyRulesSchedule):
         """Make one or two peers drop out of secure sums, one after the other."""
         for _ in range(self.random.randint(1, 2)):
             await asyncio.sleep(self.draw_duration_s(10.0))
-            await self._drop_out_in(self.random.choice(list(Phase)))
+            await self.drop_out_in(self.random.choice(list(Phase)))
 
-    async def _drop_out_in(self, phase: Phase) -> None:
+    async def drop_out_in(self, phase: Phase) -> None:
+        """Make a peer drop out in this phase, if one gets there soon, and bring it back later."""
         rng = self.random
         manner = rng.choice(("kill", "hang", "cut link"))
         victims: asyncio.Queue[Victim] = asyncio.Queue()
@@ -177,7 +181,7 @@ class GroupedSchedule(AnyRulesSchedule):
                 self._network.cut(id_of(victim.number), id_of(victim.recipient))
 
     async def _return(self, victim: Victim, manner: str) -> None:
-        await asyncio.sleep(self.draw_duration_s(30.0))
+        await asyncio.sleep(self.draw_duration_s(MAX_AWAY_S))
         self.log(f"{victim.number} is back")
         match manner:
             case "kill":
@@ -193,6 +197,32 @@ class GroupedSchedule(AnyRulesSchedule):
         self._tap.on_frame(source, target, frame)
         for ambush in self._ambushes:
             ambush.on_frame(self.sim, source, target, frame)
+
+    # --- progress -----------------------------------------------------------------------------------------------------
+
+    async def wait_for_recovery(self, live: list[int]) -> int:
+        """Also wait until each trainer has counted in a whole round, which rounds without updates would not show."""
+        sim = self.sim
+        watcher = sim.peers[live[0]]
+        seen_events = len(watcher.event_log)
+        await super().wait_for_recovery(live)
+
+        uncounted = ids_of(self._summable_trainers(live))
+        while uncounted:
+            for event in watcher.event_log[seen_events:]:
+                if isinstance(event, events.RoundCommitted) and event.round <= sim.committed(watcher.number):
+                    chunks = contributors_by_chunk(sim.decided(watcher.number, event.round))
+                    uncounted -= set.intersection(*chunks) if chunks else set()
+            seen_events = len(watcher.event_log)
+            await asyncio.sleep(0.2)
+        return sim.committed(watcher.number)
+
+    def _summable_trainers(self, live: list[int]) -> list[int]:
+        trainers = [number for number in live if number not in self.auxiliary]
+        if not self._is_by_region:
+            return trainers
+        region_sizes = Counter(number % self.shape.regions for number in trainers)
+        return [number for number in trainers if region_sizes[number % self.shape.regions] >= SECURE_MEMBERS]
 
     # --- exactness ----------------------------------------------------------------------------------------------------
 

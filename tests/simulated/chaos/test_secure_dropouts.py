@@ -14,8 +14,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.reduce.secure.driver import Statement
 from swarm.reduce.secure.sums import MaskedLane
 from tests.governing import change_charter
-from tests.simulated.chaos.secure_phases import Ambush, CuttableNetwork, Phase, Role, Victim
-from tests.simulated.chaos.test_secure_groups import (
+from tests.simulated.chaos.grouped_runs import (
     FAULTY_ROUND,
     ONE_GROUP,
     TWO_GROUPS,
@@ -23,6 +22,7 @@ from tests.simulated.chaos.test_secure_groups import (
     do_nothing,
     grouped_charter,
 )
+from tests.simulated.chaos.secure_phases import Ambush, CuttableNetwork, Phase, Role, Victim
 from tests.simulated.swarm_helpers import id_of, ids_of, in_virtual_time, number_of
 from tests.simulation import Simulation
 

@@ -32,6 +32,7 @@ from swarm.round.shared_steps import Candidate
 from tests.faulty_owner import OwnerFault, faulty_owners
 from tests.simulated.chaos.arbitrary.moods import Action, Lie, Mood
 from tests.simulated.chaos.arbitrary.mutations import Mutator, decode_any
+from tests.simulated.chaos.arbitrary.sum_spoiler import SumSpoiler
 from tests.simulated.chaos.arbitrary.swarms import Swarm
 from tests.simulated.chaos.arbitrary.tampering import TamperedStream, Tamperer, describe_change
 from tests.simulated.swarm_helpers import id_of
@@ -128,15 +129,18 @@ class Adversary:
         self._honest = [*map(id_of, swarm.honest), *witnesses]
         keys = {id_of(number): peer_identity(number) for number in swarm.faulty}
         mutator = Mutator(keys, [*self._honest, *keys], self._plausible_ballots)
-        mood = Mood(rng, self._honest, spares_sums=swarm.is_secure)
+        mood = Mood(rng, self._honest, has_secure_sums=swarm.is_secure)
         self.tamperer = Tamperer(mood, mutator, keys, rng, notify, sim.errors)
         self._twins = {number: (Twin(self, number, 0), Twin(self, number, 1)) for number in swarm.faulty}
         self._see_second_twin: set[PeerId] = set()
         self._owner_fault = OwnerFault()
+        members = enumerate(sim.charter.members)
+        honest_members = [member.name for number, member in members if number not in swarm.faulty_members]
+        self._sum_spoiler = SumSpoiler(self.tamperer, honest_members, rng)
 
-    def change_mood(self, *, spares_sums: bool) -> Mood:
+    def change_mood(self) -> Mood:
         """Draw new rules, and follow them from now on."""
-        mood = Mood(self._random, self._honest, spares_sums=spares_sums)
+        mood = Mood(self._random, self._honest, has_secure_sums=self._swarm.is_secure)
         self.tamperer.mood = mood
         self._see_second_twin.clear()
         is_forging = Lie.FORGE_MEANS in mood.lies
@@ -234,8 +238,6 @@ class Adversary:
         tamperer = self.tamperer
         seen_types = [kind for kind in _REQUEST_TYPES if tamperer.old_frames[kind.__name__]]
         kind = rng.choice(rng.choice((_REQUEST_TYPES, _ROUND_REQUESTS, seen_types or _ROUND_REQUESTS)))
-        if tamperer.mood.spares_sums and kind in (wire.JoinRound, wire.OpenReduce):
-            kind = wire.CallToAttempt
 
         old_frames = tamperer.old_frames[kind.__name__]
         old = decode_any(rng.choice(old_frames)) if old_frames and rng.random() < 0.6 else None
@@ -260,9 +262,10 @@ class Adversary:
 
     @contextmanager
     def corrupting_nodes(self) -> Generator[None]:
-        """Within the block, let the faulty nodes forge means, ignore locks, and act on altered statements."""
+        """Within the block, let the faulty nodes forge means, spoil sums, ignore locks and alter statements."""
         with (
             faulty_owners(self._owner_fault),
+            self._sum_spoiler.corrupting_nodes(),
             patch.object(OwnerFault, "factor_of", _intercept(OwnerFault.factor_of, self._choose_factor)),
             patch.object(LocalPeer, "seal", _intercept(LocalPeer.seal, self._seal)),
             patch.object(Leader, "_reported_votes", _intercept(Leader._reported_votes, self._choose_votes)),

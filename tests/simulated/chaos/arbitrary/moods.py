@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from swarm.identity.peer_id import PeerId
+from swarm.net import wire
 
 
 class Action(StrEnum):
@@ -40,10 +41,20 @@ class Lie(StrEnum):
     PESTER = "sends unasked requests"
 
 
+class SumLie(StrEnum):
+    """Misbehaviour in secure sums."""
+
+    WRONG_MASKS = "sends wrong masks"
+    BAD_KEYS = "announces bad mask keys"
+    FALSE_WISHES = "asks to leave out honest members"
+    WITHHOLD = "withholds statements of sums"
+    EQUIVOCATE = "falsifies statements of sums"
+
+
 _ACTION_WEIGHTS = dict.fromkeys(Action, 1) | {Action.ALTER: 6, Action.DROP: 2}
 _CHANCE_OF_COMMON_LIES = {Lie.SIGN_EVERYTHING: 0.4, Lie.IGNORE_LOCKS: 0.8, Lie.PESTER: 0.5}
 """These lies do not keep a faulty peer from taking part, so they go well with all others."""
-_SPOILERS_OF_SUMS = {Lie.TWINS, Lie.FORGE_MEANS, Lie.ALTER_JOINS}
+_STATEMENTS_OF_SUMS = (wire.PartsReport, wire.PeersMissing, wire.AllKeptIs, wire.SelfMaskIs)
 
 
 @dataclass(frozen=True)
@@ -58,20 +69,13 @@ class Rule:
 
 
 class Mood:
-    """One set of rules.
+    """One set of rules. With `has_secure_sums`, it includes at least one lie in those sums."""
 
-    Args:
-        spares_sums: Whether the faulty peers take an honest part in the all-reduce of every roster that they join.
-    """
-
-    def __init__(self, rng: random.Random, honest: Sequence[PeerId], *, spares_sums: bool) -> None:
+    def __init__(self, rng: random.Random, honest: Sequence[PeerId], *, has_secure_sums: bool) -> None:
         self._random = rng
         self._honest = honest
-        self.spares_sums = spares_sums
         usual_chance = rng.choice((0.1, 0.2, 0.4))
         self.lies = [lie for lie in Lie if rng.random() < _CHANCE_OF_COMMON_LIES.get(lie, usual_chance)]
-        if spares_sums:
-            self.lies = [lie for lie in self.lies if lie not in _SPOILERS_OF_SUMS]
         self.mean_factor = rng.choice((-1.0, -1.0, 0.5, 1.5, 1.02, 0.0, 1e6, math.nan))
         self.lie_seed = self._draw_seed()
         self._targeted_share = rng.choice((0.0, 0.05, 0.1, 0.2, 0.4))
@@ -79,8 +83,24 @@ class Mood:
         """The chance that any other frame suffers too."""
         self._rules: dict[tuple[str, ...], Rule | None] = {}
 
+        self.sum_lies: list[SumLie] = []
+        self.sum_victims: frozenset[PeerId] = frozenset()
+        """The peers from which statements of sums are withheld, or which get false ones."""
+        self.spoilt_statements: tuple[type[wire.Frame], ...] = ()
+        self.max_mask_error = 0
+        if has_secure_sums:
+            self._draw_sum_lies()
+
+    def _draw_sum_lies(self) -> None:
+        rng = self._random
+        self.sum_lies = rng.sample(list(SumLie), rng.randint(1, 2))
+        self.sum_victims = self._draw_victims()
+        self.spoilt_statements = tuple(rng.sample(_STATEMENTS_OF_SUMS, rng.randint(1, 2)))
+        self.max_mask_error = rng.choice((4, 40, 255))
+
     def __str__(self) -> str:
-        return f"targets {self._targeted_share:.0%} of the kinds, noise {self._noise:.0%}; {'; '.join(self.lies)}"
+        lies = "; ".join([*self.lies, *self.sum_lies])
+        return f"targets {self._targeted_share:.0%} of the kinds, noise {self._noise:.0%}; {lies}"
 
     def rule_for(self, subject: tuple[str, ...], peer: PeerId | None) -> Rule | None:
         """Return the rule that strikes one frame, or None if it passes.
@@ -102,8 +122,13 @@ class Mood:
     def _draw_rule(self) -> Rule:
         rng = self._random
         action = rng.choices(list(_ACTION_WEIGHTS), list(_ACTION_WEIGHTS.values()))[0]
-        victims = rng.sample(self._honest, rng.choice((len(self._honest), rng.randint(1, len(self._honest)))))
-        return Rule(action, rng.choice((0.2, 0.5, 1.0, 1.0)), frozenset(victims), self._draw_seed())
+        victims = self._draw_victims()
+        return Rule(action, rng.choice((0.2, 0.5, 1.0, 1.0)), victims, self._draw_seed())
+
+    def _draw_victims(self) -> frozenset[PeerId]:
+        rng = self._random
+        count = rng.choice((len(self._honest), rng.randint(1, len(self._honest))))
+        return frozenset(rng.sample(self._honest, count))
 
     def _draw_seed(self) -> float | None:
         return self._random.choice((None, self._random.random()))

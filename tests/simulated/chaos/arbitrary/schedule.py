@@ -6,8 +6,7 @@ at least half of the chunks count an honest update. The faulty peers are never c
 (`moods.py`) at every change between storm and calm, and keep it for as long as the calm lasts, so that waiting for them
 to relent cannot pass for progress.
 
-There is one exception. A secure sum fails if a member drops out of it or uses wrong masks, and the protocol cannot yet
-do without such a member. So with secure sums, the faulty peers take an honest part in the all-reduce during a calm.
+That also holds with secure sums, which the faulty member spoils in every mood (`sum_spoiler.py`).
 """
 
 import asyncio
@@ -16,6 +15,7 @@ from collections import Counter
 from collections.abc import Set
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from unittest.mock import patch
 
 import numpy as np
@@ -24,6 +24,7 @@ from benchmarks.memory_network import Link, MemoryNetwork, run_virtual
 from swarm import events
 from swarm.identity.peer_id import PeerId
 from swarm.node.training.interface import Update
+from swarm.reduce.secure.peer_state import SecurePeerState
 from swarm.storage.head import Head
 from tests.simulated.chaos.arbitrary.adversary import Adversary
 from tests.simulated.chaos.arbitrary.safety import SafetyWatch
@@ -105,9 +106,12 @@ class ArbitrarySchedule(Schedule):
 
     def play(self) -> Outcome:
         """Play the schedule on a loop of its own, and raise AssertionError if a check fails."""
+        # Masks come from the seed too, so that a schedule can be replayed.
+        seeded_masks = partial(SecurePeerState, random=random.Random(f"masks {self.seed}").randbytes)
         # The patches are made outside the loop, so that they are undone even if a time limit abandons its tasks.
         with (
             patch.object(FakeTrainer, "make_update", _make_update),
+            patch("swarm.round.aggregation.SecurePeerState", seeded_masks),
             self._safety.watching_signatures(),
             self._adversary.corrupting_nodes(),
         ):
@@ -138,7 +142,7 @@ class ArbitrarySchedule(Schedule):
         return Outcome(self.fault_log, self.fault_counts, rounds, max(recoveries_s), self.events_digest, counts)
 
     async def _storm(self) -> None:
-        self.log(f"storm: {self._adversary.change_mood(spares_sums=False)}")
+        self.log(f"storm: {self._adversary.change_mood()}")
         if self.random.random() < _SHARE_OF_STORMS_ON_VOTES:
             faults: list[Fault] = [self._interrupt_votes]
         else:
@@ -157,7 +161,7 @@ class ArbitrarySchedule(Schedule):
         for number in self._numbers:
             network.thaw(id_of(number))
             network.slow(id_of(number), 1.0)
-        self.log(f"calm: {self._adversary.change_mood(spares_sums=self.swarm.is_secure)}")
+        self.log(f"calm: {self._adversary.change_mood()}")
 
         loop = asyncio.get_running_loop()
         began_s = loop.time()

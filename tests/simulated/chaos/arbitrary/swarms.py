@@ -6,6 +6,7 @@ from functools import lru_cache
 
 from peers.founding.options import RunOptions
 from swarm.charter.manifest import Charter
+from swarm.charter.rules import SECURE_MEMBERS
 from tests.governing import change_charter
 from tests.simulated.chaos.faults import WITNESS
 from tests.simulated.faulty.charters import members_charter, shrink_charter
@@ -30,13 +31,16 @@ class Swarm:
     second_peer: int | None = None
     """A peer that the charter does not name, and that shares its member's vote once it has joined."""
     undialable: tuple[int, ...] = ()
+    has_two_groups: bool = False
+    """Whether secure sums have smaller groups than `found` chooses, which would take 17 members for two."""
 
     @classmethod
     def draw(cls, rng: random.Random) -> "Swarm":
         count = rng.choices((3, 4, 5, 6, 7), weights=(4, 11, 1, 2.5, 1.5))[0]
         is_secure = count > 3 and rng.random() < 0.2
         has_two_regions = rng.random() < (0.3 if is_secure else 0.75) and (is_secure or count == 6)
-        faults = 2 if count == 7 and rng.random() < 0.7 else 1
+        # Secure sums leave out only one member at a time, so two could stop them.
+        faults = 2 if count == 7 and not is_secure and rng.random() < 0.7 else 1
         swarm = cls(
             countries=tuple("JP" if has_two_regions and member % 2 else "DE" for member in range(count)),
             faulty_members=tuple(sorted(rng.sample(range(count), faults))),
@@ -48,6 +52,8 @@ class Swarm:
             swarm = replace(swarm, second_peer=count + rng.randrange(count))
         if rng.random() < 0.3:
             swarm = replace(swarm, undialable=swarm._draw_undialable(rng))
+        if is_secure and count >= 2 * SECURE_MEMBERS and rng.random() < 0.6:
+            swarm = replace(swarm, has_two_groups=True)
         return swarm
 
     def _draw_undialable(self, rng: random.Random) -> tuple[int, ...]:
@@ -92,6 +98,7 @@ class Swarm:
             "two faulty members": len(self.faulty_members) > 1,
             "a member with two peers": self.second_peer is not None,
             "undialable peers": bool(self.undialable),
+            "two masking groups": self.has_two_groups,
             "two regions": len(set(self.countries)) > 1,
         }
         return [
@@ -105,6 +112,8 @@ class Swarm:
         """Return this swarm's charter. The seed changes only the run's id, and with it the order of the leaders."""
         faults = len(self.faulty_members)
         charter = _founded_charter(self.countries, faults, self.has_witness, self.is_secure, self.is_timed)
+        if self.has_two_groups:
+            charter = change_charter(charter, aggregation={"group_size": SECURE_MEMBERS + 1})
         return change_charter(charter, run={"description": f"seed {seed}"})
 
 

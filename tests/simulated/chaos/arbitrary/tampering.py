@@ -28,7 +28,6 @@ _LEARNT_SHARE = 0.25
 """The share of the frames whose fields are remembered. Walking all of them would take as long as the protocol."""
 _CERTIFICATES = {"Committed", "PushRecord", "RecordIs"}
 _SIGNATURES = {"CastEndorsement", "CastVote"}
-_ALL_REDUCE_REQUESTS = {"OpenReduce", "GetReduced"}
 
 
 @dataclass
@@ -143,7 +142,7 @@ class TamperedStream:
         if not self._request and kind != "Hello":
             self._request = kind
         tamperer.remember(kind, data)
-        if self._is_stalled or (tamperer.mood.spares_sums and self._is_needed_by_sums(kind)):
+        if self._is_stalled:
             return [data]
         rule = tamperer.mood.rule_for((direction, self._request, kind), self.remote)
         if rule is None:
@@ -154,11 +153,6 @@ class TamperedStream:
             details = describe_change(data, frames[0]) if rule.action is Action.ALTER else kind
             tamperer.count(f"{direction} frames {rule.action}", f"{self._raw.local[-4:]}|{self.remote[-4:]} {details}")
         return frames
-
-    def _is_needed_by_sums(self, kind: str) -> bool:
-        """Return whether tampering with a frame could make this peer drop out of an all-reduce, or spoil it."""
-        is_following = self._request == "JoinRound" and self._is_opener and kind not in _SIGNATURES
-        return is_following or kind == "Hello" or self._request in _ALL_REDUCE_REQUESTS
 
     async def _apply(self, rule: Rule, data: bytes, kind: str) -> list[bytes]:
         tamperer = self._tamperer
