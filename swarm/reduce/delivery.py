@@ -67,7 +67,7 @@ class Delivery:
         self.auxiliary_residual: AuxiliaryResidual | None = None
         """On an auxiliary peer, the residual that takes the errors of its means."""
         self.is_committed = False
-        """Whether the round is committed. From then on, only `settle_chunk` may read the contribution."""
+        """Whether the round is committed, or the update replaced. Only `settle_chunk` may then read the update."""
 
     @property
     def sends_parts(self) -> bool:

@@ -224,7 +224,10 @@ class Reduction:
             raise ProtocolError(f"this leader's own result {self.inspector.own_fault}")
 
     def commit(self) -> None:
-        """Mark the round as committed. On return, no thread reads this peer's update or changes its rounding errors."""
+        """Stop adding to sums, because the round is committed or this peer's update is being replaced.
+
+        On return, no thread reads that update or changes its rounding errors.
+        """
         self.delivery.is_committed = True
         self._attempt.jobs.join()
 

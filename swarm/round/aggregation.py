@@ -142,6 +142,15 @@ class Aggregator:
         if self.reduction is not None:
             self.reduction.sums.end_attempt()
 
+    def release_update(self) -> None:
+        """Stop reading this peer's update, because the trainer is about to write a new one into the same memory.
+
+        The lanes of a failed attempt stay open. Its secure sum could otherwise still take chunks of the new update,
+        under the masks of the old one.
+        """
+        if self.reduction is not None:
+            self.reduction.commit()
+
     def end_round(self) -> None:
         """End the last reduction, unless its attempt was committed.
 

@@ -239,6 +239,7 @@ def _replace_offer(ctx: Context, trainer: TrainerLink) -> None:
     if is_slow_to_replace and trainer.offer is not None and trainer.offer.is_spent:
         ctx.open_round.note_spent()
     else:
+        ctx.aggregator.release_update()
         trainer.start_over()
 
 

@@ -1,16 +1,14 @@
 """Thins out the short messages that would take most of a simulation's processor time, and hardly any of a link's."""
 
 # pyright: reportPrivateUsage=false
-import asyncio
 from collections import Counter
 from collections.abc import Generator
 from contextlib import contextmanager
 from unittest.mock import patch
 
-from swarm.identity.peer_id import PeerId
 from swarm.node import chain_switch
 from swarm.node.discovery import presence
-from swarm.reduce.secure.driver import SecureSumDriver, Statement
+from swarm.reduce.secure.outboxes import Outboxes, Statement
 
 _COMPARE_EVERY_S = 60.0
 """How often a node looks for forks. A real one does so every two seconds in rounds that are not timed."""
@@ -23,25 +21,22 @@ _MAX_COUNTED_STATEMENTS = 100_000
 @contextmanager
 def fewer_messages() -> Generator[None]:
     """Within the block, nodes compare their chains and read the DHT less often, and pass on fewer duplicates."""
-    real_enqueue = SecureSumDriver._enqueue
-    copies = Counter[tuple[PeerId, Statement]]()
+    real_is_for = Outboxes._is_for
+    copies = Counter[tuple[int, Statement]]()
 
-    def enqueue_few_copies(
-        driver: SecureSumDriver, outbox: "asyncio.Queue[Statement]", recipient: int, author: int, statement: Statement
-    ) -> None:
+    def is_among_first_copies(outboxes: Outboxes, recipient: int, author: int, statement: Statement) -> bool:
         """Without groups, every peer passes each statement on to all others. Only the first copies have any effect."""
-        if not driver.run.masks_in_groups:
+        if outboxes._dropouts is None and recipient != author:
             if len(copies) >= _MAX_COUNTED_STATEMENTS:
                 copies.clear()
-            key = (driver.roster.peers[recipient], statement)
-            copies[key] += 1
-            if copies[key] > _MAX_COPIES:
-                return
-        real_enqueue(driver, outbox, recipient, author, statement)
+            copies[recipient, statement] += 1
+            if copies[recipient, statement] > _MAX_COPIES:
+                return False
+        return real_is_for(outboxes, recipient, author, statement)
 
     with (
         patch.object(chain_switch, "COMPARE_EVERY_S", _COMPARE_EVERY_S),
         patch.object(presence, "ENTRIES_READ_PER_S", _ENTRIES_READ_PER_S),
-        patch.object(SecureSumDriver, "_enqueue", enqueue_few_copies),
+        patch.object(Outboxes, "_is_for", is_among_first_copies),
     ):
         yield

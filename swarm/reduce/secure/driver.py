@@ -4,10 +4,8 @@ A contributor hides each *part* (one chunk of its update) under pairwise masks, 
 group*, and under a *self-mask* that only it knows. It reveals the self-mask once the owners have everybody's parts. Its
 update is then *spent*, and must not enter another sum.
 
-The machine's events and actions travel as *statements* on the *lanes*, the streams that also carry the parts. A receipt
-goes from an owner to one sender. Acknowledgements and self-masks are signed, and go out on every lane. They are also
-passed on, so that they reach peers to which their author has no lane: in a group by its coordinator, and without groups
-by everybody. Statements are verified before they count or are passed on.
+The machine's events and actions travel as *statements* on the *lanes*, the streams that also carry the parts.
+`statements.py` verifies them before they count or are passed on, and `outboxes.py` queues them for sending.
 
 If a sum cannot be completed, the driver ends the attempt with all its lanes. Only if the roster has other groups does
 this peer stay, to receive their results and to average the chunks that it owns for them.
@@ -32,19 +30,16 @@ from swarm.reduce.secure.dropouts import Decision, Dropouts
 from swarm.reduce.secure.group_codes import GroupCodes
 from swarm.reduce.secure.grouping import divide_roster
 from swarm.reduce.secure.masking_groups import MaskingGroups
+from swarm.reduce.secure.outboxes import Outbox, Outboxes, Statement
 from swarm.reduce.secure.phases import Code
 from swarm.reduce.secure.receipts import ReceiptDigests
+from swarm.reduce.secure.statements import StatementReader
 from swarm.vector.grid import Vector
 from swarm.vector.masks import KEY_BYTES, SEED_BYTES, chunk_key, pair_secret, pair_seed
 from swarm.vector.threads import on_loop
 
-Statement = wire.KeptIs | wire.AllKeptIs | wire.SelfMaskIs | Message
-"""A receipt, an acknowledgement, a self-mask or a message about dropouts, which a lane carries in either direction."""
 Random = Callable[[int], bytes]
 """Returns this many secret random bytes. It is the operating system's generator, except in tests."""
-_MAX_SELF_MASK_BYTES = 256
-_PAIR_SEED_BYTES = SEED_BYTES + 8
-"""The size of one encoded entry in `wire.SelfMask.pair_seeds`."""
 _REASONS = {
     Code.BAD_MASK: "a peer has revealed two different self-masks",
     Code.OTHER_LIST: "the peers of this group have signed different lists of who is in the sum",
@@ -127,18 +122,18 @@ class SecureSumDriver:
         """The rounding seed. It outlives the masks, because a part's error may be recomputed after the commit."""
 
         self._pair_secrets: dict[int, bytes] = {}
-        self._gossip: list[tuple[int, Statement]] = []
-        """The acknowledgements and self-masks so far, each with its author."""
         self._signed_self_masks: dict[int, wire.Sealed] = {}
         """The first self-mask of each peer, which is the one that this peer unmasks with."""
-        self._outboxes: dict[asyncio.Queue[Statement], int] = {}
-        """The queue of each open lane, with the peer at its other end."""
         self._receipts = ReceiptDigests(self.plan, self.run.grid.chunks, self.index)
         self._reveal_task: asyncio.Task[None] | None = None
         self._opening_limit_s = 0.0
         self._opening_timer: asyncio.TimerHandle | None = None
         self._coordination = self._create_coordination()
         self._phases = self._initial_phases()
+        signers = self._phases.contributors
+        self._reader = StatementReader(self.run.id, self.roster, self.index, signers, self.masking_group)
+        dropouts = None if self._coordination is None else self._coordination.dropouts
+        self.outboxes = Outboxes(self.plan, self.index, dropouts, across_regions=self.masking_groups.across_regions)
 
     def _create_coordination(self) -> Coordination | None:
         if not self.run.masks_in_groups or not self.masking_group:
@@ -148,7 +143,7 @@ class SecureSumDriver:
             index=self.index,
             peers=self.plan.neighbours(self.index),
             sum_id=self.masking_groups.sum_id,
-            send=lambda message: self._broadcast(self.index, message),
+            send=lambda message: self.outboxes.broadcast(self.index, message),
             on_decision=self._follow_decision,
             on_stalled=lambda: self.fail(Code.TOO_LATE, "no coordinator has listed in time who is in the sum"),
         )
@@ -174,6 +169,11 @@ class SecureSumDriver:
             self._apply(phases.begin(self._phases))
 
     def _derive_pair_secrets(self, secrets: Secrets) -> None:
+        if secrets.mask_key != self.roster.participants[self.index].mask_key:
+            # This peer has joined the attempt twice. Its masks would not cancel, and spoil the sum.
+            self.leave(Code.BAD_KEY, "the roster has an earlier join of this peer, whose secrets are gone")
+            return
+
         pair_secrets: dict[int, bytes] = {}
         for other in sorted(self.masking_group - {self.index}):
             peer = self.roster.peers[other]
@@ -184,8 +184,8 @@ class SecureSumDriver:
                 return
             if self.run.masks_in_groups:
                 secret = pair_seed(secret, self.masking_groups.sum_id, self.index, other)
-            # If one peer had copied another's key, the two masks could cancel within this peer's own parts.
-            if secret in pair_secrets.values():
+            elif secret in pair_secrets.values():
+                # One peer has copied another's key, so the two masks could cancel within this peer's own parts.
                 self.leave(Code.BAD_KEY, f"the mask key of {peer} gives the same secret as another peer's")
                 return
             pair_secrets[other] = secret
@@ -207,6 +207,18 @@ class SecureSumDriver:
         """End this peer's secure sum and its part in the attempt, even if other groups continue."""
         self.fail(code, reason, blamed)
         self._leave_attempt(code, reason)
+
+    def end_attempt(self) -> None:
+        """Note that this peer's attempt has ended, so that it reveals its self-mask either by now or never.
+
+        An unspent update may next enter another attempt or the residual, which a late signature must not change.
+        """
+        has_role = bool(self.masking_group) if self.run.masks_in_groups else self.contributes
+        is_open = self.opening is not None or self.has_revealed
+        if has_role and not is_open and not self.is_over:
+            leader = self.roster.index.get(self.roster.ballot.leader)
+            blamed = () if leader is None else (leader,)
+            self.leave(Code.MEMBER_LOST, "the attempt has ended before the sum was complete", blamed)
 
     def close(self) -> None:
         """Forget the secrets, so that a self-mask that has not been revealed yet never will be."""
@@ -347,7 +359,7 @@ class SecureSumDriver:
         """Hash a masked part or sum that goes to an owner, so that its receipt can be checked. May run in a thread."""
         self._receipts.note_sent(owner, chunk, data)
 
-    def note_received(self, sender: int, chunk: int, data: Buffer, outbox: "asyncio.Queue[Statement]") -> None:
+    def note_received(self, sender: int, chunk: int, data: Buffer, outbox: Outbox) -> None:
         """Hash a sender's masked part or sum, and after its last one queue a receipt for all. May run in a thread."""
         digest = self._receipts.note_received(sender, chunk, data)
         if digest is not None and not self.is_over:
@@ -380,68 +392,35 @@ class SecureSumDriver:
         if self._coordination is None or sender not in self._coordination.peers:
             raise ProtocolError("a message about dropouts, from a peer that shares no group with this one")
         if message.group != self.masking_groups.sum_id:
-            # This ends only its lane, so that no single peer can end a group's sum before there is a list.
+            # This ends only its lane, so that the group can drop the sender and continue.
             raise ProtocolError("a message about the dropouts of another roster")
         self._coordination.receive(sender, message)
 
     def _receive_receipt(self, owner: int, sealed: wire.Sealed) -> None:
-        receipt = wire.unseal(sealed, wire.PartsKept)
-        author = self._check_author(sealed, receipt.run_id, must_contribute=False)
-        if author != owner or receipt.sender != self.roster.peers[self.index] or self.run.masks_in_groups:
-            raise ProtocolError("a receipt of or for somebody else")
-        if not self._check_sum_id(owner, receipt.group):
+        if self.run.masks_in_groups:
+            raise ProtocolError("a receipt, although groups report to a coordinator instead")
+        digest, sum_id = self._reader.read_receipt(sealed, owner)
+        if not self._check_sum_id(owner, sum_id):
             return
 
-        if self._receipts.digest_of_sent(owner) != receipt.digest:
+        if self._receipts.digest_of_sent(owner) != digest:
             self.fail(Code.BAD_RECEIPT, f"{self.roster.peers[owner]} signed for other parts than it was sent")
             return
         self._apply(phases.advance(self._phases, phases.OwnerReceipt(owner)))
 
     def _receive_ack(self, sealed: wire.Sealed) -> None:
-        self._check_size(sealed)
-        ack = wire.unseal(sealed, wire.AllKept)
-        author = self._check_author(sealed, ack.run_id)
-        missing = self._read_missing(ack.missing)
-        if self._check_sum_id(author, ack.group) and author not in self._phases.acks:
-            self._broadcast(author, wire.AllKeptIs(sealed))
-            self._apply(phases.advance(self._phases, phases.Ack(author, missing)))
+        ack, sum_id = self._reader.read_ack(sealed)
+        if self._check_sum_id(ack.index, sum_id) and ack.index not in self._phases.acks:
+            self.outboxes.broadcast(ack.index, wire.AllKeptIs(sealed))
+            self._apply(phases.advance(self._phases, ack))
 
     def _receive_self_mask(self, sealed: wire.Sealed) -> None:
-        self._check_size(sealed)
-        self_mask = wire.unseal(sealed, wire.SelfMask)
-        author = self._check_author(sealed, self_mask.run_id)
-        seeds = (self_mask.seed, *(seed for _, seed in self_mask.pair_seeds))
-        if author not in self.masking_group or any(len(seed) != SEED_BYTES for seed in seeds):
-            raise ProtocolError("a self-mask that is malformed, or from another masking group")
-        event = phases.Seed(author, self_mask.seed, self._read_missing(other for other, _ in self_mask.pair_seeds))
-
+        seed, sum_id = self._reader.read_self_mask(sealed)
         # A repeated seed is ignored. A second, different seed is queued for the lanes, and then ends the sum.
-        if self._check_sum_id(author, self_mask.group) and self._phases.seeds.get(author) != event:
-            self._signed_self_masks.setdefault(author, sealed)
-            self._broadcast(author, wire.SelfMaskIs(sealed))
-            self._apply(phases.advance(self._phases, event))
-
-    def _check_size(self, sealed: wire.Sealed) -> None:
-        # An owner shows the self-masks to the voters, and would look as if it withheld them if they did not fit.
-        max_missing = len(self.masking_group) if self.run.masks_in_groups else 0
-        max_bytes = _MAX_SELF_MASK_BYTES + _PAIR_SEED_BYTES * max_missing
-        if len(sealed.payload) > max_bytes:
-            raise ProtocolError(f"a self-mask or acknowledgement of more than {max_bytes} bytes")
-
-    def _read_missing(self, indices: Iterable[int]) -> frozenset[int]:
-        listed = list(indices)
-        missing = frozenset(listed)
-        if len(missing) < len(listed) or not missing <= self.masking_group:
-            raise ProtocolError("a statement that repeats a missing peer, or names one of another masking group")
-        return missing
-
-    def _check_author(self, sealed: wire.Sealed, run_id: str, *, must_contribute: bool = True) -> int:
-        """Return the index of a statement's author, or raise ProtocolError if it has no part in this sum."""
-        author = self.roster.index.get(sealed.author)
-        has_role = not must_contribute or author in self._phases.contributors
-        if author is None or run_id != self.run.id or not has_role:
-            raise ProtocolError("a statement of a secure sum by a peer that has no part in it")
-        return author
+        if self._check_sum_id(seed.index, sum_id) and self._phases.seeds.get(seed.index) != seed:
+            self._signed_self_masks.setdefault(seed.index, sealed)
+            self.outboxes.broadcast(seed.index, wire.SelfMaskIs(sealed))
+            self._apply(phases.advance(self._phases, seed))
 
     def _check_sum_id(self, author: int, sum_id: bytes) -> bool:
         """Fail the sum if a statement is about another roster or other ranges. Return whether the sum is still alive.
@@ -450,13 +429,11 @@ class SecureSumDriver:
         is in the sum.
         """
         if sum_id != self.masking_groups.sum_id:
-            peer = self.roster.peers[author]
-            self.fail(
-                Code.OTHER_GROUP, f"{peer} is in another roster, or goes by other ranges, in the same attempt", {author}
-            )
+            reason = f"{self.roster.peers[author]} is in another roster, or goes by other ranges, in the same attempt"
+            self.fail(Code.OTHER_GROUP, reason, {author})
         return not self.is_over
 
-    # --- actions and outgoing statements ------------------------------------------------------------------------------
+    # --- actions ------------------------------------------------------------------------------------------------------
 
     def _apply(self, transition: tuple[phases.Phases, tuple[phases.Action, ...]], reason: str = "") -> None:
         """Adopt the machine's new state, and carry out its actions. `reason` describes a failure."""
@@ -465,7 +442,7 @@ class SecureSumDriver:
             match action:
                 case phases.SendAck():
                     ack = wire.AllKept(self.run.id, self.masking_groups.sum_id, self._listed_as_missing)
-                    self._broadcast(self.index, wire.AllKeptIs(self.seal(ack)))
+                    self.outboxes.broadcast(self.index, wire.AllKeptIs(self.seal(ack)))
                 case phases.Reveal():
                     self._reveal_task = asyncio.create_task(self._reveal())
                 case phases.End(code, is_spent):
@@ -504,7 +481,7 @@ class SecureSumDriver:
         pair_seeds = tuple((other, self._pair_secrets[other]) for other in missing)
         self_mask = self.seal(wire.SelfMask(self.run.id, self.masking_groups.sum_id, seed, pair_seeds))
         self._signed_self_masks[self.index] = self_mask
-        self._broadcast(self.index, wire.SelfMaskIs(self_mask))
+        self.outboxes.broadcast(self.index, wire.SelfMaskIs(self_mask))
         self._apply(phases.advance(self._phases, phases.Seed(self.index, seed, frozenset(missing))))
 
     def _end(self, code: Code, reason: str, *, is_spent: bool) -> None:
@@ -523,36 +500,3 @@ class SecureSumDriver:
             self.has_left = True
             self.close()
             self.on_end(f"the secure sum failed ({code}): {reason}")
-
-    def open_outbox(self, recipient: int) -> "asyncio.Queue[Statement]":
-        """Return the queue of statements for a new lane, which gets all statements so far and then each new one."""
-        outbox: asyncio.Queue[Statement] = asyncio.Queue()
-        self._outboxes[outbox] = recipient
-        for author, statement in self._gossip:
-            self._enqueue(outbox, recipient, author, statement)
-        return outbox
-
-    def close_outbox(self, outbox: "asyncio.Queue[Statement]") -> None:
-        """Stop queueing statements for a lane that has ended."""
-        self._outboxes.pop(outbox, None)
-
-    def _broadcast(self, author: int, statement: Statement) -> None:
-        self._gossip.append((author, statement))
-        for outbox, recipient in list(self._outboxes.items()):
-            self._enqueue(outbox, recipient, author, statement)
-
-    def _enqueue(self, outbox: "asyncio.Queue[Statement]", recipient: int, author: int, statement: Statement) -> None:
-        if recipient != author and self._is_for(recipient, author, statement):
-            outbox.put_nowait(statement)
-
-    def _is_for(self, recipient: int, author: int, statement: Statement) -> bool:
-        """Return whether this peer sends a statement, its own or another's, to a recipient."""
-        is_in_authors_group = recipient in self.plan.neighbours(author)
-        if self._coordination is None:
-            is_self_mask = isinstance(statement, wire.SelfMaskIs)
-            return self.masking_groups.across_regions or is_in_authors_group or not is_self_mask
-
-        dropouts = self._coordination.dropouts
-        if isinstance(statement, wire.PartsReport):
-            return recipient in dropouts.coordinators or recipient in statement.missing
-        return is_in_authors_group and self.index in (author, dropouts.coordinator)

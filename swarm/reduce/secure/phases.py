@@ -40,7 +40,7 @@ class Code(StrEnum):
     OTHER_GROUP = "other_group"
     """A peer's statement is about another roster, round or range under this ballot. The leader may have signed two."""
     BAD_KEY = "bad_key"
-    """No shared secret can be derived from a peer's mask key."""
+    """A mask key in the roster is invalid, copies another, or is from an earlier join of this peer."""
     BAD_MASK = "bad_mask"
     """One peer has revealed two different self-masks."""
     OUT_OF_RANGE = "out_of_range"

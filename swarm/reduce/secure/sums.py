@@ -26,9 +26,10 @@ from swarm.reduce.delivery import Contribution
 from swarm.reduce.kept_inputs import KeptInputs
 from swarm.reduce.owner import Owner
 from swarm.reduce.reduction import PlainSums
-from swarm.reduce.secure.driver import SecureSumDriver, Statement
+from swarm.reduce.secure.driver import SecureSumDriver
 from swarm.reduce.secure.grouping import count_members
 from swarm.reduce.secure.masked_open_sums import MaskedOpenSums
+from swarm.reduce.secure.outboxes import Statement
 from swarm.reduce.secure.parts import MaskedParts
 from swarm.reduce.secure.phases import Code
 from swarm.sovereignty.permit import Permit
@@ -63,7 +64,7 @@ class MaskedLane(AuditedStream):
         """The last part or sum that was received, until it has been hashed for the receipt."""
 
     def __enter__(self) -> "MaskedLane":
-        self._outbox = self._driver.open_outbox(self._remote_index)
+        self._outbox = self._driver.outboxes.open(self._remote_index)
         self._statement_task = asyncio.create_task(self._send_statements())
         return self
 
@@ -108,7 +109,7 @@ class MaskedLane(AuditedStream):
         except StreamLostError:
             return  # the task that reads from the lane handles its loss
         finally:
-            self._driver.close_outbox(self._outbox)
+            self._driver.outboxes.close(self._outbox)
 
     async def _send_statement(self, statement: Statement) -> None:
         # After a failure, not even a self-mask that is already queued may leave. The group may still learn the cause.
@@ -220,7 +221,7 @@ class MaskedSums(PlainSums):
         driver.start()
         if driver.contributes and self.delivery.contribution is None:
             # The other peers' pairwise masks cannot cancel without this peer's parts.
-            driver.leave(Code.INCOMPLETE, "this peer's own gate lets nothing out")
+            driver.leave(Code.INCOMPLETE, "the update that this peer's join announced is withheld, spent or gone")
         driver.watch_for_dropouts(
             parts_limit_s=attempt.limit_s,
             answer_limit_s=attempt.answer_limit_s,
@@ -251,12 +252,7 @@ class MaskedSums(PlainSums):
         return not self.driver.has_left
 
     def end_attempt(self) -> None:
-        """Make sure that a group opens no sum that nobody would propose, which would spend this peer's update."""
-        driver = self.driver
-        is_open = driver.opening is not None or driver.has_revealed
-        if self._attempt.run.masks_in_groups and driver.masking_group and not is_open and not driver.is_over:
-            leader = driver.roster.index[driver.roster.ballot.leader]
-            driver.leave(Code.MEMBER_LOST, "the attempt has ended before the sum was complete", {leader})
+        self.driver.end_attempt()
 
     def close(self) -> None:
         super().close()

@@ -326,7 +326,7 @@ class HandSwarm:
         shuffled = (routes[position] for position in self._random.permutation(len(routes)))
         waiting = [(side, chunk, sides[owner]) for side, chunk, owner in shuffled if owner is not None]
         lanes = {
-            (side, other): side.driver.open_outbox(other.index)
+            (side, other): side.driver.outboxes.open(other.index)
             for side, other in permutations(sides, 2)
             if side.driver is not None
         }

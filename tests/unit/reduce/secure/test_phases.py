@@ -19,6 +19,7 @@ from swarm.reduce.secure.phases import (
     End,
     Event,
     Failure,
+    Listed,
     OwnerReceipt,
     Phases,
     Reveal,
@@ -144,3 +145,98 @@ def test_peer_that_awaits_no_receipts_acknowledges_immediately() -> None:
 
     assert trace.actions_after[0] == [SendAck()]
     assert trace.actions_after[-1] == [Reveal()]
+
+
+# --- in groups, where a coordinator makes the list --------------------------------------------------------------------
+
+AWAITING_LIST = Phases(index=OWN_INDEX, contributors=CONTRIBUTORS, awaited_receipts=frozenset(), missing=None)
+DROPOUT = 3
+WITHOUT_DROPOUT = frozenset({DROPOUT})
+ACKS_OF_SURVIVORS = [Ack(1, WITHOUT_DROPOUT), Ack(2, WITHOUT_DROPOUT)]
+
+any_missing = st.sampled_from([frozenset[int](), WITHOUT_DROPOUT, frozenset({2}), frozenset({OWN_INDEX})])
+any_event_in_group = st.one_of(
+    st.builds(Listed, any_missing),
+    st.builds(Ack, st.sampled_from(sorted(OTHER_PEERS)), any_missing),
+    st.builds(Seed, st.sampled_from(sorted(OTHER_PEERS)), st.just(b"a"), any_missing),
+)
+
+
+@given(others=st.lists(any_event_in_group, max_size=3), data=st.data())
+def test_self_mask_is_revealed_only_once_all_survivors_have_signed_the_first_list(
+    others: list[Event], data: st.DataObject
+) -> None:
+    events = data.draw(st.permutations([Listed(WITHOUT_DROPOUT), *ACKS_OF_SURVIVORS, *others]))
+    first_list = next(event for event in events if isinstance(event, Listed))
+
+    trace = run_machine(events, AWAITING_LIST)
+
+    for event_count, actions in enumerate(trace.actions_after):
+        if Reveal() in actions:
+            needed_acks = {Ack(index, first_list.missing) for index in OTHER_PEERS - first_list.missing}
+            assert set(events[:event_count]) >= {first_list, *needed_acks}
+            assert OWN_INDEX not in first_list.missing
+    assert trace.all_actions.count(SendAck()) <= 1
+    assert trace.all_actions.count(Reveal()) <= 1
+
+
+def test_signatures_that_arrive_before_the_list_count_once_it_is_there() -> None:
+    trace = run_machine([*ACKS_OF_SURVIVORS, Listed(WITHOUT_DROPOUT)], AWAITING_LIST)
+
+    *before_list, after_list = trace.actions_after
+    assert not any(before_list)
+    assert after_list == [SendAck(), Reveal()]
+    assert trace.final_state.survivors == CONTRIBUTORS - WITHOUT_DROPOUT
+
+
+def test_second_list_is_ignored() -> None:
+    trace = run_machine([Listed(frozenset()), Listed(WITHOUT_DROPOUT)], AWAITING_LIST)
+
+    assert trace.all_actions == [SendAck()]
+    assert trace.final_state.survivors == CONTRIBUTORS
+
+
+def test_peer_that_is_not_on_the_list_signs_nothing_and_keeps_its_update() -> None:
+    without_this_peer = frozenset({OWN_INDEX})
+    acks = [Ack(index, without_this_peer) for index in sorted(OTHER_PEERS)]
+
+    trace = run_machine([*acks, Listed(without_this_peer)], AWAITING_LIST)
+
+    assert trace.all_actions == [End(Code.DROPPED_OUT, is_spent=False)]
+
+
+@pytest.mark.parametrize("statement", [Ack(1), Seed(1, b"a")], ids=["signature", "self-mask"])
+@pytest.mark.parametrize("is_early", [False, True], ids=["after the list", "before the list"])
+def test_survivors_statement_for_another_list_ends_the_sum(statement: Event, is_early: bool) -> None:
+    listed = Listed(WITHOUT_DROPOUT)
+    first_events = [statement, listed] if is_early else [listed, statement]
+
+    trace = run_machine([*first_events, *ACKS_OF_SURVIVORS], AWAITING_LIST)
+
+    assert Reveal() not in trace.all_actions
+    assert trace.all_actions[-1] == End(Code.OTHER_LIST, is_spent=False)
+
+
+def test_signature_of_a_missing_peer_neither_counts_nor_ends_the_sum() -> None:
+    first_ack, last_ack = ACKS_OF_SURVIVORS
+
+    trace = run_machine([Listed(WITHOUT_DROPOUT), first_ack, Ack(DROPOUT), last_ack], AWAITING_LIST)
+
+    after_missing_peer, after_last_survivor = trace.actions_after[-2:]
+    assert after_missing_peer == []
+    assert after_last_survivor == [Reveal()]
+
+
+def test_self_mask_without_the_pairwise_seeds_ends_a_sum_that_has_spent_the_update() -> None:
+    trace = run_machine([Listed(WITHOUT_DROPOUT), *ACKS_OF_SURVIVORS, Seed(1, b"a")], AWAITING_LIST)
+
+    assert trace.actions_after[-1] == [End(Code.OTHER_LIST, is_spent=True)]
+
+
+def test_owner_without_an_update_follows_the_list_and_signs_nothing() -> None:
+    owner = Phases(index=None, contributors=OTHER_PEERS, awaited_receipts=frozenset(), missing=None)
+
+    trace = run_machine([Listed(WITHOUT_DROPOUT), *ACKS_OF_SURVIVORS], owner)
+
+    assert trace.all_actions == []
+    assert trace.final_state.survivors == OTHER_PEERS - WITHOUT_DROPOUT
