@@ -9,7 +9,8 @@ The loop handles the node's messages first, and otherwise advances the job:
    its own to check that both compute the same model (`probe.py`).
 2. It sends the job *rates*, one learning rate for each step ahead. A job steps only while it has rates.
 3. When a round is due, it collects the job's update for that round's fragment of the model, and *hands it over* to the
-   node. When the next Shared Base arrives, it moves the job's weights onto that.
+   node. When the next Shared Base arrives, it moves the job's weights onto that. If the next round would have to wait
+   for this, it collects that round's update first, which is of another fragment.
 
 A job's *work* is its count of steps and tokens since its last update. N is the size of the model, and F of a fragment.
 """
@@ -254,10 +255,11 @@ class Gateway:
         weights = JobWeights(
             self.folder, job, self._tensors, self._fragments, self._scratch, self._reporter.report_load
         )
-        weights.load(self._base_N)
-        if self._must_reset:
-            weights.reset_optimizer()
-        self._scorer.score(weights, self._base_N)
+        with self._scorer.timing():
+            weights.load(self._base_N)
+            if self._must_reset:
+                weights.reset_optimizer()
+            self._scorer.score(weights, self._base_N)
 
         self._weights = weights
         self._must_reset = False
@@ -282,13 +284,34 @@ class Gateway:
         if weights is None:
             return
 
-        weights.move_to_base(previous_N, self._base_N, self._fragments.changed(previous.round, base.round - 1))
+        changed = sorted(self._fragments.changed(previous.round, base.round - 1))
+        if self._should_collect_first(weights, changed):
+            self._collect_update(weights)
+            weights.move_given_fragment(self._base_N, changed[0])
+        else:
+            weights.move_to_base(previous_N, self._base_N, changed)
         if self._scorer.is_due(weights.job):
-            with weights.temporarily_load(self._base_N):
+            with self._scorer.timing(), weights.temporarily_load(self._base_N):
                 self._scorer.score(weights, self._base_N)
         if self._training.waits and not weights.new_work.steps:
             self._steps_began_s = process_s()  # the wait for the base does not count against the job's speed
         self._give_rates(weights)
+
+    def _should_collect_first(self, weights: JobWeights, changed: list[int]) -> bool:
+        """Return whether to collect this round's update before moving the job onto the new base.
+
+        The job obeys orders only between two steps, so the move costs up to a step beside its own time. It can instead
+        overlap with this round, if it concerns only the fragment that the job has given for the last one.
+        """
+        fragment = self._fragments.of_round(self._base.round)
+        is_independent = len(changed) == 1 and weights.given_fragments == changed and fragment not in changed
+        steps = weights.new_work.steps
+        if self._training.waits or not is_independent or not steps or self._missing_steps(weights) > 0:
+            return False
+
+        # A move takes about as long as a hand-over, and either may have to wait for a whole step.
+        step_s = (process_s() - self._steps_began_s) / steps
+        return self._base.seconds is not None and 2 * self._hand_over_s + step_s > self._base.seconds
 
     def _begin_round(self, base: messages.Base) -> None:
         self._base_N = self._shared.base(base.table)

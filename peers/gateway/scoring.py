@@ -7,11 +7,15 @@ the node. For both, the job must hold the Shared Base instead of its own weights
 A round averages one *fragment* of the model, and a *pass* is one round for each fragment. N is the model's size.
 """
 
+from collections.abc import Generator
+from contextlib import contextmanager
+
 from peers.gateway.folder import Job
 from peers.gateway.probe import Probe, SharpenedBase
 from peers.gateway.reporter import Reporter, summarise_losses
 from peers.gateway.tensors import CheckpointTensors
 from peers.gateway.weights import JobWeights
+from swarm.clock import process_s
 from swarm.node.training import messages
 from swarm.vector.grid import Readable
 
@@ -20,6 +24,10 @@ SCORED_EVERY_PASSES = 3
 
 A score sends the whole base to the job, which adds a sixth to the traffic.
 """
+_MAX_SCORING_SHARE = 0.01
+"""A large model takes minutes to load, so its job is scored so much less often that it loses this share of its time."""
+_BRIEF_PAUSE_S = 30.0
+"""So much of each pause does not count toward that share, which keeps the schedule of small models."""
 
 
 class BaseScorer:
@@ -37,6 +45,8 @@ class BaseScorer:
         self._scored_round = 0
         self._probed_round = 0
         self._probed_job: Job | None = None
+        self._next_score_s = 0.0
+        """The earliest time at which the job may be interrupted again."""
 
     def begin_round(self, round_number: int) -> None:
         """Note the current round, which is lower than the last one after a rollback."""
@@ -48,7 +58,17 @@ class BaseScorer:
         """Return whether a job that is training should be interrupted for a score."""
         if self._round < self._scored_round + SCORED_EVERY_PASSES * self._fragment_count:
             return False
+        if process_s() < self._next_score_s:
+            return False
         return job.status.has_held_out or self._is_probe_due(job)
+
+    @contextmanager
+    def timing(self) -> Generator[None]:
+        """Measure for how long a job stands still to load and score a base, and postpone the next score accordingly."""
+        began_s = process_s()
+        yield
+        ended_s = process_s()
+        self._next_score_s = ended_s + (ended_s - began_s - _BRIEF_PAUSE_S) / _MAX_SCORING_SHARE
 
     def score(self, weights: JobWeights, base_N: Readable) -> None:
         """Probe a job that holds `base_N` if that is due, and report its held-out loss. Raises as `JobWeights`."""

@@ -190,6 +190,17 @@ class JobWeights:
             self._move_fragment(previous_N, base_N, fragment)
         self._set_fixed()  # an engine may move a buffer that the run's model does not
 
+    @property
+    def given_fragments(self) -> list[int]:
+        """The fragments of which the job has given an update, and in which it has not been moved onto a base since."""
+        return sorted(self._y)
+
+    def move_given_fragment(self, base_N: Readable, fragment: int) -> None:
+        """Move the job onto a base in one fragment that it has given, which needs no earlier base."""
+        assert fragment in self._y
+        self._move_fragment(base_N, base_N, fragment)
+        self._set_fixed()
+
     def _move_fragment(self, previous_N: Readable, base_N: Readable, fragment: int) -> None:
         pieces = self._tensors.of_fragment(self._fragments, fragment)
         y_F = self._y.pop(fragment, None)

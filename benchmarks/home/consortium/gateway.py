@@ -332,12 +332,22 @@ class SimulatedGateway:
         if job is None:
             return
 
-        changed_fragments = self._run.fragments.changed(previous_round, base.round - 1)
-        for _ in {*changed_fragments, *self._given_fragments}:
+        moved_fragments = {*self._run.fragments.changed(previous_round, base.round - 1), *self._given_fragments}
+        if self._should_collect_first(job, base, moved_fragments):
+            await self._collect_update(job, base)
+        for _ in moved_fragments:
             await asyncio.sleep(self._conversion_s)
             await job.ask("exchanging", self._folder_s)
-        self._given_fragments.clear()
+        self._given_fragments -= moved_fragments
         self._give_rates(job, base)
+
+    def _should_collect_first(self, job: Job, base: _Base, moved_fragments: set[int]) -> bool:
+        fragment = self._run.fragments.of_round(base.round)
+        is_only_given_one = len(moved_fragments) == 1 and self._given_fragments == moved_fragments
+        is_independent = is_only_given_one and fragment not in moved_fragments
+        would_be_late = base.seconds is not None and 2 * self._hand_over_s + job.step_s > base.seconds
+        has_update = self._new_steps > 0 and self._missing_steps(base) <= 0
+        return is_independent and would_be_late and has_update and not self._training.waits
 
     async def _collect_update(self, job: Job, base: _Base) -> None:
         if self._training.waits:

@@ -121,7 +121,7 @@ def consortium() -> Rows:
     moves 2 GB/s. A gateway converts 1 GB/s, and a whole job reads or writes the shared folder at 10 GB/s
     (`--folder-gb-per-s`). Jobs are requeued after 24 hours and wait ten minutes. One of them is requeued early in each
     simulation, so loading takes a larger share than in a long run. The gateway's checks of a new job are left out, and
-    so is the scoring of held-out text after every third pass, which takes as long as a load.
+    so is the scoring of held-out text, which costs a job that has such text about 1 % of its time.
     """
     yield from _compare_consortia(("70b", "235b"))
 

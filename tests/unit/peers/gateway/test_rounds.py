@@ -13,6 +13,7 @@ import time
 import tracemalloc
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -23,7 +24,7 @@ from torch import nn
 
 from peers.cluster import job as job_side
 from peers.cluster import shared_files
-from peers.gateway import folder, rounds, weights
+from peers.gateway import folder, rounds, scoring, weights
 from peers.gateway.probe import Probe
 from peers.gateway.tensors import CheckpointTensors
 from peers.models.model import build
@@ -163,6 +164,53 @@ def test_each_step_is_in_one_update_of_each_fragment(tmp_path: Path, layout: Any
 
     # The held-out loss is scored after every three passes over the three fragments, and that has lost no step either.
     assert [score.round for score in node.received_of_type(HeldOut)] == [0, 9]
+
+
+def test_an_update_that_is_due_does_not_wait_for_the_move_onto_the_new_base(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    chunk_elements = 16
+    training = Training(inner_steps=3, fragments=3, fragment_layout="contiguous", waits=False, round_seconds=0.1)
+    generator = np.random.default_rng(0)
+    job = CountingJob(step_s=0.005)
+    moved_later: list[int] = []
+    real_move = weights.JobWeights.move_given_fragment
+
+    def move_given_fragment(job_weights: weights.JobWeights, base_N: Any, fragment: int) -> None:
+        moved_later.append(fragment)
+        real_move(job_weights, base_N, fragment)
+
+    monkeypatch.setattr(weights.JobWeights, "move_given_fragment", move_given_fragment)
+
+    with ScriptedNode(tmp_path, TENSORS, training, chunk_elements) as node, job.running(tmp_path):
+        update_sum_N = np.zeros(node.base_N.size)
+        for _ in range(7):
+            time.sleep(0.05)  # the job reports some steps during the round
+            node.begin_round(seconds=1e-6)
+            update_sum_N += node.wait_for_update()
+
+            total_steps = sum(update.steps for update in node.received_of_type(UpdateMade))
+            for chunk, _ in node.fragments.chunk_slices(node.fragments.of_round(node.round)):
+                assert set(update_sum_N[chunk]) == {total_steps}, "each step is in one update of each fragment"
+                node.base_N[chunk] += generator.integers(-9, 9, chunk_elements)
+
+    assert moved_later
+
+
+def test_a_job_that_takes_minutes_to_load_is_scored_less_often(monkeypatch: pytest.MonkeyPatch) -> None:
+    now_s = 0.0
+    monkeypatch.setattr(scoring, "process_s", lambda: now_s)
+    job: Any = SimpleNamespace(status=SimpleNamespace(has_held_out=True))
+    reporter: Any = None
+    scorer = scoring.BaseScorer(None, TENSORS, fragment_count=1, reporter=reporter)
+    with scorer.timing():
+        now_s += 300.0
+    scorer.begin_round(100)
+
+    now_s += 3600.0
+    assert not scorer.is_due(job)
+    now_s += 7 * 3600.0
+    assert scorer.is_due(job)
 
 
 def test_a_single_fragment_is_never_in_the_gateways_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
