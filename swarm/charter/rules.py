@@ -464,6 +464,8 @@ def _check_secure_sum(charter: manifest.Charter, secure: manifest.SecureSum) -> 
         check_number("aggregation.group_size", secure.group_size, SECURE_MEMBERS, MAX_GROUP_SIZE)
         if not charter.reduce.verified:
             raise CharterError("aggregation.group_size needs reduce.verified = true: set both, or neither")
+        if len(charter.members) < SECURE_MEMBERS:
+            raise CharterError(f"aggregation.group_size needs {SECURE_MEMBERS} members, not counting volunteers")
 
     members = _count_members(charter)
     if members < SECURE_MEMBERS:

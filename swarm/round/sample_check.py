@@ -180,14 +180,16 @@ class SampleCheck:
         if key not in self._tasks:
             self._tasks[key] = asyncio.create_task(self._check_result(signed, contributors, key[1]))
 
-    async def finding_among(self, chunk_digests: Sequence[bytes]) -> Finding | None:
-        """Wait for the checks of those results that have these digests, and return what the first to fail has found."""
+    async def finding_among(
+        self, chunk_digests: Sequence[bytes], is_excused: Callable[[Finding], bool]
+    ) -> Finding | None:
+        """Wait for the checks of those results that have these digests, and return the first finding without excuse."""
         pending = {task for (chunk, digest), task in self._tasks.items() if chunk_digests[chunk] == digest}
         while pending:
             done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
             findings = [task.result() for task in self._tasks.values() if task in done and not task.cancelled()]
             for finding in findings:
-                if finding is not None:
+                if finding is not None and not is_excused(finding):
                     return finding
         return None
 

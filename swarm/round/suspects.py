@@ -36,6 +36,7 @@ from swarm.telemetry import warnings
 _MAX_SUSPECTS = 256
 _WITHHOLDING_GROWTH = 4
 """Each time that an owner does not show a mean's inputs, it loses its chunks for this many times as long."""
+_MIN_ROUNDS_BETWEEN_CRASHES = 16
 
 
 @dataclass(frozen=True)
@@ -47,6 +48,8 @@ class _Withholding:
     round: int
     rounds: int
     """For how many rounds, from `round` on, the owner should get no chunks."""
+    is_isolated: bool
+    """Whether it has shown all its inputs for many rounds before."""
 
 
 class Suspects:
@@ -117,9 +120,14 @@ class Suspects:
             del self._withheld[next(iter(self._withheld))]
 
         rounds = 1 if earlier is None else min(BARRED_ROUNDS, _WITHHOLDING_GROWTH * earlier.rounds)
-        self._withheld[owner] = _Withholding(signed, roster_digest, open_round, rounds)
+        is_isolated = earlier is None or open_round - earlier.round >= _MIN_ROUNDS_BETWEEN_CRASHES
+        self._withheld[owner] = _Withholding(signed, roster_digest, open_round, rounds, is_isolated)
         if earlier is not None:
             self._sink(events.Note(text=warnings.withholds_inputs(owner, rounds), is_warning=True))
+
+    def may_have_crashed(self, owner: PeerId) -> bool:
+        """Return whether an owner's last failure to show inputs is rare enough to pass for a crash."""
+        return owner in self._withheld and self._withheld[owner].is_isolated
 
     def note_complaints(self, member: str, statements: Sequence[wire.Sealed]) -> None:
         """Keep the verified statements that a member's voter complains about, in place of its earlier complaints."""

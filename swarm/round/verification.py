@@ -10,8 +10,9 @@ the owners have by then signed their results. If the value names other results, 
 
 A forged mean is a proof against its owner, which `convictions.py` acts on. An owner that does not show its inputs may
 merely have crashed, so it only loses its chunks for a while (`suspects.py`). In both cases, the voter refuses the
-value. The other voters may decide it all the same, because their samples differ. So in a run that tolerates no fault,
-every peer that votes or has a member's passport also finishes these checks before it adopts a record.
+value, unless a rare crash would cost a secure sum its updates. The other voters may decide it all the same, because
+their samples differ. So in a run that tolerates no fault, every peer that votes or has a member's passport also
+finishes these checks before it adopts a record.
 """
 
 import asyncio
@@ -251,8 +252,19 @@ class Verifier:
             return None  # it was still a volunteer when it joined this roster
         for chunk in self._choose_chunks(attempt, other_chunks):
             attempt.check.begin(chunk, statements[chunk], value.contributors[chunk])
-        finding = await attempt.check.finding_among(value.chunk_digests)
+        finding = await attempt.check.finding_among(value.chunk_digests, partial(self._is_excused, run, roster))
         return None if finding is None else _objection_for(finding)
+
+    def _is_excused(self, run: Run, roster: Roster, finding: Finding) -> bool:
+        """Return whether to support a secure sum although an owner, which seems to have crashed, shows no inputs.
+
+        Refusing would spend everybody's updates. A forger gains little from this, because it can do so only rarely, and
+        could shift the sum with a wrong mask anyway. The bound on the mean's length limits both.
+        """
+        owner = finding.statement.author
+        if not run.masks_in_groups or isinstance(finding, Forged) or owner == roster.ballot.leader:
+            return False
+        return self._suspects.may_have_crashed(owner)
 
     def _own_statements(self, value: Value, roster: Roster) -> dict[int, wire.Sealed]:
         """Return the owners' statements for those results of a value that this peer got in the all-reduce."""

@@ -28,18 +28,15 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
 class ConsortiumDocument(Document, frozen=True, kw_only=True):
     """The result of a simulated consortium. In the inherited figures, each member counts as a PC.
 
-    `compute_share` is the share of the time in which GPUs compute, of the time in which their job runs.
+    `compute_share` is the share of the time in which GPUs compute, of the time in which their job runs. Even a
+    short simulation requeues a job, and so spends far more of its time on loading than a real run would. This share
+    therefore counts one load within each job's time limit instead, unless nodes fail.
     """
 
     consortium: ConsortiumSetup
     plan: Plan
     job_time_shares: dict[Activity, float]
-    """The same share for everything that a running job does."""
-    long_run_compute_share: float | None
-    """`compute_share`, extrapolated to jobs that load the model once within their time limit. It is None with failures.
-
-    Even a short simulation requeues a job, and so spends more of its time on loading than a long run would.
-    """
+    """The share of each activity in the time of running jobs, with all the loads that the simulation has had."""
     steps_per_pass: float | None
     """The steps that the average running job makes in the time of a pass."""
     mean_round_s: float | None

@@ -59,7 +59,6 @@ class FinishedConsortium(FinishedSimulation):
             consortium=consortium.setup,
             plan=self._plan(),
             job_time_shares={activity: self._time_share(activity) or 0.0 for activity in get_args(Activity)},
-            long_run_compute_share=self._long_run_compute_share(),
             steps_per_pass=self._steps_per_pass(),
             mean_round_s=None if mean_round_s is None else round(mean_round_s, 1),
             median_reduce_s=round(median(consortium.reduce_times_s), 1) if consortium.reduce_times_s else None,
@@ -92,12 +91,12 @@ class FinishedConsortium(FinishedSimulation):
             return None
         return round(sum(seconds.get(activity, 0.0) for seconds in self._job_seconds) / self._running_s, 4)
 
-    def _long_run_compute_share(self) -> float | None:
+    def _compute_share(self) -> float | None:
         setup = self._consortium.setup
         computing = self._time_share("computing")
         loading = self._time_share("loading")
         if not computing or loading is None or setup.failure_share:
-            return None
+            return computing
         long_run_loading = min(1.0, load_seconds(setup) / (setup.job_hours * day.HOUR_S))
         return round(computing / (1 - loading) * (1 - long_run_loading), 4)
 
@@ -113,9 +112,6 @@ class FinishedConsortium(FinishedSimulation):
         pairs = zip(self._members, self._job_seconds, strict=True)
         steps = sum(seconds.get("computing", 0.0) / member.step_s for member, seconds in pairs)
         return round(steps / self._running_s * round_s * self._charter.training.fragments, 1)
-
-    def _compute_share(self) -> float | None:
-        return self._time_share("computing")
 
     def _outage_pause_s(self) -> None:
         """Return None, because there is no server."""

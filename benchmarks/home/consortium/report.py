@@ -22,8 +22,7 @@ def _seconds(seconds: float) -> str:
 
 
 FIGURES: dict[str, tuple[str, Callable[[Any], str]]] = {
-    "compute_share": ("time in which running jobs compute", _percent),
-    "long_run_compute_share": ("the same with one load a job, extrapolated", _percent),
+    "compute_share": ("time in which running jobs compute, at one load a job", _percent),
     "steps_per_pass": ("steps in a pass", lambda steps: f"{steps:,.0f}"),
     "repeated_upload_share": ("uploaded bytes that are repeated", _percent),
     "repeated_update_share": ("the same among the bytes of updates", _percent),
@@ -86,6 +85,7 @@ def _heading(document: ConsortiumDocument) -> list[str]:
 def _notes(document: ConsortiumDocument) -> list[str]:
     shares = document.job_time_shares
     notes = [f"{_percent(shares[name])} of the jobs' time: {title}" for name, title in STALLS.items() if shares[name]]
+    notes.insert(0, f"{_percent(shares['computing'])} of the jobs' time in this short simulation: computing")
     notes += [f"error: {error}" for error in document.errors[:_SHOWN_ERRORS]]
     if document.consortium.failure_share:
         notes.append("the bars on computing time and on steps are for runs without --failure-share")

@@ -17,7 +17,7 @@ from functools import lru_cache
 
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
-from swarm.charter.rules import SECURE_MEMBERS
+from swarm.charter.rules import OPEN_MEMBER, SECURE_MEMBERS
 
 _CACHED_ROSTERS = 4
 
@@ -45,9 +45,8 @@ class Grouping:
 
     def may_open(self, group: Set[int], survivors: Set[int]) -> bool:
         """Return whether the sum of some of a group's contributors may be opened, the others having dropped out."""
-        members = count_members(self.roster, survivors)
-        keeps_most = 2 * members > count_members(self.roster, group)
-        return survivors <= group and keeps_most and members >= self.min_members
+        keeps_most = 2 * count_members(self.roster, survivors) > count_members(self.roster, group)
+        return survivors <= group and keeps_most and _count_named_members(self.roster, survivors) >= self.min_members
 
     def may_count(self, indices: Set[int]) -> bool:
         """Return whether these peers can be the contributors of a mean, which consists of opened sums of groups."""
@@ -58,6 +57,11 @@ class Grouping:
 def count_members(roster: Roster, indices: Iterable[int]) -> int:
     """Return the number of distinct members to which these peers belong."""
     return len({roster.participants[index].member for index in indices})
+
+
+def _count_named_members(roster: Roster, indices: Iterable[int]) -> int:
+    """Count members without the volunteers, because a member could run one itself and so be two of a sum's three."""
+    return len({roster.participants[index].member for index in indices} - {OPEN_MEMBER})
 
 
 @lru_cache(_CACHED_ROSTERS)
@@ -75,7 +79,7 @@ def divide_roster(run: Run, roster: Roster) -> Grouping:
 
     left_out = _requested_member(roster)
     contributors = _contributors_without(roster, left_out)
-    if all(count_members(roster, contributors.intersection(region)) < min_members for region in regions):
+    if all(_count_named_members(roster, contributors.intersection(region)) < min_members for region in regions):
         left_out = ""  # no sum would remain
         contributors = _contributors_without(roster, left_out)
 
@@ -115,7 +119,7 @@ def _divide_region(
 
     def can_sum(leaf: frozenset[int]) -> bool:
         has_owner = any(roster.participants[index].dialable for index in leaf)
-        return has_owner and count_members(roster, leaf & contributors) >= min_members
+        return has_owner and _count_named_members(roster, leaf & contributors) >= min_members
 
     shuffled = sorted(region, key=dealing_order)
     wanted_count = -(-len(contributors.intersection(region)) // group_size)

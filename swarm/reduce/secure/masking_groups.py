@@ -68,6 +68,8 @@ def form_masking_groups(run: Run, roster: Roster, plan: ReducePlan, ranges_K: Ve
         candidates = [frozenset[int]().union(*candidates)]
 
     groups = [group for group in candidates if count_members(roster, group) >= min_members]
+    if run.masks_in_groups:
+        groups = [group for group in groups if divide_roster(run, roster).may_open(group, group)]
     if not rule.across_regions:
         groups = [group for group in groups if _may_cross(roster, group, groups, run.min_members)]
     if not groups:

@@ -102,7 +102,7 @@ def _compare_consortia(cases: tuple[str, ...]) -> Rows:
     yield "members", *(setup["members"] for setup in setups)
     for field, (title, _) in FIGURES.items():
         yield title, *(_format_judged_figure(run, field) for run in runs)
-    for activity, title in STALLS.items():
+    for activity, title in ({"computing": "computing"} | STALLS).items():
         yield f"jobs' time: {title}", *(format_percent(run["job_time_shares"][activity]) for run in runs)
     for name in names:
         yield _cite_consortium(name)
@@ -120,7 +120,8 @@ def consortium() -> Rows:
     node keeps four cores busy, at the cost for each parameter that small nodes were measured to have, and its disk
     moves 2 GB/s. A gateway converts 1 GB/s, and a whole job reads or writes the shared folder at 10 GB/s
     (`--folder-gb-per-s`). Jobs are requeued after 24 hours and wait ten minutes. One of them is requeued early in each
-    simulation, so loading takes a larger share than in a long run. The gateway's checks of a new job are left out, and
+    simulation, so loading takes a larger share than in a long run, and the first row counts one load a day instead. The
+    gateway's checks of a new job are left out, and
     so is the scoring of held-out text, which costs a job that has such text about 1 % of its time.
     """
     yield from _compare_consortia(("70b", "235b"))

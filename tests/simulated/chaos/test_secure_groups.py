@@ -101,6 +101,20 @@ async def test_an_owner_that_dies_after_the_reveal_costs_only_its_own_chunks(mon
 
 @pytest.mark.parametrize("layout", [ONE_GROUP, TWO_GROUPS], ids=["one group", "two groups"])
 @in_virtual_time
+async def test_an_owner_that_dies_before_its_means_are_checked_does_not_end_the_attempt(
+    layout: tuple[int, int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run = GroupedRun(monkeypatch, grouped_charter(*layout), rounds=2)
+    await run.start()
+    run.kill_at(run.followers[0], "InputListIs")
+    await run.finish(run.leader, *run.followers[1:])
+
+    assert run.tap.has_struck
+    assert run.attempts() == 1
+
+
+@pytest.mark.parametrize("layout", [ONE_GROUP, TWO_GROUPS], ids=["one group", "two groups"])
+@in_virtual_time
 async def test_a_withheld_self_mask_costs_only_its_own_group(
     layout: tuple[int, int], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -42,7 +42,7 @@ def test_all_of_the_jobs_time_is_accounted_for(healthy_run: Any) -> None:
     shares = healthy_run["job_time_shares"]
 
     assert sum(shares.values()) == pytest.approx(1, abs=0.001)
-    assert shares["computing"] == healthy_run["compute_share"]
+    assert healthy_run["compute_share"] == pytest.approx(shares["computing"] / (1 - shares["loading"]), abs=0.001)
 
 
 def test_under_the_rules_of_0_10_a_dead_node_makes_everybody_send_again() -> None:

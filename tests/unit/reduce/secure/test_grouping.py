@@ -7,6 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from swarm.charter.rules import OPEN_MEMBER
 from swarm.reduce.secure.group_codes import GroupCodes
 from swarm.reduce.secure.grouping import count_members, divide_roster
 from tests.unit.reduce.secure.rosters import grouped_run, numbered_members, roster_of, with_entry
@@ -62,6 +63,13 @@ def test_a_sum_opens_with_three_members_and_most_of_its_group(
     grouping = divide_roster(RUN, roster_of(members))
 
     assert grouping.may_open(grouping.group_of(0), survivors) == may_open
+
+
+def test_volunteers_do_not_count_among_the_three_members_of_a_sum() -> None:
+    grouping = divide_roster(RUN, roster_of(["a", "b", "c", OPEN_MEMBER]))
+
+    assert grouping.may_open(grouping.group_of(0), {0, 1, 2})
+    assert not grouping.may_open(grouping.group_of(0), {0, 1, 3})
 
 
 @pytest.mark.parametrize(
