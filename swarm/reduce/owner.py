@@ -371,9 +371,11 @@ class Owner:
         attempt = self._attempt
         closed = self._open_sums.take(chunk, attempt.index, goes_up=False)
         has_little_weight = lacks_weight(attempt.run, attempt.roster, closed.counted)
-        arrived = attempt.roster.bitmap(closed.counted) if has_little_weight else b""
+        arrived = b""
         # The result goes to every region, so a mean of too few members is replaced by an empty one too.
         if has_little_weight or not attempt.roster.may_cross(closed.counted, attempt.run.min_members):
+            if attempt.run.verifies_means:
+                arrived = attempt.roster.bitmap(closed.counted)
             closed = ClosedSum(frozenset(), np.zeros_like(closed.values_n))
 
         residual = attempt.delivery.auxiliary_residual

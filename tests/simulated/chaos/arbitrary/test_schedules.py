@@ -21,14 +21,9 @@ from tests.simulated.chaos.schedules import ARBITRARY, play
 
 SILENT_OWNER_OFFSET = 261
 """A schedule with two regions, in which the faulty member stays connected and sends neither parts nor results."""
-_STALLS = pytest.mark.xfail(
-    reason="in two regions of three members, one that drops parts and sums can empty all plain means",
-    raises=AssertionError,
-    strict=True,
-)
 
 
-@pytest.mark.parametrize("offset", (48, 50, 53, 55, SILENT_OWNER_OFFSET, pytest.param(52, marks=(LAB, _STALLS))))
+@pytest.mark.parametrize("offset", (48, 50, 52, 53, 55, SILENT_OWNER_OFFSET))
 def test_arbitrary_member_neither_forks_nor_stops_the_run(offset: int) -> None:
     outcome = play(ARBITRARY + offset)
 
