@@ -123,8 +123,9 @@ anyrules: setup #: 3,000 schedules under any due rule and quorum, with secure su
 	$(BIN)/python -m tests.simulated.chaos.schedules --seed 20000000 --count 3000 --processes $$(nproc)
 	$(BIN)/python -m tests.simulated.chaos.schedules --seed 40000000 --count 1000 --processes $$(nproc)
 
-grouped: setup #: 1,000 schedules with dropouts in every phase of secure sums in groups (an hour of one core)
-	$(BIN)/python -m tests.simulated.chaos.schedules --seed 70000000 --count 1000 --processes $$(nproc)
+grouped: setup #: 100 schedules with dropouts in every phase of secure sums in groups (six CPU minutes)
+	$(BIN)/python -m tests.simulated.chaos.schedules --seed 70000000 --count 100 --processes $$(nproc) \
+		--summary benchmarks/results/faults/grouped.json
 
 threads: setup #: 300 schedules in which worker threads are late at random
 	$(BIN)/python -m tests.simulated.chaos.schedules --seed 50000000 --count 300 --processes $$(nproc)

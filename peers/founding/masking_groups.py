@@ -25,7 +25,7 @@ def with_masking_groups(charter: Charter, peers: int = 0) -> Charter:
     secure_sum = charter.aggregation
     if not isinstance(secure_sum, SecureSum):
         raise CharterError(
-            "--mask-in-groups is for a run with secure sums, and no amendment turns those on: `tapestry export` the "
+            "masking groups are for a run with secure sums, and no amendment turns those on: `tapestry export` the "
             "model, and continue with `tapestry found --secure --adopt`"
         )
 

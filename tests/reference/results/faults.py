@@ -9,6 +9,7 @@ _SETTING_BY_FILE = {
     "schedules": "rounds due after steps",
     "clocked": "rounds due after seconds",
     "anyrules": "any due rule and quorum, secure sums, rollbacks",
+    "grouped": "secure sums in groups, with dropouts in every phase",
     "adaptive": "adaptive outer momentum",
     "upgraded": "stored states of releases 0.8 and 0.9",
     "threads": "worker threads that are late at random",

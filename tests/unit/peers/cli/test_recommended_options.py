@@ -20,21 +20,27 @@ from tests.unit.peers.cli.reachable import strings_from
 _READERS = ("export", "sample", "eval")
 _AMENDING = ("run set", "run trust", "run ban", "run finish", "run sign", "run invite", "run leave")
 _PEERS = ("join", "peer", "bootstrap")
+_PLANNING = ("found", "charter new", "bench home")
 NEVER_PRINTED: dict[str, tuple[str, ...]] = {
-    "peers.founding.charter._draft_model": ("found",),  # `found` shares exactly the corpora that it is given
-    "peers.founding.charter._draft_corpora": ("found",),
+    "peers.founding.charter._draft_model": ("found", "bench home"),  # they share all the corpora that they are given
+    "peers.founding.charter._draft_corpora": ("found", "bench home"),
     # It is caught, or these commands pack only plain text, or nothing.
     "peers.data.shards.chat_files.ConversationsError": ("join", "peer", "demo", "service install"),
     "peers.data.shards.own.packed_text": ("demo",),  # it leaves the remedy out
-    "peers.founding.charter._refuse_contradictions": ("found",),  # it has no secure sums
+    "peers.founding.charter._refuse_contradictions": ("found", "bench home"),  # they offer none of those choices
+    # It plans three or more members with the usual faults and no corpus, and prints no summary.
+    "peers.founding.members.with_members": ("bench home",),
+    "peers.founding.faults.with_faults": ("bench home",),
+    "peers.founding.corpora.with_shares": ("bench home",),
+    "peers.founding.quality_votes._reason_against": ("bench home",),
     "peers.machine.accelerator.devices_to_use": ("build evaluate", "build rebase"),  # they ask for one rank
     "peers.machine.sandbox_level._adapt_to_ranks": ("build evaluate", "build rebase"),
     "peers.machine.device.NoMemoryError": ("demo", "bench curves"),  # they compute on the CPU
     "benchmarks.home.charters.charter_of_release_0_8": ("bench scaling",),  # it asks for a billion parameters
-    "peers.machine.comparison.compare": ("found", "charter new", "bootstrap"),  # they use the verdicts only
-    "peers.machine.comparison._compare_accelerator": ("found", "charter new", "bootstrap"),
-    "peers.machine.comparison._compare_memory": ("found", "charter new"),
-    "peers.machine.comparison.Comparison": ("found", "charter new"),
+    "peers.machine.comparison.compare": (*_PLANNING, "bootstrap"),  # they use the verdicts only
+    "peers.machine.comparison._compare_accelerator": (*_PLANNING, "bootstrap"),
+    "peers.machine.comparison._compare_memory": _PLANNING,
+    "peers.machine.comparison.Comparison": _PLANNING,
     "peers.models.lora.adapter.targets_in": ("join", "peer", "service install"),  # the charter has the layers
     "peers.models.lora.adapter._unknown_layer_error": ("join", "peer", "service install"),
     "peers.tools.page.markup._join_section": (
