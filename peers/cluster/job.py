@@ -31,6 +31,7 @@ from .boxes import RowRanges, box_slices, boxes_in, encode_boxes
 from .engine import Engine, Layer
 from .inventory import check_tensors, survey_tensors
 from .ranks import OrderError, RankGroup
+from .writer import Writer
 
 VERSION = 1
 _BEAT_S = 0.25
@@ -76,6 +77,7 @@ class Gateway:
         self._order_number = 0
         """The number of the next order to obey."""
         self._is_stopped = False
+        self._writer = Writer()
 
         self._heartbeat = _Heartbeat(self.path, self._status_fields, is_writer=self._ranks.rank == 0)
         self._tensors, self._names_to_save = survey_tensors(engine, self._ranks)
@@ -94,6 +96,7 @@ class Gateway:
         return self
 
     def __exit__(self, *_: object) -> None:
+        self._writer.wait()
         self._heartbeat.stop()
 
     def next_step(self) -> bool:
@@ -233,13 +236,15 @@ class Gateway:
 
         own_rows = {name: rows[name] for name in self._names_to_save & rows.keys()}
         own_files: dict[str, int] = {}
+        self._writer.begin()
         for number, layer in enumerate(self._layers_with(rows)):
             tensors = layer.read()
             with self._ranks.failing_together():
                 boxes = list(boxes_in(tensors, own_rows))
                 if boxes:
                     path = folder / f"layer-{number}-rank-{self._ranks.rank}.safetensors"
-                    own_files[path.name] = shared_files.write_atomically(path, encode_boxes(boxes))
+                    own_files[path.name] = self._writer.write(path, encode_boxes(boxes))
+        self._writer.finish()
 
         all_files: dict[str, int] = {}
         for files in self._ranks.gather(own_files):

@@ -84,6 +84,8 @@ class Job:
     """The value of `silent_s` before each of its last heartbeats."""
     last_order: int = -1
     """The number of the last order, or -1 before the first."""
+    kept_order: int | None = None
+    """The number of an order whose answer and files are read only after later ones, so that they must stay."""
     is_refused: bool = False
     is_stuck: bool = False
     """Whether an answer or a step is overdue. The heartbeat continues while a collective hangs."""
@@ -112,7 +114,9 @@ class Job:
         self.last_active_s = process_s()
 
     def remove_old_orders(self, before: int) -> None:
-        """Remove the files of all orders with a number below `before`."""
+        """Remove the files of all orders with a number below `before`, unless `kept_order` is lower."""
+        if self.kept_order is not None:
+            before = min(before, self.kept_order)
         with suppress(OSError):
             for path in list(self.path.iterdir()):
                 stem = path.name.partition(".")[0]
@@ -256,7 +260,11 @@ class SharedFolder:
     def ask(self, job: Job, verb: str, **fields: object) -> Answer:
         """Give an order, and wait for the answer for as long as the job lives. Raises what `poll` raises."""
         job.order(verb, **fields)
-        path = job.path / f"{job.last_order}.done.json"
+        return self.await_answer(job, verb, job.last_order)
+
+    def await_answer(self, job: Job, verb: str, number: int) -> Answer:
+        """Wait for the answer to the order with this verb and number. Raises what `poll` raises."""
+        path = job.path / f"{number}.done.json"
 
         def read_answer() -> Answer | None:
             return read_json(path, Answer) if _are_listed({path}) else None
@@ -270,7 +278,7 @@ class SharedFolder:
 
         job.is_stuck = False
         job.last_active_s = process_s()
-        job.remove_old_orders(job.last_order)  # the last order stays, for `resume_numbering`
+        job.remove_old_orders(number)  # the last order stays, for `resume_numbering`
         return answer
 
     def check_for_overdue_step(self, job: Job) -> None:

@@ -10,7 +10,8 @@ The loop handles the node's messages first, and otherwise advances the job:
 2. It sends the job *rates*, one learning rate for each step ahead. A job steps only while it has rates.
 3. When a round is due, it collects the job's update for that round's fragment of the model, and *hands it over* to the
    node. When the next Shared Base arrives, it moves the job's weights onto that. If the next round would have to wait
-   for this, it collects that round's update first, which is of another fragment.
+   for this, it collects that round's update first, which is of another fragment. If even that would be late, it orders
+   each update a round ahead.
 
 A job's *work* is its count of steps and tokens since its last update. N is the size of the model, and F of a fragment.
 """
@@ -286,7 +287,9 @@ class Gateway:
 
         changed = sorted(self._fragments.changed(previous.round, base.round - 1))
         if self._should_collect_first(weights, changed):
+            step_s = self._step_s(weights.new_work)
             self._collect_update(weights)
+            self._request_next_update(weights, step_s)
             weights.move_given_fragment(self._base_N, changed[0])
         else:
             weights.move_to_base(previous_N, self._base_N, changed)
@@ -310,8 +313,16 @@ class Gateway:
             return False
 
         # A move takes about as long as a hand-over, and either may have to wait for a whole step.
-        step_s = (process_s() - self._steps_began_s) / steps
-        return self._base.seconds is not None and 2 * self._hand_over_s + step_s > self._base.seconds
+        needed_s = 2 * self._hand_over_s + self._step_s(weights.new_work)
+        return self._base.seconds is not None and needed_s > self._base.seconds
+
+    def _request_next_update(self, weights: JobWeights, step_s: float) -> None:
+        """Order the next round's update now, if that round would otherwise wait for the end of the job's step."""
+        fragment = self._fragments.of_round(self._base.round + 1)
+        has_steps = weights.fragment_steps(fragment) >= self._base.account.min_steps
+        would_be_late = self._base.seconds is not None and self._hand_over_s + step_s > self._base.seconds
+        if would_be_late and has_steps and fragment not in weights.given_fragments:
+            weights.request_update(fragment)
 
     def _begin_round(self, base: messages.Base) -> None:
         self._base_N = self._shared.base(base.table)
@@ -372,7 +383,7 @@ class Gateway:
 
     def _hand_over(self, work: Counts, fragment_steps: int) -> None:
         """Tell the node that the update for this work is in the shared vector."""
-        step_s = (process_s() - self._steps_began_s) / work.steps if work.steps else 0.0
+        step_s = self._step_s(work)
         self._reporter.send(
             messages.UpdateMade(
                 self._base.round,
@@ -387,6 +398,10 @@ class Gateway:
         self._phase = _Phase.WAITING_FOR_BASE if self._training.waits else _Phase.TRAINING_AHEAD
         self._run_tokens.handed_over = work.tokens
         self._steps_began_s = process_s()
+
+    def _step_s(self, work: Counts) -> float:
+        """Return the mean time of the job's steps since its last update, or 0 if it has made none."""
+        return (process_s() - self._steps_began_s) / work.steps if work.steps else 0.0
 
     def _tokens_per_s(self, work: Counts) -> float:
         """Return the job's speed in tokens per second."""

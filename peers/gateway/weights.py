@@ -95,6 +95,9 @@ class JobWeights:
         """Whether the job was ever allowed to step."""
         self._was_paused_at_update = False
         """Whether the job had no rates when it gave its last update, so that z still equalled y afterwards."""
+        self._requested_fragment: int | None = None
+        """The fragment that `request_update` has ordered, as the job's `kept_order`."""
+        self._forget_request()
 
         self.pause()
         shapes = {rows.name: rows.whole_shape for rows in tensors.shared + tensors.fixed_rows}
@@ -144,6 +147,27 @@ class JobWeights:
         """Overwrite some of the job's rows with their values in a base."""
         self._send("set", batch, lambda rows: from_vector_form(rows.name, torch.tensor(base_N[rows.in_vector])))
 
+    def request_update(self, fragment: int) -> None:
+        """Order the job to give a fragment after its current step, so that `take_update` will not have to wait."""
+        self.job.next_tensors_folder.mkdir(exist_ok=True)
+        self.job.order("give", rows=_row_ranges(list(self._tensors.of_fragment(self._fragments, fragment))))
+        self.job.kept_order = self.job.last_order
+        self._requested_fragment = fragment
+
+    def _forget_request(self) -> None:
+        """Drop a requested update. Giving changes nothing in the job, and the next answer removes its files."""
+        self._requested_fragment = None
+        self.job.kept_order = None
+
+    def _order_update(self, fragment: int) -> int:
+        """Return the number of the order that gives a fragment, which is a new one unless it was requested."""
+        if self._requested_fragment != fragment:
+            self.request_update(fragment)
+        number = self.job.kept_order
+        assert number is not None
+        self._forget_request()
+        return number
+
     def take_update(self, base_N: Readable, fragment: int, out_F: Writable) -> tuple[Counts, int]:
         """Write a fragment's y - z into the first elements of `out_F`.
 
@@ -153,8 +177,9 @@ class JobWeights:
         pieces = self._tensors.of_fragment(self._fragments, fragment)
         y_F = self._y.get(fragment)
         z_F = _FileVector(self._scratch) if y_F is None else y_F  # z becomes the next y, so it may overwrite this one
-        with self._tensors_folder() as path:
-            answer = self._ask("give", rows=_row_ranges(list(pieces)))
+        number = self._order_update(fragment)
+        with _removed_afterwards(self.job.path / str(number)) as path:
+            answer = _check_answer("give", self._folder.await_answer(self.job, "give", number))
             sizes = {path / name: size for name, size in answer.files.items()}
             self._folder.await_files(sizes)
             for rows, values_n in read_rows(sizes, list(pieces)):
@@ -186,6 +211,7 @@ class JobWeights:
 
         After secure aggregation has failed, the two bases are the same, and this undoes the steps of the failed update.
         """
+        self._forget_request()  # the move may change that fragment, or its update may not be wanted for a while
         for fragment in sorted({*changed, *self._y}):
             self._move_fragment(previous_N, base_N, fragment)
         self._set_fixed()  # an engine may move a buffer that the run's model does not
@@ -240,27 +266,12 @@ class JobWeights:
         if not rows:
             return
         dtypes = {name: tensor.dtype for name, tensor in self._tensors.fixed.items()}
-        with self._tensors_folder() as path:
+        self.job.next_tensors_folder.mkdir(exist_ok=True)
+        with _removed_afterwards(self.job.next_tensors_folder) as path:
             self._ask(verb, rows=_row_ranges(rows), files=write_rows(path, rows, values, dtypes))
 
-    @contextmanager
-    def _tensors_folder(self) -> Generator[Path]:
-        """Create the folder for the next order's tensors, and remove it once that order is done or has failed."""
-        path = self.job.next_tensors_folder
-        path.mkdir(exist_ok=True)
-        # After the node's end the files stay, since the job would wait for them, and then for the next gateway.
-        try:
-            yield path
-        except (OSError, HandOverError, RefusedError):
-            shutil.rmtree(path, ignore_errors=True)
-            raise
-        shutil.rmtree(path, ignore_errors=True)
-
     def _ask(self, verb: str, **fields: object) -> Answer:
-        answer = self._folder.ask(self.job, verb, **fields)
-        if answer.error:
-            raise HandOverError(f"it could not obey `{verb}`: {answer.error}")
-        return answer
+        return _check_answer(verb, self._folder.ask(self.job, verb, **fields))
 
     def _work_since_update(self, counts: Counts) -> Counts:
         steps = max(0, counts.steps - self._counts_at_update.steps)
@@ -268,6 +279,24 @@ class JobWeights:
         if tokens > MAX_ROUND:  # the limit on round numbers also serves for counts of tokens
             raise RefusedError(f"it counts {tokens:,} tokens for one update, and the most is {MAX_ROUND:,}")
         return Counts(steps=steps, tokens=tokens, loss=counts.loss)
+
+
+def _check_answer(verb: str, answer: Answer) -> Answer:
+    if answer.error:
+        raise HandOverError(f"it could not obey `{verb}`: {answer.error}")
+    return answer
+
+
+@contextmanager
+def _removed_afterwards(path: Path) -> Generator[Path]:
+    """Remove the folder of an order's tensors once that order is done or has failed."""
+    # After the node's end the files stay, since the job would wait for them, and then for the next gateway.
+    try:
+        yield path
+    except (OSError, HandOverError, RefusedError):
+        shutil.rmtree(path, ignore_errors=True)
+        raise
+    shutil.rmtree(path, ignore_errors=True)
 
 
 @contextmanager

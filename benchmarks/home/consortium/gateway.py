@@ -2,7 +2,8 @@
 
 The gateway lets its job train by giving it learning *rates* for the steps ahead. In each round it collects the update
 of one *fragment* of the model, and later moves the job onto the new Shared Base. Both cost time twice: the job stands
-still while it writes or reads the shared folder, and the gateway converts the weights while the job is free to train.
+still while it copies its weights or reads the shared folder, and it is free to train while it writes that copy and
+while the gateway converts the weights. Under the rules of 0.10, it also stands still while it writes.
 A new job first loads the whole model, and so does one that scores a base for a vote on its quality.
 
 N is the number of elements in the simulated vector, and F that in a fragment.
@@ -17,8 +18,8 @@ from enum import Enum, auto
 
 import numpy as np
 
-from benchmarks.home.consortium.job import Activity, Job, JobGoneError
-from benchmarks.home.consortium.setup import GATEWAY_BYTES_PER_S, ConsortiumSetup, load_seconds
+from benchmarks.home.consortium.job import Activity, Job, JobGoneError, Order
+from benchmarks.home.consortium.setup import COPY_BYTES_PER_S, GATEWAY_BYTES_PER_S, ConsortiumSetup, load_seconds
 from benchmarks.home.log import Session
 from benchmarks.home.scale import Scale
 from swarm.clock import monotonic_s
@@ -93,6 +94,9 @@ class SimulatedGateway:
         self._step_tokens = self._training.batch_size * self._training.sequence_length
         self._conversion_s = scale.fragment_bytes / GATEWAY_BYTES_PER_S
         self._folder_s = scale.fragment_bytes / (1e9 * setup.folder_gb_per_s)
+        self._writes_later = setup.rules != "0.10"
+        self._give_s = scale.fragment_bytes / COPY_BYTES_PER_S if self._writes_later else self._folder_s
+        """How long the job stands still to give a fragment."""
         self._load_s = load_seconds(setup)
         self._engine = engine
         self._session = session
@@ -120,6 +124,8 @@ class SimulatedGateway:
         self._unsent_steps = UnsentSteps(self._training.fragments)
         self._given_fragments: set[int] = set()
         """The fragments that the job has given since it last moved onto a base."""
+        self._requested: Order | None = None
+        """The order to give the next round's fragment, if that was written ahead."""
         self._loads_instantly = engine.head.round == 0
         """The first job of a run is taken as loaded, because a simulation measures a run that is under way."""
 
@@ -296,6 +302,7 @@ class SimulatedGateway:
     def _forget_job(self) -> None:
         """Give up the job's weights, with the steps since its last update."""
         self._job = None
+        self._requested = None
         self._session.open_tokens = 0
 
     async def _load_model(self, job: Job, activity: Activity) -> None:
@@ -335,6 +342,9 @@ class SimulatedGateway:
         moved_fragments = {*self._run.fragments.changed(previous_round, base.round - 1), *self._given_fragments}
         if self._should_collect_first(job, base, moved_fragments):
             await self._collect_update(job, base)
+            self._request_next_update(job, base)
+        else:
+            self._requested = None
         for _ in moved_fragments:
             await asyncio.sleep(self._conversion_s)
             await job.ask("exchanging", self._folder_s)
@@ -349,15 +359,26 @@ class SimulatedGateway:
         has_update = self._new_steps > 0 and self._missing_steps(base) <= 0
         return is_independent and would_be_late and has_update and not self._training.waits
 
+    def _request_next_update(self, job: Job, base: _Base) -> None:
+        fragment = self._run.fragments.of_round(base.round + 1)
+        has_steps = self._unsent_steps.count(fragment, self._new_steps) >= base.min_steps
+        would_be_late = base.seconds is not None and self._hand_over_s + job.step_s > base.seconds
+        if would_be_late and has_steps and fragment not in self._given_fragments:
+            self._requested = job.order("exchanging", self._give_s)
+
     async def _collect_update(self, job: Job, base: _Base) -> None:
         if self._training.waits:
             job.pause()
         else:
             self._give_rates(job, base)
         began_s = monotonic_s()
-        await job.ask("exchanging", self._folder_s)
-        steps = self._new_steps
-        self._steps_at_update = job.steps
+        order = self._requested or job.order("exchanging", self._give_s)
+        self._requested = None
+        await job.await_answer(order)
+        if self._writes_later:
+            await asyncio.sleep(max(0.0, order.done_s + self._folder_s - monotonic_s()))
+        steps = order.steps - self._steps_at_update
+        self._steps_at_update = order.steps
         fragment = self._run.fragments.of_round(base.round)
         fragment_steps = self._unsent_steps.count(fragment, steps)
         self._unsent_steps.note_update(fragment, steps)

@@ -45,10 +45,15 @@ class JobTimes:
 
 
 @dataclass
-class _Order:
+class Order:
+    """An order of the gateway, and once it is done, its answer."""
+
     activity: Activity
     seconds: float
     is_done: bool = False
+    done_s: float = 0.0
+    steps: int = 0
+    """The job's count of steps when it obeyed."""
 
 
 class Job:
@@ -62,7 +67,7 @@ class Job:
         self.on_step: Callable[[], None] = lambda: None
         self._times = times
         self._changed = changed
-        self._orders = deque[_Order]()
+        self._orders = deque[Order]()
         self._steps_end = 0
         """The first step for which the job has no learning rate."""
         self._pause_activity: Activity = "no_gateway"
@@ -100,20 +105,29 @@ class Job:
 
     async def ask(self, activity: Activity, seconds: float) -> None:
         """Give an order that takes the job this long, and wait for its answer. Raises JobGoneError."""
-        order = _Order(activity, seconds)
+        await self.await_answer(self.order(activity, seconds))
+
+    def order(self, activity: Activity, seconds: float) -> Order:
+        """Give an order that takes the job this long."""
+        order = Order(activity, seconds)
         self._orders.append(order)
         self._changed.fire()
+        return order
+
+    async def await_answer(self, order: Order) -> None:
+        """Wait until the job has obeyed an order. Raises JobGoneError."""
         while not order.is_done:
             if self.is_gone:
                 raise JobGoneError
             await self._changed.wait()
 
-    async def _obey(self, order: _Order) -> None:
+    async def _obey(self, order: Order) -> None:
         self._times.switch(order.activity)
         await asyncio.sleep(order.seconds)
         order.is_done = True
+        order.done_s = monotonic_s()
+        order.steps = self.steps
         self._changed.fire()
-        await asyncio.sleep(0)  # lets the gateway see the count of steps that belongs to this answer
 
     async def _step(self) -> None:
         self._times.switch("computing")

@@ -33,6 +33,8 @@ _LINK_FACTORS = (0.6, 1.4)
 
 GATEWAY_BYTES_PER_S = 1e9
 """The rate at which a gateway's single thread turns a job's weights into an update, or a base into files for it."""
+COPY_BYTES_PER_S = 100e9
+"""The rate at which all ranks of a job together copy weights to their hosts' memory: 1.6 GB/s for each of 64."""
 NODE_BYTES_PER_S = 2e9
 """The rate of a node's disk and of its outer step. The latter is 12 ns of CPU time a parameter on the busy cores."""
 _BUSY_CORES = 4

@@ -23,7 +23,7 @@ from msgspec.structs import replace
 from torch import nn
 
 from peers.cluster import job as job_side
-from peers.cluster import shared_files
+from peers.cluster import shared_files, writer
 from peers.gateway import folder, rounds, scoring, weights
 from peers.gateway.probe import Probe
 from peers.gateway.tensors import CheckpointTensors
@@ -166,9 +166,11 @@ def test_each_step_is_in_one_update_of_each_fragment(tmp_path: Path, layout: Any
     assert [score.round for score in node.received_of_type(HeldOut)] == [0, 9]
 
 
-def test_an_update_that_is_due_does_not_wait_for_the_move_onto_the_new_base(
+def test_short_rounds_overlap_with_moves_and_writes_and_lose_no_step(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """The gateway orders each update ahead and collects it before the move, and the job writes it in the background."""
+    monkeypatch.setattr(writer, "LARGE_BYTES", 1)
     chunk_elements = 16
     training = Training(inner_steps=3, fragments=3, fragment_layout="contiguous", waits=False, round_seconds=0.1)
     generator = np.random.default_rng(0)
@@ -177,7 +179,8 @@ def test_an_update_that_is_due_does_not_wait_for_the_move_onto_the_new_base(
     real_move = weights.JobWeights.move_given_fragment
 
     def move_given_fragment(job_weights: weights.JobWeights, base_N: Any, fragment: int) -> None:
-        moved_later.append(fragment)
+        if job_weights.job.kept_order is not None:
+            moved_later.append(fragment)
         real_move(job_weights, base_N, fragment)
 
     monkeypatch.setattr(weights.JobWeights, "move_given_fragment", move_given_fragment)
