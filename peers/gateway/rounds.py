@@ -51,6 +51,8 @@ RETRY_S = 2.0
 """The first pause after a failed exchange with the job. It doubles up to `_MAX_RETRY_S`."""
 _MAX_RETRY_S = 300.0
 _POLL_S = 0.1
+_PACE_ROUNDS = 8
+"""The number of rounds over which the time of a step is measured. A single one may be shorter than a step."""
 
 
 class _Phase(Enum):
@@ -120,6 +122,8 @@ class Gateway:
         # The job.
         self._weights: JobWeights | None = None
         """The job's weights, or None until a job holds the base."""
+        self._step_counts = deque[tuple[float, int]](maxlen=_PACE_ROUNDS)
+        """The time and the job's count of steps at the start of each recent round."""
         self._is_admitting = False
         self._must_reset = False
         """Whether the next job that is admitted must forget its optimizer's state."""
@@ -231,6 +235,7 @@ class Gateway:
             self._give_rates(weights)
         began_s = process_s()
         fragment = self._fragments.of_round(self._base.round)
+        weights.forget_short_request(self._base.account.min_steps)
         work, fragment_steps = weights.take_update(self._base_N, fragment, self._shared.update_F)
         # Running statistics remember earlier batches, which must not be in the next secure sum too.
         if self._base.is_secure and not self._training.waits:
@@ -265,6 +270,8 @@ class Gateway:
         self._weights = weights
         self._must_reset = False
         self._steps_began_s = process_s()
+        self._step_counts.clear()
+        self._step_counts.append((process_s(), job.status.steps))
 
     def _adopt_base(self, base: messages.Base) -> None:
         """Begin the round of a new Shared Base, and move the job's weights onto it."""
@@ -286,8 +293,8 @@ class Gateway:
             return
 
         changed = sorted(self._fragments.changed(previous.round, base.round - 1))
-        if self._should_collect_first(weights, changed):
-            step_s = self._step_s(weights.new_work)
+        step_s = self._measure_step_s(weights.job)
+        if self._should_collect_first(weights, changed, step_s):
             self._collect_update(weights)
             self._request_next_update(weights, step_s)
             weights.move_given_fragment(self._base_N, changed[0])
@@ -300,7 +307,17 @@ class Gateway:
             self._steps_began_s = process_s()  # the wait for the base does not count against the job's speed
         self._give_rates(weights)
 
-    def _should_collect_first(self, weights: JobWeights, changed: list[int]) -> bool:
+    def _measure_step_s(self, job: Job) -> float:
+        """Note the job's count of steps, and return the mean time of a step in the recent rounds.
+
+        The steps since the last hand-over would mislead, because an update that was ordered ahead is older than that.
+        """
+        began_s, earlier_steps = self._step_counts[0]
+        now_s = process_s()
+        self._step_counts.append((now_s, job.status.steps))
+        return (now_s - began_s) / max(1, job.status.steps - earlier_steps)
+
+    def _should_collect_first(self, weights: JobWeights, changed: list[int], step_s: float) -> bool:
         """Return whether to collect this round's update before moving the job onto the new base.
 
         The job obeys orders only between two steps, so the move costs up to a step beside its own time. It can instead
@@ -313,7 +330,7 @@ class Gateway:
             return False
 
         # A move takes about as long as a hand-over, and either may have to wait for a whole step.
-        needed_s = 2 * self._hand_over_s + self._step_s(weights.new_work)
+        needed_s = 2 * self._hand_over_s + step_s
         return self._base.seconds is not None and needed_s > self._base.seconds
 
     def _request_next_update(self, weights: JobWeights, step_s: float) -> None:

@@ -97,6 +97,8 @@ class JobWeights:
         """Whether the job had no rates when it gave its last update, so that z still equalled y afterwards."""
         self._requested_fragment: int | None = None
         """The fragment that `request_update` has ordered, as the job's `kept_order`."""
+        self._requested_steps = 0
+        """The least number of steps that the requested update holds."""
         self._forget_request()
 
         self.pause()
@@ -153,6 +155,12 @@ class JobWeights:
         self.job.order("give", rows=_row_ranges(list(self._tensors.of_fragment(self._fragments, fragment))))
         self.job.kept_order = self.job.last_order
         self._requested_fragment = fragment
+        self._requested_steps = self.fragment_steps(fragment)
+
+    def forget_short_request(self, min_steps: int) -> None:
+        """Drop a requested update that may hold fewer steps than these, so that `take_update` orders a newer one."""
+        if self._requested_steps < min_steps:
+            self._forget_request()
 
     def _forget_request(self) -> None:
         """Drop a requested update. Giving changes nothing in the job, and the next answer removes its files."""

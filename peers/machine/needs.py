@@ -150,7 +150,10 @@ def _persistent_disk_bytes(charter: Charter, setup: TrainerSetup, memory_mode: M
 
     bytes_per_parameter += inner_state_bytes(charter, setup, memory_mode)
     if setup.is_gateway:
-        bytes_per_parameter += FLOAT_BYTES / fragments  # the weights that its job last handed over
+        # It keeps the weights that its job has handed over. In short rounds, it collects a fragment before the job has
+        # moved onto the new base in the previous one.
+        kept_fragments = 1 if charter.training.waits else min(2, fragments)
+        bytes_per_parameter += kept_fragments * FLOAT_BYTES / fragments
     return _LOGS_BYTES + round(bytes_per_parameter * parameters) + charter.model.adapter.frozen_bytes
 
 

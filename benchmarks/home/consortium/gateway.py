@@ -125,6 +125,7 @@ class SimulatedGateway:
         self._given_fragments: set[int] = set()
         """The fragments that the job has given since it last moved onto a base."""
         self._requested: Order | None = None
+        self._requested_steps = 0
         """The order to give the next round's fragment, if that was written ahead."""
         self._loads_instantly = engine.head.round == 0
         """The first job of a run is taken as loaded, because a simulation measures a run that is under way."""
@@ -361,10 +362,11 @@ class SimulatedGateway:
 
     def _request_next_update(self, job: Job, base: _Base) -> None:
         fragment = self._run.fragments.of_round(base.round + 1)
-        has_steps = self._unsent_steps.count(fragment, self._new_steps) >= base.min_steps
+        steps = self._unsent_steps.count(fragment, self._new_steps)
         would_be_late = base.seconds is not None and self._hand_over_s + job.step_s > base.seconds
-        if would_be_late and has_steps and fragment not in self._given_fragments:
+        if would_be_late and steps >= base.min_steps and fragment not in self._given_fragments:
             self._requested = job.order("exchanging", self._give_s)
+            self._requested_steps = steps
 
     async def _collect_update(self, job: Job, base: _Base) -> None:
         if self._training.waits:
@@ -372,6 +374,8 @@ class SimulatedGateway:
         else:
             self._give_rates(job, base)
         began_s = monotonic_s()
+        if self._requested_steps < base.min_steps:
+            self._requested = None
         order = self._requested or job.order("exchanging", self._give_s)
         self._requested = None
         await job.await_answer(order)

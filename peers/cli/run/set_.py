@@ -26,6 +26,7 @@ from swarm.charter.revocation import NOTHING_REVOKED, Revoked
 from swarm.clock import unix_s
 from swarm.compat.charters import passports_end_s
 from swarm.errors import CharterError, NetworkError, ProtocolError, UsageError
+from swarm.node.training.short_updates import min_update_steps
 
 if TYPE_CHECKING:
     from swarm.corpora.folder import CorpusFolder
@@ -308,6 +309,12 @@ async def set_values(wanted: SetOptions, visit: Visit) -> Outcome:
         outcome.add("built-in trainers take the new rate with the base of that round; warm-up and decay still apply")
     if new.training.inner_lr > _STEEP_RISE_FACTOR * old.training.inner_lr:
         outcome.add("so steep a rise can ruin the model: watch the held-out loss; `tapestry run rollback` goes back")
+    if new.refuses_short_updates and not old.refuses_short_updates and new.training.due == "seconds":
+        min_steps = min_update_steps(new, new.training.fragments)
+        outcome.add(
+            f"a secure sum now takes only updates of at least {min_steps:,} steps. If members make fewer in a pass, "
+            "they skip rounds: raise --round-seconds"
+        )
     if passports_end_s(old, new.run.expires) < new.run.expires:
         outcome.add("members' passports keep their old end: `tapestry admit` issues new ones")
     if old.admits_volunteers and not new.admits_volunteers:

@@ -45,8 +45,36 @@ def test_after_an_error_in_the_background_the_next_write_raises_it(
     own_writer = Writer()
     write_order(own_writer, tmp_path, "a")
 
-    write_order(own_writer, tmp_path / "gone", "b")
+    not_a_folder = tmp_path / "a"
+    write_order(own_writer, not_a_folder, "b")
 
     assert "could not write its weights" in caplog.text
-    with pytest.raises(FileNotFoundError):
-        write_order(own_writer, tmp_path / "gone", "c")
+    with pytest.raises(NotADirectoryError):
+        write_order(own_writer, not_a_folder, "c")
+
+
+def test_an_order_that_the_gateway_has_dropped_is_no_error(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(writer, "LARGE_BYTES", 10)
+    own_writer = Writer()
+    write_order(own_writer, tmp_path, "a")
+
+    write_order(own_writer, tmp_path / "gone", "b")
+
+    assert not caplog.text
+    assert write_order(own_writer, tmp_path, "c") == []
+
+
+def test_writes_are_direct_while_the_folder_is_slow(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(writer, "LARGE_BYTES", 10)
+    own_writer = Writer()
+    write_order(own_writer, tmp_path, "a")
+
+    with monkeypatch.context() as slow:
+        slow.setattr(writer, "MAX_BACKGROUND_S", 0.0)
+        assert write_order(own_writer, tmp_path, "b") == []
+        assert write_order(own_writer, tmp_path, "c") == ["c"]
+
+    assert write_order(own_writer, tmp_path, "d") == ["d"]
+    assert write_order(own_writer, tmp_path, "e") == []

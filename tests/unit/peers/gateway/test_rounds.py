@@ -200,6 +200,27 @@ def test_short_rounds_overlap_with_moves_and_writes_and_lose_no_step(
     assert moved_later
 
 
+def test_an_update_that_was_ordered_ahead_is_ordered_again_if_its_round_needs_more_steps(tmp_path: Path) -> None:
+    training = Training(inner_steps=3, fragments=3, fragment_layout="contiguous", waits=False, round_seconds=0.1)
+    job = CountingJob(step_s=0.005)
+
+    with ScriptedNode(tmp_path, TENSORS, training, 16) as node, job.running(tmp_path):
+        for _ in range(4):
+            time.sleep(0.05)  # the job reports some steps during the round
+            node.begin_round(seconds=1e-6)
+            node.wait_for_update()
+        time.sleep(0.1)  # the job gives the next fragment
+        min_steps = job.steps_begun + 1
+        wait_for("many more steps", lambda: job.steps_begun > 2 * min_steps + 20)
+
+        node.begin_round(seconds=1e-6, account=Account(min_steps=min_steps))
+        node.wait_for_update()
+
+    fragment_steps = last_update(node).fragment_steps
+    assert fragment_steps is not None
+    assert fragment_steps >= min_steps
+
+
 def test_a_job_that_takes_minutes_to_load_is_scored_less_often(monkeypatch: pytest.MonkeyPatch) -> None:
     now_s = 0.0
     monkeypatch.setattr(scoring, "process_s", lambda: now_s)
@@ -217,8 +238,9 @@ def test_a_job_that_takes_minutes_to_load_is_scored_less_often(monkeypatch: pyte
 
 
 def test_a_single_fragment_is_never_in_the_gateways_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    # The job runs in this process too, so its buffer for JSON files would count.
+    # The job runs in this process too, so its buffers for JSON files and for writing in the background would count.
     monkeypatch.setattr(shared_files, "MAX_JSON_BYTES", 2**16)
+    monkeypatch.setattr(writer, "MAX_HELD_BYTES", 0)
     layers = nn.ModuleList(nn.Linear(256, 256, bias=False) for _ in range(64))
     model = nn.ModuleDict({"layers": layers})
     tensors = describe_tensors({name: tuple(parameter.shape) for name, parameter in model.named_parameters()})
