@@ -120,10 +120,10 @@ def consortium() -> Rows:
     node keeps four cores busy, at the cost for each parameter that small nodes were measured to have, and its disk
     moves 2 GB/s. A gateway converts 1 GB/s, and a whole job reads or writes the shared folder at 10 GB/s
     (`--folder-gb-per-s`). Its ranks copy their weights at 100 GB/s together, and write that copy while they train on.
-    Jobs are requeued after 24 hours and wait ten minutes. One of them is requeued early in each
-    simulation, so loading takes a larger share than in a long run, and the first row counts one load a day instead. The
-    gateway's checks of a new job are left out, and
-    so is the scoring of held-out text, which costs a job that has such text about 1 % of its time.
+    Jobs are requeued after 24 hours and wait ten minutes. One of them is requeued early in each simulation, so loading
+    takes a larger share than in a long run, and the first row counts one load a day instead. The gateway's checks of a
+    new job are left out, and so is the scoring of held-out text, which costs a job that has such text about 1 % of its
+    time.
     """
     yield from _compare_consortia(("70b", "235b"))
 
