@@ -7,6 +7,7 @@ way to a higher owner, and a *result* is the final mean of a chunk. Read the mod
     reduction.py       one peer's all-reduce in one attempt: lanes, and the takeover of a failed owner's chunks
     plan.py            the routes of chunks to their owners, in the tree that `group_tree.py` builds
     shares.py          how many chunks each owner gets (`cohorts.py` sizes the groups of large regions)
+    grouping.py        the leaves of that tree if peers mask in groups
     attempt.py         the state that the modules share during an attempt
     exchange.py        the sender's side of a lane
     owner.py           the owner's side: when a sum is complete, and where it goes

@@ -17,7 +17,7 @@ from swarm.identity.key import Identity
 from swarm.net import wire
 from swarm.reduce.exact_mean import SignedInput, data_digest
 from swarm.reduce.group_tree import MAX_GROUP_PEERS
-from swarm.reduce.secure.grouping import divide_roster
+from swarm.reduce.grouping import divide_roster
 from swarm.vector.grid import Buffer
 
 _MAX_PART_STATEMENT_BYTES = 256

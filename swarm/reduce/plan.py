@@ -2,7 +2,7 @@
 
 Peers average in a tree of groups (`group_tree.py`). The peers of a region form one *leaf group*, or if they are many,
 several leaf groups called *cohorts*. The regions are the children of the root. With a single region, that region's
-group is the root. Secure sums in groups have those groups as their leaves instead (`secure/grouping.py`).
+group is the root. Secure sums in groups have those groups as their leaves instead (`grouping.py`).
 
 A peer sends its *part* of a chunk to the owner in its leaf group, that owner sends the group's *sum* to the owner one
 level up, and the root's owner computes the *result*.

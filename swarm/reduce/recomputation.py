@@ -18,12 +18,12 @@ from swarm.chain.run import Run
 from swarm.errors import ProtocolError
 from swarm.net import wire
 from swarm.reduce.exact_mean import SignedInput, add_carried_error, apply_scale, average, is_masked
+from swarm.reduce.grouping import divide_roster
 from swarm.reduce.input_limits import InputLimits, exceeds, max_carried_rms
 from swarm.reduce.inspector import measure_rms
 from swarm.reduce.kept_inputs import MeanInputs
 from swarm.reduce.mean_limiting import MAX_QUANTISATION_GROWTH, rms_of
 from swarm.reduce.secure.group_codes import GroupCodes
-from swarm.reduce.secure.grouping import divide_roster
 from swarm.vector import masks
 from swarm.vector.codec_base import Encoded
 from swarm.vector.grid import Buffer, Vector, check_size

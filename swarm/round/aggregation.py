@@ -28,13 +28,13 @@ from swarm.net import wire
 from swarm.net.transport import Buffer
 from swarm.reduce.attempt import denial_event
 from swarm.reduce.delivery import AuxiliaryResidual, Contribution, Delivery
+from swarm.reduce.grouping import count_members, divide_roster
 from swarm.reduce.judge import Judge
 from swarm.reduce.kept_inputs import KeptInputs
 from swarm.reduce.link_claims import LinkClaimLimits
 from swarm.reduce.open_sums import GuardedOpenSums, KeepPart, OpenSums
 from swarm.reduce.plan import ReducePlan
 from swarm.reduce.reduction import PlainSums, Reduction
-from swarm.reduce.secure.grouping import count_members, divide_roster
 from swarm.reduce.secure.masking_groups import form_masking_groups
 from swarm.reduce.secure.peer_state import SecurePeerState
 from swarm.reduce.secure.sums import MaskedSums

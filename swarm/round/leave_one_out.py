@@ -2,7 +2,7 @@
 
 Masks hide who has spoilt a sum. So after a failed or rejected one, attempts leave out one member after another, until a
 sum succeeds. This names nobody, because a spoiler can frame others. Each peer states its choice in its joins, and the
-roster's majority applies (`swarm.reduce.secure.grouping`). All peers then learn from what that roster achieves, which
+roster's majority applies (`swarm.reduce.grouping`). All peers then learn from what that roster achieves, which
 keeps their choices together without anything being stored.
 
 Most failures are accidents, so at first the member sits out only one round. If sums keep failing, it sits out four and
@@ -14,7 +14,7 @@ import hashlib
 from collections.abc import Iterable, Set
 
 from swarm.chain.records import Decided
-from swarm.reduce.secure.grouping import Grouping
+from swarm.reduce.grouping import Grouping
 
 _ROUNDS_LEFT_OUT = (1, 4, 16)
 """For how many rounds a member is left out after one, two, and more failures since the last sum of all members."""

@@ -12,9 +12,9 @@ from swarm.chain.roster import Roster
 from swarm.chain.run import Run
 from swarm.charter.rules import SECURE_MEMBERS
 from swarm.reduce.attempt import denial_event
+from swarm.reduce.grouping import divide_roster
 from swarm.reduce.plan import ReducePlan
 from swarm.reduce.secure.driver import SecureSumDriver
-from swarm.reduce.secure.grouping import divide_roster
 from swarm.reduce.secure.masking_groups import MaskingGroups, form_masking_groups
 from swarm.reduce.secure.peer_state import SecurePeerState
 from swarm.round.local_peer import LocalPeer

@@ -7,7 +7,7 @@ from swarm.chain.quality import tally_of
 from swarm.chain.records import Decided
 from swarm.chain.run import Run
 from swarm.charter.manifest import CROSSING_MEMBERS
-from swarm.reduce.secure.grouping import divide_roster
+from swarm.reduce.grouping import divide_roster
 from swarm.round.context import Context
 
 

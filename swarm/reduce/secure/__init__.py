@@ -5,7 +5,7 @@ cancel in the sum of a *masking group*. A *self-mask*, known only to its peer, k
 peer reveals it. An update stays private because of four invariants:
 
 1. Masks are never reused. Each join has fresh secrets, which serve only one roster (`peer_state.py`) and one update.
-2. A sum is opened only if it has the parts of at least three members (`masking_groups.py`, `grouping.py`).
+2. A sum is opened only if it has the parts of at least three members (`masking_groups.py`, `../grouping.py`).
 3. A peer signs one list of who is in the sum, and reveals nothing until everybody on that list has signed the same one.
    It reveals its pairwise masks only with peers that are not on the list (`phases.py`).
 4. An update is in at most one readable sum, because the difference between two sums could expose it. A peer therefore

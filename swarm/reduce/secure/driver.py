@@ -23,12 +23,12 @@ from swarm.chain.run import Run
 from swarm.errors import ProtocolError, StateError
 from swarm.net import wire
 from swarm.net.transport import Buffer
+from swarm.reduce.grouping import divide_roster
 from swarm.reduce.plan import ReducePlan
 from swarm.reduce.secure import phases
 from swarm.reduce.secure.coordination import Coordination, Message
 from swarm.reduce.secure.dropouts import Decision, Dropouts
 from swarm.reduce.secure.group_codes import GroupCodes
-from swarm.reduce.secure.grouping import divide_roster
 from swarm.reduce.secure.masking_groups import MaskingGroups
 from swarm.reduce.secure.outboxes import Outbox, Outboxes, Statement
 from swarm.reduce.secure.phases import Code

@@ -15,8 +15,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from swarm.chain.roster import Roster
+from swarm.reduce.grouping import count_members
 from swarm.reduce.plan import ReducePlan
-from swarm.reduce.secure.grouping import count_members
 
 _COORDINATORS = 3
 """The number of owners that may coordinate, one after the other."""

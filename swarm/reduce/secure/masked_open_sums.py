@@ -20,10 +20,10 @@ from swarm.chain.roster import Roster
 from swarm.chain.run import Run
 from swarm.errors import ProtocolError
 from swarm.net import wire
+from swarm.reduce.grouping import divide_roster
 from swarm.reduce.kept_inputs import Derivation, KeptInputs
 from swarm.reduce.open_sums import OpenSums
 from swarm.reduce.secure.driver import SecureSumDriver
-from swarm.reduce.secure.grouping import divide_roster
 from swarm.reduce.secure.parts import MaskedParts
 from swarm.reduce.secure.phases import Code
 from swarm.vector import masks

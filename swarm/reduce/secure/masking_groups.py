@@ -5,7 +5,7 @@ contributors in one leaf group of the plan. It needs at least three distinct mem
 could compute the other's update. A peer that is in no masking group contributes nothing to this round. All peers
 compute the same groups, or refuse the roster for the same reason.
 
-With `aggregation.group_size`, the leaves are made for this purpose (`grouping.py`), and each group proceeds by itself.
+With `aggregation.group_size`, the leaves are made for this (`../grouping.py`), and each group proceeds by itself.
 Without it, they are regions or their cohorts, which form a single masking group if the charter masks across regions.
 No peer then reveals its *self-mask*, the last mask on a sum, until the contributors of all groups are ready.
 """
@@ -18,9 +18,9 @@ from swarm.chain.roster import Roster
 from swarm.chain.run import Run
 from swarm.charter.rules import SECURE_MEMBERS
 from swarm.errors import ProtocolError
+from swarm.reduce.grouping import count_members, divide_roster
 from swarm.reduce.plan import ReducePlan
 from swarm.reduce.secure.group_codes import MAX_GROUP_CONTRIBUTORS, GroupCodes
-from swarm.reduce.secure.grouping import count_members, divide_roster
 from swarm.vector.grid import Vector
 from swarm.vector.masks import group_id
 from swarm.vector.secure_codes import pack_ranges

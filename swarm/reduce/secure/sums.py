@@ -23,11 +23,11 @@ from swarm.net.audited import AuditedStream
 from swarm.net.transport import StreamLostError
 from swarm.reduce.attempt import Attempt, UpwardFrame
 from swarm.reduce.delivery import Contribution
+from swarm.reduce.grouping import count_members
 from swarm.reduce.kept_inputs import KeptInputs
 from swarm.reduce.owner import Owner
 from swarm.reduce.reduction import PlainSums
 from swarm.reduce.secure.driver import SecureSumDriver
-from swarm.reduce.secure.grouping import count_members
 from swarm.reduce.secure.masked_open_sums import MaskedOpenSums
 from swarm.reduce.secure.outboxes import Statement
 from swarm.reduce.secure.parts import MaskedParts

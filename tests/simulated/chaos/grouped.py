@@ -26,7 +26,7 @@ from swarm.charter.needs import with_needs
 from swarm.charter.rules import SECURE_MEMBERS
 from swarm.compat.charters import without_older_peers
 from swarm.identity.peer_id import PeerId
-from swarm.reduce.secure.grouping import divide_roster
+from swarm.reduce.grouping import divide_roster
 from swarm.reduce.secure.parts import MaskedParts
 from swarm.vector.secure_codes import Codes
 from tests.governing import change_charter

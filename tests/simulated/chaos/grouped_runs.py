@@ -9,7 +9,7 @@ import pytest
 from swarm import events
 from swarm.charter.manifest import Charter, SecureSum
 from swarm.charter.needs import with_needs
-from swarm.reduce.secure.grouping import divide_roster
+from swarm.reduce.grouping import divide_roster
 from swarm.reduce.secure.parts import MaskedParts
 from swarm.vector.secure_codes import Codes
 from tests.governing import change_charter

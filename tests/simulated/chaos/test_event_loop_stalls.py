@@ -20,7 +20,7 @@ import numpy as np
 
 from benchmarks.engines.volatile_store import VolatileStore
 from benchmarks.memory_network import Link, VirtualTimeLoop, run_virtual
-from swarm.charter.manifest import RateDecay, Reduce
+from swarm.charter.manifest import Mean, RateDecay, Reduce
 from swarm.clock import thread_cpu_s
 from swarm.node.training.control import ControlSocket
 from swarm.node.training.interface import Update
@@ -113,7 +113,7 @@ def test_no_callback_of_a_round_grows_with_the_vector() -> None:
 
 def make_head(base_N: StoredVector) -> Head:
     """Return a stand-in for a head, with only the fields that `NodeEnd` reads."""
-    charter = SimpleNamespace(lr_decay=RateDecay())
+    charter = SimpleNamespace(lr_decay=RateDecay(), aggregation=Mean())
     rules = SimpleNamespace(charter=charter, lr_decay=RateDecay(), epoch=0, scoring_round=0)
     return cast(Head, SimpleNamespace(step_settings=None, round=1, record_digest=b"", base_N=base_N, rules=rules))
 

@@ -23,7 +23,7 @@ from tests.simulated.chaos.grouped_runs import (
     grouped_charter,
 )
 from tests.simulated.chaos.secure_phases import Ambush, CuttableNetwork, Phase, Role, Victim
-from tests.simulated.swarm_helpers import id_of, ids_of, in_virtual_time, number_of
+from tests.simulated.swarm_helpers import id_of, ids_of, in_virtual_time, number_of, round_context
 from tests.simulation import Simulation
 
 PROMPT_S = 15.0
@@ -86,11 +86,19 @@ async def test_a_coordinator_that_never_decides_is_replaced(monkeypatch: pytest.
         return do_nothing() if is_mute else real_send(lane, statement)
 
     monkeypatch.setattr(MaskedLane, "_send_statement", send)
-    survivors = all_but(run.sim, (await caught).number)
+    coordinator = (await caught).number
+    survivors = all_but(run.sim, coordinator)
     await run.finish(*survivors)
 
     assert run.attempts() == 1
-    assert set(run.contributors()) == {frozenset(ids_of(survivors))}
+    everyone_else = frozenset(ids_of(survivors))
+    roster = run.sim.decided(run.leader, FAULTY_ROUND).roster
+    ctx = round_context(run.sim, run.leader)
+    own_chunks = ctx.aggregator.make_plan(ctx.run, roster).owned(roster.index[id_of(coordinator)])
+    for chunk, contributors in enumerate(run.contributors()):
+        # If it sees its sum fail before it hears that it is dropped, it closes its own chunks without its group.
+        lacks_its_group = chunk in own_chunks and contributors == everyone_else - run.group_of(coordinator)
+        assert contributors == everyone_else or lacks_its_group
 
 
 @in_virtual_time

@@ -168,7 +168,7 @@ async def test_a_leader_cannot_commit_results_that_no_owner_made(layout: Layout,
     async with running_scenario(layout, leads=True) as scenario:
         negate_results(scenario)
         faults = [scenario.keep_calling()] if seizes_every_round else []
-        outcome = await scenario.observe(*faults, rounds=4)
+        outcome = await scenario.observe(*faults, rounds=6)
 
     outcome.assert_unharmed()
     outcome.assert_convicted("unsigned_result")

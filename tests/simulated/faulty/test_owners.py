@@ -230,7 +230,9 @@ async def test_an_owner_that_withholds_its_inputs_from_one_voter_loses_its_chunk
         victim = 0
         hide_inputs(scenario, lambda asker, _: asker == id_of(victim))
         outcome = await scenario.observe(rounds=4)
-        is_owner_by_round = [owns_chunks(scenario, record.roster) for record in scenario.records()]
+        # As a leader, the faulty peer heeds no complaint about itself.
+        rosters = [record.roster for record in scenario.records() if record.roster.ballot.leader != scenario.faulty_id]
+        is_owner_by_round = [owns_chunks(scenario, roster) for roster in rosters]
 
     outcome.assert_unharmed()
     assert [number for number in scenario.honest if has_noted(scenario.sim, number, WITHHOLDING_WARNING)] == [victim]

@@ -21,8 +21,8 @@ from swarm.chain.roster import read_roster
 from swarm.charter.checks import MAX_NAME_CHARACTERS
 from swarm.errors import ProtocolError
 from swarm.net import wire
+from swarm.reduce.grouping import divide_roster
 from swarm.reduce.secure.driver import SecureSumDriver
-from swarm.reduce.secure.grouping import divide_roster
 from swarm.reduce.secure.outboxes import Statement
 from swarm.vector.masks import KEY_BYTES, SEED_BYTES
 from tests.long import example_count

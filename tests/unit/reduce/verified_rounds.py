@@ -26,6 +26,7 @@ from swarm.net import wire
 from swarm.net.tasks import Signal
 from swarm.reduce.attempt import Attempt, ChunkResults, UpwardFrame
 from swarm.reduce.delivery import AuxiliaryResidual, Contribution, Delivery
+from swarm.reduce.grouping import divide_roster
 from swarm.reduce.input_lists import verify_list
 from swarm.reduce.inspector import Inspector, Mean
 from swarm.reduce.judge import Judge
@@ -36,7 +37,6 @@ from swarm.reduce.plan import ReducePlan
 from swarm.reduce.recomputation import Recomputation, UnverifiableError
 from swarm.reduce.reduction import PlainSums
 from swarm.reduce.secure.driver import Secrets, SecureSumDriver
-from swarm.reduce.secure.grouping import divide_roster
 from swarm.reduce.secure.masking_groups import form_masking_groups
 from swarm.reduce.secure.sums import MaskedSums
 from swarm.round.outcome import Offer

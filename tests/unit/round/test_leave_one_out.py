@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from swarm.reduce.secure.grouping import Grouping, divide_roster
+from swarm.reduce.grouping import Grouping, divide_roster
 from swarm.round.leave_one_out import LeaveOneOut
 from tests.unit.reduce.secure.rosters import grouped_run, numbered_members, roster_of
 

@@ -27,11 +27,11 @@ from swarm.charter.needs import with_needs
 from swarm.errors import ProtocolError
 from swarm.identity.key import Identity
 from swarm.net import wire
+from swarm.reduce.grouping import divide_roster
 from swarm.reduce.plan import ReducePlan
 from swarm.reduce.secure import driver as driver_module
 from swarm.reduce.secure.driver import Secrets, SecureSumDriver
 from swarm.reduce.secure.dropouts import Decision
-from swarm.reduce.secure.grouping import divide_roster
 from swarm.reduce.secure.outboxes import Outbox, Statement
 from swarm.reduce.secure.peer_state import SecurePeerState
 from swarm.reduce.secure.phases import Code

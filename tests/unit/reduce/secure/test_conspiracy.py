@@ -16,9 +16,10 @@ import pytest
 
 from swarm import events
 from swarm.net import wire
+from swarm.reduce import grouping
 from swarm.reduce.delivery import Contribution
 from swarm.reduce.secure import driver as driver_module
-from swarm.reduce.secure import grouping, masking_groups, phases
+from swarm.reduce.secure import masking_groups, phases
 from swarm.reduce.secure.driver import Secrets, SecureSumDriver
 from swarm.reduce.secure.parts import MaskedParts
 from swarm.reduce.secure.peer_state import SecurePeerState

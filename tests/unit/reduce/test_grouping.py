@@ -8,8 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from swarm.charter.rules import OPEN_MEMBER
+from swarm.reduce.grouping import count_members, divide_roster
 from swarm.reduce.secure.group_codes import GroupCodes
-from swarm.reduce.secure.grouping import count_members, divide_roster
 from tests.unit.reduce.secure.rosters import grouped_run, numbered_members, roster_of, with_entry
 
 RUN = grouped_run()
