@@ -2,13 +2,11 @@
 
 The gateway waits for the files that an answer names, because a network file system may show them late anyway. But it
 learns why a write has failed only from the answer. So a rank writes in the background only after a large direct write
-has succeeded, and returns to direct writes after an error. It also does so while the folder is slow, because the
-gateway waits for an answer as long as the job lives, but for files only `LATE_FILES_S`.
+has succeeded, and returns to direct writes after an error.
 """
 
 import logging
 import threading
-import time
 from pathlib import Path
 
 from . import shared_files
@@ -16,8 +14,6 @@ from . import shared_files
 LARGE_BYTES = 2**24
 MAX_HELD_BYTES = 2**28
 """A rank keeps at most this much in memory for the background, and writes its further files directly."""
-MAX_BACKGROUND_S = shared_files.LATE_FILES_S / 4
-"""An order whose files take longer than this makes the next one write directly."""
 _log = logging.getLogger(f"{__package__}.job")
 
 
@@ -28,7 +24,6 @@ class Writer:
         self._may_hold = False
         self._direct_bytes = 0
         """The size of this order's direct writes."""
-        self._began_s = 0.0
         self._held: dict[Path, bytes | bytearray] = {}
         self._thread: threading.Thread | None = None
 
@@ -36,7 +31,6 @@ class Writer:
         """Prepare for the files of another order."""
         self.wait()
         self._direct_bytes = 0
-        self._began_s = time.monotonic()
         self._held = {}
 
     def write(self, path: Path, content: bytes | bytearray) -> int:
@@ -52,7 +46,7 @@ class Writer:
     def finish(self) -> None:
         """Start writing the files that were held back."""
         if self._direct_bytes >= LARGE_BYTES:
-            self._may_hold = not self._is_slow()
+            self._may_hold = True
         if self._held:
             self._thread = threading.Thread(target=self._write_held, daemon=True)
             self._thread.start()
@@ -67,13 +61,8 @@ class Writer:
             for path in list(self._held):
                 shared_files.write_atomically(path, self._held.pop(path))
         except FileNotFoundError:
-            pass  # the gateway has dropped the order, and removed its folder
+            self._held = {}  # the gateway has dropped the order, and removed its folder
         except OSError as error:
             _log.warning("the job could not write its weights for the gateway: %s", error)
             self._may_hold = False
-        self._held = {}
-        if self._is_slow():
-            self._may_hold = False
-
-    def _is_slow(self) -> bool:
-        return time.monotonic() - self._began_s > MAX_BACKGROUND_S
+            self._held = {}

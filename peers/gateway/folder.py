@@ -289,13 +289,21 @@ class SharedFolder:
             self._warn(f"job {job.path.name} is alive, but its next step is overdue. If it hangs, restart it")
 
     def await_files(self, sizes: Mapping[Path, int]) -> None:
-        """Wait until files appear with these sizes. Raises HandOverError if they do not, and what `poll` raises."""
+        """Wait until files appear with these sizes, or as long as they grow, since a job may still be writing them.
+
+        Raises:
+            HandOverError: Their folders have not grown for `LATE_FILES_S`. This also raises what `poll` raises.
+        """
 
         def are_whole() -> bool:
             return _are_listed(sizes.keys()) and all(path.stat().st_size == size for path, size in sizes.items())
 
-        if not self._wait_for(are_whole, LATE_FILES_S):
-            raise HandOverError(f"the file system has not shown its files within {LATE_FILES_S:.0f} s")
+        shown_bytes = 0
+        while not self._wait_for(are_whole, LATE_FILES_S):
+            earlier_bytes = shown_bytes
+            shown_bytes = min(_count_bytes({path.parent for path in sizes}), sum(sizes.values()))
+            if shown_bytes <= earlier_bytes:
+                raise HandOverError(f"the file system has not shown its files within {LATE_FILES_S:.0f} s")
 
     def _wait_for(self, find: Callable[[], T], limit_s: float) -> T:
         """Call `find` ever less often until its result is true or `limit_s` has passed, and return the last result."""
@@ -310,6 +318,16 @@ class SharedFolder:
             self.poll()
             # Polling adds about a tenth to the wait, at most.
             self._pause(min(_SCAN_INTERVAL_S, _MIN_POLL_S + waited_s / 10))
+
+
+def _count_bytes(folders: Set[Path]) -> int:
+    """Return the size of all files in some folders, including those that are not complete yet."""
+    total_bytes = 0
+    for folder in folders:
+        for path in folder.iterdir():
+            with suppress(FileNotFoundError):  # a complete file is renamed
+                total_bytes += path.stat().st_size
+    return total_bytes
 
 
 def _are_listed(paths: Set[Path]) -> bool:

@@ -64,17 +64,3 @@ def test_an_order_that_the_gateway_has_dropped_is_no_error(
 
     assert not caplog.text
     assert write_order(own_writer, tmp_path, "c") == []
-
-
-def test_writes_are_direct_while_the_folder_is_slow(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(writer, "LARGE_BYTES", 10)
-    own_writer = Writer()
-    write_order(own_writer, tmp_path, "a")
-
-    with monkeypatch.context() as slow:
-        slow.setattr(writer, "MAX_BACKGROUND_S", 0.0)
-        assert write_order(own_writer, tmp_path, "b") == []
-        assert write_order(own_writer, tmp_path, "c") == ["c"]
-
-    assert write_order(own_writer, tmp_path, "d") == ["d"]
-    assert write_order(own_writer, tmp_path, "e") == []

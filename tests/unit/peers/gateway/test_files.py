@@ -7,7 +7,7 @@ and it answers the gateway's orders in JSON files. The gateway trusts none of th
 import json
 import os
 import random
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 
 import numpy as np
@@ -15,8 +15,9 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
+from peers.gateway import folder
 from peers.gateway.contract import Answer, HandOverError, RefusedError, read_json, read_rows
-from peers.gateway.folder import Job
+from peers.gateway.folder import Job, SharedFolder
 from peers.gateway.probe import Probe
 from peers.gateway.tensors import CheckpointTensors, TensorRows
 from peers.models.model import build
@@ -156,3 +157,32 @@ def test_job_with_rarely_seen_heartbeats_gets_a_longer_timeout(tmp_path: Path) -
 
     job.pauses_s.extend([long_pause_s] * 4)
     assert job.silence_limit_s > long_pause_s
+
+
+@pytest.mark.parametrize("written_bytes", [10, 6], ids=["slowly", "until it stalls"])
+def test_the_gateway_waits_for_a_file_as_long_as_it_grows(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, written_bytes: int
+) -> None:
+    path = tmp_path / "order" / "weights"
+    path.parent.mkdir()
+    partial_path = path.with_name(".weights.new")
+    partial_path.touch()
+    now_s = 0.0
+
+    def write_a_byte_a_minute(seconds: float) -> None:
+        nonlocal now_s
+        now_s += seconds
+        size = min(int(now_s / 60), written_bytes)
+        partial_path.write_bytes(bytes(size))
+        if size == 10:
+            partial_path.replace(path)
+
+    monkeypatch.setattr(folder, "process_s", lambda: now_s)
+    with closing(SharedFolder(tmp_path, "run", write_a_byte_a_minute, print)) as shared_folder:
+        if written_bytes == 10:
+            shared_folder.await_files({path: 10})
+        else:
+            with pytest.raises(HandOverError, match="has not shown its files"):
+                shared_folder.await_files({path: 10})
+
+    assert 60 * written_bytes <= now_s <= 60 * written_bytes + 2 * folder.LATE_FILES_S
