@@ -90,7 +90,7 @@ def setup_from_options(
     if size < _MIN_PARAMETERS:
         raise UsageError("--members simulates clusters: take --parameters 1B or more")
     if link_mbit is not None and link_mbit < _MIN_LINK_MBIT:
-        raise UsageError(f"--members simulates clusters: take --link-mbit {_MIN_LINK_MBIT} or more")
+        raise UsageError(f"simulated clusters have links of {_MIN_LINK_MBIT} or more Mbit/s: raise --link-mbit")
 
     if rounds is None and days is None:
         rounds = _USUAL_ROUNDS
