@@ -322,7 +322,7 @@ lengths: setup #: the limits on owners' means, on real updates of an honest run 
 privacy: setup #: an adapter's held-out loss without differential privacy, and at epsilon 8, 3 and 1 (half an hour)
 	$(BIN)/python -m tests.lab.privacy --out benchmarks/results/adapters/privacy.json
 
-secure_loss: setup #: the held-out loss under secure sums in one byte, beside plain averaging and waiting; eight CPU minutes
+secure_loss: setup #: the held-out loss under secure sums in one byte, beside plain averaging and waiting; twenty CPU minutes
 	$(BIN)/python -m tests.lab.secure_loss --out benchmarks/results/secure-loss.json
 
 egress: setup #: bytes counted by network interfaces beside the ledgers, in network namespaces

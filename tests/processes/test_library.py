@@ -207,12 +207,16 @@ def test_friends_train_a_vision_net_whose_run_is_steered(tmp_path: Path) -> None
     model = example["make_model"]()
     model.load_state_dict(load_file(folder / "model/model.safetensors"))
 
-    # The final model is accurate, but only because the run has shared BatchNorm's running statistics too.
     model.load_state_dict(final)
     assert example["accuracy"](model) > 0.95
-    untrained_statistics = {name: tensor for name, tensor in untrained.items() if "running" in name}
-    model.load_state_dict(final | untrained_statistics)
-    assert example["accuracy"](model) < 0.8
+
+    # The run has also shared BatchNorm's running statistics. They lag behind the weights, so they need not be exact,
+    # but they are much nearer to the variance on fresh images than the untrained ones are.
+    images, _ = example["draw"](1000)
+    true_variance = model[0](images).var(dim=(0, 2, 3))
+    shared_error = (final["1.running_var"] - true_variance).norm()
+    untrained_error = (untrained["1.running_var"] - true_variance).norm()
+    assert shared_error < untrained_error / 2
 
 
 @LAB

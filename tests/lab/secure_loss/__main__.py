@@ -20,22 +20,26 @@ from swarm.clock import thread_cpu_s
 from tests.lab.secure_loss import study
 from tests.lab.secure_loss.study import DELAY_STEPS, LANGUAGES, PASSES, PASSES_OF_WAITING, Outcome
 
-SEEDS = (1, 2, 3)
+SEEDS = tuple(range(1, 11))
+"""Seeds differ by more than the half per cent that the study has to resolve, so it takes the mean of ten."""
+SEEDS_OF_WAITING = SEEDS[:3]
+"""Waiting changes the loss by several per cent, which three seeds show."""
 
 
 def _compare(members: int, texts: Texts) -> dict[str, Any]:
-    """Train every variant with every seed, and return the outcomes with the settings."""
+    """Train every variant with each of its seeds, and return the outcomes with the settings."""
     secure = study.secure_charter(members, PASSES)
+    shorter = study.secure_charter(members, PASSES_OF_WAITING)
     variants = {
-        "plain": (replace(secure, aggregation=Mean()), PASSES, DELAY_STEPS),
-        "secure": (secure, PASSES, DELAY_STEPS),
-        "waiting_equal_steps": (secure, PASSES, 0),
-        "waiting_equal_time": (study.secure_charter(members, PASSES_OF_WAITING), PASSES_OF_WAITING, 0),
+        "plain": (replace(secure, aggregation=Mean()), PASSES, DELAY_STEPS, SEEDS),
+        "secure": (secure, PASSES, DELAY_STEPS, SEEDS),
+        "waiting_equal_steps": (secure, PASSES, 0, SEEDS_OF_WAITING),
+        "waiting_equal_time": (shorter, PASSES_OF_WAITING, 0, SEEDS_OF_WAITING),
     }
 
     outcomes: dict[str, list[Outcome]] = {name: [] for name in variants}
-    for name, (charter, passes, delay_steps) in variants.items():
-        for seed in SEEDS:
+    for name, (charter, passes, delay_steps, seeds) in variants.items():
+        for seed in seeds:
             outcome = study.train(charter, texts, seed=seed, passes=passes, delay_steps=delay_steps)
             outcomes[name].append(outcome)
             print_progress(
