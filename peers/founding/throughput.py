@@ -14,7 +14,7 @@ from peers.founding.options import RunOptions
 from peers.machine.accelerator import GPU_TFLOPS
 from swarm.charter.manifest import Charter, SecureSum
 from swarm.charter.model import Model, text_config
-from swarm.charter.sizes import GROUP_MASKED_BYTES, VERIFIED_SHARE, result_bytes, update_bytes
+from swarm.charter.sizes import CHECKED_SHARE, GROUP_MASKED_BYTES, result_bytes, update_bytes
 
 # The expected swarm.
 REFERENCE_PEERS = 8
@@ -130,7 +130,7 @@ def link_seconds(charter: Charter, options: RunOptions) -> float:
     part_bytes = GROUP_MASKED_BYTES if will_be_masked else update_bytes(charter)
     sent_bytes = part_bytes + result_bytes(charter.reduce)
     if charter.reduce.verified:
-        sent_bytes += VERIFIED_SHARE * part_bytes
+        sent_bytes += CHECKED_SHARE * part_bytes
     return 8 * sent_bytes * charter.model.parameters / (options.link_mbit * 1e6)
 
 

@@ -25,7 +25,7 @@ from peers.machine.trainer_memory import (
     inner_state_bytes,
 )
 from swarm.charter.manifest import Charter
-from swarm.charter.sizes import FLOAT_BYTES, VERIFIED_SHARE, result_bytes, state_bytes, update_bytes
+from swarm.charter.sizes import CHECKED_SHARE, FLOAT_BYTES, result_bytes, state_bytes, update_bytes
 from swarm.storage import write_budget
 from swarm.storage.placement import IN_MEMORY, Placement, choose_placement, footprint
 
@@ -179,7 +179,7 @@ def round_traffic(
 
     if charter.reduce.verified:
         # For each sampled chunk, its owner sends a voter the other trainers' parts.
-        sample_bytes = VERIFIED_SHARE * max(0, trainers - 1) * part_bytes
+        sample_bytes = CHECKED_SHARE * max(0, trainers - 1) * part_bytes
         sent += owned_share * sample_bytes
         received += voter_share * sample_bytes
     return elements * sent, elements * received

@@ -7,8 +7,8 @@ the complete new charter, the digest of the previous epoch, and the round from w
 An amendment may change the keys in `MAY_CHANGE`. These include the members and their rules, the inner learning rate and
 its decay, the length of a round, the faults that the run tolerates, and its end. It may add regions, but not change an
 existing one, because peers' individual updates travel freely within it. It may raise `needs`, so that a run can adopt
-the fields of a newer release. Secure sums may change their range and adopt groups, but the groups never shrink, because
-a smaller sum hides each update less well.
+the fields of a newer release. Secure sums may change their range and adopt groups. From then on, the groups never
+shrink, because a smaller sum hides each update less well.
 
 Everything else is fixed, so that earlier training stays valid: the model and its initial weights, the other training
 rules, the outer optimizer, the layout of chunks, whether and among whom updates are masked, the founders, and the

@@ -14,8 +14,8 @@ FLOAT_BYTES = 4
 GROUP_MASKED_BYTES = 1
 """The size of an element of a secure sum in groups (`aggregation.group_size`)."""
 _MASKED_BYTES = 2
-VERIFIED_SHARE = 0.2
-"""The share of the chunks that all voters together recompute, as in `swarm.reduce.sampling`."""
+CHECKED_SHARE = 0.2
+"""The share of the chunks that all voters together recompute (`swarm.reduce.sampling`)."""
 
 
 def fragments_of(charter: Charter) -> "Fragments":

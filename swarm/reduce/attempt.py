@@ -42,6 +42,7 @@ _WINDOW_GRACE = 0.5
 """How much longer an owner waits for parts that its window has held back, as a share of the deadline."""
 _MIN_ANSWER_S = 1.0
 _ANSWER_SHARE = 0.25
+"""A masking group's time for an answer grows by this share of the deadline."""
 _MIN_OPENING_S = 20.0
 """Each peer writes to its disk before it reveals its self-mask, and giving up on that would waste all updates."""
 

@@ -357,7 +357,7 @@ class Reduction:
 
     @contextmanager
     def _watching_lane(self, owner: int, timeout: asyncio.Timeout) -> Generator[None]:
-        """Register a lane's timeout, so that `_on_silent` can end the lane early if its owner falls silent."""
+        """Register a lane's timeout, so that the lane can be ended early if its owner falls silent or is dropped."""
         timeouts = self._lane_timeouts.setdefault(owner, set())
         timeouts.add(timeout)
         if owner in self._dropped:  # while this lane was being opened
@@ -366,7 +366,7 @@ class Reduction:
             yield
         finally:
             timeouts.discard(timeout)
-            # `_on_silent` may have removed this set, and a later lane may have registered a new one.
+            # `_time_out_lanes` may have removed this set, and a later lane may have registered a new one.
             if not timeouts and self._lane_timeouts.get(owner) is timeouts:
                 del self._lane_timeouts[owner]
 

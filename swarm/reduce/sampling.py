@@ -25,10 +25,10 @@ from swarm.chain.roster import Roster
 from swarm.chain.run import Run
 from swarm.chain.voter_set import VoterSet
 from swarm.charter.rules import OPEN_MEMBER
+from swarm.charter.sizes import CHECKED_SHARE
 from swarm.reduce.input_lists import may_read_parts
 from swarm.reduce.plan import ReducePlan
 
-CHECKED_SHARE = 0.2
 MIN_SAMPLE_BYTES = 32 * 1024
 """A checker may always fetch this much in a round, because less would save nothing. Tiny models are checked whole."""
 _NON_VOTERS_SHARE = 0.25

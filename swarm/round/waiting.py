@@ -129,12 +129,8 @@ def _wait_before_wanted_attempt_s(ctx: Context, wanted_since_s: float, *, has_up
         return 0.0
     returned_s = ctx.peer.trainer_returned_s
     charter = ctx.run.charter
-    if (
-        returned_s is not None
-        and not has_update
-        and charter.refuses_short_updates
-        and charter.training.due == "seconds"
-    ):
+    is_timed = charter.training.due == "seconds"
+    if returned_s is not None and not has_update and is_timed and charter.refuses_short_updates:
         return 0.0  # its first steps are too few for a secure sum
     if returned_s is not None and takes_updates(ctx):
         return _first_steps_deadline_s(ctx, returned_s, wanted_since_s) - monotonic_s()

@@ -293,7 +293,7 @@ class SecureSumDriver:
         self.missing |= decision.missing
         survivors = self.masking_group - decision.missing
         if self.index in decision.missing:
-            self.leave(Code.DROPPED_OUT, "this peer's group continues without it")
+            self.leave(Code.DROPPED_OUT, _REASONS[Code.DROPPED_OUT])
             return
         leader = self.roster.ballot.leader
         if self.roster.index[leader] in decision.missing:
@@ -382,9 +382,9 @@ class SecureSumDriver:
             case wire.KeptIs(receipt):
                 self._receive_receipt(sender, receipt)
             case wire.AllKeptIs(ack):
-                self._receive_ack(ack)
+                self._receive_ack(sender, ack)
             case wire.SelfMaskIs(self_mask):
-                self._receive_self_mask(self_mask)
+                self._receive_self_mask(sender, self_mask)
             case wire.PartsReport() | wire.PeersMissing():
                 self._receive_about_dropouts(sender, statement)
 
@@ -408,19 +408,30 @@ class SecureSumDriver:
             return
         self._apply(phases.advance(self._phases, phases.OwnerReceipt(owner)))
 
-    def _receive_ack(self, sealed: wire.Sealed) -> None:
+    def _receive_ack(self, sender: int, sealed: wire.Sealed) -> None:
         ack, sum_id = self._reader.read_ack(sealed)
+        self._refuse_replay(sender, ack.index, sum_id)
         if self._check_sum_id(ack.index, sum_id) and ack.index not in self._phases.acks:
             self.outboxes.broadcast(ack.index, wire.AllKeptIs(sealed))
             self._apply(phases.advance(self._phases, ack))
 
-    def _receive_self_mask(self, sealed: wire.Sealed) -> None:
+    def _receive_self_mask(self, sender: int, sealed: wire.Sealed) -> None:
         seed, sum_id = self._reader.read_self_mask(sealed)
+        self._refuse_replay(sender, seed.index, sum_id)
         # A repeated seed is ignored. A second, different seed is queued for the lanes, and then ends the sum.
         if self._check_sum_id(seed.index, sum_id) and self._phases.seeds.get(seed.index) != seed:
             self._signed_self_masks.setdefault(seed.index, sealed)
             self.outboxes.broadcast(seed.index, wire.SelfMaskIs(sealed))
             self._apply(phases.advance(self._phases, seed))
+
+    def _refuse_replay(self, sender: int, author: int, sum_id: bytes) -> None:
+        """Raise ProtocolError if a peer of a group passes on another's statement about a different sum.
+
+        This ends only the sender's lane. If it ended the sum, a member that is left out could still stop every attempt
+        with the statements that it has kept from earlier ones.
+        """
+        if self.run.masks_in_groups and sender != author and sum_id != self.masking_groups.sum_id:
+            raise ProtocolError("another peer's statement about another secure sum")
 
     def _check_sum_id(self, author: int, sum_id: bytes) -> bool:
         """Fail the sum if a statement is about another roster or other ranges. Return whether the sum is still alive.

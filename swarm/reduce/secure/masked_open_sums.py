@@ -146,7 +146,11 @@ class MaskedOpenSums(OpenSums):
         return True
 
     def _remove_parts(self, chunk: int, indices: Set[int]) -> None:
-        """Take some peers' parts out of a chunk's masked sum and its inputs. Groups verify means, so they are kept."""
+        """Take some peers' parts out of a chunk's masked sum and its inputs.
+
+        This needs the parts' bytes. Only sums in groups continue without a peer, and their owners keep all inputs for
+        the voters that verify means.
+        """
         open_sum = self._open_sum(chunk)
         sum_n = self._masked_sums.get(chunk)
         removed = [entry for entry in open_sum.inputs if not entry.is_sum and entry.indices <= indices]

@@ -59,17 +59,19 @@ def form_masking_groups(run: Run, roster: Roster, plan: ReducePlan, ranges_K: Ve
     """
     rule = run.secure
     assert rule is not None
-    contributors = frozenset(index for index, participant in enumerate(roster.participants) if participant.contributes)
     if run.masks_in_groups:
-        contributors = divide_roster(run, roster).contributors
-    candidates = [leaf & contributors for leaf in plan.summing_groups]
-    min_members = divide_roster(run, roster).min_members if run.masks_in_groups else SECURE_MEMBERS
-    if run.sums_stay_masked:
-        candidates = [frozenset[int]().union(*candidates)]
+        grouping = divide_roster(run, roster)
+        min_members = grouping.min_members
+        candidates = [leaf & grouping.contributors for leaf in plan.summing_groups]
+        groups = [group for group in candidates if grouping.may_open(group, group)]
+    else:
+        min_members = SECURE_MEMBERS
+        contributors = frozenset(index for index, entry in enumerate(roster.participants) if entry.contributes)
+        candidates = [leaf & contributors for leaf in plan.summing_groups]
+        if run.sums_stay_masked:
+            candidates = [frozenset[int]().union(*candidates)]
+        groups = [group for group in candidates if count_members(roster, group) >= min_members]
 
-    groups = [group for group in candidates if count_members(roster, group) >= min_members]
-    if run.masks_in_groups:
-        groups = [group for group in groups if divide_roster(run, roster).may_open(group, group)]
     if not rule.across_regions:
         groups = [group for group in groups if _may_cross(roster, group, groups, run.min_members)]
     if not groups:

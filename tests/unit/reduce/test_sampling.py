@@ -10,8 +10,9 @@ import pytest
 from swarm.chain.run import Run
 from swarm.chain.voter_set import VoterSet
 from swarm.charter.rules import OPEN_MEMBER
+from swarm.charter.sizes import CHECKED_SHARE
 from swarm.reduce.plan import ReducePlan
-from swarm.reduce.sampling import CHECKED_SHARE, Sampling
+from swarm.reduce.sampling import Sampling
 from tests.governing import change_charter
 from tests.simulation import make_charter, with_timed_rounds
 from tests.unit.reduce.rosters import roster_in_regions
