@@ -10,6 +10,7 @@ the rules that the earlier ones have produced:
  4. Enough of the current members must have signed it: `governance.amend_threshold`, or more than two thirds if that is
     0. Revoked members do not count.
  5. A revocation needs as many signatures, or only that of the current member whose passports it withdraws.
+ 6. A withdrawal of data needs the signature of the member whose data it is, and no other.
 
 `holdings.py` decides which of the documents that a peer has are in force.
 """
@@ -47,6 +48,8 @@ from swarm.charter.revocation import (
 )
 from swarm.charter.rules import MAX_MEMBERS
 from swarm.charter.signing import run_id
+from swarm.charter.withdrawal import Withdrawal
+from swarm.compat.charters import carries_withdrawals
 from swarm.errors import CharterError
 from swarm.identity.peer_id import PeerId
 from swarm.versioning import serialization
@@ -273,15 +276,29 @@ def _apply_revocation(rules: Rules, signed: SignedRevocation) -> Rules:
     if len(rules.revoked.entries) >= MAX_REVOCATIONS:
         raise CharterError(f"the list has {MAX_REVOCATIONS} revocations, and that is the most")
 
-    # A member may withdraw its own passports alone. Anyone else's need the threshold.
     valid_signers = revocation_signers(signed, rules.member_keys)
-    if revocation.key not in valid_signers:
+    if revocation.data is not None:
+        _check_owner(rules, signed, revocation.data)
+    elif revocation.key not in valid_signers:
+        # A member may withdraw its own passports alone. Anyone else's need the threshold.
         what = "a revocation that its key did not sign as a member in force"
         check_quorum(what, len(valid_signers), rules.threshold, f"{len(rules.member_keys)} members in force")
 
     revoked = rules.revoked.plus(revocation)
     in_force = RulesId(rules.epoch, rules.in_force.amendment, revoked.digest)
     return replace(rules, revoked=revoked, in_force=in_force)
+
+
+def _check_owner(rules: Rules, signed: SignedRevocation, withdrawal: Withdrawal) -> None:
+    """Raise `CharterError` unless the run can carry a withdrawal of data, and the data's owner has signed it."""
+    if not carries_withdrawals(rules.charter):
+        raise CharterError("a withdrawal of data, which the older releases that this run admits cannot read")
+
+    # A member that has left still counts. After a rollback, its departure and its withdrawal apply again in any order.
+    key = signed.revocation.key
+    is_owner = any(member.name == withdrawal.member and member.key == key for member in rules.charter.members)
+    if not is_owner or not revocation_signers(signed, {key}):
+        raise CharterError(f"a withdrawal of data that its owner {withdrawal.member} did not sign")
 
 
 def apply_record_documents(rules: Rules, documents: Sequence[bytes], round_number: int) -> Rules:

@@ -12,12 +12,13 @@ from functools import lru_cache
 import msgspec
 
 from swarm.charter.amendment import MAX_EPOCH
-from swarm.charter.checks import HEX_DIGEST, check_peer_id
+from swarm.charter.checks import HEX_DIGEST, check_count, check_digest, check_peer_id
 from swarm.charter.cosigning import Signature, check_quorum, signers, with_signature
 from swarm.charter.documents import canonical, decode_as_written
 from swarm.charter.manifest import Charter
 from swarm.charter.rules import MAX_FOUNDERS, MAX_GENESIS_PEERS, check_voter_member_names
 from swarm.charter.signing import run_id
+from swarm.charter.withdrawal import MAX_LISTED
 from swarm.errors import CharterError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
@@ -27,7 +28,20 @@ RESTART_DOMAIN = "restart"
 MAX_RESTART_BYTES = 1_048_576
 MAX_TERM = 1_000_000
 MAX_RESTART_ROUND = 2**40
+_MAX_TOKENS = 2**53
+_MAX_SECONDS = 2**40
 _CACHED_RESTARTS = 64
+
+
+class Retraining(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The purpose and the cost of a rollback that undoes withdrawn data, for those who are asked to sign it."""
+
+    withdrawals: tuple[str, ...]
+    """The ids of the members' statements (`swarm.charter.withdrawal`)."""
+    tokens: int
+    """The tokens of the undone rounds, when the rollback was proposed."""
+    seconds: int
+    """An estimate of the time that it takes to repeat those rounds, or 0 if there is none."""
 
 
 class Restart(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -56,6 +70,8 @@ class Restart(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 
     The amendments up to this one apply at once, even if the run goes back to a round before their `from_round`.
     """
+    retraining: Retraining | None = None
+    """This is set in a rollback that undoes withdrawn data."""
 
 
 class SignedRestart(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -166,6 +182,16 @@ def check_restart(restart: Restart, charter: Charter) -> None:
     if not is_record_valid:
         raise CharterError("the restart's record must be 64 lowercase hexadecimal digits, and empty for round 0")
     _check_voters(restart, charter)
+    if restart.retraining is not None:
+        _check_retraining(restart.retraining)
+
+
+def _check_retraining(retraining: Retraining) -> None:
+    check_count("the restart's withdrawals", len(retraining.withdrawals), 1, MAX_LISTED)
+    for withdrawal_id in retraining.withdrawals:
+        check_digest("a withdrawal of the restart", withdrawal_id)
+    if not (0 <= retraining.tokens <= _MAX_TOKENS and 0 <= retraining.seconds <= _MAX_SECONDS):
+        raise CharterError("the restart states a cost of retraining that cannot be")
 
 
 def _check_voters(restart: Restart, charter: Charter) -> None:

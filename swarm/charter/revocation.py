@@ -7,6 +7,8 @@ revocation.
 
 No entry is ever removed from the list. However, a peer can get a new passport, from another member or its own, and an
 amendment can give an expelled member a new key.
+
+A member also uses a revocation to state that it has withdrawn data (`withdrawal.py`). That one covers no passport.
 """
 
 import hashlib
@@ -21,6 +23,7 @@ from swarm.charter.cosigning import Signature
 from swarm.charter.documents import canonical
 from swarm.charter.passport import SignedPassport
 from swarm.charter.passport import digest as passport_digest
+from swarm.charter.withdrawal import Withdrawal, check_withdrawal, describe_data
 from swarm.errors import CharterError
 from swarm.identity.peer_id import PeerId
 from swarm.versioning import serialization
@@ -34,7 +37,7 @@ _SHOWN_DIGEST_CHARACTERS = 16
 
 
 class Revocation(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The statement that members sign. Without `peer` and `passport`, it withdraws every passport that `key` signed."""
+    """The statement that members sign. Without a narrower scope, it withdraws every passport that `key` signed."""
 
     run_id: str
     key: PeerId
@@ -44,6 +47,8 @@ class Revocation(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     passport: str = ""
     """If set, only the passport with this hex digest is withdrawn (`tapestry passport verify` prints it)."""
     reason: str
+    data: Withdrawal | None = None
+    """If set, the member with this `key` withdraws data, and no passport."""
 
 
 class SignedRevocation(
@@ -74,11 +79,17 @@ def check_revocation(revocation: Revocation) -> None:
         raise CharterError("the revocation names a peer and a passport: it withdraws one or the other")
     if revocation.passport:
         check_digest("the revocation's passport", revocation.passport)
+    if revocation.data is not None:
+        if revocation.peer or revocation.passport:
+            raise CharterError("the revocation names data and passports: it withdraws one or the other")
+        check_withdrawal(revocation.data)
     check_reason(revocation.reason)
 
 
 def describe_scope(revocation: Revocation) -> str:
-    """Describe the passports that a revocation withdraws, as the start of a sentence that ends in "is" or "are"."""
+    """Describe what a revocation withdraws, as the start of a sentence that ends in "is" or "are"."""
+    if revocation.data is not None:
+        return f"{describe_data(revocation.data)} of {revocation.data.member} is"
     if revocation.passport:
         return f"passport {revocation.passport[:_SHOWN_DIGEST_CHARACTERS]} by {revocation.key} is"
     if revocation.peer:
@@ -99,6 +110,16 @@ class Revoked:
             return b""
         entry_digests = sorted(map(revocation_digest, self.entries))
         return hashlib.sha256("".join(entry_digests).encode()).digest()
+
+    @cached_property
+    def of_passports(self) -> frozenset[Revocation]:
+        """The entries that withdraw passports."""
+        return frozenset(entry for entry in self.entries if entry.data is None)
+
+    @cached_property
+    def withdrawals(self) -> tuple[Revocation, ...]:
+        """The entries that withdraw data, in the order of their digests."""
+        return tuple(sorted(self.entries - self.of_passports, key=revocation_digest))
 
     def withdraws(self, signed: SignedPassport) -> bool:
         """Return whether any entry covers this passport."""
@@ -128,7 +149,7 @@ class Revoked:
     @cached_property
     def _scopes(self) -> frozenset[tuple[str, str, str]]:
         """The key, peer and passport of each entry, where an empty string means any."""
-        return frozenset((entry.key, entry.peer, entry.passport) for entry in self.entries)
+        return frozenset((entry.key, entry.peer, entry.passport) for entry in self.of_passports)
 
     @cached_property
     def _keys_with_single_passports(self) -> frozenset[str]:

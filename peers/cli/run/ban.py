@@ -124,7 +124,7 @@ def _new_revocation(rules: Rules, peer: PeerId, member: str, reason: str) -> Rev
         issuer = member_keys[member]
         scope = peer
 
-    revoked_scopes = {entry.peer for entry in rules.revoked.entries if entry.key == issuer and not entry.passport}
+    revoked_scopes = {entry.peer for entry in rules.revoked.of_passports if entry.key == issuer and not entry.passport}
     if scope in revoked_scopes or all_peers in revoked_scopes:
         return None
     return Revocation(run_id=rules.run_id, key=issuer, peer=scope, reason=reason)
