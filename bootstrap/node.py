@@ -40,6 +40,7 @@ from swarm.corpora import frozen, model_files
 from swarm.corpora.folder import CorpusFolder
 from swarm.corpora.giving import CorpusServer
 from swarm.errors import PassportError, ProtocolError, StateError
+from swarm.governance.awaited import NOTHING_AWAITED, AwaitedReporter, find_absent_members, with_open_matters
 from swarm.governance.board import BOARD_NAME, Board
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
@@ -72,6 +73,7 @@ from swarm.sync.upload import unlimited_upload
 _PASSPORT_S = 600.0
 """The lifetime of the volunteer's passport that the node signs for its own calls."""
 _ASK_LIMIT_S = 5.0
+_REPORT_EVERY_S = 10.0
 
 
 async def adopt_records(chain: StoredChain, caller: Caller, peer: PeerId) -> None:
@@ -149,6 +151,7 @@ class BootstrapNode:
         self._documents.scan_folder(self._witness.chain.position.rules)
         check_not_expired(self._run_now.charter, unix_s())
 
+        self._board = Board(self._rules_and_next_term, unix_s, self._state / BOARD_NAME)
         self._relay = Relay()
         # These two exist once the node is listening.
         self._evidence: EvidenceExchange | None = None
@@ -188,6 +191,8 @@ class BootstrapNode:
                 is_witness=self._is_witness,
             )
             announce(report)
+            reporting = asyncio.create_task(self._keep_reporting_awaited())
+            network.stack.callback(reporting.cancel)
             await network.daemon.during(stopping.wait())
 
     async def _start_serving(self, network: Network) -> AuditedTransport:
@@ -217,6 +222,23 @@ class BootstrapNode:
             following = asyncio.create_task(self._keep_records(transport, opening))
             network.stack.callback(following.cancel)
 
+    async def _keep_reporting_awaited(self) -> None:
+        """Report the members without a running peer and the open proposals, as a member's peer does."""
+        reporter = AwaitedReporter(self._sink, unix_s, self._state)
+        try:
+            while True:
+                await asyncio.sleep(_REPORT_EVERY_S)
+                position = self._witness.chain.position
+                self._board.merge()
+                if len(self._board.rules.charter.members) < 2:
+                    continue
+                awaited = NOTHING_AWAITED
+                if not 0 < position.rules.last_round <= position.round:
+                    awaited = find_absent_members(self._board.rules, await self._announcements())
+                await reporter.report(with_open_matters(awaited, self._board, position.round))
+        finally:
+            reporter.remove_file()
+
     def _build_server(self, transport: AuditedTransport) -> Server:
         observer_service = ObserverService(
             run=self._run,
@@ -237,7 +259,7 @@ class BootstrapNode:
             observe=observer_service.answer,
             judge=lambda signed, remote: self._run_now.rules.admit(signed, remote, unix_s()),
             documents=lambda: self._documents.held,
-            proposals=Board(self._rules_and_next_term, unix_s, self._state / BOARD_NAME),
+            proposals=self._board,
         )
 
     def _caller(self, transport: AuditedTransport) -> Caller:

@@ -19,9 +19,12 @@
 Expected outcomes are values, not errors: `Committed | Aborted | InDoubt`, `Permit | Denied`, `Admitted | Refused`.
 """
 
+import errno
 from collections.abc import Generator
 from contextlib import contextmanager
 from pathlib import Path
+
+FULL_DISK_CODES = (errno.ENOSPC, errno.EDQUOT)
 
 
 class TapestryError(Exception):

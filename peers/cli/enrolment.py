@@ -44,7 +44,7 @@ from swarm.clock import unix_s
 from swarm.errors import CharterError, IdentityError, PassportError, PolicyError, ProtocolError, UsageError
 from swarm.governance.applicant import Applicant, Ask
 from swarm.governance.invitations import FINGERPRINT_DIGITS, digests_of, fingerprint, key_fingerprint
-from swarm.governance.wording import format_names, who_is_missing
+from swarm.governance.wording import who_is_missing
 from swarm.identity.key import Identity
 from swarm.net import wire
 from swarm.net.addresses import parse_join_address, peer_of
@@ -60,6 +60,7 @@ from swarm.sovereignty.lattice import Restrictions, join_all, restrictions_of
 from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.uses import Privacy, Use
 from swarm.text.escaping import shell_word
+from swarm.text.names import format_names
 from swarm.versioning import serialization
 
 if TYPE_CHECKING:

@@ -18,6 +18,7 @@ from swarm.charter.manifest import Charter, QualityVotes, SecureSum
 from swarm.charter.signing import run_id
 from swarm.node.lifecycle.paths import CHARTER_NAME
 from swarm.text.escaping import shell_word
+from swarm.text.names import format_names
 
 
 @dataclass(frozen=True)
@@ -126,7 +127,6 @@ def report_draft(charter: Charter, options: RunOptions, countries: dict[str, str
     """Describe who has to sign the draft, how their updates are protected, and whether they vote on quality."""
     from peers.founding.quality_votes import describe_quality_votes
     from peers.privacy.demanded import PLANNED_EXAMPLES
-    from swarm.governance.wording import format_names
 
     is_secure = isinstance(charter.aggregation, SecureSum)
     privacy = charter.privacy

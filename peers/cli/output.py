@@ -24,7 +24,7 @@ from typer.core import TyperGroup
 from typer.exceptions import Abort, TyperException
 
 from peers.terminal.wrapping import wrap_for_terminal
-from swarm.errors import TapestryError, UsageError
+from swarm.errors import FULL_DISK_CODES, TapestryError, UsageError
 from swarm.text.escaping import one_line, printable
 
 _INVITE_PIECE = re.compile(r"(?:--[a-z-]+=|(?!-))[\W_]*[0-9A-Za-z]+[\W_]*")
@@ -38,6 +38,7 @@ FAILED = 1
 WRONG_USAGE = 2
 INTERRUPTED = 130
 """Typer's own exit code for Ctrl+C."""
+_FULL_DISK_MESSAGES = tuple(map(os.strerror, FULL_DISK_CODES))
 _NUMBER_REMEDIES = {
     "Input should be a valid number": "write a number with a point and without a unit, such as 0.5 or 1e-4",
     "Input should be a valid integer": "write a whole number in digits alone, such as 1200",
@@ -162,5 +163,8 @@ def print_message(text: str) -> None:
 
 
 def _fail(cause: str, code: int) -> NoReturn:
+    # Any write may be the first to meet a full disk. Only its message arrives here if it failed in another process.
+    if cause.endswith(_FULL_DISK_MESSAGES):
+        cause += ". Free some space on that disk, and type the command again"
     print_message(f"tapestry: {one_line(cause)}")
     sys.exit(code)

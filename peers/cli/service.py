@@ -247,6 +247,7 @@ def remove(
 
 def status(state: StateOption = None, as_json: JsonFlag = False) -> None:
     """Show what this machine's peers do, and what they have given and sent."""
+    from peers.running.status import read_awaited_lines
     from peers.running.totals import Totals
     from swarm.charter import files
     from swarm.node.lifecycle.paths import CHARTER_NAME
@@ -272,6 +273,7 @@ def status(state: StateOption = None, as_json: JsonFlag = False) -> None:
         is_service = folder == service_folder
         is_running = folder.is_dir() and state_folders.is_in_use(folder)
         activity = _describe_activity(folder, manager, is_running=is_running, is_service=is_service)
+        awaited = read_awaited_lines(folder) if is_running else []
 
         peers.append(
             {
@@ -280,11 +282,13 @@ def status(state: StateOption = None, as_json: JsonFlag = False) -> None:
                 "is_service": is_service,
                 "is_running": is_running,
                 "doing": activity,
+                "awaited": awaited,
                 "given": contribution,
             }
         )
         title = f"{run_name} (service)" if is_service else run_name
-        lines += [f"{title}: {activity}", f"  {contribution.sentence}", f"  state folder: {folder}"]
+        lines += [f"{title}: {activity}", *(f"  {line}" for line in awaited if line not in activity)]
+        lines += [f"  {contribution.sentence}", f"  state folder: {folder}"]
 
     text = "\n".join(map(printable, lines)) or "You have no peer here. `tapestry service install INVITE` starts one."
     print_result({"peers": peers}, text, as_json=as_json)

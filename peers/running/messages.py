@@ -14,6 +14,7 @@ from peers.running import pausing
 from peers.terminal.figures import format_count, format_size
 from swarm import events
 from swarm.telemetry import warnings
+from swarm.text.names import shorten_peer_ids
 
 _MAX_FRAGILE_VOTERS = 2
 """With this many voters or fewer, rounds stop if any one of them fails."""
@@ -231,9 +232,10 @@ def describe_event(event: events.AnyEvent) -> list[StyledLine]:
         case events.PeerLost(role="expected"):
             return [(f"round {event.round}: without {short_id(event.peer)}: {event.reason}", "dim")]
         case events.PeerLost():
-            return [(f"round {event.round}: lost {short_id(event.peer)} as {event.role}: {event.reason}", "dim")]
+            reason = shorten_peer_ids(event.reason)
+            return [(f"round {event.round}: lost {short_id(event.peer)} as {event.role}: {reason}", "dim")]
         case events.RoundAborted():
-            return [(f"round {event.round}, attempt {event.attempt}: {event.reason}", "dim")]
+            return [(f"round {event.round}, attempt {event.attempt}: {shorten_peer_ids(event.reason)}", "dim")]
         case events.CaughtUp():
             return [(f"caught up from round {event.from_round} to {event.to_round}", "")]
         case events.ClockWrong():
@@ -261,18 +263,6 @@ def describe_event(event: events.AnyEvent) -> list[StyledLine]:
             return [(f"saved {event.saved}", "")]
         case _:
             return []
-
-
-def describe_awaited_members(event: events.MembersAwaited) -> list[str]:
-    """Return lines on the absent members, open invitations and proposals that the run is waiting for."""
-    from swarm.governance.wording import format_names
-
-    lines: list[str] = []
-    if event.absent:
-        lines.append(f"members without a running peer: {format_names(event.absent)}")
-    if event.pauses:
-        lines.append("rounds wait until three members are here, which a secure sum needs")
-    return [*lines, *event.invited, *event.proposals]
 
 
 def short_id(peer: str) -> str:

@@ -27,6 +27,7 @@ from peers.terminal.wrapping import print_line
 from swarm import events
 from swarm.net.invite import Invite, encode
 from swarm.sandbox.levels import CONFINED, NONE
+from swarm.telemetry import waiting
 from swarm.text.escaping import printable
 
 _STATUS_EVERY_S = 60.0
@@ -104,7 +105,7 @@ class Screen:
         self.can_ask = may_ask and console.is_terminal and sys.stdin is not None and sys.stdin.isatty()
         self.is_gateway = False
         self.how_to_stop = how_to_stop(state)
-        self.how_to_sign = "tapestry run sign INVITE --identity KEY"
+        self.how_to_sign = waiting.HOW_TO_SIGN
         self._totals = totals
 
         # What the user has already been told, so that only changes are reported.
@@ -126,8 +127,8 @@ class Screen:
         self._status_line = "starting"
         """The activity, or the cause of a wait in its place."""
         self._figures = _Figures(is_detailed=is_detailed)
-        self._awaited: list[str] = []
-        """Lines about what the run is waiting for from its members, such as signatures."""
+        self._awaited: events.MembersAwaited | None = None
+        """What the run is waiting for from its members, such as signatures."""
         self._first_step: Progress | None = None
         """A bar from the node's start to the first step. It pulses until the trainer reports its progress."""
         self._hint = Text(self.how_to_stop, style="dim")
@@ -184,6 +185,7 @@ class Screen:
         """Show what the machine does while no peer runs."""
         self._activity = text
         self._waits = WaitCauses()
+        self._awaited = None
         self._started = None
         self._first_step = None
         self._figures.texts.update(peers="", pace="")
@@ -264,11 +266,8 @@ class Screen:
                 self.memory_mode = event.rung  # the event's name for the memory mode
                 self.print(f"the trainer is now {event.reason}", "yellow")
             case events.MembersAwaited():
-                before = self._awaited
-                self._awaited = messages.describe_awaited_members(event)
-                self.warn(line for line in self._awaited if line not in before)
-                if set(event.proposals) - set(before):
-                    self.print(f"to read and sign: {self.how_to_sign}", "yellow")
+                self.warn(waiting.describe_news(self._awaited, event, self.how_to_sign))
+                self._awaited = event
             case _:
                 pass
 
@@ -313,8 +312,10 @@ class Screen:
         lines: list[Text | Progress] = []
         if self._figures.alarm:
             lines.append(Text(self._figures.alarm, style="bold red"))
-        lines += [Text(printable(line), "yellow") for line in self._awaited]
         lines.append(Text(printable(self._status_line), style="bold"))
+        if self._awaited is not None:
+            awaited = waiting.describe_awaited(self._awaited)
+            lines += [Text(line, "yellow") for line in awaited if line not in self._status_line]
         if self._first_step:
             lines.append(self._first_step)
 

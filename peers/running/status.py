@@ -9,9 +9,12 @@ import msgspec
 
 from peers.running import pausing
 from swarm import events
+from swarm.clock import unix_s
 from swarm.errors import StateError
 from swarm.events.tail import LOG_NAME
+from swarm.node.lifecycle.paths import INVITE_NAME
 from swarm.storage.disk import replace_file
+from swarm.telemetry import waiting
 
 _IDLE_REASON_FILE = "why-idle"
 _TAIL_BYTES = 1_000_000
@@ -52,6 +55,7 @@ def read_activity(state: Path) -> str:
 
     activity = "starting"
     waits = WaitCauses()
+    waits.see(_read_awaited(state))  # After a long wait, this event lies before the part of the log that is read.
     has_trainer = False
     with suppress(OSError), (state / LOG_NAME).open("rb") as log:
         size_bytes = log.seek(0, os.SEEK_END)
@@ -68,3 +72,21 @@ def read_activity(state: Path) -> str:
                 activity = activity_after(event, has_trainer=has_trainer) or activity
                 waits.see(event)
     return waits.status_line(activity)
+
+
+def read_awaited_lines(state: Path) -> list[str]:
+    """Return the lines of a running peer's screen on absent members, invitations and proposals."""
+    awaited = _read_awaited(state)
+    lines = waiting.describe_awaited(awaited)
+    if awaited.proposals:
+        invite = "INVITE"
+        with suppress(OSError, UnicodeDecodeError):
+            invite = (state / INVITE_NAME).read_text().strip()
+        lines.append(f"to read and sign: tapestry run sign {invite} --identity KEY")
+    return lines
+
+
+def _read_awaited(state: Path) -> events.MembersAwaited:
+    from swarm.governance.awaited import read_awaited  # This loads slowly.
+
+    return read_awaited(state, unix_s())

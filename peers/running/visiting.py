@@ -28,7 +28,6 @@ from swarm.node.discovery.entry import dial_all, group_by_peer, unreachable_erro
 from swarm.node.discovery.network import Network, fresh_identity, request_only_transport, run_as_client
 from swarm.sovereignty.ledger import Ledger
 
-_VISITOR_PASSPORT_S = 86_400
 _ANSWER_LIMIT_S = 5.0
 _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
@@ -77,7 +76,7 @@ def visitor_passport(run: Run, visitor: Identity, member: Identity | None) -> Si
     """
     charter = run.charter
     now_s = unix_s()
-    expires_s = now_s + _VISITOR_PASSPORT_S
+    expires_s = now_s + passports.VISIT_S
     # Any jurisdiction will do: a visitor has no data, and asks for nothing that a border stops.
     guess = jurisdiction.guess_jurisdiction(charter, ())
     code = charter.regions[0].jurisdictions[0] if guess is None else guess.code

@@ -9,6 +9,8 @@ Each wait has a *kind*, and a *cause*, which is a sentence for the user. The tra
 The node may wait for these:
 
     halt       it has evidence that the run has gone wrong, which hides all other causes
+    members    too few members run a peer for a secure sum
+    updates    too few members have brought an update for one, which shows sooner than that their peers are gone
     quorum     too few voters are present
     peer       another peer has failed or does not answer
     clock      this machine's clock is wrong, so peers may not find it
@@ -16,7 +18,8 @@ The node may wait for these:
 
 from peers.running.messages import describe_event, short_id
 from swarm import events
-from swarm.telemetry import warnings
+from swarm.telemetry import waiting, warnings
+from swarm.text.names import format_names, shorten_peer_ids
 
 
 class WaitCauses:
@@ -27,10 +30,11 @@ class WaitCauses:
 
     def __init__(self) -> None:
         self._causes: dict[str, str] = {}
-        """The current cause of each kind: budget, files, trainer, halt, quorum, peer or clock. See `Note.holds_up`."""
+        """The current cause of each kind. See `Note.holds_up`."""
         self._repeats: dict[str, str] = {}
         """For each corpus, why its text is being repeated, or an empty string."""
         self._has_base = False
+        self._absent_members: tuple[str, ...] = ()
 
     def status_line(self, activity: str) -> str:
         """Return the causes of the current waits, or the activity if nothing holds it up."""
@@ -39,7 +43,7 @@ class WaitCauses:
 
         # The node knows why files do not come, while the trainer only knows that it waits for them.
         trainer_cause = self._first_cause("budget", "files", "trainer")
-        node_cause = self._first_cause("quorum", "peer")
+        node_cause = self._first_cause("members", "quorum", "updates", "peer")
 
         parts = [node_cause, trainer_cause] if node_cause or trainer_cause else [activity]
         # A clock may be off by minutes without harm, so it is named only beside another wait for peers.
@@ -60,7 +64,7 @@ class WaitCauses:
             case events.Note(text=warnings.CLOCK_AGREES):
                 self._end("clock")
             case events.Note() if event.holds_up:
-                self._causes[event.holds_up] = event.text
+                self._causes[event.holds_up] = shorten_peer_ids(event.text)
             case events.RunHalted():
                 self._causes["halt"] = warnings.halted(event.round, event.reason, event.evidence)
             case events.HaltEnded():
@@ -69,11 +73,17 @@ class WaitCauses:
                 self._causes["clock"] = warnings.clock_error(event.ahead_s)
             case events.PrivacyBudgetSpent():
                 self._causes["budget"] = "trains no more: the privacy budget is spent"
+            case events.MembersAwaited():
+                self._causes["members"] = waiting.describe_pause(event)
+                self._absent_members = event.absent
+                self._end("updates")
             case events.QuorumMissing() | events.IslandBegan():
-                missing = ", ".join(map(short_id, event.missing))
-                self._causes["quorum"] = f"round {event.round}: no quorum, waiting for voters to come back: {missing}"
+                self._causes["quorum"] = self._describe_missing_quorum(event)
+            case events.RoundAborted() if event.reason.endswith(waiting.NEEDS_THREE_MEMBERS):
+                self._causes["updates"] = event.reason
             case events.RoundAborted():
-                self._causes["peer"] = f"round {event.round}: trying again, attempt {event.attempt}: {event.reason}"
+                reason = shorten_peer_ids(event.reason)
+                self._causes["peer"] = f"round {event.round}: trying again, attempt {event.attempt}: {reason}"
             case events.TrainerSetUp() | events.TrainerReady() | events.TrainingProgress():
                 self._end("files", "trainer")
             case events.UpdateReady() if event.steps:
@@ -87,15 +97,21 @@ class WaitCauses:
                 self._end("peer")
             case events.StateReady() | events.CaughtUp() | events.ChainSwitched() | events.Restarted():
                 self._has_base = True
+                self._end("peer", "quorum", "updates")
+            case events.RosterReady() | events.IslandEnded() | events.RoundEmpty():
                 self._end("peer", "quorum")
-            case events.RosterReady() | events.IslandEnded():
-                self._end("peer", "quorum")
-            case events.RoundCommitted() | events.RoundRejected() | events.RoundEmpty():
-                self._end("peer", "quorum")
+            case events.RoundCommitted() | events.RoundRejected():
+                self._end("peer", "quorum", "updates", "members")
             case events.HandOverBegan() | events.NodeStopped():
                 self._causes.clear()
             case _:
                 pass
+
+    def _describe_missing_quorum(self, event: events.QuorumMissing | events.IslandBegan) -> str:
+        if self._absent_members:
+            return waiting.waiting_for(self._absent_members, f"too few voters are here to agree on round {event.round}")
+        missing = format_names(map(short_id, event.missing))
+        return f"round {event.round}: no quorum, waiting for voters to come back: {missing}"
 
     def _end(self, *kinds: str) -> None:
         for kind in kinds:

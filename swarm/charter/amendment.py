@@ -19,14 +19,13 @@ No amendment affects a member's own policy file, which the gate enforces, and a 
 
 import hashlib
 from dataclasses import dataclass
-from datetime import UTC, datetime
-from typing import Any, cast
+from typing import Any
 
 import msgspec
 
 from swarm.charter.cosigning import Signature
 from swarm.charter.documents import canonical
-from swarm.charter.manifest import Charter, Corpus, Mean, SecureSum
+from swarm.charter.manifest import Charter, Mean, SecureSum
 from swarm.charter.needs import check_readable
 from swarm.charter.rules import check_charter
 from swarm.charter.signing import content_of
@@ -193,11 +192,6 @@ class Change:
     old: Any
     new: Any
 
-    @property
-    def text(self) -> str:
-        """The change as one line for people."""
-        return f"{self.key}: {_format_value(self.key, self.old)} -> {_format_value(self.key, self.new)}"
-
 
 def changes(old: object, new: object, key: str = "") -> list[Change]:
     """Return every difference between two charters, or between their values at `key`, for a signer to review."""
@@ -211,27 +205,3 @@ def changes(old: object, new: object, key: str = "") -> list[Change]:
         subkey = f"{key}.{name}" if key else name
         differences += changes(getattr(old, name), getattr(new, name), subkey)
     return differences
-
-
-def format_reason(differences: list[Change]) -> str:
-    """Summarise changes as an amendment's `reason`, which every peer shows to its user."""
-    return "; ".join(change.text for change in differences)[:MAX_REASON_CHARACTERS]
-
-
-def _format_value(key: str, value: object) -> str:
-    if key == "run.expires" and isinstance(value, int):
-        return f"{datetime.fromtimestamp(value, UTC):%Y-%m-%d %H:%M} UTC"
-    match value:
-        case Corpus():
-            share = f", {value.share:.1%}" if value.share else ""
-            return f"{value.name} ({value.tokens:,} tokens, {' AND '.join(value.licences)}{share})"
-        case tuple():
-            return ", ".join(_format_value(key, item) for item in cast(tuple[object, ...], value)) or "none"
-        case bool() | str():
-            return str(value)
-        case int():
-            return f"{value:,}"
-        case float():
-            return f"{value:g}"
-        case _:
-            return msgspec.json.encode(value).decode()

@@ -28,6 +28,8 @@ _CACHED_PASSPORTS = 4096
 """Decoding and signature checks are cached, because a peer shows the same passport on every stream that it opens."""
 CLOCK_SKEW_S = 300
 """A new passport is backdated by this much, because not every machine's clock is right."""
+VISIT_S = 86_400
+"""The lifetime of the passport under which a command visits a run. The country in such a passport is only a guess."""
 RUN_END = MAX_UNIX_S
 """The expiry of a passport that lasts as long as the run, even if an amendment extends it.
 

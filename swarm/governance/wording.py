@@ -9,26 +9,20 @@ from itertools import zip_longest
 
 from swarm.charter import proposal
 from swarm.charter.amendment import Change, SignedAmendment, changes
+from swarm.charter.countries import format_countries
 from swarm.charter.epochs import Rules
-from swarm.charter.restart import SignedRestart
-from swarm.charter.revocation import SignedRevocation, describe_scope
+from swarm.charter.restart import Restart, SignedRestart
+from swarm.charter.revocation import SignedRevocation
+from swarm.charter.wording import describe_change, describe_revocation
 from swarm.governance.board import Board, OpenProposal
 from swarm.governance.invitations import fingerprint, key_fingerprint
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
+from swarm.text.names import format_names, shorten_peer_ids
 
 SHORT_ID = 16
 """The hex digits of a proposal's id that screens show. A script signs by them, so they must be hard to forge."""
-_MAX_NAMED = 8
 _STATUS_LABELS = {"invited": "not here yet", "declined": "declined", "here": "not signed yet"}
-
-
-def format_names(names: Iterable[str]) -> str:
-    """Join names into a list that fits on a line, however many members a run has."""
-    all_names = list(names)
-    listed = ", ".join(all_names[:_MAX_NAMED])
-    omitted = len(all_names) - _MAX_NAMED
-    return f"{listed} and {omitted:,} more" if omitted > 0 else listed
 
 
 def who_is_missing(statuses: Sequence[tuple[str, wire.SigningStatus]]) -> str:
@@ -60,15 +54,22 @@ def effects(document: proposal.Document, rules: Rules) -> list[str]:
                 lines += _describe_change(change)
             return lines
         case SignedRevocation(revocation=revocation):
-            owners = [member.name for member in rules.charter.members if member.key == revocation.key]
-            whose = "".join(f" (member {name})" for name in owners)
-            return [f"{describe_scope(revocation)} withdrawn{whose}: {revocation.reason}"]
+            return [describe_revocation(revocation, rules.charter)]
         case SignedRestart(restart=restart):
-            peers_with_members = zip_longest(restart.peers, restart.members)
-            peers = [f"{peer} of {member}" if member else peer for peer, member in peers_with_members]
-            voters = ", ".join((*peers, *restart.witnesses))
-            effect = f"a restart after round {restart.round}, which gives up later rounds"
-            return [f"{effect}; term {restart.term:,}, voters: {voters}"]
+            return _describe_restart(restart)
+
+
+def _describe_restart(restart: Restart) -> list[str]:
+    if restart.undoes:
+        lost = "1 later round" if restart.undoes == 1 else f"{restart.undoes:,} later rounds"
+        effect = f"the model goes back to round {restart.round:,}, and the training of at least {lost} is given up"
+    else:
+        effect = f"a restart after round {restart.round:,} appoints new voters, and gives up any later rounds"
+
+    peers_with_members = zip_longest(restart.peers, restart.members)
+    peers = [f"{peer} of {member}" if member else peer for peer, member in peers_with_members]
+    voters = ", ".join((*peers, *restart.witnesses))
+    return [effect, f"this is restart number {restart.term:,}, after which these peers vote: {voters}"]
 
 
 def unsigned_by(document: proposal.Document, signers: Iterable[PeerId], rules: Rules) -> list[str]:
@@ -83,12 +84,18 @@ def unsigned_by(document: proposal.Document, signers: Iterable[PeerId], rules: R
 
 def describe_proposal(pending: OpenProposal, rules: Rules) -> str:
     """Return one line with a proposal's id, its effects, and the state of its signatures."""
+    lines = [line for document in pending.documents for line in effects(document, rules)]
+    summary = shorten_peer_ids(format_names(lines, "; "))  # `tapestry run sign` shows the whole ids
+    return f"proposal {pending.id[:SHORT_ID]}: {summary} ({describe_signatures(pending, rules)})"
+
+
+def describe_signatures(pending: OpenProposal, rules: Rules) -> str:
+    """Say how many signatures a proposal has and needs, and who has not signed it."""
     first = pending.documents[0]
     valid = len(pending.signers & proposal.eligible_signers(first, rules))
-    summary = format_names(line for document in pending.documents for line in effects(document, rules))
     needed = proposal.count_signatures(first, rules)[1]
     missing = format_names(unsigned_by(first, pending.signers, rules)) or "nobody"
-    return f"proposal {pending.id[:SHORT_ID]}: {summary} ({valid} of {needed} signatures; not signed yet: {missing})"
+    return f"{valid} of {needed} signatures; not signed yet: {missing}"
 
 
 def describe_invitations(board: Board) -> list[str]:
@@ -106,24 +113,17 @@ def describe_invitations(board: Board) -> list[str]:
     return lines
 
 
-def describe_needs(release: str) -> str:
-    """Describe what it means that an amendment raises the charter's `needs` to this release."""
-    return f"every peer and server must then run Tapestry {release} or later, or it drops out until it is upgraded"
-
-
 def _describe_change(change: Change) -> list[str]:
     """Return the lines for one change. The lists of members and regions are long, so only their difference is shown."""
-    if change.key == "needs":
-        return [describe_needs(change.new)]
     if change.key not in ("members", "regions"):
-        return [change.text]
+        return describe_change(change)
 
     old = set(change.old)
     new = set(change.new)
     lines = [f"{entry.name} is removed from the {change.key}" for entry in change.old if entry not in new]
     added = [entry for entry in change.new if entry not in old]
     if change.key == "regions":
-        lines += [f"new region {region.name} of {' '.join(region.jurisdictions)}" for region in added]
+        lines += [f"new region {region.name} of {format_countries(region.jurisdictions)}" for region in added]
     else:
         lines += [f"new member {member.name} with key fingerprint {key_fingerprint(member.key)}" for member in added]
-    return lines or [change.text]
+    return lines or [f"the {change.key} change their order"]

@@ -27,6 +27,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.addresses import peer_of, port_of, tcp_address, without_peer
 from swarm.net.dht.node import libp2p_id
+from swarm.net.dial_errors import describe_dial_error, error_line
 from swarm.net.interfaces import all_own_hosts
 from swarm.net.lean_hivemind import without_torch
 from swarm.net.libp2p_stream import LibP2PStream
@@ -86,7 +87,6 @@ _MAX_REMEMBERED_RELEASES = 4096
 """The most peers whose release is remembered."""
 _NO_LANE_S = 60.0
 """How long a peer that could not be dialled directly is reached over libp2p before a lane is tried again."""
-_MAX_CAUSE_LETTERS = 200
 _GONE = (OSError, asyncio.IncompleteReadError, P2PDaemonError, RuntimeError)
 """Errors of a dead peer, stream or daemon. uvloop raises RuntimeError for a write on a closed transport."""
 
@@ -122,7 +122,7 @@ class LibP2PTransport:
             p2p = await P2P.replicate(HivemindMultiaddr(f"/unix{control}"))
         except _GONE as error:
             raise NetworkError(
-                f"the libp2p daemon (p2pd) ended as soon as it had started: {_one_line(error)}"
+                f"the libp2p daemon (p2pd) ended as soon as it had started: {error_line(error)}"
             ) from None
         close_failed_calls(p2p._client.control)  # pyright: ignore
         transport = cls(p2p, port, notify)
@@ -180,7 +180,7 @@ class LibP2PTransport:
                 # hivemind offers no public way to dial; its client has one.
                 await self.p2p._client.connect(libp2p_id(peer), plain)  # pyright: ignore
         except (*_GONE, TimeoutError, ValueError) as error:  # ValueError: a protocol hivemind does not know
-            raise StreamLostError(f"{addresses[0]} does not answer: {_one_line(error)}") from None
+            raise StreamLostError(f"{addresses[0]} does not answer: {describe_dial_error(error)}") from None
 
     async def open(self, peer: PeerId) -> LibP2PStream:
         await self.tunnels.require(peer)
@@ -190,7 +190,7 @@ class LibP2PTransport:
                 libp2p_id(peer), tuple(_RELEASE_BY_PROTOCOL)
             )
         except _GONE as error:
-            raise StreamLostError(f"{peer} cannot be reached: {_one_line(error)}") from None
+            raise StreamLostError(f"{peer} cannot be reached: {describe_dial_error(error)}") from None
         self._note_release(peer, info)
         return LibP2PStream(peer, reader, writer)
 
@@ -264,7 +264,7 @@ class LibP2PTransport:
                 async with asyncio.timeout(_TICKET_LIMIT_S):
                     return wire.decode(await stream.receive(MAX_TICKET_BYTES), Ticket)
         except (*_GONE, TimeoutError, ProtocolError) as error:
-            raise StreamLostError(f"{peer} cannot be reached: {_one_line(error)}") from None
+            raise StreamLostError(f"{peer} cannot be reached: {describe_dial_error(error)}") from None
 
     async def _give_ticket(self, info: StreamInfo, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Answer a request for a ticket, listing the outside addresses before this machine's own."""
@@ -321,7 +321,7 @@ class LibP2PTransport:
                     answer.check()
                     return answer
         except (*_GONE, StreamLostError, TimeoutError, ProtocolError) as error:
-            raise StreamLostError(f"{peer} does not dial back: {_one_line(error)}") from None
+            raise StreamLostError(f"{peer} does not dial back: {describe_dial_error(error)}") from None
 
     def _host_of(self, peer: PeerId, info: StreamInfo) -> str:
         """Return the IP address of an incoming stream, or "" if a relay or tunnel hides the peer's true address."""
@@ -374,12 +374,6 @@ def _wrap_incoming(
 ) -> closing[LibP2PStream]:
     """Wrap an incoming libp2p connection as a stream, for use in a `with` block."""
     return closing(LibP2PStream(PeerId(info.peer_id.to_base58()), reader, writer))
-
-
-def _one_line(error: BaseException) -> str:
-    """Return an error's message in one line. A long one keeps its end, which is where p2pd puts the cause."""
-    text = " ".join(str(error).split()) or type(error).__name__
-    return text if len(text) <= _MAX_CAUSE_LETTERS else f"...{text[-_MAX_CAUSE_LETTERS:]}"
 
 
 def close_failed_calls(control: Any) -> None:

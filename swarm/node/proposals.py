@@ -14,17 +14,17 @@ from swarm.chain.voter_set import sample_peers
 from swarm.charter import passport as passports
 from swarm.charter.epochs import Rules
 from swarm.charter.holdings import newest_of
-from swarm.charter.rules import OPEN_MEMBER, SECURE_MEMBERS
-from swarm.governance import wording
+from swarm.charter.rules import OPEN_MEMBER
+from swarm.governance.awaited import NOTHING_AWAITED, AwaitedReporter, find_absent_members, with_open_matters
 from swarm.governance.board import Board
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.node.engine import Engine
+from swarm.round import handover
 from swarm.round.context import Context
 from swarm.round.local_peer import SHORT_CALL_S
 
 _MIN_PAUSE_S = 5.0
-_NOTHING_AWAITED = events.MembersAwaited(absent=(), invited=(), proposals=(), pauses=False)
 
 
 def open_board(engine: Engine, path: Path | None) -> Board:
@@ -41,27 +41,29 @@ def open_board(engine: Engine, path: Path | None) -> Board:
     return board
 
 
-async def keep_sharing(engine: Engine, board: Board) -> NoReturn:
-    """Periodically exchange the board with one other peer, and emit `MembersAwaited` whenever that changes."""
+async def keep_sharing(engine: Engine, board: Board, state: Path | None = None) -> NoReturn:
+    """Periodically exchange the board with one other peer, and report what is awaited, also in the folder `state`."""
     ctx = engine.ctx
     assert ctx is not None, "the engine has started"
-    reported = _NOTHING_AWAITED
+    reporter = AwaitedReporter(ctx.sink, ctx.peer.wall_clock, state)
     turns = count()
-    while True:
-        await asyncio.sleep(max(_MIN_PAUSE_S, ctx.due.pause_s))
-        if len(ctx.run.charter.members) < 2:
-            continue
+    try:
+        while True:
+            await asyncio.sleep(max(_MIN_PAUSE_S, ctx.due.pause_s))
+            if len(ctx.run.charter.members) < 2:
+                continue
 
-        present = {peer: entry for peer, entry in engine.announced().items() if entry.phase != "leaving"}
-        member_names = {peer: passports.decode(entry.passport).payload.member for peer, entry in present.items()}
-        member_peers = {peer for peer, entry in present.items() if entry.dialable and member_names[peer] != OPEN_MEMBER}
-        await _exchange_with_one_peer(engine, ctx, board, member_peers - {ctx.me}, next(turns))
-        board.merge()
+            await _exchange_with_one_peer(engine, ctx, board, _find_member_peers(engine) - {ctx.me}, next(turns))
+            board.merge()
+            await reporter.report(_find_awaited(engine, ctx, board))
+    finally:
+        reporter.remove_file()
 
-        awaited = _describe_awaited(engine, ctx, board, set(member_names.values()))
-        if awaited != reported:
-            reported = awaited
-            ctx.sink(awaited)
+
+def _find_member_peers(engine: Engine) -> set[PeerId]:
+    """Return the members' peers that are online and can be dialled."""
+    online = [entry for entry in engine.announced().values() if entry.dialable and entry.phase != "leaving"]
+    return {entry.peer for entry in online if passports.decode(entry.passport).payload.member != OPEN_MEMBER}
 
 
 async def _exchange_with_one_peer(
@@ -82,17 +84,10 @@ async def _exchange_with_one_peer(
             await engine.caller.try_ask(peer, wire.PushDocuments(documents), wire.Missing, wire.KIB, SHORT_CALL_S)
 
 
-def _describe_awaited(engine: Engine, ctx: Context, board: Board, announced_members: set[str]) -> events.MembersAwaited:
+def _find_awaited(engine: Engine, ctx: Context, board: Board) -> events.MembersAwaited:
     """Return the event that lists the absent members, the open invitations and the open proposals."""
-    rules = board.rules
-    present = announced_members | {engine.passport.signed().payload.member}
-    voters = rules.member_keys
-    voting_members = [member.name for member in rules.charter.members if member.key in voters]
-    absent = tuple(name for name in voting_members if name not in present)
-    return events.MembersAwaited(
-        # A sample of the DHT cannot show that a member is absent.
-        absent=() if engine.is_sampled else absent,
-        invited=tuple(wording.describe_invitations(board)),
-        proposals=tuple(wording.describe_proposal(proposal, rules) for proposal in board.proposals(ctx.head.round)),
-        pauses=ctx.run.secure is not None and len(present) < SECURE_MEMBERS,
-    )
+    awaited = NOTHING_AWAITED
+    if not engine.is_sampled and not handover.is_over(ctx):
+        own_member = engine.passport.signed().payload.member
+        awaited = find_absent_members(board.rules, engine.announced().values(), own_member)
+    return with_open_matters(awaited, board, ctx.head.round)

@@ -1,8 +1,8 @@
 """Runs a `Watcher` on the real network, for `tapestry watch` and the dashboard.
 
 This module starts a libp2p daemon, fetches the charter and joins the DHT. It joins as a client, so other peers do not
-find it there, and it stores no entries for them. An observer uses a fresh identity unless it is given a key, which a
-passport requires.
+find it there, and it stores no entries for them. An observer uses a fresh identity unless it is given a passport with
+its key. A member's key never goes on the network, and only signs passports for the fresh identity.
 """
 
 import contextlib
@@ -24,11 +24,12 @@ from swarm.net import wire
 from swarm.net.addresses import parse_join_address, peer_of
 from swarm.net.calls import Caller
 from swarm.net.nat.relayed import RelayedTransport
-from swarm.node.discovery.charters import ask_charter
+from swarm.node.discovery.charters import apply_documents, ask_charter, ask_documents
 from swarm.node.discovery.entry import dial_all, group_by_peer, unreachable_error
 from swarm.node.discovery.network import Network, fresh_identity, request_only_transport, run_as_client
 from swarm.observer.watcher import Watcher
 from swarm.sovereignty.ledger import Ledger
+from swarm.storage.memory_store import MemoryStore
 from swarm.telemetry.seen import Remark, Seen
 
 
@@ -46,7 +47,7 @@ async def observe(
     Args:
         run_id: the id that the run must have. Without it, whatever run is found there is trusted.
         passport: a passport, with which peers also report their own figures.
-        identity: the key that the passport was issued to.
+        identity: the key that the passport was issued to, or without a passport, a member's key.
         polls: how often to poll the peers; by default until the task is cancelled.
 
     Raises:
@@ -55,12 +56,13 @@ async def observe(
         PassportError, IdentityError, UsageError: the credentials cannot be used.
     """
     passport_bytes = _read_passport(passport, identity)
+    member = Identity.load(identity) if identity is not None and passport is None else None
 
-    key_context = fresh_identity() if identity is None else contextlib.nullcontext(identity)
+    key_context = fresh_identity() if identity is None or passport is None else contextlib.nullcontext(identity)
     with key_context as key:
 
         async def watch(network: Network) -> None:
-            watcher = await _connect_watcher(network, joins, on_observation, run_id, key, passport_bytes)
+            watcher = await _connect_watcher(network, joins, on_observation, run_id, key, member or passport_bytes)
             await watcher.keep_watching(polls)
 
         await run_as_client(key, watch)
@@ -72,9 +74,13 @@ async def _connect_watcher(
     on_observation: Callable[[Seen], None],
     run_id: str | None,
     key: Path,
-    passport_bytes: bytes,
+    credentials: bytes | Identity,
 ) -> Watcher:
-    """Dial the run, fetch its charter and join its DHT, and return a watcher that uses these connections."""
+    """Dial the run, fetch its charter and join its DHT, and return a watcher that uses these connections.
+
+    Args:
+        credentials: The passport of `key`, which may be empty, or the member's key that signs one.
+    """
     transport = network.transport
     entries = await dial_all(transport, group_by_peer(joins))
     if not entries:
@@ -88,8 +94,13 @@ async def _connect_watcher(
     _, charter = await ask_charter(Caller(direct), entries, run_id)
     run = Run(charter)
 
+    if isinstance(credentials, Identity):
+        amended = await apply_documents(run, await ask_documents(Caller(direct), entries), MemoryStore())
+        hello = _MemberVisit(amended, credentials, Identity.load(key).peer_id).hello
+    else:
+        hello = wire.Hello(run.id, credentials)
+
     # This transport also reaches peers behind NAT, through the relays that they announce.
-    hello = wire.Hello(run.id, passport_bytes)
     relayed = RelayedTransport(transport, Caller(direct, hello), Identity.load(key), run.id)
     network.stack.push_async_callback(relayed.close)
 
@@ -106,10 +117,39 @@ async def _connect_watcher(
         on_observation=on_observation,
         wall_clock=unix_s,
         connect=partial(_dial_announced, network),
-        may_relay=bool(passport_bytes),
+        may_relay=bool(credentials),
+        is_member=isinstance(credentials, Identity),
     )
     relayed.announced = lambda: watcher.announced
     return watcher
+
+
+class _MemberVisit:
+    """Signs the passports with which a fresh key watches for a member. They are short-lived, and so are renewed."""
+
+    def __init__(self, run: Run, member: Identity, visitor: PeerId) -> None:
+        """Raises PassportError if the key is no member's."""
+        if member.peer_id not in run.rules.member_keys:
+            raise PassportError(
+                f"{member.peer_id} is no member of run {run.charter.run.name}: give --identity a member's key, add "
+                "the --passport of this one, or leave it out"
+            )
+        self._run = run
+        self._member = member
+        self._visitor = visitor
+        self._renew_at_s = 0.0
+        self._passport = b""
+
+    def hello(self) -> wire.Hello:
+        now_s = unix_s()
+        if now_s >= self._renew_at_s:
+            charter = self._run.charter
+            country = charter.jurisdictions[0]  # Any will do, because a visitor asks for nothing that a border stops.
+            expires_s = now_s + passports.VISIT_S
+            signed = passports.issue(self._member, charter, self._visitor, country, expires_s, now_s, run=self._run.id)
+            self._passport = passports.encode(signed)
+            self._renew_at_s = now_s + passports.VISIT_S / 2
+        return wire.Hello(self._run.id, self._passport)
 
 
 async def _dial_announced(network: Network, peer: PeerId, addresses: Sequence[str]) -> None:

@@ -8,7 +8,8 @@ Peers publish signed *announcements* in the DHT. A peer's *summary* has its own 
 The *chain* is the sequence of the rounds' commit records.
 
 The watcher announces and stores nothing for other peers. It only sends `Observe`, and requests for amendments and
-revocations (*documents*), which are as public as the charter. So no update, mean or state can reach it.
+revocations (*documents*), which are as public as the charter. For a member it also exchanges the open proposals. So no
+update, mean or state can reach it.
 """
 
 import asyncio
@@ -19,13 +20,18 @@ from dataclasses import astuple, dataclass
 from itertools import count
 
 from swarm.chain.committee import barred_owners
+from swarm.chain.restarts import next_term
 from swarm.chain.run import Run
 from swarm.chain.voter_set import sample_peers
 from swarm.charter import passport as passports
 from swarm.charter.admission import Admitted
-from swarm.charter.holdings import in_force_now
+from swarm.charter.epochs import Rules
+from swarm.charter.holdings import in_force_now, newest_of
+from swarm.charter.rules import OPEN_MEMBER
 from swarm.clock import WallClock
 from swarm.errors import ProtocolError
+from swarm.governance.awaited import NOTHING_AWAITED, find_absent_members, with_open_matters
+from swarm.governance.board import Board
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.calls import Caller
@@ -39,12 +45,15 @@ from swarm.round.halting import HALTED
 from swarm.storage.documents import DocumentStore
 from swarm.storage.memory_store import MemoryStore
 from swarm.sync.client import ChainClient
-from swarm.telemetry import seen, warnings
+from swarm.telemetry import seen, waiting, warnings
+from swarm.telemetry.facts import AWAITED
 from swarm.versioning import serialization
 
 POLL_EVERY_S = 2.0
 DOCUMENTS_EVERY = 15
 """The number of polls between two requests for amendments and revocations. Each request goes to another peer."""
+_PROPOSALS_EVERY = 5
+"""The same for a member's requests for the open proposals."""
 MAX_ASKED = 32
 """The number of peers that are asked in each poll. The choice changes every time."""
 MAX_RELAYED = 4
@@ -57,7 +66,7 @@ _FOLLOW_LIMIT_S = 30.0
 _NO_RECORDS = 0
 """As the first round in an `Observe` request, this asks for the peer's figures alone."""
 _MAX_BARRED = 8
-_WITHOUT_PASSPORT = "give --passport and --identity for peers' own figures, or a member's --identity for the progress"
+_WITHOUT_PASSPORT = "give --identity with a member's key, or with an observer's key and its --passport"
 NO_PASSPORT = "admission"
 """The subject of the remark that peers report little to an observer without a passport."""
 
@@ -78,6 +87,8 @@ class Watcher:
     """Dials a peer at its announced addresses."""
     may_relay: bool = False
     """Whether the observer has a passport, with which relays let it through to peers behind NAT."""
+    is_member: bool = False
+    """Whether the observer visits for a member, and may therefore read the open proposals."""
 
     def __post_init__(self) -> None:
         self._chain = ObservedChain(self.run, self._on_chain_change)
@@ -89,6 +100,9 @@ class Watcher:
         """The release that each answering peer runs."""
         self.announced: dict[PeerId, wire.Announcement] = {}
         """The latest announcement of each peer."""
+        self._online: list[wire.Announcement] | None = None
+        """The announcements that the DHT had in the last poll, or None if it did not answer."""
+        self._board = Board(self._rules_and_next_term, self.wall_clock)
         self._dialled: dict[PeerId, tuple[str, ...]] = {}
         """The addresses at which each peer was last dialled."""
         self._remark = make_remarker(self.on_observation, self.wall_clock)
@@ -131,6 +145,21 @@ class Watcher:
         self._report_chain_warnings()
         self._report_halts()
         self._report_releases()
+        if self.is_member and number % _PROPOSALS_EVERY == 0:
+            await self._fetch_proposals(number // _PROPOSALS_EVERY)
+        self._report_awaited()
+
+    def _report_awaited(self) -> None:
+        """Remark on the members without a running peer, and on the open proposals."""
+        position = self._chain.position
+        is_finished = 0 < position.rules.last_round <= position.round
+        is_expired = self.wall_clock() >= self.run_now.charter.run.expires
+        awaited = NOTHING_AWAITED
+        if self._online is not None and not (is_finished or is_expired):
+            awaited = find_absent_members(self._board.rules, self._online)
+        self._board.merge()
+        awaited = with_open_matters(awaited, self._board, position.round)
+        self._remark(AWAITED, "\n".join(waiting.describe_awaited(awaited)))
 
     def _report_halts(self) -> None:
         """Warn of peers that announce that they have halted."""
@@ -165,6 +194,19 @@ class Watcher:
         if answer:
             self._document_store.take(self.run.rules, answer.documents)
 
+    async def _fetch_proposals(self, turn: int) -> None:
+        """Exchange the open proposals with the invite's node or the member's peer whose turn it is."""
+        peers = list(self.entries)
+        for entry in self._online or ():
+            if entry.dialable and passports.decode(entry.passport).payload.member != OPEN_MEMBER:
+                peers.append(entry.peer)
+        if peers:
+            await self._board.exchange(self.caller, peers[turn % len(peers)])
+
+    def _rules_and_next_term(self) -> tuple[Rules, int]:
+        position = self._chain.position
+        return newest_of(position.rules, self._document_store.held), next_term(self.run, position.voter_set.term)
+
     def _follow_rules(self, run: Run, now_s: float) -> None:
         """Report a new charter, and forget the peers that the rules in force no longer admit."""
         is_over = now_s >= run.charter.run.expires
@@ -192,12 +234,14 @@ class Watcher:
             entries = await self.dht.announcements()
         except (TimeoutError, OSError):
             self._remark("directory", "the DHT does not answer")
+            self._online = None
             return
         self._remark("directory", "")
 
-        for data in entries:
-            announcement = read_announcement(data, run, now_s)
-            if announcement is not None and self.announced.get(announcement.peer) != announcement:
+        announcements = (read_announcement(data, run, now_s) for data in entries)
+        self._online = [announcement for announcement in announcements if announcement is not None]
+        for announcement in self._online:
+            if self.announced.get(announcement.peer) != announcement:
                 self.announced[announcement.peer] = announcement
                 self.on_observation(announcement_to_seen(announcement, now_s))
         await asyncio.gather(*(self._dial(peer, entry) for peer, entry in self.announced.items() if entry.dialable))

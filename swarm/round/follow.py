@@ -172,6 +172,8 @@ class Follower:
         leader = self._ballot.leader
         if isinstance(error, StreamLostError):
             ctx.open_round.note_lost_leader(leader)
+            if leader in str(error):  # How the stream ended does not tell these two cases apart.
+                return f"the leader {leader} has given up the attempt, or is gone"
         elif isinstance(error, ProtocolError):
             if isinstance(error, RulesApartError):
                 ctx.peer.in_background(ask_documents(ctx, leader))

@@ -86,8 +86,8 @@ class LeaderConnection:
         """Send this peer's join on a new stream, and start the deadline for the roster."""
         try:
             self._stream = await self._ctx.peer.caller.open(self._leader, request, SHORT_CALL_S)
-        except StreamLostError as error:
-            raise AttemptError(f"the leader cannot be reached: {error}") from None
+        except StreamLostError:
+            raise AttemptError(f"the leader {self._leader} cannot be reached") from None
         now_s = monotonic_s()
         self.join_times = JoinTimes(own_join_s=now_s, last_join_s=now_s, too_early_until_s=now_s)
         self._deadline_s = now_s + self._roster_wait_s

@@ -29,7 +29,7 @@ from typing import BinaryIO
 import blake3
 
 from swarm.clock import WallClock
-from swarm.errors import StateError, disk_errors
+from swarm.errors import FULL_DISK_CODES, StateError, disk_errors
 from swarm.sovereignty.entry import SALT_BYTES, Entry, Line, decode_line, encode_line, event_of, truncate_to_ms
 from swarm.sovereignty.merkle import Frontier, consistency_proof, peaks_of, root_of
 from swarm.sovereignty.permit import Kind
@@ -59,6 +59,7 @@ class Ledger(AbstractContextManager["Ledger", None]):
         Raises:
             StateError: The file cannot be written, or is not an intact ledger.
         """
+        self._path = path
         self._clock = clock
         self._file: BinaryIO | None = None
         self._is_torn = False
@@ -142,7 +143,7 @@ class Ledger(AbstractContextManager["Ledger", None]):
             for _ in self._log.grow():
                 await asyncio.sleep(0)
         except OSError as error:
-            raise StateError(f"cannot write the ledger, so nothing may leave: {error.strerror}") from None
+            raise self._write_error(error) from None
         return self._log.frontier.size
 
     def root(self, size: int) -> bytes | None:
@@ -180,13 +181,20 @@ class Ledger(AbstractContextManager["Ledger", None]):
                 self._is_torn = not unwritten[:written_bytes].endswith(b"\n")
                 unwritten = unwritten[written_bytes:]
         except OSError as error:
-            raise StateError(f"cannot write the ledger, so nothing may leave: {error.strerror}") from None
+            raise self._write_error(error) from None
         finally:
             # Readers accept a line that lacks only its newline, so it must count here too. Otherwise the next entry
             # would repeat its number.
             if unwritten in (b"", b"\n"):
                 self.size += 1
                 self._last_check = check
+
+    def _write_error(self, error: OSError) -> StateError:
+        assert self._path is not None
+        folder = self._path.absolute().parent
+        is_full = error.errno in FULL_DISK_CODES
+        remedy = ". Free some space on that disk, or move the folder to a larger one" if is_full else ""
+        return StateError(f"cannot write the ledger in {folder}, so nothing may leave: {error.strerror}{remedy}")
 
     def close(self) -> None:
         if self._file is not None:

@@ -25,7 +25,7 @@ from swarm.charter.holdings import (
     keys_over_quota,
     newest_of,
 )
-from swarm.charter.revocation import describe_scope
+from swarm.charter.wording import describe_revocation
 from swarm.storage.store import Store
 
 MAX_AT_ONCE = 4_096
@@ -64,7 +64,7 @@ class DocumentStore:
                 match judge(rules, self.held, data):
                     case Accepted():
                         del pending[data]
-                        self._accept(data)
+                        self._accept(data, rules)
                         accepted.append(data)
                         made_progress = True
                     case Rejected(code, reason):
@@ -95,7 +95,7 @@ class DocumentStore:
         for outvoted in find_outvoted(on_record, self.held):
             self.held = tuple(data for data in self.held if data != outvoted)
             self._store.drop_document(outvoted)
-            reason = f"{describe_document(decode(outvoted))}: another amendment is on record instead"
+            reason = f"{describe_document(decode(outvoted), on_record)}: another amendment is on record instead"
             self._report_once(reason, events.DocumentRefused(code="refused", reason=reason))
 
     def scan_folder(self, rules: Rules) -> list[bytes]:
@@ -108,10 +108,10 @@ class DocumentStore:
             name = f"{_kind_of(decode(data))}-{digest_of(data)[:_DIGEST_DIGITS_IN_NAME]}.json"
             await self._store.save_document(name, data)
 
-    def _accept(self, data: bytes) -> None:
+    def _accept(self, data: bytes, rules: Rules) -> None:
         self.held = (*self.held, data)
         document = decode(data)
-        description = describe_document(document)
+        description = describe_document(document, rules)
         self._sink(events.DocumentTaken(kind=_kind_of(document), digest=digest_of(data), told=description))
 
     def _report_once(self, reason: str, event: events.AnyEvent) -> None:
@@ -120,13 +120,13 @@ class DocumentStore:
             self._sink(event)
 
 
-def describe_document(document: SignedDocument) -> str:
+def describe_document(document: SignedDocument, rules: Rules) -> str:
     """Describe the effect of a document in one line."""
     if isinstance(document, SignedAmendment):
         amendment = document.amendment
         from_round = f" from round {amendment.from_round} on" if amendment.from_round > 1 else ""
         return f"epoch {amendment.epoch}{from_round}: {amendment.reason}"
-    return f"{describe_scope(document.revocation)} withdrawn: {document.revocation.reason}"
+    return describe_revocation(document.revocation, rules.charter)
 
 
 def _kind_of(document: SignedDocument) -> str:

@@ -17,7 +17,7 @@ import msgspec
 from msgspec.structs import replace
 
 from swarm import events
-from swarm.telemetry import warnings
+from swarm.telemetry import waiting, warnings
 from swarm.telemetry.seen import (
     Announced,
     ChainSwitch,
@@ -33,6 +33,8 @@ from swarm.telemetry.seen import (
 
 KEPT_ROUNDS = 240
 KEPT_PEERS = 4096
+AWAITED = "awaited"
+"""The subject of the remark on absent members and open proposals."""
 
 T = TypeVar("T")
 D = TypeVar("D")
@@ -153,6 +155,7 @@ def _apply_event(facts: Facts, logged: LoggedEvent) -> Facts:
     match event:
         # The peer's own state.
         case events.NodeStarted():
+            facts = apply(facts, Remark(subject=AWAITED, at=at, text=""))  # a new node reports only what it awaits
             facts = _update_peer(facts, peer, at, region=event.region, member=event.member)
             return _update_peer(facts, peer, at, phase="joining", is_auxiliary=event.is_auxiliary)
         case events.Reachable():
@@ -225,6 +228,9 @@ def _remark_for(logged: LoggedEvent) -> Remark | None:
         case events.VotersChanged():
             subject = "voters"
             text = warnings.one_voter(event.voters[0]) if len(event.voters) == 1 else ""
+        case events.MembersAwaited():
+            subject = AWAITED
+            text = "\n".join(waiting.describe_awaited(event))
         case events.HardwareFault():
             subject = f"hardware {event.peer}"
             text = warnings.hardware_fault(event.peer, event.reason, event.round, event.is_repaired)

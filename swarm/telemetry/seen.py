@@ -146,7 +146,7 @@ class Remark(_Seen, frozen=True, kw_only=True):
     subject: str
     at: float
     text: str
-    """The sentence, or "" to withdraw the previous one."""
+    """One sentence on each line, or "" to withdraw the previous remark."""
 
 
 Seen = RunSeen | LoggedEvent | Announced | RecordSeen | ChainSwitch | PeerSummary | Remark

@@ -191,7 +191,7 @@ def view(facts: Facts, now_s: float) -> View:
         peers=peers,
         rounds=rounds,
         links=_links(facts, peers),
-        remarks=tuple(remark.text for _, remark in sorted(facts.remarks.items()) if remark.text),
+        remarks=tuple(line for _, remark in sorted(facts.remarks.items()) for line in remark.text.splitlines()),
     )
 
 

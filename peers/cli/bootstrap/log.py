@@ -4,6 +4,7 @@ import sys
 
 from peers.terminal.wrapping import wrap_for_terminal
 from swarm import events
+from swarm.telemetry import waiting
 
 
 def print_line(text: str) -> None:
@@ -25,3 +26,16 @@ def log_event(own_id: str, event: events.AnyEvent) -> None:
         case _:
             for text, _ in describe_event(event):
                 print_line(replace_own_id(own_id, text))
+
+
+class AwaitedLog:
+    """Prints each change in the members and signatures that the run is waiting for."""
+
+    def __init__(self) -> None:
+        self._awaited: events.MembersAwaited | None = None
+
+    def see(self, event: events.AnyEvent) -> None:
+        if isinstance(event, events.MembersAwaited):
+            for line in waiting.describe_news(self._awaited, event, waiting.HOW_TO_SIGN):
+                print_line(line)
+            self._awaited = event

@@ -17,6 +17,7 @@ from swarm.clock import monotonic_s
 from swarm.net.tasks import first_of
 from swarm.node.engine import Engine
 from swarm.storage.tokens import TokensOnRecord
+from swarm.telemetry import waiting
 from swarm.text.escaping import printable
 
 _POLL_S = 10.0
@@ -51,9 +52,13 @@ class Notices:
         self._run_name = run_name
         self._send = send
         self._last_alarm_s: dict[object, float] = {}
+        self._absence: list[str] = []
+        """The lines on absent members, which explain a pause."""
 
     def on_event(self, event: events.AnyEvent) -> None:
         """Send a notice if the event is an alarm, a recovery or the run's end."""
+        if isinstance(event, events.MembersAwaited):
+            self._absence = waiting.describe_absence(event)
         lines = describe_event(event)
         text = ". ".join(line for line, _ in lines)
         if isinstance(event, events.FinalLoss | events.RunEnded):
@@ -102,7 +107,7 @@ class Notices:
             is_under_way = 0 < head.round < (head.rules.last_round or math.inf)
             if is_overdue and is_under_way and not is_paused:
                 is_paused = True
-                self._notify("paused", _describe_pause(engine, unchanged_s))
+                self._notify("paused", ". ".join([_describe_pause(engine, unchanged_s), *self._absence[:1]]))
 
     async def _watch_decay(self, engine: Engine) -> None:
         """Report once when the learning rate's decay is near and once when it has begun, for each plan of the decay."""

@@ -22,7 +22,7 @@ from peers.cli.bootstrap.admission import await_admission
 from peers.cli.bootstrap.announcer import InviteAnnouncer
 from peers.cli.bootstrap.draft import serve_draft
 from peers.cli.bootstrap.hook import Hook, parse_hook
-from peers.cli.bootstrap.log import log_event, print_line
+from peers.cli.bootstrap.log import AwaitedLog, log_event, print_line
 from peers.cli.bootstrap.notices import Notices
 from peers.cli.bootstrap.role import StartingNode, has_lost_state, is_auxiliary
 from peers.cli.long_work import FinalModel, interrupt_on_signals
@@ -186,6 +186,7 @@ class _Server:
         self._run = Run(verify_charter(signed))
 
         self._notices = Notices(self._run.charter.run.name, settings.hook.send) if settings.hook else None
+        self._awaited_log = AwaitedLog()
         self._ending: events.RunEnded | None = None
         """The event that has ended the run, unless a rollback has since taken that back."""
         join_addresses = expand_invites(given.join, self._run.id).addresses
@@ -293,6 +294,7 @@ class _Server:
             self._ending = None
         if self._notices:
             self._notices.on_event(event)
+        self._awaited_log.see(event)
         log_event(self._peer_id, event)
 
 

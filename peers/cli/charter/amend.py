@@ -12,6 +12,7 @@ from swarm.charter import epochs, files, proposal
 from swarm.charter.amendment import SignedAmendment, amendment_digest
 from swarm.charter.documents import write_document
 from swarm.charter.epochs import Rules, amendment_signers
+from swarm.charter.wording import describe_needs
 from swarm.compat.charters import passports_end_s
 from swarm.errors import CharterError
 from swarm.identity.key import Identity
@@ -96,8 +97,6 @@ def _read_amendment(file: Path) -> SignedAmendment:
 
 def _upgrade_note(signed: SignedAmendment, rules: Rules) -> str:
     """Return a line for the signers if the amendment raises the release that the run needs, and otherwise ""."""
-    from swarm.governance.wording import describe_needs
-
     needs = signed.amendment.charter.needs
     return "" if needs == rules.charter.needs else f"note: {describe_needs(needs)}\n"
 

@@ -20,6 +20,7 @@ from swarm.charter.manifest import Charter
 from swarm.charter.restart import SignedRestart
 from swarm.compat.charters import check_needs_change, with_raised_needs
 from swarm.errors import CharterError, StateError
+from swarm.text.names import format_names
 
 if TYPE_CHECKING:
     from swarm.observer.steering import Steering
@@ -130,8 +131,6 @@ async def enact(
 
 def _warn_of_older_peers(steering: "Steering", needs: str, outcome: Outcome) -> None:
     """Name the nodes that an amendment would exclude by raising the charter's `needs`."""
-    from swarm.governance.wording import format_names
-
     if needs == steering.rules.charter.needs:
         return
     older_peers = steering.peers_older_than(needs)

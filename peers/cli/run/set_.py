@@ -19,10 +19,11 @@ from peers.founding.faults import with_faults
 from peers.founding.masking_groups import with_masking_groups
 from peers.terminal.figures import format_count, format_size
 from swarm.charter import proposal, rules
-from swarm.charter.amendment import SignedAmendment, changes, format_reason
+from swarm.charter.amendment import SignedAmendment, changes
 from swarm.charter.epochs import Rules
 from swarm.charter.manifest import Admission, Charter, Corpus, NoFloor, QualityVotes
 from swarm.charter.revocation import NOTHING_REVOKED, Revoked
+from swarm.charter.wording import format_reason
 from swarm.clock import unix_s
 from swarm.compat.charters import passports_end_s
 from swarm.errors import CharterError, NetworkError, ProtocolError, UsageError

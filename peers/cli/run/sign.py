@@ -132,7 +132,7 @@ async def find_open_proposal(typed_id: str, visit: Visit) -> tuple[list[proposal
     preview = describe_documents(chosen.documents, rules)
     if any(line.startswith("new member") for line in preview.lines):
         preview.add("the new member's screen shows its key fingerprint: compare it, by a channel that you trust")
-    preview.add(proposal=chosen.id[: wording.SHORT_ID])
+    preview.add(f"so far {wording.describe_signatures(chosen, rules)}", proposal=chosen.id[: wording.SHORT_ID])
     return list(chosen.documents), preview
 
 

@@ -28,6 +28,7 @@ from swarm.errors import CharterError, UsageError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.text.escaping import printable, shell_word
+from swarm.text.names import format_names
 
 if TYPE_CHECKING:
     from swarm.chain.run import Run
@@ -212,7 +213,7 @@ def _explain_how_to_sign(
     visit: Visit, signed: Sequence[proposal.Document], rules: Rules, file: Path | None, short_id: str | None
 ) -> AwaitsSignatures:
     """Report who has yet to sign a proposal, which is in `file`, on the run's board under `short_id`, or both."""
-    from swarm.governance.wording import format_names, unsigned_by
+    from swarm.governance.wording import unsigned_by
 
     missing = proposal.count_missing_signatures(signed, rules)
     command = f"tapestry run sign {visit.invite} --identity KEY"

@@ -20,7 +20,7 @@ RunId = Annotated[str | None, typer.Option(help="Refuse any other run than this 
 Passport = Annotated[
     Path | None, typer.Option(help="Passport of an observer (or a peer), for what a run shows to its members only.")
 ]
-IdentityKey = Annotated[Path | None, typer.Option(help="The passport's key file, or a member's key.")]
+IdentityKey = Annotated[Path | None, typer.Option(help="A member's key file, or the key of --passport.")]
 
 
 def watch(

@@ -137,6 +137,10 @@ class Figures(msgspec.Struct, frozen=True, kw_only=True):
     needs: Machine | None = None
     may_be_behind: bool = False
     """Whether the run may have later rounds, or have finished. All other figures are then the last known ones."""
+    waiting: tuple[str, ...] = ()
+    """Sentences on the members or machines that the run is waiting for."""
+    proposals: tuple[str, ...] = ()
+    """A sentence on each open proposal, if the page's source is a member's."""
 
     @property
     def is_over(self) -> bool:

@@ -13,7 +13,9 @@ from peers.running.state_folders import bootstrap_folder
 from peers.tools.lineage.history import read_run
 from peers.tools.page.page import SourceStatus
 from swarm.chain.run import Run
+from swarm.clock import unix_s
 from swarm.errors import StateError, UsageError
+from swarm.governance.awaited import read_awaited
 from swarm.net.invite import Invite, decode, encode
 from swarm.node.lifecycle.paths import BOOTSTRAP_KEY_NAME, INVITE_NAME, OPENING_KEY_NAME
 from swarm.storage.disk import read_file
@@ -34,7 +36,8 @@ class FolderSource:
         # The bootstrap node of a consortium is no peer, and gets no records however far the run is.
         is_consortium = len(self.run.charter.members) > 1
         may_be_behind = is_consortium and not _has_records_or_peer(self.path)
-        return SourceStatus(load_names(self.path), invite=invite, may_be_behind=may_be_behind)
+        awaited = read_awaited(self.path, unix_s())
+        return SourceStatus(load_names(self.path), invite=invite, may_be_behind=may_be_behind, awaited=awaited)
 
 
 def read_folder_source(path: Path) -> FolderSource:

@@ -117,7 +117,8 @@ def _front_page(figures: Figures) -> str:
     if figures.peers > TOP_PEERS:
         link = f'<p class="more"><a href="credit.html">All {figures.peers:,} peers</a></p>'
     countries = _country_list(figures)
-    return f"""{_alarm_section(figures)}{_tile_list(figures)}{_loss_section(figures)}{_join_section(figures)}
+    return f"""{_alarm_section(figures)}{_awaited_section(figures)}
+{_tile_list(figures)}{_loss_section(figures)}{_join_section(figures)}
 <div class="pair"><section id="credit"><h2>Credit</h2>{_credit_table(figures)}{link}</section>
 <section id="countries"><h2>Peers by country <small>self-declared</small></h2>{countries}</section></div>"""
 
@@ -158,6 +159,14 @@ def _alarm_section(figures: Figures) -> str:
     else:
         return ""
     return f'<section id="alarm" role="alert"><h2>{title}</h2>{text}</section>'
+
+
+def _awaited_section(figures: Figures) -> str:
+    lines = (*figures.waiting, *figures.proposals)
+    if not lines:
+        return ""
+    paragraphs = "".join(f"<p>{_isolate(line)}</p>" for line in lines)
+    return f'<section id="awaited" role="status"><h2>What the run is waiting for</h2>{paragraphs}</section>'
 
 
 def _tile_list(figures: Figures) -> str:

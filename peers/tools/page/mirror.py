@@ -14,10 +14,14 @@ from typing import NoReturn
 
 from peers.running.visiting import visitor_passport
 from peers.tools.page.page import SourceStatus, refresh_interval_s
+from swarm.chain.restarts import next_term
 from swarm.chain.run import Run
 from swarm.chain.voter_set import sample_peers
-from swarm.clock import monotonic_s
+from swarm.charter.holdings import newest_of
+from swarm.clock import monotonic_s, unix_s
 from swarm.errors import NetworkError, StateError
+from swarm.governance.awaited import NOTHING_AWAITED, find_absent_members, with_open_matters
+from swarm.governance.board import Board
 from swarm.identity.key import Identity
 from swarm.net import wire
 from swarm.net.invite import Invite, encode
@@ -58,6 +62,7 @@ class Mirror:
         self._documents: tuple[bytes, ...] = ()
         """The governance documents, such as amendments and bans, that were fetched last."""
         self._has_trainers = False
+        self._awaited = NOTHING_AWAITED
         self._last_round = 0
         self._next_dht_read_s = 0.0
         self._may_be_behind = False
@@ -73,6 +78,7 @@ class Mirror:
             last_round=self._last_round,
             invite=encode(self._extended_invite),
             may_be_behind=self._may_be_behind,
+            awaited=self._awaited,
         )
 
     async def fetch(self) -> Run:
@@ -90,6 +96,7 @@ class Mirror:
                     warn(f"{error}; the page keeps its last figures, and tries again")
                 self._is_failing = True
                 self._has_trainers = False
+                self._awaited = NOTHING_AWAITED
                 self._may_be_behind = True
                 await asyncio.sleep(_RETRY_S)
 
@@ -123,6 +130,18 @@ class Mirror:
         await self._fetch_records(entrance, chain)
         await self._fetch_documents(entrance, chain)
         self._names = await entrance.names(chain, self._names)
+        await self._find_awaited(entrance, chain)
+
+    async def _find_awaited(self, entrance: Entrance, chain: VisitorChain) -> None:
+        """Note the members without a running peer. Only a member may also read the open proposals."""
+        rules = newest_of(chain.end.rules, self._documents)
+        self._awaited = find_absent_members(rules, entrance.announcements.values())
+        if self._member is None or self._member.peer_id not in rules.member_keys or len(rules.charter.members) < 2:
+            return
+        board = Board(lambda: (rules, next_term(entrance.run.genesis, chain.end.voter_set.term)), unix_s)
+        for peer in chain.source_peers.keys() & entrance.seeds:
+            await board.exchange(entrance.caller, peer)
+        self._awaited = with_open_matters(self._awaited, board, chain.end.round)
 
     async def _read_dht(self, entrance: Entrance) -> None:
         """Replace the entrance's announcements with the current ones, and note the trainers and servers among them."""

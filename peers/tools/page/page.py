@@ -15,13 +15,17 @@ import msgspec
 from peers.tools.page.figures import Figures, State, figures_of
 from peers.tools.page.records import Records
 from peers.tools.page.sums import Sums
+from swarm import events
 from swarm.chain.run import Run
 from swarm.charter.epochs import Rules
 from swarm.charter.holdings import newest_of
 from swarm.clock import WallClock
 from swarm.errors import ProtocolError, StateError
+from swarm.governance.awaited import NOTHING_AWAITED
 from swarm.net import wire
 from swarm.storage.name_registry import NameVerifier
+from swarm.telemetry.waiting import describe_absence
+from swarm.text.escaping import printable
 
 _RECORDS_PER_BATCH = 200
 """The number of records that are read between two progress messages."""
@@ -49,6 +53,7 @@ class SourceStatus:
     invite: str | None = None
     may_be_behind: bool = False
     """Whether the run may have rounds that the source cannot know about."""
+    awaited: events.MembersAwaited = NOTHING_AWAITED
 
 
 def refresh_interval_s(run: Run) -> float:
@@ -57,6 +62,14 @@ def refresh_interval_s(run: Run) -> float:
     if not round_s:
         return 10.0
     return min(max(1.0, round_s / 10), 30.0)
+
+
+def _describe_wait(status: SourceStatus) -> tuple[str, ...]:
+    """Return the sentences on whom the run is waiting for."""
+    lines = describe_absence(status.awaited)
+    if not lines and not status.has_trainers and not status.may_be_behind:
+        lines = ["Waiting for a machine that trains: none is online"]
+    return tuple(lines)
 
 
 class FigureTracker:
@@ -118,7 +131,13 @@ class FigureTracker:
         names = self._names.newest(status.names)
         figures = figures_of(self._sums, rules, names, state=state, invite=self._invite or status.invite, now_s=now_s)
         self.can_strangers_vote = rules.charter.volunteers_may_vote and not figures.is_over
-        return msgspec.structs.replace(figures, may_be_behind=status.may_be_behind and not is_finished)
+        return msgspec.structs.replace(
+            figures,
+            may_be_behind=status.may_be_behind and not is_finished,
+            waiting=() if figures.is_over else _describe_wait(status),
+            # Invitations are left out, because the invited have not agreed to be named.
+            proposals=tuple(map(printable, status.awaited.proposals)),
+        )
 
     def _unfinished_state(self, rules: Rules, status: SourceStatus, now_s: float) -> State:
         trained_round = self._sums.now.trained_round

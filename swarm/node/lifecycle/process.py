@@ -339,7 +339,7 @@ class Node:
         """Return the tasks of a peer that a member has admitted."""
         board = proposals.open_board(engine, self._state / BOARD_NAME)
         coroutines: list[Coroutine[Any, Any, None]] = [
-            proposals.keep_sharing(engine, board),
+            proposals.keep_sharing(engine, board, self._state),
             admissions.keep_delivering(),
         ]
         if not self._config.has_trainer:

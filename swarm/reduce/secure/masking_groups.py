@@ -21,6 +21,7 @@ from swarm.errors import ProtocolError
 from swarm.reduce.grouping import count_members, divide_roster
 from swarm.reduce.plan import ReducePlan
 from swarm.reduce.secure.group_codes import MAX_GROUP_CONTRIBUTORS, GroupCodes
+from swarm.telemetry.waiting import NEEDS_THREE_MEMBERS, waiting_for
 from swarm.vector.grid import Vector
 from swarm.vector.masks import group_id
 from swarm.vector.secure_codes import pack_ranges
@@ -75,14 +76,28 @@ def form_masking_groups(run: Run, roster: Roster, plan: ReducePlan, ranges_K: Ve
     if not rule.across_regions:
         groups = [group for group in groups if _may_cross(roster, group, groups, run.min_members)]
     if not groups:
-        shortage = "this roster has fewer" if rule.across_regions else "this roster has them in no region"
-        raise ProtocolError(f"secure aggregation needs updates from {min_members} distinct members, but {shortage}")
+        raise ProtocolError(_describe_shortage(run, roster, min_members))
 
     for group in groups:
         _check_fit(run, roster, group)
 
     sum_id = group_id(run.id, roster.round, roster.digest, pack_ranges(ranges_K))
     return MaskingGroups(sum_id, tuple(sorted(groups, key=min)), run.sums_stay_masked)
+
+
+def _describe_shortage(run: Run, roster: Roster, min_members: int) -> str:
+    """Say why a roster has no masking group, and if more members would help, whose updates are missing."""
+    need = NEEDS_THREE_MEMBERS if min_members == SECURE_MEMBERS else f"secure aggregation needs {min_members} members"
+    contributing = {participant.member for participant in roster.participants if participant.contributes}
+    if len(contributing) < min_members:
+        keys_in_force = run.rules.member_keys
+        members = [member.name for member in run.charter.members if member.key in keys_in_force]
+        return waiting_for((name for name in members if name not in contributing), need)
+
+    assert run.secure is not None
+    if run.secure.across_regions:
+        return f"{need}, and too few may take part in this attempt"
+    return f"{need} in one region, and too few are here from each"
 
 
 def _check_fit(run: Run, roster: Roster, group: frozenset[int]) -> None:

@@ -83,7 +83,8 @@ def test_an_observer_sees_verified_records_and_figures() -> None:
             assert row.votes is not None
             assert row.votes >= 2
         assert view.links.names
-        assert not view.remarks
+        (remark,) = view.remarks  # This swarm has no entries in the DHT.
+        assert remark.startswith("members without a running peer")
 
         # These figures come from the server's sample events.
         host = next(row for row in view.peers if row.peer == HOST.peer_id)

@@ -192,7 +192,7 @@ def test_run_recovers_when_the_third_member_dies_after_spending_its_update(monke
         await kill_peer_2_once(sim, lambda store: store.load_spent() == 3)
         await asyncio.sleep(20)
         assert sim.committed(0) == 2
-        assert any("3 distinct members" in event.reason for event in sim.peers[0].events_of(events.RoundAborted))
+        assert any("three members" in event.reason for event in sim.peers[0].events_of(events.RoundAborted))
 
         sim.reseeds_restarted_trainers = True
         await sim.start(2)
@@ -294,7 +294,7 @@ def test_update_without_tokens_does_not_count_towards_a_secure_sums_minimum(monk
 
         assert not spent
         assert not sim.peers[0].events_of(events.RoundCommitted)
-        assert any("3 distinct members" in event.reason for event in events_of_all_peers(sim, events.RoundAborted))
+        assert any("three members" in event.reason for event in events_of_all_peers(sim, events.RoundAborted))
         await finish_and_check(sim)
 
     run_virtual(main())

@@ -86,7 +86,7 @@ def test_description_names_the_change_and_the_missing_signers_but_not_the_author
     (entry,) = board.proposals()
     description = describe_proposal(entry, RULES)
 
-    assert "run.expires" in description
+    assert "the date on which the run expires changes from" in description
     assert "1 of 3 signatures; not signed yet: m1, m2" in description
     assert "harmless" not in description
 
@@ -146,7 +146,7 @@ def test_an_invitation_becomes_a_proposal_for_the_first_key_that_accepts() -> No
     sign_and_post(board, admission, M1)
     assert reply_to_invitation(board, rome) == wire.Signing((("m0", "here"), ("m1", "signed"), ("m2", "here")))
     (entry,) = board.proposals()
-    assert "new region it of IT, new member rome with key fingerprint" in describe_proposal(entry, RULES)
+    assert "new region it of IT (Italy); new member rome with key fingerprint" in describe_proposal(entry, RULES)
 
     # Declining is final.
     assert reply_to_invitation(board, rome, declines=True) == DECLINED

@@ -17,7 +17,8 @@ from multiaddr import Multiaddr
 from swarm.errors import NetworkError
 from swarm.net import daemon as daemon_module
 from swarm.net.daemon import Daemon
-from swarm.net.libp2p import LibP2PTransport, _one_line
+from swarm.net.dial_errors import describe_dial_error, error_line
+from swarm.net.libp2p import LibP2PTransport
 from swarm.net.tcp.port import Port
 from swarm.net.transport import Stream, StreamLostError
 from swarm.node.discovery.network import open_network
@@ -203,10 +204,24 @@ async def test_a_daemon_does_not_offer_libp2ps_circuit_relay_to_strangers(tmp_pa
             await stranger.p2p.call_binary_stream_handler(PeerID.from_base58(server.peer_id), CIRCUIT_RELAY_PROTOCOL)
 
 
+@pytest.mark.parametrize(
+    ("error", "cause"),
+    [
+        (OSError("failed to dial: * [/ip4/127.0.0.1/tcp/9] dial tcp4 127.0.0.1:9: connection refused"), "not running"),
+        (OSError("failed to dial: all dials failed: dial tcp4 127.0.0.1:9: something new"), "it does not answer"),
+        (TimeoutError(), "does not answer in time"),
+        (OSError("protocols not supported"), "protocols not supported"),
+    ],
+)
+def test_failed_dial_is_put_into_plain_words(error: Exception, cause: str) -> None:
+    assert cause in describe_dial_error(error)
+    assert "tcp4" not in describe_dial_error(error)
+
+
 def test_long_error_is_shortened_and_keeps_its_cause() -> None:
     error = OSError("failed to dial: " + "address and error\n" * 50 + "connection refused")
 
-    line = _one_line(error)
+    line = error_line(error)
 
     assert line.startswith("...")
     assert line.endswith("connection refused")

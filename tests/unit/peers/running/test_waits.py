@@ -16,6 +16,7 @@ from swarm.node.lifecycle.preflight_process import Findings
 from swarm.node.lifecycle.startup import Startup
 from swarm.node.training.messages import Busy, FromTrainer, Warned
 from swarm.node.training.reports import Reports
+from swarm.telemetry.waiting import NEEDS_THREE_MEMBERS, waiting_for
 from swarm.telemetry.warnings import CLOCK_AGREES
 from tests.unit.peers.running.recorded_screen import RecordedScreen
 from tests.unit.peers.running.samples import NODE_STARTED, OTHER_PEER, THIS_PEER, describe_costs, round_committed
@@ -99,6 +100,18 @@ WAITS = {
         begins_with=events.QuorumMissing(round=1, present=1, needed=1.5, electors=3, missing=(OTHER_PEER,)),
         shown_cause=f"no quorum, waiting for voters to come back: …{OTHER_PEER[-8:]}",
         continues_after=events.RoundAborted(round=1, attempt=1, reason="too few"),
+        ends_with=round_committed(1, THIS_PEER),
+    ),
+    "a member is gone": Wait(
+        begins_with=events.MembersAwaited(absent=("madrid",), invited=(), proposals=(), pauses=True),
+        shown_cause="Waiting for madrid: secure aggregation needs three members",
+        continues_after=events.RoundAborted(round=1, attempt=1, reason="the leader is gone"),
+        ends_with=events.MembersAwaited(absent=(), invited=(), proposals=(), pauses=False),
+    ),
+    "a member's update is missing": Wait(
+        begins_with=events.RoundAborted(round=1, attempt=1, reason=waiting_for(["madrid"], NEEDS_THREE_MEMBERS)),
+        shown_cause="Waiting for madrid: secure aggregation needs three members",
+        continues_after=events.RoundAborted(round=1, attempt=2, reason="the leader is gone"),
         ends_with=round_committed(1, THIS_PEER),
     ),
     "failed attempt": Wait(

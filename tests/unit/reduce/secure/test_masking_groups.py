@@ -72,7 +72,7 @@ def test_masking_group_needs_three_distinct_members(across_regions: bool) -> Non
     two_members = make_roster(["ada", "bob", "bob"])
 
     assert find_contributors(three_members, across_regions=across_regions) == ALL_THREE_INDICES
-    with pytest.raises(ProtocolError, match="needs updates from 3 distinct members"):
+    with pytest.raises(ProtocolError, match="secure aggregation needs three members"):
         find_contributors(two_members, across_regions=across_regions)
 
 
@@ -80,7 +80,7 @@ def test_masking_group_spans_regions_only_if_the_charter_allows_it() -> None:
     roster = make_roster(THREE_MEMBERS, regions=["eu", "eu", "jp"])
 
     assert find_contributors(roster, across_regions=True) == ALL_THREE_INDICES
-    with pytest.raises(ProtocolError, match="in no region"):
+    with pytest.raises(ProtocolError, match="three members in one region"):
         find_contributors(roster, across_regions=False)
 
 
@@ -89,7 +89,7 @@ def test_non_contributor_does_not_count_towards_the_minimum_of_members() -> None
     ada, bob, cy = full_roster.participants
     roster = replace(full_roster, participants=(ada, bob, replace(cy, contributes=False)))
 
-    with pytest.raises(ProtocolError, match="3 distinct members"):
+    with pytest.raises(ProtocolError, match="needs three members"):
         find_contributors(roster, across_regions=True)
 
 
@@ -153,7 +153,7 @@ def test_leader_does_not_announce_a_roster_with_too_few_members() -> None:
 
     aborted = run_virtual(simulate_until_aborted(charter))
 
-    assert any("3 distinct members" in reason for reason in aborted.reasons), aborted.reasons
+    assert any("needs three members" in reason for reason in aborted.reasons), aborted.reasons
     assert "JoinRound" in aborted.message_types
     assert aborted.message_types.isdisjoint(MESSAGES_AFTER_JOINING)
 

@@ -1,0 +1,47 @@
+"""Says which members and signatures a run is waiting for, in the same words on every screen."""
+
+from collections.abc import Iterable
+
+from swarm import events
+from swarm.text.escaping import printable
+from swarm.text.names import format_names
+
+NEEDS_THREE_MEMBERS = "secure aggregation needs three members"
+HOW_TO_SIGN = "tapestry run sign INVITE --identity KEY"
+
+
+def waiting_for(members: Iterable[str], cause: str) -> str:
+    """Say that rounds wait for these members, and why."""
+    return f"Waiting for {format_names(members) or 'another member'}: {cause}"
+
+
+def describe_pause(awaited: events.MembersAwaited) -> str:
+    """Say for whom secure sums wait, or return "" if they do not."""
+    if not awaited.pauses:
+        return ""
+    remedy = "" if awaited.absent else ", and `tapestry run invite` adds one"
+    return waiting_for(awaited.absent, NEEDS_THREE_MEMBERS + remedy)
+
+
+def describe_absence(awaited: events.MembersAwaited) -> list[str]:
+    """Return the lines on a pause of secure sums, and on the members without a running peer."""
+    lines = [describe_pause(awaited)] if awaited.pauses else []
+    if awaited.absent:
+        lines.append(f"members without a running peer: {format_names(awaited.absent)}")
+    return [printable(line) for line in lines]
+
+
+def describe_awaited(awaited: events.MembersAwaited) -> list[str]:
+    """Return the lines on absent members, open invitations and open proposals."""
+    return [*describe_absence(awaited), *map(printable, (*awaited.invited, *awaited.proposals))]
+
+
+def describe_news(before: events.MembersAwaited | None, now: events.MembersAwaited, how_to_sign: str) -> list[str]:
+    """Return the lines that a log adds when the run waits for something else than `before`."""
+    old_lines = [] if before is None else describe_awaited(before)
+    lines = [line for line in describe_awaited(now) if line not in old_lines]
+    if any(printable(proposal) in lines for proposal in now.proposals):
+        lines.append(f"to read and sign: {how_to_sign}")
+    if before is not None and before.absent and not now.absent:
+        lines.insert(0, f"no longer waiting for {format_names(before.absent)}")
+    return lines
