@@ -32,6 +32,7 @@ from peers.privacy.demanded import write_policy
 from peers.running import cluster, state_folders
 from peers.running.checks import check_ready
 from peers.running.options import PeerOptions
+from peers.running.text_terms import casts_votes, describe_votes, warn_of_repetition
 from swarm.charter import files
 from swarm.charter import passport as passports
 from swarm.charter.countries import name_of
@@ -128,7 +129,7 @@ def enrol(given_options: PeerOptions, invitation: Invitation) -> Enrolled:
             if selection is not None and selection.has_remarks:
                 shown_selection = selection.sentence
                 print_message(shown_selection)
-            enrolment.complete(member, restrictions)
+            enrolment.complete(member, restrictions, selection)
 
         options = replace(options, invite=_final_invite(state, invitation, expected_fingerprint))
         options = _with_private_policy(options)
@@ -190,7 +191,7 @@ class _Enrolment:
         if self._can_ask and not typer.confirm("is that you?", default=True, err=True):
             raise UsageError("the invitation is still unused: ask its sender for your own")
 
-    def complete(self, member: Identity, restrictions: Restrictions) -> None:
+    def complete(self, member: Identity, restrictions: Restrictions, selection: DataSelection | None) -> None:
         """Agree to the rules, wait until the others have signed too, and write the peer's passport."""
         invitation = self._invitation
         peer_id = Identity.load_or_make(self._options.key_file).peer_id
@@ -206,7 +207,7 @@ class _Enrolment:
                 break
 
             self._check_usable(rules.charter, restrictions)
-            if not self._ask_for_signature(rules, show_command):
+            if not self._ask_for_signature(rules, show_command, selection):
                 self._talk_to_node(applicant.decline)
                 remedy = "type the same line again" if applicant.is_founder else "ask for a new invitation"
                 print_message(f"you have declined, and the others see that. If you change your mind, {remedy}")
@@ -252,11 +253,14 @@ class _Enrolment:
         if denied:
             raise PolicyError(f"{denied.reason}. Nothing was signed: tell the other members", denied.code)
 
-    def _ask_for_signature(self, rules: Rules, show_command: str) -> bool:
+    def _ask_for_signature(self, rules: Rules, show_command: str, selection: DataSelection | None) -> bool:
         """Show the terms, and return whether the member signs them. `--fingerprint` or `--yes` means yes."""
         for line in format_terms(rules, self._invitation.country):
             print_message(line)
         print_message(f"all rules: {show_command}")
+        if selection is not None and not self._options.trainer:
+            for line in (*describe_votes(selection, rules.charter), *warn_of_repetition(selection, rules.charter)):
+                print_message(line)
 
         if self._expected_fingerprint:
             earlier_digests = digests_of(rules)[1:]
@@ -395,11 +399,13 @@ def _with_private_policy(options: PeerOptions) -> PeerOptions:
 def _explain_abstention(options: PeerOptions, selection: DataSelection | None) -> None:
     """Tell a member whose policy allows no quality votes how to cast them. Only the member may relax its policy."""
     charter = files.read(options.folder / _OFFERED_CHARTER_NAME).charter
-    if isinstance(charter.quality, QualityVotes) and selection is not None and not selection.held_out:
-        print_message(
-            "this peer casts no votes on the model's quality. To vote, add a data set to your policy with "
-            'uses = ["evaluation"], and with votes = true if it is private'
-        )
+    if not isinstance(charter.quality, QualityVotes) or selection is None or casts_votes(selection, charter):
+        return
+    remedy = 'add a data set to your policy with uses = ["evaluation"], and with votes = true if it is private'
+    is_protected = any(file.dataset.privacy is not Privacy.LICENCE for file in selection.trained)
+    if not (charter.privacy.epsilon or is_protected):
+        remedy += "; or give each data set that it trains on held_out_votes = true"
+    print_message(f"this peer casts no votes on the model's quality. To vote, {remedy}")
 
 
 def format_terms(rules: Rules, country: str) -> list[str]:

@@ -247,6 +247,7 @@ def remove(
 
 def status(state: StateOption = None, as_json: JsonFlag = False) -> None:
     """Show what this machine's peers do, and what they have given and sent."""
+    from peers.data.new_files import find_new_files
     from peers.running.status import read_awaited_lines
     from peers.running.totals import Totals
     from swarm.charter import files
@@ -273,6 +274,7 @@ def status(state: StateOption = None, as_json: JsonFlag = False) -> None:
         is_service = folder == service_folder
         is_running = folder.is_dir() and state_folders.is_in_use(folder)
         activity = _describe_activity(folder, manager, is_running=is_running, is_service=is_service)
+        new_files = find_new_files(folder)
         awaited = read_awaited_lines(folder) if is_running else []
 
         peers.append(
@@ -284,11 +286,14 @@ def status(state: StateOption = None, as_json: JsonFlag = False) -> None:
                 "doing": activity,
                 "awaited": awaited,
                 "given": contribution,
+                "new_files": 0 if new_files is None else len(new_files.paths),
             }
         )
         title = f"{run_name} (service)" if is_service else run_name
         lines += [f"{title}: {activity}", *(f"  {line}" for line in awaited if line not in activity)]
         lines += [f"  {contribution.sentence}", f"  state folder: {folder}"]
+        if new_files is not None:
+            lines.append(f"  {new_files.describe(is_running=is_running)}")
 
     text = "\n".join(map(printable, lines)) or "You have no peer here. `tapestry service install INVITE` starts one."
     print_result({"peers": peers}, text, as_json=as_json)

@@ -48,6 +48,14 @@ class DataSelection:
         return sum(file.size_bytes for file in self.trained)
 
     @property
+    def votes_on_held_out_part(self) -> bool:
+        """Whether quality votes rest on the part of the training text that the built-in trainer holds out.
+
+        All training data must allow that, and files that are meant for evaluation take precedence.
+        """
+        return not self.held_out and all(labelling.allows_held_out_votes(file.dataset) for file in self.trained)
+
+    @property
     def sentence(self) -> str:
         """One line that says which files are trained on, and which are left out and why."""
         trained = f"trains on {format_file_count([file.path for file in self.trained])}, {format_size(self.size_bytes)}"

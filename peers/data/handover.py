@@ -31,6 +31,8 @@ class TrainerData(msgspec.Struct, frozen=True, kw_only=True):
     trained: tuple[DataFile, ...]
     held_out: tuple[DataFile, ...] = ()
     """The files on which a proposed model is scored, if members vote on its quality."""
+    votes_on_held_out_part: bool = False
+    """Whether it is scored on the held-out part of the training text instead."""
     rules: Policy = OPEN_ONLY
     """The policy that labels the files."""
     digest: str = ""

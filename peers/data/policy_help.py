@@ -6,6 +6,7 @@ from typing import Any, cast
 
 import msgspec
 
+from peers.data.new_policy import datasets_for_peer, format_key, format_policy
 from swarm.errors import DataError, PolicyError, TapestryError, UnlabelledDataError, UsageError
 from swarm.sovereignty.files.data_folder import (
     ABOUT_DATA,
@@ -17,17 +18,11 @@ from swarm.sovereignty.files.data_folder import (
 )
 from swarm.sovereignty.files.formats import DATA_SUFFIXES, pattern_for
 from swarm.sovereignty.files.patterns import normalise_name
+from swarm.sovereignty.labels import Label
 from swarm.sovereignty.policy import POLICY_NAME, POLICY_VERSION, Dataset, read_policy
 from swarm.sovereignty.reasons import Reason
+from swarm.sovereignty.uses import Use
 from swarm.text.decoding import NotTextError, decode_document
-
-_COMMENTS = {
-    "label": "  # open | controlled | sovereign | private",
-    "residency": "  # whose law applies: a two-letter ISO 3166 code such as DE",
-    "licence": "  # such as CC0-1.0",
-    "language": "  # such as de",
-    "uses": "  # shared-base | sovereign-build | evaluation",
-}
 
 
 def suggested_policy(folder: Path, jurisdiction: str | None, *, script_sees_folder: bool = False) -> str:
@@ -36,7 +31,8 @@ def suggested_policy(folder: Path, jurisdiction: str | None, *, script_sees_fold
     Raises:
         DataError: see `data_patterns`.
     """
-    return policy_text(data_patterns(folder, script_sees_folder=script_sees_folder), jurisdiction)
+    labels = _example_dataset(data_patterns(folder, script_sees_folder=script_sees_folder), jurisdiction)
+    return format_policy(datasets_for_peer(folder, labels, script_sees_folder=script_sees_folder)).rstrip()
 
 
 def data_patterns(folder: Path, *, script_sees_folder: bool = False) -> tuple[str, ...]:
@@ -64,22 +60,19 @@ def data_patterns(folder: Path, *, script_sees_folder: bool = False) -> tuple[st
 
 def policy_text(globs: Sequence[str], jurisdiction: str | None) -> str:
     """Return the TOML of a policy with one data set, which covers the files that match `globs`."""
-    values = _example_values(globs, jurisdiction or "??")
-    table = "\n".join(f"{key} = {value}{_COMMENTS.get(key, '')}" for key, value in values.items())
-    return f"version = {POLICY_VERSION}\n\n[[dataset]]\n{table}"
+    return format_policy([_example_dataset(globs, jurisdiction)]).rstrip()
 
 
-def _example_values(globs: Sequence[str], residency: str) -> dict[str, str]:
-    """Return an example in TOML for each key of a data set."""
-    return {
-        "name": '"my texts"',
-        "files": "[" + ", ".join(f'"{glob}"' for glob in globs) + "]",
-        "label": '"sovereign"',
-        "residency": f'"{residency}"',
-        "licence": '"unknown"',
-        "language": '"und"',
-        "uses": '["shared-base"]',
-    }
+def _example_dataset(globs: Sequence[str], jurisdiction: str | None) -> Dataset:
+    return Dataset(
+        name="my texts",
+        files=tuple(globs),
+        label=Label.SOVEREIGN,
+        residency=jurisdiction or "??",
+        licence="unknown",
+        language="und",
+        uses=(Use.SHARED_BASE,),
+    )
 
 
 def unlabelled_error(folder: Path, jurisdiction: str | None, *, script_sees_folder: bool = False) -> TapestryError:
@@ -131,10 +124,10 @@ def _missing_keys(path: Path, jurisdiction: str | None) -> list[str]:
     if "version" not in document:
         missing.append(f"version = {POLICY_VERSION}")
 
-    examples = _example_values(["**/*.txt"], jurisdiction or "??")
+    example = _example_dataset(["**/*.txt"], jurisdiction)
     required = [field.name for field in msgspec.structs.fields(Dataset) if field.required]
     for number, table in enumerate(cast(list[dict[str, object]], tables), 1):
-        lacking = [f"{key} = {examples.get(key, '...')}" for key in required if key not in table]
+        lacking = [format_key(example, key) for key in required if key not in table]
         if lacking:
             missing.append(f"in [[dataset]] {number} {', '.join(lacking)}")
     return missing

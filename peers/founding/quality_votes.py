@@ -36,7 +36,7 @@ def describe_quality_votes(charter: Charter, options: RunOptions) -> str:
         return f"members do not vote on the held-out loss, {_reason_against(charter, options)}"
     return (
         "members vote on the held-out loss of each new base, and a majority can reject it. Only those vote whose "
-        'policy has a data set with uses = ["evaluation"]'
+        'policy allows it, as the one from `join` does, or has a data set with uses = ["evaluation"]'
     )
 
 

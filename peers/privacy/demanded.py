@@ -57,6 +57,7 @@ def write_policy(path: Path, choice: DataSelection, charter: manifest.Charter) -
             raise PolicyError(
                 f"{rules.origin} demands {dataset.privacy} for {dataset.name}, which this run does not give"
             )
+    # Data under differential privacy yields no quality votes (`restrictions_of`), whatever its other keys say.
     datasets = [
         replace(dataset, privacy=Privacy.DP, votes=False) if dataset in trained else dataset
         for dataset in rules.datasets

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import msgspec
 
+from peers.data.choice import DataSelection
 from peers.data.shards.own import copy_locations
 from peers.machine.accelerator import Device
 from peers.machine.fit import PlannedPeer, check_fit
@@ -29,6 +30,7 @@ from peers.running.messages import describe_event
 from peers.running.options import PeerOptions
 from peers.running.run_summary import estimate_lines, summarise_run
 from peers.running.screen import Screen
+from peers.running.text_terms import describe_votes, warn_of_repetition
 from swarm.chain.run import Run
 from swarm.charter import files
 from swarm.charter.manifest import Charter
@@ -59,10 +61,11 @@ def ask_to_join(
     device: Device,
     planned: PlannedPeer,
     screen: Screen,
+    selection: DataSelection | None = None,
 ) -> NodeConfig:
     """Ask the user to take part, and return the node's settings with its jurisdiction or passport.
 
-    The command ends if the user declines.
+    The command ends if the user declines. `selection` has the files of the peer's own text, if there are any.
 
     Raises:
         TapestryError: The peer cannot work here. Nothing of the model has been downloaded.
@@ -90,6 +93,10 @@ def ask_to_join(
     consent.report_disk_wear(charter, planned, screen)
     lines, is_useful = summarise_run(options, charter, findings, planned)
     lines.append(consent.describe_public_data(options, findings.peer_id, country))
+    if selection is not None and not options.trainer:
+        lines += describe_votes(selection, charter)
+        if not is_volunteer:
+            lines += warn_of_repetition(selection, charter)
     if consent.agreement_file(options, screen).exists() and not (screen.is_detailed or options.name):
         lines = lines[:1]  # The user has read the rest before.
     for line in lines:

@@ -19,6 +19,7 @@ from peers.data.choice import require_state_outside, select_data
 from peers.data.fingerprint import data_used, digest_of
 from peers.data.gather import DataFile
 from peers.data.handover import TrainerData
+from peers.data.new_files import remember_files
 from peers.data.progress import show_progress
 from peers.data.shards.own import create_copy_folder
 from peers.machine.sandbox_level import AllowedLevels
@@ -107,6 +108,7 @@ class OwnText:
 
     def __init__(self, options: PeerOptions, data: Path) -> None:
         self._data = data
+        self._policy_file = options.policy
         self._state = options.folder
 
         # A user's own script sees the whole folder, so all of it must be for training.
@@ -128,6 +130,7 @@ class OwnText:
         selection = self.selection
         policy = selection.rules
         keep_policy(self._state, policy)
+        remember_files(self._state, selection, self._policy_file)
         screen.show_data_selection(selection)
         with show_progress(screen.console, "reading the data", selection.size_bytes) as progress:
             used = data_used(self._data, selection.trained, self._state, progress)
@@ -135,6 +138,10 @@ class OwnText:
             screen.print(f"no quality votes rest on {name}: it is private or under a privacy tier")
 
         held_out = [restrictions_of(file.dataset, policy.isolation) for file in selection.held_out]
+        votes_on_held_out_part = selection.votes_on_held_out_part and not training.command
+        if votes_on_held_out_part:
+            # The policy's `held_out_votes` releases that part, and nothing else, for evaluation.
+            held_out = [replace(self._restrictions, uses=frozenset({Use.EVALUATION}))]
         node = msgspec.structs.replace(
             node,
             policy=policy.digest,
@@ -149,6 +156,7 @@ class OwnText:
         trainer_data = TrainerData(
             trained=tuple(map(DataFile.of, selection.trained)),
             held_out=tuple(map(DataFile.of, selection.held_out)),
+            votes_on_held_out_part=votes_on_held_out_part,
             rules=policy,
             digest=digest_of(used),
         )

@@ -15,6 +15,8 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from peers.data.choice import DataSelection
+from peers.data.new_files import watch_for_new_files
 from peers.machine.accelerator import Device
 from peers.machine.contention import Contention
 from peers.machine.fit import PlannedPeer, check_fit
@@ -117,7 +119,7 @@ class _Session:
             return self._run_on_schedule(first_peer=None)
 
     def _run_on_schedule(self, first_peer: Peer | None) -> Path | None:
-        with self._screen, self._schedule.power.watching():
+        with self._screen, self._schedule.power.watching(), watch_for_new_files(self._state, self._screen.warn):
             return self._schedule.run(first_peer, self._new_peer)
 
     def _prepare_first_peer(self, lock: StateLock, early_processes: ExitStack) -> Peer:
@@ -177,7 +179,7 @@ class _Session:
         options = self._options
         if preflight is not None:
             self._node = by_invite.ask_to_join(
-                options, self._node, preflight, self._device, self._planned, self._screen
+                options, self._node, preflight, self._device, self._planned, self._screen, _selection_of(self._text)
             )
             if options.data is not None:
                 self._reread_policy(peer_id)
@@ -265,7 +267,7 @@ def ask_to_take_part(options: PeerOptions, screen: Screen) -> None:
         with by_invite.start_preflight(options, node) as preflight:
             training, device, planned = configs.trainer_config(options, peer_id, text)
             _show_sandbox_and_omissions(options, training, text, screen)
-            by_invite.ask_to_join(options, node, preflight, device, planned, screen)
+            by_invite.ask_to_join(options, node, preflight, device, planned, screen, _selection_of(text))
         consent.remember_name(options.folder, options.name)
 
 
@@ -280,6 +282,10 @@ def _show_sandbox_and_omissions(
         screen.show_sandbox(training.sandbox, has_text=text is not None)
     if isinstance(text, OwnText) and text.selection.has_remarks:
         screen.show_data_selection(text.selection)
+
+
+def _selection_of(text: OwnText | JobText | None) -> DataSelection | None:
+    return text.selection if isinstance(text, OwnText) else None
 
 
 def _try_read_charter(path: Path) -> Charter | None:

@@ -6,17 +6,19 @@ runs with few and small steps. `make_vote_scorer` serves *quality votes*, in whi
 Shapes: H sequences of L tokens each, plus the token to predict.
 """
 
+import math
 from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
+import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from peers.data.masks import count_targets
-from peers.models.chat_scoring import Answers, bits_per_answer_byte
+from peers.data.masks import NO_TARGET, begins_document, count_targets, is_target
+from peers.models.chat_scoring import Answers, answer_bytes, bits_per_answer_byte
 from peers.models.reading import Reading
-from peers.models.scoring import WINDOWS_AT_ONCE, evaluating
+from peers.models.scoring import MAX_PIECES, MAX_SCORED_BYTES, WINDOWS_AT_ONCE, evaluating
 from peers.training.attempts import attempt, clean_up
 from peers.training.sharding import is_sharded
 from peers.training.step import InnerStep
@@ -25,6 +27,8 @@ from swarm.diloco.ranks import Ranks
 _SCORED_SHARE = 0.03
 """The share of a round's sequences that is scored. A forward pass costs a third of a step."""
 _MIN_SEQUENCES = 4
+_MIN_VOTE_PIECES = 4
+"""A vote allows for chance only if it has the losses of this many pieces."""
 T = TypeVar("T")
 Warn = Callable[[str], None]
 
@@ -87,6 +91,34 @@ class HeldOutText:
             with step.accumulator.autocast():
                 total += step.loss_of_text(model, piece_hL.to(step.device.kind)).float() * weight
         return total / (count_targets(self._tokens_HL) / step.training.sequence_length)
+
+
+def vote_pieces(tokens_HL: NDArray[np.int64], reading: Reading) -> list[Answers]:
+    """Divide held-out sequences into the pieces on which a quality vote is scored, with about 64 KiB in all."""
+    if not len(tokens_HL):
+        return []
+    size_bytes = answer_bytes(tokens_HL[:, 1:].ravel(), reading.tokenizer)
+    stride = max(1, math.ceil(size_bytes / MAX_SCORED_BYTES))
+    tokens_HL = tokens_HL[::stride].copy()
+    if reading.bos is not None:  # as in training, where conversations stay as their template wrote them
+        tokens_HL[~begins_document(tokens_HL[:, 0]), 0] = reading.bos
+
+    if len(tokens_HL) >= _MIN_VOTE_PIECES:
+        pieces = [tokens_HL[first::MAX_PIECES] for first in range(min(MAX_PIECES, len(tokens_HL)))]
+    else:
+        # There are too few sequences, so each piece is all of them, with only a part of the targets counted.
+        pieces: list[NDArray[np.int64]] = []
+        for columns in np.array_split(np.arange(tokens_HL.shape[1]), _MIN_VOTE_PIECES):
+            piece_HL = tokens_HL | NO_TARGET
+            piece_HL[:, columns] = tokens_HL[:, columns]
+            pieces.append(piece_HL)
+
+    scored = [piece_HL[is_target(piece_HL[:, 1:]).any(1)] for piece_HL in pieces]
+    return [
+        Answers(piece_hL, max(1, answer_bytes(piece_hL[:, 1:].ravel(), reading.tokenizer)))
+        for piece_hL in scored
+        if len(piece_hL)
+    ]
 
 
 def make_vote_scorer(

@@ -7,14 +7,16 @@ With several devices, each has its own process (*rank*). Only the first rank rea
 """
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import cache, partial
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
 from peers.data.handover import ReadProgress, leave_remarks
+from peers.data.shards.held_out import what_is_held_out
 from peers.data.shards.mixture import Mixture
 from peers.data.shards.own import packed_text
 from peers.data.shards.resuming import CorpusPosition
@@ -24,7 +26,7 @@ from peers.machine.trainer_memory import inner_state_bytes
 from peers.models.packing import PackedText
 from peers.training.context import TrainerContext
 from peers.training.feed import Feed
-from peers.training.held_out import HeldOutText
+from peers.training.held_out import HeldOutText, make_vote_scorer, vote_pieces
 from peers.training.inner_loop import run_inner_loop
 from peers.training.parallel import RankedFeed, broadcast_path, rank_and_world_size
 from peers.training.spot_checks import SpotChecker
@@ -32,7 +34,7 @@ from peers.training.state.inner_state import InnerState, setup_digest
 from peers.training.state.whole import StateKeeper
 from peers.training.step import InnerStep, StepOptions
 from swarm.chain.run import Run
-from swarm.charter.manifest import Charter, SecureSum
+from swarm.charter.manifest import Charter, QualityVotes, SecureSum
 from swarm.diloco.optimizer import SwarmOptimizer
 from swarm.errors import StateError
 from swarm.node.spot_checks.trainer_side import SpotCheckFiles
@@ -56,6 +58,8 @@ def train_on_tokens(context: TrainerContext, packed_folder: Path) -> Readable:
         step.report(context.run_when_memory_allows(lambda: _compile(context, step)))
     optimizer = context.join(step.inner, training)
     optimizer.at_final_base = partial(held_out.report_final, optimizer)
+    if context.data.votes_on_held_out_part:
+        optimizer.score_pieces_with = _make_held_out_scorer(context, held_out.tokens_HL)
 
     warn_once = cache(context.warn)
 
@@ -127,8 +131,8 @@ class _HeldOutReporter:
     """Measures each Shared Base's loss on held-out text, and sends it to the node. All ranks make the same calls."""
 
     def __init__(self, context: TrainerContext, step: InnerStep, sampler: PackedSampler | Mixture) -> None:
-        tokens_HL, self._is_shared = _broadcast_held_out(context, lambda: sampler.held_out().tobytes())
-        self._text = HeldOutText(tokens_HL, step, context.warn)
+        self.tokens_HL, self._is_shared = _broadcast_held_out(context, lambda: sampler.held_out().tobytes())
+        self._text = HeldOutText(self.tokens_HL, step, context.warn)
         self._end = context.end
         self._final_round = 0
 
@@ -147,6 +151,20 @@ class _HeldOutReporter:
         if nats is not None:
             loss = float(nats) if math.isfinite(nats) else None
             self._end.send(HeldOut(optimizer.round - 1, loss, is_shared=self._is_shared))
+
+
+def _make_held_out_scorer(context: TrainerContext, tokens_HL: np.ndarray) -> Callable[[Any], Sequence[float]] | None:
+    """Return the scorer for quality votes on the held-out part of the training text, or None if there is no such part.
+
+    It is made even if the run has no such votes, because an amendment may turn them on.
+    """
+    length = context.charter.training.sequence_length
+    pieces = vote_pieces(tokens_HL, context.reading)
+    if pieces:
+        return make_vote_scorer(context.reading, b"", length, context.ranks, context.warn, pieces)
+    if isinstance(context.charter.quality, QualityVotes):
+        context.warn(f"this peer casts no quality votes, because it holds out no text: {what_is_held_out(length)}")
+    return None
 
 
 def save_position(save: Callable[[int], None], sequences: int, charter: Charter) -> None:

@@ -83,6 +83,12 @@ class Dataset(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     """Whether quotation marks in its tables enclose cells ("csv"), or are text ("none")."""
     drop_duplicates: bool = False
     """Whether a document or conversation that equals an earlier one is left out."""
+    exclude: tuple[str, ...] = ()
+    """Globs of files that do not belong to this data set, although `files` matches them."""
+    held_out_votes: bool = False
+    """Whether the peer may score candidate bases on the part of this training text that it holds out, and vote."""
+    require_held_out: bool = True
+    """Whether a build that trains on this data needs text for evaluation, in its language and in another."""
 
 
 class DpRules(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

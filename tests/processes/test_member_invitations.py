@@ -17,6 +17,7 @@ import pytest
 import tomli_w
 from safetensors.torch import load_file, save_model
 
+from peers.data.policy_help import suggested_policy
 from swarm import events
 from swarm.charter import files
 from swarm.sovereignty.ledger import read_totals
@@ -142,6 +143,27 @@ def write_text_with_evaluation(name: str) -> Path:
     scored = trained | {"name": "held out", "files": ["evaluation/*.txt"], "uses": ["evaluation"]}
     (folder / "policy.toml").write_text(tomli_w.dumps({"version": 2, "dataset": [trained, scored]}))
     return folder
+
+
+@LAB
+def test_members_vote_and_evaluate_under_the_policy_that_join_suggests(cleanup: ExitStack) -> None:
+    found_tiny_run("--votes")
+    invitations = wait_for_bootstrap(start_server(cleanup))["invitations"]
+    peers: list[Peer] = []
+    for name, country in COUNTRIES.items():
+        folder = write_member_text(name)
+        (folder / "policy.toml").write_text(suggested_policy(folder, country))
+        peers.append(start_member(cleanup, name, invitations[name], "--data", folder, "--yes", "--max-rounds=3"))
+
+    for peer in peers:
+        assert peer.end() == 0, peer.stderr
+        assert re.search(
+            r"(?s)your vote on the model.*only yes or no.*would read your .* times.*--yes: sign", peer.output
+        )
+        assert read_totals(peer.state / "ledger.jsonl")[Kind.VERDICT] > 0
+    scores = run_json("eval", peers[0].state)
+    assert scores["tokens"] > 0
+    assert scores["round0"]["loss"] != scores["loss"]
 
 
 @LAB

@@ -9,13 +9,12 @@ changed.
 import os
 import re
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import redirect_stdout
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
-import tomli_w
 import typer
 from msgspec import structs
 
@@ -24,6 +23,7 @@ from peers.cli.output import print_message
 from peers.data.accounting import Accounting
 from peers.data.choice import DataSelection, select_by_policy, select_data
 from peers.data.gather import DataFile
+from peers.data.new_policy import datasets_for_peer, format_policy
 from peers.data.policy_help import data_patterns, suggested_policy
 from peers.data.shards.pack import files_to_pack
 from peers.data.shards.pieces import TextFile
@@ -187,7 +187,7 @@ def select_labelled_files(folder: Path, policy: Path | None, licence: str | None
     new_policy = Policy(version=POLICY_VERSION, datasets=(dataset,), origin=str(folder / POLICY_NAME))
     selection = select_by_policy(folder, new_policy)
     try:
-        _save_policy(dataset, folder)
+        _save_policy([dataset], folder)
     except StateError as error:
         labels = _describe_labels(dataset)
         print_message(f"{labels}, in the corpus only ({error}); --policy FILE takes a policy from another place")
@@ -213,11 +213,21 @@ def ask_for_labels(folder: Path, country: str | None, *, script_sees_folder: boo
         country: The default answer for the text's country, if one is known.
         script_sees_folder: Whether the user's own script trains, which sees files of all formats.
     """
-    if folder.is_dir() and has_terminal():
-        try:
-            _save_policy(_new_dataset(folder, None, country, script_sees_folder=script_sees_folder), folder)
-        except StateError as error:
-            print_message(f"{error}; --policy FILE takes a policy from another place")
+    if not (folder.is_dir() and has_terminal()):
+        return
+    labels = _new_dataset(folder, None, country, script_sees_folder=script_sees_folder)
+    datasets = datasets_for_peer(folder, labels, script_sees_folder=script_sees_folder)
+    try:
+        _save_policy(datasets, folder)
+    except StateError as error:
+        print_message(f"{error}; --policy FILE takes a policy from another place")
+        return
+
+    votes = "" if script_sees_folder else ", and votes on the model's quality if the run asks for them"
+    print_message(f"it allows training the shared model and your own builds{votes}")
+    if len(datasets) > 1:
+        names = ", ".join(dataset.name for dataset in datasets)
+        print_message(f"its data sets, which you can withdraw one by one, are {names}")
 
 
 def has_terminal() -> bool:
@@ -263,12 +273,10 @@ def _locale_country() -> str | None:
     return code if code in all_codes() else None
 
 
-def _save_policy(dataset: Dataset, folder: Path) -> None:
-    """Write a policy with this one data set into the folder, and report that."""
-    keys = ("name", "files", "label", "residency", "licence", "language", "uses")
-    table = tomli_w.dumps({key: getattr(dataset, key) for key in keys})
-    replace_file(folder / POLICY_NAME, [f"version = {POLICY_VERSION}\n\n[[dataset]]\n{table}".encode()])
-    print_message(f"{_describe_labels(dataset)}, in {folder / POLICY_NAME}")
+def _save_policy(datasets: Sequence[Dataset], folder: Path) -> None:
+    """Write a policy with these data sets, which have the same labels, into the folder, and report that."""
+    replace_file(folder / POLICY_NAME, [format_policy(datasets).encode()])
+    print_message(f"{_describe_labels(datasets[0])}, in {folder / POLICY_NAME}")
 
 
 def _describe_labels(dataset: Dataset) -> str:

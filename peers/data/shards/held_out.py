@@ -34,6 +34,14 @@ def count_held_out_tokens(sizes_S: NDArray[np.int64], length: int) -> NDArray[np
     return np.where(sequences_S > 0, sequences_S * length + 1, 0)
 
 
+def what_is_held_out(length: int) -> str:
+    """Tell a user how much text it takes for some to be held out, in a run with sequences of `length` tokens."""
+    return (
+        f"that takes a data set of {_TEXT_RATIO * length:,} tokens or {_CONVERSATION_RATIO} conversations, "
+        "without duplicates"
+    )
+
+
 def held_out_conversations(count: int) -> NDArray[np.bool_]:
     """Return whether each of a shard's conversations is held out. They are evenly spread, as files are often sorted."""
     held_count = min(_MAX_CONVERSATIONS, count // _CONVERSATION_RATIO)

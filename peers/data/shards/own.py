@@ -116,6 +116,14 @@ def packed_text(
     return folder
 
 
+def find_copy(state: Path) -> Path | None:
+    """Return the folder with the finished copy of the peer that has this state folder, or None if there is none."""
+    for location in copy_locations(state):
+        if _read_corpus(location / _FOLDER_NAME) is not None:
+            return location / _FOLDER_NAME
+    return None
+
+
 def is_packed(state: Path, dataset: str) -> bool:
     """Return whether a peer with this state folder has a finished copy that contains the data set."""
     for location in copy_locations(state):

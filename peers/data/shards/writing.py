@@ -260,6 +260,8 @@ def _policy_for_shards(rules: Policy, sources: Sequence[Dataset]) -> str:
     tables["dataset"] = []
     for source, dataset in enumerate(sources):
         pattern = f"shard-{source}-*{TOKENS_SUFFIX}"
-        packed = msgspec.structs.replace(dataset, files=(pattern,), encoding="", field="text", drop_duplicates=False)
+        packed = msgspec.structs.replace(
+            dataset, files=(pattern,), exclude=(), encoding="", field="text", drop_duplicates=False
+        )
         tables["dataset"].append(serialization.to_builtins(packed))
     return tomli_w.dumps(tables)

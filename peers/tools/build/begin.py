@@ -14,11 +14,12 @@ from peers.provenance.mark import BASE_FOLDER
 from peers.tools.build.folder import BuildError, new_folder
 from peers.tools.build.manifest import Base, BuildManifest, write_manifest
 from peers.tools.build.quality_check import missing_held_out
-from peers.tools.build.scoring_plan import held_out_files, own_languages
+from peers.tools.build.scoring_plan import held_out_files, own_languages, requires_held_out
 from peers.tools.build.sources import LabelledFolder, decide, read_labelled_folder
 from peers.tools.lineage.base import VerifiedBase, verify_base, write_base
 from swarm.clock import unix_s
 from swarm.errors import StateError
+from swarm.sovereignty.reasons import Reason
 from swarm.storage.policies import keep_policy
 from swarm.version import running_version
 
@@ -66,6 +67,8 @@ def begin_build(
         manifest = replace(manifest, base=write_build_base(verified, build))
         write_manifest(build, manifest)
 
+    for warning in _data_warnings(data_folder, manifest):
+        warn(warning)
     if loads_without_tower(verified.run.charter.model.config_json):
         warn(
             "a build trains and writes only the language model, so its result will lack the original's vision tower, "
@@ -74,18 +77,41 @@ def begin_build(
     return manifest
 
 
+def _trainable_datasets(data: LabelledFolder, manifest: BuildManifest) -> list[str]:
+    return [name for name in data.names if decide(data, [name], manifest).verdict == "permit"]
+
+
+def _data_warnings(data: LabelledFolder, manifest: BuildManifest) -> list[str]:
+    """Return a warning if no stage could train on the data, or if the quality check could not measure forgetting."""
+    trainable = _trainable_datasets(data, manifest)
+    if not trainable:
+        denials = [decide(data, [name], manifest) for name in data.names]
+        # A data set that is meant for builds has the more useful reason.
+        closest = min(denials, key=lambda denial: denial.code is Reason.PURPOSE_MISMATCH)
+        return [f"no stage can train on this data yet: {closest.reason}"]
+
+    for name in trainable:
+        if set(held_out_files(data, [name], manifest)) - own_languages(data, [name], manifest):
+            return []
+    return [
+        f"stages can train on {', '.join(trainable)}. Their quality check tests for memorisation, but cannot tell what "
+        'the model forgets: for that, give the policy text in another language, with uses = ["evaluation"]'
+    ]
+
+
 def require_held_out(data: LabelledFolder, manifest: BuildManifest) -> None:
     """Refuse a policy under which no stage could pass the quality check for lack of held-out text.
 
     Raises:
         BuildError: every data set that a stage could train on lacks some held-out text.
     """
-    trainable = [name for name in data.names if decide(data, [name], manifest).verdict == "permit"]
+    trainable = _trainable_datasets(data, manifest)
     gaps_by_dataset: list[tuple[str, ...]] = []
     for name in trainable:
         languages = own_languages(data, [name], manifest)
         held_out = held_out_files(data, [name], manifest)
-        gaps_by_dataset.append(missing_held_out(languages, held_out, before=()))  # no stage has been trained before
+        is_required = requires_held_out(data, [name], manifest)
+        gaps_by_dataset.append(missing_held_out(languages, held_out, before=(), is_required=is_required))
 
     does_every_dataset_have_gaps = all(gaps_by_dataset)
     if trainable and does_every_dataset_have_gaps:

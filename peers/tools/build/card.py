@@ -112,25 +112,34 @@ def _data_row(stage: Stage, dataset: DataUsed) -> str:
     )
 
 
-def _evaluation_section(evaluation: Evaluation) -> list[str]:
-    loss_ratio = worst_retention(evaluation)
-    assert loss_ratio is not None, "the quality check accepts no build without another language"
-    highest_exposure_bits = max(score.exposure_bits for score in evaluation.canaries)
+def _language_table(evaluation: Evaluation) -> list[str]:
+    if not evaluation.languages:
+        return []
     language_rows = [
         f"| {score.language} | {'yes' if score.is_own else 'no'} | {score.base:.3f} | {score.after:.3f} |"
         for score in evaluation.languages
     ]
     return [
-        "## Evaluation",
-        "",
         "Held-out bits per byte; lower is better.",
         "",
         "| language | trained on | Shared Base | this model |",
         "| --- | --- | --- | --- |",
         *language_rows,
         "",
-        "What it has kept of the Shared Base: in languages it was not trained on it needs at most "
-        f"{loss_ratio:.3f} times the base's bits.",
+    ]
+
+
+def _evaluation_section(evaluation: Evaluation) -> list[str]:
+    loss_ratio = worst_retention(evaluation)
+    retention = "not measured, because the member had no held-out text in another language"
+    if loss_ratio is not None:
+        retention = f"in languages it was not trained on it needs at most {loss_ratio:.3f} times the base's bits"
+    highest_exposure_bits = max(score.exposure_bits for score in evaluation.canaries)
+    return [
+        "## Evaluation",
+        "",
+        *_language_table(evaluation),
+        f"What it has kept of the Shared Base: {retention}.",
         "",
         *_task_table(evaluation.tasks),
         f"Memorisation: {len(evaluation.canaries)} random secrets were planted in the training data; the highest "

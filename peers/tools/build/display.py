@@ -64,8 +64,9 @@ def task_table(scores: Sequence[TaskScore], columns: Mapping[str, str]) -> Table
 
 
 def print_scores(console: Console, evaluation: Evaluation, columns: Mapping[str, str]) -> None:
-    """Print the table of languages, and the table of tasks if there are any."""
-    console.print(score_table(evaluation.languages, columns))
+    """Print the tables of languages and of tasks, unless they are empty."""
+    if evaluation.languages:
+        console.print(score_table(evaluation.languages, columns))
     if evaluation.tasks:
         console.print(task_table(evaluation.tasks, columns))
 

@@ -8,7 +8,8 @@ is accepted if it meets three conditions:
    *exposure* measures in bits how much the model prefers it to other random secrets.
 3. The scores on the recipe's evaluation tasks are within their limits.
 
-A missing result counts as a failure. This module only compares scores, and does no I/O.
+A missing result counts as a failure. Only a policy with `require_held_out = false` lets a stage go without text for the
+first condition. This module only compares scores, and does no I/O.
 """
 
 import math
@@ -18,23 +19,27 @@ from peers.tools.build.scores import Evaluation, TaskScore
 from peers.tools.build.settings import Limits, TaskLimits
 
 
-def missing_held_out(own: Collection[str], held_out: Collection[str], before: Collection[str]) -> tuple[str, ...]:
+def missing_held_out(
+    own: Collection[str], held_out: Collection[str], before: Collection[str], *, is_required: bool = True
+) -> tuple[str, ...]:
     """Return a sentence for each kind of held-out text that the check needs and lacks. Callers ask before training.
 
     Args:
         own: the languages that a stage trains on.
         held_out: the languages that have text for evaluation.
         before: the languages in which earlier stages were scored.
+        is_required: whether the policy requires held-out text for the stages' data. If not, only `before` is needed.
     """
     remedy = "give the policy a data set in it for evaluation"
     problems: list[str] = []
-    for language in sorted(set(own).difference(held_out)):
+    required_own = set(own) if is_required else set(own).intersection(before)
+    for language in sorted(required_own.difference(held_out)):
         problems.append(f"no held-out text in {language!r}, which a stage trains on: {remedy}")
     for language in sorted(set(before).difference(own, held_out)):
         problems.append(f"no held-out text in {language!r}, in which earlier stages were scored: {remedy}")
 
     other_languages = set(held_out).difference(own)
-    if not other_languages:
+    if is_required and not other_languages:
         problems.append(
             "no held-out text in another language, to tell what the build has kept of the Shared Base: "
             "give the policy a data set in one for evaluation"

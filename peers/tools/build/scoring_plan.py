@@ -54,6 +54,13 @@ def own_languages(data: LabelledFolder, names: Sequence[str], manifest: BuildMan
     return frozenset(languages)
 
 
+def requires_held_out(data: LabelledFolder, names: Sequence[str], manifest: BuildManifest) -> bool:
+    """Return whether the policy requires held-out text for any data set in `names`, or of an earlier stage."""
+    trained = {*names, *(dataset.name for stage in manifest.accepted_stages for dataset in stage.data)}
+    exempt = {dataset.name for dataset in data.policy.datasets if not dataset.require_held_out}
+    return not trained or not trained <= exempt
+
+
 def plan_scoring(
     build: Path, manifest: BuildManifest, data: LabelledFolder, tasks: Sequence[TaskLimits], names: Sequence[str] = ()
 ) -> Scoring:
@@ -71,7 +78,7 @@ def plan_scoring(
     held_out = held_out_files(data, names, manifest, task_paths)
     own = own_languages(data, names, manifest)
     scored_before = {score.language for stage in stages for score in stage.evaluation.languages}
-    problems = missing_held_out(own, held_out, scored_before)
+    problems = missing_held_out(own, held_out, scored_before, is_required=requires_held_out(data, names, manifest))
     if problems:
         raise BuildError("; ".join(problems))
 

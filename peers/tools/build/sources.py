@@ -189,7 +189,8 @@ def _training_violation(
     """Return the first rule against training on a data set. `subject` names the data set in the sentence."""
     if Use.SOVEREIGN_BUILD not in dataset.uses:
         uses = ", ".join(dataset.uses)
-        return Reason.PURPOSE_MISMATCH, f"{subject} may be used for {uses}, not for {Use.SOVEREIGN_BUILD}"
+        remedy = f'if its terms allow that, add "{Use.SOVEREIGN_BUILD}" to its `uses` in {data.policy.origin}'
+        return Reason.PURPOSE_MISMATCH, f"{subject} may be used for {uses}, not for {Use.SOVEREIGN_BUILD}: {remedy}"
     return _machine_violation(dataset, subject, data, manifest)
 
 
@@ -232,7 +233,10 @@ def scoring_violation(
 ) -> _Violation | None:
     """Return the first rule against scoring on a data set, if the next stage trains on those in `names`."""
     if Use.EVALUATION not in dataset.uses:
-        return Reason.PURPOSE_MISMATCH, f'{dataset.name} is not for evaluation: add "{Use.EVALUATION}" to its `uses`'
+        remedy = f'add "{Use.EVALUATION}" to its `uses`'
+        if Use.SHARED_BASE in dataset.uses:
+            remedy = "it is training text, so give held-out data a data set of its own"
+        return Reason.PURPOSE_MISMATCH, f"{dataset.name} is not for evaluation: {remedy}"
     if dataset.name in names or dataset.name in _earlier_datasets(manifest):
         return Reason.PURPOSE_MISMATCH, f"a stage trains on {dataset.name}: give held-out data a data set of its own"
     return _machine_violation(dataset, dataset.name, data, manifest)

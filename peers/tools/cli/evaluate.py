@@ -24,7 +24,10 @@ _task_option = partial(typer.Option, rich_help_panel="Tasks")
 def evaluate(
     model: SourceOrModel,
     text: Annotated[
-        Path | None, typer.Option(metavar="DIR", help="Folder or file of text that the run has not trained on.")
+        Path | None,
+        typer.Option(
+            metavar="DIR", help="Folder or file of text that the run has not trained on; else what the peer holds out."
+        ),
     ] = None,
     tasks: Annotated[
         list[str] | None,
@@ -68,11 +71,10 @@ def evaluate(
 ) -> None:
     """Score a model on held-out text or on tasks, beside round 0. Your text stays on this machine."""
     from peers.tools.export.eval_inputs import find_text
+    from peers.tools.export.peer_text import find_peer_text, read_peer_text
     from peers.tools.export.task_selection import find_tasks, load_tasks
 
     warn = Warnings()
-    if text is None and not tasks:
-        raise UsageError("nothing to score on: give --text with held-out text, --tasks, or both")
     has_task_options = limit or num_fewshot is not None or chat or allow_code
     if has_task_options and not tasks:
         raise UsageError(
@@ -83,6 +85,7 @@ def evaluate(
 
     # Find the inputs, and ask their policies, before anything slow is imported. `accounting` lists the unused files.
     files, accounting = ([], None) if text is None else find_text(text, field, jurisdiction, warn)
+    peer_text = find_peer_text(model) if text is None and not tasks else None
     selection = find_tasks(tasks, jurisdiction, warn) if tasks else None
 
     with interrupt_on_signals(), ProgressReporter() as progress, temporary_folder("tapestry-eval-") as scratch:
@@ -107,6 +110,8 @@ def evaluate(
             for remark in held_out.remarks:
                 warn(remark)
             accounting.print_notes()
+        elif peer_text is not None:
+            held_out = read_peer_text(peer_text, reading_of(loaded.tokenizer, loaded.model.config), window, max_tokens)
         settings = None
         if loaded_tasks:
             from peers.tools.eval_tasks.scoring import PromptSettings
@@ -120,10 +125,12 @@ def evaluate(
     # Report the text first, and then the tasks.
     document: dict[str, Any] = {"run_id": None if loaded.run is None else loaded.run.id, "round": loaded.round}
     lines: list[str] = []
-    if held_out is not None and accounting is not None:
+    if held_out is not None:
         losses, loss_lines = scoring.loss_table(loaded, current, initial)
         text_fields, text_lines = _describe_text(held_out, len(files), window, max_tokens)
-        document |= {**losses, **text_fields, **accounting.json_fields}
+        document |= {**losses, **text_fields}
+        if accounting is not None:
+            document |= accounting.json_fields
         lines += [*text_lines, *loss_lines]
     if loaded_tasks:
         results, task_lines = _describe_tasks(current, initial, scoring.model_label(loaded), chat=chat)
@@ -152,7 +159,7 @@ def _describe_tasks(
 def _describe_text(
     held_out: "HeldOut", file_count: int, window: int, max_tokens: int
 ) -> tuple[dict[str, Any], list[str]]:
-    """Say how much text was scored, as fields for `--json` and as lines."""
+    """Say how much text was scored, as fields for `--json` and as lines. Without files, it was the peer's own."""
     fields = {
         "tokens": held_out.tokens,
         "bytes": held_out.bytes,
@@ -163,8 +170,8 @@ def _describe_text(
         "truncated": held_out.is_cut,
     }
     extent = f"the limit is --max-tokens {max_tokens}" if held_out.is_cut else "that is all of the text"
-    files = f"{held_out.files:,} of {file_count:,} files"
-    lines = [f"{held_out.tokens:,} tokens from {files}, in windows of {window:,}; {extent}"]
+    source = f"{held_out.files:,} of {file_count:,} files" if file_count else "the text that the peer holds out"
+    lines = [f"{held_out.tokens:,} tokens from {source}, in windows of {window:,}; {extent}"]
     if held_out.conversations:
         lines.append(f"of {held_out.conversations:,} conversations only the answers are scored")
     return fields, lines

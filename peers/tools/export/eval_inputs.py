@@ -155,6 +155,9 @@ def _list_data_files(root: Path) -> tuple[list[Path], list[LeftOut]]:
 def _policy_refusal(file: LabelledFile, isolation: str, jurisdiction: str | None) -> PolicyError | None:
     """Return the reason why a labelled file may not be scored on this machine, if there is one."""
     dataset = file.dataset
+    if Use.EVALUATION not in dataset.uses and Use.SHARED_BASE in dataset.uses:
+        remedy = "`tapestry eval STATE` without --text scores the part that your peer holds out; or give other text"
+        return PolicyError(f"{file.path} is training text, and not for evaluation: {remedy}", Reason.PURPOSE_MISMATCH)
     if Use.EVALUATION not in dataset.uses:
         remedy = f'add "{Use.EVALUATION}" to the `uses` of data set {dataset.name}, or give other text'
         return PolicyError(f"{file.path} is not for evaluation: {remedy}", Reason.PURPOSE_MISMATCH)

@@ -5,7 +5,7 @@ is a file name's extension, and a *card* is a file that describes a data set. Th
 
 1. `formats.py` recognises data files by their names. Hidden files and all other files are never read.
 2. Every data file belongs to exactly one data set, according to the patterns of `patterns.py`. A file that two data
-   sets cover is refused, also if they cover it under two different names.
+   sets cover is refused, also if they cover it under two different names. No data set covers what it excludes.
 3. Nothing outside the folder is reached, whether by `..`, an absolute pattern or a link (`data_folder.py`).
 4. A file that no data set covers is refused if it has one of the endings in `ALWAYS_DATA`, and is left out otherwise.
 5. `.md` and `.json` files often only describe data, so they need a pattern that names their ending. So do documents and
@@ -84,12 +84,14 @@ def survey(folder: Path, policy: Policy, *, script_sees_folder: bool = False) ->
     patterns = Patterns([dataset.files for dataset in policy.datasets])
     matches = patterns.assign(file.name for file in listing.files)
     hints = matches.hints()
+    exclusions = Patterns([dataset.exclude for dataset in policy.datasets]).assign(file.name for file in listing.files)
 
     labelled: list[LabelledFile] = []
     policy_path = folder / POLICY_NAME
     left_out = [file for file in listing.left_out if file.path != policy_path]
     for file in listing.files:
-        matching = matches.matching[file.name]
+        excluding = {pattern.dataset for pattern in exclusions.matching[file.name]}
+        matching = [pattern for pattern in matches.matching[file.name] if pattern.dataset not in excluding]
         outcome = _skip_unless_named(file, matching, script_sees_folder, script_endings)
         if outcome is None:
             outcome = _label_file(file, matching, policy, hints)
@@ -224,6 +226,11 @@ def is_held_out(dataset: Dataset) -> bool:
 def is_held_out_without_votes(dataset: Dataset) -> bool:
     """Return whether a data set is for evaluation and not training, but allows no quality vote."""
     return _is_for_evaluation_alone(dataset) and not restrictions_of(dataset, NONE).votes
+
+
+def allows_held_out_votes(dataset: Dataset) -> bool:
+    """Return whether quality votes may rest on the part of this training data that the peer holds out."""
+    return dataset.held_out_votes and restrictions_of(dataset, NONE).votes
 
 
 def _is_for_evaluation_alone(dataset: Dataset) -> bool:

@@ -34,7 +34,7 @@ def test_images_are_no_data_for_the_built_in_trainer(images: Path) -> None:
 
 def test_a_script_may_not_train_on_images_that_are_for_evaluation(images: Path) -> None:
     policy = images / "policy.toml"
-    policy.write_text(policy.read_text().replace('["shared-base"]', '["evaluation"]'))
+    policy.write_text(policy.read_text().replace('["shared-base", ', '["evaluation", '))
 
     with pytest.raises(PolicyError, match="not for shared-base"):
         select_data(images, policy=None, script_sees_folder=True)

@@ -13,6 +13,7 @@ from typing import Any, NoReturn
 
 import pytest
 
+from peers.data.policy_help import suggested_policy
 from peers.machine.accelerator import Device, cpu
 from peers.machine.drivers import AcceleratorError
 from peers.machine.sandbox_level import SandboxChoice
@@ -21,6 +22,7 @@ from peers.tools.build.jobs import TrainStage
 from peers.tools.build.manifest import read_manifest, write_manifest
 from peers.tools.build.sources import policy_digests
 from swarm.errors import StateError
+from swarm.sovereignty.policy import read_policy
 from swarm.storage.policies import kept_policies, policy_path
 from tests.unit.peers.tools.build.command_line import WRONG_USAGE, create_build, expect_build_error, tapestry_build
 from tests.unit.peers.tools.build.inputs import HELD_OUT_FRENCH, HELD_OUT_GERMAN, PRIVATE_NOTES, ROUNDS, MemberData
@@ -308,3 +310,16 @@ def test_broken_gpu_is_an_error_unless_cpu_is_requested(build: Path, monkeypatch
     # On the CPU, the command gets as far as the unknown data set, which saves this test the training.
     assert "no data set" in expect_cpt_error(build, "--device", "cpu", data="nothing")
     assert os.environ["CUDA_VISIBLE_DEVICES"] == ""
+
+
+def test_a_build_runs_under_the_policy_from_join_and_says_what_it_has_not_measured(
+    state_folder: Path, member_data: MemberData, tmp_path: Path
+) -> None:
+    (member_data.folder / "policy.toml").write_text(suggested_policy(member_data.folder, "DE"))
+    name = read_policy(member_data.folder / "policy.toml").datasets[0].name
+    build = create_build(tmp_path / "acme-1", state_folder, member_data.folder)
+
+    output = tapestry_build("cpt", build, "--data", name, "--steps", 8, *SHORT_SEQUENCES)
+
+    assert "accepted; other languages not scored" in output
+    assert "of the Shared Base: not measured" in (build / "model/README.md").read_text()
