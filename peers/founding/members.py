@@ -17,13 +17,7 @@ from peers.founding.claims import with_bounded_claims, with_member_cap
 from peers.founding.faults import USUAL_FAULTS
 from peers.founding.hyperparameters import usual_decay, with_reachable_tokens
 from peers.founding.options import RunOptions
-from peers.founding.pacing import (
-    LONG_RUN_OUTER,
-    MAX_WAIT_SHARE,
-    usual_fragments,
-    usual_outer,
-    with_codec,
-)
+from peers.founding.pacing import LONG_RUN_OUTER, MAX_WAIT_SHARE, usual_fragments, usual_outer, with_codec
 from peers.founding.presets import Preset, with_secure_sum_ranges
 from peers.founding.quality_votes import with_quality_votes
 from peers.founding.throughput import SYNC_HEADROOM, is_for_clusters, planned_step_seconds, sync_seconds, waiting_share
@@ -134,10 +128,10 @@ def _with_member_rounds(charter: Charter, options: RunOptions) -> Charter:
     # Rounds of a fixed time would leave a slow machine out too often, and a secure sum needs three updates. A cluster's
     # steps are planned to fit into a round, however, and a fast cluster must not idle until a slow one has finished.
     keeps_cluster_rounds = is_for_clusters(charter.model, options) and not (options.rounds or options.wait)
-    if not (options.round_seconds or keeps_cluster_rounds):
-        charter = _with_equal_steps(charter, options)
-    elif options.round_seconds:
+    if options.round_seconds:
         charter = _with_steps_that_fit_rounds(charter, options)
+    elif not keeps_cluster_rounds:
+        charter = _with_equal_steps(charter, options)
 
     waits = _should_trainers_wait(charter, options)
     charter = replace(charter, training=replace(charter.training, waits=waits))

@@ -276,6 +276,12 @@ def digests_by_round(*peers: Peer) -> dict[int, set[str]]:
     return digests
 
 
+def digests_after_round(round_number: int, *peers: Peer) -> set[str]:
+    """Return the reported digests of the state after a round. An empty round keeps the state of the one before."""
+    digests = digests_by_round(*peers)
+    return digests[max(number for number in digests if number <= round_number)]
+
+
 def assert_same_states(*peers: Peer) -> None:
     """Check that no two of these peers have committed different states for the same round."""
     for round_number, digests in digests_by_round(*peers).items():

@@ -14,7 +14,8 @@ FIGURES_WITH_SPREAD = ("form_s", "data_s", "cpu_s_per_peer", "wire_bytes_per_pee
 
 def test_two_peers_average_with_the_whole_protocol() -> None:
     command = [sys.executable, "-c", "from peers.cli import main; main()", "bench", "allreduce"]
-    command += ["--peers", "2", "--mb", "4", "--rounds", "2", "--json"]
+    # CPU time is counted in ticks of 10 ms, so the round of a smaller vector could seem to take none.
+    command += ["--peers", "2", "--mb", "16", "--rounds", "2", "--json"]
 
     bench = subprocess.run(command, capture_output=True, text=True, timeout=240, check=False)
 
@@ -22,7 +23,7 @@ def test_two_peers_average_with_the_whole_protocol() -> None:
     document = json.loads(bench.stdout)
     assert document["machine"]["cores"] >= 1
     (result,) = document["results"]
-    expected = {"engine": "tapestry", "codec": "int8", "peers": 2, "mb": 4, "rounds": 2, "incomplete_rounds": 0}
+    expected = {"engine": "tapestry", "codec": "int8", "peers": 2, "mb": 16, "rounds": 2, "incomplete_rounds": 0}
     assert {key: result[key] for key in expected} == expected
     for figure in FIGURES_WITH_SPREAD:
         lowest, highest = result["spread"][figure]

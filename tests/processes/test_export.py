@@ -13,7 +13,7 @@ from swarm.net.invite import decode
 from swarm.node.lifecycle.preflight_process import PASSPORT_NAME
 from tests.command_line import tapestry
 from tests.processes.charters import issue_passport
-from tests.processes.commands import STAND_IN_TRAINER, Peer, digests_by_round, run_json, wait_for_bootstrap
+from tests.processes.commands import STAND_IN_TRAINER, Peer, digests_after_round, run_json, wait_for_bootstrap
 from tests.processes.credentials import write_labelled_text
 from tests.processes.starting import start_bootstrap, start_peer
 from tests.unit.peers.tools.export.adopted_run import make_chat_model
@@ -64,7 +64,7 @@ def test_anybody_can_export_the_model_of_an_open_run(cleanup: ExitStack, tmp_pat
         exported = run_json("export", source, "--out", out)
         peer.wait_for_round(exported["round"] + 1)
         assert exported["round"] >= round_before_export
-        assert digests_by_round(peer)[exported["round"]] == {exported["state_digest"]}
+        assert digests_after_round(exported["round"], peer) == {exported["state_digest"]}
 
     # `sample` and `eval` take the invite too, and none of this disturbs the peer.
     assert run_json("sample", invite, "The river", "--max-tokens", 4)["tokens"]

@@ -21,6 +21,7 @@ from swarm.net.nat.punch import Punch, give_lane, open_lane
 from swarm.net.tcp.lanes import Lanes
 from swarm.net.transport import Stream, StreamLostError
 from swarm.versioning import serialization
+from tests.processes.commands import LIMIT_S
 from tests.processes.namespace_support import refusal_expected_where_impossible
 from tests.unit.net.lossy_link import lossy  # noqa: F401
 
@@ -72,6 +73,7 @@ def run_behind_two_nats(opener: Side, answerer: Side, *, silent: bool = True, ro
     """Build two hosts behind NATs, and run each side in its own thread inside its host. Raise the first failure."""
     stream_ends: dict[int, RelayedStream] = {}
     both_ends_exist = threading.Barrier(2)
+    opener_has_ended = threading.Event()
     errors: list[BaseException] = []
 
     async def run_side(host: int, side: Side) -> None:
@@ -82,7 +84,11 @@ def run_behind_two_nats(opener: Side, answerer: Side, *, silent: bool = True, ro
         stream_ends[host].other_end = stream_ends[other_host]
         try:
             await side(lanes, stream_ends[host])
+            if host == ANSWERER:  # its lanes must keep serving until the opener has its last answer
+                assert await asyncio.to_thread(opener_has_ended.wait, LIMIT_S)
         finally:
+            if host == OPENER:
+                opener_has_ended.set()
             await lanes.close()
 
     def run_in_host(network: lab.Lab, host: int, side: Side) -> None:
@@ -106,6 +112,12 @@ def run_behind_two_nats(opener: Side, answerer: Side, *, silent: bool = True, ro
         if errors:
             raise errors[0]
         assert len(stream_ends) == 2, "a side did not begin"
+
+
+@pytest.fixture(autouse=True)
+def patient_punching(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Allow for a busy machine, where a thread may miss the usual few seconds."""
+    monkeypatch.setattr(punch, "PUNCH_LIMIT_S", 30.0)
 
 
 @pytest.mark.parametrize("silent", [True, False], ids=["silent routers", "refusing routers"])
@@ -136,7 +148,6 @@ def test_hole_punching_opens_a_lane_through_both_routers(silent: bool) -> None:
         await give_lane(lanes, relayed, PUBLIC_IPS[ANSWERER])
         assert await senders.get() == PEER_IDS[OPENER]
         assert await senders.get() == PEER_IDS[OPENER]
-        await asyncio.wait(lanes._tasks, timeout=1.0)  # lets the last answer leave
 
     run_behind_two_nats(opener, answerer, silent=silent)
 
@@ -145,13 +156,12 @@ def test_hole_punching_opens_a_lane_through_both_routers(silent: bool) -> None:
 def test_lane_on_a_lossy_link_punches_parallel_connections(monkeypatch: pytest.MonkeyPatch) -> None:
     stripes = 3
     monkeypatch.setattr("swarm.net.tcp.lanes._MAX_DIALLED_STRIPES", stripes)
-    monkeypatch.setattr(punch, "PUNCH_LIMIT_S", 30.0)
     frame = PAYLOAD[:100_000]
 
     async def opener(lanes: Lanes, relayed: RelayedStream) -> None:
         lane = await open_lane(lanes, relayed.open, PUBLIC_IPS[OPENER])
         echoes_with_all_stripes = 0
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(LIMIT_S):
             while echoes_with_all_stripes < 2:
                 await lane.send(frame)
                 assert await lane.receive(len(frame)) == frame
@@ -167,7 +177,6 @@ def test_lane_on_a_lossy_link_punches_parallel_connections(monkeypatch: pytest.M
         lanes.serve(echo)
         for _ in range(1 + stripes):  # the lane's own connection and each stripe need a hole of their own
             await give_lane(lanes, relayed, PUBLIC_IPS[ANSWERER])
-        await asyncio.wait(lanes._tasks, timeout=20)
 
     run_behind_two_nats(opener, answerer)
 

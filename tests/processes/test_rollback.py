@@ -7,7 +7,7 @@ from pathlib import Path
 from peers.training.state.files import STATE_FILE
 from swarm import events
 from swarm.identity.key import Identity
-from tests.processes.commands import digests_by_round, run_in_process, run_json
+from tests.processes.commands import digests_after_round, run_in_process, run_json
 from tests.processes.founded_run import FoundedRun
 
 TRAINED_ROUNDS = 20
@@ -36,7 +36,7 @@ def test_founder_rolls_a_run_back_to_an_old_checkpoint(cleanup: ExitStack, tmp_p
     assert restorable[TARGET_ROUND]["tokens"] > 0
     assert restorable[TARGET_ROUND]["age_s"] > 0
     exported = run_json("export", server.state, "--round", TARGET_ROUND, "--out", tmp_path / "old")
-    assert {exported["state_digest"]} == digests_by_round(server)[TARGET_ROUND]
+    assert {exported["state_digest"]} == digests_after_round(TARGET_ROUND, server)
 
     # Roll back. The stand-in trainer has no optimizer, so an empty file stands for its saved state.
     optimizer_state = ada.state / "trainer" / STATE_FILE

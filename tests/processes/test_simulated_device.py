@@ -144,7 +144,7 @@ def test_peers_on_all_memory_modes_commit_one_base_and_one_restarts_on_another(
 
     first_updates = [peer.events_of(events.UpdateReady)[0] for peer in (ada, bo, cy)]
     untrained_loss = min(first_updates, key=lambda update: update.round).loss
-    assert restarted.events_of(events.UpdateReady)[-1].loss < untrained_loss
+    restarted.wait_for(events.UpdateReady, lambda event: event.loss < untrained_loss - 0.2)
     assert_same_states(ada, bo, cy, restarted)
 
 

@@ -125,8 +125,8 @@ class SimulatedGateway:
         self._given_fragments: set[int] = set()
         """The fragments that the job has given since it last moved onto a base."""
         self._requested: Order | None = None
-        self._requested_steps = 0
         """The order to give the next round's fragment, if that was written ahead."""
+        self._requested_steps = 0
         self._loads_instantly = engine.head.round == 0
         """The first job of a run is taken as loaded, because a simulation measures a run that is under way."""
 

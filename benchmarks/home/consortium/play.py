@@ -35,6 +35,7 @@ from benchmarks.home.machine import EventObserver, World
 from benchmarks.home.patches import coarse_chunks, local_work
 from benchmarks.home.scale import CHUNKS_A_ROUND, Scale
 from benchmarks.memory_network.virtual_time import VirtualTimeLoop
+from benchmarks.seeded_masks import seeded_masks
 from swarm.charter.manifest import Charter
 from swarm.clock import monotonic_s, process_s, thread_cpu_s
 
@@ -78,6 +79,7 @@ def play(
         local_work(scale),
         coarse_chunks(network),
         fewer_messages(),
+        seeded_masks(setup.seed),
         asyncio.Runner(loop_factory=VirtualTimeLoop) as runner,
     ):
         job_seconds = runner.run(_run_members(members, world.log, setup, max_pause_s, notify))

@@ -311,7 +311,7 @@ async def set_values(wanted: SetOptions, visit: Visit) -> Outcome:
     if new.training.inner_lr > _STEEP_RISE_FACTOR * old.training.inner_lr:
         outcome.add("so steep a rise can ruin the model: watch the held-out loss; `tapestry run rollback` goes back")
     if new.refuses_short_updates and not old.refuses_short_updates and new.training.due == "seconds":
-        min_steps = min_update_steps(new, new.training.fragments)
+        min_steps = min_update_steps(new, round_number=new.training.fragments)  # earlier rounds need fewer
         outcome.add(
             f"a secure sum now takes only updates of at least {min_steps:,} steps. If members make fewer in a pass, "
             "they skip rounds: raise --round-seconds"

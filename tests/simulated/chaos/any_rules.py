@@ -13,9 +13,9 @@ import random
 from collections.abc import Generator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
-from functools import partial
 from unittest.mock import patch
 
+from benchmarks.seeded_masks import seeded_masks
 from swarm import events
 from swarm.chain.position import walk_stored_chain
 from swarm.chain.records import Record, Value, value_digest
@@ -26,7 +26,6 @@ from swarm.errors import NetworkError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.reduce.secure.driver import SecureSumDriver
-from swarm.reduce.secure.peer_state import SecurePeerState
 from swarm.round.masking import Masking
 from swarm.round.outcome import Offer
 from tests.governing import change_charter
@@ -112,9 +111,7 @@ class AnyRulesSchedule(TimedSchedule):
 
     async def run(self) -> Outcome:
         self.sim.reseeds_restarted_trainers = True
-        # Masks come from the seed too, so that a schedule can be replayed.
-        seeded_masks = partial(SecurePeerState, random=random.Random(f"masks {self.seed}").randbytes)
-        with _forbid_reused_masks(), patch("swarm.round.aggregation.SecurePeerState", seeded_masks):
+        with _forbid_reused_masks(), seeded_masks(f"masks {self.seed}"):
             return await super().run()
 
     async def spoil_means(self) -> None:

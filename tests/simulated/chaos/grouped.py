@@ -11,12 +11,11 @@ once. The faults of `any_rules.py` strike as well. Beyond the checks of that fil
 import asyncio
 import random
 from collections import Counter
-from collections.abc import Generator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from dataclasses import replace
-from unittest.mock import patch
 
 import numpy as np
+import pytest
 
 from swarm import events
 from swarm.chain.position import walk_stored_chain
@@ -27,13 +26,11 @@ from swarm.charter.rules import SECURE_MEMBERS
 from swarm.compat.charters import without_older_peers
 from swarm.identity.peer_id import PeerId
 from swarm.reduce.grouping import divide_roster
-from swarm.reduce.secure.parts import MaskedParts
-from swarm.vector.secure_codes import Codes
 from tests.governing import change_charter
 from tests.simulated.chaos.any_rules import AnyRulesSchedule
 from tests.simulated.chaos.faults import WITNESS, Fault
 from tests.simulated.chaos.secure_phases import Ambush, CuttableNetwork, Phase, Role, Victim
-from tests.simulated.chaos.secure_tap import SecureSumTap
+from tests.simulated.chaos.secure_tap import SecureSumTap, record_quantised_parts
 from tests.simulated.chaos.seeds import Outcome
 from tests.simulated.chaos.shapes import Shape
 from tests.simulated.swarm_helpers import contributors_by_chunk, id_of, ids_of, swarm_events
@@ -104,12 +101,11 @@ class GroupedSchedule(AnyRulesSchedule):
         self._tap = SecureSumTap(sim)
         self._ambushes: list[Ambush] = []
         self._dropouts = Counter[str]()
-        self._quantised: dict[tuple[bytes, int, int], np.ndarray] = {}
-        """What each part stands for, by its roster, its peer's index and its chunk."""
         return sim
 
     async def run(self) -> Outcome:
-        with self._recording_parts():
+        with pytest.MonkeyPatch.context() as patch:
+            self._quantised = record_quantised_parts(patch)
             outcome = await super().run()
         failures = Counter(str(event.code) for event in swarm_events(self.sim, events.SecureSumEnded))
         counts = {"swarms": Counter(self._features()), "dropouts": self._dropouts, "failed_sums": failures}
@@ -225,18 +221,6 @@ class GroupedSchedule(AnyRulesSchedule):
         return [number for number in trainers if region_sizes[number % self.shape.regions] >= SECURE_MEMBERS]
 
     # --- exactness ----------------------------------------------------------------------------------------------------
-
-    @contextmanager
-    def _recording_parts(self) -> Generator[None]:
-        real_masked = MaskedParts.masked
-
-        def masked(parts: MaskedParts, chunk: int) -> Codes:
-            key = parts.driver.roster.digest, parts.driver.index, chunk
-            self._quantised[key] = parts._own_part(chunk) - parts._recompute_part_error(chunk)
-            return real_masked(parts, chunk)
-
-        with patch.object(MaskedParts, "masked", masked):
-            yield
 
     def check_invariants(self) -> None:
         super().check_invariants()

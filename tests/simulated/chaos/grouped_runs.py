@@ -10,10 +10,8 @@ from swarm import events
 from swarm.charter.manifest import Charter, SecureSum
 from swarm.charter.needs import with_needs
 from swarm.reduce.grouping import divide_roster
-from swarm.reduce.secure.parts import MaskedParts
-from swarm.vector.secure_codes import Codes
 from tests.governing import change_charter
-from tests.simulated.chaos.secure_tap import SecureSumTap, committed_mean, track_spent_updates
+from tests.simulated.chaos.secure_tap import SecureSumTap, committed_mean, record_quantised_parts, track_spent_updates
 from tests.simulated.swarm_helpers import (
     contributors_by_chunk,
     id_of,
@@ -53,16 +51,7 @@ class GroupedRun:
         self.rounds = rounds
         self.spent = track_spent_updates(patch)
         self._patch = patch
-        self._quantised: dict[tuple[bytes, int, int], np.ndarray] = {}
-        """What each part stands for, by its roster, its peer's index and its chunk."""
-        real_masked = MaskedParts.masked
-
-        def masked(parts: MaskedParts, chunk: int) -> Codes:
-            key = parts.driver.roster.digest, parts.driver.index, chunk
-            self._quantised[key] = parts._own_part(chunk) - parts._recompute_part_error(chunk)
-            return real_masked(parts, chunk)
-
-        patch.setattr(MaskedParts, "masked", masked)
+        self._quantised = record_quantised_parts(patch)
 
     async def start(self) -> None:
         """Commit the rounds before `FAULTY_ROUND`."""

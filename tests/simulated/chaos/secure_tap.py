@@ -13,10 +13,12 @@ import pytest
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.reduce.secure.driver import SecureSumDriver
+from swarm.reduce.secure.parts import MaskedParts
 from swarm.reduce.secure.peer_state import SecurePeerState
 from swarm.reduce.secure.sums import MaskedSums
 from swarm.round.masking import Masking
 from swarm.round.outcome import Offer
+from swarm.vector.secure_codes import Codes
 from tests.simulated.swarm_helpers import frame_kind, number_of, round_context
 from tests.simulation import Simulation
 
@@ -84,6 +86,20 @@ def committed_mean(sim: Simulation, round_number: int, number: int = 0) -> np.nd
     """Return a round's mean at one peer, in a run whose codec is float32."""
     chunks = sim.peers[number].disk.results[sim.decided(number, round_number).digest]
     return np.concatenate([np.frombuffer(chunk, "<f4") for chunk in chunks])
+
+
+def record_quantised_parts(monkeypatch: pytest.MonkeyPatch) -> dict[tuple[bytes, int, int], np.ndarray]:
+    """Record the values that each masked part stands for, by its roster's digest, its peer's index and its chunk."""
+    quantised: dict[tuple[bytes, int, int], np.ndarray] = {}
+    real_masked = MaskedParts.masked
+
+    def masked(parts: MaskedParts, chunk: int) -> Codes:
+        key = parts.driver.roster.digest, parts.driver.index, chunk
+        quantised[key] = parts._own_part(chunk) - parts._recompute_part_error(chunk)
+        return real_masked(parts, chunk)
+
+    monkeypatch.setattr(MaskedParts, "masked", masked)
+    return quantised
 
 
 def track_spent_updates(monkeypatch: pytest.MonkeyPatch) -> set[tuple[PeerId, bytes]]:

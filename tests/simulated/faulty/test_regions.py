@@ -5,7 +5,6 @@ the sums into the *result*. The faulty peer is in the first region, whose voters
 """
 
 from collections import Counter
-from dataclasses import replace
 from typing import Any
 
 import msgspec
@@ -25,9 +24,9 @@ from tests.simulated.swarm_helpers import frame_kind, id_of, in_virtual_time, nu
 PLAIN = Layout(countries=TWO_REGIONS)
 MASKED_ACROSS = Layout("secure", TWO_REGIONS, tables={"aggregation": {"group_size": 0}})
 """Without groups, the regions' sums stay masked."""
-MASKED_BY_REGION = replace(MASKED_ACROSS, tables={"aggregation": {"across_regions": False}})
-MASKED_BY_REGION_WITHOUT_GROUPS = replace(
-    PLAIN, kind="secure", tables={"aggregation": {"across_regions": False, "group_size": 0}}
+MASKED_BY_REGION = Layout("secure", TWO_REGIONS, tables={"aggregation": {"across_regions": False}})
+MASKED_BY_REGION_WITHOUT_GROUPS = Layout(
+    "secure", TWO_REGIONS, tables={"aggregation": {"across_regions": False, "group_size": 0}}
 )
 
 

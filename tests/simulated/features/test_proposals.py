@@ -150,6 +150,31 @@ def test_a_secure_run_of_0_10_adopts_groups_and_a_new_range_by_amendment() -> No
     run_virtual(main())
 
 
+@pytest.mark.parametrize(
+    ("round_seconds", "options", "is_advised"),
+    [
+        pytest.param(20.0, SetOptions(masks_in_groups=True), True, id="groups"),
+        pytest.param(20.0, SetOptions(stops_waiting=True), True, id="no waiting"),
+        pytest.param(20.0, SetOptions(days=1), False, id="another change"),
+        pytest.param(0.0, SetOptions(masks_in_groups=True), False, id="rounds that wait for the steps"),
+    ],
+)
+def test_timed_rounds_get_advice_when_secure_sums_begin_to_refuse_short_updates(
+    round_seconds: float, options: SetOptions, is_advised: bool
+) -> None:
+    async def main() -> None:
+        training = {"inner_steps": 9, "round_seconds": round_seconds}
+        sim = await start_members(change_charter(FOUR_WITH_SECURE_SUMS, training=training))
+
+        text = " ".join((await run_set(sim, options)).lines)
+
+        assert ("takes only updates of at least 5 steps" in text) == is_advised
+        assert ("raise --round-seconds" in text) == is_advised
+        await sim.finish()
+
+    run_virtual(main())
+
+
 def test_of_two_proposals_one_is_chosen_and_two_last_signers_enact_it() -> None:
     async def main() -> None:
         sim = await start_members(THREE_MEMBERS)

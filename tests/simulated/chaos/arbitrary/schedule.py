@@ -15,16 +15,15 @@ from collections import Counter
 from collections.abc import Set
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
 from unittest.mock import patch
 
 import numpy as np
 
 from benchmarks.memory_network import Link, MemoryNetwork, run_virtual
+from benchmarks.seeded_masks import seeded_masks
 from swarm import events
 from swarm.identity.peer_id import PeerId
 from swarm.node.training.interface import Update
-from swarm.reduce.secure.peer_state import SecurePeerState
 from swarm.storage.head import Head
 from tests.simulated.chaos.arbitrary.adversary import Adversary
 from tests.simulated.chaos.arbitrary.safety import SafetyWatch
@@ -106,12 +105,10 @@ class ArbitrarySchedule(Schedule):
 
     def play(self) -> Outcome:
         """Play the schedule on a loop of its own, and raise AssertionError if a check fails."""
-        # Masks come from the seed too, so that a schedule can be replayed.
-        seeded_masks = partial(SecurePeerState, random=random.Random(f"masks {self.seed}").randbytes)
         # The patches are made outside the loop, so that they are undone even if a time limit abandons its tasks.
         with (
             patch.object(FakeTrainer, "make_update", _make_update),
-            patch("swarm.round.aggregation.SecurePeerState", seeded_masks),
+            seeded_masks(f"masks {self.seed}"),
             self._safety.watching_signatures(),
             self._adversary.corrupting_nodes(),
         ):

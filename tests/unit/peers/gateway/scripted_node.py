@@ -82,7 +82,7 @@ class ScriptedNode(ExitStack):
         self._socket.settimeout(TIMEOUT_S)
         self._lines = self.enter_context(self._socket.makefile("rb"))
 
-        gateway = Gateway(
+        self.gateway = Gateway(
             charter,
             TrainerEnd(gateway_socket),
             SharedVectors(shared_fd),
@@ -95,12 +95,12 @@ class ScriptedNode(ExitStack):
 
         def serve() -> None:
             with suppress(NetworkError):  # raised when the node hangs up
-                gateway.run()
+                self.gateway.run()
 
         self.gateway_thread = threading.Thread(target=serve, daemon=True)
         self.gateway_thread.start()
         # These run in reverse order: hang up, wait for the gateway to notice, and release its folder.
-        self.callback(gateway.folder.close)
+        self.callback(self.gateway.folder.close)
         self.callback(self.gateway_thread.join, TIMEOUT_S)
         self.callback(self._socket.shutdown, socket.SHUT_RDWR)
 

@@ -77,6 +77,8 @@ class CountingJob(ThreadedJob):
         self.may_step = threading.Event()
         """A test clears this to make the job hang inside its next step."""
         self.may_step.set()
+        self.free_steps = 0
+        """The number of first steps that do not wait for `may_step`."""
         super().__init__(self.model, self._lower_weights, held_out=lambda: self.model.bias[:1])
 
     @property
@@ -84,7 +86,8 @@ class CountingJob(ThreadedJob):
         return set(flatten_parameters(self.model).tolist())
 
     def _lower_weights(self) -> None:
-        self.may_step.wait(TIMEOUT_S)
+        if self.steps_begun > self.free_steps:
+            self.may_step.wait(TIMEOUT_S)
         time.sleep(self.step_s)
         for parameter in self.model.parameters():
             parameter.sub_(1)
@@ -139,6 +142,20 @@ def next_warning(node: ScriptedNode) -> str:
     return message.text
 
 
+def play_overdue_round(node: ScriptedNode) -> np.ndarray:
+    """Begin a round that is due at once, when the gateway knows of a step for it, and return its update."""
+    if node.round:
+        wait_for("a reported step", lambda: node.gateway._weights.new_work.steps > 0)
+    node.begin_round(seconds=1e-6)
+    return node.wait_for_update()
+
+
+def has_given_next_update(node: ScriptedNode) -> bool:
+    """Return whether the job has answered an order that the gateway has given a round ahead."""
+    job = node.gateway.folder.job
+    return job.kept_order is not None and (job.path / f"{job.kept_order}.done.json").exists()
+
+
 @pytest.mark.parametrize(("layout", "waits"), [("strided", True), ("contiguous", True), ("contiguous", False)])
 def test_each_step_is_in_one_update_of_each_fragment(tmp_path: Path, layout: Any, waits: bool) -> None:
     """Each round averages one of three fragments of the weights. Unless the job `waits`, it trains on meanwhile."""
@@ -188,9 +205,7 @@ def test_short_rounds_overlap_with_moves_and_writes_and_lose_no_step(
     with ScriptedNode(tmp_path, TENSORS, training, chunk_elements) as node, job.running(tmp_path):
         update_sum_N = np.zeros(node.base_N.size)
         for _ in range(7):
-            time.sleep(0.05)  # the job reports some steps during the round
-            node.begin_round(seconds=1e-6)
-            update_sum_N += node.wait_for_update()
+            update_sum_N += play_overdue_round(node)
 
             total_steps = sum(update.steps for update in node.received_of_type(UpdateMade))
             for chunk, _ in node.fragments.chunk_slices(node.fragments.of_round(node.round)):
@@ -206,19 +221,43 @@ def test_an_update_that_was_ordered_ahead_is_ordered_again_if_its_round_needs_mo
 
     with ScriptedNode(tmp_path, TENSORS, training, 16) as node, job.running(tmp_path):
         for _ in range(4):
-            time.sleep(0.05)  # the job reports some steps during the round
-            node.begin_round(seconds=1e-6)
-            node.wait_for_update()
-        time.sleep(0.1)  # the job gives the next fragment
-        min_steps = job.steps_begun + 1
-        wait_for("many more steps", lambda: job.steps_begun > 2 * min_steps + 20)
+            play_overdue_round(node)
+        wait_for("the update that is ordered ahead", lambda: has_given_next_update(node))
 
+        # That update cannot hold this many steps, but a new one would.
+        min_steps = job.steps_begun + 1
+        fragment = node.fragments.of_round(node.round + 1)
+        wait_for("enough reported steps", lambda: node.gateway._weights.fragment_steps(fragment) >= min_steps)
         node.begin_round(seconds=1e-6, account=Account(min_steps=min_steps))
         node.wait_for_update()
 
     fragment_steps = last_update(node).fragment_steps
     assert fragment_steps is not None
     assert fragment_steps >= min_steps
+
+
+def test_the_time_of_a_step_is_measured_over_the_recent_rounds(
+    node: ScriptedNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node.close()  # the test calls the gateway itself
+    now_s = 0.0
+    monkeypatch.setattr(rounds, "process_s", lambda: now_s)
+    job: Any = SimpleNamespace(status=SimpleNamespace(steps=100))
+    node.gateway._step_counts.append((now_s, job.status.steps))  # as at the job's admission
+
+    def measure_after_a_round(steps: int) -> float:
+        nonlocal now_s
+        now_s += 10.0
+        job.status.steps += steps
+        return node.gateway._measure_step_s(job)
+
+    # A step outlasts a round. Until the first one ends, the time so far is all that is known.
+    assert [measure_after_a_round(steps) for steps in (0, 0, 1, 0, 0, 1)] == [10, 20, 30, 40, 50, 30]
+
+    # The job becomes faster, and its slow rounds are forgotten.
+    *_, with_a_slow_round, without = [measure_after_a_round(5) for _ in range(rounds._PACE_ROUNDS)]
+    assert with_a_slow_round > 2
+    assert without == 2
 
 
 def test_a_job_that_takes_minutes_to_load_is_scored_less_often(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -683,11 +722,15 @@ def test_another_row_order_is_refused_even_in_an_untrained_model(tmp_path: Path,
 @pytest.mark.parametrize("waits", [True, False])
 def test_a_hurried_job_gets_the_steps_that_a_secure_sum_needs(tmp_path: Path, waits: bool) -> None:
     min_steps = 5 * STEPS
-    job = CountingJob(step_s=0.03)
+    job = CountingJob(step_s=0.005)
+    job.free_steps = 1
+    job.may_step.clear()
 
     with ScriptedNode(tmp_path, TENSORS, replace(TRAINING, waits=waits)) as node, job.running(tmp_path):
         node.begin_round(account=Account(min_steps=min_steps), is_secure=True)
         node.send(Finish(1))
+        node.receive(HeldBack)
+        job.may_step.set()
         (steps,) = update_values(node)
 
     assert steps >= min_steps
