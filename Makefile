@@ -343,5 +343,9 @@ curves: setup #: loss over 200 rounds of a real training, with broken peers and 
 screens: setup #: looks at the dashboard and the public page in headless Chromium and at the terminal view; takes the README's pictures
 	$(BIN)/python -m tests.lab.screens --out docs/pictures
 
+plainwords: setup #: a secure run of three loses a member: reads every screen, and the audit's page in headless Chromium
+	rm -rf out/plainwords
+	$(BIN)/python -m tests.lab.screens.consortium --folder out/plainwords
+
 pilot: setup #: the pilot with every region's own model, to its end, and its page in headless Chromium
 	$(BIN)/python -m tests.lab.pilot --out out/pilot

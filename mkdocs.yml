@@ -47,6 +47,7 @@ nav:
       - guides/frameworks.md
       - guides/steering.md
       - guides/members.md
+      - guides/audit.md
       - guides/networks.md
       - guides/clusters.md
       - guides/operating.md

@@ -62,6 +62,7 @@ from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import Ledger
 from swarm.storage.documents import DocumentStore
+from swarm.storage.passport_log import PassportLog
 from swarm.storage.resume import initial_outer_state, initial_state_leaves, read_initial_weights
 from swarm.storage.store import DiskStore
 from swarm.storage.stored_chain import StoredChain
@@ -260,6 +261,7 @@ class BootstrapNode:
             judge=lambda signed, remote: self._run_now.rules.admit(signed, remote, unix_s()),
             documents=lambda: self._documents.held,
             proposals=self._board,
+            on_admitted=PassportLog(self._state).keep,
         )
 
     def _caller(self, transport: AuditedTransport) -> Caller:

@@ -347,6 +347,10 @@ def _assign_weights(
     try:
         weight_of = dict(zip(peers, run.weights(claims, members), strict=True))
     except ValueError as error:
+        cap_percent = run.charter.weights.cap_percent
+        if len(set(members)) * cap_percent < 100:
+            cause = f"too few members have brought an update, because each one's share is capped at {cap_percent} %"
+            raise ProtocolError(cause) from None
         raise ProtocolError(f"this roster cannot keep the charter's cap: {error}") from None
     weights = tuple(weight_of.get(participant.peer, 0) for participant in participants)
     return weights, run.capped(claims, members)

@@ -9,6 +9,7 @@ import msgspec
 from swarm.charter.amendment import MAX_REASON_CHARACTERS, Change
 from swarm.charter.manifest import Charter, Corpus, QualityVotes
 from swarm.charter.revocation import Revocation
+from swarm.charter.withdrawal import describe_withdrawal
 
 _SHOWN_DIGEST_CHARACTERS = 16
 
@@ -198,11 +199,13 @@ def _describe_corpora(old: Sequence[Corpus], new: Sequence[Corpus]) -> list[str]
 
 
 def describe_revocation(revocation: Revocation, charter: Charter) -> str:
-    """Describe whom a revocation of passports shuts out. Its reason is only quoted, because its author chose it."""
+    """Describe what a revocation does. Its reason is only quoted, because its author chose it."""
     member_by_key = {member.key: member.name for member in charter.members}
     member = member_by_key.get(revocation.key)
     issuer = member or f"the key {revocation.key}"
-    if revocation.passport:
+    if revocation.data is not None:
+        effect = describe_withdrawal(revocation.data)
+    elif revocation.passport:
         effect = f"the passport {revocation.passport[:_SHOWN_DIGEST_CHARACTERS]} from {issuer} is cancelled"
     elif revocation.peer:
         effect = f"{revocation.peer}, a peer of {issuer}, is banned"

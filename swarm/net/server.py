@@ -129,6 +129,8 @@ class Server:
     proposals: Proposals | None = None
     take_passport: Callable[[SignedPassport], bool] | None = None
     """Receives the valid passports that members' peers deliver, and returns whether one will reach its peer."""
+    on_admitted: Callable[[SignedPassport], None] | None = None
+    """Receives the passport of every admitted caller, before anything is sent to it."""
 
     def __post_init__(self) -> None:
         self._open: Counter[PeerId] = Counter()
@@ -225,7 +227,11 @@ class Server:
         except PassportError as error:
             return str(error)
         verdict = self._judge_passport(signed, remote)
-        return verdict.passport if isinstance(verdict, Admitted) else verdict.reason.value
+        if isinstance(verdict, Refused):
+            return verdict.reason.value
+        if self.on_admitted is not None:
+            self.on_admitted(signed)
+        return verdict.passport
 
     def _judge_passport(self, signed: SignedPassport, remote: PeerId) -> Admitted | Refused:
         if self.judge is not None:

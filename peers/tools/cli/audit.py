@@ -20,6 +20,7 @@ from peers.privacy import extraction as canary_test
 from peers.privacy.extraction import REFERENCES, THRESHOLD_BITS
 from peers.tools.cli.evidence import evidence
 from peers.tools.cli.withdraw import withdraw
+from swarm.clock import unix_s
 from swarm.errors import ModelError, StateError, UsageError
 from swarm.sovereignty.entry import Tier
 from swarm.sovereignty.permit import Kind
@@ -85,30 +86,50 @@ def verify(
         typer.Option(help="Heads that other peers hold: a file, or a folder such as their state folder. Repeat."),
     ] = None,
     peer: Peer = None,
+    html: Annotated[
+        Path | None,
+        typer.Option(metavar="FILE", help="Also write the report as one printable page; must not exist yet."),
+    ] = None,
     json: JsonFlag = False,
 ) -> None:
-    """Say whether any text has left a machine, and check the ledger that says so.
+    """Report who has received what from a machine, and whether any text has left. Check the ledger that says so.
 
     Finds edits, gaps and reordering; with --notary also rewrites and forks, against heads that others hold.
 
     Exit 1 with the cause, and its codes in brackets, if any check fails.
     """
+    from peers.tools.audit.markup import render_page
+    from peers.tools.audit.report import ReportBuilder
+    from peers.tools.audit.text import format_report
     from swarm.corpora.old_entries import OldEntries
     from swarm.sovereignty.auditing.audit import Audit, audit
     from swarm.sovereignty.auditing.export import check_export, is_export
+    from swarm.storage.disk import replace_file
 
     path = _find_ledger(ledger)
     notaries = [arguments.require_existing(location, "--notary") for location in notary or ()]
     owner = None if peer is None else arguments.parse_peer(peer, "--peer")
+    if html is not None:
+        arguments.require_new_file(html)
+
     if is_export(path):
         if notaries:
             raise UsageError("an export is checked against the signed head in it: --notary is for ledgers")
-        result = check_export(path, owner)
+        builder = ReportBuilder(state=None)
+        result = check_export(path, owner, builder.add)
     else:
-        result = audit(path, notaries, owner, recognise=OldEntries(path.parent).kind_of)
+        recognise = OldEntries(path.parent).kind_of
+        builder = ReportBuilder(path.parent, recognise)
+        result = audit(path, notaries, owner, recognise=recognise, on_entry=builder.add)
 
-    if json or not result.faults:
-        print_result(msgspec.to_builtins(result), result.text, as_json=json)
+    report = None if result.faults else builder.build(result.peer)
+    text = "" if report is None else f"{result.text}\n\n{format_report(report)}"
+    if html is not None:
+        replace_file(html, [render_page(result, report, unix_s())])
+        text += f"\nThe report is written to {html}"
+    if json or report is not None:
+        document = msgspec.to_builtins(result) | {"report": report, "html": None if html is None else str(html)}
+        print_result(document, text, as_json=json)
     if result.faults:
         codes = f" [{', '.join(result.codes)}]" if isinstance(result, Audit) else ""
         raise StateError(f"{result.summary}: {'; '.join(result.faults)}{codes}")

@@ -37,6 +37,7 @@ from swarm.sovereignty.notary import NOTARY_FOLDER
 from swarm.sovereignty.receipts import RECEIPTS_NAME
 from swarm.sovereignty.sessions import TRAINED_NAME
 from swarm.storage.disk import disk_errors, read_file
+from swarm.storage.passport_log import PASSPORTS_NAME
 from swarm.storage.policies import POLICIES_NAME
 from swarm.text.escaping import shell_word
 
@@ -96,6 +97,7 @@ def state_pieces(state: Path) -> list[BundleFile]:
         pieces += _list_log(state, path.relative_to(state).as_posix())
     pieces += _list_log(state, TRAINED_NAME)
     pieces += _list_log(state, LEDGER_NAME)
+    pieces += _list_log(state, PASSPORTS_NAME)
     for name in _SMALL_FILES:
         pieces += _read_small_file(state, name)
     pieces += _read_small_files(state, "governance")

@@ -38,6 +38,7 @@ made from private data.
 {tokenizer_row}| `builds/` | the member's own models, each with its signed statement and its policies |
 | `state/ledger.jsonl`, `state/heads.jsonl` | every byte that left this peer, and the heads it signed over that ledger |
 | `state/receipts/`, `state/witness/` | what others countersigned for this peer and the heads it holds of others |
+| `state/passports.jsonl` | the passports that callers showed, by which an audit names the recipients |
 | `state/trained.jsonl` | what this peer trained on, session by session |
 | `state/policies/` | the policies that labelled the data, each by the digest that `trained.jsonl` names it by |
 | `passport.json` | the passport, if it was given |

@@ -165,7 +165,7 @@ def _awaited_section(figures: Figures) -> str:
     lines = (*figures.waiting, *figures.proposals)
     if not lines:
         return ""
-    paragraphs = "".join(f"<p>{_isolate(line)}</p>" for line in lines)
+    paragraphs = "".join(f"<p>{_isolate(line[:1].upper() + line[1:])}</p>" for line in lines)
     return f'<section id="awaited" role="status"><h2>What the run is waiting for</h2>{paragraphs}</section>'
 
 

@@ -151,4 +151,4 @@ class FigureTracker:
         # Records have no time, so the age of the file stands in for it.
         saved_s = self._records.saved_s(trained_round)
         is_recent = saved_s is not None and now_s - saved_s < pause_s
-        return "training" if status.has_trainers and is_recent else "paused"
+        return "training" if status.has_trainers and is_recent and not status.awaited.pauses else "paused"

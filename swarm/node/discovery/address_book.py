@@ -13,7 +13,7 @@ import msgspec
 from multiaddr import Multiaddr
 
 from swarm.chain.run import Run
-from swarm.errors import StateError, UsageError
+from swarm.errors import ProtocolError, StateError, UsageError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.addresses import parse_join_address, peer_of
@@ -21,6 +21,7 @@ from swarm.node.discovery.announcements import read_announcement, read_old_annou
 from swarm.storage.disk import read_file, write_file
 from swarm.versioning import serialization
 
+ADDRESSES_NAME = "addresses"
 MAX_REMEMBERED = 64
 _MIN_EVICTION_AGE_S = 60.0
 """A full book evicts its oldest entry only if that is at least this much older than the new one."""
@@ -108,6 +109,16 @@ class AddressBook:
             self._has_changed = False
             page = _Page(self._stored.port, tuple(data for _, data in self._entries.values()))
             await write_file(self._path, [serialization.to_msgpack(page)])
+
+
+def read_announcements(path: Path) -> list[wire.Announcement]:
+    """Return the announcements in an address book's file, without checking their passports. Damage is skipped."""
+    announcements: list[wire.Announcement] = []
+    with suppress(StateError, msgspec.DecodeError):
+        for data in msgspec.msgpack.decode(read_file(path) or b"", type=_Page).announcements:
+            with suppress(ProtocolError):
+                announcements.append(wire.unseal(wire.decode(data, wire.Sealed), wire.Announcement))
+    return announcements
 
 
 def addresses_of(entry: wire.Announcement) -> Sequence[Multiaddr]:

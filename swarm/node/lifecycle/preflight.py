@@ -35,7 +35,7 @@ from swarm.net.link_trial import LOADS_BYTES, LinkRates, try_link
 from swarm.net.offered import parse_announced
 from swarm.net.server import ASK_EVERY_S
 from swarm.net.transport import StreamLostError
-from swarm.node.discovery.address_book import AddressBook
+from swarm.node.discovery.address_book import ADDRESSES_NAME, AddressBook
 from swarm.node.discovery.announcements import read_announcement
 from swarm.node.discovery.charters import apply_documents, ask_documents, quiet
 from swarm.node.discovery.clocks import ClockCheck
@@ -72,7 +72,7 @@ class Preflight:
         self._key_path = Path(config.identity or self._state / IDENTITY_NAME)
         self._identity = Identity.load_or_make(self._key_path)
         self._join_addresses = [parse_join_address(text) for text in config.join]
-        self._address_book = AddressBook(self._state / "addresses", self._identity.peer_id, quiet)
+        self._address_book = AddressBook(self._state / ADDRESSES_NAME, self._identity.peer_id, quiet)
         self._notes: list[str] = []
 
     async def inspect(self) -> Findings:

@@ -49,7 +49,7 @@ from swarm.net.throttle import Throttle
 from swarm.net.transport import DHT
 from swarm.node import proposals, run_files
 from swarm.node.admissions import Admissions
-from swarm.node.discovery.address_book import AddressBook
+from swarm.node.discovery.address_book import ADDRESSES_NAME, AddressBook
 from swarm.node.discovery.announcements import idle_period_s
 from swarm.node.discovery.charters import apply_documents, ask_documents
 from swarm.node.discovery.clocks import ClockCheck
@@ -83,6 +83,7 @@ from swarm.node.training.spending import PrivateTraining
 from swarm.round import handover
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.ledger import LEDGER_NAME, Ledger
+from swarm.storage.passport_log import PassportLog
 from swarm.storage.store import DiskStore
 from swarm.storage.tokens import TOKENS_NAME, TokensOnRecord
 
@@ -118,7 +119,7 @@ class Node:
             self._identity_path = self._state / IDENTITY_NAME
             self._identity = Identity.load_or_make(self._identity_path)
 
-        self._address_book = AddressBook(self._state / "addresses", self._identity.peer_id, self._note)
+        self._address_book = AddressBook(self._state / ADDRESSES_NAME, self._identity.peer_id, self._note)
         self._entry_addresses: list[Multiaddr] = []
         """The addresses that answered when this node first dialled the swarm."""
         self._clock_check = ClockCheck(unix_s, self._sink)
@@ -425,6 +426,7 @@ class Node:
             ends=transport,
             history=session.make_history(self._config, self._current_run(), store, self._sink),
         )
+        engine.server.on_admitted = PassportLog(self._state).keep
         return engine
 
     def _set_up_hosting(self, hosting: Hosting, engine: Engine, store: DiskStore) -> bool:

@@ -13,7 +13,7 @@ The fields and verdicts of the JSON report call notaries "witnesses", because th
 
 import math
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
@@ -39,10 +39,10 @@ _HEADER_BYTES = 14 + 20 + 32
 """The headers of Ethernet, IPv4 and TCP with timestamps."""
 _MAX_NAMED_FAULTS = 5
 """The number of faults that a report spells out. Further ones are only counted."""
-_MAX_LISTED_ROWS = 20
-"""The number of rows in a table of the text report. The JSON report has them all."""
 Recognise = Callable[[Entry], Kind | None]
 """Classifies a `corpus` entry from before release 0.10 as either text or model files, or returns None if it cannot."""
+OnEntry = Callable[[Entry], None]
+"""Receives each entry as it is read, before it is known whether the whole is intact."""
 
 
 def on_wire_bytes(payload_bytes: int) -> int:
@@ -149,7 +149,7 @@ class Audit:
 
     @property
     def text(self) -> str:
-        """The report for a terminal."""
+        """The summary and the verdict, for a terminal. `peers.tools.audit` reports who received what."""
         disclosure = self.disclosure
         lines = [
             self.summary,
@@ -159,7 +159,7 @@ class Audit:
             f"peer {self.peer or 'unknown'}, {self.own_heads} heads of its own",
         ]
         if disclosure.sandboxes:
-            sandboxes = printable(", ".join(disclosure.sandboxes))
+            sandboxes = ", ".join(disclosure.sandboxes)
             lines.append(f"the trainer's sandbox, as this machine reported it: {sandboxes}")
         if self.witnesses:
             lines.append(
@@ -167,26 +167,7 @@ class Audit:
                 f"unwitnessed tail: {self.unwitnessed_entries} entries"
             )
         lines += self.notes
-
-        ambiguous_kind = f"{Kind.MODEL_FILES} or {Kind.CORPUS} (before release 0.10 they were one kind)"
-        bytes_by_kind = {
-            **self.bytes,
-            Kind.CORPUS: disclosure.text_bytes,
-            Kind.MODEL_FILES: disclosure.model_file_bytes,
-            ambiguous_kind: disclosure.unclear_bytes,
-        }
-        lines += ["bytes by kind:", *format_counts(bytes_by_kind)]
-        lines += ["bytes by recipient:", *format_counts(self.recipients)]
-        return "\n".join(lines)
-
-
-def format_counts(counts: Mapping[str, int]) -> list[str]:
-    """Return the lines of a table of the counts that are not 0, largest first."""
-    rows = [(name, count) for name, count in Counter(counts).most_common() if count]
-    lines = [f"{count:>16,}  {name}" for name, count in rows[:_MAX_LISTED_ROWS]]
-    if len(rows) > _MAX_LISTED_ROWS:
-        lines.append(f"and {len(rows) - _MAX_LISTED_ROWS} more, see --json")
-    return lines
+        return "\n".join(map(printable, lines))
 
 
 def audit(
@@ -196,6 +177,7 @@ def audit(
     *,
     until_s: float = math.inf,
     recognise: Recognise | None = None,
+    on_entry: OnEntry | None = None,
 ) -> Audit:
     """Check a ledger for consistency with itself, with its owner's heads, and with the heads that notaries keep.
 
@@ -209,7 +191,8 @@ def audit(
         StateError: A file cannot be read, or there are notaries but the ledger's owner is unknown.
     """
     heads = collect_heads(ledger, notaries, owner, until_s)
-    replay = read_ledger(ledger, [stored.head.size for stored in (*heads.own, *heads.notarised)], recognise)
+    sizes = [stored.head.size for stored in (*heads.own, *heads.notarised)]
+    replay = read_ledger(ledger, sizes, recognise, on_entry)
     faults = _find_faults(heads, replay)
 
     notes = list(heads.notes)
@@ -249,7 +232,9 @@ def audit(
     )
 
 
-def read_ledger(path: Path, sizes: Iterable[int], recognise: Recognise | None = None) -> Replay:
+def read_ledger(
+    path: Path, sizes: Iterable[int], recognise: Recognise | None = None, on_entry: OnEntry | None = None
+) -> Replay:
     """Read a whole ledger, check each line against the previous one, and compute the Merkle roots at `sizes`.
 
     Raises:
@@ -285,6 +270,8 @@ def read_ledger(path: Path, sizes: Iterable[int], recognise: Recognise | None = 
         previous_check = entry.check
 
         replay.count(entry, recognise)
+        if on_entry is not None:
+            on_entry(entry)
         frontier.append(event_of(entry).leaf())
         if frontier.size in wanted_sizes:
             replay.roots[frontier.size] = frontier.root()

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from swarm.errors import ProtocolError, StateError, disk_errors
 from swarm.identity.peer_id import PeerId
-from swarm.sovereignty.auditing.audit import format_counts
+from swarm.sovereignty.auditing.audit import OnEntry
 from swarm.sovereignty.auditing.disclosure import REFUTED, Disclosure
 from swarm.sovereignty.auditing.stored_heads import newest_head
 from swarm.sovereignty.entry import SALT_BYTES, Entry, Event, ForConsortium, ForOwner, Tier, commitment, event_of
@@ -85,12 +85,12 @@ class ExportCheck:
 
     @property
     def text(self) -> str:
-        """The report for a terminal."""
+        """The summary and the verdict, for a terminal."""
         headline = (
             f"{self.verdict}: {self.entries} of {self.size} entries of {self.peer}, {self.tier} tier, "
             f"{sum(self.bytes.values())} bytes sent, root {self.root}"
         )
-        return "\n".join([self.summary, "", headline, "bytes by kind:", *format_counts(self.bytes)])
+        return "\n".join([self.summary, "", headline])
 
 
 def write_export(ledger: Path, out: Path, tier: Tier, kinds: frozenset[Kind]) -> tuple[ExportedHead, int]:
@@ -136,7 +136,7 @@ def is_export(path: Path) -> bool:
         return file.read(len(_MAGIC)) == _MAGIC
 
 
-def check_export(path: Path, owner: PeerId | None) -> ExportCheck:
+def check_export(path: Path, owner: PeerId | None, on_entry: OnEntry | None = None) -> ExportCheck:
     """Verify an export against the signed head that it contains, which must be signed by `owner` if one is given.
 
     Raises:
@@ -169,6 +169,8 @@ def check_export(path: Path, owner: PeerId | None) -> ExportCheck:
         totals[event.kind] += event.bytes
         permit = entry.consortium.permit if entry.consortium else ""
         disclosure.add(event.kind, event.bytes, permit)
+        if on_entry is not None:
+            on_entry(_as_entry(entry))
 
     distinct_entries = len({entry.n for entry in entries})
     return ExportCheck(
@@ -182,6 +184,21 @@ def check_export(path: Path, owner: PeerId | None) -> ExportCheck:
         bytes=dict(totals),
         faults=tuple(faults[:_MAX_NAMED_FAULTS]),
         summary=REFUTED if faults else disclosure.summarise_export(distinct_entries, head.size),
+    )
+
+
+def _as_entry(revealed: Revealed) -> Entry:
+    """Return an exported entry as a ledger's, with empty values in the fields that its tier hides."""
+    return Entry(
+        n=revealed.n,
+        at=revealed.event.at,
+        peer=revealed.consortium.peer if revealed.consortium else "",
+        kind=revealed.event.kind,
+        bytes=revealed.event.bytes,
+        digest=revealed.private.digest if revealed.private else "",
+        permit=revealed.consortium.permit if revealed.consortium else "",
+        salts=b"",
+        check=0,
     )
 
 

@@ -133,6 +133,10 @@ class Browser:
             }
         return base64.b64decode(self._call("Page.captureScreenshot", format="png", **clip)["data"])
 
+    def pdf(self) -> bytes:
+        """The page as it would be printed on A4."""
+        return base64.b64decode(self._call("Page.printToPDF", paperWidth=8.27, paperHeight=11.69)["data"])
+
     def _call(self, method: str, **parameters: Any) -> Any:
         self._last_id += 1
         message: dict[str, Any] = {"id": self._last_id, "method": method, "params": parameters}

@@ -6,7 +6,6 @@ that two ledgers can be *reconciled*.
 """
 
 import json
-import re
 from pathlib import Path
 
 import pytest
@@ -48,11 +47,7 @@ def test_verify_with_a_notary_tells_witnessed_entries_from_later_ones(ada: PeerW
 
     assert output.splitlines()[2].startswith("witnessed: 7 entries")
     assert "unwitnessed tail: 2 entries" in output
-    # Two tables give the bytes sent, by recipient and by kind.
-    sent_bytes = {name: int(count) for count, name in re.findall(r"^ +(\d+)  (\S+)$", output, re.MULTILINE)}
-    to_all_recipients = sent_bytes["directory"] + sent_bytes[BO.peer_id]
-    assert to_all_recipients > 0
-    assert to_all_recipients == sent_bytes["control"] + sent_bytes["update"] + sent_bytes["result"]
+    assert f"an unidentified machine (…{BO.peer_id[-8:]}): member unknown, country unknown" in output
 
 
 def test_verify_takes_a_notarys_single_file_and_reports_as_json(ada: PeerWithLedger, bo: PeerWithLedger) -> None:

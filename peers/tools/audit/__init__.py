@@ -1,0 +1,11 @@
+"""The report of `tapestry audit verify`, which tells a reader without technical knowledge who received what, and when.
+
+    traffic.py       sums up the ledger's messages by recipient and kind
+    kinds.py         explains each kind of message
+    decisions.py     words the ledger's other entries: the data that was trained on, refusals and incidents
+    recipients.py    finds each recipient's member and country in signed documents
+    report.py        combines these into the report, whose fields are those of `--json`
+    wording.py       has the report's words, which `text.py` prints and `markup.py` turns into a page of HTML
+
+Whether the ledger is intact is decided before, by `swarm.sovereignty.auditing`.
+"""
