@@ -12,7 +12,7 @@ from pathlib import Path
 
 from multiaddr import Multiaddr
 
-from bootstrap.listening import Announce, ListeningReport, invite_addresses
+from bootstrap.listening import Announce, ListeningReport, invite_addresses, sign_addresses
 from bootstrap.mirror import keep_mirroring
 from bootstrap.opening import remove_opening_key
 from swarm import events
@@ -74,6 +74,8 @@ class _Server:
         remove_opening_key(Path(config.charter).with_name(OPENING_KEY_NAME), self._sink)
 
         own_addresses = invite_addresses(engine.caller.peer_id, own, outside)
+        assert engine.ctx is not None, "the engine has started"
+        engine.own_statement = sign_addresses(engine.ctx.peer.identity, engine.run_info.id, own_addresses)
         served_corpora = {corpus.digest for corpus in self._hosting.corpora}
         await first_of(
             self._keep_announcing(engine, own_addresses),

@@ -5,9 +5,13 @@ from dataclasses import dataclass
 
 from multiaddr import Multiaddr
 
+from swarm.clock import unix_s
+from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
+from swarm.net import wire
 from swarm.net.addresses import port_of
 from swarm.net.interfaces import bridged_hosts
+from swarm.net.invite import MAX_ADDRESSES
 from swarm.net.offered import OfferedAddresses, announced_addresses, offer_addresses
 
 
@@ -33,3 +37,8 @@ def invite_addresses(me: PeerId, own: Sequence[Multiaddr], chosen: Sequence[Mult
     if not addresses:
         addresses = tuple(map(str, own))
     return offer_addresses(addresses, bridged_hosts())
+
+
+def sign_addresses(identity: Identity, run_id: str, offered: OfferedAddresses) -> wire.Sealed:
+    """Return the statement from which peers learn the addresses of this node's invite."""
+    return wire.seal(identity, wire.ServerAddresses(run_id, offered.addresses[:MAX_ADDRESSES], unix_s()))

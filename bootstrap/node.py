@@ -3,7 +3,8 @@
 "Plain" means that the node is not a peer, and takes no part in the all-reduce. Nor is it a coordinator. It sees no
 update and decides nothing alone, and once two peers know each other, the run continues without it. It also relays
 streams, serves corpora and records, and keeps signed hashes of the peers' ledgers as their notary. If the charter names
-it as a witness, it votes too, without holding the model (`swarm.round.witness`).
+it as a witness, it votes too, without holding the model (`swarm.round.witness`). After a restart it dials the peers
+that it knew (`reconnecting.py`), and after the run's finish it tells late peers of that (`swarm.node.finish_notices`).
 
 The node keeps a copy of the *chain*, the sequence of the rounds' commit records, and of the run's *documents*, which
 are the amendments and revocations that change its rules. A *restart* is the founders' appointment of new voters, and
@@ -21,8 +22,9 @@ from pathlib import Path
 
 from multiaddr import Multiaddr
 
-from bootstrap.listening import Announce, ListeningReport, invite_addresses
+from bootstrap.listening import Announce, ListeningReport, invite_addresses, sign_addresses
 from bootstrap.opening import POLL_EVERY_S, Opening
+from bootstrap.reconnecting import keep_reconnecting
 from swarm import events
 from swarm.chain.position import carried_documents
 from swarm.chain.restarts import next_term, read_restarts
@@ -50,8 +52,10 @@ from swarm.net.calls import Caller
 from swarm.net.dht.kademlia import KademliaDHT
 from swarm.net.nat.relay import Relay
 from swarm.net.server import Server
+from swarm.node.discovery.address_book import AddressBook
 from swarm.node.discovery.announcements import read_announcement
 from swarm.node.discovery.network import Network, open_network
+from swarm.node.finish_notices import FinishNotices, read_notice
 from swarm.node.lifecycle.paths import BOOTSTRAP_PASSPORT_NAME
 from swarm.node.lifecycle.signals import stop_in_loop
 from swarm.node.reporting.evidence import EvidenceExchange
@@ -152,9 +156,15 @@ class BootstrapNode:
         self._documents.scan_folder(self._witness.chain.position.rules)
         check_not_expired(self._run_now.charter, unix_s())
 
+        self._address_book = AddressBook(state / "addresses", self._identity.peer_id, self._log)
+        self._address_book.open(self._run_now)
+        self._finish_notices = FinishNotices(state)
+        self._reported_last_round = 0
+
         self._board = Board(self._rules_and_next_term, unix_s, self._state / BOARD_NAME)
         self._relay = Relay()
-        # These two exist once the node is listening.
+        # These three exist once the node is listening.
+        self._signed_addresses: wire.Sealed | None = None
         self._evidence: EvidenceExchange | None = None
         self._dht: KademliaDHT | None = None
 
@@ -180,18 +190,21 @@ class BootstrapNode:
             outside=self._public_addresses,
             forward_port=self._forward_port,
         ) as network:
+            own_addresses = await network.transport.addresses()
+            offered = invite_addresses(self._identity.peer_id, own_addresses, network.outside)
+            self._signed_addresses = sign_addresses(self._identity, self._run.id, offered)
             transport = await self._start_serving(network)
             if self._opening is not None:
                 self._start_opening(network, transport, self._opening)
 
-            own_addresses = await network.transport.addresses()
             report = ListeningReport(
                 run_id=self._run.id,
-                offered=invite_addresses(self._identity.peer_id, own_addresses, network.outside),
+                offered=offered,
                 serves_state_0=self._leaves is not None,
                 is_witness=self._is_witness,
             )
             announce(report)
+            self._report_finish()
             reporting = asyncio.create_task(self._keep_reporting_awaited())
             network.stack.callback(reporting.cancel)
             await network.daemon.during(stopping.wait())
@@ -211,6 +224,11 @@ class BootstrapNode:
         transport.follow_min_release(lambda: min_release(self._run_now.charter))
         await transport.serve(self._build_server(transport).handle)
         self._dht = await network.join_dht(lambda: self._run_now, ())
+
+        # All peers must be able to dial a bootstrap node, so it must not retreat behind a proxy.
+        network.transport.tunnels.stay_direct()
+        reconnecting = keep_reconnecting(network.transport, self._dht, self._address_book, lambda: self._run_now)
+        network.stack.callback(asyncio.create_task(reconnecting).cancel)
         return transport
 
     def _start_opening(self, network: Network, transport: AuditedTransport, opening: Opening) -> None:
@@ -234,7 +252,8 @@ class BootstrapNode:
                 if len(self._board.rules.charter.members) < 2:
                     continue
                 awaited = NOTHING_AWAITED
-                if not 0 < position.rules.last_round <= position.round:
+                is_over = 0 < position.rules.last_round <= position.round
+                if not is_over and self._finish_notices.finish(self._board.rules) is None:
                     awaited = find_absent_members(self._board.rules, await self._announcements())
                 await reporter.report(with_open_matters(awaited, self._board, position.round))
         finally:
@@ -337,11 +356,40 @@ class BootstrapNode:
                 await stream.send(self._witness.status(request, stream.remote))
             case wire.GetRestarts():
                 await stream.send(wire.RestartsAre(self._witness.chain.restarts))
+            case wire.GetAddresses(server):
+                signed = self._signed_addresses if server == self._identity.peer_id else None
+                await stream.send(wire.Missing() if signed is None else wire.AddressesAre(signed))
+            case wire.TellFinish(notice):
+                await stream.send(self._take_finish_notice(notice))
+            case wire.GetFinish():
+                await stream.send(wire.FinishIs(self._finish_notices.signed))
             case wire.PushDocuments(documents):
                 await self._documents.save(self._documents.take(self._witness.chain.position.rules, documents))
 
             case _:
                 await self._answer_as_witness(stream, request)
+
+    def _take_finish_notice(self, signed: wire.Sealed) -> wire.Missing | wire.Refusal:
+        """Keep a peer's notice that the run has finished, and return the answer."""
+        rules, _ = self._rules_and_next_term()
+        try:
+            read_notice(signed, rules)
+        except ProtocolError as error:
+            return wire.Refusal("not_finished", str(error))
+        self._finish_notices.add([signed], rules)
+        self._report_finish()
+        return wire.Missing()
+
+    def _report_finish(self) -> None:
+        """Tell the operator once that the run has finished, if it has."""
+        rules, _ = self._rules_and_next_term()
+        finish = self._finish_notices.finish(rules)
+        if finish is not None and finish.round != self._reported_last_round:
+            self._reported_last_round = finish.round
+            self._log(
+                f"the run has finished with round {finish.round}. Leave this node running until every member has the "
+                "final model: it tells peers that were off, and connects them to those that have the model"
+            )
 
     async def _answer_first_join(self, stream: AuditedStream, passport: Passport, opening: Opening) -> None:
         """Answer a join with the restart that appoints the run's first leader, who may be the sender."""

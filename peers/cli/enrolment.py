@@ -53,6 +53,7 @@ from swarm.net.calls import Caller
 from swarm.net.invite import Invitation, Invite, encode
 from swarm.net.server import ASK_EVERY_S
 from swarm.net.transport import StreamLostError
+from swarm.node.discovery.server_book import ServerBook
 from swarm.node.lifecycle.paths import CHARTER_NAME
 from swarm.node.lifecycle.preflight_process import PASSPORT_NAME
 from swarm.sovereignty.dispatch import WorkRequest, check_dispatch, protections_of
@@ -71,8 +72,6 @@ if TYPE_CHECKING:
 
 _OFFERED_CHARTER_NAME = "offered.toml"
 """The charter that the member was shown."""
-_INVITED_TO_NAME = "invited-to"
-"""The hash of the invitation that the state folder belongs to."""
 _PRIVATE_POLICY_NAME = "private-policy.toml"
 _MAX_COUNTRY_NAMES = 8
 """Longer lists of countries are given as codes."""
@@ -107,7 +106,7 @@ def enrol(given_options: PeerOptions, invitation: Invitation) -> Enrolled:
     expected_fingerprint = _parse_fingerprint(given_options.fingerprint)
     enrolment = _Enrolment(options, invitation, expected_fingerprint)
 
-    invited_to = state / _INVITED_TO_NAME
+    invited_to = state / state_folders.INVITED_TO_NAME
     is_returning = invited_to.exists() and invited_to.read_text() == invitation_hash
     if not is_returning:
         _require_unused(state)
@@ -132,12 +131,13 @@ def enrol(given_options: PeerOptions, invitation: Invitation) -> Enrolled:
             enrolment.complete(member, restrictions, selection)
 
         options = replace(options, invite=_final_invite(state, invitation, expected_fingerprint))
-        options = _with_private_policy(options)
+        options = with_private_policy(options)
         _explain_abstention(options, selection)
 
     print_message(f"{invitation.name} is a member. Its key is {key_file}: keep a copy, since every vote needs it")
     print_message(f"its state folder, for `tapestry export` and `tapestry audit`, is {state}")
-    print_message(f"the run's invite, for `tapestry run`: {options.invite}")
+    assert options.invited is not None
+    print_message(f"the run's invite, for `tapestry run`: {encode(ServerBook(state).update(options.invited))}")
     return Enrolled(replace(options, passport=state / PASSPORT_NAME, member_key=key_file), shown_selection)
 
 
@@ -385,7 +385,7 @@ def _check_fingerprint(expected: str, digest: str) -> None:
         )
 
 
-def _with_private_policy(options: PeerOptions) -> PeerOptions:
+def with_private_policy(options: PeerOptions) -> PeerOptions:
     """If the charter demands differential privacy, return the options with a copy of the policy that provides it."""
     charter = files.read(options.folder / _OFFERED_CHARTER_NAME).charter
     if not charter.privacy.epsilon or options.data is None or options.cluster:

@@ -6,11 +6,12 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from peers.cli.output import JsonFlag, print_result
+from peers.cli.output import JsonFlag, print_message, print_result
 from swarm.charter import files
 from swarm.charter.signing import run_id, verify_charter
 
 if TYPE_CHECKING:
+    from swarm.net.invite import Invite
     from swarm.net.offered import OfferedAddresses
 
 
@@ -47,3 +48,23 @@ def encode_invite(run_id: str, offered: "OfferedAddresses") -> str:
     from swarm.net.invite import MAX_ADDRESSES, Invite, encode
 
     return encode(Invite(run_id, offered.addresses[:MAX_ADDRESSES]))
+
+
+def read_invite(text: str, key_file: Path | None) -> "tuple[Invite, Invite]":
+    """Decode a command's invite, and tell the user if this machine's peer knows a newer one.
+
+    Returns:
+        The invite to show and to pass on, and one for dialling, which has the typed addresses too.
+
+    Raises:
+        UsageError: The text is no invite.
+    """
+    from peers.running.invites import current_invite, with_both_addresses
+    from peers.running.messages import describe_move
+    from swarm.net.invite import decode, encode
+
+    typed = decode(text)
+    current = current_invite(typed, key_file)
+    if current != typed:
+        print_message(describe_move(encode(current)))
+    return current, with_both_addresses(current, typed)

@@ -220,9 +220,9 @@ def admit(
 
     Signs the same passport as `tapestry passport issue`, and leaves it where the waiting peer asks for it.
     """
-    from swarm.net.invite import decode
+    from peers.cli.invite import read_invite
 
-    decoded_invite = decode(invite)
+    _, decoded_invite = read_invite(invite, identity)
     peer_id = arguments.parse_peer(peer, "PEERID")
     countries.code_of(jurisdiction, "--jurisdiction")  # A wrong country is refused before the network starts.
 

@@ -1,12 +1,15 @@
 """`tapestry join`, which runs a peer, and its hidden older form `tapestry peer`, which always has a detailed log."""
 
 import inspect
-from contextlib import nullcontext
+from collections.abc import Callable
+from contextlib import ExitStack
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
 from peers.cli.long_work import FinalModel
 from peers.cli.output import print_result
 from peers.running.options import PeerOptions
+from swarm import events
 from swarm.errors import UsageError
 from swarm.node.lifecycle.signals import tolerate_closed_output
 from swarm.text.escaping import shell_word
@@ -54,34 +57,81 @@ def take_part(options: PeerOptions, final_model: FinalModel, *, is_detailed: boo
         raise UsageError(
             "--fingerprint and --member-key are for a member's invitation; an invite pins its run by itself"
         )
+    else:
+        from peers.cli.returning import as_returning_member
+
+        options = as_returning_member(options)
     screen, totals = check_and_create_screen(options, is_detailed=is_detailed)
 
+    from peers.running.ending import ending_of, save_ending
     from peers.running.metrics import Metrics, parse_endpoint
     from peers.running.run import run
     from peers.running.totals import describe_saved_model
+    from swarm.node.discovery.server_book import ServerBook
+    from swarm.node.lifecycle.preflight_process import PASSPORT_NAME
 
     screen.shown_selection = shown_selection
     screen.is_gateway = options.cluster is not None
-    if options.invite:
-        key = shell_word(options.member_key or "KEY")
-        screen.how_to_sign = f"tapestry run sign {encode(decode_any(options.invite))} --identity {key}"
+    screen.member_key = options.member_key or "KEY"
+    if options.invited:
+        screen.invite = encode(ServerBook(options.folder).update(options.invited))
 
-    listeners = [totals.see, screen.see]
-    with nullcontext() if options.metrics is None else Metrics(parse_endpoint(options.metrics)) as metrics:
-        if metrics:
-            listeners.append(metrics.see)
+    listeners: list[Callable[[events.Stamped], None]] = [totals.see, screen.see]
+    with ExitStack() as stack:
+        if options.metrics is not None:
+            listeners.append(stack.enter_context(Metrics(parse_endpoint(options.metrics))).see)
+        if options.hook:
+            listeners.append(_open_hook(options.hook, screen, stack))
         exported = run(options, screen, listeners)
 
     document = {**totals.fields, "shared_base": None if exported is None else str(exported)}
     text = describe_saved_model(options.folder, totals.fields["rounds_committed"], exported)
-    if totals.ended is not None:
+    is_members_peer = options.passport is not None or (options.folder / PASSPORT_NAME).exists()
+    stay_command = _stay_command(options, screen.invite) if is_members_peer else ""
+    ending = None if totals.ended is None else ending_of(totals.ended, stay_command)
+    if ending is not None:
+        save_ending(options.folder, ending)
+        document["last_round"] = ending.last_round
+    # An earlier round must not lie in `final-model`, where it would pass for the run's result.
+    if totals.ended is not None and not totals.ended.missed_round:
         folder, text = final_model(options.folder, totals.ended)
         document["final_model"] = str(folder)
+    if ending is not None and ending.advice:
+        text = f"{text}\n{ending.advice}"
     if not is_detailed:
         document["given"] = totals.contribution
         text = f"{totals.contribution.sentence}\n{text}"
     print_result(document, text, as_json=options.as_json)
     return totals
+
+
+def _open_hook(hook_text: str, screen: "Screen", stack: ExitStack) -> Callable[[events.Stamped], None]:
+    """Start delivering notices to `--hook` until the stack closes, and return the listener that makes them."""
+    from peers.cli.bootstrap.hook import Hook, parse_hook
+    from peers.cli.bootstrap.notices import Notices
+    from swarm.charter import files
+
+    hook = stack.enter_context(Hook(parse_hook(hook_text), lambda text: screen.warn([text])))
+    notices = Notices("", hook.send)
+
+    def see(stamped: events.Stamped) -> None:
+        if isinstance(stamped.event, events.CharterReady):
+            notices.run_name = files.read(Path(stamped.event.path)).charter.run.name
+        notices.on_event(stamped.event)
+
+    return see
+
+
+def _stay_command(options: PeerOptions, invite: str) -> str:
+    """Return the command that starts this peer again without its trainer, only to give out the final model."""
+    from swarm.node.lifecycle.preflight_process import PASSPORT_NAME
+
+    command = f"tapestry join {invite} --no-trainer --stay --state {shell_word(options.folder.absolute())}"
+    if options.identity is not None:
+        command += f" --identity {shell_word(options.identity.absolute())}"
+    if options.passport is not None and options.passport != options.folder / PASSPORT_NAME:
+        command += f" --passport {shell_word(options.passport.absolute())}"
+    return command
 
 
 def check_and_create_screen(options: PeerOptions, *, is_detailed: bool) -> "tuple[Screen, Totals]":
@@ -96,6 +146,10 @@ def check_and_create_screen(options: PeerOptions, *, is_detailed: bool) -> "tupl
         from peers.cli.corpus.source import ask_for_labels
 
         ask_for_labels(unlabelled, options.country(), script_sees_folder=bool(options.trainer))
+    if options.hook:
+        from peers.cli.bootstrap.hook import parse_hook
+
+        parse_hook(options.hook)  # only for its errors
     warnings = check_ready(options)  # before anything slow is imported
 
     from rich.console import Console

@@ -24,7 +24,7 @@ from peers.cli.long_work import FinalModel, interrupt_on_signals
 from peers.cli.output import JsonFlag, print_message, print_result
 from peers.cli.pause import StateOption
 from peers.running import state_folders
-from peers.running.options import PeerOptions
+from peers.running.options import HOOK_VARIABLE, PeerOptions
 from peers.running.pausing import parse_hours
 from peers.running.power import advice
 from peers.running.service_managers import RESTART_S, START_AGAIN, Launchd, Systemd, local_service_manager
@@ -63,9 +63,10 @@ def install(**typed: Any) -> None:
 
     Type it again to change options, or after an upgrade.
     """
+    from peers.cli.returning import with_member_folder
     from peers.running.run import ask_to_take_part
 
-    options = PeerOptions(**typed)
+    options = with_member_folder(PeerOptions(**typed))
     manager = local_service_manager()
     if options.invited is None or options.fingerprint is not None or options.member_key:
         raise UsageError("give the run's invite, without --fingerprint and --member-key")
@@ -134,6 +135,8 @@ def _service_arguments(options: PeerOptions) -> Iterator[str]:
     # A pasted invite may contain spaces and line breaks.
     joins = ["".join(text.split()) for text in (options.invite, *(options.join or ())) if text]
     for_service = replace(options, invite=None, join=joins, state=options.folder, yes=True, name=None, as_json=False)
+    if options.hook == os.environ.get(HOOK_VARIABLE):  # The service inherits it, which keeps a secret URL out of `ps`.
+        for_service = replace(for_service, hook=None)
 
     for name, value in asdict(for_service).items():
         if value == getattr(PeerOptions, name):
@@ -277,6 +280,7 @@ def status(state: StateOption = None, as_json: JsonFlag = False) -> None:
         new_files = find_new_files(folder)
         awaited = read_awaited_lines(folder) if is_running else []
 
+        news, news_lines = _read_news(folder)
         peers.append(
             {
                 "run": run_name,
@@ -287,6 +291,7 @@ def status(state: StateOption = None, as_json: JsonFlag = False) -> None:
                 "awaited": awaited,
                 "given": contribution,
                 "new_files": 0 if new_files is None else len(new_files.paths),
+                **news,
             }
         )
         title = f"{run_name} (service)" if is_service else run_name
@@ -294,9 +299,36 @@ def status(state: StateOption = None, as_json: JsonFlag = False) -> None:
         lines += [f"  {contribution.sentence}", f"  state folder: {folder}"]
         if new_files is not None:
             lines.append(f"  {new_files.describe(is_running=is_running)}")
+        lines += [f"  {line}" for line in news_lines]
 
     text = "\n".join(map(printable, lines)) or "You have no peer here. `tapestry service install INVITE` starts one."
     print_result({"peers": peers}, text, as_json=as_json)
+
+
+def _read_news(folder: Path) -> tuple[dict[str, object], list[str]]:
+    """Return the fields and the lines that tell of a server's move and of the run's finish."""
+    from peers.running.ending import read_ending
+    from peers.running.messages import describe_move
+    from swarm.net.invite import encode
+    from swarm.node.discovery.server_book import ServerBook, read_saved_invite
+
+    fields: dict[str, object] = {"invite": None, "finished": None}
+    lines: list[str] = []
+    typed = read_saved_invite(folder)
+    if typed is not None:
+        current = ServerBook(folder).update(typed)
+        fields["invite"] = encode(current)
+        if current != typed:
+            lines.append(describe_move(encode(current)))
+
+    ending = read_ending(folder)
+    if ending is not None:
+        fields["finished"] = {"round": ending.last_round, "has_final_model": ending.has_final_model}
+        if ending.has_final_model:
+            lines.append(f"the run has finished with round {ending.last_round}, and this peer has the final model")
+        if ending.advice:
+            lines.append(ending.advice)
+    return fields, lines
 
 
 def _describe_activity(folder: Path, manager: Systemd | Launchd, *, is_running: bool, is_service: bool) -> str:

@@ -113,6 +113,9 @@ def _check_role(options: PeerOptions) -> None:
     if checkpoint_bytes(options.checkpoint_disk) is not None and not options.no_trainer:
         raise UsageError("--checkpoint-disk is for an auxiliary peer: add --no-trainer, or keep more --checkpoints")
 
+    if options.stay and not options.no_trainer:
+        raise UsageError("--stay is for a peer that only gives out the model: add --no-trainer, and leave out --data")
+
     if options.machine == "shared":
         flags = _changed_flags(options, ("trainer", "cluster", "no_trainer"))
         if flags:

@@ -45,6 +45,11 @@ def describe_reachability(event: events.Reachable) -> StyledLine:
             return f"reachable: direct{where}, listening on TCP port {event.port}", ""
 
 
+def describe_move(invite: str) -> str:
+    """Return the line that gives the run's new invite."""
+    return f"the run's server has moved, so its invite has changed. The new invite: {invite}"
+
+
 def how_to_stop(state: Path | None) -> str:
     """Return the hint on stopping and pausing. `state` is None for a default state folder."""
     return f"Ctrl+C stops it; `{pausing.format_command('pause', state)}` frees the machine for a while"
@@ -64,6 +69,8 @@ def describe_event(event: events.AnyEvent) -> list[StyledLine]:
             return [(f"run {event.run_id} ({how})", "")]
         case events.Reachable():
             return [describe_reachability(event)]
+        case events.ServerMoved():
+            return [(describe_move(event.invite), "bold yellow")]
         case events.StateReady():
             size = f", {event.bytes_received / 1e6:.1f} MB" if event.bytes_received else ""
             how = {"disk": "from disk", "replay": "replayed", "download": "downloaded"}[event.source]

@@ -34,6 +34,8 @@ MEMORY_HELP = "The most memory to take; what is free if left out. Vectors that d
 FORWARD_HELP = "Ask the router to forward the port to this machine while it runs, by NAT-PMP or UPnP."
 _CLUSTER_HELP = "Be the gateway of a cluster's job that shares this folder. States that the job has no internet."
 _MACHINE_HELP = "shared: low priority, and pauses for games and on battery; auto: shared without --data or a passport."
+_HOOK_HELP = "Gets alarms, a moved server's invite and the finish: a command on its input, a URL as a JSON POST."
+HOOK_VARIABLE = "TAPESTRY_PEER_HOOK"
 _LEVELS = ", ".join(map(levels.format_option, levels.LADDER))
 SANDBOX_HELP = f"Level of the trainer's sandbox: {_LEVELS}. The highest that works if left out."
 
@@ -107,6 +109,9 @@ class PeerOptions(TrainerOptions, _FirstOptions):
     no_trainer: Annotated[
         bool, _trainer("Be an auxiliary peer: average, vote and keep the model, and train nothing.", "--no-trainer")
     ] = False
+    stay: Annotated[
+        bool, _trainer("With --no-trainer: keep running after the run's finish, to give out the model.", "--stay")
+    ] = False
 
     machine: Annotated[Literal["auto", "shared", "dedicated"], _limits(_MACHINE_HELP)] = "auto"
     hours: Annotated[str | None, _limits("Train at these local hours only, such as 22-7.", metavar="FROM-TO")] = None
@@ -132,6 +137,7 @@ class PeerOptions(TrainerOptions, _FirstOptions):
         list[str] | None,
         _output("Log to wandb:PROJECT or trackio:PROJECT, if the policy's figures_to allows. Repeatable."),
     ] = None
+    hook: Annotated[str | None, _output(_HOOK_HELP, metavar="COMMAND|URL", envvar=HOOK_VARIABLE)] = None
     verbose: Annotated[bool, _output("Show all details of the run's cost, and a detailed log.", "--verbose")] = False
     as_json: Annotated[bool, _output("Print one JSON document on stdout; logs go to stderr.", "--json")] = False
 

@@ -28,7 +28,7 @@ from swarm import events
 from swarm.net.invite import Invite, encode
 from swarm.sandbox.levels import CONFINED, NONE
 from swarm.telemetry import waiting
-from swarm.text.escaping import printable
+from swarm.text.escaping import printable, shell_word
 
 _STATUS_EVERY_S = 60.0
 _FOR_OPERATORS = (events.NodeStarted, events.Reachable, events.PeerLost, events.FrameRefused, events.UpdateLate)
@@ -105,7 +105,9 @@ class Screen:
         self.can_ask = may_ask and console.is_terminal and sys.stdin is not None and sys.stdin.isatty()
         self.is_gateway = False
         self.how_to_stop = how_to_stop(state)
-        self.how_to_sign = waiting.HOW_TO_SIGN
+        self.invite = "INVITE"
+        """The run's current invite, for the commands that the screen suggests."""
+        self.member_key: Path | str = "KEY"
         self._totals = totals
 
         # What the user has already been told, so that only changes are reported.
@@ -135,6 +137,10 @@ class Screen:
 
         self._started: events.NodeStarted | None = None
         self._live = Live(self._lines(), console=console, refresh_per_second=4, transient=True)
+
+    @property
+    def how_to_sign(self) -> str:
+        return f"tapestry run sign {self.invite} --identity {shell_word(self.member_key)}"
 
     def __enter__(self) -> Self:
         if self.console.is_terminal:
@@ -251,6 +257,8 @@ class Screen:
                 # The peer has lost its quorum. The missing voter may be the only node that the run's invite names.
                 invite = encode(Invite(self._started.run_id, (self._started.address,)))
                 self.print(f"an invite that leads through this machine: {invite}", "yellow")
+            case events.ServerMoved():
+                self.invite = event.invite
             case events.VotersChanged():
                 self._voters = len(event.voters)
                 self._has_voter_events = True

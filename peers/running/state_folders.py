@@ -10,6 +10,8 @@ from swarm.node.lifecycle.paths import state_folder_for as state_folder_for
 from swarm.node.lifecycle.state_lock import StateLock
 from swarm.storage.disk import replace_file
 
+INVITED_TO_NAME = "invited-to"
+"""The file in a member's state folder with the hash of the invitation that the folder belongs to."""
 _SHARED_FOLDER = "bootstrap"
 """The one folder that version 0.1 used for the bootstrap nodes of all runs."""
 _SHARED_UNTIL_FILE = "shared-until"

@@ -12,7 +12,6 @@ from swarm import events
 from swarm.clock import unix_s
 from swarm.errors import StateError
 from swarm.events.tail import LOG_NAME
-from swarm.node.lifecycle.paths import INVITE_NAME
 from swarm.storage.disk import replace_file
 from swarm.telemetry import waiting
 
@@ -79,9 +78,11 @@ def read_awaited_lines(state: Path) -> list[str]:
     awaited = _read_awaited(state)
     lines = waiting.describe_awaited(awaited)
     if awaited.proposals:
-        invite = "INVITE"
-        with suppress(OSError, UnicodeDecodeError):
-            invite = (state / INVITE_NAME).read_text().strip()
+        from swarm.net.invite import encode  # These two load slowly.
+        from swarm.node.discovery.server_book import ServerBook, read_saved_invite
+
+        saved = read_saved_invite(state)
+        invite = "INVITE" if saved is None else encode(ServerBook(state).update(saved))
         lines.append(f"to read and sign: tapestry run sign {invite} --identity KEY")
     return lines
 

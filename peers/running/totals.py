@@ -73,6 +73,8 @@ class Totals:
             case events.RunEnded():
                 self.ended = event
                 self.fields.update(rounds_committed=event.round)
+            case events.RolledBack():
+                self.ended = None
             case events.UpdateReady():
                 self._pending_tokens += event.tokens
             case events.UpdateLate(kept=False):

@@ -55,6 +55,10 @@ class RunEnded(Event, frozen=True, kw_only=True):
     is_final: bool
     """Whether the records name this round as the last. Otherwise other peers may hold a later one."""
     reason: str
+    missed_round: int = 0
+    """The run's last round if it has finished without this peer, and otherwise 0."""
+    finished_members: tuple[str, ...] = ()
+    """In that case, the members whose peers have the final model."""
 
 
 class MembersAwaited(Event, frozen=True, kw_only=True):

@@ -51,6 +51,13 @@ class Reachable(Event, frozen=True, kw_only=True):
     """The proxy's HOST:PORT, if this peer goes through one."""
 
 
+class ServerMoved(Event, frozen=True, kw_only=True):
+    """A server of the run has another address than the invite with which this node was started."""
+
+    invite: str
+    """The invite to use from now on."""
+
+
 class Traffic(Event, frozen=True, kw_only=True):
     """The measured bytes that this node has sent and received since it started, without TCP/IP headers."""
 

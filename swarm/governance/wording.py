@@ -127,3 +127,12 @@ def _describe_change(change: Change) -> list[str]:
     else:
         lines += [f"new member {member.name} with key fingerprint {key_fingerprint(member.key)}" for member in added]
     return lines or [f"the {change.key} change their order"]
+
+
+def describe_missed_finish(last_round: int, members: Sequence[str], next_step: str) -> str:
+    """Say how to get the final model from these members, whose peers have exited. `next_step` is the user's part."""
+    return (
+        f"the run has finished with round {last_round}, and no peer with the final model is online. These members have "
+        f"it: {format_names(members)}. Ask one to start its peer with `tapestry join INVITE --no-trainer --stay`, as "
+        f"its `tapestry status` shows, and then {next_step}"
+    )

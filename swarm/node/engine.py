@@ -10,7 +10,7 @@ its view of the others' announcements.
 """
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 from swarm import events
@@ -159,6 +159,10 @@ class Engine:
         """Accepts corpora that members upload, if this is a member's auxiliary peer."""
         self.naming: Naming | None = None
         """Keeps peers' display names for the public page. Without it, this peer keeps none."""
+        self.server_statement: Callable[[PeerId], wire.Sealed | None] = lambda server: None
+        """Returns the addresses that a server has signed, if this peer knows them."""
+        self.own_statement: wire.Sealed | None = None
+        """This node's own signed addresses, if it is a server."""
         self.checked_trainer: CheckedTrainer | None = None
         """The trainer's side of spot checks, if it trains on the run's shared text."""
         self._evidence = evidence
@@ -433,6 +437,14 @@ class Engine:
                     await stream.send(wire.Missing())
                 else:
                     await self.naming.answer(stream, request, passport)
+            case wire.GetAddresses(server):
+                signed = self.own_statement if server == self._identity.peer_id else self.server_statement(server)
+                await stream.send(wire.Missing() if signed is None else wire.AddressesAre(signed))
+            # A peer shows the end of a run by its records, so it keeps no notices of that.
+            case wire.TellFinish():
+                await stream.send(wire.Missing())
+            case wire.GetFinish():
+                await stream.send(wire.FinishIs())
             case wire.GetCorpus() | wire.GetCorpusPieces():
                 await self.corpus_server.answer(stream, request, self.run_now.charter.shared)
             case wire.GetClaim() | wire.OpenAudit() | wire.GetCosines():

@@ -40,6 +40,7 @@ from swarm.node.discovery.charters import apply_documents, ask_charter, ask_docu
 from swarm.node.discovery.entry import dial_all, group_by_peer, try_connect, unreachable_error
 from swarm.node.discovery.naming import keepers_of
 from swarm.node.discovery.network import Network, request_only_transport
+from swarm.node.finish_notices import Finish, FinishNotices, ask_notices
 from swarm.node.lifecycle.state_lock import StateLock
 from swarm.observer.visitor_chain import VisitorChain
 from swarm.sovereignty.ledger import Ledger
@@ -113,6 +114,14 @@ class Entrance:
         """Return the amendments and revocations that a peer holds. They are not verified yet."""
         answer = await self.ask(peer, wire.GetDocuments(), wire.DocumentsAre)
         return () if answer is None else answer.documents
+
+    async def reported_finish(self) -> Finish | None:
+        """Return the run's end as its peers have stated it to the invite's servers, or None if they have not."""
+        if not self.run.charter.run.final_rounds:
+            return None
+        notices = FinishNotices()
+        notices.add(await ask_notices(self.caller, self.seeds), self.run.rules)
+        return notices.finish(self.run.rules)
 
     async def follow(self, chain: VisitorChain, peers: Sequence[PeerId]) -> None:
         """Bring a chain up to date from those of the peers that answer."""

@@ -121,6 +121,13 @@ class Steering:
         for peer in self._delivery_order()[:_MAX_ASKED]:
             self._document_store.take(self.end.rules, await self._entrance.documents_of(peer))
 
+    async def finished_round(self) -> int:
+        """Return the round with which the run has finished, or 0 if it has not."""
+        if 0 < self.end.rules.last_round <= self.end.round:
+            return self.end.round
+        finish = await self._entrance.reported_finish() if self._chain.has_only_bootstrap_nodes else None
+        return 0 if finish is None else finish.round
+
     async def peers(self) -> dict[PeerId, str]:
         """Return the peers that are online or appear in a recent record, each with its member's name."""
         self._report("reading the recent records")

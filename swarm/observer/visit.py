@@ -10,6 +10,7 @@ peers.
 
 import asyncio
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 
 from swarm.chain.run import Run
@@ -17,6 +18,7 @@ from swarm.chain.voter_set import sample_peers
 from swarm.corpora import frozen, model_files
 from swarm.corpora.folder import CorpusFolder
 from swarm.errors import ModelError, NetworkError
+from swarm.governance.wording import describe_missed_finish
 from swarm.identity.peer_id import PeerId
 from swarm.net.invite import Invite
 from swarm.node.chain_sync import MAX_SOURCES
@@ -59,7 +61,10 @@ async def fetch_base(
 
         scratch = DiskStore(folder / _SCRATCH_NAME, archive=True, chunks=ChunkStores(IN_FILES, folder))
         download = ModelDownload(run, entrance.caller, report, entrance.records, scratch)
-        base = await _download_with_retries(entrance, download, round_number)
+        if round_number is None:
+            base = await _download_newest(entrance, download)
+        else:
+            base = await _download_with_retries(entrance, download, round_number)
 
         if charter.model.files_digest or charter.model.tokenizer_digest:
             report("downloading the tokenizer and the model's other files")
@@ -70,6 +75,25 @@ async def fetch_base(
         return run, base
 
     return await run_as_client(visitor.key, visit)
+
+
+async def _download_newest(entrance: Entrance, download: ModelDownload) -> DownloadedBase:
+    """Download the newest base. If the run has finished and nobody gives its final model, say who has it."""
+    finish = await entrance.reported_finish()
+    if finish is None:
+        return await _download_with_retries(entrance, download, None)
+
+    advice = describe_missed_finish(finish.round, finish.members, "type this command again")
+    try:
+        base = await _download_with_retries(entrance, download, None)
+    except NetworkError:
+        if download.chain.has_only_bootstrap_nodes or download.chain.end.round < finish.round:
+            raise NetworkError(f"{advice}. A peer that has finished also keeps it in STATE/final-model") from None
+        raise
+    # A later term means that a rollback has resumed the run.
+    if (download.chain.voters.term, base.position.round) < (finish.term, finish.round):
+        return replace(base, doubt=f"this is only round {base.position.round}: {advice}")
+    return base
 
 
 async def _download_with_retries(

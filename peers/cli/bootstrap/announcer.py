@@ -12,10 +12,19 @@ from peers.cli.bootstrap.log import print_line
 from peers.cli.bootstrap.role import explain_unreachable
 from peers.cli.invite import encode_invite
 from peers.cli.output import print_result
+from swarm import events
 from swarm.errors import StateError
+from swarm.node.discovery.server_book import has_moved, read_saved_invite
 from swarm.node.lifecycle import paths
 from swarm.storage.disk import replace_file
 from swarm.text.escaping import shell_word
+
+_AFTER_A_MOVE = (
+    "this node dials the peers that it knew. They pass the new invite on to the others, and show it to their "
+    "operators. If a peer has not come back within a few minutes, its operator stops it and types its usual "
+    "`tapestry join` line with the new invite, which continues in the same state folder. Old invites and unused "
+    "invitations no longer work for newcomers"
+)
 
 
 @dataclass(kw_only=True)
@@ -37,13 +46,15 @@ class InviteAnnouncer:
     was_draft: bool
     """Whether this command has first collected the members' signatures for the charter."""
     as_json: bool
+    sink: events.Sink
     _has_announced: bool = field(default=False, init=False)
 
     def announce(self, listening: ListeningReport) -> None:
         """Save and print the invite. `listening` has the addresses at which the node can be dialled."""
         offered = listening.offered
         invite = encode_invite(listening.run_id, offered)
-        with suppress(StateError):  # only `tapestry page` reads it, and the run must start on a full disk too
+        previous = read_saved_invite(self.state)
+        with suppress(StateError):  # The run must start on a full disk too.
             replace_file(self.state / paths.INVITE_NAME, [invite.encode()])
 
         if self._has_announced:  # Later invites go to stderr, because `--json` prints only one document.
@@ -53,6 +64,9 @@ class InviteAnnouncer:
             return
         self._has_announced = True
 
+        if previous and previous.run_id == listening.run_id and has_moved(previous.addresses, offered.addresses):
+            self.sink(events.ServerMoved(invite=invite))
+            print_line(_AFTER_A_MOVE)
         if offered.limits:
             print_line(explain_unreachable(offered, self.listen))
         services = self._describe_services(listening)

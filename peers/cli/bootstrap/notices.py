@@ -1,6 +1,7 @@
 """Decides which notices a bootstrap server sends to the founder's `--hook`, a command or a URL (`hook.py`).
 
-It reports alarms, pauses of the run, the coming decay of the learning rate, the charter's expiry, and the finish.
+It reports alarms, pauses of the run, the coming decay of the learning rate, the charter's expiry, a server's
+move, and the finish. The hook of `tapestry join` gets those that follow from a peer's events.
 """
 
 import asyncio
@@ -32,7 +33,7 @@ _MIN_MEASURED_PROGRESS = 0.01
 _EXPIRY_NOTICE_SHARES = (0.15, 0.02)
 """The expiry is announced when each of these shares of the charter's lifetime is left."""
 
-Kind = Literal["started", "alarm", "recovered", "paused", "resumed", "decay", "expiry", "finished"]
+Kind = Literal["started", "alarm", "recovered", "paused", "resumed", "decay", "expiry", "moved", "finished"]
 
 
 @dataclass(frozen=True)
@@ -49,20 +50,23 @@ class Notices:
     """Turns a server's events and progress into notices. Feed `on_event`, and run `watch` beside the rounds."""
 
     def __init__(self, run_name: str, send: Callable[[Notice], None]) -> None:
-        self._run_name = run_name
+        self.run_name = run_name
         self._send = send
         self._last_alarm_s: dict[object, float] = {}
         self._absence: list[str] = []
         """The lines on absent members, which explain a pause."""
 
     def on_event(self, event: events.AnyEvent) -> None:
-        """Send a notice if the event is an alarm, a recovery or the run's end."""
+        """Send a notice if the event is an alarm, a recovery, a server's move or the run's end."""
         if isinstance(event, events.MembersAwaited):
             self._absence = waiting.describe_absence(event)
         lines = describe_event(event)
         text = ". ".join(line for line, _ in lines)
         if isinstance(event, events.FinalLoss | events.RunEnded):
             self._notify("finished", text)
+            return
+        if isinstance(event, events.ServerMoved):
+            self._notify("moved", text)
             return
         if isinstance(event, events.LossRecovered | events.HaltEnded):
             self._last_alarm_s.clear()
@@ -155,7 +159,7 @@ class Notices:
             await asyncio.sleep(_POLL_S)
 
     def _notify(self, kind: Kind, text: str) -> None:
-        self._send(Notice(self._run_name, kind, printable(f"run {self._run_name}: {text}")))
+        self._send(Notice(self.run_name, kind, printable(f"run {self.run_name}: {text}")))
 
 
 def _is_finishing(engine: Engine) -> bool:

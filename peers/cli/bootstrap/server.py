@@ -251,12 +251,13 @@ class _Server:
             run_id=self._run.id,
             placement=self.node.needs.placement,
             spare_bytes=self.node.spare_bytes,
+            stays=self._given.stay,
             lock_fd=lock_fd,
         )
-        hosting = Hosting(corpora, stays=self._given.stay, watch=self._notices.watch if self._notices else None)
+        hosting = Hosting(corpora, watch=self._notices.watch if self._notices else None)
         with tolerate_closed_output(), self._settings.hook or nullcontext():
             serve(config, hosting, announcer.announce, self._on_event)
-            if self._ending is not None:
+            if self._ending is not None and not self._ending.missed_round:
                 _, message = final_model(self._state, self._ending)
                 print_line(message)
                 print_line(
@@ -284,6 +285,7 @@ class _Server:
             is_second_server=self._is_second_server,
             was_draft=self._was_draft,
             as_json=self._given.as_json,
+            sink=self._on_event,
         )
         return list(corpora.values()), announcer
 

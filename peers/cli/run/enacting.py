@@ -32,9 +32,10 @@ async def open_steering(visit: Visit) -> "Steering":
 
     steering = Steering(visit.entrance, visit.report)
     await steering.refresh()
-    if 0 < steering.end.rules.last_round <= steering.end.round:
+    last_round = await steering.finished_round()
+    if last_round:
         raise StateError(
-            f"the run has finished with round {steering.end.round}: `tapestry export` takes its model, and "
+            f"the run has finished with round {last_round}: `tapestry export` takes its model, and "
             "`tapestry found --adopt` trains that further"
         )
     return steering

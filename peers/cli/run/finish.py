@@ -21,6 +21,7 @@ from swarm.clock import unix_s
 from swarm.compat.charters import scoring_rounds
 from swarm.errors import UsageError
 from swarm.telemetry.warnings import HOW_TO_SCORE, earlier_was_better
+from swarm.versioning import serialization
 
 if TYPE_CHECKING:
     from swarm.chain.held_out import Curve
@@ -122,7 +123,9 @@ async def _schedule_end(visit: Visit, steering: "Steering", rounds: int) -> Outc
 
     where_to_get_it = _where_to_get_the_model(visit)
     await enact(visit, steering, [amendment], outcome)
-    outcome.add(f"then every peer writes the model to final-model in its state folder, and ends. {where_to_get_it}")
+    outcome.add(
+        f"then every running peer writes the model to final-model in its state folder, and ends. {where_to_get_it}"
+    )
     return outcome
 
 
@@ -178,9 +181,20 @@ def _describe_scoring(wait_s: int) -> list[str]:
 
 def _where_to_get_the_model(visit: Visit) -> str:
     """Return advice on getting the model after the end. A consortium's server is no auxiliary peer, so it has none."""
+    from swarm.net import wire
+
     announced = visit.entrance.announcements
     if any(announced[seed].phase == "auxiliary" for seed in visit.entrance.seeds if seed in announced):
         return "`tapestry bootstrap --stay` continues to give the model to `tapestry export` and to peers that were off"
+
+    releases = [visit.entrance.release_of(seed) for seed in visit.entrance.seeds if seed not in announced]
+    notices_release = serialization.release_of(wire.TellFinish)
+    if any(release and not serialization.is_newer(notices_release, release) for release in releases):
+        return (
+            "Leave the server running, because it tells peers that were off. It keeps no model, so they and "
+            "`tapestry export INVITE` get that from a finished peer, which is started again with "
+            "`tapestry join INVITE --no-trainer --stay`"
+        )
     return (
         "No server of this invite keeps the model, so `tapestry export` then needs a state folder. Peers that are off "
         "are not told of the end: give their owners a copy of final-model"

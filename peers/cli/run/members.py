@@ -38,6 +38,7 @@ def invite(
     as_json: JsonFlag = False,
 ) -> None:
     """Invite a new member. When it has typed the printed line, the members admit it with `tapestry run sign`."""
+    from peers.running.invites import current_invite
     from swarm.governance.invitations import VALID_DAYS
     from swarm.net.invite import SECRET_BYTES, Invitation, decode, encode
 
@@ -45,7 +46,7 @@ def invite(
     secret = secrets.token_bytes(SECRET_BYTES)
     outcome = visit_run(invite, identity, check_member, partial(post_invitation, name, country, secret))
 
-    invitation = encode(Invitation(decode(invite), name, country, secret))
+    invitation = encode(Invitation(current_invite(decode(invite), identity), name, country, secret))
     outcome.add(
         f"send this line in private. It works within {VALID_DAYS} days, as `tapestry join INVITATION --data DIR`",
         f"{name}: tapestry join {invitation}",

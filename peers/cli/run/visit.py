@@ -110,12 +110,13 @@ def visit_run(
 
     `check_key` is called first, and raises if the key in `identity` may not do this work.
     """
+    from peers.cli.invite import read_invite
     from peers.running.visiting import run_until_signal, visitor_passport
-    from swarm.net.invite import decode, encode
+    from swarm.net.invite import encode
     from swarm.node.discovery.network import Network, fresh_identity, run_as_client
     from swarm.observer.entrance import Visitor, enter
 
-    decoded_invite = decode(invite)
+    current_invite, dialled_invite = read_invite(invite, identity)
     if not identity.is_file():  # `load` advises a new key, which could sign nothing here
         raise UsageError(
             f"--identity: there is no file {identity}; `tapestry found RUN` wrote RUN-founder.key beside RUN"
@@ -129,9 +130,9 @@ def visit_run(
             return visitor_passport(run, Identity.load(visitor_key_file), key)
 
         async def enter_and_work(network: Network) -> T:
-            entrance = await enter(network, decoded_invite, Visitor(visitor_key_file, issue_passport))
+            entrance = await enter(network, dialled_invite, Visitor(visitor_key_file, issue_passport))
             await entrance.read_dht()
-            return await work(Visit(entrance, key, encode(decoded_invite), progress.report))
+            return await work(Visit(entrance, key, encode(current_invite), progress.report))
 
         progress.report("looking for the run")
         return run_until_signal(run_as_client(visitor_key_file, enter_and_work))

@@ -19,6 +19,8 @@ from typing import TYPE_CHECKING
 
 from peers.models.lora.frozen_sources import provide
 from peers.running import state_folders
+from peers.running.ending import read_ending
+from peers.running.invites import current_invite, with_both_addresses
 from peers.running.visiting import run_until_signal, visitor_passport
 from peers.tools.lineage.base import VerifiedBase, verify_base
 from peers.tools.lineage.history import read_run
@@ -105,6 +107,9 @@ class BaseFetcher:
                 f"{state} has no trained round, so this is the model before training. If the run has begun, "
                 "give its invite, or the state folder of a peer that has caught up"
             )
+        ending = read_ending(state)
+        if round_number is None and ending is not None and not ending.has_final_model:
+            self.warn(f"this is only round {verified.position.round}: {ending.advice}")
         return verified
 
     def _read_base_of_running_peer(self, state: Path, round_number: int | None) -> VerifiedBase:
@@ -136,7 +141,12 @@ class BaseFetcher:
         if isinstance(source, Path) or is_peer_running:
             raise NetworkError("other peers give them through the run's invite, while this machine's peer is stopped")
         with self._visitor(own_state) as visitor:
-            run_until_signal(fetch_frozen_weights(source, visitor, folder, on_progress))
+            run_until_signal(fetch_frozen_weights(self._to_dial(source), visitor, folder, on_progress))
+
+    def _to_dial(self, invite: Invite) -> Invite:
+        """Return the invite with the addresses to which its servers have moved, as far as this machine knows them."""
+        current = current_invite(invite, self.identity)
+        return invite if current == invite else with_both_addresses(current, invite)
 
     def _find_own_state(self, invite: Invite) -> Path | None:
         """Return the state folder in which `tapestry join` keeps a passport for this run, unless a key was given."""
@@ -185,7 +195,8 @@ class BaseFetcher:
         folder = self.scratch / invite.run_id
         folder.mkdir(exist_ok=True)
         with self._visitor(own_state) as visitor:
-            run, download = run_until_signal(fetch_base(invite, visitor, folder, round_number, self.report))
+            fetching = fetch_base(self._to_dial(invite), visitor, folder, round_number, self.report)
+            run, download = run_until_signal(fetching)
         if download.doubt:
             self.warn(download.doubt)
         return VerifiedBase(run, download.position, download.base_N, folder)

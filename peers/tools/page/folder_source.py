@@ -5,7 +5,6 @@ has no records, so the state folder of the run's bootstrap node on this machine 
 """
 
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -17,8 +16,8 @@ from swarm.clock import unix_s
 from swarm.errors import StateError, UsageError
 from swarm.governance.awaited import read_awaited
 from swarm.net.invite import Invite, decode, encode
-from swarm.node.lifecycle.paths import BOOTSTRAP_KEY_NAME, INVITE_NAME, OPENING_KEY_NAME
-from swarm.storage.disk import read_file
+from swarm.node.discovery.server_book import ServerBook, read_saved_invite
+from swarm.node.lifecycle.paths import BOOTSTRAP_KEY_NAME, OPENING_KEY_NAME
 from swarm.storage.name_registry import load_names
 
 
@@ -75,10 +74,8 @@ def choose_invite(
     if isinstance(source, Invite):
         return encode(source)
 
-    with suppress(UsageError):  # the folder has no valid invite
-        data = read_file(source.path / INVITE_NAME) or b""
-        saved = decode(data.decode(errors="replace"))
-        if saved.run_id == run_id:
-            return encode(saved)
+    saved = read_saved_invite(source.path)
+    if saved is not None and saved.run_id == run_id:
+        return encode(ServerBook(source.path).update(saved))
     warn("the page has no line to join: start `tapestry bootstrap` first, or give --invite")
     return None

@@ -8,6 +8,7 @@ the user. Each has a subject, under which a later remark replaces it and an empt
 import asyncio
 from pathlib import Path
 
+from peers.running.invites import current_invite, with_both_addresses
 from peers.tools.page.figures import Figures
 from peers.tools.page.mirror import Mirror
 from peers.tools.page.publishing import Publisher
@@ -17,7 +18,7 @@ from swarm.clock import WallClock, unix_s
 from swarm.errors import TapestryError, UsageError
 from swarm.identity.key import Identity
 from swarm.net.addresses import parse_join_address
-from swarm.net.invite import Invite, expand_invites
+from swarm.net.invite import Invite, expand_invites, is_invite
 from swarm.net.tasks import Signal, first_of
 from swarm.observer import observer
 from swarm.observer.entrance import cached_records
@@ -81,7 +82,11 @@ class Source:
                 raise UsageError(f"{path} does not exist")
 
         target = expand_invites(() if address is None else (address,), run_id)
-        self._joins = [parse_join_address(text) for text in target.addresses]
+        addresses = target.addresses
+        if target.run_id is not None and address is not None and is_invite(address):
+            typed = Invite(target.run_id, addresses)
+            addresses = with_both_addresses(current_invite(typed, identity), typed).addresses
+        self._joins = [parse_join_address(text) for text in addresses]
         self._run_id = target.run_id
         self._passport = passport
         self._identity = identity
@@ -89,7 +94,7 @@ class Source:
         self.scene = Scene(unix_s, is_from_logs=log is not None)
         self._logs = None if log is None else Logs(log, self.scene.add)
         self._remark = make_remarker(self.scene.add, unix_s)
-        self.name = str(log) if address is None else target.addresses[0]
+        self.name = str(log) if address is None else addresses[0]
 
     async def watch(self) -> None:
         """Keep the scene up to date until cancelled. Raises TapestryError for problems that the user must solve."""

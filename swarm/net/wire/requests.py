@@ -8,6 +8,7 @@ Each request's docstring lists its answers, which `answers.py` defines. A *stran
 from swarm.identity.peer_id import PeerId
 from swarm.net.wire.frame import Frame, Sealed
 from swarm.net.wire.governance import AnswerInvitation, ShareProposals
+from swarm.net.wire.servers import GetAddresses, GetFinish, TellFinish
 from swarm.net.wire.spot_checks import GetClaim, GetCosines, OpenAudit
 from swarm.net.wire.statements import Ballot
 from swarm.net.wire.verification import Accuse, GetEvidence, GetInputs, GetOwnerStatements
@@ -381,6 +382,9 @@ Request = (
     | Observe
     | TellName
     | GetNames
+    | GetAddresses
+    | TellFinish
+    | GetFinish
     | Park
     | RelayTo
     | ForwardTo

@@ -49,8 +49,12 @@ class Contacts:
     engine: Engine
     book: AddressBook
     joins: Sequence[Multiaddr]
-    """The addresses that the user gave with `--join`."""
+    """The addresses that the user gave with `--join`, and those to which their servers have moved."""
     sink: events.Sink
+
+    def set_joins(self, joins: Sequence[Multiaddr]) -> None:
+        """Enter the run at these addresses from now on."""
+        self.joins = joins
 
     async def dial(self, peer: PeerId) -> bool:
         """Dial a peer at its announced addresses, which libp2p may not know yet, and return whether it answers."""

@@ -100,8 +100,8 @@ async def enter(
     message = f"{cause}, nor the {len(recent)} peers met last: waiting for one of {len(remembered)} met before"
     obstacle = dialler.obstacle(typed)
     if obstacle:
-        message += f"; {obstacle}"
-    return [], message
+        return [], f"{message}; {obstacle}"
+    return [], f"{message}. If the run's server has moved, type the same command with its new invite"
 
 
 def unreachable_error(dialler: Dialler, addresses: Sequence[Multiaddr], cause: str, remedy: str) -> NetworkError:

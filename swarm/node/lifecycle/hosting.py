@@ -21,8 +21,6 @@ class Hosting:
     corpora: Sequence[CorpusFolder]
     opened: Callable[[Engine, Sequence[Multiaddr], Sequence[Multiaddr]], Coroutine[None, None, None]] | None = None
     """Called once the node has its state and answers requests, with its own addresses and `Network.outside`."""
-    stays: bool = False
-    """Whether the node keeps running after the run's last round, to serve the model."""
     watch: "Callable[[Engine], Coroutine[None, None, None]] | None" = None
     """A task that runs beside the rounds."""
 

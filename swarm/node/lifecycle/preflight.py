@@ -42,6 +42,7 @@ from swarm.node.discovery.clocks import ClockCheck
 from swarm.node.discovery.entry import MAX_REMEMBERED_DIALLED, dial_all, group_by_peer, unreachable_error
 from swarm.node.discovery.network import Network, open_peer_network, request_only_transport, run_as_client
 from swarm.node.discovery.reachability import ReachabilityCheck
+from swarm.node.discovery.server_book import ServerBook
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.lifecycle.credentials import Credentials, read_stored_run
 from swarm.node.lifecycle.data_cap import DataCap
@@ -71,7 +72,7 @@ class Preflight:
         self._state = Path(config.state)
         self._key_path = Path(config.identity or self._state / IDENTITY_NAME)
         self._identity = Identity.load_or_make(self._key_path)
-        self._join_addresses = [parse_join_address(text) for text in config.join]
+        self._join_addresses = [parse_join_address(text) for text in ServerBook(self._state).to_dial(config.join)]
         self._address_book = AddressBook(self._state / ADDRESSES_NAME, self._identity.peer_id, quiet)
         self._notes: list[str] = []
 

@@ -54,12 +54,16 @@ from swarm.node.discovery.announcements import idle_period_s
 from swarm.node.discovery.charters import apply_documents, ask_documents
 from swarm.node.discovery.clocks import ClockCheck
 from swarm.node.discovery.contacts import Contacts
-from swarm.node.discovery.entry import enter
+from swarm.node.discovery.entry import enter, group_by_peer
 from swarm.node.discovery.naming import Naming
 from swarm.node.discovery.network import Network, open_peer_network, report_traffic, request_only_transport
 from swarm.node.discovery.reachability import Reach, ReachabilityCheck
+from swarm.node.discovery.server_book import ServerBook
+from swarm.node.discovery.server_watch import ServerWatch
 from swarm.node.discovery.watched_dht import WatchedDHT
 from swarm.node.engine import Engine
+from swarm.node.finish_notices import FinishNotices
+from swarm.node.finish_watch import FinishWatch
 from swarm.node.lifecycle import session
 from swarm.node.lifecycle.config import NodeConfig, require_label
 from swarm.node.lifecycle.credentials import Credentials, import_initial_weights, read_stored_run
@@ -104,7 +108,8 @@ class Node:
         self._config = config
         self._state = Path(config.state)
         self._stack = contextlib.AsyncExitStack()
-        self._join_addresses = [parse_join_address(text) for text in config.join]
+        self._server_book = ServerBook(self._state)
+        self._join_addresses = [parse_join_address(text) for text in self._server_book.to_dial(config.join)]
         self._announced_hosts = parse_announced(config.announce)
 
         # The lock comes first, so that nothing touches a folder which another peer is using.
@@ -162,7 +167,12 @@ class Node:
             if self._hosting is not None and self._hosting.opened is not None:
                 addresses = await network.transport.addresses()
                 self._spawn(self._hosting.opened(engine, addresses, network.outside))
-            await self.stopping.run_then_stop(self._take_part(engine, link), engine, link, daemon_watch, self._tasks)
+            assert engine.ctx is not None, "the engine has started"
+            servers = list(group_by_peer(self._join_addresses))
+            finish_watch = FinishWatch(engine.ctx, servers, FinishNotices(self._state))
+            self._spawn(finish_watch.keep_telling())
+            taking_part = self._take_part(engine, link, finish_watch)
+            await self.stopping.run_then_stop(taking_part, engine, link, daemon_watch, self._tasks)
 
     # --- starting -----------------------------------------------------------------------------------------------------
 
@@ -284,6 +294,7 @@ class Node:
             sink=self._sink,
         )
         relayed.dial = contacts.dial
+        engine.server_statement = self._server_book.signed_by
         engine.naming = Naming(run, self._identity, payload.jurisdiction, self._state, unix_s(), self._note)
         self._spawn(engine.naming.keep(engine.caller, lambda: engine.ctx))
 
@@ -317,6 +328,17 @@ class Node:
         self._spawn(reachability.keep(contacts.dialable, on_reach_changed, contacts.undialable))
         self._spawn(report_traffic(network, engine.run_info.charter.training.round_seconds, self._sink))
         self._spawn(contacts.keep_passing_on())
+        if self._config.join:
+            server_watch = ServerWatch(
+                engine=engine,
+                book=self._server_book,
+                typed=self._config.join,
+                answered_at_start=self._seeds,
+                connected=network.transport.connected,
+                on_addresses=contacts.set_joins,
+                sink=self._sink,
+            )
+            self._spawn(server_watch.run())
 
     def _spawn_service_tasks(
         self, engine: Engine, passport: Passport, gate: Gate, store: DiskStore, *, has_model_files: bool
@@ -481,14 +503,26 @@ class Node:
 
     # --- running ------------------------------------------------------------------------------------------------------
 
-    async def _take_part(self, engine: Engine, link: NodeEnd | None) -> None:
-        """Run rounds until the last one. A bootstrap node may then stay, to serve the model and await a restart."""
+    async def _take_part(self, engine: Engine, link: NodeEnd | None, finish_watch: FinishWatch) -> None:
+        """Run rounds until the last one, or until it turns out that the run has finished without this peer."""
+
+        async def stop_if_missed() -> None:
+            self.stopping.missed_finish = await finish_watch.wait_until_missed()
+
+        self.stopping.missed_finish = await finish_watch.check_at_start()
+        if self.stopping.missed_finish is None:
+            await first_of(self._run_rounds(engine, link), stop_if_missed())
+
+    async def _run_rounds(self, engine: Engine, link: NodeEnd | None) -> None:
+        """Run rounds until the last one. An auxiliary peer may then stay, to serve the model and await a restart."""
         ctx = engine.ctx
         assert ctx is not None, "the engine has started"
+        # A bootstrap node that is started in a finished run has no other purpose than to serve the model.
+        serves_model = self._hosting is not None
         while True:
-            if self._hosting is not None and handover.is_over(ctx):
-                last_round = engine.head.round
-                self._note(f"the run has finished with round {last_round}: this node gives its model until Ctrl+C")
+            if serves_model and handover.is_over(ctx):
+                text = f"the run has finished with round {engine.head.round}: this node gives its model until Ctrl+C"
+                self._sink(events.Note(text=text, holds_up="peer"))
                 await engine.wait_for_restart()
             if link is not None and not handover.is_over(ctx):
                 charter = engine.run_info.genesis.charter
@@ -501,13 +535,14 @@ class Node:
                 await self._private.recover_from_records(engine.load_record, engine.head.round, self._identity.peer_id)
             await engine.run(link, self._config.max_rounds)
 
-            if self._hosting is None or not self._hosting.stays:
+            if not self._config.stays:
                 return
             run_ended = handover.run_ended_event(ctx)
             if run_ended is None:
                 return
             engine.checkpoints.queue_head(engine.head)
             self._sink(run_ended)
+            serves_model = True
 
     def _relabel(self, gate: Gate, store: DiskStore, passport: Passport, config: NodeConfig) -> None:
         """Record the run's changed corpora as this peer's data, before it trains on them."""

@@ -42,6 +42,8 @@ class Stopping:
         self._sink = sink
         self._stop_requested = asyncio.Event()
         self.is_handing_over = False
+        self.missed_finish: events.RunEnded | None = None
+        """The reason why the rounds have ended, if the run has finished without this peer."""
 
     def ask(self) -> None:
         """Request a clean stop."""
@@ -93,7 +95,7 @@ class Stopping:
             assert engine.ctx is not None, "the engine has started"
             if rounds.done():
                 reason = LAST_ROUND
-                run_ended = handover.run_ended_event(engine.ctx)
+                run_ended = self.missed_finish or handover.run_ended_event(engine.ctx)
             else:
                 reason = "asked to stop"
                 await self._hand_over(engine, rounds, daemon_watch)

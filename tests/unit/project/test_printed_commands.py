@@ -32,7 +32,7 @@ COMMAND = re.compile(
 )
 """Matches the commands in a message, in which each interpolated expression is written as `{expression}`."""
 
-INVITES = {"invite", "visit.invite", "encode(decode_any(options.invite))", "draft.py:text", "members.py:invitation"}
+INVITES = {"invite", "visit.invite", "self.invite", "draft.py:text", "members.py:invitation"}
 IDS = {"peer_id", "findings.peer_id", "''.join(peers)", "run.id", "short_id", "preview.fields['proposal']", "uuids"}
 CODES = {"code", "codeor'COUNTRY'", "dataset.residency", "codec", "override", "running_version()"}
 NUMBERS = {

@@ -1,0 +1,57 @@
+"""Says how to give or to get the final model once a run has finished, and keeps that for `status` and `export`."""
+
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+from swarm import events
+from swarm.errors import StateError
+from swarm.governance.wording import describe_missed_finish
+from swarm.storage.disk import read_file, replace_file
+from swarm.sync.folder import last_record
+
+_FILE_NAME = "ending.json"
+
+
+class Ending(msgspec.Struct, frozen=True, kw_only=True):
+    """How a run has finished for one peer."""
+
+    last_round: int
+    """The run's last round."""
+    own_round: int
+    """The round that this peer has, which is an earlier one if it has missed the finish."""
+    advice: str
+
+    @property
+    def has_final_model(self) -> bool:
+        return self.own_round == self.last_round
+
+
+def ending_of(ended: events.RunEnded, stay_command: str) -> Ending | None:
+    """Return the ending that an event reports, or None if its peer has stopped for another reason than the finish.
+
+    Args:
+        stay_command: The command with which this peer would give its model to others, or "" to suggest none.
+    """
+    if ended.is_final:
+        advice = stay_command and f"to give the final model to members that were off at the finish: {stay_command}"
+        return Ending(last_round=ended.round, own_round=ended.round, advice=advice)
+    if not ended.missed_round:
+        return None
+    advice = describe_missed_finish(ended.missed_round, ended.finished_members, "start this peer again")
+    return Ending(last_round=ended.missed_round, own_round=ended.round, advice=advice)
+
+
+def save_ending(state: Path, ending: Ending) -> None:
+    with suppress(StateError):  # The screen shows it too.
+        replace_file(state / _FILE_NAME, [msgspec.json.encode(ending)])
+
+
+def read_ending(state: Path) -> Ending | None:
+    """Return the saved ending, or None if there is none, or if the peer has since gone on or been rolled back."""
+    with suppress(StateError, OSError, msgspec.DecodeError):
+        ending = msgspec.json.decode(read_file(state / _FILE_NAME) or b"", type=Ending)
+        if ending.own_round == last_record(state):
+            return ending
+    return None

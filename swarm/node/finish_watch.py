@@ -1,0 +1,138 @@
+"""Tells the run's servers when this peer has finished, and finds out if the run has finished without this peer.
+
+`finish_notices.py` explains the notices that carry this news.
+"""
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import NoReturn
+
+from swarm import events
+from swarm.chain.voter_set import sample_peers
+from swarm.charter.admission import may_vote
+from swarm.charter.epochs import Rules
+from swarm.charter.holdings import newest_of
+from swarm.errors import ProtocolError
+from swarm.identity.peer_id import PeerId
+from swarm.net import wire
+from swarm.net.transport import StreamLostError
+from swarm.node.discovery.announcements import idle_period_s
+from swarm.node.finish_notices import Finish, FinishNotices, ask_notices
+from swarm.round import handover
+from swarm.round.context import Context
+from swarm.round.local_peer import SHORT_CALL_S
+from swarm.round.polling import ask_documents
+from swarm.sync.survey import survey
+
+_TELL_EVERY_S = 1.0
+"""A finished peer stays for only a few seconds, so it has to notice its finish quickly."""
+_TELL_AGAIN_S = 30.0
+_MIN_ASK_PAUSE_S = 15.0
+_MAX_SURVEYED = 32
+
+
+@dataclass(eq=False)
+class FinishWatch:
+    """One peer's exchange of finish notices with the servers."""
+
+    ctx: Context
+    servers: Sequence[PeerId]
+    """The nodes of this peer's invite."""
+    notices: FinishNotices
+    """Other peers' notices, which this peer keeps so that it need not reach a server at its next start."""
+
+    async def keep_telling(self) -> NoReturn:
+        """Whenever the run is over for this peer, leave its notice with the servers."""
+        ctx = self.ctx
+        told: set[tuple[PeerId, bytes]] = set()
+        while True:
+            await asyncio.sleep(_TELL_EVERY_S)
+            if not handover.is_over(ctx) or not may_vote(ctx.run.charter, ctx.peer.passport.signed().payload.member):
+                continue
+
+            last_record = ctx.head.record_digest
+            untold = [server for server in self._plain_servers() if (server, last_record) not in told]
+            are_taken = await asyncio.gather(*map(self._tell, untold))
+            told.update((server, last_record) for server, is_taken in zip(untold, are_taken, strict=True) if is_taken)
+            if not all(are_taken):
+                await asyncio.sleep(_TELL_AGAIN_S)
+
+    async def _tell(self, server: PeerId) -> bool:
+        """Send this peer's notice to a server, and return whether the server has taken it."""
+        ctx = self.ctx
+        # The server may have been down when the members signed the amendment that ends the run.
+        await ctx.peer.push([server], wire.PushDocuments(ctx.replica.rulebook.document_store.held))
+        notice = wire.FinishNotice(ctx.run.id, ctx.head.round, ctx.voter_set.term, ctx.peer.passport.encoded())
+        request = wire.TellFinish(ctx.peer.seal(notice))
+        with suppress(StreamLostError, ProtocolError):
+            await ctx.peer.caller.ask(server, request, wire.Missing, wire.MAX_REQUEST_BYTES, SHORT_CALL_S)
+            return True
+        return False
+
+    async def check_at_start(self) -> events.RunEnded | None:
+        """Return the event that ends this peer if it has missed the finish. It has just fetched the amendments."""
+        return await self._check() if self._newest_rules.charter.run.final_rounds else None
+
+    async def wait_until_missed(self) -> events.RunEnded:
+        """Wait until the run turns out to have finished without this peer, as it may during an outage or a suspend."""
+        while True:
+            round_before = self.ctx.head.round
+            await asyncio.sleep(max(_MIN_ASK_PAUSE_S, idle_period_s(self.ctx.run)))
+            if self.ctx.head.round == round_before:
+                ended = await self._check()
+                if ended is not None:
+                    return ended
+
+    async def _check(self) -> events.RunEnded | None:
+        ctx = self.ctx
+        if handover.is_over(ctx):
+            return None
+        for server in self._plain_servers():
+            notices = await ask_notices(ctx.peer.caller, [server])
+            if notices:
+                await ask_documents(ctx, server)
+                self.notices.add(notices, self._newest_rules)
+
+        finish = self.notices.finish(self._newest_rules)
+        if finish is None or not self._is_ahead(finish) or await self._may_continue(finish):
+            return None
+        if not self._is_ahead(finish):  # The last round may have arrived during the survey.
+            return None
+        return events.RunEnded(
+            round=ctx.head.round,
+            is_final=False,
+            reason=f"the run has finished with round {finish.round} while this peer was away, so it trains no more",
+            missed_round=finish.round,
+            finished_members=finish.members,
+        )
+
+    def _is_ahead(self, finish: Finish) -> bool:
+        """Return whether the finish lies beyond this peer's head, and no rollback that it knows has undone it."""
+        ctx = self.ctx
+        is_later = (finish.term, finish.round) > (ctx.voter_set.term, ctx.head.round)
+        return is_later and not handover.is_over(ctx)
+
+    async def _may_continue(self, finish: Finish) -> bool:
+        """Return whether the peers that are online have later rounds for this one, or contradict the notices."""
+        ctx = self.ctx
+        others = {peer: entry for peer, entry in ctx.peer.announced().items() if peer != ctx.me}
+        if any(entry.round > ctx.round for entry in others.values()):
+            return True
+
+        answers = await survey(ctx.peer.caller, sample_peers(sorted(others), _MAX_SURVEYED, ctx.me))
+        own_progress = (ctx.voter_set.term, ctx.head.round)
+        if any((status.term, status.head) > own_progress for status in answers.statuses.values()):
+            return True
+        # Every round takes a quorum, so the run cannot have gone on without one that is still here.
+        return finish.term == ctx.voter_set.term and ctx.voter_set.has_quorum([ctx.me, *answers.statuses])
+
+    def _plain_servers(self) -> list[PeerId]:
+        """Return the servers that are no peers. One that is has the records and the model, and needs no notices."""
+        announced = self.ctx.peer.announced()
+        return [server for server in self.servers if server not in announced]
+
+    @property
+    def _newest_rules(self) -> Rules:
+        return newest_of(self.ctx.head.rules, self.ctx.replica.rulebook.document_store.held)
