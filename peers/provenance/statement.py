@@ -3,7 +3,7 @@
 It is an in-toto Statement v1 with a predicate of our own:
 
     subject      the model's files, each with its digests
-    predicate    kind, parents, the run and its rounds, data, privacy spent, evaluation, stages, code
+    predicate    kind, parents, the run and its rounds, data, privacy spent, evaluation, stages, code, withdrawals
 
 A model belongs to one of two *domains*: a run's Shared Bases are "shared", and a member's builds, which are its private
 fine-tuned models, are "sovereign". A build descends from a Shared Base, but never the reverse. In an *adapter run*, the
@@ -22,6 +22,7 @@ from blake3 import blake3
 
 import swarm
 from peers.provenance.subjects import Subject
+from peers.provenance.withdrawn import WithdrawnData
 from swarm.chain.run import Run
 from swarm.charter.manifest import SecureSum
 from swarm.errors import LineageError
@@ -187,6 +188,8 @@ class Lineage(_Part, frozen=True, kw_only=True):
     """A build's scores after its last stage, or the members' votes on a Shared Base and the signer's scores."""
     stages: tuple[Stage, ...] = ()
     code: Code
+    withdrawals: tuple[WithdrawnData, ...] = ()
+    """The data that any member had withdrawn from the run when this was signed, and the effect on this model."""
 
     @property
     def domain(self) -> Domain:

@@ -42,6 +42,8 @@ class DownloadedBase:
     base_N: StoredVector
     doubt: str
     """A warning if the newest round was wanted and the run may have a later one, and otherwise ""."""
+    leaves: tuple[bytes, ...] = ()
+    """The Merkle leaves of the whole state."""
 
 
 @dataclass(frozen=True)
@@ -85,6 +87,8 @@ class ModelDownload:
         """The furthest round that any node claims, with or without proof."""
         self._announced = frozenset[PeerId]()
         """The peers that have an entry in the DHT."""
+        self._leaves: tuple[bytes, ...] = ()
+        """The Merkle leaves of the state that was last downloaded or computed."""
 
     async def query_peers(
         self, peers: Sequence[PeerId], announced_round: int, announced: Collection[PeerId] = ()
@@ -143,7 +147,7 @@ class ModelDownload:
             raise NetworkError(f"no node that answers gave the model of round {wanted}: {self._remedy_for(wanted)}")
 
         warning = f"round {wanted} may not be the newest, because {doubt}: {_TO_BE_SURE}" if doubt else ""
-        return DownloadedBase(self.chain.position(wanted), base_N, warning)
+        return DownloadedBase(self.chain.position(wanted), base_N, warning, self._leaves)
 
     def _remedy_for(self, round_number: int) -> str:
         """Return what the user can do if no node supplies the model of this round."""
@@ -185,6 +189,7 @@ class ModelDownload:
         download = Download(run, self._caller, self._partials, target, set(self._partials.bad_sources), on_event)
         vectors = await download.run(list(self.chain.source_peers))
         partial.verified.difference_update(unwanted)
+        self._leaves = download.leaves
         return None if vectors is None else vectors[:vector_count]
 
     @property
@@ -203,7 +208,7 @@ class ModelDownload:
         if start is None:
             return None
 
-        head = Head.at(start.position, pin_all(start.vectors))
+        head = Head.at(start.position, pin_all(start.vectors), self._leaves)
         await self._partials.clear()  # release the download's hold on the vectors, so that outer steps write in place
         for decided in start.rounds:
             results = () if decided.value.keeps_base else await archive.results(decided.value, decided.digest)
@@ -212,6 +217,7 @@ class ModelDownload:
             head = await replay_round(run, head, decided, results)
             if head is None:
                 return None
+        self._leaves = head.leaves
         with head:
             return head.base_N.pin()
 

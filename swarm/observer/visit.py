@@ -1,4 +1,4 @@
-"""Downloads a run's Shared Base, its tokenizer and config, or its frozen weights, without joining the run.
+"""Downloads a run's Shared Base, its tokenizer and config, its frozen weights or its records, without joining the run.
 
 A *visitor* shows a passport and only sends requests. It finds peers in the DHT, but announces nothing and joins no
 round, so no peer waits for it. It verifies the commit records from the charter onwards, and each piece of the state
@@ -22,14 +22,16 @@ from swarm.governance.wording import describe_missed_finish
 from swarm.identity.peer_id import PeerId
 from swarm.net.invite import Invite
 from swarm.node.chain_sync import MAX_SOURCES
+from swarm.node.discovery.charters import apply_documents
 from swarm.node.discovery.network import Network, run_as_client
 from swarm.node.lifecycle.paths import CHARTER_NAME
 from swarm.observer.entrance import Entrance, Visitor, enter
 from swarm.observer.model_download import DownloadedBase, ModelDownload
+from swarm.observer.visitor_chain import VisitorChain
 from swarm.storage.chunk_stores import ChunkStores
 from swarm.storage.disk import replace_file
 from swarm.storage.placement import IN_FILES
-from swarm.storage.store import DiskStore
+from swarm.storage.store import RECORDS_AT_ONCE, DiskStore
 
 _ATTEMPTS = 5
 """A round may end between asking for the head and downloading it. Every attempt asks other peers."""
@@ -43,6 +45,7 @@ async def fetch_base(
     """Visit a run, and return it under its founding charter, with its Shared Base after a round (None: the newest).
 
     `folder` receives the base, and also the charter and the model's files, at the same paths as in a state folder.
+    If a member has withdrawn data, it receives the records and governance documents too.
 
     Raises:
         NetworkError: no node answers, or none supplies the base or the model's files.
@@ -72,9 +75,58 @@ async def fetch_base(
             if not await model_files.fetch(entrance.caller, peers, charter, folder, lambda _peer, _fault: None):
                 remedy = "try again while the bootstrap node is online"
                 raise NetworkError(f"no node that answers gave the tokenizer: {remedy}")
+
+        store = DiskStore(folder)
+        newest = await _save_documents(entrance, download.chain, store)
+        if newest.rules.revoked.withdrawals or download.chain.end.rules.revoked.withdrawals:
+            await _save_records(download.chain, store)
         return run, base
 
     return await run_as_client(visitor.key, visit)
+
+
+async def fetch_records(invite: Invite, visitor: Visitor, folder: Path, report: Callable[[str], None]) -> str:
+    """Visit a run, and store its charter, records and governance documents in `folder`, as a state folder has them.
+
+    Returns:
+        A reason why the run may have further rounds, or "" if there is none.
+
+    Raises:
+        NetworkError: no node answers, or none has records.
+        CharterError: the charter is not that of the invite.
+        StateError: the files cannot be stored.
+    """
+
+    async def visit(network: Network) -> str:
+        entrance = await enter(network, invite, visitor)
+        replace_file(folder / CHARTER_NAME, [entrance.charter_bytes])
+        chain = VisitorChain(entrance.run.genesis, entrance.caller, report, entrance.records)
+        sampled = await _dial_some_peers(entrance, salt=0)
+        await entrance.follow(chain, list(dict.fromkeys([*sampled, *entrance.seeds])))
+        if chain.has_only_bootstrap_nodes and not chain.end.round:
+            raise NetworkError("no peer with the run's records answers: try again later, or give a peer's state folder")
+
+        store = DiskStore(folder)
+        await _save_documents(entrance, chain, store)
+        await _save_records(chain, store)
+        return chain.why_rounds_may_be_missing(entrance.announcements)
+
+    return await run_as_client(visitor.key, visit)
+
+
+async def _save_documents(entrance: Entrance, chain: VisitorChain, store: DiskStore) -> Run:
+    """Save the valid governance documents that the chain's sources hold, and return the run under the newest rules."""
+    answers = await asyncio.gather(*map(entrance.documents_of, chain.source_peers))
+    documents = tuple(dict.fromkeys(data for answer in answers for data in answer))
+    return await apply_documents(entrance.run.genesis, documents, store)
+
+
+async def _save_records(chain: VisitorChain, store: DiskStore) -> None:
+    """Copy the verified records, because their cache is locked only during the visit."""
+    rounds = range(1, chain.end.round + 1)
+    for start in range(0, len(rounds), RECORDS_AT_ONCE):
+        batch = rounds[start : start + RECORDS_AT_ONCE]
+        await store.save_records(batch.start, [chain.record(number) or b"" for number in batch])
 
 
 async def _download_newest(entrance: Entrance, download: ModelDownload) -> DownloadedBase:

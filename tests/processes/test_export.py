@@ -8,15 +8,19 @@ import pytest
 
 from peers.running.state_folders import state_folder_for
 from swarm import events
+from swarm.charter import files
+from swarm.charter.withdrawal import Withdrawal
 from swarm.identity.key import Identity
 from swarm.net.invite import decode
 from swarm.node.lifecycle.preflight_process import PASSPORT_NAME
+from swarm.storage.disk import replace_file
 from tests.command_line import tapestry
 from tests.processes.charters import issue_passport
 from tests.processes.commands import STAND_IN_TRAINER, Peer, digests_after_round, run_json, wait_for_bootstrap
 from tests.processes.credentials import write_labelled_text
 from tests.processes.starting import start_bootstrap, start_peer
 from tests.unit.peers.tools.export.adopted_run import make_chat_model
+from tests.unit.peers.tools.lineage.withdrawn_run import sign_withdrawal
 
 ADOPTED_MODEL = Path("loom")
 CHARTER = "run/charter.toml"
@@ -103,6 +107,17 @@ def test_a_members_run_needs_a_members_key_or_a_kept_passport(cleanup: ExitStack
     peer = start_trainer(cleanup, invite, state, "--passport", passport, *STAND_IN_TRAINER)
     peer.wait_for_round(1)
     assert run_json("export", invite, "--out", "by-key", "--identity", FOUNDER_KEY)["round"] >= 1
+
+    # Once the founder has withdrawn data, the run shows that export to be affected, and a new one shows it by itself.
+    member = files.read(Path(CHARTER)).charter.members[0].name
+    withdrawal = Withdrawal(id="ab" * 32, member=member, kind="dataset", first_round=1)
+    document = sign_withdrawal(decode(invite).run_id, withdrawal, Identity.load(Path(FOUNDER_KEY)))
+    replace_file(state / "governance" / "withdrawal.json", [document])
+    peer.wait_for(events.DocumentTaken)
+    by_invite = ("--invite", invite, "--identity", FOUNDER_KEY)
+    assert "is affected" in tapestry("lineage", "verify", "by-key", *by_invite, code=1)
+    assert run_json("export", invite, "--out", "affected", "--identity", FOUNDER_KEY, "--dtype", "float32")["affected"]
+    assert "is affected" in tapestry("lineage", "verify", "affected", code=1)
 
     # Without a key, the command finds the run's default state folder, and warns while the peer is running.
     assert "is using its passport" in run_json("export", invite, "--out", "beside")["warnings"][0]

@@ -64,7 +64,7 @@ def begin_build(
     verified = verify_base(source, round_number)
     with new_folder(build, data):
         keep_policy(build, data_folder.policy)
-        manifest = replace(manifest, base=write_build_base(verified, build))
+        manifest = replace(manifest, base=write_build_base(verified, build), withdrawals=verified.withdrawals)
         write_manifest(build, manifest)
 
     for warning in _data_warnings(data_folder, manifest):

@@ -10,6 +10,7 @@ from peers.models.card import origin_front_matter, origin_line
 from peers.tools.build.manifest import BuildManifest, Stage, format_trained
 from peers.tools.build.quality_check import worst_retention
 from peers.tools.build.scores import Evaluation, TaskScore
+from peers.tools.lineage.notices import with_withdrawals
 from swarm.sovereignty.artefacts import DataUsed
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import join_all, restrictions_of
@@ -51,7 +52,7 @@ def model_card(manifest: BuildManifest, name: str) -> str:
         _INTENDED_USE,
         "",
     ]
-    return "\n".join(lines)
+    return with_withdrawals("\n".join(lines), manifest.withdrawals)
 
 
 def _origin_section(manifest: BuildManifest) -> list[str]:

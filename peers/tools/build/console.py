@@ -20,10 +20,12 @@ from peers.cli.output import print_message, print_result
 from peers.machine.accelerator import Device, devices_to_use
 from peers.machine.discovery import find
 from peers.machine.sandbox_level import AllowedLevels, SandboxChoice, choose_level
+from peers.provenance.withdrawn import is_affected
 from peers.running.options import parse_sandbox_level
 from peers.terminal.wrapping import print_line
 from peers.tools.build.display import (
     Progress,
+    manifest_fields,
     manifest_lines,
     print_scores,
     stage_line,
@@ -36,6 +38,7 @@ from peers.tools.build.rebase import CheckResult
 from peers.tools.build.recipe import StageRequest
 from peers.tools.build.sources import accounting_for
 from peers.tools.build.stages import run_stage
+from peers.tools.build.withdrawals import build_withdrawal_lines, with_current_withdrawals
 from swarm.errors import UsageError
 from swarm.runtime.install_commands import install_extra
 from swarm.sovereignty.policy import read_policy
@@ -89,7 +92,10 @@ def run_stages(
         require_libraries()
     sandbox, device = machine
     console = Console(stderr=True)
-    manifest = read_manifest(build)
+    manifest = with_current_withdrawals(read_manifest(build))
+    if is_affected(manifest.withdrawals):  # the user may prefer to stop before hours of training
+        for line in build_withdrawal_lines(manifest):
+            print_message(line)
     report_unused_once = cache(partial(report_unused_files, manifest))
 
     def on_message(print_progress: Callable[[FromWorker], None], message: FromWorker) -> None:
@@ -112,9 +118,11 @@ def run_stages(
         print_scores(console, stage.evaluation, {"base": "Shared Base", "before": "before", "after": "after"})
         if stage.reasons:
             if as_json:
-                print_result(msgspec.to_builtins(manifest) | report_unused_once(), "", as_json=True)
+                print_result(manifest_fields(manifest) | report_unused_once(), "", as_json=True)
             raise BuildError(f"stage {stage.number}-{stage.name} is refused: {'; '.join(stage.reasons)}")
-    return msgspec.to_builtins(manifest) | report_unused_once(), "\n".join(manifest_lines(manifest))
+
+    manifest = with_current_withdrawals(manifest)
+    return manifest_fields(manifest) | report_unused_once(), "\n".join(manifest_lines(manifest))
 
 
 def show_check_result(result: CheckResult, title: str, columns: dict[str, str], *, as_json: bool) -> None:
@@ -122,14 +130,16 @@ def show_check_result(result: CheckResult, title: str, columns: dict[str, str], 
     console = Console(stderr=as_json)
     print_line(console, f"{title}: held-out bits per byte, lower is better")
     print_scores(console, result.evaluation, columns)
+    manifest = with_current_withdrawals(result.manifest)
     document = {
-        **msgspec.to_builtins(result.manifest),
+        **manifest_fields(manifest),
         **report_unused_files(result.manifest),
         "evaluation": msgspec.to_builtins(result.evaluation),
         "refused": list(result.reasons),
         "isolation": result.isolation,
     }
-    print_result(document, summarise_checks(result.evaluation), as_json=as_json)
+    lines = [summarise_checks(result.evaluation), *build_withdrawal_lines(manifest)]
+    print_result(document, "\n".join(lines), as_json=as_json)
     if result.reasons:
         raise BuildError(f"the quality check refuses it: {'; '.join(result.reasons)}")
 

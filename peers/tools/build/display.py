@@ -6,7 +6,9 @@ how much the model has memorised it.
 """
 
 from collections.abc import Mapping, Sequence
+from typing import Any
 
+import msgspec
 from rich.console import Console
 from rich.markup import escape
 from rich.table import Table
@@ -16,6 +18,8 @@ from peers.tools.build.jobs import Confined, FromWorker, PhaseStarted, Step, Tas
 from peers.tools.build.manifest import BuildManifest, Stage, format_trained
 from peers.tools.build.quality_check import worst_retention
 from peers.tools.build.scores import Evaluation, LanguageScore, TaskScore
+from peers.tools.build.withdrawals import build_withdrawal_lines
+from peers.tools.lineage.notices import withdrawal_fields
 from swarm.text.escaping import printable
 
 
@@ -111,7 +115,12 @@ def manifest_lines(manifest: BuildManifest) -> list[str]:
         lines.append("no model yet")
     else:
         lines.append(f"model: {manifest.result.folder}, {manifest.result.digest}")
-    return lines
+    return [*lines, *build_withdrawal_lines(manifest)]
+
+
+def manifest_fields(manifest: BuildManifest) -> dict[str, Any]:
+    """Return a build's manifest for `--json`, together with whether withdrawn data affects it."""
+    return msgspec.to_builtins(manifest) | withdrawal_fields(manifest.withdrawals)
 
 
 class Progress:

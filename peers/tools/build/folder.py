@@ -19,6 +19,7 @@ from peers.tools.build.card import model_card
 from peers.tools.build.jobs import ADAPTER_FOLDER, WEIGHTS_FOLDER
 from peers.tools.build.manifest import BuildManifest, Result, Stage, read_manifest, write_manifest
 from peers.tools.build.settings import Method
+from peers.tools.build.withdrawals import with_current_withdrawals
 from swarm.errors import StateError, TapestryError, UsageError
 from swarm.sandbox.start import Scratch
 from swarm.sovereignty.ledger import LEDGER_NAME
@@ -116,7 +117,7 @@ def place_model(build: Path, weights: Path, manifest: BuildManifest) -> BuildMan
     remove_folder(new_model)
     _link_tree(weights, new_model)
     result = Result(folder=MODEL_FOLDER, digest=weights_digest(new_model), stage=manifest.accepted_stages[-1].number)
-    manifest = msgspec.structs.replace(manifest, result=result)
+    manifest = with_current_withdrawals(msgspec.structs.replace(manifest, result=result))
     replace_file(new_model / CARD, [model_card(manifest, build.resolve().name).encode()])
 
     with disk_errors(model):

@@ -21,14 +21,16 @@ from peers.provenance.mark import BASE_FOLDER, MODEL_FOLDER
 from peers.tools.build.folder import lock_build
 from peers.tools.build.manifest import Base, BuildManifest, Stage, format_trained, read_manifest
 from peers.tools.build.sources import LabelledFolder, require_allowed
+from peers.tools.build.withdrawals import find_state_folder
+from peers.tools.lineage.affected import assess_model
+from peers.tools.lineage.evidence import collect_evidence
 from peers.tools.lineage.history import base_at, check_parents, find_round, read_run, spans_of
 from peers.tools.lineage.replay import replay
-from peers.tools.lineage.sign import SignedStatement, write_statement
+from peers.tools.lineage.sign import SignedStatement, add_withdrawals, refuse_rolled_back, write_statement
 from peers.tools.lineage.weights import frozen_relation, holds_base
 from swarm.chain.run import Run
 from swarm.errors import LineageError, ModelError, StateError, UsageError
 from swarm.identity.key import Identity
-from swarm.node.lifecycle.paths import CHARTER_NAME
 from swarm.sandbox.levels import NONE
 from swarm.sovereignty.artefacts import Artefact, has_valid_id, make_artefact
 from swarm.sovereignty.entry import SALT_BYTES, Tier
@@ -42,13 +44,16 @@ ARTEFACTS_NAME = "artefacts.json"
 _OWNER_ONLY = 0o600
 
 
-def sign_build(build: Path, identity: Identity, *, tier: Tier, at: float, state: Path | None = None) -> SignedStatement:
+def sign_build(
+    build: Path, identity: Identity, *, tier: Tier, at: float, state: Path | None = None, with_records: bool = True
+) -> SignedStatement:
     """Sign the files of BUILD/model, and write the statement beside them.
 
     Args:
         tier: the readers for whom the statement is written, which decides how much it shows of each data set.
         at: the time of the signature, in Unix seconds.
         state: a state folder with the records that lead to the base; by default the one that the base was taken from.
+        with_records: whether the model gets the run's records if data was withdrawn.
 
     Raises:
         UsageError: there is no such build, no state folder, or no policy file.
@@ -61,8 +66,12 @@ def sign_build(build: Path, identity: Identity, *, tier: Tier, at: float, state:
     _check_policy(build, manifest)
 
     if state is None:
-        state = _find_state_folder(build, manifest)
+        state = find_state_folder(manifest)
+    if state is None:
+        raise UsageError(f"nothing says where the records below the base of {build} are: give `lineage sign --state`")
     run = read_run(state, manifest.base.run_id)
+    evidence = collect_evidence(run, state)
+    refuse_rolled_back(build, assess_model(evidence, manifest.base.round, manifest.base.state))
     # Before a rebase, stages may have been trained on a round above the base, which has been rolled back since.
     highest_round = max((rebased.base.round for rebased, _ in manifest.earlier_bases), default=0)
     all_rounds = verify_folder(run, state, max(manifest.base.round, min(highest_round, last_record(state))))
@@ -90,16 +99,8 @@ def sign_build(build: Path, identity: Identity, *, tier: Tier, at: float, state:
     )
     statement.check_rules(lineage)
     check_parents(run, rounds_to_base, lineage.parents)
+    lineage = add_withdrawals(build / MODEL_FOLDER, lineage, evidence, (), with_records=with_records)
     return write_statement(build / MODEL_FOLDER, lineage, identity)
-
-
-def _find_state_folder(build: Path, manifest: BuildManifest) -> Path:
-    """Return the state folder that the base was taken from. Raises UsageError if it is gone."""
-    source = Path(manifest.base.checkpoint)
-    for folder in (source, *source.parents):
-        if (folder / CHARTER_NAME).is_file():
-            return folder
-    raise UsageError(f"nothing says where the records below the base of {build} are: give `lineage sign --state`")
 
 
 def _check_files(build: Path, manifest: BuildManifest) -> None:

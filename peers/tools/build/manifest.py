@@ -27,6 +27,7 @@ from typing import Literal, NamedTuple
 import msgspec
 
 from peers.provenance.mark import BUILD_MANIFEST_NAME
+from peers.provenance.withdrawn import WithdrawnData
 from peers.tools.build.scores import Evaluation, LanguageScore
 from peers.tools.build.settings import Canaries, Limits, ManifestPart, Method, Settings, StageName
 from swarm.errors import StateError, UsageError
@@ -149,6 +150,8 @@ class BuildManifest(ManifestPart, frozen=True, kw_only=True):
     """None until a stage has been accepted."""
     rebased: Rebased | None = None
     """The newest rebase, or None if all stages were trained on `base`."""
+    withdrawals: tuple[WithdrawnData, ...] = ()
+    """The data that members had withdrawn from the run when the build or its model was made, with its effect."""
 
     @property
     def accepted_stages(self) -> tuple[Stage, ...]:

@@ -34,6 +34,7 @@ from peers.tools.build.sandboxed import run_sandboxed
 from peers.tools.build.scores import Evaluation, LanguageScore
 from peers.tools.build.scoring_plan import plan_scoring, scoring_files
 from peers.tools.build.sources import LabelledFolder, read_labelled_folder, require_allowed
+from peers.tools.build.withdrawals import with_current_withdrawals
 from peers.tools.lineage.base import VerifiedBase, verify_base
 from peers.tools.lineage.history import find_round
 from swarm.clock import unix_s
@@ -133,7 +134,7 @@ def rebase(
             models = [out / BASE_FOLDER, build / MODEL_FOLDER, *adapters]
             check = _run_and_check(manifest, job, work, models, data, show, sandbox)
 
-            new_manifest = _rebased_manifest(check, old_result, new_base)
+            new_manifest = with_current_withdrawals(_rebased_manifest(check, old_result, new_base))
             if check.reasons:
                 write_manifest(out, new_manifest)
             else:
@@ -245,6 +246,7 @@ def _rebased_manifest(check: CheckResult, old_result: Result, new_base: Base) ->
         base=new_base,
         stages=tuple(stages),
         result=None,
+        withdrawals=(),
         rebased=_rebase_history(check.manifest, old_result, check.evaluation.languages),
     )
 

@@ -18,6 +18,7 @@ from peers.running.options import SANDBOX_HELP
 from peers.terminal.option_names import name_options_in_errors
 from swarm.charter import countries
 from swarm.clock import unix_s
+from swarm.errors import TapestryError
 from swarm.identity.key import Identity
 from swarm.sovereignty.policy import find_policy, read_policy
 from swarm.text.escaping import shell_word
@@ -62,6 +63,8 @@ def new(
     """Verify a Shared Base from the charter on, and begin a build on it."""
     from peers.tools.build import console
     from peers.tools.build.begin import begin_build
+    from peers.tools.build.display import manifest_fields
+    from peers.tools.build.withdrawals import build_withdrawal_lines
 
     arguments.require_existing(base, "--base")
     arguments.require_existing(data, "--data")
@@ -71,9 +74,12 @@ def new(
         jurisdiction = countries.code_of(jurisdiction, "--jurisdiction", residencies)
 
     manifest = begin_build(build, base, round_number, data, policy_path, member, jurisdiction, print_message)
-    text = f"verified: the Shared Base of round {manifest.base.round}\n"
-    text += f"next: `tapestry build run {shell_word(build)} --recipe FILE`"
-    print_result(msgspec.to_builtins(manifest) | console.report_unused_files(manifest), text, as_json=as_json)
+    lines = [
+        f"verified: the Shared Base of round {manifest.base.round}",
+        *build_withdrawal_lines(manifest),
+        f"next: `tapestry build run {shell_word(build)} --recipe FILE`",
+    ]
+    print_result(manifest_fields(manifest) | console.report_unused_files(manifest), "\n".join(lines), as_json=as_json)
 
 
 @app.command("run")
@@ -204,10 +210,24 @@ def rebase(
 
 
 @app.command("show")
-def show_build(build: Build, as_json: JsonFlag = False) -> None:
-    """Print what a build was made from, and how far it is."""
-    from peers.tools.build.display import manifest_lines
+def show_build(
+    build: Build,
+    state: Annotated[
+        Path | None, typer.Option(help="State folder that knows the run's withdrawals; that of the base if left out.")
+    ] = None,
+    as_json: JsonFlag = False,
+) -> None:
+    """Print what a build was made from, how far it is, and whether withdrawn data affects it."""
+    from peers.tools.build.display import manifest_fields, manifest_lines
     from peers.tools.build.manifest import read_manifest
+    from peers.tools.build.withdrawals import find_state_folder, with_withdrawals_of
 
     manifest = read_manifest(build)
-    print_result(msgspec.to_builtins(manifest), "\n".join(manifest_lines(manifest)), as_json=as_json)
+    if state is not None:
+        manifest = with_withdrawals_of(manifest, arguments.require_existing(state, "--state"))
+    else:
+        try:
+            manifest = with_withdrawals_of(manifest, find_state_folder(manifest) or Path(manifest.base.checkpoint))
+        except (TapestryError, OSError) as error:
+            print_message(f"data may have been withdrawn since, which only --state can show ({error})")
+    print_result(manifest_fields(manifest), "\n".join(manifest_lines(manifest)), as_json=as_json)

@@ -116,6 +116,8 @@ def export(
 
 
 def _print_export(request: "Export", verified: "VerifiedBase", warnings: list[str], *, as_json: bool) -> None:
+    from peers.tools.lineage.notices import records_notice, withdrawal_fields, withdrawal_lines
+
     out = request.out
     run = verified.run
     position = verified.position
@@ -133,6 +135,7 @@ def _print_export(request: "Export", verified: "VerifiedBase", warnings: list[st
         "files": list(sizes),
         "bytes": total_bytes,
         "warnings": warnings,
+        **withdrawal_fields(verified.withdrawals),
     }
 
     gguf_names = [name for name in sizes if name.endswith(".gguf")]
@@ -141,15 +144,20 @@ def _print_export(request: "Export", verified: "VerifiedBase", warnings: list[st
     text = f"round {position.round} of run {run.charter.run.name} is verified and written to {model_path} ({details})"
     if request.form == "peft":
         text += ". Load it as its README.md shows: peft does not read an adapter's stop tokens by itself"
-    print_result(document, printable(text), as_json=as_json)
+    lines = [printable(text), *withdrawal_lines(verified.withdrawals), *records_notice(out)]
+    print_result(document, "\n".join(lines), as_json=as_json)
 
 
 def final_model(state: Path, ended: events.RunEnded) -> tuple[Path, str]:
     """Export the model of a peer whose run has ended, and return its folder and a message. Raises StateError."""
+    from peers.models.card import read_card_position
     from peers.models.files import ADAPTER_NAME
     from peers.models.vision_tower import is_tower_missing
     from peers.tools.export.write import export_final
+    from peers.tools.lineage.affected import assess_model
+    from peers.tools.lineage.evidence import collect_evidence
     from peers.tools.lineage.history import read_run
+    from peers.tools.lineage.notices import records_notice, withdrawal_lines
 
     signal.signal(signal.SIGINT, signal.default_int_handler)  # the peer, which handled Ctrl+C until now, has ended
     with interrupt_on_signals(), ProgressReporter() as progress:
@@ -159,9 +167,15 @@ def final_model(state: Path, ended: events.RunEnded) -> tuple[Path, str]:
     message = f"{subject}, of round {ended.round}, is verified and written to {folder}"
     if (folder / ADAPTER_NAME).exists():
         message += f". It is an adapter: `tapestry export {shell_word(state)} --out DIR` writes the merged model"
-    if is_tower_missing(read_run(state, None).charter.model.config_json, folder):
+    run = read_run(state, None)
+    if is_tower_missing(run.charter.model.config_json, folder):
         message += f"; {_NO_TOWER}"
-    return folder, message
+
+    position = read_card_position(folder)
+    if position is None:
+        return folder, message
+    withdrawals = assess_model(collect_evidence(run, state), position.round, position.state_digest)
+    return folder, "\n".join([message, *withdrawal_lines(withdrawals), *records_notice(folder)])
 
 
 def sample(

@@ -1,17 +1,25 @@
 """`tapestry lineage`: signs a statement of where a model comes from, verifies it, and exports it to other formats."""
 
+from collections.abc import Generator
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from peers.cli import arguments
-from peers.cli.output import JsonFlag, print_result
+from peers.cli.long_work import ProgressReporter, interrupt_on_signals
+from peers.cli.output import JsonFlag, print_message, print_result
+from peers.machine.scratch import temporary_folder
 from swarm.clock import unix_s
-from swarm.errors import UsageError
+from swarm.errors import LineageError, UsageError
 from swarm.identity.key import Identity
 from swarm.storage.disk import replace_file
+
+if TYPE_CHECKING:
+    from peers.tools.lineage.unsigned import ExportVerdict
+    from peers.tools.lineage.verify import Verdict
 
 app = typer.Typer(help="Where a model comes from: sign it, check it down to the charter, show it to others.")
 
@@ -39,6 +47,13 @@ def sign(
     ] = None,
     policy: Annotated[Path | None, typer.Option(help="Policy of --data; its own policy.toml if left out.")] = None,
     tier: arguments.TierOption = "public",
+    records: Annotated[
+        bool,
+        typer.Option(
+            "--records/--no-records",
+            help="If data was withdrawn, put the run's records beside the model, so that strangers can verify that.",
+        ),
+    ] = True,
     json: JsonFlag = False,
 ) -> None:
     """Sign where a model comes from, beside its files: parents, rounds, data labels, privacy, evaluation, code.
@@ -48,6 +63,7 @@ def sign(
     from peers.models.card import read_card_position
     from peers.tools.build.lineage import sign_build
     from peers.tools.lineage.measures import find_held_out_files, score_held_out
+    from peers.tools.lineage.notices import records_notice, withdrawal_fields, withdrawal_lines
     from peers.tools.lineage.sign import sign_export, sign_state
 
     audience = arguments.parse_tier(tier)
@@ -75,15 +91,18 @@ def sign(
     # The argument BUILD is either an exported Shared Base or a member's fine-tuned model. Without it, the newest Shared
     # Base of the state folder is signed.
     if build is not None and export_origin is not None and state is not None:
-        signed = sign_export(build, export_origin, state, key, tier=audience, at=unix_s(), measure=measure)
+        signed = sign_export(
+            build, export_origin, state, key, tier=audience, at=unix_s(), measure=measure, with_records=records
+        )
     elif build is not None:
-        signed = sign_build(build, key, tier=audience, at=unix_s(), state=state)
+        signed = sign_build(build, key, tier=audience, at=unix_s(), state=state, with_records=records)
     elif state is not None:
-        signed = sign_state(state, key, tier=audience, at=unix_s(), measure=measure)
+        signed = sign_state(state, key, tier=audience, at=unix_s(), measure=measure, with_records=records)
     else:
         raise UsageError("give the folder of a build, or --state with a peer's state folder")
 
     base = signed.statement.predicate.base
+    withdrawals = signed.statement.predicate.withdrawals
     document: dict[str, object] = {
         "file": str(signed.file),
         "kind": signed.statement.predicate.kind,
@@ -92,17 +111,29 @@ def sign(
         "state_digest": base.state,
         "signer": key.peer_id,
         "files": {subject.name: subject.digest for subject in signed.statement.subject},
+        **withdrawal_fields(withdrawals),
     }
     if accounting is not None:
         accounting.print_notes()
         document |= accounting.json_fields
-    print_result(document, f"signed: {signed.file}, round {base.round} of run {base.run_id}", as_json=json)
+    lines = [
+        f"signed: {signed.file}, round {base.round} of run {base.run_id}",
+        *withdrawal_lines(withdrawals),
+        *records_notice(signed.file.parent),
+    ]
+    print_result(document, "\n".join(lines), as_json=json)
 
 
 @app.command("verify")
 def verify(
     model: Model,
     state: State = None,
+    invite: Annotated[
+        str | None, typer.Option(help="The run's invite: its peers' records are fetched, in place of --state.")
+    ] = None,
+    identity: Annotated[
+        Path | None, typer.Option(metavar="KEY", help="A member's key file, for --invite to a members' run.")
+    ] = None,
     run_id: Annotated[str | None, typer.Option(help="Refuse a model of any other run.")] = None,
     initial_weights: Annotated[
         Path | None,
@@ -114,18 +145,61 @@ def verify(
 ) -> None:
     """Check a model's statement; with --state walk the signed records back to the charter and replay the means held.
 
-    Reports how much it could check. Exit 1 with the cause if any check fails.
+    Reports how much it could check. Exit 1 with the cause if any check fails, or if withdrawn data affects the model.
+    An export can also be checked without a statement.
     """
+    from peers.models.card import read_card_position
+    from peers.provenance.subjects import STATEMENT_NAME
+    from peers.provenance.withdrawn import is_affected
+    from peers.tools.lineage.notices import withdrawal_fields
+    from peers.tools.lineage.unsigned import verify_export
     from peers.tools.lineage.verify import verify as verify_statement
 
+    if state is not None and invite is not None:
+        raise UsageError("--state and --invite both name the run's records: give one of them")
+    arguments.require_existing(model, "MODEL")
     if state is not None:
         arguments.require_existing(state, "--state")
     if initial_weights is not None:
         arguments.require_existing(initial_weights, "--initial-weights")
-    verdict = verify_statement(model, state, run_id, initial_weights)
+
+    card_position = None if (model / STATEMENT_NAME).exists() else read_card_position(model)
+    with _records_folder(state, invite, identity) as records:
+        if card_position is None:
+            verdict = verify_statement(model, records, run_id, initial_weights)
+            document = _statement_fields(verdict)
+        else:
+            verdict = verify_export(model, card_position, records, run_id, initial_weights)
+            document = _export_fields(verdict)
+
+    print_result({"valid": True, **document, **withdrawal_fields(verdict.withdrawals)}, verdict.text, as_json=json)
+    if is_affected(verdict.withdrawals):
+        raise LineageError(f"{model} is affected by withdrawn data: make it again from a retrained Shared Base")
+
+
+@contextmanager
+def _records_folder(state: Path | None, invite: str | None, identity: Path | None) -> Generator[Path | None]:
+    """Provide the folder with the run's records: the given one, or a temporary one with those of the run's peers."""
+    if invite is None:
+        yield state
+        return
+    from peers.tools.export.source import BaseFetcher
+    from swarm.net.invite import decode
+
+    with temporary_folder("tapestry-records-") as scratch:
+        with interrupt_on_signals(), ProgressReporter() as progress:
+            fetcher = BaseFetcher(scratch=Path(scratch), identity=identity, report=progress.report, warn=print_message)
+            folder = fetcher.get_records(decode(invite))
+        try:
+            yield folder
+        except LineageError as error:
+            # The folder's name would mean nothing to the user.
+            raise LineageError(str(error).replace(str(folder), "the invite's run")) from None
+
+
+def _statement_fields(verdict: "Verdict") -> dict[str, object]:
     lineage = verdict.statement.predicate
-    document = {
-        "valid": True,
+    return {
         "kind": lineage.kind,
         "run_id": lineage.base.run_id,
         "round": lineage.base.round,
@@ -138,7 +212,21 @@ def verify(
         "signer_is": verdict.signer_is,
         "coverage": verdict.coverage,
     }
-    print_result(document, verdict.text, as_json=json)
+
+
+def _export_fields(verdict: "ExportVerdict") -> dict[str, object]:
+    model = verdict.run.charter.model
+    return {
+        "kind": "shared-base",
+        "run_id": verdict.run.id,
+        "round": verdict.position.round,
+        "state_digest": verdict.position.state_digest,
+        "origin": model.origin,
+        "licence": model.licence,
+        "frozen_digest": model.adapter.frozen_digest,
+        "signer": None,
+        "coverage": verdict.coverage,
+    }
 
 
 @app.command("show")

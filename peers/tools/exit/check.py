@@ -18,7 +18,8 @@ The checks are:
     passport    a member of the run issued the passport to the peer that made the bundle
     keys        the list of keys follows from the charter and the records
 
-The first fault raises a LineageError that names the file.
+The first fault raises a LineageError that names the file. A model that withdrawn data affects is no fault, so that a
+member can always leave with its work, and the report names it.
 """
 
 from collections import Counter, defaultdict
@@ -33,12 +34,16 @@ from peers.data.tokenizer import TOKENIZER_FOLDER, has_tokenizer
 from peers.provenance.dsse import MAX_ENVELOPE_BYTES, unseal
 from peers.provenance.mark import BUILD_MANIFEST_NAME
 from peers.provenance.subjects import STATEMENT_NAME, Subject, digests
+from peers.provenance.withdrawn import WithdrawnData, is_affected
 from peers.tools.build.sources import policy_digests
 from peers.tools.exit import manifest as manifests
 from peers.tools.exit import tarball
 from peers.tools.exit.manifest import Key, Manifest
 from peers.tools.lineage import verify
+from peers.tools.lineage.affected import assess_model
+from peers.tools.lineage.evidence import collect_evidence
 from peers.tools.lineage.history import base_at, read_run
+from peers.tools.lineage.notices import withdrawal_lines
 from peers.tools.lineage.replay import replay
 from swarm.chain.run import Run
 from swarm.charter import passport as passports
@@ -91,6 +96,10 @@ class BundleReport:
     has_private_key: bool
     frozen: str
     """In an adapter run, the name of the frozen model, whose weights are not in the bundle."""
+    withdrawals: tuple[WithdrawnData, ...]
+    """The data that members have withdrawn from the run, with its effect on the Shared Base."""
+    affected_models: tuple[str, ...]
+    """Those of `models` that withdrawn data affects."""
 
     @property
     def text(self) -> str:
@@ -110,6 +119,9 @@ class BundleReport:
             policies,
             f"models with statements: {', '.join(self.models) or 'none'}",
         ]
+        if self.affected_models:
+            lines.append(f"affected by withdrawn data: {', '.join(self.affected_models)}")
+        lines += withdrawal_lines(self.withdrawals, subject="the Shared Base")
         if self.has_private_key:
             lines.append("it holds the peer's private key")
         if self.frozen:
@@ -164,6 +176,7 @@ def _check(bundle: Path, run_id: str, notaries: Sequence[Path], into: Path) -> B
         if ledger_audit.faults:
             raise LineageError(f"{manifests.STATE_FOLDER}/{LEDGER_NAME}: {ledger_audit.faults[0]}")
 
+    verdicts = _check_models(into, state, run.id)
     return BundleReport(
         run_id=run.id,
         run_name=run.charter.run.name,
@@ -180,9 +193,11 @@ def _check(bundle: Path, run_id: str, notaries: Sequence[Path], into: Path) -> B
         countersigned_frames=countersigned,
         policies=len(needed_policies & included_policies),
         policies_missing=len(needed_policies - included_policies),
-        models=_check_models(into, state, run.id),
+        models=tuple(verdicts),
         frozen=printable(leaving.base.origin) if leaving.base.frozen else "",
         has_private_key=leaving.has_private_key,
+        withdrawals=assess_model(collect_evidence(run, state), head.round, head.state_digest.hex()),
+        affected_models=tuple(name for name, verdict in verdicts.items() if is_affected(verdict.withdrawals)),
     )
 
 
@@ -349,15 +364,15 @@ def _check_receipts(path: Path, run: Run, peer: PeerId, sent: Counter[tuple[str,
     return count
 
 
-def _check_models(into: Path, state: Path, run_id: str) -> tuple[str, ...]:
-    """Verify every model that has a statement, and return the paths of their folders in the bundle."""
+def _check_models(into: Path, state: Path, run_id: str) -> dict[str, verify.Verdict]:
+    """Verify every model that has a statement, and return the verdicts by the models' paths in the bundle."""
     folders = [state / EXPORT, *sorted((into / manifests.BUILDS_FOLDER).glob("*/model"))]
-    verified: list[str] = []
+    verdicts: dict[str, verify.Verdict] = {}
     for folder in folders:
         if not (folder / STATEMENT_NAME).is_file():
             continue
         verdict = verify.verify(folder, state, run_id)
         if folder.name == EXPORT and not verdict.coverage.weights:
             raise LineageError(f"nothing in the bundle leads to the base that {folder} is said to be")
-        verified.append(folder.relative_to(into).as_posix())
-    return tuple(verified)
+        verdicts[folder.relative_to(into).as_posix()] = verdict
+    return verdicts

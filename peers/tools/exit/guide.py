@@ -3,11 +3,15 @@
 The text is for somebody who has only the bundle. It lists the files, and says how to check them and continue from them.
 """
 
+from collections.abc import Sequence
+
 from peers.data.tokenizer import TOKENIZER_FOLDER
 from peers.models.card import as_code
+from peers.provenance.withdrawn import WithdrawnData
 from peers.terminal.figures import format_size
 from peers.tools.exit.manifest import Leaving
 from peers.tools.lineage.describe import NOT_KNOWN
+from peers.tools.lineage.notices import markdown_section
 from swarm.charter.model import Model
 from swarm.version import DISTRIBUTION
 
@@ -24,7 +28,7 @@ Somebody who took part in training one shared model together with others has lef
 **Keep it private.** `state/trained.jsonl` and the policies name the data sets that were trained on, and builds may be
 made from private data.
 
-## What is in it
+{withdrawals}## What is in it
 
 | path | what |
 | --- | --- |
@@ -85,7 +89,7 @@ Then `tapestry export FOLDER/state --out DIR` writes the merged model.
 _TOKENIZER_ROW = f"| `state/{TOKENIZER_FOLDER}/` | the tokenizer of the checkpoint that the run began from |\n"
 
 
-def format_guide(leaving: Leaving, model: Model) -> bytes:
+def format_guide(leaving: Leaving, model: Model, withdrawals: Sequence[WithdrawnData] = ()) -> bytes:
     """Return the instructions that go into a bundle, for the model that the charter describes."""
     completeness = "It is complete: nothing has to be fetched from anybody."
     frozen = ""
@@ -114,6 +118,7 @@ def format_guide(leaving: Leaving, model: Model) -> bytes:
         adopt=f" --adopt FOLDER/state/{TOKENIZER_FOLDER}" if needs_adopt else "",
         completeness=completeness,
         frozen=frozen,
+        withdrawals=markdown_section(withdrawals, subject="the Shared Base"),
         key=key,
         key_hint=key_hint,
     ).encode()

@@ -24,6 +24,8 @@ from peers.tools.exit import manifest as manifests
 from peers.tools.exit.check import BundleReport, check_bundle, keys_of
 from peers.tools.exit.guide import format_guide
 from peers.tools.exit.manifest import Leaving, Manifest
+from peers.tools.lineage.affected import assess_model
+from peers.tools.lineage.evidence import collect_evidence
 from peers.tools.lineage.history import base_at, read_run
 from peers.tools.lineage.sign import sign_state
 from peers.tools.lineage.verify import verify
@@ -126,7 +128,8 @@ def _write_once(
         has_private_key=extras.private_key is not None,
         code=installed_code(),
     )
-    pieces.append(contents.BundleFile.of(manifests.GUIDE_NAME, format_guide(leaving, run.charter.model)))
+    withdrawals = assess_model(collect_evidence(run, state_copy), head.round, head.state)
+    pieces.append(contents.BundleFile.of(manifests.GUIDE_NAME, format_guide(leaving, run.charter.model, withdrawals)))
     pieces.sort(key=lambda piece: piece.name)
     bundle = scratch / "bundle"
     _write_archive(bundle, pieces, leaving, identity)
@@ -158,12 +161,10 @@ def _signed_model_folder(state: Path, run: Run, head: Base, scratch: Path, ident
     existing = state / EXPORT
     with suppress(LineageError, UsageError):
         _, statement = read_statement(existing / STATEMENT_NAME)
-        if (
-            statement.predicate.base == head
-            and has_tokenizer(existing, run.charter.model.tokenizer_digest)
-            and verify(existing, state_copy, run.id).coverage.weights
-        ):
-            return existing
+        if statement.predicate.base == head and has_tokenizer(existing, run.charter.model.tokenizer_digest):
+            verdict = verify(existing, state_copy, run.id)
+            if verdict.coverage.weights and verdict.withdrawals == statement.predicate.withdrawals:
+                return existing
     sign_state(state_copy, identity, tier=Tier.PUBLIC, at=at, folder=scratch / EXPORT)
     return scratch / EXPORT
 

@@ -29,8 +29,10 @@ from peers.models.weights import (
     model_from_base,
     with_settings,
 )
+from peers.provenance.withdrawn import is_affected
 from peers.tools.export.source import BaseFetcher, read_source
 from peers.tools.lineage.history import read_run, read_run_from_charter
+from peers.tools.lineage.notices import withdrawal_lines
 from swarm.chain.run import Run
 from swarm.charter.model import Model, context_of
 from swarm.errors import ModelError, UsageError
@@ -83,6 +85,9 @@ def open_model(argument: str, round_number: int | None, fetcher: BaseFetcher) ->
 
 def _open_from_run(source: Path | Invite, round_number: int | None, fetcher: BaseFetcher) -> LoadedModel:
     verified = replace(fetcher, check=_require_config).get_base(source, round_number)
+    if is_affected(verified.withdrawals):
+        for line in withdrawal_lines(verified.withdrawals):
+            fetcher.warn(line)
     spec = verified.run.charter.model
     files = files_of(verified.state, spec)
     if spec.is_adapter:

@@ -23,6 +23,7 @@ from peers.running.ending import read_ending
 from peers.running.invites import current_invite, with_both_addresses
 from peers.running.visiting import run_until_signal, visitor_passport
 from peers.tools.lineage.base import VerifiedBase, verify_base
+from peers.tools.lineage.evidence import collect_evidence
 from peers.tools.lineage.history import read_run
 from swarm.chain.run import Run
 from swarm.charter import passport as passports
@@ -121,6 +122,24 @@ class BaseFetcher:
         self.warn(f"this machine's peer is using its passport: the model comes from {state}, as far as that peer is")
         return self._read_base(state, round_number)
 
+    def get_records(self, invite: Invite) -> Path:
+        """Return a folder with a run's charter, records and governance documents. Raises as `get_base`."""
+        from swarm.observer.visit import fetch_records
+
+        self.report("looking for the run")
+        own_state = self._find_own_state(invite)
+        if own_state is not None and state_folders.is_in_use(own_state):
+            self.warn(f"this machine's peer is using its passport: the records come from {own_state}")
+            return own_state
+
+        folder = self.scratch / invite.run_id
+        folder.mkdir(exist_ok=True)
+        with self._visitor(own_state) as visitor:
+            doubt = run_until_signal(fetch_records(invite, visitor, folder, self.report))
+        if doubt:
+            self.warn(f"the run may have later rounds and withdrawals, because {doubt}")
+        return folder
+
     def get_frozen_weights(self, source: Path | Invite, base: VerifiedBase) -> None:
         """Make an adapter run's frozen weights available in `base.state`. Other runs have none. Raises as `provide`."""
         model = base.run.charter.model
@@ -199,7 +218,9 @@ class BaseFetcher:
             run, download = run_until_signal(fetching)
         if download.doubt:
             self.warn(download.doubt)
-        return VerifiedBase(run, download.position, download.base_N, folder)
+        return VerifiedBase(
+            run, download.position, download.base_N, folder, download.leaves, collect_evidence(run, folder)
+        )
 
 
 def _local_hint(invite: Invite, after_round: int) -> str:

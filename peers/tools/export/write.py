@@ -21,12 +21,14 @@ from peers.models.card import CHARTER_COPY, model_card
 from peers.models.files import CARD_NAME, put_licences
 from peers.terminal.figures import format_size
 from peers.tools.lineage.base import VerifiedBase, put_byte_tokenizer, verify_base, write_loadable
+from peers.tools.lineage.evidence import write_evidence
+from peers.tools.lineage.notices import markdown_section, with_withdrawals
 from peers.tools.lineage.weights import holds_base, write_model
 from swarm.chain.run import Run
 from swarm.charter.model import Dtype
 from swarm.errors import ModelError, StateError, TapestryError
 from swarm.node.lifecycle.paths import CHARTER_NAME
-from swarm.storage.disk import free_bytes, sync_folder
+from swarm.storage.disk import free_bytes, read_file, sync_folder
 from swarm.storage.shared_base import set_aside
 from swarm.text.escaping import shell_word
 
@@ -92,11 +94,13 @@ class Export:
         else:
             write_loadable(verified, folder, self.dtype_of(run), report)
         card = model_card(run, verified.position, self.dtype_of(run), is_adapter=self.form == "peft")
-        (folder / CARD_NAME).write_text(card, encoding="utf-8")
+        (folder / CARD_NAME).write_text(with_withdrawals(card, verified.withdrawals), encoding="utf-8")
         shutil.copyfile(verified.state / CHARTER_NAME, folder / CHARTER_COPY)
 
         if self.form == "gguf":
             folder = _convert_to_gguf(verified, folder, scratch / "gguf", report)
+        if verified.evidence is not None:
+            write_evidence(folder, verified.evidence, verified.leaves)
         for path in folder.glob("*.safetensors"):
             shutil.copymode(folder / CARD_NAME, path)  # safetensors writes for the owner alone, whatever the umask
         sync_folder(folder)
@@ -149,8 +153,7 @@ def export_final(state: Path, report: Callable[[str], None]) -> Path:
             verified = verify_base(state, None)
             if verified.run.charter.model.is_adapter:  # a node may lack the frozen weights, or the space for a merge
                 export = replace(export, form="peft")
-            is_current = export.out.exists() and holds_base(export.out, verified.run, verified.base_N, state)
-            if not is_current:
+            if not _is_current(export.out, verified):
                 export.check(verified.run)
                 set_aside(export.out)
                 export.write(verified, scratch, report)
@@ -158,3 +161,10 @@ def export_final(state: Path, report: Callable[[str], None]) -> Path:
         command = f"tapestry export {shell_word(state)} --out DIR"
         raise StateError(f"the run has ended, and `{command}` must write its model: {error}") from None
     return export.out
+
+
+def _is_current(folder: Path, verified: VerifiedBase) -> bool:
+    """Return whether an earlier export has this base, and a card that lists the data which has been withdrawn since."""
+    if not folder.exists() or not holds_base(folder, verified.run, verified.base_N, verified.state):
+        return False
+    return markdown_section(verified.withdrawals).encode() in (read_file(folder / CARD_NAME) or b"")

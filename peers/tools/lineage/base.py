@@ -15,6 +15,9 @@ import msgspec
 from peers.data.digests import refuse_pickles, weights_digest
 from peers.models.files import files_of, put_stop_tokens
 from peers.models.lora.frozen_sources import frozen_of
+from peers.provenance.withdrawn import WithdrawnData
+from peers.tools.lineage.affected import assess_model
+from peers.tools.lineage.evidence import Evidence, collect_evidence
 from peers.tools.lineage.history import read_run
 from peers.tools.lineage.replay import restore
 from peers.tools.lineage.weights import holds_base, write_model
@@ -43,6 +46,15 @@ class VerifiedBase:
     """The N parameters as one float32 vector."""
     state: Path
     """The state folder that proves it, or the folder into which the charter and the model's files were downloaded."""
+    leaves: tuple[bytes, ...] = ()
+    """The Merkle leaves of the state, if they are known."""
+    evidence: Evidence | None = None
+    """The run's history, if a member has withdrawn data from it."""
+
+    @property
+    def withdrawals(self) -> tuple[WithdrawnData, ...]:
+        """The data that members have withdrawn from the run, each with its effect on this base."""
+        return assess_model(self.evidence, self.position.round, self.position.state_digest.hex())
 
 
 def verify_base(
@@ -76,18 +88,18 @@ def verify_base(
         )
 
     run = read_run(state, None)
-    verified_rounds, base_N = prove_base(run, state, round_number, report)
-    position = end_of(run, verified_rounds)
-    if is_export and not holds_base(source, run, base_N, state):
+    _, verified = prove_base(run, state, round_number, report)
+    if is_export and not holds_base(source, run, verified.base_N, state):
         raise ModelError(
-            f"the weights in {source} are not the Shared Base of round {position.round}: build on {state} instead"
+            f"the weights in {source} are not the Shared Base of round {verified.position.round}: "
+            f"build on {state} instead"
         )
-    return VerifiedBase(run, position, base_N, state)
+    return verified
 
 
 def prove_base(
     run: Run, state: Path, round_number: int | None, report: Callable[[str], None] = lambda text: None
-) -> tuple[list[VerifiedRound], Readable]:
+) -> tuple[list[VerifiedRound], VerifiedBase]:
     """Verify the rounds up to `round_number`, and return them with the resulting base. Raises as `verify_base`.
 
     A running peer may remove files meanwhile, so a failure counts only if the folder has not changed.
@@ -102,10 +114,12 @@ def prove_base(
             raise StateError(f"the records in {state} end at round {last_round}")
         try:
             verified_rounds = verify_folder(run, state, wanted)
-            base_N = restore(run, state, verified_rounds, report)
-            if base_N is None:
+            restored = restore(run, state, verified_rounds, report)
+            if restored is None or restored.base_N is None:
                 raise StateError(f"no checkpoint in {state} leads to round {wanted}: {_remedy(checkpoints)}")
-            return verified_rounds, base_N
+            position = end_of(run, verified_rounds)
+            evidence = collect_evidence(run, state)
+            return verified_rounds, VerifiedBase(run, position, restored.base_N, state, restored.leaves, evidence)
         except (LineageError, StateError):
             if not tries_left or (last_round, checkpoints) == (last_record(state), snapshot_rounds(state)):
                 raise

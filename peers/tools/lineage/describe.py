@@ -9,6 +9,7 @@ from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
 
 from peers.provenance.statement import DataSource, Lineage, Measure, Parent, Span, Stage, Statement
+from peers.tools.lineage.notices import describe_withdrawn, withdrawal_lines
 from swarm.errors import UsageError
 from swarm.identity.peer_id import PeerId
 from swarm.runtime.install_commands import install_extra
@@ -71,6 +72,7 @@ def describe_training(lineage: Lineage) -> str:
         sentences.append(f"The run began with the {origin}.")
     for stage in lineage.stages:
         sentences.append(f"Then {stage.name} ({stage.method}) by one member alone, on data of its own.")
+    sentences += [f"Withdrawn data: {describe_withdrawn(entry)}" for entry in lineage.withdrawals]
     spent = lineage.privacy
     if spent is not None:
         sentences.append(
@@ -123,6 +125,7 @@ def as_text(statement: Statement, signer: PeerId) -> str:
     spent = lineage.privacy
     if spent is not None:
         lines.append(f"  privacy spent: epsilon {spent.epsilon:.4g}, delta {spent.delta:g}, {spent.steps} steps")
+    lines += withdrawal_lines(lineage.withdrawals)
     lines.append(f"{len(statement.subject)} files, signed by {signer}")
     return "\n".join(lines)
 

@@ -44,6 +44,8 @@ class Replayed:
     """The number of rounds whose outer step was repeated and led to the signed state."""
     base_N: Readable | None = None
     """The base after the last round; None if no file leads to it."""
+    leaves: tuple[bytes, ...] = ()
+    """The Merkle leaves of the state with that base."""
 
 
 @dataclass(frozen=True)
@@ -78,8 +80,8 @@ def replay(
 
 def restore(
     run: Run, state: Path, verified_rounds: Sequence[VerifiedRound], report: Callable[[str], None]
-) -> Readable | None:
-    """Return the base after these rounds, replaying only from the nearest checkpoint, or None if no file leads to it.
+) -> Replayed | None:
+    """Like `replay`, but begin at the nearest checkpoint. Return None if there is none.
 
     The rounds must begin with round 1. Raises as `replay`.
     """
@@ -88,7 +90,7 @@ def restore(
     start = _load_checkpoint(run, store, end_of(run, verified_rounds[:start_round]))
     if start is None:
         return None
-    return asyncio.run(_replay(run, store, verified_rounds[start_round:], start, report)).base_N
+    return asyncio.run(_replay(run, store, verified_rounds[start_round:], start, report))
 
 
 async def _replay(
@@ -112,6 +114,7 @@ async def _replay(
             current = _load_checkpoint(run, store, verified.after) or current
     if current is not None:
         result.base_N = current.vectors[0]
+        result.leaves = current.leaves
     return result
 
 

@@ -3,12 +3,12 @@
 Every fact in the statement is checked first. The records are verified from the charter on, the rounds are replayed as
 far as the folder has their means and checkpoints, and the model's weights are compared with the base bit for bit.
 
-The statement also lists the data sets that this peer trained on, as far as its `tier` of readers may see them. N is
-the number of elements in the base.
+The statement also lists the data sets that this peer trained on, as far as its `tier` of readers may see them, and the
+data that any member has withdrawn. N is the number of elements in the base.
 """
 
 import shutil
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -30,9 +30,13 @@ from peers.provenance.statement import (
     source_of,
 )
 from peers.provenance.subjects import STATEMENT_NAME, subjects_of
+from peers.provenance.withdrawn import WithdrawnData
+from peers.tools.lineage.affected import assess_lineage, assess_model
 from peers.tools.lineage.base import prove_base, put_byte_tokenizer
+from peers.tools.lineage.evidence import EVIDENCE_NAME, Evidence, collect_evidence, read_evidence, write_evidence
 from peers.tools.lineage.history import base_at, read_run, spans_of
 from peers.tools.lineage.measures import vote_measures
+from peers.tools.lineage.notices import describe_withdrawn, update_card
 from peers.tools.lineage.replay import replay
 from peers.tools.lineage.weights import frozen_relation, has_buffers, holds_base, write_model
 from swarm.chain.run import Run
@@ -41,7 +45,7 @@ from swarm.identity.key import Identity
 from swarm.node.training.spending import WATERMARK_FILE, SpentMark
 from swarm.sovereignty.entry import Tier
 from swarm.sovereignty.ledger import LEDGER_NAME
-from swarm.storage.disk import read_file, replace_file
+from swarm.storage.disk import disk_errors, read_file, replace_file
 from swarm.storage.past_rounds import read_trail
 from swarm.storage.shared_base import EXPORT, set_aside
 from swarm.sync.folder import VerifiedRound, end_of, verify_folder
@@ -69,6 +73,7 @@ def sign_state(
     at: float,
     folder: Path | None = None,
     measure: BaseScorer | None = None,
+    with_records: bool = True,
 ) -> SignedStatement:
     """Sign the newest Shared Base of a state folder, after writing it as a model folder if that is missing or old.
 
@@ -76,6 +81,7 @@ def sign_state(
         at: the time of the signature, in Unix seconds.
         folder: the model folder; by default the one inside the state folder.
         measure: adds held-out scores to the statement.
+        with_records: whether the model gets the run's records if data was withdrawn (`evidence.py`).
 
     Raises:
         UsageError: this is no state folder.
@@ -85,7 +91,8 @@ def sign_state(
     """
     run = read_run(state, None)
     verified_rounds = verify_folder(run, state)
-    base_N = replay(run, state, verified_rounds).base_N
+    replayed = replay(run, state, verified_rounds)
+    base_N = replayed.base_N
     if base_N is None:
         raise LineageError(
             f"no checkpoint and no means in {state} lead to round {len(verified_rounds)}, the last on record: "
@@ -103,7 +110,9 @@ def sign_state(
         staging.rename(folder)
 
     scores = () if measure is None else measure(run, base_N, folder)
-    return write_statement(folder, _make_lineage(run, state, folder, verified_rounds, scores, tier, at), identity)
+    lineage = _make_lineage(run, state, folder, verified_rounds, scores, tier, at)
+    lineage = add_withdrawals(folder, lineage, collect_evidence(run, state), replayed.leaves, with_records=with_records)
+    return write_statement(folder, lineage, identity)
 
 
 def sign_export(
@@ -115,6 +124,7 @@ def sign_export(
     tier: Tier,
     at: float,
     measure: BaseScorer | None,
+    with_records: bool = True,
 ) -> SignedStatement:
     """Sign a folder that `tapestry export` wrote, in any dtype. Raises as `sign_state`.
 
@@ -124,11 +134,51 @@ def sign_export(
     if not any(folder.glob("*.safetensors")):
         raise LineageError(f"{folder} has no safetensors to compare with the base: sign one of `export --format hf`")
     run = read_run(state, origin.run_id)
-    verified_rounds, base_N = prove_base(run, state, origin.round)
-    if not _contains_model(run, base_N, state, folder):
+    evidence = collect_evidence(run, state)
+    refuse_rolled_back(folder, assess_model(evidence, origin.round, origin.state_digest))
+    verified_rounds, base = prove_base(run, state, origin.round)
+    if not _contains_model(run, base.base_N, state, folder):
         raise LineageError(f"the model in {folder} is not the base of round {origin.round}: export it again")
-    scores = () if measure is None else measure(run, base_N, folder)
-    return write_statement(folder, _make_lineage(run, state, folder, verified_rounds, scores, tier, at), identity)
+    scores = () if measure is None else measure(run, base.base_N, folder)
+    lineage = _make_lineage(run, state, folder, verified_rounds, scores, tier, at)
+    lineage = add_withdrawals(folder, lineage, base.evidence, base.leaves, with_records=with_records)
+    return write_statement(folder, lineage, identity)
+
+
+def refuse_rolled_back(model: Path, withdrawals: Sequence[WithdrawnData]) -> None:
+    """Raise a LineageError that names the withdrawal if a model's base was given up with withdrawn data."""
+    for entry in withdrawals:
+        if entry.effect == "rolled-back":
+            raise LineageError(
+                f"{model} cannot be signed: {describe_withdrawn(entry)} Make it again from the retrained Shared Base, "
+                "or give --state a folder that has its round"
+            )
+
+
+def add_withdrawals(
+    folder: Path, lineage: Lineage, evidence: Evidence | None, state_leaves: Sequence[bytes], *, with_records: bool
+) -> Lineage:
+    """Return a lineage with the run's withdrawals, after writing them and their evidence into the model's folder.
+
+    Raises:
+        LineageError: the folder has evidence of a withdrawal that `evidence` lacks.
+        StateError: a file cannot be read or written.
+    """
+    withdrawals = assess_lineage(evidence, lineage)
+    known = {entry.withdrawal for entry in withdrawals}
+    earlier = read_evidence(folder, lineage.base.run_id)
+    if earlier is not None and any(traced.withdrawal not in known for traced in earlier.withdrawals):
+        raise LineageError(
+            f"{folder} has a withdrawal of data that the state folder does not know: "
+            "give --state the folder of a peer that has caught up"
+        )
+
+    update_card(folder, withdrawals)
+    has_records = evidence is not None and with_records and write_evidence(folder, evidence, state_leaves)
+    if not has_records:
+        with disk_errors(folder):
+            (folder / EVIDENCE_NAME).unlink(missing_ok=True)
+    return msgspec.structs.replace(lineage, withdrawals=withdrawals)
 
 
 def _make_lineage(

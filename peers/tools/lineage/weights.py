@@ -45,7 +45,7 @@ def holds_base(folder: Path, run: Run, base_N: Readable, state: Path) -> bool:
     if model.named_tensors:
         from peers.models.state_dict import tensors_of
 
-        stored = _map_tensors(folder)
+        stored = map_tensors(folder)
         for dtype in set[Dtype]((model.dtype, "float32")):
             expected = dict(tensors_of(model, base_N, state, dtype))
             if expected.keys() == stored.keys() and all(expected[name].equal(stored[name]) for name in expected):
@@ -77,7 +77,7 @@ def is_base(folder: Path, base_N: Readable) -> bool:
     """
     from swarm.vector.flatten import tensor_spans
 
-    stored = {name: tensor for name, tensor in _map_tensors(folder).items() if tensor.is_floating_point()}
+    stored = {name: tensor for name, tensor in map_tensors(folder).items() if tensor.is_floating_point()}
     # The base may have been cast to any of the folder's dtypes that has at least 16 bits.
     dtypes = {tensor.dtype for tensor in stored.values() if tensor.element_size() > 1}
     has_same_size = sum(tensor.numel() for tensor in stored.values()) == base_N.size
@@ -126,7 +126,7 @@ def has_buffers(folder: Path, run: Run, state: Path) -> bool:
     files = files_of(state, model)
     layout = read_layout(files)
     if layout is not None:
-        stored = _map_tensors(folder)
+        stored = map_tensors(folder)
         for name, tensor in layout.untrained.items():
             if name not in stored or not stored[name].equal(tensor.to(stored[name].dtype)):
                 return False
@@ -181,7 +181,7 @@ def write_model(
         put_files(files, folder)
 
 
-def _map_tensors(folder: Path) -> dict[str, "torch.Tensor"]:
+def map_tensors(folder: Path) -> dict[str, "torch.Tensor"]:
     """Return the tensors of all files in a folder, mapped into memory. Raises LineageError."""
     from peers.models.mapped import mapped_tensors
 

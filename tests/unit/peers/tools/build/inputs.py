@@ -35,7 +35,7 @@ _VOCABULARY = {
 }
 
 
-class _SimulationOfRealModel(Simulation):
+class SimulationOfRealModel(Simulation):
     """A swarm whose initial weights come from a real model instead of made-up numbers."""
 
     def __init__(self, charter: Charter, initial_weights_N: np.ndarray) -> None:
@@ -51,12 +51,18 @@ def write_model_state_folder(state: Path, rounds: int = ROUNDS, checkpoint: Path
 
     With a `checkpoint`, the run starts from its weights, and its tokenizer is stored where a peer keeps it.
     """
+    state.mkdir(parents=True)
+    charter, initial_weights_N = make_model_charter(state, checkpoint)
+    simulate_run_into(state, charter, initial_weights_N, rounds)
+
+
+def make_model_charter(state: Path, checkpoint: Path | None = None) -> tuple[Charter, np.ndarray]:
+    """Return the charter of a tiny model or a checkpoint, and its weights. A tokenizer is stored in `state`."""
     from peers.data.tokenizer import keep_tokenizer
     from peers.models.checkpoint import adopt
     from peers.models.initial_state import initial_state
 
     charter = make_charter(_PEERS)
-    state.mkdir(parents=True)
     if checkpoint is None:
         config_json = json.dumps({**TINY_MODEL, "max_position_embeddings": CONTEXT_LENGTH})
         seed = 0
@@ -74,7 +80,7 @@ def write_model_state_folder(state: Path, rounds: int = ROUNDS, checkpoint: Path
         state_digest=initial.state_digest,
         **model_fields,
     )
-    simulate_run_into(state, msgspec.structs.replace(charter, model=model), initial.base, rounds)
+    return msgspec.structs.replace(charter, model=model), initial.base
 
 
 def simulate_run_into(state: Path, charter: Charter, initial_weights_N: np.ndarray, rounds: int) -> None:
@@ -82,7 +88,7 @@ def simulate_run_into(state: Path, charter: Charter, initial_weights_N: np.ndarr
     files.write(state / "charter.toml", sign_charter(SignedCharter(charter=charter), MEMBER_KEYS[0]))
 
     async def simulate() -> None:
-        sim = _SimulationOfRealModel(charter, initial_weights_N)
+        sim = SimulationOfRealModel(charter, initial_weights_N)
         await asyncio.gather(*(sim.start(number) for number in range(_PEERS)))
         await sim.until_round(rounds)
         save_first_peers_store(sim, state, rounds)

@@ -33,6 +33,7 @@ from peers.tools.build.begin import write_build_base
 from peers.tools.build.card import model_card as build_card
 from peers.tools.lineage import base, replay
 from peers.tools.lineage.base import verify_base
+from peers.tools.lineage.exact_weights import compare_with_digest
 from swarm.chain.position import ChainPosition
 from swarm.chain.run import Run
 from swarm.errors import StateError
@@ -65,6 +66,17 @@ def test_export_has_the_files_and_settings_of_the_original_model(exported_model:
     assert settings == {"do_sample": True, "temperature": 0.9, "eos_token_id": [0]}
     permissions = {path.stat().st_mode for path in exported_model.iterdir()}
     assert len(permissions) == 1, "whoever may read one file may read all"
+
+
+def test_only_a_float32_export_can_be_compared_with_the_state_digest(
+    adopted_state: Path, exported_model: Path, tmp_path: Path
+) -> None:
+    verified = verify_base(adopted_state, NEWEST_ROUND)
+    proof = (verified.run, verified.position.state_digest, verified.leaves[verified.run.grid.chunks :])
+    tapestry("export", adopted_state, "--out", tmp_path / "exact", "--dtype", "float32")
+
+    assert compare_with_digest(tmp_path / "exact", *proof)
+    assert not compare_with_digest(exported_model, *proof)
 
 
 def test_card_names_the_original_model_and_the_state(adopted_state: Path, exported_model: Path) -> None:

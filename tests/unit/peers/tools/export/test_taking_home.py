@@ -18,6 +18,7 @@ from swarm.errors import NetworkError
 from swarm.observer.model_download import DownloadedBase, ModelDownload
 from swarm.storage.resume import resume
 from swarm.storage.stored_chain import encode_restarts
+from swarm.vector.digest import merkle_root
 from tests.simulated.swarm_helpers import wait_until
 from tests.simulation import MEMBER_KEYS, REGIONS, Simulation, make_charter, peer_identity
 from tests.unit.peers.tools.export.visitor import VISITOR_ID, make_visitor_download, simulate_rounds
@@ -52,6 +53,7 @@ def test_recent_rounds_download_exactly_and_unavailable_ones_are_reported() -> N
             assert on_peers_disk is not None
             assert fetched.position.round == on_peers_disk.round
             assert np.array_equal(fetched.base_N[:], on_peers_disk.base_N[:])
+            assert merkle_root(fetched.leaves) == fetched.position.state_digest
             assert not fetched.doubt
 
         # The DHT announces a round that no peer can deliver.
