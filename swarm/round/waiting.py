@@ -17,6 +17,7 @@ import asyncio
 from collections.abc import Sequence
 
 from swarm import events
+from swarm.chain.voter_set import VoterSet
 from swarm.clock import monotonic_s
 from swarm.net import wire
 from swarm.net.tasks import first_of
@@ -85,7 +86,19 @@ def is_about_due(ctx: Context) -> bool:
 
 def is_empty_attempt(ctx: Context) -> bool:
     """Return whether the current attempt is one of those that omit all updates."""
-    return ctx.open_round.attempt % _EMPTY_ATTEMPT_EVERY == 0
+    return omits_updates(ctx.voter_set, ctx.run.id, ctx.round, ctx.open_round.attempt)
+
+
+def omits_updates(voter_set: VoterSet, run_id: str, round_number: int, attempt: int) -> bool:
+    """Return whether an attempt omits all updates, so that its round can close without any."""
+    if attempt % _EMPTY_ATTEMPT_EVERY == 0:
+        return True
+
+    # A voter that has missed the last round leads last, so among four it leads every eighth attempt. The attempt after
+    # its turn then omits updates too, or that voter could keep a round open whose members cannot contribute any more.
+    previous = attempt - 1
+    follows_empty_attempt = previous > 0 and previous % _EMPTY_ATTEMPT_EVERY == 0
+    return follows_empty_attempt and voter_set.ballot(run_id, round_number, previous).leader in voter_set.absent
 
 
 def _needs_update_now(ctx: Context) -> bool:

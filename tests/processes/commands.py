@@ -257,7 +257,7 @@ def wait_until_ended(pids: Sequence[int]) -> None:
     wait_for(f"the end of the processes {pids}", lambda: not any(is_alive(pid) for pid in pids))
 
 
-def kill_all_processes(peer: Peer) -> None:
+def kill_all_processes(peer: RunningCommand) -> None:
     """End every process of a peer with SIGKILL, so that none saves anything or says goodbye."""
     subprocesses = descendants(peer.pid)
     for pid in subprocesses:

@@ -1,49 +1,22 @@
 """The tutorial's last part, in terminals of one machine: a fourth member is invited, counts in a round, and leaves."""
 
 import json
-import re
 import shutil
 import subprocess
-import threading
 from collections.abc import Sequence
-from contextlib import ExitStack, chdir, closing
+from contextlib import ExitStack, chdir
 from pathlib import Path
 from typing import Any
 
 from benchmarks.wan import namespace
 from swarm import events
 from tests.lab.consortium.tutorial import Tutorial
-from tests.processes.commands import LIMIT_S, Peer, Terminal, digests_by_round, run_json, wait_for
+from tests.processes.commands import LIMIT_S, Peer, digests_by_round, run_json, wait_for
 from tests.processes.conftest import LOOPBACK
+from tests.processes.person import Person
 
 REAL_ROUND_S = 1800.0
 """Four trainers of the real model may share two cores."""
-
-
-class Person(Terminal):
-    """A user at a terminal, who agrees to everything and takes the default of other questions."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self._is_done = threading.Event()
-        threading.Thread(target=self._answer, daemon=True).start()
-
-    def wait_for_match(self, pattern: str) -> str:
-        wait_for(pattern, lambda: bool(re.search(pattern, self.text)))
-        return re.findall(pattern, self.text)[0]
-
-    def close(self) -> None:
-        self._is_done.set()
-        super().close()
-        print(self.text[:6000], self.text[-1500:])
-
-    def _answer(self) -> None:
-        answered = 0
-        while not self._is_done.wait(0.2):
-            text = self.text
-            if text.endswith("]: ") and len(text) > answered:
-                answered = len(text)
-                self.type("y\n" if text.lower().endswith("[y/n]: ") else "\n")
 
 
 class Terminals:
@@ -56,8 +29,10 @@ class Terminals:
     def start(self, name: str, command: str, argv: Sequence[str]) -> Peer:
         fd = None
         if command == "join":
-            self.people[name] = self._stack.enter_context(closing(Person()))
-            fd = self.people[name].fd
+            person = self.people[name] = Person()
+            self._stack.callback(lambda: print(person.text[:6000], person.text[-1500:]))
+            self._stack.callback(person.close)
+            fd = person.fd
         peer = Peer(Path(name).absolute(), *argv, "--listen", LOOPBACK, subcommand=command, terminal_fd=fd)
         self._stack.callback(peer.kill)
         return peer
