@@ -61,6 +61,7 @@ from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import Ledger
 from swarm.storage.head import Head
 from swarm.storage.history import History
+from swarm.storage.kept_bases import KeptBases
 from swarm.storage.memory_store import MemoryStore
 from swarm.storage.placement import IN_MEMORY
 from swarm.storage.resume import initial_outer_state, initial_state_leaves
@@ -360,6 +361,7 @@ class Simulation:
         trains: bool = True,
         is_part_time: bool = False,
         history: History | None = None,
+        kept_bases: KeptBases | None = None,
         is_admitted: bool = False,
     ) -> SimPeer:
         """Start a peer, or restart it with its old disk. Genesis peers hold the initial weights from the beginning.
@@ -376,6 +378,7 @@ class Simulation:
             trains: False for an auxiliary peer, which averages and votes but has no trainer.
             is_part_time: Whether the peer announces that it is not always on.
             history: Keeps an auxiliary peer's older checkpoints.
+            kept_bases: Keeps the bases from before the peer's data counted.
             is_admitted: Whether a peer that would be a volunteer has a member's passport instead.
         """
         peer = self._machine(number)
@@ -414,6 +417,7 @@ class Simulation:
             is_dialable=dialable,
             is_part_time=is_part_time,
             history=history,
+            kept_bases=kept_bases,
         )
         peer.trains = trains
         peer.task = asyncio.create_task(self._live(peer, training_s or self.training_s))

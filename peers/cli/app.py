@@ -22,7 +22,7 @@ from peers.cli.name_clashes import REINSTALL, describe_name_clash, pin_benchmark
 from peers.cli.old_spellings import add_old_spellings
 from peers.cli.output import TapestryGroup
 from peers.demo.cli import demo
-from peers.tools.cli import audit, build, doctor, evaluate, exit, export, lineage, page, watch
+from peers.tools.cli import audit, build, doctor, evaluate, exit, export, lineage, page, run_withdraw, watch
 from peers.tools.cli.export import final_model
 from swarm.errors import TapestryError, first_line
 
@@ -149,6 +149,8 @@ app = typer.Typer(
 # `peer` is the older form of `join --verbose`, and `service run` is what an installed service executes.
 app.command("peer", hidden=True)(_with_exporter(peer.peer))
 service.app.command("run", hidden=True)(_with_exporter(service.run))
+# This command of `tapestry run` reads the evidence in state folders, which makes it a tool.
+run.app.command("withdraw")(run_withdraw.withdraw)
 
 
 def _print_version(is_requested: bool) -> None:

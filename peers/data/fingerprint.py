@@ -6,17 +6,18 @@ start. The cache is STATE/fingerprints.json, which only its owner can read. Forg
 """
 
 import os
-from collections.abc import Callable, Sequence
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 import blake3
 import msgspec
 
+from peers.data.contents import Contents
 from peers.data.text import read_errors
 from swarm.errors import disk_errors
 from swarm.sovereignty.artefacts import DataUsed
 from swarm.sovereignty.files.labelling import LabelledFile
-from swarm.sovereignty.policy import Dataset
 from swarm.storage.disk import replace_file
 
 CACHE_NAME = "fingerprints.json"
@@ -24,8 +25,8 @@ _OWNER_ONLY = 0o600
 _CHUNK_BYTES = 2**20
 
 
-class _Known(msgspec.Struct, frozen=True, array_like=True):
-    """A file's entry in the cache: its digest, and the size and modification time for which that is valid."""
+class Fingerprint(msgspec.Struct, frozen=True, array_like=True):
+    """A file's digest, and the size and modification time for which that is valid."""
 
     size: int
     changed_ns: int
@@ -35,38 +36,65 @@ class _Known(msgspec.Struct, frozen=True, array_like=True):
 def data_used(
     folder: Path, labelled: Sequence[LabelledFile], state: Path, progress: Callable[[int], None] = lambda _: None
 ) -> tuple[DataUsed, ...]:
-    """Return the digest and size of each data set that these files belong to, sorted by the data sets' names.
+    """Hash files as `fingerprint_files` does, and return the result of `describe_datasets`."""
+    return describe_datasets(folder, fingerprint_files(labelled, state, progress))
+
+
+def fingerprint_files(
+    labelled: Sequence[LabelledFile], state: Path | None, progress: Callable[[int], None] = lambda _: None
+) -> dict[LabelledFile, Fingerprint]:
+    """Return each file's fingerprint, in the order of the files.
 
     Args:
+        state: the folder of the cache, or None to use none.
         progress: called with the number of bytes of each piece that is read.
 
     Raises:
         DataError: a file cannot be read; the message names it.
         StateError: the cache cannot be written.
     """
-    old_cache = _read_cache(state)
-    new_cache: dict[str, _Known] = {}
-    files_by_dataset: dict[str, list[tuple[str, _Known]]] = {}
-    datasets: dict[str, Dataset] = {}
+    old_cache = {} if state is None else _read_cache(state)
+    new_cache: dict[str, Fingerprint] = {}
+    fingerprints: dict[LabelledFile, Fingerprint] = {}
     for file in labelled:
-        key = _path_text(file.path.absolute())
-        fingerprint = _fingerprint(file.path, old_cache.get(key), progress)
-        new_cache[key] = fingerprint
-        relative_path = _path_text(file.path.relative_to(folder))
-        files_by_dataset.setdefault(file.dataset.name, []).append((relative_path, fingerprint))
-        datasets[file.dataset.name] = file.dataset
+        key = path_text(file.path.absolute())
+        fingerprints[file] = fingerprint_file(file.path, old_cache.get(key), progress)
+        new_cache[key] = fingerprints[file]
 
-    if new_cache != old_cache:
+    if state is not None and new_cache != old_cache:
         with disk_errors(state, "use the state folder"):
             state.mkdir(parents=True, exist_ok=True)
         replace_file(state / CACHE_NAME, [msgspec.json.encode(new_cache)], mode=_OWNER_ONLY)
+    return fingerprints
+
+
+def list_contents(folder: Path, fingerprints: Mapping[LabelledFile, Fingerprint]) -> list[Contents]:
+    """Return the files and the digest of each data set that these files belong to, sorted by the data sets' names."""
+    files_by_dataset: dict[str, list[tuple[str, str]]] = {}
+    for file, fingerprint in fingerprints.items():
+        relative_path = path_text(file.path.relative_to(folder))
+        files_by_dataset.setdefault(file.dataset.name, []).append((relative_path, fingerprint.digest))
+
+    lists: list[Contents] = []
+    for name, unsorted_files in sorted(files_by_dataset.items()):
+        files = tuple(sorted(unsorted_files))
+        digest = blake3.blake3(msgspec.json.encode(files)).hexdigest()
+        lists.append(Contents(source=name, version=digest, folder=path_text(folder.resolve()), files=files))
+    return lists
+
+
+def describe_datasets(folder: Path, fingerprints: Mapping[LabelledFile, Fingerprint]) -> tuple[DataUsed, ...]:
+    """Return the digest and size of each data set that these files belong to, sorted by the data sets' names."""
+    datasets = {file.dataset.name: file.dataset for file in fingerprints}
+    sizes_bytes = Counter[str]()
+    for file, fingerprint in fingerprints.items():
+        sizes_bytes[file.dataset.name] += fingerprint.size
 
     used: list[DataUsed] = []
-    for name, files in sorted(files_by_dataset.items()):
-        file_digests = [(path, fingerprint.digest) for path, fingerprint in sorted(files)]
-        digest = blake3.blake3(msgspec.json.encode(file_digests)).hexdigest()
-        size_bytes = sum(fingerprint.size for _, fingerprint in files)
-        used.append(DataUsed.of(datasets[name], digest=digest, files=len(files), bytes=size_bytes))
+    for contents in list_contents(folder, fingerprints):
+        name = contents.source
+        files = len(contents.files)
+        used.append(DataUsed.of(datasets[name], digest=contents.version, files=files, bytes=sizes_bytes[name]))
     return tuple(used)
 
 
@@ -75,14 +103,16 @@ def digest_of(used: Sequence[DataUsed]) -> str:
     return blake3.blake3(msgspec.json.encode([(dataset.name, dataset.digest) for dataset in used])).hexdigest()
 
 
-def _read_cache(state: Path) -> dict[str, _Known]:
+def _read_cache(state: Path) -> dict[str, Fingerprint]:
     try:
-        return msgspec.json.decode((state / CACHE_NAME).read_bytes(), type=dict[str, _Known])
+        return msgspec.json.decode((state / CACHE_NAME).read_bytes(), type=dict[str, Fingerprint])
     except (OSError, msgspec.DecodeError, UnicodeDecodeError):
         return {}  # the files are simply hashed again
 
 
-def _fingerprint(path: Path, cached: _Known | None, progress: Callable[[int], None]) -> _Known:
+def fingerprint_file(
+    path: Path, cached: Fingerprint | None = None, progress: Callable[[int], None] = lambda _: None
+) -> Fingerprint:
     """Return the cached entry if the file is unchanged, and otherwise hash the file."""
     with read_errors(path), path.open("rb") as file:
         status = os.fstat(file.fileno())
@@ -92,9 +122,9 @@ def _fingerprint(path: Path, cached: _Known | None, progress: Callable[[int], No
         while chunk := file.read(_CHUNK_BYTES):  # a shrinking file would crash a memory map
             hasher.update(chunk)
             progress(len(chunk))
-        return _Known(status.st_size, status.st_mtime_ns, hasher.hexdigest())
+        return Fingerprint(status.st_size, status.st_mtime_ns, hasher.hexdigest())
 
 
-def _path_text(path: Path) -> str:
+def path_text(path: Path) -> str:
     """Return a path as text. Bytes that are not UTF-8 are escaped."""
     return os.fsencode(path).decode("utf-8", "backslashreplace")

@@ -15,15 +15,17 @@ from pathlib import Path
 
 import msgspec
 
-from peers.data.choice import require_state_outside, select_data
-from peers.data.fingerprint import data_used, digest_of
+from peers.data.choice import DataSelection, require_state_outside, select_data
+from peers.data.contents import keep_contents
+from peers.data.fingerprint import describe_datasets, digest_of, list_contents
 from peers.data.gather import DataFile
 from peers.data.handover import TrainerData
 from peers.data.new_files import remember_files
 from peers.data.progress import show_progress
 from peers.data.shards.own import create_copy_folder
+from peers.data.withdrawn import sort_out_withdrawn, without_withdrawn
 from peers.machine.sandbox_level import AllowedLevels
-from peers.running import cluster
+from peers.running import cluster, withdrawals
 from peers.running.options import PeerOptions
 from peers.running.screen import Screen
 from peers.running.sinks import parse_sink
@@ -38,6 +40,7 @@ from swarm.sovereignty.lattice import Restrictions, join_all, restrictions_of
 from swarm.sovereignty.policy import Policy
 from swarm.sovereignty.reasons import Reason
 from swarm.sovereignty.uses import Privacy, Use
+from swarm.sovereignty.withdrawn import read_withdrawn
 from swarm.storage.policies import keep_policy
 
 
@@ -82,6 +85,8 @@ class JobText:
     def add_to(self, node: NodeConfig, training: TrainerLaunch, screen: Screen) -> tuple[NodeConfig, TrainerLaunch]:
         """Return both settings with the policy's demands. Data sets are logged by name, without digests or sizes."""
         policy = self._policy
+        if training.cluster is not None:
+            withdrawals.refuse_earlier_jobs(self._state, training.cluster)
         keep_policy(self._state, policy)
 
         names = ", ".join(dataset.name for dataset in policy.datasets)
@@ -126,14 +131,20 @@ class OwnText:
         self.allowed = _allowed_sandboxes(policy, self._restrictions)
 
     def add_to(self, node: NodeConfig, training: TrainerLaunch, screen: Screen) -> tuple[NodeConfig, TrainerLaunch]:
-        """Hash all of the text, and add its restrictions to the node's settings and its files to the trainer's."""
-        selection = self.selection
-        policy = selection.rules
+        """Hash all of the text, and add its restrictions to the node's settings and its files to the trainer's.
+
+        Withdrawn files are left out, so call this again after a withdrawal.
+        """
+        policy = self.selection.rules
         keep_policy(self._state, policy)
-        remember_files(self._state, selection, self._policy_file)
-        screen.show_data_selection(selection)
-        with show_progress(screen.console, "reading the data", selection.size_bytes) as progress:
-            used = data_used(self._data, selection.trained, self._state, progress)
+        remember_files(self._state, self.selection, self._policy_file)
+        selection, used = self._hash_remaining_files(screen)
+        if selection.trained:
+            screen.show_data_selection(selection)
+        obstacle = self._obstacle_to_training(selection, has_own_script=bool(training.command))
+        if obstacle:
+            screen.warn([obstacle])
+            return self._without_trainer(node), training
         for name in selection.unscored_datasets:
             screen.print(f"no quality votes rest on {name}: it is private or under a privacy tier")
 
@@ -163,3 +174,49 @@ class OwnText:
         needs_packed_copy = self.dp is None and not training.command
         packed = create_copy_folder(self._state, self._data) if needs_packed_copy else None
         return node, replace(training, data_files=trainer_data, packed=packed, required=policy.isolation)
+
+    def _hash_remaining_files(self, screen: Screen) -> tuple[DataSelection, tuple[DataUsed, ...]]:
+        """Return the selection without the withdrawn files, and its data sets. Their lists of files are saved."""
+        selection = self.selection
+        withdrawn = read_withdrawn(self._state)
+        trained = selection.trained
+        held_out = selection.held_out
+        if withdrawn:  # Their owner may have deleted files while the peer was running.
+            trained = [file for file in trained if file.path.exists()]
+            held_out = without_withdrawn([file for file in held_out if file.path.exists()], self._data, self._state)
+        else:
+            screen.show_data_selection(selection)  # Hashing may take long, and will not change it.
+
+        with show_progress(screen.console, "reading the data", selection.size_bytes) as progress:
+            remaining = sort_out_withdrawn(self._data, trained, withdrawn, self._state, progress)
+        keep_contents(self._state, list_contents(self._data, remaining.fingerprints))
+        left_out = (*selection.left_out, *remaining.left_out)
+        selection = replace(selection, trained=tuple(remaining.fingerprints), held_out=held_out, left_out=left_out)
+        return selection, describe_datasets(self._data, remaining.fingerprints)
+
+    def _obstacle_to_training(self, remaining: DataSelection, *, has_own_script: bool) -> str:
+        """Return why withdrawals keep this peer from training at all, and how to change that, or "" if they do not."""
+        if not remaining.trained:
+            return (
+                "all of this peer's text is withdrawn, so it goes on without training. To train again, add other text "
+                "as a data set with a new name, and restart the peer"
+            )
+        if has_own_script and remaining.trained != self.selection.trained:
+            return (
+                "your script sees the whole data folder, so this peer goes on without training. To train again, remove "
+                "the withdrawn files from the folder, delete the script's own checkpoints, and restart the peer"
+            )
+        return ""
+
+    def _without_trainer(self, node: NodeConfig) -> NodeConfig:
+        """Return the settings of an auxiliary peer, which still votes and keeps its bases."""
+        return msgspec.structs.replace(
+            node,
+            has_trainer=False,
+            needs_frozen=False,
+            policy=self.selection.rules.digest,
+            restrictions=self._restrictions,
+            held_out=None,
+            dp=None,
+            data=(),
+        )

@@ -10,7 +10,7 @@ run will cost, and then becomes the node.
 
 import threading
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, nullcontext, suppress
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -22,7 +22,7 @@ from peers.machine.contention import Contention
 from peers.machine.fit import PlannedPeer, check_fit
 from peers.models.hub import has_weights
 from peers.models.initial_state_file import write_initial_state_from_weights
-from peers.running import by_invite, cluster, configs, consent, pausing, state_folders, status, supervisor
+from peers.running import by_invite, cluster, configs, consent, pausing, state_folders, status, supervisor, withdrawals
 from peers.running.local_text import JobText, OwnText, read_local_text
 from peers.running.options import PeerOptions, monthly_bytes
 from peers.running.pausing import parse_hours
@@ -102,6 +102,10 @@ class _Session:
             pausing.save_idle_cause(self._state, schedule.idle_cause())
             status.save_idle_reason(self._state, "")
 
+            if isinstance(self._text, OwnText):
+                schedule.withdrawals = withdrawals.WithdrawalWatch(self._state, self._reselect_data)
+            withdrawals.carry_out(self._state)
+
             first_peer: Peer | None = self._prepare_first_peer(lock, early_processes)
             stop_on_signals(self._stop)
             if schedule.reason_to_idle():
@@ -119,7 +123,13 @@ class _Session:
             return self._run_on_schedule(first_peer=None)
 
     def _run_on_schedule(self, first_peer: Peer | None) -> Path | None:
-        with self._screen, self._schedule.power.watching(), watch_for_new_files(self._state, self._screen.warn):
+        watch = self._schedule.withdrawals
+        with (
+            self._screen,
+            self._schedule.power.watching(),
+            watch_for_new_files(self._state, self._screen.warn),
+            nullcontext() if watch is None else watch.announced(),
+        ):
             return self._schedule.run(first_peer, self._new_peer)
 
     def _prepare_first_peer(self, lock: StateLock, early_processes: ExitStack) -> Peer:
@@ -217,6 +227,14 @@ class _Session:
             model = _look_up_model(self._node, self._training.hidden)
             if model:
                 write_initial_state_from_weights(adopted, model, self._state, self._screen.print)
+
+    def _reselect_data(self) -> None:
+        """Change the settings of the next peer, because data has been withdrawn."""
+        assert isinstance(self._text, OwnText), "only a data folder is watched"
+        self._screen.warn(
+            ["data was withdrawn: what this peer had not sent is dropped, and it starts again without it"]
+        )
+        self._node, self._training = self._text.add_to(self._node, self._training, self._screen)
 
     def _check_charter(self) -> Charter | None:
         """Check that this machine suits the stored charter, and return the charter if it can be read."""

@@ -8,6 +8,7 @@ The machine *idles*, which means that it runs no peer, for any of these reasons:
 - Another program, such as a game, needs the machine (`Contention`).
 
 A peer that stops leaves the run. If it is a voter, its node first *hands over* its vote, which can take a round.
+If data is withdrawn, the peer is killed instead, so that nothing more leaves, and starts again without that data.
 """
 
 import threading
@@ -21,6 +22,7 @@ from peers.running import pausing, status
 from peers.running.pausing import Hours, IdleCause
 from peers.running.power.manager import PowerManager
 from peers.running.supervisor import Peer
+from peers.running.withdrawals import WithdrawalWatch
 from peers.terminal.figures import format_size
 from swarm.clock import pause_s, unix_s
 from swarm.errors import StateError
@@ -62,6 +64,8 @@ class Schedule:
         self.contention = Contention()
         """Reports when another program, such as a game, needs the machine. The caller may replace it and `power`."""
         self.power = PowerManager()
+        self.withdrawals: WithdrawalWatch | None = None
+        """The caller sets this if the peer trains on a data folder."""
         self._peer: Peer | None = None
         self._is_stopped = False
         """Whether the user has stopped the peer for good."""
@@ -127,6 +131,8 @@ class Schedule:
                 self._peer = None
                 continue
 
+            if self.withdrawals is not None:
+                self.withdrawals.follow()
             reason = self.reason_to_idle()
             if reason:
                 self._show_idle(reason)
@@ -142,6 +148,9 @@ class Schedule:
         """Run one peer to its end, and return whether it ended only because the machine has to idle."""
         has_ended = threading.Event()
         threading.Thread(target=self._stop_when_idle_is_due, args=(peer, has_ended), daemon=True).start()
+        if self.withdrawals is not None:
+            arguments = (peer, self.withdrawals, has_ended)
+            threading.Thread(target=self._kill_on_withdrawal, args=arguments, daemon=True).start()
         try:
             with self.power.keeping_awake_for(peer):
                 peer.run()
@@ -151,6 +160,16 @@ class Schedule:
         has_left_to_idle = self._is_leaving_to_idle
         self._is_leaving_to_idle = False
         return has_left_to_idle
+
+    def _kill_on_withdrawal(self, peer: Peer, withdrawals: WithdrawalWatch, has_ended: threading.Event) -> None:
+        """Wait in a thread until data is withdrawn, and then kill the peer. To the run, that is a short crash."""
+        while not has_ended.wait(_POLL_INTERVAL_S):
+            with suppress(StateError):  # The node cannot read the list either, and lets no update out.
+                if withdrawals.has_changed():
+                    self._is_leaving_to_idle = True
+                    peer.set_stop_timeouts(trainer_limit_s=0, node_limit_s=0)
+                    peer.stop()
+                    return
 
     def _stop_when_idle_is_due(self, peer: Peer, has_ended: threading.Event) -> None:
         """Wait in a thread for a reason to idle, then stop the peer and follow it until it has ended."""

@@ -2,6 +2,8 @@
 
 from datetime import UTC, datetime
 
+from swarm.text.durations import format_duration as format_duration
+
 _SHORT_UNITS = ((1e12, "T"), (1e9, "B"), (1e6, "M"), (1e3, "k"))
 
 
@@ -24,14 +26,6 @@ def format_mbit_s(rate_bps: float) -> str:
     if rate_bps < 10e6:
         return f"{rate_bps / 1e6:.2g} Mbit/s"
     return f"{rate_bps / 1e6:,.0f} Mbit/s"
-
-
-def format_duration(seconds: float) -> str:
-    """Format a duration in the largest unit that fits into it at least twice, such as "25 min"."""
-    for unit, unit_s in (("days", 86_400), ("h", 3_600), ("min", 60)):
-        if seconds >= 2 * unit_s:
-            return f"{seconds / unit_s:,.0f} {unit}"
-    return f"{seconds:,.0f} s"
 
 
 def format_large_number(number: int) -> str:

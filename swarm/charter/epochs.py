@@ -34,7 +34,7 @@ from swarm.charter.amendment import (
 from swarm.charter.cosigning import check_quorum, is_canonical_hex, signers
 from swarm.charter.documents import canonical
 from swarm.charter.manifest import Charter, RateDecay
-from swarm.charter.needs import check_readable_amendment
+from swarm.charter.needs import carries_withdrawals, check_readable_amendment
 from swarm.charter.passport import SignedPassport
 from swarm.charter.revocation import (
     MAX_REVOCATIONS,
@@ -49,7 +49,6 @@ from swarm.charter.revocation import (
 from swarm.charter.rules import MAX_MEMBERS
 from swarm.charter.signing import run_id
 from swarm.charter.withdrawal import Withdrawal
-from swarm.compat.charters import carries_withdrawals
 from swarm.errors import CharterError
 from swarm.identity.peer_id import PeerId
 from swarm.versioning import serialization

@@ -21,6 +21,8 @@ _CLUSTERS_RELEASE = "0.10"
 """Earlier releases refuse secure sums with fragments, and models above `EARLIER_MAX_PARAMETERS`."""
 _MASKED_OVERLAP_RELEASE = "0.11"
 """Earlier releases refuse secure sums whose trainers do not wait."""
+_WITHDRAWALS_RELEASE = "0.11"
+"""Earlier releases cannot read a member's withdrawal of data."""
 EARLIER_MAX_PARAMETERS = 10**12
 
 
@@ -53,6 +55,11 @@ def _has_joiners_in_names(charter: Charter) -> bool:
     for corpus in charter.data.corpora:
         names += corpus.licences
     return any(map(SPACES_AND_JOINERS.search, names))
+
+
+def carries_withdrawals(charter: Charter) -> bool:
+    """Return whether every peer of a run can read a withdrawal of data, and a restart that refers to one."""
+    return not serialization.is_newer(_WITHDRAWALS_RELEASE, charter.needs or serialization.FIRST_RELEASE)
 
 
 def check_needs(charter: Charter) -> None:

@@ -28,8 +28,6 @@ _KEEPS_TOWERS = "0.11"
 _EARLIER_MAX_FILES_BYTES = 512 * 10**6
 _AMENDS_NEEDS = "0.11"
 """The first release that accepts an amendment of `needs`. Earlier ones ask for an upgrade only if it excludes them."""
-_WITHDRAWS_DATA = "0.11"
-"""The first release that can read a member's withdrawal of data."""
 
 
 def _admits_releases_before(charter: Charter, release: str) -> bool:
@@ -114,11 +112,6 @@ def is_outdated_witness(charter: Charter, stated_head: int, head: int) -> bool:
 def min_release(charter: Charter) -> str:
     """Return the newest release whose messages every peer in a round can read."""
     return ONE_PROTOCOL if _is_old(charter) else charter.needs
-
-
-def carries_withdrawals(charter: Charter) -> bool:
-    """Return whether every peer can read a withdrawal of data, and a restart that refers to one."""
-    return not _admits_releases_before(charter, _WITHDRAWS_DATA)
 
 
 def scoring_rounds(charter: Charter) -> int:

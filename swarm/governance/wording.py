@@ -18,6 +18,7 @@ from swarm.governance.board import Board, OpenProposal
 from swarm.governance.invitations import fingerprint, key_fingerprint
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
+from swarm.text.durations import format_duration
 from swarm.text.names import format_names, shorten_peer_ids
 
 SHORT_ID = 16
@@ -56,11 +57,16 @@ def effects(document: proposal.Document, rules: Rules) -> list[str]:
         case SignedRevocation(revocation=revocation):
             return [describe_revocation(revocation, rules.charter)]
         case SignedRestart(restart=restart):
-            return _describe_restart(restart)
+            return _describe_restart(restart, rules)
 
 
-def _describe_restart(restart: Restart) -> list[str]:
-    if restart.undoes:
+def _describe_restart(restart: Restart, rules: Rules) -> list[str]:
+    purposes: list[str] = []
+    retraining = restart.retraining
+    if retraining is not None:
+        purposes = _describe_withdrawals(retraining.withdrawals, restart.round, rules)
+        effect = describe_cost(restart.round, restart.undoes, retraining.tokens, retraining.seconds)
+    elif restart.undoes:
         lost = "1 later round" if restart.undoes == 1 else f"{restart.undoes:,} later rounds"
         effect = f"the model goes back to round {restart.round:,}, and the training of at least {lost} is given up"
     else:
@@ -69,7 +75,31 @@ def _describe_restart(restart: Restart) -> list[str]:
     peers_with_members = zip_longest(restart.peers, restart.members)
     peers = [f"{peer} of {member}" if member else peer for peer, member in peers_with_members]
     voters = ", ".join((*peers, *restart.witnesses))
-    return [effect, f"this is restart number {restart.term:,}, after which these peers vote: {voters}"]
+    return [*purposes, effect, f"this is restart number {restart.term:,}, after which these peers vote: {voters}"]
+
+
+def _describe_withdrawals(ids: Sequence[str], clean_round: int, rules: Rules) -> list[str]:
+    """Describe the withdrawals that a rollback refers to, from their owners' signed statements."""
+    lines: list[str] = []
+    unknown_ids = set(ids)
+    for revocation in rules.revoked.withdrawals:
+        withdrawal = revocation.data
+        if withdrawal is not None and withdrawal.id in ids and withdrawal.first_round > clean_round:
+            lines.append(describe_revocation(revocation, rules.charter))
+            unknown_ids.discard(withdrawal.id)
+    if unknown_ids:
+        lines.append("it claims to undo withdrawn data, but no member's statement here confirms that")
+    return lines
+
+
+def describe_cost(clean_round: int, rounds: int, tokens: int, seconds: int) -> str:
+    """Describe what it costs to retrain a model from an earlier round. `seconds` is 0 if the time is unknown."""
+    noun = "round" if rounds == 1 else "rounds"
+    duration = f", about {format_duration(seconds)} of training" if seconds else ""
+    return (
+        f"to retrain without the data, the model goes back to round {clean_round:,}: that gives up {rounds:,} {noun} "
+        f"with {tokens:,} tokens{duration}, and all rounds until it is signed"
+    )
 
 
 def unsigned_by(document: proposal.Document, signers: Iterable[PeerId], rules: Rules) -> list[str]:

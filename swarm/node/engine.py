@@ -60,6 +60,7 @@ from swarm.storage.checkpoints import Checkpoints
 from swarm.storage.documents import DocumentStore, Rulebook
 from swarm.storage.head import Head
 from swarm.storage.history import History
+from swarm.storage.kept_bases import KeptBases
 from swarm.storage.restorer import Restorer
 from swarm.storage.store import Store
 from swarm.storage.stored_chain import load_restarts
@@ -98,6 +99,7 @@ class Engine:
         throttle: Throttle | None = None,
         ends: relay.Forwarder | None = None,
         history: History | None = None,
+        kept_bases: KeptBases | None = None,
     ) -> None:
         """Assemble the peer's components. Nothing is sent before `start`.
 
@@ -110,6 +112,7 @@ class Engine:
             throttle: Limits the rate at which this peer sends.
             ends: Opens and answers streams for peers behind a proxy. Without it, none are forwarded.
             history: Keeps an auxiliary peer's older checkpoints. Without it, only the newest ones are kept.
+            kept_bases: Keeps the bases from before this peer's data counted, for a withdrawal of that data.
         """
         self.run_info = run
         """The run as it was when this engine was created. `run_now` also reflects later amendments."""
@@ -171,6 +174,7 @@ class Engine:
         self._partials = DownloadStore(run, downloads, self._note, store.chunks)
         self.checkpoints = Checkpoints(run, identity.peer_id, store, sink)
         self.history = history
+        self._kept_bases = kept_bases
         self.restorer = Restorer(run, store, wall_clock, self._note)
         self._chain_sync = ChainSync(
             run, identity.peer_id, store, self.caller, self._presence, self._partials, self._sink
@@ -240,6 +244,7 @@ class Engine:
             self.checkpoints,
             self._state_server,
             self.history,
+            self._kept_bases,
         )
         self.membership.ctx = ctx
         self._state_server.on_damage = ctx.inbox.suspect_state

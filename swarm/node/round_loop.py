@@ -30,6 +30,7 @@ from swarm.round.polling import read_documents
 from swarm.round.round import Behind, run_round
 from swarm.storage.checkpoints import Checkpoints
 from swarm.storage.history import History
+from swarm.storage.kept_bases import KeptBases
 from swarm.sync.state_server import StateServer
 
 
@@ -46,6 +47,8 @@ class RoundLoop:
     """Serves this peer's state to peers that are catching up."""
     history: History | None
     """Keeps older checkpoints on an auxiliary peer, or is None if only the newest ones are kept."""
+    kept_bases: KeptBases | None = None
+    """Keeps the bases from before the peer's own data counted, if it has any."""
     training: TrainerRounds | None = None
     _reported_voters: frozenset[PeerId] = frozenset()
     _reported_standings: dict[PeerId, Standing] = field(default_factory=dict[PeerId, Standing])
@@ -80,6 +83,8 @@ class RoundLoop:
         while self._has_rounds_left:
             await self._wait_while_halted()
             read_documents(ctx)
+            if self.kept_bases is not None:
+                await self.kept_bases.update(ctx.head)
             await training.begin()
             try:
                 submitted = await self._advance(training, trainer.pause)

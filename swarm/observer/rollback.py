@@ -10,7 +10,7 @@ record then names the next voters. `swarm.node.rollbacks` has the peers' side.
 """
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import NoReturn
@@ -23,11 +23,14 @@ from swarm.chain.records import Decided
 from swarm.chain.restarts import ballot_term, next_term, read_restart, read_restarts
 from swarm.chain.roster import Roster
 from swarm.chain.voter_set import sample_peers
+from swarm.chain.withdrawals import trace_withdrawals
 from swarm.charter import passport as passports
 from swarm.charter.admission import Admitted, may_vote
-from swarm.charter.restart import Restart, new_restart
+from swarm.charter.epochs import Rules
+from swarm.charter.restart import Restart, Retraining, new_restart
 from swarm.charter.rules import OPEN_MEMBER
-from swarm.clock import monotonic_s
+from swarm.charter.withdrawal import MAX_LISTED, Withdrawal
+from swarm.clock import monotonic_s, unix_s
 from swarm.compat.charters import is_outdated, is_outdated_witness
 from swarm.errors import NetworkError, ProtocolError, StateError
 from swarm.identity.peer_id import PeerId
@@ -76,8 +79,18 @@ class Rollback:
     it.
     """
 
-    def __init__(self, entrance: Entrance, report: Callable[[str], None]) -> None:
-        """Prepare the visit. `report` receives the current activity, for a progress display."""
+    def __init__(
+        self, entrance: Entrance, report: Callable[[str], None], first_holders: Collection[PeerId] = ()
+    ) -> None:
+        """Prepare the visit.
+
+        Args:
+            report: receives the current activity, for a progress display.
+            first_holders: peers that are known to keep the wanted state, and are therefore preferred.
+        """
+        self._first_holders = frozenset(first_holders)
+        self._ages_s: dict[int, float] = {}
+        """The ages that holders have given for their states, by round."""
         self._run = entrance.run
         self._entrance = entrance
         self._announced = entrance.announcements
@@ -93,6 +106,11 @@ class Rollback:
     def head(self) -> int:
         """The last verified round."""
         return self._chain.end.round
+
+    @property
+    def rules(self) -> Rules:
+        """The rules under all the documents that the peers hold."""
+        return self._run.rules
 
     @property
     def is_finishing(self) -> bool:
@@ -137,7 +155,9 @@ class Rollback:
             newest_until: if given, each holder is asked only for its newest state up to this round, which saves it
                 much reading.
         """
-        holders = sorted(filter(self._may_vote, self._chain.source_peers), key=self._rank)[:_MAX_HOLDERS]
+        # A base from before withdrawn data is old, so perhaps only one member still has it.
+        max_holders = _MAX_ASKED if self._first_holders or self.rules.revoked.withdrawals else _MAX_HOLDERS
+        holders = sorted(filter(self._may_vote, self._chain.source_peers), key=self._rank)[:max_holders]
         if not holders:
             await self._refuse_if_overtaken()
             peer = "admitted peer" if self._run.charter.is_public else "peer"
@@ -161,6 +181,7 @@ class Rollback:
             nodes = [peer for peer, status in self._chain.source_peers.items() if status.phase == BOOTSTRAP]
             if await offers_initial_state(self._run, self._entrance.caller, nodes, restore_limit_s(self._run)):
                 by_round[0] = RestorableState(0, holders[0], None)
+        self._ages_s |= {number: state.age_s for number, state in by_round.items() if state.age_s is not None}
         return [by_round[number] for number in sorted(by_round)]
 
     def figures(self, rounds: Sequence[int]) -> dict[int, StateFigures]:
@@ -180,6 +201,35 @@ class Rollback:
             record_digest = stored_digest(chain.record, number) or b""
             figures[number] = StateFigures(token_counter.at(number, record_digest), loss, measured_round)
         return figures
+
+    def open_withdrawals(self) -> dict[Withdrawal, int]:
+        """Return the members' withdrawals whose data is still in the model, each with the first affected round."""
+        if not self.rules.revoked.withdrawals:
+            return {}
+        head = self.head
+        chain = self._chain
+        traced = trace_withdrawals(self._run.genesis, lambda number: chain.record(number) if number <= head else None)
+        on_record = {entry.withdrawal: entry.first_affected for entry in traced}
+
+        first_rounds: dict[Withdrawal, int] = {}
+        for revocation in self.rules.revoked.withdrawals:
+            withdrawal = revocation.data
+            assert withdrawal is not None, "it is a withdrawal"
+            first_round = on_record.get(withdrawal, withdrawal.first_round)
+            if 0 < first_round <= head:
+                first_rounds[withdrawal] = first_round
+        return first_rounds
+
+    def cost_of(self, round_number: int) -> tuple[int, int]:
+        """Return the tokens that a rollback to a planned round gives up, and roughly the seconds to train as many."""
+        figures = self.figures([round_number, self.head])
+        tokens = figures[self.head].tokens - figures[round_number].tokens
+        charter = self._run.charter
+        if charter.training.round_seconds:
+            return tokens, round((self.head - round_number) * charter.training.round_seconds)
+        # Otherwise the rounds will take as long as they did the first time, which includes any pauses.
+        run_age_s = max(0.0, unix_s() - charter.run.created)
+        return tokens, round(self._ages_s.get(round_number, run_age_s))
 
     async def plan(self, wanted: int, *, or_earlier: bool = False) -> Restart:
         """Return the unsigned restart from round `wanted`, or with `or_earlier`, from the newest state up to it.
@@ -206,7 +256,16 @@ class Rollback:
         # The restart names the newest epoch, so that amendments in the undone rounds apply again at once.
         last_restart_epoch = 0 if chain.restart is None else chain.restart.epoch
         epoch = max(chain.end.rules.epoch, last_restart_epoch)
-        return replace(restart, undoes=chain.end.round - state.round, epoch=epoch)
+        retraining = self._retraining_from(state.round)
+        return replace(restart, undoes=chain.end.round - state.round, epoch=epoch, retraining=retraining)
+
+    def _retraining_from(self, round_number: int) -> Retraining | None:
+        """Return the purpose and the cost of a rollback to this round, if it undoes any withdrawn data."""
+        undone = {withdrawal.id for withdrawal, first in self.open_withdrawals().items() if first > round_number}
+        if not undone:
+            return None
+        tokens, seconds = self.cost_of(round_number)
+        return Retraining(withdrawals=tuple(sorted(undone))[:MAX_LISTED], tokens=tokens, seconds=seconds)
 
     async def deliver(self, document: bytes) -> int:
         """Put a signed rollback in force, and return the first round that the run has committed on top of it.
@@ -375,12 +434,12 @@ class Rollback:
             return False
         return isinstance(self._run.rules.admit(passport, peer, announcement.at), Admitted)
 
-    def _rank(self, peer: PeerId) -> tuple[bool, bool, int, PeerId]:
+    def _rank(self, peer: PeerId) -> tuple[bool, bool, bool, int, PeerId]:
         """Return a sort key that prefers members' peers, then auxiliary ones, then those with more rounds served."""
         is_volunteer = self._entrance.member_of(peer) == OPEN_MEMBER
         is_auxiliary = self._announced[peer].phase == "auxiliary"
         service = dict(self._chain.end.voter_set.service).get(peer, 0)
-        return is_volunteer, not is_auxiliary, -service, peer
+        return is_volunteer, peer not in self._first_holders, not is_auxiliary, -service, peer
 
     def _restart_in(self, answer: wire.Frame | None) -> Restart | None:
         """Return the restart that a peer's answer shows, if it shows a valid one."""

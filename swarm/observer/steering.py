@@ -112,6 +112,15 @@ class Steering:
         """The term that the next restart must have. Terms number the restarts, and the highest one wins."""
         return next_term(self._genesis, self._chain.voters.term)
 
+    @property
+    def term(self) -> int:
+        """The term of the next round, which a restart may have begun."""
+        return self._chain.voters.term
+
+    def record(self, round_number: int) -> bytes | None:
+        """Return a verified record, or None for a round after `end`."""
+        return self._chain.record(round_number) if round_number <= self.end.round else None
+
     async def refresh(self) -> None:
         """Find the newest record, and the documents that are not committed yet. Raises NetworkError if none answers."""
         await self._update_chain()

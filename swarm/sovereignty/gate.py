@@ -15,7 +15,8 @@ the model that a round proposes, and *figures* are metrics such as speed and los
 
 The rules, in order:
   0. No update leaves if the data's `uses` do not include the Shared Base, or if the charter does not accept its
-     licence. The same applies if the data demands an isolation level or a protection that is not in force.
+     licence. The same applies if the data demands an isolation level or a protection that is not in force. No update
+     and no quality vote leaves once any of the data has been withdrawn.
   1. Nothing derived from `private` data leaves, unless its policy names a protection.
   2. An update does not leave if it contains a NaN or an infinity, or if a chunk exceeds the charter's norm bound.
   3. A single update crosses a border only if the charter's `min_contributors` is 1 and its data is `open`. Under that
@@ -114,6 +115,7 @@ class Gate:
         self._held_out = held_out
         self._protections = frozenset[Privacy]()
         self._isolation = NONE
+        self._withdrawal_objection: Callable[[], str] = lambda: ""
         self._measurement: tuple[Readable, float] | None = None
         """The update that `measure_update` has just measured, and the largest root mean square of its chunks."""
         self._last_denied_aggregate: Decision | None = None
@@ -139,6 +141,10 @@ class Gate:
         The member's own policy is not affected.
         """
         self._border_rules = border
+
+    def follow_withdrawals(self, objection: Callable[[], str]) -> None:
+        """Ask `objection` before each later update and vote. It returns a reason if their data is withdrawn, or ""."""
+        self._withdrawal_objection = objection
 
     @property
     def _min_contributors(self) -> int:
@@ -225,7 +231,7 @@ class Gate:
         measurement = self._measurement
         self._measurement = None
 
-        denied = self._check_privacy_budget(receipt)
+        denied = self._check_withdrawals() or self._check_privacy_budget(receipt)
         if denied is not None:
             return denied
         denied = self._check_restrictions()
@@ -237,6 +243,11 @@ class Gate:
             if measured_N is update_N:
                 return self._check_norm(update_N, grid, rms, max_rms)
         return self._check_norm(update_N, grid, largest_rms(update_N, grid), max_rms)
+
+    def _check_withdrawals(self) -> Denied | None:
+        """Deny if any of the data has been withdrawn."""
+        objection = self._withdrawal_objection()
+        return self._deny(Reason.DATA_WITHDRAWN, objection) if objection else None
 
     def _check_privacy_budget(self, receipt: Receipt | None) -> Denied | None:
         """Deny an update under differential privacy whose receipt is missing, wrong or over budget."""
@@ -382,7 +393,7 @@ class Gate:
 
         `may_report_loss_change` tells whether the vote may contain more than one bit.
         """
-        denied = self._check_held_out_data()
+        denied = self._check_withdrawals() or self._check_held_out_data()
         allowed = Reason.ALLOWED if self.may_report_loss_change else Reason.VERDICT_ONLY
         self._record("verdict", round_number, denied, allowed=allowed)
         if denied is not None:

@@ -163,6 +163,12 @@ def basis_of(state_digest: bytes, term: int, attempt: int) -> str:
     return f"{state_digest.hex()[:DIGEST_CHARACTERS]}@{term}.{attempt}"
 
 
+def term_of(basis: str) -> int:
+    """Return the term in a result of `basis_of`, or 0 if there is none."""
+    digits = basis.partition("@")[2].partition(".")[0]
+    return int(digits) if digits.isdecimal() else 0
+
+
 @dataclass(frozen=True)
 class Denied:
     """A refusal to let something leave, or to let work on data begin."""

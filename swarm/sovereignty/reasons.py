@@ -45,6 +45,8 @@ class Reason(StrEnum):
     """The trainer is less isolated than the policy demands."""
     PRIVACY_MISSING = "privacy_missing"
     """The policy demands a protection (dp, secagg, enclave) that this run or this trainer does not give."""
+    DATA_WITHDRAWN = "data_withdrawn"
+    """The member has withdrawn the data, or a part of it."""
 
     # Differential privacy, as the gate judges it.
     PRIVACY_RECEIPT_MISSING = "privacy_receipt_missing"

@@ -44,10 +44,6 @@ class Session(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     """The digest of the active policy, in hex."""
     data: tuple[Artefact, ...]
 
-    def uses(self, source: str) -> bool:
-        """Return whether the session trained on the data set with this name."""
-        return any(artefact.source == source for artefact in self.data)
-
 
 @dataclass(frozen=True)
 class SessionStart:
@@ -75,7 +71,7 @@ def begin_session(
 
     # The line is made durable first, so that the ledger never commits to a line that a crash could lose.
     line = serialization.to_json(session)
-    _append_line(folder / TRAINED_NAME, line)
+    append_private_line(folder / TRAINED_NAME, line)
     ledger.note(line, f"{POLICY_ENTRY}{policy}")
 
     versions = {artefact.source: artefact.version for artefact in artefacts}
@@ -105,8 +101,8 @@ def _make_artefacts(
     return tuple(artefacts)
 
 
-def _append_line(path: Path, line: bytes) -> None:
-    """Append a line durably to a file that only its owner can read, because it holds the artefacts' private details."""
+def append_private_line(path: Path, line: bytes) -> None:
+    """Append a line durably to a file that only its owner can read, because it holds private details of the data."""
     try:
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_APPEND, _OWNER_ONLY)
         with os.fdopen(descriptor, "ab+") as file:

@@ -20,7 +20,7 @@ from swarm.chain.roster import Roster
 from swarm.chain.run import Run
 from swarm.errors import ProtocolError, StateError
 from swarm.storage.checkpoint_ranking import coverage, hour_rounds, rank_checkpoints
-from swarm.storage.store import Store
+from swarm.storage.store import Store, is_pinned
 from swarm.storage.stored_chain import Archive
 
 _DAY_S = 86_400
@@ -168,6 +168,7 @@ class History:
     def _older_snapshots(self) -> list[int]:
         """Return the checkpoints that count against the budget."""
         older = self._store.snapshots()[self._newest_count :]
+        older = [number for number in older if not is_pinned(self._store, number)]
         return [number for number in older if number != 0 or not self._store.keeps_initial_state]
 
     async def _rank_older(self, candidates: Collection[int] = ()) -> list[int]:

@@ -7,7 +7,7 @@ import numpy as np
 from swarm.chain.run import KEPT_ROUNDS
 from swarm.storage.chunk_stores import ChunkStores
 from swarm.storage.evidence_folder import check_evidence_name, evidence_to_evict
-from swarm.storage.store import KEPT_SNAPSHOTS, oldest_kept
+from swarm.storage.store import KEPT_SNAPSHOTS, is_pinned, oldest_kept
 from swarm.vector.grid import Buffer, Readable
 
 
@@ -16,6 +16,7 @@ class MemoryStore:
 
     keeps_residual = True
     keeps_initial_state = False
+    pinned: tuple[range, ...] = ()
 
     def __init__(self) -> None:
         self.chunks = ChunkStores()
@@ -67,7 +68,7 @@ class MemoryStore:
         self._results[round_number, digest] = b"".join(results)
         oldest = oldest_kept(round_number, self.kept_rounds, self.snapshots())
         for saved_round, saved_digest in list(self._results):
-            if saved_round < oldest:
+            if saved_round < oldest and not any(saved_round in rounds[1:] for rounds in self.pinned):
                 del self._results[saved_round, saved_digest]
 
     def load_result(self, round_number: int, digest: bytes, offset: int, length: int) -> bytes | None:
@@ -81,7 +82,7 @@ class MemoryStore:
         self._snapshots[round_number] = tuple(np.array(vector_N[:]) for vector_N in vectors)
         for old_round in self.snapshots()[self.kept_snapshots :]:
             is_kept_initial_state = old_round == 0 and self.keeps_initial_state
-            if old_round != round_number and not is_kept_initial_state:
+            if old_round != round_number and not is_kept_initial_state and not is_pinned(self, old_round):
                 del self._snapshots[old_round]
 
     def snapshots(self) -> Sequence[int]:

@@ -13,7 +13,8 @@
 
 Results are kept for the last `kept_rounds` rounds and for all rounds since the newest snapshot, or for ever with
 `tapestry join --archive`. The last two snapshots are kept, or as many as `--checkpoints` says, plus the initial state
-if the model came from a folder. An auxiliary peer keeps older ones as well (swarm.storage.history).
+if the model came from a folder. An auxiliary peer keeps older ones as well (swarm.storage.history), and a
+peer with data of its own keeps the bases from before that data counted (swarm.storage.kept_bases).
 
 No file is overwritten in place. Its new content is written beside it, synced and renamed. Records and snapshots that
 are damaged, or that belong to an abandoned chain, are *set aside*: renamed to NAME.damaged and never read again. All
@@ -74,6 +75,8 @@ class Store(Protocol):
     """The number of recent snapshots that remain when a new one is saved."""
     keeps_initial_state: bool
     """Whether the snapshot of round 0 remains in addition to those."""
+    pinned: tuple[range, ...]
+    """Rounds that stay restorable: the snapshot of each range's first round remains, and the results of the others."""
 
     def load_acceptor(self) -> bytes | None:
         """Return the encoded promises and votes of the open round."""
@@ -227,6 +230,7 @@ class DiskStore:
 
     keeps_residual = True
     keeps_initial_state = False
+    pinned: tuple[range, ...] = ()
 
     def __init__(
         self,
@@ -319,9 +323,11 @@ class DiskStore:
         oldest_name = _round_name(oldest_kept(round_number, self.kept_rounds, self.snapshots()))
         # Results far in the future belong to a chain that this peer has abandoned.
         abandoned_name = _round_name(round_number + self.kept_rounds + 1)
+        pinned_names = {_round_name(number) for rounds in self.pinned for number in rounds[1:]}
         with disk_errors(self.folder / "results"):
             for path in (self.folder / "results").iterdir():
-                if path.name < oldest_name or path.name > abandoned_name:
+                is_too_old = path.name < oldest_name and path.name.partition("-")[0] not in pinned_names
+                if is_too_old or path.name > abandoned_name:
                     path.unlink(missing_ok=True)
 
     def load_result(self, round_number: int, digest: bytes, offset: int, length: int) -> bytes | None:
@@ -355,7 +361,7 @@ class DiskStore:
         with disk_errors(self.folder / "snapshots"):
             for old_round in self.snapshots()[self.kept_snapshots :]:
                 is_kept_initial_state = old_round == 0 and (self._archive or self.keeps_initial_state)
-                if old_round != saved_round and not is_kept_initial_state:
+                if old_round != saved_round and not is_kept_initial_state and not is_pinned(self, old_round):
                     self._snapshot_path(old_round).unlink(missing_ok=True)
 
     def snapshots(self) -> Sequence[int]:
@@ -435,6 +441,11 @@ class DiskStore:
 
     def _snapshot_path(self, round_number: int) -> Path:
         return self.folder / "snapshots" / _round_name(round_number)
+
+
+def is_pinned(store: Store, snapshot_round: int) -> bool:
+    """Return whether a snapshot has to remain because of `Store.pinned`."""
+    return any(rounds.start == snapshot_round for rounds in store.pinned)
 
 
 def open_snapshot(path: Path) -> tuple[Readable, ...] | None:

@@ -13,6 +13,7 @@ import msgspec
 
 from swarm import events
 from swarm.net import wire
+from swarm.storage.kept_bases import read_kept_bases
 from swarm.storage.store import KEPT_SNAPSHOTS
 from swarm.telemetry.view import View
 from tests.lab.screens.swarm import Dashboard, observer_credentials
@@ -114,7 +115,10 @@ def test_killed_peer_rejoins_through_known_peers_when_the_bootstrap_node_is_dead
     fleet.bootstrap.kill()
     kill_supervisor(cy)
     snapshots = files_by_round(cy.state / "snapshots")
-    assert KEPT_SNAPSHOTS <= len(snapshots) <= KEPT_SNAPSHOTS + 1, "one more exists until the oldest is removed"
+    kept_for_withdrawal = {base.snapshot for base in read_kept_bases(cy.state)}
+    others = [path for path in snapshots if int(path.name) not in kept_for_withdrawal]
+    assert len(snapshots) >= KEPT_SNAPSHOTS
+    assert len(others) <= KEPT_SNAPSHOTS + 1, "one more exists until the oldest is removed"
     last_committed_round = int(files_by_round(cy.state / "records")[-1].name)
     newest_snapshot = snapshots[-1]
     newest_snapshot.write_bytes(newest_snapshot.read_bytes()[:-1000])

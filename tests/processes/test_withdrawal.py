@@ -3,13 +3,14 @@
 A round is clean if neither it nor any round before it has trained on the withdrawn data.
 """
 
+import signal
 from contextlib import ExitStack
 from pathlib import Path
 
 from swarm import events
 from swarm.sovereignty.sessions import read_sessions
 from tests.processes.charters import new_key, write_model_config, write_open_charter
-from tests.processes.commands import STAND_IN_TRAINER, arguments_of, run_json, wait_for_address
+from tests.processes.commands import STAND_IN_TRAINER, arguments_of, run_json, unwrap, wait_for_address
 from tests.processes.credentials import write_labelled_text
 from tests.processes.starting import start_bootstrap, start_peer
 
@@ -85,6 +86,7 @@ def test_run_resumes_from_the_last_clean_base_without_the_withdrawn_data(cleanup
     assert switched.to_round == 0
     assert [event.round for event in peer.events_of(events.RoundCommitted)] == [1, 2, 3, 4]
     assert any("(letters) is dropped" in note.text for note in peer.events_of(events.Note))
+    assert [entry["permit"] for entry in peer.ledger()].count(f"withdrawal/{report['id']}") == 1
     data_sets_by_start = [len(session.data) for session in read_sessions(state)]
     assert data_sets_by_start == [2, 1]
 
@@ -92,3 +94,13 @@ def test_run_resumes_from_the_last_clean_base_without_the_withdrawn_data(cleanup
     second_report = run_json("audit", "withdraw", "letters", "--state", state)
     assert second_report["rounds"] == []
     assert second_report["last_clean"]["round"] == 4
+
+    # A running peer stops using its last data set at once, and goes on without training.
+    peer = start_peer(cleanup, state, *peer_options)
+    peer.wait_for_own_update(after_round=4)
+    run_json("audit", "withdraw", "manuals", "--state", state)
+    entries_before = len(peer.ledger())
+    peer.wait_for(events.NodeStarted, lambda event: event.is_auxiliary)
+    assert peer.end(signal.SIGINT) == 0, peer.stderr
+    assert "goes on without training" in unwrap(peer.output)
+    assert not any(entry["permit"].startswith("permit/update/") for entry in peer.ledger()[entries_before:])

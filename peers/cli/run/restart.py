@@ -30,6 +30,7 @@ from peers.terminal.figures import format_count, format_duration
 from swarm.charter import proposal
 from swarm.charter import restart as restarts
 from swarm.charter.restart import MAX_RESTART_ROUND, SignedRestart
+from swarm.charter.withdrawal import describe_data
 from swarm.errors import TapestryError, UsageError
 
 if TYPE_CHECKING:
@@ -221,6 +222,7 @@ async def deliver_rollback(client: "Rollback", document: bytes) -> Outcome:
     """Deliver a fully signed rollback, wait for the first round after it, and report what was given up."""
     restart = restarts.decode(document).restart
     old_head = client.head
+    open_withdrawals = client.open_withdrawals()
     committed = await client.deliver(document)
 
     figures = client.figures([restart.round, old_head])
@@ -232,6 +234,12 @@ async def deliver_rollback(client: "Rollback", document: bytes) -> Outcome:
         f"given up: {lost}, and any after round {old_head}",
         "peers that are away follow when they return; bans and other amendments stay in force",
     ]
+    for withdrawal, first_round in open_withdrawals.items():
+        data = f"{describe_data(withdrawal)} that {withdrawal.member} has withdrawn"
+        if first_round > restart.round:
+            lines.append(f"the run now trains without {data}. Earlier exports and builds still have it")
+        else:
+            lines.append(f"the model has still seen {data}: to undo that too, roll back with --before {first_round}")
     if client.is_finishing:
         lines.append(
             "so does the finish: the run goes to its end again, unless you type `tapestry run finish --cancel`"

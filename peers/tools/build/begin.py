@@ -48,7 +48,7 @@ def begin_build(
         UsageError: `build` already exists, or another path does not.
         TapestryError: the base, the policy or the build's location is refused.
     """
-    data_folder = read_labelled_folder(data, policy)
+    data_folder = read_labelled_folder(data, policy, str(source))
     manifest = BuildManifest(
         code=running_version(),
         created=unix_s(),
@@ -58,6 +58,7 @@ def begin_build(
         data_folder=str(data.absolute()),
         policy=str(policy.absolute()),
         policy_digest=data_folder.policy.digest,
+        state=str(source.absolute()),
     )
     require_held_out(data_folder, manifest)
 

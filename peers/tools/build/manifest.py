@@ -152,6 +152,8 @@ class BuildManifest(ManifestPart, frozen=True, kw_only=True):
     """The newest rebase, or None if all stages were trained on `base`."""
     withdrawals: tuple[WithdrawnData, ...] = ()
     """The data that members had withdrawn from the run when the build or its model was made, with its effect."""
+    state: str = ""
+    """The state folder that the first base came from. Data that is withdrawn there is left out of later stages."""
 
     @property
     def accepted_stages(self) -> tuple[Stage, ...]:

@@ -68,7 +68,7 @@ def evaluate_build(
     """
     with lock_build(build):
         manifest, _ = _read_finished(build)
-        data = read_labelled_folder(Path(manifest.data_folder), Path(manifest.policy))
+        data = read_labelled_folder(Path(manifest.data_folder), Path(manifest.policy), manifest.state)
         scoring = plan_scoring(build, manifest, data, manifest.accepted_stages[-1].limits.tasks)
 
         base = build / BASE_FOLDER
@@ -111,7 +111,7 @@ def rebase(
     with lock_build(build):
         manifest, old_result = _read_finished(build)
         _require_adapters(build, manifest)
-        data = read_labelled_folder(Path(manifest.data_folder), Path(manifest.policy))
+        data = read_labelled_folder(Path(manifest.data_folder), Path(manifest.policy), manifest.state)
         require_allowed(build, data, (), manifest, "rebase")
         scoring = plan_scoring(build, manifest, data, manifest.accepted_stages[-1].limits.tasks)
         verified = verify_base(source, round_number)

@@ -19,6 +19,7 @@ from pathlib import Path
 import msgspec
 
 from peers.data.accounting import Accounting, accounting_of
+from peers.data.withdrawn import without_withdrawn
 from peers.tools.build.manifest import DECISIONS_NAME, BuildManifest, Stage, read_manifest
 from peers.tools.build.settings import StageName
 from swarm.clock import unix_s
@@ -106,10 +107,18 @@ class LabelledFolder:
         return tuple(sorted({file.dataset.name for file in self.labelled}))
 
 
-def read_labelled_folder(folder: Path, policy_path: Path) -> LabelledFolder:
-    """Read the policy and label every file. Raises UsageError, PolicyError, UnlabelledDataError or DataError."""
+def read_labelled_folder(folder: Path, policy_path: Path, state: str = "") -> LabelledFolder:
+    """Read the policy and label every file. Raises UsageError, PolicyError, UnlabelledDataError or DataError.
+
+    Files that were withdrawn in the peer's folder `state` are left out.
+    """
     policy = read_policy(policy_path)
-    return LabelledFolder(folder, policy, label_folder(folder, policy))
+    files = label_folder(folder, policy)
+    if state:
+        files = without_withdrawn(files, folder, Path(state))
+    if not files:
+        raise DataError(f"all of the text in {folder} is withdrawn, so a build has nothing to train on")
+    return LabelledFolder(folder, policy, files)
 
 
 def accounting_for(manifest: BuildManifest) -> Accounting:

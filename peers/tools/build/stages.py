@@ -83,7 +83,7 @@ def run_stage(
     """
     with lock_build(build):
         manifest = recover_manifest(build)
-        data = sources.read_labelled_folder(Path(manifest.data_folder), Path(manifest.policy))
+        data = sources.read_labelled_folder(Path(manifest.data_folder), Path(manifest.policy), manifest.state)
         decision = sources.require_allowed(build, data, request.data, manifest, request.name)
         files = sources.training_files(data, request.name, request.data)
         datasets = data_used(data.folder, files, build / WORK_FOLDER)

@@ -1,7 +1,9 @@
-"""`tapestry audit withdraw`: erases the tokenized copies of a data set, and prints its effect and the remaining steps.
+"""`tapestry audit withdraw`: stops this machine's peers from using a data set or a file, and reports its effect.
 
-A Shared Base is *affected* if an update made from the data set went into it or into an earlier one, and *clean* if not.
-The report lists the peers that have had an affected base, and as "copies" the local files that derive from one.
+It needs neither a key nor the network. `run_withdraw.py` goes on from here, and has the run retrained.
+
+A Shared Base is *affected* if an update made from the data went into it or into an earlier one, and *clean* if not. The
+report lists the peers that have had an affected base, and as "copies" the local files that derive from one.
 """
 
 from collections.abc import Sequence
@@ -12,69 +14,71 @@ import msgspec
 import typer
 
 from peers.cli import arguments
-from peers.cli.output import JsonFlag, print_result
+from peers.cli.output import JsonFlag
+from peers.cli.run.visit import Outcome
 
 if TYPE_CHECKING:
-    from peers.tools.lineage.withdrawal import Withdrawal
+    from peers.tools.lineage.withdrawal import Folders, Withdrawal
+
+_MAX_LISTED_COPIES = 8
+
+DataArgument = Annotated[str, typer.Argument(help="The data set's name in the policy file, or the path of one file.")]
+StatesOption = Annotated[
+    list[Path],
+    typer.Option(help="State folder of a peer that may have trained on it. Repeat for all peers of the member."),
+]
+UnaffectedOption = Annotated[
+    list[str] | None,
+    typer.Option(metavar="PEER", help="Id of a peer of the member that never had the data. Repeat for more."),
+]
 
 
 def withdraw(
-    dataset: Annotated[str, typer.Argument(help="The data set's name in the policy file.")],
-    state: Annotated[
-        list[Path],
-        typer.Option(help="State folder of a peer that may have trained on it. Repeat for all peers of the member."),
-    ],
-    unaffected: Annotated[
-        list[str] | None,
-        typer.Option(metavar="PEER", help="Id of a peer of the member that never had the data set. Repeat for more."),
-    ] = None,
-    json: JsonFlag = False,
+    dataset: DataArgument, state: StatesOption, unaffected: UnaffectedOption = None, json: JsonFlag = False
 ) -> None:
-    """Name the rounds and bases a data set went into, the last clean base, and erase the packed copies of its text.
+    """Stop training on a data set or a file for good, erase its packed copies, and name the rounds that it went into.
 
-    Stop the peers that train on it first. Rounds of the member's peers without a --state count as affected.
+    Rounds of the member's peers without a --state count as affected. `tapestry run withdraw` also tells the run.
     """
-    from peers.tools.lineage.withdrawal import withdraw_dataset
+    from peers.tools.lineage.stopping import Stopped
+    from peers.tools.lineage.withdrawal import describe_unknown_name, plan_offline_restart, trace, withdraw_locally
 
-    states = [arguments.require_existing(path, "--state") for path in state]
+    folders = read_arguments(dataset, state, unaffected)
+    if describe_unknown_name(folders):
+        trace(folders, Stopped())  # This refuses the name, unless a peer without a folder may have used it.
+    withdrawal = trace(folders, withdraw_locally(folders))
+
+    outcome = describe_report(withdrawal)
+    restart = plan_offline_restart(folders, withdrawal)
+    if restart is not None:
+        clean_round = withdrawal.impact.last_clean.round
+        start = f"round {restart.round}"
+        if restart.round != clean_round:
+            start += f" (no checkpoint here leads to round {clean_round}; other peers may have one)"
+        outcome.add(
+            "to tell the members and have the run retrained, type `tapestry run withdraw INVITE --identity KEY` with "
+            "the same arguments",
+            f"without a running peer, to continue from {start}: {restart.command}",
+        )
+    steps = [f"next: {step}" for step in withdrawal.next_steps]
+    outcome.add(*steps, id=folders.data.id, restart=msgspec.to_builtins(restart), next=withdrawal.next_steps)
+    outcome.show(as_json=json)
+
+
+def read_arguments(dataset: str, states: Sequence[Path], unaffected: Sequence[str] | None) -> "Folders":
+    """Check the arguments that both commands have, and find the data."""
+    from peers.tools.lineage.withdrawal import open_folders
+
+    existing_states = [arguments.require_existing(path, "--state") for path in states]
     unaffected_peers = [arguments.parse_peer(text, "--unaffected") for text in unaffected or ()]
-    withdrawal = withdraw_dataset(dataset, states, unaffected_peers)
-
-    warnings = [*_assumption_warnings(withdrawal), *withdrawal.warnings]
-    document = msgspec.to_builtins(withdrawal.impact) | {
-        "rounds": withdrawal.rounds,
-        "last_round": withdrawal.last_round,
-        "copies": [str(path) for path in withdrawal.copies],
-        "restart": msgspec.to_builtins(withdrawal.restart),
-        "erased": [str(path) for path in withdrawal.erased],
-        "warnings": warnings,
-        "next": withdrawal.next_steps,
-    }
-    print_result(document, _format_report(withdrawal, warnings), as_json=json)
+    return open_folders(dataset, existing_states, unaffected_peers)
 
 
-def _assumption_warnings(withdrawal: "Withdrawal") -> list[str]:
-    """Return a sentence for each peer with rounds that count as affected only because their data is not known."""
-    assumed = [update for update in withdrawal.impact.contributions if update.is_assumed]
-    sentences: list[str] = []
-    for peer in dict.fromkeys(update.peer for update in assumed):
-        rounds = _format_ranges([update.round for update in assumed if update.peer == peer])
-        if peer in withdrawal.impact.missing_peers:
-            sentences.append(
-                f"rounds {rounds} count as affected, because they have updates of another peer of this member, {peer}. "
-                f"Add --state for its folder if you still have it, or --unaffected {peer} if it never had the data set"
-            )
-        else:
-            sentences.append(
-                f"rounds {rounds} count as affected, because the folder of {peer or 'a peer'} does not show what it "
-                "trained on then, as after a restored backup or a lost ledger. Add --state for any other copy of it"
-            )
-    return sentences
-
-
-def _format_report(withdrawal: "Withdrawal", warnings: Sequence[str]) -> str:
+def describe_report(withdrawal: "Withdrawal") -> Outcome:
+    """Return the report on the affected rounds and files."""
     impact = withdrawal.impact
     clean = impact.last_clean
+    warnings = [*_assumption_warnings(withdrawal), *withdrawal.warnings]
     if withdrawal.rounds:
         lines = [
             f"{impact.dataset}: in rounds {_format_ranges(withdrawal.rounds)}",
@@ -88,18 +92,39 @@ def _format_report(withdrawal: "Withdrawal", warnings: Sequence[str]) -> str:
 
     if impact.holders:
         lines.append(f"{len(impact.holders)} peers hold or held them: {', '.join(impact.holders)}")
-    lines += [f"copy: {path}" for path in withdrawal.copies]
+    lines += [f"copy: {path}" for path in withdrawal.copies[:_MAX_LISTED_COPIES]]
+    if len(withdrawal.copies) > _MAX_LISTED_COPIES:
+        lines.append(f"and {len(withdrawal.copies) - _MAX_LISTED_COPIES:,} more copies, which --json lists")
     lines += [f"erased: the packed text in {path}" for path in withdrawal.erased]
-
-    restart = withdrawal.restart
-    if restart is not None:
-        start = f"round {restart.round}"
-        if restart.round != clean.round:
-            start += f" (no checkpoint here leads to round {clean.round}; other peers may have one)"
-        lines.append(f"to continue from {start}, without the data set: {restart.command}")
     lines += [f"failed check: {fault}" for fault in impact.faults]
-    lines += [f"next: {step}" for step in withdrawal.next_steps]
-    return "\n".join(lines)
+
+    fields = msgspec.to_builtins(impact) | {
+        "rounds": withdrawal.rounds,
+        "last_round": withdrawal.last_round,
+        "copies": [str(path) for path in withdrawal.copies],
+        "erased": [str(path) for path in withdrawal.erased],
+        "warnings": warnings,
+    }
+    return Outcome(fields, lines)
+
+
+def _assumption_warnings(withdrawal: "Withdrawal") -> list[str]:
+    """Return a sentence for each peer with rounds that count as affected only because their data is not known."""
+    assumed = [update for update in withdrawal.impact.contributions if update.is_assumed]
+    sentences: list[str] = []
+    for peer in dict.fromkeys(update.peer for update in assumed):
+        rounds = _format_ranges([update.round for update in assumed if update.peer == peer])
+        if peer in withdrawal.impact.missing_peers:
+            sentences.append(
+                f"rounds {rounds} count as affected, because they have updates of another peer of this member, {peer}. "
+                f"Add --state for its folder if you still have it, or --unaffected {peer} if it never had the data"
+            )
+        else:
+            sentences.append(
+                f"rounds {rounds} count as affected, because the folder of {peer or 'a peer'} does not show what it "
+                "trained on then, as after a restored backup or a lost ledger. Add --state for any other copy of it"
+            )
+    return sentences
 
 
 def _format_ranges(rounds: Sequence[int]) -> str:

@@ -15,6 +15,7 @@ from swarm.charter.rules import OPEN_MEMBER
 from swarm.errors import StateError
 from swarm.identity.peer_id import PeerId
 from swarm.node.lifecycle.paths import CHARTER_NAME
+from swarm.sovereignty.auditing.withdrawal import Trail
 from swarm.storage.past_rounds import record_reader
 from swarm.text.escaping import shell_word
 
@@ -36,13 +37,16 @@ class Restart:
 
 
 def plan_restart(
-    run: Run, state: Path, round_number: int, history: FolderHistory, trainers: Collection[PeerId]
+    run: Run, state: Path, round_number: int, history: FolderHistory, trail: Trail, trainers: Collection[PeerId]
 ) -> Restart:
-    """Plan a restart from a round that `state` can restore. Raises StateError if that round's record is damaged."""
+    """Plan a restart from a round that `state` can restore. Raises StateError if that round's record is damaged.
+
+    `history` and `trail` are those of the member's most current folder.
+    """
     position = stored_position(run, record_reader(state), round_number)
     if position is None:
         raise StateError(f"the record of round {round_number} in {state} is damaged")
-    voters = _restart_voters(position, history, trainers)
+    voters = _restart_voters(position, history, trail, trainers)
 
     argv = [RESTART_FILE, "--charter", state / CHARTER_NAME, "--state", state, "--round", str(round_number)]
     members_then = dict(position.voter_set.members)
@@ -54,14 +58,16 @@ def plan_restart(
     return Restart(round_number, position.digest.hex(), str(state), tuple(voters), command)
 
 
-def _restart_voters(position: ChainPosition, history: FolderHistory, trainers: Collection[PeerId]) -> dict[PeerId, str]:
+def _restart_voters(
+    position: ChainPosition, history: FolderHistory, trail: Trail, trainers: Collection[PeerId]
+) -> dict[PeerId, str]:
     """Return the voters of a restart from `position`, each with its member ("" if it votes by itself).
 
     They are the voters of the newest record, because those of an old round may have left for good. Some of `trainers`,
     the withdrawing member's own peers, may have left too. So the peer with the most current folder replaces them all.
     """
     newest = history.end.voter_set
-    own_peer = history.trail.peer
+    own_peer = trail.peer
     member_of = dict(newest.members)
     peers = newest.peers - newest.withdrawn(history.end.rules)
     # Where members vote, this one must do so too, although its peer gave up its vote when it was stopped.
@@ -69,7 +75,7 @@ def _restart_voters(position: ChainPosition, history: FolderHistory, trainers: C
     if own_peer is not None and member_should_vote:
         peers = peers.difference(trainers) | {own_peer}
         if newest.members:
-            own_member = min(members_of([history.trail], history), default="")
+            own_member = min(members_of([trail], history), default="")
             member_of.setdefault(own_peer, own_member)
 
     # A restart can name only members of the charter that was in force in its round.

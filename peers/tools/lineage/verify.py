@@ -48,7 +48,7 @@ from peers.tools.lineage.notices import withdrawal_lines
 from peers.tools.lineage.replay import Replayed, replay
 from peers.tools.lineage.weights import frozen_relation, has_buffers, holds_base
 from swarm.chain.run import Run
-from swarm.compat.charters import carries_withdrawals
+from swarm.charter.needs import carries_withdrawals
 from swarm.errors import LineageError, ModelError, UsageError
 from swarm.identity.peer_id import PeerId
 from swarm.storage.shared_base import EXPORT

@@ -73,6 +73,7 @@ from swarm.node.lifecycle.paths import IDENTITY_NAME
 from swarm.node.lifecycle.startup import Startup
 from swarm.node.lifecycle.state_lock import StateLock
 from swarm.node.lifecycle.stopping import Stopping, leave
+from swarm.node.lifecycle.withdrawals import WithdrawalGuard
 from swarm.node.model_downloads import reset_model_offers
 from swarm.node.reporting.event_log import EventLog, print_event
 from swarm.node.reporting.evidence import EvidenceExchange
@@ -132,6 +133,7 @@ class Node:
         """The run under the amendments and revocations that were known at the start."""
         self._status: PeerStatus | None = None
         """This peer's published figures, once the run is known."""
+        self._withdrawals = WithdrawalGuard(config, lambda: self._current_run().rules)
         self._services = Services(config, self._ledger, self._note)
         # `dp` holds the settings for differential privacy, if this peer trains with it.
         self._private = None if config.dp is None else PrivateTraining(config.dp, self._state, self._sink)
@@ -150,6 +152,7 @@ class Node:
             self._note(self._config.sandbox)
 
         async with self._stack:
+            self._withdrawals.check_unread_text()
             opening = open_peer_network(self._identity_path, self._config, self._address_book.port, self._note)
             network = await self.stopping.unless_stopped(self._stack.enter_async_context(opening))
             if network is None:
@@ -350,6 +353,8 @@ class Node:
             coroutines.append(self._serve_once_admitted(engine, admissions))
         else:
             coroutines += self._make_member_tasks(engine, admissions)
+        if self._withdrawals.is_text_unread:
+            coroutines.append(self._withdrawals.end_on_withdrawal())
         if not has_model_files:
             relabel = partial(self._relabel, gate, store, passport)
             coroutines += run_files.make_tasks(self._config, engine, self._seeds, self._sink, relabel)
@@ -389,8 +394,12 @@ class Node:
         budget = None if self._private is None else self._private.budget(run.charter)
         gate = session.make_gate(self._config, run, passport.region, self._ledger, budget)
         self._reports.attach_gate(gate)
+        self._withdrawals.note_in_ledger(self._ledger)
         if self._config.has_trainer:
             session.begin(self._config, self._ledger, store, passport.member, self._sink)
+        if self._config.has_trainer and not self._config.corpora_bytes:
+            self._withdrawals.begin(passport.member, self._sink)
+            gate.follow_withdrawals(self._withdrawals.objection)
 
         self._services.open(gate, run, self._identity.peer_id, passport.region)
         self._stack.push_async_callback(self._services.close)
@@ -447,6 +456,7 @@ class Node:
             is_part_time=self._config.is_part_time,
             ends=transport,
             history=session.make_history(self._config, self._current_run(), store, self._sink),
+            kept_bases=session.make_kept_bases(self._config, run, self._identity.peer_id, store, self._sink),
         )
         engine.server.on_admitted = PassportLog(self._state).keep
         return engine

@@ -5,6 +5,7 @@ These are the store on disk, the data policy's gate, and the record of which dat
 
 import math
 import shutil
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -13,6 +14,7 @@ from swarm import events
 from swarm.chain.run import Run
 from swarm.charter.manifest import Charter
 from swarm.clock import unix_s
+from swarm.identity.peer_id import PeerId
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.sovereignty import sessions
 from swarm.sovereignty.dispatch import protections_of
@@ -22,6 +24,7 @@ from swarm.sovereignty.privacy import Budget
 from swarm.storage.chunk_stores import ChunkStores
 from swarm.storage.disk import disk_errors
 from swarm.storage.history import History
+from swarm.storage.kept_bases import KeptBases, pinned_rounds, read_kept_bases
 from swarm.storage.placement import IN_MEMORY, choose_placement, footprint
 from swarm.storage.store import DiskStore
 from swarm.vector.chunk_store import ChunkStore
@@ -48,19 +51,30 @@ def with_placement(config: NodeConfig, charter: Charter, sink: events.Sink) -> N
 def open_store(config: NodeConfig, bases: ChunkStore | None = None) -> DiskStore:
     """Open the state folder, or raise `StateError`. `bases` is the chunk store that a trainer shares, if any."""
     chunks = ChunkStores(config.placement, Path(config.state), bases, config.spare_bytes)
-    return DiskStore(Path(config.state), kept_snapshots=config.checkpoints, archive=config.archive, chunks=chunks)
+    store = DiskStore(Path(config.state), kept_snapshots=config.checkpoints, archive=config.archive, chunks=chunks)
+    store.pinned = pinned_rounds(read_kept_bases(store.folder))
+    return store
 
 
 def make_history(config: NodeConfig, run: Run, store: DiskStore, sink: events.Sink) -> History | None:
     """Return the keeper of older checkpoints, which only an auxiliary peer has. Disk errors raise `StateError`."""
     if config.has_trainer:
         return None
+    return History(run, store, config.checkpoint_bytes, partial(_free_bytes, store), sink)
 
-    def free_bytes() -> int:
-        with disk_errors(store.folder):
-            return shutil.disk_usage(store.folder).free
 
-    return History(run, store, config.checkpoint_bytes, free_bytes, sink)
+def make_kept_bases(config: NodeConfig, run: Run, me: PeerId, store: DiskStore, sink: events.Sink) -> KeptBases | None:
+    """Return the keeper of the bases from before this peer's data counted, or None if it has no data of its own."""
+    if not config.has_trainer or config.corpora_bytes:
+        return None
+    # The text that a script or a job reads by itself has no digest.
+    versions = [dataset.digest or dataset.name for dataset in config.data]
+    return KeptBases(run, me, store, store.folder, versions, partial(_free_bytes, store), sink)
+
+
+def _free_bytes(store: DiskStore) -> int:
+    with disk_errors(store.folder):
+        return shutil.disk_usage(store.folder).free
 
 
 def policy_of(config: NodeConfig) -> ActivePolicy:

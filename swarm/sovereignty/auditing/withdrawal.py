@@ -10,11 +10,12 @@ member's counted updates is therefore considered clean only if a trail shows tha
 """
 
 import math
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
 
 from swarm.identity.peer_id import PeerId
+from swarm.sovereignty.artefacts import Artefact
 from swarm.sovereignty.permit import Decision
 from swarm.sovereignty.sessions import Session
 
@@ -105,6 +106,10 @@ class Impact:
     """The member's peers that have a counted update, but no trail. All their updates count as affected."""
 
 
+HasData = Callable[[Artefact], bool]
+"""Returns whether one version of a data set contains any of the withdrawn data."""
+
+
 class _Origin(Enum):
     """What an update was made from."""
 
@@ -119,6 +124,7 @@ def assess_impact(
     chain: Sequence[Round],
     initial_base: Base,
     member_peers: Collection[PeerId] = (),
+    has_data: HasData | None = None,
 ) -> Impact:
     """Return the report on the data set with this name.
 
@@ -126,12 +132,18 @@ def assess_impact(
         chain: The committed rounds, in order.
         initial_base: The base from which the first of those rounds started.
         member_peers: All peers that may have had the data set, with or without a trail.
+        has_data: Recognises the data under other names too. By default, only the name counts.
     """
+
+    def has_name(artefact: Artefact) -> bool:
+        return artefact.source == dataset
+
+    has_data = has_data or has_name
     peers_with_trail = {trail.peer for trail in trails if trail.peer is not None}
     suspects = peers_with_trail.union(member_peers)
     contributions: list[Contribution] = []
     for round_ in chain:
-        contributions += _find_contributions(dataset, trails, suspects, round_)
+        contributions += _find_contributions(has_data, trails, suspects, round_)
     contributors = {contribution.peer for contribution in contributions if contribution.peer is not None}
 
     first_affected = min((contribution.round for contribution in contributions), default=math.inf)
@@ -151,7 +163,7 @@ def assess_impact(
     for trail in trails:
         faults += trail.faults
         for session in trail.sessions:
-            artefact_ids.update(artefact.artifact_id for artefact in session.data if artefact.source == dataset)
+            artefact_ids.update(artefact.artifact_id for artefact in session.data if has_data(artefact))
 
     return Impact(
         dataset=dataset,
@@ -166,26 +178,26 @@ def assess_impact(
 
 
 def _find_contributions(
-    dataset: str, trails: Sequence[Trail], suspects: Collection[PeerId], round_: Round
+    has_data: HasData, trails: Sequence[Trail], suspects: Collection[PeerId], round_: Round
 ) -> Iterator[Contribution]:
     """Yield the updates of one round that were, or may have been, made from the data set."""
     for peer in sorted(round_.counted.intersection(suspects)):
         # A peer may have several trails, such as its folder and a backup. One that knows the update is enough.
-        origins = _find_origins(dataset, [trail for trail in trails if trail.peer == peer], round_)
+        origins = _find_origins(has_data, [trail for trail in trails if trail.peer == peer], round_)
         if _Origin.DATA_SET in origins:
             yield Contribution(round_.number, peer)
         elif _Origin.OTHER_DATA not in origins:
             yield Contribution(round_.number, peer, is_assumed=True)
 
     # If a trail's owner is unknown, nothing shows which of its updates were counted, so assume that all of them were.
-    origins = _find_origins(dataset, [trail for trail in trails if trail.peer is None], round_)
+    origins = _find_origins(has_data, [trail for trail in trails if trail.peer is None], round_)
     if _Origin.DATA_SET in origins:
         yield Contribution(round_.number, None)
     elif _Origin.UNKNOWN in origins:
         yield Contribution(round_.number, None, is_assumed=True)
 
 
-def _find_origins(dataset: str, trails: Sequence[Trail], round_: Round) -> set[_Origin]:
+def _find_origins(has_data: HasData, trails: Sequence[Trail], round_: Round) -> set[_Origin]:
     """Return the origins of the updates that these trails have for the committed attempt of a round."""
     origins: set[_Origin] = set()
     for trail in trails:
@@ -195,7 +207,7 @@ def _find_origins(dataset: str, trails: Sequence[Trail], round_: Round) -> set[_
             session = trail.session_at(entry)
             if session is None:
                 origins.add(_Origin.UNKNOWN)
-            elif session.uses(dataset):
+            elif any(map(has_data, session.data)):
                 origins.add(_Origin.DATA_SET)
             else:
                 origins.add(_Origin.OTHER_DATA)

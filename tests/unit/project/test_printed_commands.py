@@ -42,6 +42,7 @@ NUMBERS = {
     "CPU_TFLOPS",
     "day.MAX_DOWNLOADING",
     "faults",
+    "first_round",
     "good_round",
     "inner_lr",
     "jump.before",

@@ -24,6 +24,7 @@ from swarm.sovereignty.gate import ActivePolicy
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import Restrictions
 from swarm.sovereignty.ledger import LEDGER_NAME, Ledger
+from swarm.sovereignty.withdrawn import read_withdrawn
 from tests.command_line import tapestry
 from tests.simulation import MEMBER_KEYS, Simulation, make_charter, peer_identity
 from tests.unit.peers.cli.invoking import run_command, run_for_json
@@ -90,7 +91,7 @@ def replacements_state(tmp_path: Path) -> Path:
     return state
 
 
-def test_nothing_is_erased_while_the_peer_trains(state: Path) -> None:
+def test_nothing_is_erased_while_a_peer_trains_that_does_not_stop_by_itself(state: Path) -> None:
     with StateLock(state):  # as a running peer holds it
         result = withdraw_manuals(state, code=1)
 
@@ -100,15 +101,17 @@ def test_nothing_is_erased_while_the_peer_trains(state: Path) -> None:
     assert tokenized_copy(state).exists()
 
 
-def test_every_attempt_warns_that_the_unchanged_policy_trains_again(state: Path) -> None:
+def test_every_attempt_advises_to_remove_the_files(state: Path) -> None:
     first = withdraw_manuals(state).stdout
     second = withdraw_manuals(state, "--state", state).stdout  # naming the folder twice must not repeat anything
 
     assert "erased:" in first
     assert "erased:" not in second
     assert not tokenized_copy(state).exists()
+    assert not (state / "residual").exists()
+    assert len(read_withdrawn(state)) == 1
     for output in (first, second):
-        assert output.count("Otherwise it trains on the text again") == 1
+        assert output.count("Remove its files from the data folder") == 1
         assert "in rounds 1-2" in output
 
 

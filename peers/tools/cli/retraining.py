@@ -1,0 +1,94 @@
+"""Proposes the rollback that removes withdrawn data from a run's model. This is the last step of `run withdraw`."""
+
+from collections.abc import Collection, Sequence
+
+from peers.cli.run.restart import deliver_rollback
+from peers.cli.run.visit import AwaitsSignatures, Outcome, Visit, fetch_board, sign_or_propose
+from swarm.charter import proposal
+from swarm.charter.restart import Restart, SignedRestart
+from swarm.governance.board import OpenProposal
+from swarm.governance.wording import SHORT_ID, describe_cost
+from swarm.identity.peer_id import PeerId
+from swarm.observer.rollback import Rollback
+
+_IF_REFUSED = (
+    "if they do not sign, your peers still never train on the data again, but the model keeps what it has learnt. "
+    "Type this command again to renew the proposal, or leave with `tapestry run leave`"
+)
+
+
+async def propose_retraining(
+    visit: Visit, first_round: int, own_peers: Collection[PeerId], outcome: Outcome, *, signs: bool
+) -> None:
+    """Sign a rollback to the newest base before `first_round`, and deliver it if nobody else has to sign.
+
+    Args:
+        own_peers: The member's peers, which keep that base for as long as the others need to sign.
+        signs: False to only add the cost to `outcome`.
+    """
+    client = Rollback(visit.entrance, visit.report, first_holders=own_peers)
+    await client.refresh()
+    if first_round > client.head:
+        outcome.add(
+            f"no running peer has round {first_round}, so nothing is proposed. Either a rollback has just undone it, "
+            "or the members' peers are stopped. Type this command again once they run, after a finish with `--stay`"
+        )
+        return
+
+    # One rollback serves all members that are waiting for one.
+    first_round = min([first_round, *client.open_withdrawals().values()])
+    restart = await client.plan(first_round - 1, or_earlier=True)
+    _describe_plan(client, restart, first_round, outcome)
+    if not signs:
+        return
+
+    rules = client.rules
+    board = await fetch_board(visit, rules, restart.term)
+    rivals = [entry for entry in board.proposals(client.head) if isinstance(entry.documents[0], SignedRestart)]
+    same = _find_same(rivals, restart)
+    document = SignedRestart(restart=restart) if same is None else same.documents[0]
+    for rival in rivals:
+        if rival is not same:
+            outcome.add(
+                f"proposal {rival.id[:SHORT_ID]} also restarts the run, and whichever is signed first ends the other. "
+                "If that one wins, type this command again"
+            )
+
+    if visit.key.peer_id not in proposal.eligible_signers(document, rules):
+        command = f"tapestry run rollback {visit.invite} --identity KEY --before {first_round} --keep-rate"
+        outcome.add("only founders sign rollbacks, so ask one of them to type this:", command, next=command)
+        return
+
+    signed = await sign_or_propose(visit, [document], rules)
+    if isinstance(signed, AwaitsSignatures):
+        first, *rest = signed.lines
+        outcome.add(f"the rollback is {first}", *rest, _IF_REFUSED, **signed.fields)
+        return
+    delivered = await deliver_rollback(client, *signed)
+    outcome.add(*delivered.lines, in_force=True, **delivered.fields)
+
+
+def _describe_plan(client: Rollback, restart: Restart, first_round: int, outcome: Outcome) -> None:
+    """Add where the rollback leads, and what it costs."""
+    tokens, seconds = client.cost_of(restart.round)
+    cost = {"round": restart.round, "rounds": restart.undoes, "tokens": tokens, "seconds": seconds}
+    outcome.add(describe_cost(restart.round, restart.undoes, tokens, seconds), round=restart.round, cost=cost)
+    if restart.round < first_round - 1:
+        outcome.add(
+            f"round {first_round - 1} is clean too, but no running peer with an open port has it. If a peer that is "
+            "stopped or behind NAT may have it, start that with an open port, and type this command again"
+        )
+
+
+def _find_same(rivals: Sequence[OpenProposal], restart: Restart) -> OpenProposal | None:
+    """Return an open proposal that does what this restart would, so that its signatures are not lost."""
+
+    def effect_of(candidate: Restart) -> tuple[object, ...]:
+        withdrawals = () if candidate.retraining is None else candidate.retraining.withdrawals
+        return candidate.term, candidate.record, candidate.peers, candidate.epoch, withdrawals
+
+    for rival in rivals:
+        document = rival.documents[0]
+        if isinstance(document, SignedRestart) and effect_of(document.restart) == effect_of(restart):
+            return rival
+    return None

@@ -1,0 +1,271 @@
+"""`tapestry run withdraw`: a member takes a data set or a file back, and proposes to retrain the model without it.
+
+The command has three steps, and repeating it continues where it has stopped:
+
+1. The member's peers stop using the data, as with `tapestry audit withdraw`. This needs neither consent nor network.
+2. The member signs a *statement* of the first round that counted the data, which the next commit record carries.
+3. It proposes a rollback to the newest base before that round, which the founders sign with `tapestry run sign`.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from peers.cli import arguments
+from peers.cli.long_work import ProgressReporter
+from peers.cli.output import JsonFlag, print_message
+from peers.cli.run.visit import InviteArgument, KeyOption, Outcome, Visit, YesFlag, check_member, should_ask, visit_run
+from peers.tools.cli.withdraw import DataArgument, StatesOption, UnaffectedOption, describe_report, read_arguments
+from swarm.charter.amendment import check_reason
+from swarm.charter.checks import check_name
+from swarm.charter.rules import SECURE_MEMBERS
+from swarm.errors import CharterError, TapestryError, UsageError
+from swarm.identity.peer_id import PeerId
+
+if TYPE_CHECKING:
+    from peers.tools.lineage.stopping import Stopped
+    from peers.tools.lineage.withdrawal import Folders, Withdrawal
+    from swarm.observer.steering import Steering
+
+
+@dataclass(frozen=True, kw_only=True)
+class Request:
+    """A withdrawal that this machine's peers have carried out, and what the member wants the run to know and do."""
+
+    folders: "Folders"
+    stopped: "Stopped"
+    name: str = ""
+    reason: str = "no reason given"
+    stopped_peers: frozenset[PeerId] = frozenset()
+    """The member's peers on other machines that no longer use the data."""
+    retrains: bool = True
+
+
+def withdraw(
+    invite: InviteArgument,
+    dataset: DataArgument,
+    identity: KeyOption,
+    state: StatesOption,
+    name: Annotated[str, typer.Option(help="What to call the data in the run's records; nothing if left out.")] = "",
+    reason: Annotated[str, typer.Option(help="Why, in a sentence for the run's records.")] = Request.reason,
+    unaffected: UnaffectedOption = None,
+    stopped: Annotated[
+        list[str] | None,
+        typer.Option(metavar="PEER", help="Id of a peer on another machine where you have withdrawn the data."),
+    ] = None,
+    retrain: Annotated[bool, typer.Option("--retrain/--no-retrain", help="Propose the rollback.")] = True,
+    anyway: Annotated[
+        bool, typer.Option("--anyway", help="Accept a data set that only a lost peer has trained on.")
+    ] = False,
+    yes: YesFlag = False,
+    as_json: JsonFlag = False,
+) -> None:
+    """Take back a data set or a file: stop training on it at once, and propose to retrain the model without it.
+
+    Your peers stop using the data for good, whatever the others decide. The run learns no name or text of it.
+    """
+    from peers.tools.lineage.withdrawal import withdraw_locally
+
+    check_reason(reason)
+    if name:
+        check_name("--name", name)
+    stopped_peers = frozenset(arguments.parse_peer(text, "--stopped") for text in stopped or ())
+    folders = read_arguments(dataset, state, unaffected)
+    _check_target(invite, folders, anyway=anyway)
+
+    done_here = withdraw_locally(folders)
+    request = Request(
+        folders=folders, stopped=done_here, name=name, reason=reason, stopped_peers=stopped_peers, retrains=retrain
+    )
+    print_message(f"{dataset} is withdrawn: no peer of these state folders trains on it any more")
+    try:
+        returns = _wait_for_peers(request)
+        if should_ask(yes=yes):
+            preview = visit_run(invite, identity, check_member, partial(withdraw_in_run, request, signs=False))
+            for line in preview.lines:
+                print_message(line)
+            typer.confirm("sign this, and tell the members?", abort=True, err=True)
+        outcome = visit_run(invite, identity, check_member, partial(withdraw_in_run, request))
+    except TapestryError as error:
+        error.add_note("the data stays withdrawn on this machine. To tell the run and retrain, type this command again")
+        raise
+    outcome.lines[:0] = returns
+    outcome.show(as_json=as_json)
+
+
+def _check_target(invite: str, folders: "Folders", *, anyway: bool) -> None:
+    """Refuse what is probably a mistake, before anything is changed for good."""
+    from peers.tools.lineage.withdrawal import SHARED_TEXT, describe_unknown_name
+    from peers.tools.lineage.withdrawn_data import is_shared_text
+    from swarm.net.invite import decode
+
+    if decode(invite).run_id != folders.run.id:
+        raise UsageError(f"{folders.states[0]} belongs to another run than this invite. Nothing was withdrawn")
+    if is_shared_text(folders.data.name, folders.states):
+        raise UsageError(f"{folders.data.name!r} {SHARED_TEXT}")
+    unknown_name = describe_unknown_name(folders)
+    if unknown_name and not anyway:
+        raise UsageError(f"{unknown_name}. Nothing was withdrawn. If a lost peer had that data set, add --anyway")
+
+
+def _wait_for_peers(request: Request) -> list[str]:
+    """Wait for the restarted peers, which keep the clean base, and say how each of them goes on."""
+    from peers.tools.lineage.stopping import wait_for_return
+
+    folders = request.folders
+    lines: list[str] = []
+    with ProgressReporter() as progress:
+        for state in request.stopped.restarted:
+            started = wait_for_return(state, folders.data.at, progress.report)
+            if started is None:
+                lines.append(f"the peer in {state} has stopped, and is not back yet: see its screen")
+            elif not started.is_auxiliary:
+                lines.append(f"the peer in {state} goes on with its other data")
+            else:
+                lines.append(f"the peer in {state} goes on without training: its screen says how to resume")
+                if folders.run.secure is not None:
+                    lines.append(f"secure sums need the updates of {SECURE_MEMBERS} members, and pause with fewer")
+    return lines
+
+
+async def withdraw_in_run(request: Request, visit: Visit, *, signs: bool = True) -> Outcome:
+    """Trace the data through the run's records, state the withdrawal, and propose the rollback.
+
+    Args:
+        signs: False to only show what would be signed.
+    """
+    from peers.tools.cli.retraining import propose_retraining
+    from peers.tools.lineage.withdrawal_statement import first_affected_round
+    from swarm.observer.steering import Steering
+
+    steering = Steering(visit.entrance, visit.report)  # Not `open_steering`, as data may be withdrawn after the end.
+    await steering.refresh()
+    member = _member_of(visit, steering)
+    withdrawal = _trace(request, visit, steering)
+    if withdrawal.members - {member}:
+        owners = ", ".join(sorted(withdrawal.members))
+        raise CharterError(f"this is the key of {member}, but the state folders belong to {owners}: give their key")
+
+    elsewhere = await _training_elsewhere(request, visit, withdrawal, member)
+    if elsewhere:
+        return _explain_other_machines(request, withdrawal, elsewhere)
+
+    first_round = first_affected_round(request.folders.data, withdrawal, may_miss_update=bool(request.stopped_peers))
+    stated = await _state(request, visit, steering, withdrawal, member, first_round, signs=signs)
+    is_undecided = first_round > withdrawal.last_round
+    if is_undecided and signs and stated.fields["is_stated"] and not await steering.finished_round():
+        # Only the next record shows whether it has counted the update that was under way.
+        await steering.wait_until_committed()
+        withdrawal = _trace(request, visit, steering)
+        first_round = first_affected_round(request.folders.data, withdrawal, may_miss_update=False)
+
+    outcome = _describe(request, withdrawal)
+    outcome.add(*stated.lines, **stated.fields)
+    if not first_round:
+        outcome.add("the run's model has not seen the data, so there is nothing to retrain", in_force=True)
+    elif first_round > withdrawal.last_round:
+        outcome.add(f"round {first_round} may count the data: to retrain, type this command again after that round")
+    elif not request.retrains:
+        outcome.add("the model keeps what it has learnt: to retrain, type this command again without --no-retrain")
+    else:
+        own_peers = [trail.peer for trail in withdrawal.trails if trail.peer is not None]
+        await propose_retraining(visit, first_round, own_peers, outcome, signs=signs)
+    return outcome
+
+
+def _member_of(visit: Visit, steering: "Steering") -> str:
+    """Return the name of the member whose key this visit has."""
+    for member in steering.rules.charter.members:
+        if member.key == visit.key.peer_id:
+            return member.name
+    raise CharterError(f"{visit.key.peer_id} is no longer a member's key")
+
+
+def _trace(request: Request, visit: Visit, steering: "Steering") -> "Withdrawal":
+    from peers.tools.lineage.folder_history import read_chain
+    from peers.tools.lineage.withdrawal import trace
+
+    visit.report("tracing the data through the records")
+    live = read_chain(request.folders.run, steering.record, term=steering.term)
+    return trace(request.folders, request.stopped, live)
+
+
+def _describe(request: Request, withdrawal: "Withdrawal") -> Outcome:
+    """Return the report, with defaults for the fields of the later steps."""
+    outcome = describe_report(withdrawal)
+    steps = withdrawal.next_steps
+    outcome.add(*(f"next: {step}" for step in steps), id=request.folders.data.id, steps=steps)
+    outcome.add(is_stated=False, cost=None, proposal=None, next=None, in_force=False)
+    return outcome
+
+
+async def _training_elsewhere(request: Request, visit: Visit, withdrawal: "Withdrawal", member: str) -> list[PeerId]:
+    """Return the member's running peers that may still train on the data, because this command cannot reach them."""
+    from swarm.net import wire
+
+    entrance = visit.entrance
+    settled = {trail.peer for trail in withdrawal.trails} | request.folders.unaffected | request.stopped_peers
+    candidates = [
+        peer
+        for peer, announcement in sorted(entrance.announcements.items())
+        if entrance.member_of(peer) == member and peer not in settled and announcement.phase != "auxiliary"
+    ]
+    # A peer's announcement outlives it for a while.
+    await entrance.dial(candidates)
+    return [peer for peer in candidates if await entrance.ask(peer, wire.GetStatus(), wire.Status) is not None]
+
+
+def _explain_other_machines(request: Request, withdrawal: "Withdrawal", peers: Sequence[PeerId]) -> Outcome:
+    """Say why nothing is signed yet: the statement promises that no peer of the member uses the data any more."""
+    outcome = _describe(request, withdrawal)
+    outcome.add(
+        f"the members are not told yet, because other peers of yours are training: {', '.join(peers)}",
+        "on the machine of each that has the data, type `tapestry audit withdraw DATASET --state STATE`",
+        "then type this command again, with --stopped PEER for each of those, and --unaffected PEER for the others",
+        training_elsewhere=list(peers),
+    )
+    return outcome
+
+
+async def _state(
+    request: Request,
+    visit: Visit,
+    steering: "Steering",
+    withdrawal: "Withdrawal",
+    member: str,
+    first_round: int,
+    *,
+    signs: bool,
+) -> Outcome:
+    """Sign the statement and hand it to the run's peers, unless the run already has it or cannot carry it."""
+    from peers.tools.lineage.withdrawal_statement import find_statement, new_statement
+    from swarm.charter import proposal
+    from swarm.charter.needs import carries_withdrawals
+    from swarm.charter.revocation import Revocation, SignedRevocation
+    from swarm.charter.wording import describe_revocation
+
+    rules = steering.rules
+    if not carries_withdrawals(rules.charter):
+        text = (
+            "this run admits releases before 0.11, so its records cannot state the withdrawal, and the other members "
+            "see an ordinary rollback: tell them why. To change that, raise `needs` with `tapestry charter amend`"
+        )
+        return Outcome({"is_stated": False}, [text])
+
+    data = request.folders.data
+    revocation = find_statement(data, withdrawal, rules, first_round)
+    if revocation is not None and revocation in steering.end.rules.revoked.entries:
+        return Outcome({"is_stated": True}, ["the run's records already state this withdrawal"])
+    if revocation is None or revocation.key != visit.key.peer_id:
+        statement = new_statement(data, withdrawal, member=member, name=request.name, first_round=first_round)
+        revocation = Revocation(run_id=rules.run_id, key=visit.key.peer_id, reason=request.reason, data=statement)
+    told = describe_revocation(revocation, rules.charter)
+    if not signs:
+        return Outcome({"is_stated": False}, [f"the run's records will state, for good: {told}"])
+
+    document = proposal.add_signature(SignedRevocation(revocation=revocation), rules, visit.key)
+    await steering.deliver([proposal.encode(document)])
+    return Outcome({"is_stated": True}, [f"the peers hold your statement, and the next record carries it: {told}"])

@@ -1,0 +1,131 @@
+"""Identifies the data set or file that a member withdraws, from what its state folders remember.
+
+A peer's *sessions* name the data sets that it used after each start, each with its *version*, the digest of its
+content. `peers.data.contents` lists the files of each version. Data is followed by its content, so the result covers
+copies and earlier names too.
+"""
+
+import os
+from collections.abc import Sequence
+from pathlib import Path
+
+from peers.data.contents import Contents, read_contents
+from peers.data.fingerprint import fingerprint_file, path_text
+from swarm.charter.withdrawal import DataKind
+from swarm.clock import unix_s
+from swarm.errors import UsageError
+from swarm.node.lifecycle.paths import CORPORA_NAME
+from swarm.sovereignty.artefacts import Artefact, compute_id
+from swarm.sovereignty.entry import SALT_BYTES
+from swarm.sovereignty.policy import POLICY_NAME, read_policy
+from swarm.sovereignty.sessions import read_sessions
+from swarm.sovereignty.withdrawn import WithdrawnData, read_withdrawn
+from swarm.text.escaping import shell_word
+
+_MAX_SHOWN_PATHS = 3
+
+
+def identify(typed: str, states: Sequence[Path]) -> WithdrawnData:
+    """Return the data that a data set's name or a file's path stands for. Nothing is written.
+
+    A name that is neither is taken for a data set that these folders do not know, so its `sources` are empty.
+
+    Raises:
+        UsageError: The name fits several files, or is that of a file which a script or a job may read by itself.
+        DataError: The file cannot be read.
+        StateError: A folder cannot be read.
+    """
+    artefacts = [artefact for state in states for session in read_sessions(state) for artefact in session.data]
+    lists = [contents for state in states for contents in read_contents(state)]
+    listed_versions = {contents.version for contents in lists}
+    known = {(artefact.source, artefact.version) for artefact in artefacts}
+    known |= {(contents.source, contents.version) for contents in lists}
+    earlier = [data for state in states for data in read_withdrawn(state)]
+
+    is_dataset = any(source == typed for source, _ in known)
+    path = None if is_dataset else _find_file(typed, lists, earlier)
+    kind: DataKind = "dataset" if path is None else "file"
+    name = typed if path is None else path
+    earlier = [data for data in earlier if (data.kind, data.name) == (kind, name)]
+
+    if path is None:
+        files = {file for contents in lists if contents.source == typed for file in contents.absolute_files()}
+        versions = {version for source, version in known if source == typed and version}
+    else:
+        _refuse_unread_text(states)
+        files = {file for contents in lists for file in contents.absolute_files() if file[0] == path}
+        if Path(typed).is_file():
+            files.add((path, fingerprint_file(Path(typed)).digest))
+        versions = set[str]()
+
+    paths = {file_path for file_path, _ in files}.union(*(data.paths for data in earlier))
+    digests = {digest for _, digest in files}.union(*(data.digests for data in earlier))
+    versions = versions.union(*(data.versions for data in earlier))
+    for contents in lists:
+        if any(file_path in paths or digest in digests for file_path, digest in contents.absolute_files()):
+            versions.add(contents.version)
+    unlisted = set[str]() if path is None else {version for _, version in known} - listed_versions
+
+    sources = {source for source, version in known if version in versions or version in unlisted}
+    if is_dataset:
+        sources.add(typed)
+    # A repeated command keeps the id, so that the run gets one statement.
+    salt = earlier[0].salt if earlier else os.urandom(SALT_BYTES)
+    return WithdrawnData(
+        id=compute_id(salt, kind, name),
+        salt=salt,
+        at=unix_s(),
+        kind=kind,
+        name=name,
+        paths=tuple(sorted(paths)),
+        digests=tuple(sorted(digests)),
+        versions=tuple(sorted(versions)),
+        unlisted_versions=tuple(sorted(unlisted)),
+        sources=tuple(sorted(sources)),
+    )
+
+
+def _find_file(typed: str, lists: Sequence[Contents], earlier: Sequence[WithdrawnData]) -> str | None:
+    """Return the absolute path of a file that exists or that a peer has read, or None if there is no such file.
+
+    The path may be relative to the current folder or to the data folder.
+    """
+    path = Path(typed)
+    absolute = path_text(path.parent.resolve() / path.name)
+    on_record = {file_path for contents in lists for file_path, _ in contents.absolute_files()}
+    on_record.update(data.name for data in earlier if data.kind == "file")
+    if absolute in on_record:
+        return absolute
+
+    folders = {contents.folder for contents in lists}
+    in_data_folders = sorted(on_record.intersection(path_text(Path(folder, typed)) for folder in folders))
+    if len(in_data_folders) > 1:
+        raise UsageError(f"{typed} may be {' or '.join(in_data_folders[:_MAX_SHOWN_PATHS])}: give the whole path")
+    if in_data_folders:
+        return in_data_folders[0]
+    return absolute if os.path.isfile(typed) else None  # noqa: PTH113 - `Path.is_file` fails on a very long name
+
+
+def _refuse_unread_text(states: Sequence[Path]) -> None:
+    """Raise `UsageError` if a peer knows its data sets only by name, and so cannot leave out a single file."""
+    for state in states:
+        unread = [artefact.source for artefact in last_data(state) if not artefact.version]
+        if unread:
+            raise UsageError(
+                f"the script or cluster job of {shell_word(state)} reads its text by itself, so this peer cannot leave "
+                f"out one file. Withdraw the data set that has it (one of: {', '.join(unread)}), and then list the "
+                "other files in the policy under a new name"
+            )
+
+
+def last_data(state: Path) -> tuple[Artefact, ...]:
+    """Return the data sets of a peer's last session."""
+    sessions = read_sessions(state)
+    return sessions[-1].data if sessions else ()
+
+
+def is_shared_text(name: str, states: Sequence[Path]) -> bool:
+    """Return whether a name is that of a corpus which the run itself provides to one of these peers."""
+    policies = [state / CORPORA_NAME / POLICY_NAME for state in states]
+    datasets = [dataset for path in policies if path.exists() for dataset in read_policy(path).datasets]
+    return any(dataset.name == name for dataset in datasets)

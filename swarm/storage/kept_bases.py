@@ -1,0 +1,176 @@
+"""Keeps the Shared Base from before each version of a peer's data first counted, in case that data is withdrawn.
+
+A *version* is a data set's content at one time, so adding a file makes a new one. Keeping a base writes no checkpoint.
+The store only stops deleting the newest checkpoint before that round, and the results of the rounds in between, from
+which `restorer.py` rebuilds the base. `STATE/kept-bases.json` lists these rounds.
+
+A base serves for all data that came later too, at the price of more rounds to repeat. When there are too many, the one
+that saves the fewest rounds is therefore given up.
+"""
+
+from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
+from itertools import pairwise
+from pathlib import Path
+
+import msgspec
+from msgspec.structs import replace
+
+from swarm import events
+from swarm.chain.position import stored_digest
+from swarm.chain.run import Run
+from swarm.errors import ProtocolError, StateError
+from swarm.identity.peer_id import PeerId
+from swarm.storage.disk import read_file, write_file
+from swarm.storage.head import Head
+from swarm.storage.history import DISK_SHARE
+from swarm.storage.store import Store, is_pinned
+from swarm.storage.stored_chain import Archive
+from swarm.versioning import serialization
+
+KEPT_BASES_NAME = "kept-bases.json"
+MAX_KEPT_BASES = 8
+_OWNER_ONLY = 0o600
+
+
+class KeptBase(msgspec.Struct, frozen=True, kw_only=True):
+    """A base that has seen none of this peer's updates from some versions of its data."""
+
+    versions: tuple[str, ...]
+    round: int
+    record: str
+    """The hex digest of that round's record, which shows whether a rollback has undone it."""
+    snapshot: int | None
+    """The checkpoint from which the base is replayed, or None if there was none or it has been given up."""
+    is_final: bool = False
+    """Whether the next round has counted an update. Until then, the base moves on with the head."""
+
+    @property
+    def rounds(self) -> range:
+        """The rounds whose files have to stay: the checkpoint's, and then those whose results are replayed."""
+        return range(0) if self.snapshot is None else range(self.snapshot, self.round + 1)
+
+
+def read_kept_bases(state: Path) -> list[KeptBase]:
+    """Return the bases that a state folder keeps, oldest first. A damaged list counts as empty."""
+    with suppress(msgspec.DecodeError, UnicodeDecodeError):
+        return msgspec.json.decode(read_file(state / KEPT_BASES_NAME) or b"[]", type=list[KeptBase])
+    return []
+
+
+def pinned_rounds(bases: Sequence[KeptBase]) -> tuple[range, ...]:
+    """Return the value of `Store.pinned` that protects these bases."""
+    return tuple(base.rounds for base in bases if base.rounds)
+
+
+class KeptBases:
+    """Decides which bases a training peer keeps. Call `update` before each round.
+
+    Args:
+        state: The folder for the list, or None to keep it only in memory.
+        versions: The versions of the data that the peer trains on now.
+        free_bytes: Returns the disk's free space.
+    """
+
+    def __init__(
+        self,
+        run: Run,
+        me: PeerId,
+        store: Store,
+        state: Path | None,
+        versions: Collection[str],
+        free_bytes: Callable[[], int],
+        sink: events.Sink,
+    ) -> None:
+        self._run = run
+        self._own_peer = me
+        self._store = store
+        self._state = state
+        self._versions = frozenset(versions)
+        self._free_bytes = free_bytes
+        self._sink = sink
+        self._bases = [] if state is None else read_kept_bases(state)
+        store.pinned = pinned_rounds(self._bases)
+
+    async def update(self, head: Head) -> None:
+        """Keep the head if the open round may be the first to count some of the data, and stay within the limits."""
+        bases = self._final_bases(head)
+        new_versions = self._versions.difference(version for base in bases for version in base.versions)
+        given_up = self._give_up_excess(bases)
+        if new_versions:
+            snapshot = next((number for number in self._store.snapshots() if number <= head.round), None)
+            versions = tuple(sorted(new_versions))
+            record = head.record_digest.hex()
+            bases.append(KeptBase(versions=versions, round=head.round, record=record, snapshot=snapshot))
+        if bases == self._bases:
+            return
+
+        self._bases = bases
+        self._store.pinned = pinned_rounds(bases)
+        with suppress(StateError):  # the rounds report a full disk
+            for base in given_up:
+                await self._remove_checkpoint(base)
+            if self._state is not None:
+                await write_file(self._state / KEPT_BASES_NAME, [serialization.to_json(bases)], mode=_OWNER_ONLY)
+
+    def _final_bases(self, head: Head) -> list[KeptBase]:
+        """Return the bases after which this chain has counted an update. The others are to be replaced by the head."""
+        bases = list(self._bases)
+        # A rollback undoes the newest bases first. Their data then counts for the first time again.
+        while bases and not self._is_before(bases[-1], head):
+            bases.pop()
+        if bases and not bases[-1].is_final:
+            newest = bases.pop()
+            if self._was_counted(newest.round + 1):
+                bases.append(replace(newest, is_final=True))
+        return bases
+
+    def _is_before(self, base: KeptBase, head: Head) -> bool:
+        """Return whether a base is an earlier state of the head's chain."""
+        if base.round >= head.round:
+            return False
+        return base.round == 0 or stored_digest(self._store.load_record, base.round) == bytes.fromhex(base.record)
+
+    def _was_counted(self, round_number: int) -> bool:
+        """Return whether a round has counted an update of this peer, or may have."""
+        try:
+            decided = Archive(self._run, self._store).committed(round_number)
+        except ProtocolError:  # a damaged record
+            return True
+        return decided is None or decided.roster.index.get(self._own_peer) in decided.counted
+
+    def _give_up_excess(self, bases: list[KeptBase]) -> list[KeptBase]:
+        """Take the checkpoints from the least useful of `bases` until the rest fit the limits, and return those."""
+        kept = [base for base in bases if base.rounds]
+        if not kept:
+            return []
+        budget_bytes = DISK_SHARE * (self._free_bytes() + self._size_bytes(kept))
+
+        given_up: list[KeptBase] = []
+        while len(kept) > MAX_KEPT_BASES or self._size_bytes(kept) > budget_bytes:
+            # Round 0 comes before the first base, because the run's server has the initial weights.
+            rounds = [0, *(base.round for base in kept)]
+            saved_rounds = [later - earlier for earlier, later in pairwise(rounds)]
+            base = kept.pop(saved_rounds.index(min(saved_rounds)))
+            bases[bases.index(base)] = replace(base, snapshot=None)
+            given_up.append(base)
+            text = (
+                f"the base of round {base.round} is no longer kept, to save disk space: withdrawing the data that was "
+                "added then may take the run further back"
+            )
+            self._sink(events.Note(text=text))
+        return given_up
+
+    def _size_bytes(self, bases: Sequence[KeptBase]) -> int:
+        snapshots = {base.snapshot for base in bases}
+        replayed_rounds = {number for base in bases for number in base.rounds[1:]}
+        results_bytes = self._run.of_round(1).encoded_bytes_total
+        return len(snapshots) * self._run.state_bytes + len(replayed_rounds) * results_bytes
+
+    async def _remove_checkpoint(self, base: KeptBase) -> None:
+        """Delete a given-up checkpoint now unless it is still needed, because a full disk takes no next checkpoint."""
+        store = self._store
+        is_old = base.snapshot in store.snapshots()[store.kept_snapshots :]
+        # The store decides about round 0, which it may keep as the initial state.
+        if base.snapshot and is_old and not is_pinned(store, base.snapshot):
+            await store.remove_snapshot(base.snapshot)

@@ -1,0 +1,234 @@
+"""Tests that a peer recognises withdrawn data under any name, and that its node lets nothing of it leave."""
+
+import asyncio
+import shutil
+from pathlib import Path
+
+import numpy as np
+import pytest
+from msgspec.structs import replace
+
+from peers.data.choice import select_data
+from peers.data.contents import CONTENTS_NAME, keep_contents
+from peers.data.fingerprint import describe_datasets, list_contents
+from peers.data.withdrawn import sort_out_withdrawn
+from peers.running.withdrawals import refuse_earlier_jobs
+from peers.tools.build.sources import read_labelled_folder
+from peers.tools.lineage.stopping import stop_using
+from peers.tools.lineage.withdrawn_data import identify
+from peers.training.state.files import STATE_FILE
+from swarm import events
+from swarm.charter.epochs import Rules
+from swarm.charter.revocation import Revocation, Revoked
+from swarm.charter.withdrawal import Withdrawal
+from swarm.errors import PolicyError, StateError, UsageError
+from swarm.node.lifecycle.config import NodeConfig
+from swarm.node.lifecycle.withdrawals import WithdrawalGuard
+from swarm.sandbox.start import SCRATCH_NAME
+from swarm.sovereignty.artefacts import DataUsed
+from swarm.sovereignty.gate import Gate
+from swarm.sovereignty.labels import Label
+from swarm.sovereignty.ledger import LEDGER_NAME, Ledger
+from swarm.sovereignty.reasons import Reason
+from swarm.sovereignty.sessions import begin_session, read_sessions
+from swarm.sovereignty.withdrawn import WithdrawnData, read_withdrawn
+from swarm.vector.grid import Grid
+from tests.simulation import MEMBER_KEYS, make_charter
+
+DATA = Path("data")
+STATE = Path("state")
+RULES = Rules.genesis(make_charter(3))
+TABLE = """[[dataset]]
+name = "{name}"
+files = ["{name}/*.txt"]
+label = "open"
+residency = "DE"
+licence = "CC0-1.0"
+language = "de"
+uses = ["shared-base"]
+"""
+
+
+@pytest.fixture(autouse=True)
+def in_tmp_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+def write_files(texts: dict[str, str]) -> None:
+    """Replace the data folder. Each subfolder is a data set."""
+    shutil.rmtree(DATA, ignore_errors=True)
+    for name, text in texts.items():
+        (DATA / name).parent.mkdir(parents=True, exist_ok=True)
+        (DATA / name).write_text(text)
+    tables = [TABLE.format(name=folder.name) for folder in sorted(DATA.iterdir())]
+    (DATA / "policy.toml").write_text("version = 2\n" + "".join(tables))
+
+
+def record_session(data: tuple[DataUsed, ...]) -> None:
+    STATE.mkdir(exist_ok=True)
+    with Ledger(STATE / LEDGER_NAME, lambda: 0.0) as ledger:
+        begin_session(STATE, ledger, policy="", data=data, isolation="none", owner="m0", at=0.0)
+
+
+def start_with(texts: dict[str, str]) -> tuple[list[str], tuple[DataUsed, ...]]:
+    """Do what a peer does at its start with these files. Return those that it trains on, and their data sets."""
+    write_files(texts)
+    remaining = sort_out_withdrawn(DATA, select_data(DATA, None).trained, read_withdrawn(STATE), STATE).fingerprints
+    keep_contents(STATE, list_contents(DATA, remaining))
+    used = describe_datasets(DATA, remaining)
+    record_session(used)
+    return [str(file.path.relative_to(DATA)) for file in remaining], used
+
+
+def trained_files(texts: dict[str, str]) -> list[str]:
+    return start_with(texts)[0]
+
+
+def withdraw(typed: str) -> WithdrawnData:
+    data = identify(typed, [STATE])
+    stop_using(data, [STATE])
+    return data
+
+
+def affected_sessions(data: WithdrawnData) -> list[bool]:
+    sessions = read_sessions(STATE)
+    return [any(data.may_be_in(used.source, used.version) for used in session.data) for session in sessions]
+
+
+def make_guard(data: tuple[DataUsed, ...], rules: Rules = RULES) -> WithdrawalGuard:
+    return WithdrawalGuard(NodeConfig(join=(), state=str(STATE), data=data), lambda: rules)
+
+
+def test_data_set_stays_withdrawn_if_it_is_renamed_copied_or_edited() -> None:
+    start_with({"letters/a.txt": "A", "letters/b.txt": "B", "manuals/m.txt": "M"})
+
+    withdraw("letters")
+
+    assert trained_files({"post/x.txt": "A", "manuals/copy.txt": "B", "manuals/m.txt": "M"}) == ["manuals/m.txt"]
+    assert trained_files({"letters/a.txt": "edited", "letters/new.txt": "N"}) == []
+
+
+@pytest.mark.parametrize("name", ["letters", "post"])
+def test_data_set_is_traced_through_its_renaming(name: str) -> None:
+    start_with({"manuals/m.txt": "M"})
+    start_with({"manuals/m.txt": "M", "letters/a.txt": "A"})
+    start_with({"manuals/m.txt": "M", "post/b.txt": "A"})
+
+    assert affected_sessions(withdraw(name)) == [False, True, True]
+
+
+@pytest.mark.parametrize("typed", ["docs/late.txt", "data/docs/late.txt"])
+def test_file_is_traced_from_when_it_was_added(typed: str) -> None:
+    start_with({"docs/first.txt": "F"})
+    start_with({"docs/first.txt": "F", "docs/late.txt": "draft"})
+    start_with({"docs/first.txt": "F", "docs/late.txt": "final"})
+
+    data = withdraw(typed)
+
+    assert affected_sessions(data) == [False, True, True]
+    later_files = {"docs/first.txt": "F", "docs/late.txt": "edited again", "docs/old.txt": "draft"}
+    assert trained_files(later_files) == ["docs/first.txt"]
+
+
+def test_deleted_file_can_be_withdrawn() -> None:
+    start_with({"docs/a.txt": "A", "docs/b.txt": "B"})
+    start_with({"docs/a.txt": "A"})
+
+    assert affected_sessions(withdraw("docs/b.txt")) == [True, False]
+
+
+def test_sessions_without_a_list_of_files_count_as_using_a_file() -> None:
+    start_with({"docs/a.txt": "A"})
+    shutil.rmtree(STATE / CONTENTS_NAME)  # as if an earlier release had run the peer
+    start_with({"docs/a.txt": "A", "docs/b.txt": "B"})
+
+    assert affected_sessions(withdraw("docs/b.txt")) == [True, True]
+
+
+def test_renamed_data_set_of_an_earlier_release_stays_withdrawn() -> None:
+    start_with({"letters/a.txt": "A"})
+    shutil.rmtree(STATE / CONTENTS_NAME)
+    withdraw("letters")
+    policy = DATA / "policy.toml"
+    policy.write_text(policy.read_text().replace('name = "letters"', 'name = "post"'))
+
+    remaining = sort_out_withdrawn(DATA, select_data(DATA, None).trained, read_withdrawn(STATE), STATE)
+
+    assert not remaining.fingerprints
+
+
+def test_build_leaves_withdrawn_files_out() -> None:
+    start_with({"docs/a.txt": "A", "docs/b.txt": "B"})
+
+    withdraw("docs/b.txt")
+
+    data = read_labelled_folder(DATA, DATA / "policy.toml", str(STATE))
+    assert [file.path.name for file in data.labelled] == ["a.txt"]
+
+
+def test_optimizer_state_and_residual_are_erased() -> None:
+    start_with({"docs/a.txt": "A"})
+    derived = [STATE / "residual", STATE / SCRATCH_NAME / STATE_FILE]
+    for path in derived:
+        path.parent.mkdir(exist_ok=True)
+        path.write_bytes(b"made from the text")
+
+    withdraw("docs")
+
+    assert not any(path.exists() for path in derived)
+
+
+def test_gate_closes_as_soon_as_the_data_is_withdrawn() -> None:
+    _, used = start_with({"docs/a.txt": "A"})
+    gate = Gate(region="eu", label=Label.OPEN, min_contributors=1)
+    gate.follow_withdrawals(make_guard(used).objection)
+
+    def denial() -> Reason | None:
+        update_N = np.zeros(64, np.float32)
+        denied = gate.precheck_update(round_number=1, update_N=update_N, grid=Grid(64, 64), max_rms=1.0, receipt=None)
+        return None if denied is None else denied.code
+
+    assert denial() is None
+    withdraw("docs/a.txt")
+    assert denial() is Reason.DATA_WITHDRAWN
+
+
+def test_restored_backup_learns_of_the_withdrawal_from_the_run() -> None:
+    _, used = start_with({"docs/a.txt": "A"})
+    artefacts = (read_sessions(STATE)[0].data[0].artifact_id,)
+    statement = Withdrawal(id="ab" * 32, member="m0", kind="dataset", artefacts=artefacts, first_round=1)
+    revocation = Revocation(run_id=RULES.run_id, key=MEMBER_KEYS[0].peer_id, reason="why", data=statement)
+    guard = make_guard(used, Rules(RULES.run_id, RULES.charter, revoked=Revoked(frozenset({revocation}))))
+    notes: list[events.AnyEvent] = []
+
+    guard.begin("m0", notes.append)
+
+    assert "tapestry audit withdraw docs" in guard.objection()
+    assert len(notes) == 1
+
+
+def test_node_of_an_own_loop_ends_and_takes_no_single_file() -> None:
+    _, (read_data,) = start_with({"docs/a.txt": "A"})
+    unread = (replace(read_data, digest=""),)
+    record_session(unread)
+    guard = make_guard(unread)
+
+    with pytest.raises(UsageError, match="reads its text by itself"):
+        withdraw("docs/a.txt")
+    withdraw("docs")
+    with pytest.raises(PolicyError, match="is withdrawn"):
+        asyncio.run(guard.end_on_withdrawal())
+
+
+def test_gateway_refuses_only_jobs_from_before_the_withdrawal() -> None:
+    start_with({"docs/a.txt": "A"})
+    cluster = Path("cluster")
+    (cluster / "jobs/old").mkdir(parents=True)
+    withdraw("docs")
+
+    with pytest.raises(StateError, match="Stop the job"):
+        refuse_earlier_jobs(STATE, cluster)
+    shutil.rmtree(cluster / "jobs")
+    refuse_earlier_jobs(STATE, cluster)
+    (cluster / "jobs/new").mkdir(parents=True)
+    refuse_earlier_jobs(STATE, cluster)
