@@ -335,7 +335,7 @@ class BootstrapNode:
             case wire.Park() | wire.RelayTo() | wire.ForwardTo():
                 await self._relay.attend(stream, request, is_observer=passport.role == "observer")
             # A peer shows the signed hash of its ledger, which this node keeps as its notary.
-            case wire.ShowHead() if self._evidence is not None:
+            case wire.ShowHead() | wire.GetOwnHead() if self._evidence is not None:
                 await self._evidence.serve(stream, request)
             # The charter names this node as the first voter, so the first peers try to join it as their leader.
             case wire.JoinRound() if self._opening is not None:

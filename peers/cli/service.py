@@ -255,6 +255,7 @@ def status(state: StateOption = None, as_json: JsonFlag = False) -> None:
     from peers.running.totals import Totals
     from swarm.charter import files
     from swarm.node.lifecycle.paths import CHARTER_NAME
+    from swarm.storage.restores import read_restores
 
     if state is not None and not (state / "lock").exists():
         raise UsageError(f"{state} is no peer's state folder")
@@ -278,6 +279,9 @@ def status(state: StateOption = None, as_json: JsonFlag = False) -> None:
         is_running = folder.is_dir() and state_folders.is_in_use(folder)
         activity = _describe_activity(folder, manager, is_running=is_running, is_service=is_service)
         new_files = find_new_files(folder)
+        gaps = ()
+        with suppress(StateError):  # The peer itself reports a damaged file.
+            gaps = read_restores(folder).gaps
         awaited = read_awaited_lines(folder) if is_running else []
 
         news, news_lines = _read_news(folder)
@@ -291,12 +295,15 @@ def status(state: StateOption = None, as_json: JsonFlag = False) -> None:
                 "awaited": awaited,
                 "given": contribution,
                 "new_files": 0 if new_files is None else len(new_files.paths),
+                "ledger_gaps": len(gaps),
                 **news,
             }
         )
         title = f"{run_name} (service)" if is_service else run_name
         lines += [f"{title}: {activity}", *(f"  {line}" for line in awaited if line not in activity)]
         lines += [f"  {contribution.sentence}", f"  state folder: {folder}"]
+        if gaps:
+            lines.append(f"  restored from an older copy: its ledger lacks {gaps[-1].description}")
         if new_files is not None:
             lines.append(f"  {new_files.describe(is_running=is_running)}")
         lines += [f"  {line}" for line in news_lines]

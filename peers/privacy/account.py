@@ -154,16 +154,16 @@ class Account:
         """The total number of steps that were charged."""
         return sum(charge.steps for charge in self.charges)
 
-    def with_step(self, noise_multiplier: float, sample_rate: float) -> tuple[Charge, ...]:
-        """Return the charges as they would be after one more step."""
+    def with_step(self, noise_multiplier: float, sample_rate: float, count: int = 1) -> tuple[Charge, ...]:
+        """Return the charges as they would be after one more step, or after `count` of them."""
         steps_by_kind = {(charge.noise_multiplier, charge.sample_rate): charge.steps for charge in self.charges}
         new_kind = (noise_multiplier, sample_rate)
-        steps_by_kind[new_kind] = steps_by_kind.get(new_kind, 0) + 1
+        steps_by_kind[new_kind] = steps_by_kind.get(new_kind, 0) + count
         return tuple(Charge(*kind, steps) for kind, steps in steps_by_kind.items())
 
-    def charge(self, noise_multiplier: float, sample_rate: float) -> None:
-        """Charge one step, and write that to the disk. If it raises StateError, the caller must not make the step."""
-        charges = self.with_step(noise_multiplier, sample_rate)
+    def charge(self, noise_multiplier: float, sample_rate: float, count: int = 1) -> None:
+        """Charge steps, and write that to the disk. If it raises StateError, the caller must not make them."""
+        charges = self.with_step(noise_multiplier, sample_rate, count)
         content = _AccountFile(charges=charges, unit_of_text=self._unit_of_text)
         replace_file(self._path, [serialization.to_json(content)])
         self.charges = charges

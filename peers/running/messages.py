@@ -250,6 +250,19 @@ def describe_event(event: events.AnyEvent) -> list[StyledLine]:
         case events.CheckpointFailed():
             kept = f"that of round {event.newest} stays"
             return [(f"the checkpoint of round {event.round} was not saved, {kept}: {event.reason}", "yellow")]
+        case events.LedgerGapRecorded():
+            text = (
+                f"this state folder is an older copy, such as a backup: its ledger lacks {event.description}. The gap "
+                "is on record, and the peer goes on. Keep any newer copy as evidence, but never start it. If you have "
+                "withdrawn data since the backup, stop this peer and withdraw it again"
+            )
+            return [(text, "yellow")]
+        case events.LedgerGapDeclared():
+            text = (
+                f"{short_id(event.peer)} reports a gap in its ledger, as after a restore from a backup: entries "
+                f"{event.kept_entries} to {event.known_entries} are lost, and its audits will say so"
+            )
+            return [(text, "yellow")]
         case events.LedgerForked():
             text = (
                 f"the ledger of {short_id(event.peer)} is not the one it signed ({event.reason}): both heads are kept"

@@ -48,6 +48,7 @@ from swarm.errors import DataError, PolicyError
 from swarm.node.training.messages import Busy
 from swarm.sovereignty.policy import DpRules
 from swarm.sovereignty.privacy import MAX_STEPS, Budget, Receipt, Spent, budget_of
+from swarm.storage.restores import LostPrivacy
 from swarm.vector.grid import Readable
 
 
@@ -137,8 +138,23 @@ class PrivateSteps:
         return bisect_left(range(1, MAX_STEPS + 1), True, key=lambda steps: not self._affords(steps))
 
     def _affords(self, steps: int) -> bool:
+        return self._epsilon_after(steps) <= self._budget.epsilon
+
+    def _epsilon_after(self, steps: int) -> float:
         charges = (*self._account.charges, Charge(self._budget.noise_multiplier, self._rate, steps))
-        return epsilon_of(charges, self._budget.delta) <= self._budget.epsilon
+        return epsilon_of(charges, self._budget.delta)
+
+    def charge_lost(self, lost: LostPrivacy) -> int:
+        """Charge the steps that a restored account lacks, and return their number. A second call charges none."""
+        recorded_steps = max(0, lost.steps - self._account.steps)
+        # The lost steps may have had less noise or fewer examples, and so have cost more than as many would now.
+        steps_for_epsilon = bisect_left(range(MAX_STEPS), True, key=lambda n: self._epsilon_after(n) >= lost.epsilon)
+        estimated_steps = lost.steps + lost.unrecorded_steps - self._account.steps
+        # What is not on record counts only up to the end of the budget, which the lost trainer could not exceed either.
+        count = max(recorded_steps, min(max(steps_for_epsilon, estimated_steps), self.steps_left))
+        if count:
+            self._account.charge(self._budget.noise_multiplier, self._rate, count)
+        return count
 
     def rehearse(self) -> None:
         """Try a pass on a made-up example of the greatest length. That costs none of the budget.
@@ -273,6 +289,9 @@ def train_on_examples(context: TrainerContext, rules: DpRules) -> Readable:
     context.report_set_up(precision, micro_batch=1, reason=description)
 
     optimizer = context.join(inner, context.charter.training)
+    lost_steps = 0 if optimizer.restore is None else steps.charge_lost(optimizer.restore.privacy)
+    if lost_steps:
+        context.warn(f"after the restore, {lost_steps:,} lost steps are charged to the privacy budget again")
     waiter = MemoryWaiter(device, context.ranks, context.warn_of_wait)
     train_privately(optimizer, steps, updater, waiter, context.charter.training)
     return optimizer.stored_base_N

@@ -70,6 +70,9 @@ def train_on_tokens(context: TrainerContext, packed_folder: Path) -> Readable:
         held_out.report(optimizer)
 
     if context.ranks.is_first:
+        if optimizer.restore is not None:
+            # From the backup's position, this peer would draw the batches of updates that have already left.
+            sampler, position = _open_sampler(context, packed, optimizer.restore.id)
         _run_first_rank(context, optimizer, step, keeper, sampler, position, at_base)
     else:
         tokens = RankedFeed(None, context.ranks, training)
@@ -78,14 +81,14 @@ def train_on_tokens(context: TrainerContext, packed_folder: Path) -> Readable:
 
 
 def _open_sampler(
-    context: TrainerContext, packed: PackedText
+    context: TrainerContext, packed: PackedText, seed_offset: int = 0
 ) -> tuple[PackedSampler | Mixture, CorpusPosition | Mixture]:
     """Return the object that draws sequences, and the one that saves how many have been drawn."""
     if context.provided is not None:
         return context.provided, context.provided  # a `Mixture` of the run's corpora does both jobs
 
     training = context.charter.training
-    seed = context.options.seed
+    seed = (context.options.seed + seed_offset) % 2**64
     position = CorpusPosition(context.scratch, training, seed, packed.digest)
     sampler = PackedSampler(packed.shards, training.batch_size, training.sequence_length, seed, position.load())
     return sampler, position

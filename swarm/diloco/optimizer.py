@@ -53,6 +53,7 @@ from swarm.node.training.messages import (
     Idle,
     Release,
     Released,
+    Restore,
     Score,
     Stop,
     TrainerHello,
@@ -200,6 +201,11 @@ class SwarmOptimizer(torch.optim.Optimizer):
 
     # The groups and the state are the inner optimizer's own, so that schedulers reach it. They are looked up on every
     # access, because `load_state_dict` replaces both.
+
+    @property
+    def restore(self) -> Restore | None:
+        """The newest restore of this peer's state folder from a backup, if any. Mix its `id` into your data's seed."""
+        return self._account.restore
 
     @property
     def param_groups(self) -> list[dict[str, Any]]:

@@ -274,6 +274,25 @@ class LedgerForked(Event, frozen=True, kw_only=True):
     reason: str
 
 
+class LedgerGapRecorded(Event, frozen=True, kw_only=True):
+    """This peer's state folder is an older copy. Its ledger now declares the part that is lost."""
+
+    kept_entries: int
+    signed_entries: int
+    """The size of the lost ledger as a notary last saw it, or 0 if that is unknown."""
+    first_round: int
+    last_round: int
+    description: str
+
+
+class LedgerGapDeclared(Event, frozen=True, kw_only=True):
+    """Another peer says that it has lost a part of its ledger. The signed heads of both histories are kept."""
+
+    peer: str
+    kept_entries: int
+    known_entries: int
+
+
 class FrameRefused(Event, frozen=True, kw_only=True):
     """A peer sent a frame that the protocol forbids. Its stream was closed, and nothing else changed."""
 

@@ -44,6 +44,9 @@ FRAME_KINDS: dict[type[wire.Frame], Kind] = {
     wire.ShowHead: Kind.EVIDENCE,
     wire.ProveHead: Kind.EVIDENCE,
     wire.HeadProof: Kind.EVIDENCE,
+    wire.HeadIsLost: Kind.EVIDENCE,
+    wire.GetOwnHead: Kind.EVIDENCE,
+    wire.OwnHeadIs: Kind.EVIDENCE,
     # Data for observers, and the encrypted streams of other peers
     wire.Observed: Kind.OBSERVED,
     wire.ObservedRecord: Kind.OBSERVED,

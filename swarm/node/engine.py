@@ -41,6 +41,7 @@ from swarm.node.membership import Membership
 from swarm.node.reporting.evidence import EvidenceExchange
 from swarm.node.reporting.observer_service import ObserverService
 from swarm.node.reporting.traffic import TrafficReporter
+from swarm.node.restore_recovery import RestoreRecovery
 from swarm.node.rollbacks import report_rollback, serve_rollback
 from swarm.node.round_loop import RoundLoop
 from swarm.node.spot_checks.trainer_side import CheckedTrainer, serve_spot_check
@@ -124,9 +125,13 @@ class Engine:
         store.kept_rounds = run.kept_rounds
         self._upload = Upload(lambda: self._transport.rates_bps[0], run)
 
+        self.restore_recovery = None if evidence is None else RestoreRecovery(evidence, store)
+
         # The upload schedule gives priority to rounds, so it has to see their events.
         def emit(event: events.AnyEvent) -> None:
             self._upload.on_event(event)
+            if self.restore_recovery is not None:
+                self.restore_recovery.see(event)
             sink(event)
 
         self._sink = emit
@@ -435,7 +440,7 @@ class Engine:
                 await serve_round(self.ctx, stream, request, passport.region)
             case wire.GetRecords():
                 await self._state_server.give_records(stream, request)
-            case wire.ShowHead() if self._evidence is not None:
+            case wire.ShowHead() | wire.GetOwnHead() if self._evidence is not None:
                 await self._evidence.serve(stream, request)
             case wire.TellName() | wire.GetNames():
                 if self.naming is None:

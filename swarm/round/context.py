@@ -264,8 +264,11 @@ class Context:
         is_collecting_joins = self.open_round.is_forming and self.ballot(attempt).leader == self.me
         call = self.open_round.call if is_collecting_joins else Call.NOBODY
         head = self.head
+        term = self.voter_set.term
+        promised = None if self.open_round.attempt else self.replica.acceptor.promised_in(self.round)
+        promised_attempt = 0 if promised is None or promised.term != term else promised.attempt
         return wire.Status(
-            head.round, head.record_digest, attempt, call.value, self.voter_set.term, self.due.reported_left_s
+            head.round, head.record_digest, attempt, call.value, term, self.due.reported_left_s, promised_attempt
         )
 
     def receive_status(self, peer: PeerId, status: wire.Status) -> None:

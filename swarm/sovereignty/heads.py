@@ -7,6 +7,7 @@ one is signed only if the ledger extends the one under the previous head. Otherw
 any peer that kept the previous head could prove.
 """
 
+from collections.abc import Iterator
 from pathlib import Path
 
 from swarm.errors import StateError
@@ -35,9 +36,7 @@ class OwnHeads:
         self.size = 0
         """The number of entries that the newest head covers."""
 
-        for signed, head in statements.newest_first(self._path, TreeHead.read):
-            if signed.author != identity.peer_id or head.run_id != run_id:
-                continue
+        for signed, head in self.newest_first():
             if ledger.root(head.size) != head.root:
                 raise StateError(
                     f"the ledger in {folder} is not the one whose first {head.size} entries this peer has signed: "
@@ -46,6 +45,12 @@ class OwnHeads:
             self.newest = signed
             self.size = head.size
             break
+
+    def newest_first(self) -> Iterator[tuple[Signed, TreeHead]]:
+        """Yield the stored heads that this peer has signed in this run. Raises StateError."""
+        for signed, head in statements.newest_first(self._path, TreeHead.read):
+            if signed.author == self._identity.peer_id and head.run_id == self._run_id:
+                yield signed, head
 
     async def sign(self, round_number: int, at: float) -> Signed | None:
         """Return a signed head that covers everything recorded so far, or None if the ledger is empty.

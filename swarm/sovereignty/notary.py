@@ -6,9 +6,10 @@ disk is called `witness`:
     STATE/witness/<peer id>.jsonl            heads that were each proven to extend the previous one, newest last
     STATE/witness/<peer id>.unproven.jsonl   heads whose author left before it had proven them
     STATE/witness/<peer id>.fork.jsonl       pairs of heads that cannot come from one ledger, the known one first
+    STATE/witness/<peer id>.gap.jsonl        such pairs whose author has declared the first one lost (`gaps.py`)
 
 `tapestry audit verify --notary` checks a ledger against these files. Their size is limited: the oldest proven and
-unproven heads are dropped, whereas a fork file keeps its first pairs.
+unproven heads are dropped, whereas the other two files keep their first pairs.
 """
 
 from collections.abc import Sequence
@@ -61,6 +62,13 @@ class Notary:
         _, head = self._newest_heads[peer]
         return head
 
+    def known_signed(self, peer: PeerId) -> Signed | None:
+        """Return the same head as `known`, with its signature."""
+        if peer not in self._newest_heads:
+            return None
+        signed, _ = self._newest_heads[peer]
+        return signed
+
     def has_room(self, peer: PeerId) -> bool:
         """Return whether this peer's heads can be kept without exceeding the limit on the number of peers."""
         return peer in self._newest_heads or len(self._newest_heads) < MAX_NOTARISED_PEERS
@@ -84,6 +92,17 @@ class Notary:
             known, _ = self._newest_heads[shown.author]
             statements.append(path, [known, shown])
         return line_count == 0
+
+    def keep_after_gap(self, shown: Signed, head: TreeHead) -> bool:
+        """Save the known head as a lost one, and continue from `shown`. Return False if no more gaps can be kept."""
+        path = self._folder / f"{shown.author}.gap.jsonl"
+        if statements.count(path) >= MAX_FORK_LINES:
+            return False
+        lost, _ = self._newest_heads[shown.author]
+        statements.append(path, [lost, shown])
+        self._append(self._folder / f"{shown.author}.jsonl", shown)
+        self._newest_heads[shown.author] = (shown, head)
+        return True
 
     def _append(self, path: Path, signed: Signed) -> None:
         """Append a head to a file, and drop the oldest heads once the file has twice as many as are kept."""

@@ -119,6 +119,7 @@ class Decision:
         permit/figures/0/allowed/<policy>/-               figures for an outside metrics service, once per start
         policy/<policy>                                   this policy applies from here onwards (`sessions.py`)
         sandbox/system-call-filter                        the trainer has this isolation level from here onwards
+        gap/<numbers>                                     earlier entries are lost, as after a restore (`gaps.py`)
     """
 
     verdict: Literal["permit", "denied"]

@@ -133,6 +133,8 @@ class Receipts:
         self._run_id = run_id
         self._last_numbers: dict[PeerId, int] = {}
         """The number of the last receipt that this peer has signed for each sender."""
+        self.min_number = 1
+        """The lowest number for a new receipt. It is raised to skip numbers that lost receipts may have used."""
         self._unsent: OrderedDict[PeerId, list[Signed]] = OrderedDict()
         """Receipts that were not delivered yet. Beyond `MAX_UNSENT_PEERS`, the oldest remain only in the files."""
         self._tallies: dict[PeerId, _ReceiptTally] = {}
@@ -172,7 +174,7 @@ class Receipts:
                 last_number = receipt.number
                 break  # Only the newest receipt is needed, and there may be none.
             self._last_numbers[sender] = last_number
-        self._last_numbers[sender] += 1
+        self._last_numbers[sender] = max(self._last_numbers[sender] + 1, self.min_number)
         return self._last_numbers[sender]
 
     def mark_delivered(self, sender: PeerId) -> None:

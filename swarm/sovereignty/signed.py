@@ -96,7 +96,7 @@ class FrameReceipt(Statement, frozen=True):
     run_id: str
     sender: PeerId
     number: int
-    """Counts the author's receipts to this sender, starting from 1."""
+    """Counts the author's receipts to this sender, starting from 1. It jumps after a gap in the author's ledger."""
     bytes: int
     digests: Octets
     """The BLAKE3 digests of the frames' payloads, concatenated, 32 bytes each."""

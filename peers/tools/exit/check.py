@@ -54,7 +54,8 @@ from swarm.identity.peer_id import PeerId
 from swarm.sovereignty import statements
 from swarm.sovereignty.auditing.audit import audit
 from swarm.sovereignty.auditing.stored_heads import read_heads
-from swarm.sovereignty.ledger import LEDGER_NAME, try_decode_line
+from swarm.sovereignty.gaps import Gap, gaps_among, receipts_over_gaps
+from swarm.sovereignty.ledger import LEDGER_NAME, read_entries, try_decode_line
 from swarm.sovereignty.notary import NOTARY_FOLDER
 from swarm.sovereignty.receipts import RECEIPTS_NAME
 from swarm.sovereignty.signed import FrameReceipt
@@ -338,17 +339,19 @@ def _check_evidence(state: Path, run: Run, peer: PeerId) -> tuple[int, frozenset
         entries = (try_decode_line(line) for line in lines)
         sent = Counter((entry.peer, entry.digest) for entry in entries if entry is not None)
     receipt_files = sorted((state / RECEIPTS_NAME / "got").glob("*.jsonl"))  # one for each peer that issued some
-    countersigned = sum(_check_receipts(path, run, peer, sent) for path in receipt_files)
+    gaps = gaps_among(read_entries(state / LEDGER_NAME))
+    countersigned = sum(_check_receipts(path, run, peer, sent, gaps) for path in receipt_files)
     return countersigned, policies_of(trail.sessions)
 
 
-def _check_receipts(path: Path, run: Run, peer: PeerId, sent: Counter[tuple[str, str]]) -> int:
+def _check_receipts(path: Path, run: Run, peer: PeerId, sent: Counter[tuple[str, str]], gaps: Sequence[Gap]) -> int:
     """Check the receipts from one other peer, and return the number of frames that it has countersigned.
 
     Args:
         sent: the ledger's frames by recipient and digest. Each countersigned frame is subtracted, so it counts once.
+        gaps: the lost parts of the ledger. Receipts from their time cannot be compared with it, and do not count.
     """
-    count = 0
+    receipts: list[FrameReceipt] = []
     for signed in statements.read(path):
         try:
             receipt = FrameReceipt.read(signed)
@@ -356,12 +359,16 @@ def _check_receipts(path: Path, run: Run, peer: PeerId, sent: Counter[tuple[str,
             raise LineageError(f"{path.name} among the receipts: {error}") from None
         if (signed.author, receipt.sender, receipt.run_id) != (path.stem, peer, run.id):
             raise LineageError(f"{path.name} among the receipts holds one that is for somebody else")
-        for digest in receipt.frames:
-            count += 1
-            sent[signed.author, digest] -= 1
-            if sent[signed.author, digest] < 0:
-                raise LineageError(f"{signed.author} has countersigned a frame that the ledger does not have")
-    return count
+        receipts.append(receipt)
+
+    author = path.stem
+    over_gaps = receipts_over_gaps(gaps, receipts)
+    digests = [digest for receipt in receipts if receipt.number not in over_gaps for digest in receipt.frames]
+    for digest in digests:
+        sent[author, digest] -= 1
+        if sent[author, digest] < 0:
+            raise LineageError(f"{author} has countersigned a frame that the ledger does not have")
+    return len(digests)
 
 
 def _check_models(into: Path, state: Path, run_id: str) -> dict[str, verify.Verdict]:

@@ -31,6 +31,22 @@ class ProveHead(Frame, frozen=True):
     """The number of entries under the newest head of that ledger that the notary knows, or 0 if it knows none."""
     receipts: tuple[Signed, ...]
     """Receipts for the other end, which stores them before it answers."""
+    head: Signed | None = None
+    """That head itself, from which the other end can tell whether it has lost a part of its ledger."""
+
+
+class OwnHeadIs(Frame, frozen=True):
+    """The answer to `GetOwnHead`."""
+
+    head: Signed | None
+    """The newest head of the asker's ledger that this notary keeps, if it keeps any."""
+
+
+class HeadIsLost(Frame, frozen=True):
+    """Replaces `HeadProof` if the sender has lost the entries under the known head, and its ledger declares that."""
+
+    kept_entries: int
+    """The number of entries that the lost history and the present one have in common, at least."""
 
 
 class HeadProof(Frame, frozen=True):
@@ -82,6 +98,8 @@ class Status(Frame, frozen=True, forbid_unknown_fields=False):
     """The number of the founders' restart that is in force."""
     due_in_s: float | None = None
     """Seconds until the updates of the open round are due, if the charter counts seconds and the peer knows."""
+    promised_attempt: int = 0
+    """The attempt that the peer promised before it was restarted, as long as it has not entered one again."""
 
 
 class Waiting(Frame, frozen=True):

@@ -240,6 +240,10 @@ class ShowHead(Frame, frozen=True):
     receipts: tuple[Signed, ...]
 
 
+class GetOwnHead(Frame, frozen=True):
+    """Asks a notary for the newest head of the sender's own ledger. The answer is `OwnHeadIs`."""
+
+
 class GetRestarts(Frame, frozen=True):
     """Asks for the newest restart that the other end knows. The answer is `RestartsAre`."""
 
@@ -374,6 +378,7 @@ Request = (
     | PushRecord
     | PushRestarts
     | ShowHead
+    | GetOwnHead
     | GetRestarts
     | GetRestorable
     | OfferRestart

@@ -22,6 +22,7 @@ from random import SystemRandom
 from typing import Any
 
 import uvloop
+from msgspec.structs import replace
 from multiaddr import Multiaddr
 
 from swarm import events
@@ -81,7 +82,7 @@ from swarm.node.reporting.observer_service import ObserverService, PeerStatus
 from swarm.node.sinks.services import Services
 from swarm.node.spot_checks.coordinator import SpotCheckCoordinator
 from swarm.node.training.link import NodeEnd
-from swarm.node.training.messages import Account
+from swarm.node.training.messages import Account, Restore
 from swarm.node.training.reports import Reports
 from swarm.node.training.shared_vectors import SharedVectors
 from swarm.node.training.spending import PrivateTraining
@@ -521,12 +522,24 @@ class Node:
 
         self.stopping.missed_finish = await finish_watch.check_at_start()
         if self.stopping.missed_finish is None:
-            await first_of(self._run_rounds(engine, link), stop_if_missed())
+            await first_of(self._recover_and_run(engine, link), stop_if_missed())
 
-    async def _run_rounds(self, engine: Engine, link: NodeEnd | None) -> None:
+    async def _recover_and_run(self, engine: Engine, link: NodeEnd | None) -> None:
+        """Run the rounds, but first recover if the state folder turns out to be an older copy."""
+        ctx = engine.ctx
+        recovery = engine.restore_recovery
+        assert ctx is not None and recovery is not None, "the engine has started, with a ledger"
+        await recovery.check_and_recover(ctx, engine.catch_up)
+        await first_of(self._run_rounds(engine, link, recovery.for_trainer), recovery.keep_watching(ctx))
+
+    async def _run_rounds(self, engine: Engine, link: NodeEnd | None, restore: Restore | None) -> None:
         """Run rounds until the last one. An auxiliary peer may then stay, to serve the model and await a restart."""
         ctx = engine.ctx
         assert ctx is not None, "the engine has started"
+
+        def account() -> Account:
+            return replace(Account() if engine.training is None else engine.training.account(), restore=restore)
+
         # A bootstrap node that is started in a finished run has no other purpose than to serve the model.
         serves_model = self._hosting is not None
         while True:
@@ -537,7 +550,7 @@ class Node:
             if link is not None and not handover.is_over(ctx):
                 charter = engine.run_info.genesis.charter
                 link.tokens_at = TokensOnRecord(charter, engine.load_record, self._state / TOKENS_NAME).at
-                link.account = lambda: Account() if engine.training is None else engine.training.account()
+                link.account = account
                 await link.hello
 
             await engine.catch_up()

@@ -11,6 +11,7 @@ from swarm.charter.manifest import RateDecay
 from swarm.errors import ModelError
 from swarm.net.wire import MAX_ROUND
 from swarm.sovereignty.privacy import Receipt
+from swarm.storage.restores import LostPrivacy
 from swarm.vector.outer import OuterStep
 
 MAX_REPORT_BYTES = 4096
@@ -158,6 +159,14 @@ class Begin(Message, frozen=True):
     """The run's verified charter as TOML, because a sandboxed trainer cannot open the state folder."""
 
 
+class Restore(msgspec.Struct, frozen=True):
+    """Tells a trainer that its state folder was once replaced by an older copy, so that its own files are behind."""
+
+    id: int
+    """A number that differs for each restore. Mixed into a seed, it keeps the trainer from remaking lost updates."""
+    privacy: LostPrivacy
+
+
 class Account(msgspec.Struct, frozen=True):
     """What has become of a trainer's updates, and what the coming round needs of the next one.
 
@@ -174,6 +183,7 @@ class Account(msgspec.Struct, frozen=True):
     """The fewest steps that the next update must hold, however early it is due (`short_updates.py`)."""
     is_last_update: bool = False
     """Whether no round after the coming one will take an update of this trainer."""
+    restore: Restore | None = None
 
 
 class Base(Message, frozen=True):

@@ -7,13 +7,15 @@ receipt, until the newest account is restored.
 
 The watermark is on disk before an update may leave, and is never lowered. It may be below the account, for example by
 the steps of a trainer that was killed, but never above it. If the whole state folder is an older copy, the watermark is
-recovered from this peer's own joins in the records, which other peers hold too, so that it cannot take them back.
+recovered from this peer's own joins in the records, which other peers hold too, so that it cannot take them back. The
+trainer then charges the lost steps again (`swarm.node.restore_recovery`).
 """
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import islice
 from pathlib import Path
 
 import msgspec
@@ -28,6 +30,7 @@ from swarm.node.training.messages import UpdateMade
 from swarm.sovereignty.policy import DpRules
 from swarm.sovereignty.privacy import Budget, Receipt, Spent, budget_of
 from swarm.storage.disk import read_file, replace_file
+from swarm.storage.restores import LostPrivacy
 from swarm.versioning import serialization
 
 WATERMARK_FILE = "privacy-spent.json"
@@ -184,21 +187,42 @@ class PrivateTraining:
 
 
 def newest_spending(load_record: LoadRecord, head: int, peer: PeerId) -> Spent | None:
-    """Return the privacy spending that `peer` last stated in a record up to round `head`, or None if it never did.
+    """Return the privacy spending that `peer` last stated in a record up to round `head`, or None if it never did."""
+    return next((spent for _, spent in _stated_spendings(load_record, head, peer)), None)
 
-    Missing and damaged records are skipped.
+
+def find_lost_privacy(
+    load_record: LoadRecord, head: int, peer: PeerId, last_sending_round: int, round_steps: int
+) -> LostPrivacy:
+    """Return what a peer had spent before its state folder was replaced by an older copy.
+
+    Args:
+        last_sending_round: The peer is assumed to have sent one more update for each round up to this one.
+        round_steps: The steps of such an update, unless the last recorded one had more.
     """
+    statements = list(islice(_stated_spendings(load_record, head, peer), 2))
+    if not statements:
+        return LostPrivacy(unrecorded_steps=round_steps)
+    stated_round, newest = statements[0]
+    steps_before = statements[1][1].steps if len(statements) > 1 else 0
+    update_steps = max(round_steps, newest.steps - steps_before)
+    unrecorded_updates = max(1, last_sending_round - stated_round)
+    return LostPrivacy(steps=newest.steps, epsilon=newest.epsilon, unrecorded_steps=unrecorded_updates * update_steps)
+
+
+def _stated_spendings(load_record: LoadRecord, head: int, peer: PeerId) -> Iterator[tuple[int, Spent]]:
+    """Yield each round up to `head` whose record has a statement of the peer's spending, newest first."""
     for round_number in range(head, 0, -1):
-        with suppress(ProtocolError):
-            stated = _spending_in(load_record(round_number) or b"", peer)
-            if stated is not None:
-                return stated
-    return None
+        join = join_in(load_record(round_number), peer)
+        if join is not None and join.privacy is not None:
+            yield round_number, join.privacy
 
 
-def _spending_in(record: bytes, peer: PeerId) -> Spent | None:
-    roster = wire.decode(value_in(record).roster.payload, wire.Roster)
-    for join in roster.joins:
-        if join.author == peer:
-            return wire.decode(join.payload, wire.Join).privacy
+def join_in(record: bytes | None, peer: PeerId) -> wire.Join | None:
+    """Return a peer's join in a stored record, or None if it has none, or the record is missing or damaged."""
+    with suppress(ProtocolError):
+        roster = wire.decode(value_in(record or b"").roster.payload, wire.Roster)
+        for join in roster.joins:
+            if join.author == peer:
+                return wire.decode(join.payload, wire.Join)
     return None

@@ -61,6 +61,11 @@ class SecurePeerState:
         """
         await self._store.save_spent(round_number)
 
+    async def spend_before_start(self, round_number: int) -> None:
+        """Treat a round as one in which an earlier process revealed a self-mask. Call this before the first round."""
+        await self._store.save_spent(round_number)
+        self.spent_before = round_number
+
     async def forget_spent(self) -> None:
         """Let this peer contribute to any round again after a rollback, when its trainer continues with new batches."""
         if self._store.load_spent():

@@ -24,6 +24,7 @@ from swarm.sovereignty.auditing.stored_heads import (
     CollectedHeads,
     StoredHead,
     collect_heads,
+    without_lost_heads,
 )
 from swarm.sovereignty.entry import Entry, event_of, has_valid_check
 from swarm.sovereignty.ledger import read_lines, try_decode_line
@@ -121,7 +122,7 @@ class Audit:
     ledger: str
     peer: str | None
     verdict: str
-    """One of "self-consistent, unwitnessed", "witnessed" and "refuted"."""
+    """One of "self-consistent, unwitnessed", "witnessed" and "refuted". The first two may end in ", with a gap"."""
     entries: int
     bytes: dict[str, int]
     """The bytes sent, by the kind that the ledger states."""
@@ -193,10 +194,11 @@ def audit(
     heads = collect_heads(ledger, notaries, owner, until_s)
     sizes = [stored.head.size for stored in (*heads.own, *heads.notarised)]
     replay = read_ledger(ledger, sizes, recognise, on_entry)
+    heads = without_lost_heads(heads, replay.disclosure.gaps, replay.roots)
     faults = _find_faults(heads, replay)
 
     notes = list(heads.notes)
-    if notaries and not heads.notarised:
+    if notaries and not heads.notarised and not heads.lost:
         notes.append("no notary holds a head of this peer")
     if heads.own and heads.own[-1].head.size < replay.entries:
         notes.append(f"entries from {heads.own[-1].head.size} onwards are not signed yet")
@@ -207,6 +209,8 @@ def audit(
         summary = REFUTED
     else:
         verdict = "witnessed" if heads.notarised else "self-consistent, unwitnessed"
+        if replay.disclosure.gaps:
+            verdict += ", with a gap"
         summary = replay.disclosure.summarise_ledger(replay.entries, notarised_size)
 
     return Audit(

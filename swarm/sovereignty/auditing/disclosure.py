@@ -8,6 +8,7 @@ hash of them, which proves that they have not been rewritten.
 from dataclasses import dataclass, field
 
 from swarm.sandbox import levels
+from swarm.sovereignty.gaps import Gap, read_gap
 from swarm.sovereignty.permit import SANDBOX_ENTRY, SHARDS_PERMIT, Kind
 from swarm.sovereignty.sessions import POLICY_ENTRY
 
@@ -35,6 +36,8 @@ class Disclosure:
     sandboxes: list[str] = field(default_factory=list[str])
     """The distinct isolation levels that trainers have had."""
     has_trainer: bool = False
+    gaps: list[Gap] = field(default_factory=list[Gap])
+    """The parts of the ledger that it declares lost."""
 
     def add(self, kind: Kind, size_bytes: int, permit: str, recognised: Kind | None = None) -> None:
         """Account for the next ledger entry.
@@ -45,7 +48,10 @@ class Disclosure:
             recognised: The kind that an old `corpus` entry would have today, if that is known.
         """
         is_known_text = recognised is not None or permit.endswith(SHARDS_PERMIT)
-        if kind is Kind.MODEL_FILES or recognised is Kind.MODEL_FILES:
+        gap = read_gap(permit) if kind is Kind.DECISION else None
+        if gap is not None:
+            self.gaps.append(gap)
+        elif kind is Kind.MODEL_FILES or recognised is Kind.MODEL_FILES:
             self.model_file_bytes += size_bytes
         elif kind is Kind.CORPUS and is_known_text:
             self.text_bytes += size_bytes
@@ -97,7 +103,8 @@ class Disclosure:
 
     def _answer(self, source: str) -> str:
         """Answer whether text has left, according to `source`, which is "this ledger" or "this export"."""
-        caveat = self._sandbox_caveat()
+        gaps = [f"It has a gap, as after a restore from a backup: it lacks {gap.description}." for gap in self.gaps]
+        caveat = " ".join([*gaps, self._sandbox_caveat()]).rstrip()
         shared = "open text that the run's charter shares with its peers"
         unclear = f"{self.unclear_bytes:,} bytes that are either model files or"
 

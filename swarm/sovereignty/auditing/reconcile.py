@@ -17,6 +17,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.sovereignty import statements
 from swarm.sovereignty.auditing.stored_heads import owner_of
 from swarm.sovereignty.entry import Entry
+from swarm.sovereignty.gaps import gaps_among, receipts_over_gaps
 from swarm.sovereignty.ledger import read_entries
 from swarm.sovereignty.receipts import RECEIPTS_NAME
 from swarm.sovereignty.signed import FrameReceipt
@@ -42,6 +43,8 @@ class Direction:
     """The numbers of the first few of those entries in the sender's ledger."""
     received_only_frames: int
     """The number of frames that the receiver has countersigned, but that are not in the sender's ledger."""
+    frames_in_gaps: int = 0
+    """How many of those fall into a gap that the sender's ledger declares."""
 
     @property
     def text(self) -> str:
@@ -60,6 +63,8 @@ class Direction:
             lines.append(f"    entries {entries}{more}")
         if self.received_only_frames:
             lines.append(f"  countersigned and not in the sender's ledger: {self.received_only_frames} frames")
+        if self.frames_in_gaps:
+            lines.append(f"    {self.frames_in_gaps} of them fall into a gap that the ledger declares")
         return "\n".join(lines)
 
 
@@ -99,7 +104,7 @@ def reconcile(a: Path, b: Path) -> Reconciliation:
         _compare(b, peer_b, peer_a, receipts_for_b, faults),
     )
 
-    agrees = not faults and not any(direction.sent_only_frames for direction in directions)
+    agrees = not faults and not any(direction.sent_only_frames or direction.frames_in_gaps for direction in directions)
     return Reconciliation(agrees, directions, tuple(faults))
 
 
@@ -115,7 +120,10 @@ def _compare(
 
     agreed: list[Entry] = []
     received_only = 0
-    for receipt in receipts:
+    # These come last, so that a lost frame does not take the entry of an equal one that a later receipt lists.
+    over_gaps = receipts_over_gaps(gaps_among(read_entries(ledger)), receipts)
+    frames_in_gaps = 0
+    for receipt in sorted(receipts, key=lambda receipt: receipt.number in over_gaps):
         matched: list[Entry] = []
         missing = 0
         for digest in receipt.frames:
@@ -127,7 +135,9 @@ def _compare(
         received_only += missing
 
         matched_bytes = sum(entry.bytes for entry in matched)
-        if missing:
+        if missing and receipt.number in over_gaps:
+            frames_in_gaps += missing
+        elif missing:
             faults.append(
                 f"{receiver} has countersigned {missing} frames (receipt {receipt.number}) that the ledger of "
                 f"{sender} does not have"
@@ -150,6 +160,7 @@ def _compare(
         sent_only_by_kind=dict(Counter(entry.kind.value for entry in sent_only)),
         sent_only_entries=tuple(entry.n for entry in sent_only[:_MAX_LISTED_ENTRIES]),
         received_only_frames=received_only,
+        frames_in_gaps=frames_in_gaps,
     )
 
 

@@ -4,13 +4,14 @@ A *tree head* is a peer's signed statement of its ledger's size and Merkle root.
 ledger, and other peers, its *notaries*, keep copies of some of them (`swarm.sovereignty.notary`).
 """
 
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from swarm.errors import ProtocolError, StateError
 from swarm.identity.peer_id import PeerId, parse_peer_id
 from swarm.sovereignty import statements
+from swarm.sovereignty.gaps import Gap
 from swarm.sovereignty.heads import HEADS_NAME
 from swarm.sovereignty.notary import NOTARY_FOLDER
 from swarm.sovereignty.signed import Signed, TreeHead
@@ -41,6 +42,8 @@ class CollectedHeads:
     """Those that were signed after that time, and may therefore cover more entries than the copy has."""
     notes: list[str]
     """Remarks for the report, on heads that are missing or invalid."""
+    lost: tuple[StoredHead, ...] = ()
+    """The notarised heads that belong to a gap which the ledger declares. They are not in `notarised`."""
 
 
 def collect_heads(ledger: Path, notaries: Sequence[Path], owner: PeerId | None, until_s: float) -> CollectedHeads:
@@ -66,6 +69,35 @@ def collect_heads(ledger: Path, notaries: Sequence[Path], owner: PeerId | None, 
         later=[stored for stored in all_notarised if stored.head.at > until_s],
         notes=local_notes + notary_notes,
     )
+
+
+def without_lost_heads(heads: CollectedHeads, gaps: Sequence[Gap], roots: Mapping[int, bytes]) -> CollectedHeads:
+    """Set aside the notarised heads that the ledger's gaps explain, and note what notaries say about each gap.
+
+    Args:
+        roots: The ledger's Merkle root at the size of each head, as far as it is that long.
+    """
+    if not gaps:
+        return heads
+    matching = [stored for stored in heads.notarised if roots.get(stored.head.size) == stored.head.root]
+    differing = [stored for stored in heads.notarised if roots.get(stored.head.size) != stored.head.root]
+    lost = tuple(stored for stored in differing if any(gap.covers(stored.head) for gap in gaps))
+    unexplained = [stored for stored in differing if stored not in lost]
+
+    notes = list(heads.notes)
+    for gap in gaps:
+        lost_sizes = [stored.head.size for stored in lost if gap.covers(stored.head)]
+        signed_entries = max([gap.signed_entries, *lost_sizes])
+        note = f"gap after entry {gap.kept_entries}"
+        if signed_entries:
+            source = "notaries show" if signed_entries in lost_sizes else "its owner says"
+            note += f": {source} that the lost ledger had reached {signed_entries} entries"
+        if heads.notarised:
+            # A head from after the gap fixes the older entries only as the owner has presented them since.
+            earlier_sizes = [stored.head.size for stored in matching if stored.head.size <= gap.kept_entries]
+            note += f"; heads from before it confirm the first {max(earlier_sizes, default=0)} entries"
+        notes.append(f"{note}. Only its owner's word says that the loss was an accident")
+    return replace(heads, notarised=[*matching, *unexplained], lost=lost, notes=notes)
 
 
 def owner_of(ledger: Path) -> PeerId | None:

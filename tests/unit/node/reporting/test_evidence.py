@@ -7,6 +7,7 @@ a peer also sends signed *receipts* for the frames that it has received. In thes
 
 import asyncio
 import math
+import shutil
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -97,6 +98,10 @@ class Peer:
         self.evidence.round_ended(round_number, [notary.peer_id])
         await self.evidence.finish(self.caller)
 
+    def conceal_losses(self) -> None:
+        """Make this peer dishonest: it offers a proof even for a head that its ledger does not match."""
+        self.evidence._is_lost = lambda head: False  # pyright: ignore[reportPrivateUsage]
+
     def kept_sizes(self, owner: Identity, suffix: str = "") -> list[int]:
         """Return the sizes of `owner`'s heads that this notary has accepted, or has filed as ".fork" or ".unproven"."""
         path = self.folder / NOTARY_FOLDER / f"{owner.peer_id}{suffix}.jsonl"
@@ -117,7 +122,7 @@ class Peer:
         return [event.reason for event in self.events if isinstance(event, events.FrameRefused)]
 
     async def _dispatch(self, stream: AuditedStream, request: wire.Request, passport: Passport) -> None:
-        if isinstance(request, wire.ShowHead):
+        if isinstance(request, wire.ShowHead | wire.GetOwnHead):
             await self.evidence.serve(stream, request)
         else:
             await stream.send(wire.Missing())
@@ -205,6 +210,7 @@ async def test_a_rewritten_ledger_is_a_fork_and_both_heads_are_kept(tmp_path: Pa
 
         # Ada starts over with another ledger, and shows two of its heads. Bo files each beside the head it contradicts.
         rewritten_ada = Peer(ada.network, tmp_path / "rewritten", ADA)
+        rewritten_ada.conceal_losses()
         rewritten_ada.add_ledger_entries(9)
         await rewritten_ada.show_head(BO, round_number=2)
         await wait_until(lambda: bo.forks)
@@ -234,12 +240,105 @@ async def test_a_shorter_ledger_is_a_fork_and_evidence_is_bounded(tmp_path: Path
         # Each fork would add two lines to Bo's file.
         for number in range(MAX_FORK_LINES):
             rewritten_ada = Peer(ada.network, tmp_path / f"rewritten{number}", ADA)
+            rewritten_ada.conceal_losses()
             rewritten_ada.add_ledger_entries(2)
             await rewritten_ada.show_head(BO, round_number=1)
             rewritten_ada.ledger.close()
 
         await wait_until(lambda: len(bo.kept_sizes(ADA, ".fork")) == MAX_FORK_LINES)
         assert len(bo.forks) == 1
+
+
+@asynccontextmanager
+async def restore_ada(folder: Path) -> AsyncIterator[tuple[Peer, Peer]]:
+    """Yield Ada, started from a copy of her folder after round 1, and Bo, who has seen her ledger of round 2."""
+    async with start_ada_and_bo(folder) as (ada, bo):
+        for round_number in (1, 2):
+            ada.add_ledger_entries(6)
+            await ada.show_head(BO, round_number=round_number)
+            await wait_for_head_count(bo, ADA, round_number)
+            if round_number == 1:
+                shutil.copytree(ada.folder, folder / "restored")
+        await bo.show_head(ADA, round_number=2)
+
+        restored = Peer(ada.network, folder / "restored", ADA)
+        await restored.start()
+        with restored.ledger:
+            yield restored, bo
+
+
+@in_real_time
+async def test_a_restored_ledger_declares_its_gap_and_is_no_fork(tmp_path: Path) -> None:
+    async with restore_ada(tmp_path) as (ada, bo):
+        kept_size, lost_size = bo.kept_sizes(ADA)
+
+        assert await ada.evidence.ask_for_own_heads(ada.caller, [BO.peer_id])
+        assert ada.evidence.has_lost_head.is_set()
+        gap = await ada.evidence.declare_gap(joined_round=0)
+        for count, round_number in enumerate((3, 4), 3):
+            await ada.show_head(BO, round_number=round_number)
+            await wait_for_head_count(bo, ADA, count)
+
+        assert (gap.kept_entries, gap.signed_entries, gap.last_round) == (kept_size, lost_size, 2)
+        assert [type(event) for event in bo.events] == [events.LedgerGapDeclared]
+        alone = audit(ada.ledger_path, notaries=[], owner=None)
+        witnessed = audit(ada.ledger_path, notaries=[bo.folder], owner=None)
+        assert alone.verdict == "self-consistent, unwitnessed, with a gap"
+        assert witnessed.verdict == "witnessed, with a gap"
+        assert alone.disclosure.gaps == witnessed.disclosure.gaps == [gap]
+        assert "cannot rule it out. It has a gap" in witnessed.summary
+        assert f"notaries show that the lost ledger had reached {lost_size} entries" in witnessed.notes[0]
+        reconciled = reconcile(ada.ledger_path, bo.ledger_path)
+        assert not reconciled.faults
+        assert reconciled.directions[0].frames_in_gaps > 0
+
+
+@in_real_time
+async def test_an_undeclared_loss_is_shown_to_no_notary_as_a_proof_and_is_refuted(tmp_path: Path) -> None:
+    async with restore_ada(tmp_path) as (ada, bo):
+        await ada.show_head(BO, round_number=3)
+        await wait_until(lambda: bo.kept_sizes(ADA, ".unproven"))
+
+        assert ada.evidence.has_lost_head.is_set()
+        assert not bo.forks
+        assert audit(ada.ledger_path, notaries=[bo.folder], owner=None).verdict == "refuted"
+
+
+@in_real_time
+async def test_a_gap_does_not_excuse_a_change_of_the_entries_that_it_claims_to_keep(tmp_path: Path) -> None:
+    async with restore_ada(tmp_path) as (ada, bo):
+        await ada.evidence.ask_for_own_heads(ada.caller, [BO.peer_id])
+        gap = await ada.evidence.declare_gap(joined_round=0)
+        forger = Peer(ada.network, tmp_path / "forged", ADA)
+        with forger.ledger:
+            forger.add_ledger_entries(gap.kept_entries)
+            forger.ledger.note(b"", gap.line)
+
+        assert audit(forger.ledger_path, notaries=[bo.folder], owner=ADA.peer_id).codes == ("rewritten",)
+
+
+@in_real_time
+async def test_a_notary_cannot_invent_a_gap(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with start_ada_and_bo(tmp_path) as (ada, _):
+        monkeypatch.setattr(Notary, "known_signed", lambda *_: make_head(size=500).sign(BO))
+
+        assert await ada.evidence.ask_for_own_heads(ada.caller, [BO.peer_id])
+        assert not ada.evidence.has_lost_head.is_set()
+
+
+@in_real_time
+async def test_a_notary_that_returns_no_head_is_given_no_cause_for_an_alarm(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Notaries before release 0.11 state only the size of the head that they know."""
+    monkeypatch.setattr(Notary, "known_signed", lambda *_: None)
+    async with restore_ada(tmp_path) as (ada, bo):
+        await ada.evidence.declare_gap(joined_round=2)
+        await ada.show_head(BO, round_number=3)
+        await wait_until(lambda: bo.kept_sizes(ADA, ".unproven"))
+
+        assert not bo.events
+        assert audit(ada.ledger_path, notaries=[bo.folder], owner=None).verdict == "witnessed, with a gap"
 
 
 @in_real_time

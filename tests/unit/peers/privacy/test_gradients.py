@@ -31,6 +31,7 @@ from swarm.charter.manifest import Recipe, Training
 from swarm.charter.model import Adapter
 from swarm.errors import DataError, ModelError, PolicyError
 from swarm.sovereignty.privacy import Budget
+from swarm.storage.restores import LostPrivacy
 from swarm.vector.flatten import trained_parameters
 from tests.long import LONG
 from tests.unit.peers.models.architectures import write_tiny_checkpoint
@@ -303,6 +304,21 @@ def test_a_step_that_fails_after_its_charge_stays_charged(
         steps.gradient()
 
     assert Account(tmp_path / ACCOUNT).steps == 1
+
+
+def test_steps_that_a_restore_has_lost_are_charged_once_and_only_up_to_the_budget(
+    tmp_path: Path, model: nn.Module
+) -> None:
+    steps = make_private_steps(tmp_path, model, ALL_BYTES * 40)
+    lost = LostPrivacy(steps=3, unrecorded_steps=2)
+
+    assert steps.charge_lost(lost) == 5
+    assert steps.charge_lost(lost) == 0
+
+    steps.charge_lost(LostPrivacy(steps=3, unrecorded_steps=10**9))
+
+    assert not steps.can_afford_one
+    assert steps.receipt(update_steps=0).spent.epsilon <= EPSILON
 
 
 def test_steps_on_sequences_are_never_accounted_as_steps_on_documents(tmp_path: Path, model: nn.Module) -> None:
