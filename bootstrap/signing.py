@@ -18,8 +18,6 @@ from swarm.node.discovery.network import request_only_transport
 from swarm.sovereignty.ledger import Ledger
 from swarm.versioning import serialization
 
-_NOT_BEGUN = wire.Refusal("draft", "the run begins when all invited members have signed its charter")
-
 
 async def collect_signatures(draft: Draft, transport: Transport, report: Callable[[], None]) -> None:
     """Answer the invited members until the draft is fully signed.
@@ -42,7 +40,7 @@ async def collect_signatures(draft: Draft, transport: Transport, report: Callabl
 
             invitees_before = list(draft.invitees)
             try:
-                answer = draft.answer(request) if isinstance(request, wire.AnswerInvitation) else _NOT_BEGUN
+                answer = draft.answer(request) if isinstance(request, wire.AnswerInvitation) else draft.not_begun
             except StateError as error:
                 changes.put_nowait(error)
                 return

@@ -42,7 +42,7 @@ from swarm.charter.manifest import (
 )
 from swarm.charter.model import Model
 from swarm.charter.needs import with_needs
-from swarm.charter.passport import Passport, issue, volunteer
+from swarm.charter.passport import Passport, SignedPassport, issue, volunteer
 from swarm.charter.sizes import fragments_of
 from swarm.compat.charters import min_release
 from swarm.errors import NetworkError
@@ -363,6 +363,7 @@ class Simulation:
         history: History | None = None,
         kept_bases: KeptBases | None = None,
         is_admitted: bool = False,
+        passport: SignedPassport | None = None,
     ) -> SimPeer:
         """Start a peer, or restart it with its old disk. Genesis peers hold the initial weights from the beginning.
 
@@ -380,6 +381,7 @@ class Simulation:
             history: Keeps an auxiliary peer's older checkpoints.
             kept_bases: Keeps the bases from before the peer's data counted.
             is_admitted: Whether a peer that would be a volunteer has a member's passport instead.
+            passport: The peer's passport, if it is not to get the usual one.
         """
         peer = self._machine(number)
         ledger = ledger or Ledger(None, lambda: 0.0)
@@ -390,10 +392,10 @@ class Simulation:
 
         expires_s = CREATED_S + expires_in_s
         is_volunteer = self.charter.quorum.kind == "committee" and number >= len(self.charter.genesis.peers)
-        if self.charter.members and (is_admitted or not is_volunteer):
+        if passport is None and self.charter.members and (is_admitted or not is_volunteer):
             member = MEMBER_KEYS[number % len(self.charter.members)]
             passport = issue(member, self.charter, peer.id, jurisdiction, expires_s, float(CREATED_S))
-        else:
+        elif passport is None:
             passport = volunteer(peer.identity, self.charter, jurisdiction, expires_s, float(CREATED_S))
         gate = Gate(
             region=passport.payload.region,

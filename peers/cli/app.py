@@ -22,7 +22,7 @@ from peers.cli.name_clashes import REINSTALL, describe_name_clash, pin_benchmark
 from peers.cli.old_spellings import add_old_spellings
 from peers.cli.output import TapestryGroup
 from peers.demo.cli import demo
-from peers.tools.cli import audit, build, doctor, evaluate, exit, export, lineage, page, run_withdraw, watch
+from peers.tools.cli import audit, build, doctor, evaluate, exit, export, lineage, page, run_withdraw, successor, watch
 from peers.tools.cli.export import final_model
 from swarm.errors import TapestryError, first_line
 
@@ -131,7 +131,13 @@ COMMAND_GROUPS: dict[str, dict[str, typer.Typer | Callable[..., None]]] = {
         "page": page.page,
         "corpus": corpus.app,
     },
-    "For members": {"admit": passport.admit, "keys": keys.app, "charter": charter.app, "passport": passport.app},
+    "For members": {
+        "admit": passport.admit,
+        "keys": keys.app,
+        "successor": successor.successor,
+        "charter": charter.app,
+        "passport": passport.app,
+    },
     "For operators": {"watch": watch.watch, "dashboard": watch.dashboard, "data": data.app, "exit": exit.app},
     "For model users": {
         "export": export.export,

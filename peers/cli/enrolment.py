@@ -27,6 +27,7 @@ from peers.cli.charter.text import format_model_size
 from peers.cli.corpus.source import ask_for_labels, has_terminal
 from peers.cli.long_work import interrupt_on_signals
 from peers.cli.output import print_message
+from peers.cli.recovery_key import describe_recovery_key, make_recovery_key, recovery_key_file
 from peers.data.choice import DataSelection, require_state_outside, select_data
 from peers.privacy.demanded import write_policy
 from peers.running import cluster, state_folders
@@ -39,6 +40,7 @@ from swarm.charter.countries import name_of
 from swarm.charter.documents import write_document
 from swarm.charter.epochs import Rules, digest_of
 from swarm.charter.faults import describe_faults
+from swarm.charter.key_change import KeyHistory
 from swarm.charter.manifest import Charter, QualityVotes, SecureSum
 from swarm.charter.signing import SignedCharter, check_not_expired
 from swarm.clock import unix_s
@@ -119,6 +121,7 @@ def enrol(given_options: PeerOptions, invitation: Invitation) -> Enrolled:
     # The key is kept outside the state folder, which the node can read, so that the node cannot sign for the member.
     key_file = given_options.member_key or Path(f"{state.resolve()}-member.key")
     shown_selection = ""
+    history = None
     with state_folders.lock(state), interrupt_on_signals():
         if not (state / PASSPORT_NAME).exists():
             if given_options.member_key is None and state.is_mount():
@@ -128,13 +131,16 @@ def enrol(given_options: PeerOptions, invitation: Invitation) -> Enrolled:
             if selection is not None and selection.has_remarks:
                 shown_selection = selection.sentence
                 print_message(shown_selection)
-            enrolment.complete(member, restrictions, selection)
+            history = enrolment.complete(member, restrictions, selection, key_file)
 
         options = replace(options, invite=_final_invite(state, invitation, expected_fingerprint))
         options = with_private_policy(options)
         _explain_abstention(options, selection)
 
     print_message(f"{invitation.name} is a member. Its key is {key_file}: keep a copy, since every vote needs it")
+    if history is not None:
+        recovery_file = recovery_key_file(state, key_file)
+        print_message(describe_recovery_key(history, recovery_file, key_file, options.invite or "INVITE"))
     print_message(f"its state folder, for `tapestry export` and `tapestry audit`, is {state}")
     assert options.invited is not None
     print_message(f"the run's invite, for `tapestry run`: {encode(ServerBook(state).update(options.invited))}")
@@ -191,11 +197,19 @@ class _Enrolment:
         if self._can_ask and not typer.confirm("is that you?", default=True, err=True):
             raise UsageError("the invitation is still unused: ask its sender for your own")
 
-    def complete(self, member: Identity, restrictions: Restrictions, selection: DataSelection | None) -> None:
-        """Agree to the rules, wait until the others have signed too, and write the peer's passport."""
+    def complete(
+        self, member: Identity, restrictions: Restrictions, selection: DataSelection | None, key_file: Path
+    ) -> KeyHistory:
+        """Agree to the rules, wait until the others have signed too, and write the peer's passport.
+
+        Returns:
+            The member's keys, as the run knows them.
+        """
         invitation = self._invitation
         peer_id = Identity.load_or_make(self._options.key_file).peer_id
-        applicant = Applicant(invitation, member, peer_id)
+        state = self._options.folder
+        name_recovery_key = partial(make_recovery_key, state, recovery_key_file(state, key_file))
+        applicant = Applicant(invitation, member, peer_id, name_recovery_key, key_file)
 
         # `wait` returns either because the applicant is a member, or with rules that it has yet to agree to.
         while True:
@@ -218,10 +232,11 @@ class _Enrolment:
                     f"read this key fingerprint to the members, who sign for you: {key_fingerprint(member.peer_id)}"
                 )
 
-        passport = passports.issue(
-            member, rules.charter, peer_id, invitation.country, passports.RUN_END, unix_s(), run=rules.run_id
-        )
+        passport = rules.issue_passport(member, peer_id, invitation.country, passports.RUN_END, unix_s())
         write_document(self._options.folder / PASSPORT_NAME, passports.encode(passport), PassportError)
+        history = rules.history_with(member.peer_id)
+        assert history is not None, "the rules have issued a passport with this key"
+        return history
 
     def _save_rules(self, charter: SignedCharter, documents: Sequence[bytes]) -> str:
         """Write the full rules into the state folder, and return the command that shows them."""
@@ -419,7 +434,7 @@ def format_terms(rules: Rules, country: str) -> list[str]:
     epsilon = charter.privacy.epsilon
     is_masked = isinstance(charter.aggregation, SecureSum)
 
-    members = format_names(member.name for member in charter.members if member.key in voters)
+    members = format_names(member.name for member in rules.active_members)
     if charter.admits_volunteers:
         members += "; anybody may also join as a volunteer"
 
@@ -427,6 +442,9 @@ def format_terms(rules: Rules, country: str) -> list[str]:
     origin = ", ".join(filter(None, (charter.model.origin.partition("@")[0], charter.model.licence)))
     if origin:
         model += f", from {origin}"
+    predecessor = charter.run.predecessor
+    if predecessor.run_id:
+        model += f", continued from round {predecessor.round:,} of run {fingerprint(predecessor.run_id)}"
 
     sent = "gradients" if charter.training.mode == "gradient" else "model updates"
     if isinstance(charter.quality, QualityVotes):

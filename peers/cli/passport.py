@@ -34,7 +34,7 @@ _REFUSAL_CAUSES = {
     Reason.NOT_YET_VALID: "it is not valid yet",
     Reason.WRONG_REGION: "the charter does not place its jurisdiction in its region",
     Reason.SELF_SIGNED: "the peer signed it itself, and this run does not admit volunteers",
-    Reason.REVOKED: "it is revoked",
+    Reason.REVOKED: "it is revoked, or its member has replaced the key that signed it",
 }
 _ValidDays = Annotated[
     int | None, typer.Option(min=1, max=36_500, help="Days until the passport expires; as long as the run if left out.")
@@ -64,7 +64,8 @@ def revoke(
     rules = read_rules(charter, documents)
     signer = Identity.load(identity)
     if signer.peer_id not in rules.member_keys:
-        raise CharterError(f"{signer.peer_id} is not the key of a member in force")
+        no_member = f"{signer.peer_id} is not the key of a member in force"
+        raise CharterError(rules.why_key_is_unusable(signer.peer_id) or no_member)
 
     if file.exists():
         if peer or passport or member or reason:
@@ -72,7 +73,7 @@ def revoke(
         revocations = _read_revocations(file)
     else:
         arguments.require_new_file(file)
-        revocation = _new_revocation(rules.run_id, signer, peer, passport, member, reason)
+        revocation = _new_revocation(rules, signer, peer, passport, member, reason)
         revocations = [SignedRevocation(revocation=revocation)]
     signed = [proposal.add_signature(document, rules, signer) for document in revocations]
     write_document(file, b"".join(map(epochs.encode, signed)), CharterError)
@@ -89,7 +90,8 @@ def _print_revocations(
     scopes = ", ".join(describe_scope(document.revocation) for document in signed)
     signatures = min(len(revocation_signers(document, rules.member_keys)) for document in signed)
     # A revocation's `key` is the issuer of the passports. A member needs nobody else to withdraw its own.
-    are_all_own = all(document.revocation.key == signer.peer_id for document in signed)
+    revocations = [document.revocation for document in signed]
+    are_all_own = all(entry.key == signer.peer_id and rules.is_own_matter(entry) for entry in revocations)
     needed = 1 if are_all_own else rules.threshold
     if len(signed) > 1:  # A peer reads only one document from each file.
         next_step = f"a member runs `tapestry run sign INVITE --identity KEY {shell_word(file)}`"
@@ -122,15 +124,17 @@ def _read_revocations(file: Path) -> list[SignedRevocation]:
 
 
 def _new_revocation(
-    run_id: str, signer: Identity, peer: str | None, passport: Path | None, member: str | None, reason: str
+    rules: Rules, signer: Identity, peer: str | None, passport: Path | None, member: str | None, reason: str
 ) -> Revocation:
     """Return the revocation that `--passport`, or else `--peer` and `--member`, describe."""
+    run_id = rules.run_id
     if passport is not None:
         signed = passports.read(passport)
         # A volunteer would simply sign itself another passport, so its key is revoked instead.
         if signed.signer == signed.payload.peer_id:
             return Revocation(run_id=run_id, key=signed.signer, peer=signed.signer, reason=reason)
-        return Revocation(run_id=run_id, key=signed.signer, passport=passports.digest(signed), reason=reason)
+        issuer = rules.issuer_of(signed)
+        return Revocation(run_id=run_id, key=issuer, passport=passports.digest(signed), reason=reason)
 
     if peer is None and member is None:
         raise UsageError("say what is withdrawn: --peer, --passport or --member")
@@ -172,7 +176,7 @@ def _issue_passport(
     role = "observer" if observer else "peer"
     now_s = unix_s()
     expires_s = passports.RUN_END if days is None else now_s + days * arguments.DAY_S
-    return passports.issue(member, rules.charter, peer, code, expires_s, now_s, role, run=rules.run_id)
+    return rules.issue_passport(member, peer, code, expires_s, now_s, role)
 
 
 @app.command("verify")

@@ -132,7 +132,7 @@ def _persistent_disk_bytes(charter: Charter, setup: TrainerSetup, memory_mode: M
     # A state is the Shared Base with the outer optimizer's state, and a result is the mean update of one round.
     # One more checkpoint exists while it is being written. A bootstrap node also has the initial weights.
     states = setup.checkpoints + 1
-    if charter.model.is_from_folder:
+    if charter.has_unique_initial_weights:
         states += 1
 
     results: float = KEPT_RESULTS

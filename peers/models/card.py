@@ -13,7 +13,7 @@ from peers.models.files import CARD_NAME, front_matter
 from peers.models.hub import is_commit
 from swarm.chain.position import ChainPosition
 from swarm.chain.run import Run
-from swarm.charter.manifest import Charter
+from swarm.charter.manifest import Charter, Predecessor
 from swarm.charter.model import IMAGE_TEXT_TYPES, Model
 from swarm.text.escaping import printable
 
@@ -79,7 +79,7 @@ def model_card(run: Run, position: ChainPosition, dtype: str, *, is_adapter: boo
     lines += [
         "## Where it comes from",
         "",
-        _describe_beginning(model),
+        *_describe_ancestry(model, charter.run.predecessor),
         f"- Run `{run.id}`, round {position.round}, commit record `{record}`.",
         f"- State digest `{position.state_digest.hex()}`. The float32 weights were verified from the charter on.",
         "",
@@ -185,6 +185,15 @@ def _usage_section(model: Model) -> list[str]:
         "```",
         "",
     ]
+
+
+def _describe_ancestry(model: Model, earlier: Predecessor) -> list[str]:
+    """Return how the run began, and if it continues an earlier run, from where."""
+    if not earlier.run_id:
+        return [_describe_beginning(model)]
+    record = f", commit record `{earlier.record}`" if earlier.record else ""
+    link = f"- The run continues round {earlier.round} of the earlier run `{earlier.run_id}`{record}."
+    return [_describe_beginning(model), link] if model.origin else [link]
 
 
 def _describe_beginning(model: Model) -> str:

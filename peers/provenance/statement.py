@@ -24,7 +24,7 @@ import swarm
 from peers.provenance.subjects import Subject
 from peers.provenance.withdrawn import WithdrawnData
 from swarm.chain.run import Run
-from swarm.charter.manifest import SecureSum
+from swarm.charter.manifest import Predecessor, SecureSum
 from swarm.errors import LineageError
 from swarm.identity.peer_id import PeerId
 from swarm.sovereignty.artefacts import Artefact, visible_fields
@@ -82,6 +82,8 @@ class Base(_Part, frozen=True, kw_only=True):
     """The licence of that model."""
     frozen: str = ""
     """In an adapter run, the charter's digest of that model's weights, which stay frozen."""
+    predecessor: Predecessor = Predecessor()
+    """The Shared Base of an earlier run from which this run began, if its charter names one."""
 
 
 class Counted(_Part, frozen=True, kw_only=True):

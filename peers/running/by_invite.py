@@ -116,7 +116,7 @@ def ask_to_join(
         passport = obtain_passport(options, charter, findings.peer_id, preflight, screen)
         node = msgspec.structs.replace(node, jurisdiction=None, passport=str(passport.absolute()))
 
-    if charter.model.origin and options.adopt is None:
+    if charter.model.origin and options.adopt is None and not charter.run.predecessor.run_id:
         _use_cached_weights(charter, findings.round, state, screen)
     return node
 

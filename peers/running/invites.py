@@ -8,7 +8,15 @@ from swarm.errors import UsageError
 from swarm.net.invite import MAX_ADDRESSES, Invite
 from swarm.node.discovery.server_book import ServerBook
 
-_MEMBER_KEY_SUFFIX = "-member.key"
+_KEY_SUFFIXES = ("-member.key", "-recovery.key")
+
+
+def state_folder_beside(key_file: Path) -> Path | None:
+    """Return the state folder beside which `join` has made a key with this name, or None for any other name."""
+    for suffix in _KEY_SUFFIXES:
+        if key_file.name.endswith(suffix):
+            return key_file.parent / key_file.name.removesuffix(suffix)
+    return None
 
 
 def current_invite(invite: Invite, key_file: Path | None = None) -> Invite:
@@ -17,8 +25,9 @@ def current_invite(invite: Invite, key_file: Path | None = None) -> Invite:
     The default state folders are searched, and the one that `join` has made `key_file` beside.
     """
     folders: list[Path] = []
-    if key_file is not None and key_file.name.endswith(_MEMBER_KEY_SUFFIX):
-        folders.append(key_file.parent / key_file.name.removesuffix(_MEMBER_KEY_SUFFIX))
+    beside_key = None if key_file is None else state_folder_beside(key_file)
+    if beside_key is not None:
+        folders.append(beside_key)
     with suppress(UsageError, OSError):  # there is no home folder
         folders += state_folders.default_folders()
 

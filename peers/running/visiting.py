@@ -72,7 +72,7 @@ def visitor_passport(run: Run, visitor: Identity, member: Identity | None) -> Si
     """Return a passport for one day: signed by `member` if that is a member's key, or else by the visitor itself.
 
     Raises:
-        PassportError: The run admits no volunteers, and `member` is not one of its members.
+        PassportError: `member` has been replaced, or the run admits no volunteers and `member` is not a member's key.
     """
     charter = run.charter
     now_s = unix_s()
@@ -81,8 +81,8 @@ def visitor_passport(run: Run, visitor: Identity, member: Identity | None) -> Si
     guess = jurisdiction.guess_jurisdiction(charter, ())
     code = charter.regions[0].jurisdictions[0] if guess is None else guess.code
 
-    if member is not None and any(entry.key == member.peer_id for entry in charter.members):
-        return passports.issue(member, charter, visitor.peer_id, code, expires_s, now_s, run=run.id)
+    if member is not None and run.rules.history_with(member.peer_id) is not None:
+        return run.rules.issue_passport(member, visitor.peer_id, code, expires_s, now_s)
     if charter.admits_volunteers:
         return passports.volunteer(visitor, charter, code, expires_s, now_s, run=run.id)
 
@@ -90,6 +90,16 @@ def visitor_passport(run: Run, visitor: Identity, member: Identity | None) -> Si
     raise PassportError(
         f"run {charter.run.name} gives its model to members only{wrong_key}: give --identity with a member's key file, "
         "such as the founder's, or get admitted with `tapestry join`"
+    )
+
+
+def recovery_passport(run: Run, visitor: Identity, recovery_key: Identity, member: str) -> SignedPassport:
+    """Return a passport for one day, with which a member's recovery key can deliver a key change."""
+    now_s = unix_s()
+    code = run.charter.regions[0].jurisdictions[0]
+    expires_s = now_s + passports.VISIT_S
+    return passports.issue(
+        recovery_key, run.charter, visitor.peer_id, code, expires_s, now_s, "recovery", run=run.id, member=member
     )
 
 

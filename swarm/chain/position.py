@@ -31,6 +31,7 @@ from swarm.chain.records import (
 from swarm.chain.restarts import (
     apply_restarts,
     ballot_term,
+    check_signers,
     read_restart,
     read_restarts,
     voters_in_force,
@@ -376,6 +377,8 @@ def _check_certificate(run: Run, position: ChainPosition, data: bytes) -> tuple[
     voters = voters_in_force(
         run, position.voter_set, record.restarts, round_number=position.round, record=position.digest
     )
+    if record.restarts:
+        check_signers(record.restarts[-1], run, position.rules)
     rules = rules_after(position.rules, value)
     roster = _unverified_roster(run, value)
     check_votes(record.votes, run, voters, rules, roster, digest)

@@ -23,7 +23,7 @@ from swarm.chain.absent_voters import AbsentVoter
 from swarm.chain.committee import Service, packed_service, service_after, unpacked_service
 from swarm.chain.lengths import Lengths
 from swarm.chain.quality import tally_of
-from swarm.chain.restarts import voters_in_force
+from swarm.chain.restarts import check_signers, voters_in_force
 from swarm.chain.roster import Roster, packed_bitmaps, read_roster, unpacked_bitmaps
 from swarm.chain.run import Run
 from swarm.chain.voter_set import MAX_PEERS_PER_MEMBER, VoterSet, check_voters_signed
@@ -418,6 +418,8 @@ def _verify(
     record = read_record(data)
     digest = value_digest(record.value)
     voter_set = voters_in_force(run, voter_set, record.restarts, round_number=round_number - 1, record=previous)
+    if record.restarts:
+        check_signers(record.restarts[-1], run, run.rules)
     value, roster = read_value(
         record.value, run, voter_set, round_number=round_number, previous=previous, base_digest=base_digest
     )

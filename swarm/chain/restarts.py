@@ -7,6 +7,9 @@ rules in order, and the error says which one is broken:
  2. It names the very record that the chain has reached.
  3. Its term is above the one in force, so the highest term wins.
 
+A peer follows a new restart only if the founders' keys that signed it are still current (`check_signers`). The first
+record after a restart is held to the same rule, by the key changes in the records before it.
+
 The new `VoterSet` keeps the restarts until a record carries them, and also keeps the voter set that it replaced. Voters
 abandon their open votes of earlier terms. One term may have several restarts, because a founder may recover a run on
 both sides of a partition. Their digests then put them in order (`ballot_term`).
@@ -19,6 +22,7 @@ from functools import lru_cache
 from swarm.chain.run import Run
 from swarm.chain.voter_set import VoterSet, named_members
 from swarm.charter import restart as restart_documents
+from swarm.charter.epochs import Rules
 from swarm.charter.restart import Restart
 from swarm.compat.charters import restart_ranks
 from swarm.errors import CharterError, ProtocolError
@@ -59,6 +63,18 @@ def read_restart(document: bytes, run: Run) -> Restart:
     """Decode a restart, and verify that this run's founders have signed it. Raises `ProtocolError` otherwise."""
     try:
         return restart_documents.verify_restart(restart_documents.decode(document), run.genesis.charter)
+    except CharterError as error:
+        raise ProtocolError(str(error)) from None
+
+
+def check_signers(document: bytes, run: Run, rules: Rules) -> None:
+    """Raise `ProtocolError` if a restart is invalid, or relies on keys that the rules say were replaced before it."""
+    term = ballot_term(run, read_restart(document, run))
+    signed = restart_documents.decode(document)
+    if not (rules.revoked.key_changes or signed.key_histories):
+        return
+    try:
+        restart_documents.check_keys_are_current(signed, term, run.genesis.charter, rules.founder_histories)
     except CharterError as error:
         raise ProtocolError(str(error)) from None
 

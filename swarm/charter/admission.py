@@ -5,14 +5,16 @@ A refusal names the first of these rules that is broken:
 1. The passport is for this run, and for the peer that the transport has authenticated.
 2. One of the charter's members has signed it, with a key other than the peer's own. Alternatively, the run admits
    volunteers, the member is "open", and the peer has signed the passport itself.
-3. It has not been revoked, whether individually or with all passports of its peer or its signer.
+3. It has not been revoked, whether individually or with all passports of its peer or its member. If the member has
+   replaced the key that signed it, the key change lists its peer.
 4. It is valid now, and the charter places its jurisdiction in the region that it names.
 """
 
 from dataclasses import dataclass
 from enum import StrEnum
 
-from swarm.charter.manifest import Charter
+from swarm.charter.key_change import KeyHistory
+from swarm.charter.manifest import Charter, Member
 from swarm.charter.passport import Passport, SignedPassport, has_valid_signature
 from swarm.charter.revocation import NOTHING_REVOKED, Revoked
 from swarm.charter.rules import OPEN_MEMBER
@@ -39,7 +41,7 @@ class Reason(StrEnum):
     SELF_SIGNED = "self_signed"
     """The peer signed its own passport, which only volunteers may do, and only in runs that admit them."""
     REVOKED = "revoked"
-    """The passport or a key behind it has been revoked."""
+    """The passport or a key behind it has been revoked or replaced."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,18 +80,16 @@ def admit(
         return Refused(Reason.WRONG_PEER)
 
     if charter.admits_volunteers and passport.member == OPEN_MEMBER:
-        expected_signer = passport.peer_id
+        reason = _judge_volunteers_signer(signed, revoked)
     elif signed.signer == passport.peer_id:
-        return Refused(Reason.SELF_SIGNED)
+        reason = Reason.SELF_SIGNED
     else:
-        expected_signer = _key_of_member(charter, passport.member)
-    if expected_signer is None:
-        return Refused(Reason.UNKNOWN_MEMBER)
-    if signed.signer != expected_signer or not has_valid_signature(signed):
-        return Refused(Reason.BAD_SIGNATURE)
-
-    if revoked.withdraws(signed):
-        return Refused(Reason.REVOKED)
+        member = member_named(charter, passport.member)
+        if member is None:
+            return Refused(Reason.UNKNOWN_MEMBER)
+        reason = _judge_members_signer(signed, revoked.history_of(member), revoked)
+    if reason is not None:
+        return Refused(reason)
 
     if now_s < passport.not_before:
         return Refused(Reason.NOT_YET_VALID)
@@ -100,13 +100,38 @@ def admit(
     return Admitted(passport)
 
 
+def _judge_volunteers_signer(signed: SignedPassport, revoked: Revoked) -> Reason | None:
+    """Return why the signature on a volunteer's passport does not count, or None if it does."""
+    passport = signed.payload
+    if signed.signer != passport.peer_id or passport.role == "recovery" or not has_valid_signature(signed):
+        return Reason.BAD_SIGNATURE
+    return Reason.REVOKED if revoked.withdraws(signed) else None
+
+
+def _judge_members_signer(signed: SignedPassport, history: KeyHistory, revoked: Revoked) -> Reason | None:
+    """Return why the signature on a passport of this member does not count, or None if it does."""
+    passport = signed.payload
+    is_recovery = passport.role == "recovery"
+    possible_signers = {history.recovery_key} if is_recovery else history.keys
+    if signed.signer not in possible_signers or not has_valid_signature(signed):
+        return Reason.BAD_SIGNATURE
+    if revoked.has_expelled(history):
+        return Reason.REVOKED
+    if is_recovery:
+        return None  # Nothing that the member's key has revoked may keep its recovery key out.
+
+    is_valid = history.admits(signed.signer, passport.peer_id) and not revoked.withdraws(signed, history.key)
+    return None if is_valid else Reason.REVOKED
+
+
 def may_vote(charter: Charter, member: str) -> bool:
     """Return whether the peers of a member may vote and lead. In a public run, volunteers may not."""
     return member != OPEN_MEMBER or not charter.is_public
 
 
-def _key_of_member(charter: Charter, name: str) -> PeerId | None:
+def member_named(charter: Charter, name: str) -> Member | None:
+    """Return the charter's member with exactly this name, if there is one."""
     for member in charter.members:
         if member.name == name:
-            return member.key
+            return member
     return None

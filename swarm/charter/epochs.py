@@ -1,8 +1,8 @@
 """The rules of a run at some point in time, which result from its founding charter, its amendments and its revocations.
 
 An amendment replaces the charter and begins a new *epoch*, so the founding charter is epoch 0. A revocation withdraws a
-key or passports. Both are the run's *governance documents*. They are applied one at a time, and each is verified under
-the rules that the earlier ones have produced:
+key or passports, and a key change replaces one member's key. These are the run's *governance documents*. They are
+applied one at a time, and each is verified under the rules that the earlier ones have produced:
 
  1. A document must be in canonical form and belong to this run, whose id is the same in every epoch.
  2. An amendment must follow the newest epoch, by number and by digest, so there are no gaps and no duplicates.
@@ -11,18 +11,20 @@ the rules that the earlier ones have produced:
     0. Revoked members do not count.
  5. A revocation needs as many signatures, or only that of the current member whose passports it withdraws.
  6. A withdrawal of data needs the signature of the member whose data it is, and no other.
+ 7. A key change needs only its member's own keys (`key_change.py`), and no amendment can make one in their place.
 
 `holdings.py` decides which of the documents that a peer has are in force.
 """
 
 from collections.abc import Container, Sequence
 from dataclasses import dataclass, field, replace
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from typing import Any
 
 import msgspec
 
-from swarm.charter.admission import Admitted, Refused, admit
+from swarm.charter import passport as passports
+from swarm.charter.admission import Admitted, Refused, admit, member_named
 from swarm.charter.amendment import (
     AMENDMENT_DOMAIN,
     SignedAmendment,
@@ -31,15 +33,19 @@ from swarm.charter.amendment import (
     check_amendment,
     content_of_amendment,
 )
+from swarm.charter.checks import fold_name
 from swarm.charter.cosigning import check_quorum, is_canonical_hex, signers
 from swarm.charter.documents import canonical
-from swarm.charter.manifest import Charter, RateDecay
-from swarm.charter.needs import carries_withdrawals, check_readable_amendment
-from swarm.charter.passport import SignedPassport
+from swarm.charter.key_advice import excluded_peer_advice, replaced_key_advice
+from swarm.charter.key_change import KeyHistory, SignedKeyChange, has_signed_recovery_key, key_change_digest
+from swarm.charter.manifest import Charter, Member, RateDecay
+from swarm.charter.needs import carries_withdrawals, check_readable_amendment, replaces_keys
+from swarm.charter.passport import Role, SignedPassport
 from swarm.charter.revocation import (
     MAX_REVOCATIONS,
     NOTHING_REVOKED,
     REVOCATION_DOMAIN,
+    Revocation,
     Revoked,
     SignedRevocation,
     check_revocation,
@@ -49,7 +55,8 @@ from swarm.charter.revocation import (
 from swarm.charter.rules import MAX_MEMBERS
 from swarm.charter.signing import run_id
 from swarm.charter.withdrawal import Withdrawal
-from swarm.errors import CharterError
+from swarm.errors import CharterError, PassportError
+from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.versioning import serialization
 
@@ -58,7 +65,7 @@ MAX_DOCUMENT_BYTES = 4 * 1024 * 1024
 _CACHED_DOCUMENTS = 256
 _CACHED_DIGESTS = 8_192
 
-SignedDocument = SignedAmendment | SignedRevocation
+SignedDocument = SignedAmendment | SignedRevocation | SignedKeyChange
 
 
 class RulesId(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -68,7 +75,7 @@ class RulesId(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     amendment: bytes = b""
     """The 32-byte digest of the epoch's amendment, which is empty for epoch 0."""
     revocations: bytes = b""
-    """The 32-byte digest of the revocation list, which is empty while nothing is revoked."""
+    """The 32-byte digest of the revocations and key changes, which is empty while there are none."""
 
 
 GENESIS_RULES = RulesId()
@@ -112,10 +119,74 @@ class Rules:
             return self.in_force.amendment.hex()
         return self.run_id
 
-    @property
+    @cached_property
+    def active_members(self) -> tuple[Member, ...]:
+        """The charter's members that have neither left nor been expelled."""
+        return tuple(member for member in self.charter.members if not self.revoked.has_member(member))
+
+    @cached_property
     def member_keys(self) -> frozenset[PeerId]:
-        """The keys of the members that have not been revoked. Only they can sign governance documents."""
-        return frozenset(member.key for member in self.charter.members if not self.revoked.has_key(member.key))
+        """The current keys of the active members. Only they can sign amendments and revocations."""
+        return frozenset(map(self.key_of, self.active_members))
+
+    @cached_property
+    def founder_histories(self) -> tuple[KeyHistory, ...]:
+        """The keys of each founder that is or was a member. Other founders cannot replace their key."""
+        histories = map(self.history_from, self.charter.founders.keys)
+        return tuple(history for history in histories if history is not None)
+
+    @cached_property
+    def founder_keys(self) -> tuple[PeerId, ...]:
+        """The founders' current keys, which sign restarts."""
+        current = {history.member.key: history.key for history in self.founder_histories}
+        return tuple(current.get(key, key) for key in self.charter.founders.keys)
+
+    def key_of(self, member: Member) -> PeerId:
+        """Return a member's current key."""
+        return self.revoked.history_of(member).key
+
+    def member_of(self, key: PeerId) -> Member | None:
+        """Return the member whose current key this is, even if it has left."""
+        return next((member for member in self.charter.members if self.key_of(member) == key), None)
+
+    def history_with(self, key: PeerId) -> KeyHistory | None:
+        """Return the keys of the member that has this key as its current key, its recovery key, or a former one."""
+        histories = [self.revoked.history_of(member) for member in self.charter.members]
+        # The order matters, because a member could list another's key among its own former ones.
+        matches = [history for history in histories if key == history.key]
+        matches += [history for history in histories if key == history.recovery_key]
+        matches += [history for history in histories if key in history.keys]
+        return matches[0] if matches else None
+
+    def history_from(self, first_key: PeerId) -> KeyHistory | None:
+        """Return the keys of the member that this charter or an earlier one lists under this key."""
+        rules: Rules | None = self
+        while rules is not None:
+            for member in rules.charter.members:
+                if member.key == first_key:
+                    return self.revoked.history_of(member)
+            rules = rules.previous
+        return None
+
+    def why_key_is_unusable(self, key: PeerId) -> str:
+        """Explain why a member's recovery key or former key cannot sign for it. For any other key, return ""."""
+        history = self.history_with(key)
+        if history is None or key == history.key:
+            return ""
+        if key == history.recovery_key:
+            name = history.member.name
+            return f"this is the recovery key of {name}, which signs only `tapestry run rekey`: give the member's key"
+        return replaced_key_advice(history)
+
+    def is_own_matter(self, revocation: Revocation) -> bool:
+        """Return whether a revocation is one that the member with its `key` may sign alone.
+
+        An expulsion is final, so a thief must not be able to sign one for a member that could recover its key.
+        """
+        if not revocation.expels:
+            return True
+        member = self.member_of(revocation.key)
+        return member is None or not self.revoked.history_of(member).recovery_key
 
     @property
     def threshold(self) -> int:
@@ -154,6 +225,43 @@ class Rules:
     def admit(self, signed: SignedPassport, remote: PeerId, now_s: float) -> Admitted | Refused:
         """Check the passport that the peer `remote` has shown against these rules, at the Unix time `now_s`."""
         return admit(signed, remote, self.charter, self.run_id, now_s, self.revoked)
+
+    def issue_passport(
+        self, key: Identity, peer: PeerId, jurisdiction: str, expires_s: float, now_s: float, role: Role = "peer"
+    ) -> SignedPassport:
+        """Return a passport that a member's current key has signed. Raises as `swarm.charter.passport.issue`."""
+        member = self.member_of(key.peer_id)
+        if member is None:
+            no_member = f"{key.peer_id} is not the key of a member of run {self.charter.run.name}"
+            raise PassportError(self.why_key_is_unusable(key.peer_id) or no_member)
+        return passports.issue(
+            key, self.charter, peer, jurisdiction, expires_s, now_s, role, run=self.run_id, member=member.name
+        )
+
+    def issuer_of(self, signed: SignedPassport) -> PeerId:
+        """Return the key that a revocation of this passport must name, which is its member's current key."""
+        history = self._history_behind(signed)
+        return signed.signer if history is None else history.key
+
+    def revocation_reason(self, signed: SignedPassport) -> str:
+        """Return the reason of a revocation that covers this passport, or "" if none does."""
+        return self.revoked.reason_for(signed, self.issuer_of(signed))
+
+    def why_key_change_excludes(self, signed: SignedPassport) -> str:
+        """Explain that a key change has ended this passport, and what to do. If none has, return ""."""
+        history = self._history_behind(signed)
+        peer = signed.payload.peer_id
+        if history is None or history.admits(signed.signer, peer):
+            return ""
+        return excluded_peer_advice(history, peer)
+
+    def _history_behind(self, signed: SignedPassport) -> KeyHistory | None:
+        """Return the keys of a passport's member, if one of them has signed it."""
+        member = member_named(self.charter, signed.payload.member)
+        if member is None:
+            return None
+        history = self.revoked.history_of(member)
+        return history if signed.signer in history.keys else None
 
     def of_epoch(self, epoch: int) -> "Rules | None":
         """Return the rules of this epoch or an earlier one, or None for a later one."""
@@ -205,6 +313,8 @@ def digest_of(data: bytes) -> str:
             return amendment_digest(signed.amendment)
         case SignedRevocation() as signed:
             return revocation_digest(signed.revocation)
+        case SignedKeyChange() as signed:
+            return key_change_digest(signed.change)
 
 
 def amendment_signers(signed: SignedAmendment, among: Container[PeerId]) -> frozenset[PeerId]:
@@ -229,14 +339,21 @@ def apply_document(rules: Rules, data: bytes) -> Rules:
     Raises:
         CharterError: A rule is broken. The message describes it in a sentence.
     """
-    document = decode(data)
-    payload = document.amendment if isinstance(document, SignedAmendment) else document.revocation
-    if payload.run_id != rules.run_id:
-        raise CharterError(f"a document of another run ({payload.run_id[:16]!r}...)")
+    match decode(data):
+        case SignedAmendment() as signed:
+            _check_run(rules, signed.amendment.run_id)
+            return _apply_amendment(rules, signed)
+        case SignedRevocation() as signed:
+            _check_run(rules, signed.revocation.run_id)
+            return _apply_revocation(rules, signed)
+        case SignedKeyChange() as signed:
+            _check_run(rules, signed.change.run_id)
+            return _apply_key_change(rules, signed)
 
-    if isinstance(document, SignedAmendment):
-        return _apply_amendment(rules, document)
-    return _apply_revocation(rules, document)
+
+def _check_run(rules: Rules, documents_run_id: str) -> None:
+    if documents_run_id != rules.run_id:
+        raise CharterError(f"a document of another run ({documents_run_id[:16]!r}...)")
 
 
 def _apply_amendment(rules: Rules, signed: SignedAmendment) -> Rules:
@@ -254,8 +371,9 @@ def _apply_amendment(rules: Rules, signed: SignedAmendment) -> Rules:
     check_amendment(amendment, rules.charter)
 
     # The signers and the threshold come from the old rules, so an amendment cannot authorise itself.
-    valid_signers = amendment_signers(signed, rules.member_keys)
+    valid_signers = _members_that_signed(rules, signed)
     check_quorum("the amendment", len(valid_signers), rules.threshold, f"{len(rules.member_keys)} members in force")
+    check_members_keep_keys(rules, amendment.charter)
 
     old_keys = {member.key for member in rules.charter.members}
     for member in amendment.charter.members:
@@ -265,6 +383,67 @@ def _apply_amendment(rules: Rules, signed: SignedAmendment) -> Rules:
     digest = bytes.fromhex(amendment_digest(amendment))
     in_force = RulesId(amendment.epoch, digest, rules.in_force.revocations)
     return replace(rules, charter=amendment.charter, in_force=in_force, previous=rules)
+
+
+def _members_that_signed(rules: Rules, signed: SignedAmendment) -> set[Member]:
+    """Return the active members that have signed an amendment with a key that counts for its epoch."""
+    member_by_key: dict[PeerId, Member] = {}
+    for member in rules.active_members:
+        for key in rules.revoked.history_of(member).keys_for_epoch(signed.amendment.epoch):
+            member_by_key[key] = member
+    member_by_key |= {rules.key_of(member): member for member in rules.active_members}
+    return {member_by_key[key] for key in amendment_signers(signed, member_by_key)}
+
+
+def check_members_keep_keys(rules: Rules, amended: Charter) -> None:
+    """Raise `CharterError` if the next epoch's charter would give somebody control over another member's keys."""
+    by_key = {member.key: member for member in rules.charter.members}
+    by_name = {fold_name(member.name): member for member in rules.active_members}
+    for member in amended.members:
+        same_key = by_key.get(member.key)
+        if member == same_key:
+            continue
+        for previous in (same_key, by_name.get(fold_name(member.name))):
+            if previous is not None and previous.recovery_key:
+                raise CharterError(
+                    f"the amendment changes the keys or the name of {previous.name}, which has a recovery key: only "
+                    "that member can replace its keys, with `tapestry run rekey`"
+                )
+
+        keys = rules.revoked.history_of(member).keys_for_epoch(rules.epoch + 1)
+        if member.recovery_key and not has_signed_recovery_key(keys, member.recovery_key, member.recovery_signature):
+            raise CharterError(f"the amendment gives {member.name} a recovery key that {member.name} has not signed")
+
+
+def _apply_key_change(rules: Rules, signed: SignedKeyChange) -> Rules:
+    change = signed.change
+    if not replaces_keys(rules.charter):
+        raise CharterError("a key change, which the older releases that this run admits cannot read")
+    history = rules.history_from(change.first_key)
+    if history is None:
+        raise CharterError("a key change of somebody who is no member")
+    history.after(signed)
+
+    if rules.revoked.has_key(history.key) and not change.is_recovery:
+        raise CharterError(f"{change.member} has left the run, so only its recovery key can replace its key")
+    new_keys = {change.key, change.recovery_key} - {"", history.key, history.recovery_key}
+    if rules.revoked.has_key(change.key) or not new_keys.isdisjoint(_keys_of_others(rules, change.first_key)):
+        raise CharterError(f"a new key of {change.member} is revoked, or has another use in this run: make a new one")
+
+    revoked = rules.revoked.with_key_change(signed)
+    in_force = RulesId(rules.epoch, rules.in_force.amendment, revoked.digest)
+    return replace(rules, revoked=revoked, in_force=in_force)
+
+
+def _keys_of_others(rules: Rules, first_key: PeerId) -> set[PeerId]:
+    """Return the keys that the run uses for anybody but the member with this first key."""
+    charter = rules.charter
+    keys = {*charter.genesis.peers, *charter.genesis.witnesses, *charter.founders.keys, *rules.founder_keys}
+    for member in charter.members:
+        if member.key != first_key:
+            history = rules.revoked.history_of(member)
+            keys |= {*history.keys, history.recovery_key}
+    return keys
 
 
 def _apply_revocation(rules: Rules, signed: SignedRevocation) -> Rules:
@@ -278,7 +457,7 @@ def _apply_revocation(rules: Rules, signed: SignedRevocation) -> Rules:
     valid_signers = revocation_signers(signed, rules.member_keys)
     if revocation.data is not None:
         _check_owner(rules, signed, revocation.data)
-    elif revocation.key not in valid_signers:
+    elif revocation.key not in valid_signers or not rules.is_own_matter(revocation):
         # A member may withdraw its own passports alone. Anyone else's need the threshold.
         what = "a revocation that its key did not sign as a member in force"
         check_quorum(what, len(valid_signers), rules.threshold, f"{len(rules.member_keys)} members in force")
@@ -295,7 +474,8 @@ def _check_owner(rules: Rules, signed: SignedRevocation, withdrawal: Withdrawal)
 
     # A member that has left still counts. After a rollback, its departure and its withdrawal apply again in any order.
     key = signed.revocation.key
-    is_owner = any(member.name == withdrawal.member and member.key == key for member in rules.charter.members)
+    member = rules.member_of(key)
+    is_owner = member is not None and member.name == withdrawal.member
     if not is_owner or not revocation_signers(signed, {key}):
         raise CharterError(f"a withdrawal of data that its owner {withdrawal.member} did not sign")
 

@@ -33,7 +33,7 @@ def max_faults(votes: int) -> int:
 
 def fault_tolerance(charter: Charter, revoked: Revoked = NOTHING_REVOKED) -> FaultTolerance:
     """Return the votes of a charter's members that have not been revoked, and the faults that these tolerate."""
-    votes = sum(1 for member in charter.members if not revoked.has_key(member.key))
+    votes = sum(1 for member in charter.members if not revoked.has_member(member))
     if charter.volunteers_may_vote:
         votes += 1
     if votes > 1:  # The witnesses of a single member share its vote (`swarm.chain.vote_weights`).
@@ -66,7 +66,7 @@ def describe_faults(charter: Charter, revoked: Revoked = NOTHING_REVOKED) -> str
     else:
         tolerated = f"{spare_votes} may fail, {tolerance.faults} of them by lying"
     # Attempts can leave a liar out only if three other members remain. A witness has a vote, but no update.
-    members = sum(1 for member in charter.members if not revoked.has_key(member.key))
+    members = sum(1 for member in charter.members if not revoked.has_member(member))
     if charter.masks_in_groups and members > SECURE_MEMBERS and tolerance.faults == 1:
         return f"{need}, so {tolerated}; a liar can spoil some sums, but neither stop nor inflate them"
     if charter.masks_in_groups and members > SECURE_MEMBERS:

@@ -6,7 +6,11 @@ only on the set of documents, so two peers with the same documents follow the sa
 arrived.
 
 Two amendments may claim the same epoch. If a commit record contains one, that one wins. Until then the lower digest
-wins, so that peers which received different ones first still come to agree.
+wins, so that peers which received different ones first still come to agree. The same holds for two key changes that
+claim the same position in a member's history.
+
+A key change applies immediately, but after the amendments that the old key may have signed. A change that the recovery
+key has signed instead comes before all amendments after its `epoch`, so that a stolen key cannot sign those.
 """
 
 from collections import Counter
@@ -24,6 +28,7 @@ from swarm.charter.epochs import (
     digest_of,
     revocation_signers,
 )
+from swarm.charter.key_change import KeyChange, SignedKeyChange
 from swarm.charter.revocation import MAX_REVOCATIONS, SignedRevocation
 from swarm.errors import CharterError
 from swarm.identity.peer_id import PeerId
@@ -31,6 +36,8 @@ from swarm.identity.peer_id import PeerId
 MAX_DOCUMENTS = MAX_EPOCH + MAX_REVOCATIONS
 MAX_OWN_REVOCATIONS = 128
 """How many revocations of its own passports a member can make alone, in a run that tolerates faults."""
+MAX_RIVAL_KEY_CHANGES = 4
+"""How many different changes one key may sign for the same position. Beyond that, only a recorded one applies."""
 _DISTANT_ROUND = 2**62
 """A round that is later than every possible `from_round`."""
 
@@ -46,31 +53,75 @@ def in_force_for(
     """
     # Sorting by digest makes the result independent of the order of arrival, and lets the lower digest win an epoch.
     revocations: list[bytes] = []
+    key_changes: dict[bytes, KeyChange] = {}
     amendments_by_epoch: dict[int, list[bytes]] = {}
     for data in sorted(held, key=digest_of):
         document = decode(data)
-        if not isinstance(document, SignedAmendment):
+        if isinstance(document, SignedRevocation):
             revocations.append(data)
+        elif isinstance(document, SignedKeyChange):
+            key_changes[data] = document.change
         elif document.amendment.from_round <= round_number or document.amendment.epoch <= min_epoch:
             amendments_by_epoch.setdefault(document.amendment.epoch, []).append(data)
 
-    over_quota = keys_over_quota(rules, revocations)
+    over_quota = keys_over_quota(rules, [*revocations, *key_changes])
     revocations = [data for data in revocations if not _needs_more_signatures(rules, decode(data), over_quota)]
+    key_changes = _in_order_of_position(key_changes)
 
-    # Each epoch may have other members, who can make further revocations valid, so alternate between the two kinds.
+    # Each amendment and each key change may make further revocations valid, so those are tried again after every step.
     applied: list[bytes] = []
     while True:
         rules, applied_revocations = _apply_valid(rules, revocations)
-        # At most one of the rivals for the next epoch applies, because the first valid one takes that epoch.
-        rules, applied_amendments = _apply_valid(rules, amendments_by_epoch.get(rules.epoch + 1, ()))
-        applied += applied_revocations + applied_amendments
-        if not applied_amendments:
+        applied += applied_revocations
+
+        amendments = amendments_by_epoch.get(rules.epoch + 1, ())
+        candidates = (*_changes_of_recovering_members(rules, key_changes), *amendments, *key_changes)
+        step = next((data for data in candidates if _is_valid(rules, data)), None)
+        if step is None:
             return rules, tuple(applied)
+        rules = apply_document(rules, step)
+        applied.append(step)
+
+
+def _in_order_of_position(key_changes: dict[bytes, KeyChange]) -> dict[bytes, KeyChange]:
+    """Sort key changes by position, and leave out those with too many rivals. Rivals keep their order.
+
+    A faulty member could otherwise change the rules without end, by sending rivals with ever lower digests.
+    """
+    rivals = Counter(map(_claim_of, key_changes.values()))
+    allowed = [item for item in key_changes.items() if rivals[_claim_of(item[1])] <= MAX_RIVAL_KEY_CHANGES]
+    return dict(sorted(allowed, key=lambda item: item[1].position))
+
+
+def _claim_of(change: KeyChange) -> tuple[PeerId, tuple[int, int], PeerId]:
+    """Return what a key change has in common with the rivals that the same key has signed."""
+    return change.first_key, change.position, change.signer
+
+
+def _changes_of_recovering_members(rules: Rules, key_changes: dict[bytes, KeyChange]) -> list[bytes]:
+    """Return the changes of each member whose recovery key has signed one that is due in this epoch."""
+    recovering = {
+        change.first_key
+        for data, change in key_changes.items()
+        if change.is_recovery and change.epoch <= rules.epoch and _is_valid(rules, data)
+    }
+    return [data for data, change in key_changes.items() if change.first_key in recovering]
+
+
+def _is_valid(rules: Rules, data: bytes) -> bool:
+    """Return whether a document can be the next one to apply."""
+    try:
+        apply_document(rules, data)
+    except CharterError:
+        return False
+    return True
 
 
 def may_revoke_alone(rules: Rules, key: PeerId) -> bool:
     """Return whether a member's key has room in its quota for one more revocation of its own passports."""
-    revocations = sum(revocation.key == key for revocation in rules.revoked.entries)
+    history = rules.history_with(key)
+    keys = {key} if history is None else history.keys
+    revocations = sum(revocation.key in keys for revocation in rules.revoked.entries)
     return not rules.charter.quorum.faults or revocations < MAX_OWN_REVOCATIONS
 
 
@@ -83,10 +134,16 @@ def keys_over_quota(rules: Rules, held: Iterable[bytes]) -> frozenset[PeerId]:
     """
     if not rules.charter.quorum.faults:
         return frozenset()
-    documents = (decode(data) for data in held)
+    documents = [*rules.revoked.key_changes, *map(decode, held)]
     revocations = {document.revocation for document in documents if isinstance(document, SignedRevocation)}
-    counts = Counter(revocation.key for revocation in revocations | rules.revoked.entries)
-    return frozenset(key for key, count in counts.items() if count > MAX_OWN_REVOCATIONS)
+    revoked_keys = [revocation.key for revocation in revocations | rules.revoked.entries]
+
+    # All keys of a member share one quota.
+    changes = [document.change for document in documents if isinstance(document, SignedKeyChange)]
+    first_key_of = {change.key: change.first_key for change in changes}
+    counts = Counter(first_key_of.get(key, key) for key in revoked_keys)
+    keys = {*revoked_keys, *first_key_of}
+    return frozenset(key for key in keys if counts[first_key_of.get(key, key)] > MAX_OWN_REVOCATIONS)
 
 
 def _needs_more_signatures(rules: Rules, document: SignedDocument, over_quota: Set[PeerId]) -> bool:
@@ -129,24 +186,33 @@ def in_force_now(rules: Rules, held: Iterable[bytes], open_round: int | None) ->
 
 
 def find_outvoted(on_record: Rules, held: Iterable[bytes]) -> list[bytes]:
-    """Return the held amendments that can never apply.
+    """Return the held amendments and key changes that can never apply.
 
-    These are the ones whose epoch has another amendment in the commit records (`on_record`), and all that follow them.
+    These are the amendments whose epoch has another one in the commit records (`on_record`), all that follow them, and
+    the key changes that recorded ones have overtaken.
     """
+    losers: dict[str, bytes] = {}
     amendments: list[tuple[Amendment, bytes]] = []
     for data in held:
         document = decode(data)
         if isinstance(document, SignedAmendment):
             amendments.append((document.amendment, data))
+        elif isinstance(document, SignedKeyChange) and is_overtaken(on_record, document.change):
+            losers[digest_of(data)] = data
     amendments.sort(key=lambda pair: pair[0].epoch)
 
-    losers: dict[str, bytes] = {}
     for amendment, data in amendments:
         recorded = on_record.of_epoch(amendment.epoch)
         has_lost_its_epoch = recorded is not None and recorded.digest != digest_of(data)
         if has_lost_its_epoch or amendment.previous in losers:
             losers[digest_of(data)] = data
     return list(losers.values())
+
+
+def is_overtaken(rules: Rules, change: KeyChange) -> bool:
+    """Return whether the rules have another key change in the place of this one, or have passed over it."""
+    history = rules.history_from(change.first_key)
+    return history is not None and change.position <= history.position and not history.includes(change)
 
 
 @dataclass(frozen=True)
@@ -196,9 +262,50 @@ def judge(rules: Rules, held: Sequence[bytes], data: bytes) -> Accepted | Alread
     if len(held) >= MAX_DOCUMENTS:
         return Rejected("too_many", f"{MAX_DOCUMENTS} documents are held here, and that is the most")
 
+    if isinstance(document, SignedKeyChange):
+        return _judge_key_change(rules, held, data, document.change)
     if isinstance(document, SignedAmendment):
-        return _judge_amendment(rules, held, data, document)
-    return _judge_revocation(rules, held, data, document)
+        verdict = _judge_amendment(rules, held, data, document)
+    else:
+        verdict = _judge_revocation(rules, held, data, document)
+
+    # The document may have been signed with a key that a held change replaces, and so belong before that change.
+    is_refused = isinstance(verdict, Rejected) and verdict.code == "refused"
+    if is_refused and _key_changes_in(held) and _would_apply(rules, held, data):
+        return Accepted(data)
+    return verdict
+
+
+def _key_changes_in(held: Iterable[bytes]) -> dict[bytes, KeyChange]:
+    documents = {data: decode(data) for data in held}
+    return {data: document.change for data, document in documents.items() if isinstance(document, SignedKeyChange)}
+
+
+def _would_apply(rules: Rules, held: Iterable[bytes], data: bytes) -> bool:
+    """Return whether a document has a place among the held ones."""
+    _, applied = in_force_for(rules, (*held, data), _DISTANT_ROUND)
+    return data in applied
+
+
+def _judge_key_change(
+    rules: Rules, held: Sequence[bytes], data: bytes, change: KeyChange
+) -> Accepted | AlreadyKnown | Rejected:
+    """Accept a key change if it would apply without its unrecorded rivals, so that all peers come to hold the same."""
+    if any(signed.change == change for signed in rules.revoked.key_changes):
+        return AlreadyKnown()
+    rivals = {other for other, rival in _key_changes_in(held).items() if _claim_of(rival) == _claim_of(change)}
+    # The one that exceeds the limit is still accepted, because it shows other peers that the limit is exceeded.
+    if len(rivals) > MAX_RIVAL_KEY_CHANGES:
+        return Rejected("too_many", f"one key has signed more than {MAX_RIVAL_KEY_CHANGES} rival key changes")
+
+    others = [other for other in held if other not in rivals]
+    if _would_apply(rules, others, data):
+        return Accepted(data)
+    try:
+        apply_document(newest_of(rules, others), data)
+    except CharterError as error:
+        return Rejected("refused", str(error))
+    return Accepted(data)
 
 
 def _judge_revocation(

@@ -19,6 +19,16 @@ class _Part(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     """A table of the charter. Unknown keys are refused, so that a typo never weakens a rule."""
 
 
+class Predecessor(_Part, frozen=True, kw_only=True):
+    """The Shared Base of an earlier run, from which `tapestry successor` has founded this one."""
+
+    run_id: str = ""
+    """The earlier run's id. It is empty if this run continues no other."""
+    round: int = 0
+    record: str = ""
+    """The hex digest of that round's commit record, which is empty for round 0."""
+
+
 class RunTable(_Part, frozen=True, kw_only=True):
     name: str
     created: int
@@ -34,6 +44,7 @@ class RunTable(_Part, frozen=True, kw_only=True):
     contact: str = ""
     install_from: str = ""
     """The git URL from which the run's page tells volunteers to install Tapestry. Peers never fetch it."""
+    predecessor: Predecessor = Predecessor()
 
 
 class Recipe(_Part, frozen=True, kw_only=True):
@@ -386,7 +397,12 @@ class Region(_Part, frozen=True, kw_only=True):
 class Member(_Part, frozen=True, kw_only=True):
     name: str
     key: PeerId
-    """The member's root key, written as a peer id. It signs passports and never runs a peer."""
+    """The member's first key, written as a peer id. It signs passports and never runs a peer. It stays in the charter
+    when `tapestry run rekey` replaces it."""
+    recovery_key: PeerId = PeerId("")
+    """A second key that can replace the first, even if that is lost or stolen. No amendment can change it."""
+    recovery_signature: str = ""
+    """The member's signature on `recovery_key`, in hex. An amendment that introduces a recovery key needs it."""
 
 
 class Founders(_Part, frozen=True, kw_only=True):
@@ -447,6 +463,11 @@ class Charter(_Part, frozen=True, kw_only=True):
     def volunteers_may_vote(self) -> bool:
         """Whether anybody may join as a volunteer, and then become a voter."""
         return self.admits_volunteers and self.admission.volunteers == "vote"
+
+    @property
+    def has_unique_initial_weights(self) -> bool:
+        """Whether the initial weights came from a folder or an earlier run, so that peers have to keep them."""
+        return self.model.is_from_folder or bool(self.run.predecessor.run_id)
 
     @property
     def masks_in_groups(self) -> bool:

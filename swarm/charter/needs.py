@@ -23,6 +23,8 @@ _MASKED_OVERLAP_RELEASE = "0.11"
 """Earlier releases refuse secure sums whose trainers do not wait."""
 _WITHDRAWALS_RELEASE = "0.11"
 """Earlier releases cannot read a member's withdrawal of data."""
+_KEY_CHANGES_RELEASE = "0.11"
+"""Earlier releases cannot read recovery keys and key changes."""
 EARLIER_MAX_PARAMETERS = 10**12
 
 
@@ -60,6 +62,11 @@ def _has_joiners_in_names(charter: Charter) -> bool:
 def carries_withdrawals(charter: Charter) -> bool:
     """Return whether every peer of a run can read a withdrawal of data, and a restart that refers to one."""
     return not serialization.is_newer(_WITHDRAWALS_RELEASE, charter.needs or serialization.FIRST_RELEASE)
+
+
+def replaces_keys(charter: Charter) -> bool:
+    """Return whether every peer of a run can read a member's recovery key, and a change of its key."""
+    return not serialization.is_newer(_KEY_CHANGES_RELEASE, charter.needs or serialization.FIRST_RELEASE)
 
 
 def check_needs(charter: Charter) -> None:

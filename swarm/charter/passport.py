@@ -36,6 +36,8 @@ RUN_END = MAX_UNIX_S
 Servers need this, because they have no member's key with which to renew their passport. The member can still revoke it.
 """
 
+Role = Literal["peer", "observer", "recovery"]
+
 
 class Passport(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The statement about a peer that a member signs."""
@@ -50,8 +52,9 @@ class Passport(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """The Unix time in seconds from which the passport is valid."""
     expires: int
     """The Unix time in seconds from which the passport is refused."""
-    role: Literal["peer", "observer"] = "peer"
-    """An observer may ask for commit records and published figures, but not for the model or any update."""
+    role: Role = "peer"
+    """An observer may ask for commit records and published figures, but not for the model or any update. A recovery key
+    signs only passports with the role "recovery", which serve to read the records and deliver a key change."""
 
 
 class SignedPassport(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -70,20 +73,22 @@ def issue(
     jurisdiction: str,
     expires_s: float,
     now_s: float,
-    role: Literal["peer", "observer"] = "peer",
+    role: Role = "peer",
     *,
     run: str | None = None,
+    member: str = "",
 ) -> SignedPassport:
     """Return a passport for one of a member's peers, signed with the member's key. Both times are Unix seconds.
 
     Args:
         run: The run's id. It is the digest of the founding charter, so it must be given if `charter` is an amended one.
+        member: The member's name. It must be given if the key is not the one in the charter (`Rules.issue_passport`).
 
     Raises:
         PassportError: The key is not a member's, or the jurisdiction, the peer id or the expiry is invalid.
     """
     key = member_identity.peer_id
-    names = [member.name for member in charter.members if member.key == key]
+    names = [member] if member else [entry.name for entry in charter.members if entry.key == key]
     if not names:
         raise PassportError(f"{key} is not the key of a member of run {charter.run.name}")
     if peer_id == key:
@@ -177,7 +182,7 @@ def _sign(
     jurisdiction: str,
     expires_s: float,
     now_s: float,
-    role: Literal["peer", "observer"],
+    role: Role,
     run: str | None,
 ) -> SignedPassport:
     region = charter.region_of(jurisdiction)

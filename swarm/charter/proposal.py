@@ -16,8 +16,9 @@ from swarm.charter import epochs
 from swarm.charter import restart as restarts
 from swarm.charter.amendment import AMENDMENT_DOMAIN, Amendment, SignedAmendment, amendment_bytes, check_amendment
 from swarm.charter.cosigning import Signature, is_canonical_hex, verify_signature, with_signature
-from swarm.charter.epochs import Rules, amendment_signers, revocation_signers
+from swarm.charter.epochs import Rules, amendment_signers, check_members_keep_keys, revocation_signers
 from swarm.charter.holdings import may_revoke_alone
+from swarm.charter.key_change import SignedKeyChange
 from swarm.charter.manifest import Charter
 from swarm.charter.restart import SignedRestart
 from swarm.charter.revocation import REVOCATION_DOMAIN, SignedRevocation, check_revocation, revocation_bytes
@@ -30,7 +31,8 @@ Document = SignedAmendment | SignedRevocation | SignedRestart
 D = TypeVar("D", bound=Document)
 MAX_PROPOSAL_BYTES = epochs.MAX_DOCUMENT_BYTES
 MAX_DOCUMENTS = 256
-_RESTART_PREFIX = b'{"restart":'
+_RESTART_PREFIXES = (b'{"restart":', b'{"key_histories":')
+"""How a restart begins. Canonical JSON sorts its keys."""
 
 
 def next_epoch(rules: Rules, charter: Charter, reason: str, from_round: int = 1) -> SignedAmendment:
@@ -47,6 +49,7 @@ def next_epoch(rules: Rules, charter: Charter, reason: str, from_round: int = 1)
         reason=reason,
     )
     check_amendment(amendment, rules.charter)
+    check_members_keep_keys(rules, amendment.charter)
     return SignedAmendment(amendment=amendment)
 
 
@@ -62,7 +65,29 @@ def decode(data: bytes) -> list[Document]:
     lines = [line.strip() + b"\n" for line in data.split(b"\n") if line.strip()]
     if not 1 <= len(lines) <= MAX_DOCUMENTS:
         raise CharterError(f"the file has {len(lines)} lines, expected 1 to {MAX_DOCUMENTS} signed documents")
-    return [restarts.decode(line) if line.startswith(_RESTART_PREFIX) else epochs.decode(line) for line in lines]
+    return [_decode_line(line) for line in lines]
+
+
+def _decode_line(line: bytes) -> Document:
+    document = restarts.decode(line) if line.startswith(_RESTART_PREFIXES) else epochs.decode(line)
+    if isinstance(document, SignedKeyChange):
+        raise CharterError("a key change is no proposal, because only its own member signs it")
+    return document
+
+
+def without_signatures(document: D) -> D:
+    """Return the part of a document that all of its signers sign."""
+    if isinstance(document, SignedRestart):
+        return replace(document, signatures=(), key_histories=())
+    return replace(document, signatures=())
+
+
+def with_proof_of_keys(document: D, rules: Rules) -> D:
+    """Return the document with whatever it must carry to show that its signers' keys count."""
+    if not isinstance(document, SignedRestart):
+        return document
+    proven = restarts.with_key_histories(document, rules.founder_histories)
+    return replace(document, key_histories=proven.key_histories)
 
 
 def add_signature(document: D, rules: Rules, key: Identity) -> D:
@@ -72,11 +97,13 @@ def add_signature(document: D, rules: Rules, key: Identity) -> D:
         CharterError: The document breaks a rule, or this key may not sign it.
     """
     if isinstance(document, SignedRestart):
-        cosigned = restarts.sign_restart(document, _founding_charter(rules), key)
-        return replace(document, signatures=cosigned.signatures)
+        unproven = replace(document, key_histories=())  # The rules know the founders' keys better than a file does.
+        cosigned = restarts.sign_restart(unproven, _founding_charter(rules), key, rules.founder_histories)
+        return replace(document, signatures=cosigned.signatures, key_histories=cosigned.key_histories)
 
     if key.peer_id not in rules.member_keys:
-        raise CharterError(f"{key.peer_id} is not the key of a member in force")
+        no_member = f"{key.peer_id} is not the key of a member in force"
+        raise CharterError(rules.why_key_is_unusable(key.peer_id) or no_member)
     check(document, rules)
     domain, message = _signed_message(document)
     return replace(document, signatures=with_signature(document.signatures, key, domain, message))
@@ -85,7 +112,7 @@ def add_signature(document: D, rules: Rules, key: Identity) -> D:
 def eligible_signers(document: Document, rules: Rules) -> frozenset[PeerId]:
     """Return the keys whose signatures count for a document."""
     if isinstance(document, SignedRestart):
-        return frozenset(rules.charter.founders.keys)
+        return frozenset(rules.founder_keys)
     return rules.member_keys
 
 
@@ -133,6 +160,8 @@ def check(document: Document, rules: Rules) -> None:
             restarts.check_restart(payload, _founding_charter(rules))
         case SignedAmendment(amendment=payload):
             check_amendment(payload, rules.charter)
+            if payload.previous == rules.digest:
+                check_members_keep_keys(rules, payload.charter)
         case SignedRevocation(revocation=payload):
             check_revocation(payload)
     if payload.run_id != rules.run_id:
@@ -154,14 +183,15 @@ def count_signatures(document: Document, rules: Rules) -> tuple[int, int]:
     """Return the number of valid signatures that a document has, and the number that it needs."""
     match document:
         case SignedRestart():
-            founders = rules.charter.founders
-            return len(restarts.valid_signers(document).intersection(founders.keys)), founders.threshold
+            signers = restarts.valid_signers(document).intersection(rules.founder_keys)
+            return len(signers), rules.charter.founders.threshold
         case SignedAmendment():
             return len(amendment_signers(document, rules.member_keys)), rules.threshold
         case SignedRevocation():
             signers = revocation_signers(document, rules.member_keys)
             key = document.revocation.key
-            needed = 1 if key in signers and may_revoke_alone(rules, key) else rules.threshold
+            is_own = key in signers and rules.is_own_matter(document.revocation)
+            needed = 1 if is_own and may_revoke_alone(rules, key) else rules.threshold
             return len(signers), needed
 
 

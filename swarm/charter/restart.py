@@ -3,10 +3,15 @@
 A restart names the last record that counts, the voters of the next round, and a *term*, of which the highest wins. One
 that names an earlier record is a rollback. It needs as many founders' signatures as the charter did, and can be
 verified from the founding charter alone. `swarm.chain.restarts` applies it.
+
+A founder that has replaced its key signs with the new one, and the restart then carries that founder's key changes as
+proof. Old restarts must stay valid, so `verify_restart` also accepts a key that has been replaced since. Peers apply
+`check_keys_are_current` before they follow a new one.
 """
 
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from functools import lru_cache
 
 import msgspec
@@ -15,6 +20,8 @@ from swarm.charter.amendment import MAX_EPOCH
 from swarm.charter.checks import HEX_DIGEST, check_count, check_digest, check_peer_id
 from swarm.charter.cosigning import Signature, check_quorum, signers, with_signature
 from swarm.charter.documents import canonical, decode_as_written
+from swarm.charter.key_advice import replaced_key_advice
+from swarm.charter.key_change import KeyHistory, verify_history
 from swarm.charter.manifest import Charter
 from swarm.charter.rules import MAX_FOUNDERS, MAX_GENESIS_PEERS, check_voter_member_names
 from swarm.charter.signing import run_id
@@ -79,6 +86,8 @@ class SignedRestart(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
 
     restart: Restart
     signatures: tuple[Signature, ...] = ()
+    key_histories: tuple[KeyHistory, ...] = ()
+    """For each signer that has replaced its key, the changes that lead from the charter's key to its own."""
 
 
 def new_restart(
@@ -125,19 +134,37 @@ def decode(data: bytes) -> SignedRestart:
     )
 
 
-def sign_restart(signed: SignedRestart, charter: Charter, identity: Identity) -> SignedRestart:
+def sign_restart(
+    signed: SignedRestart, charter: Charter, identity: Identity, histories: Iterable[KeyHistory] = ()
+) -> SignedRestart:
     """Return the restart with one founder's signature added or replaced, in the order of the charter's founders.
+
+    Args:
+        histories: The founders' keys, as far as the caller knows them.
 
     Raises:
         CharterError: The restart breaks a rule, or the key is not a founder's.
     """
     check_restart(signed.restart, charter)
-    if identity.peer_id not in charter.founders.keys:
+    by_founder = {history.member.key: history for history in (*signed.key_histories, *histories) if history.changes}
+    keys = [by_founder[key].key if key in by_founder else key for key in charter.founders.keys]
+    if identity.peer_id not in keys:
+        for history in by_founder.values():
+            if identity.peer_id in history.keys:
+                raise CharterError(replaced_key_advice(history))
         raise CharterError(f"{identity.peer_id} is not one of the charter's founders")
 
     message = canonical_bytes(signed.restart)
-    signatures = with_signature(signed.signatures, identity, RESTART_DOMAIN, message, charter.founders.keys)
-    return SignedRestart(restart=signed.restart, signatures=signatures)
+    signatures = with_signature(signed.signatures, identity, RESTART_DOMAIN, message, keys)
+    return with_key_histories(SignedRestart(restart=signed.restart, signatures=signatures), by_founder.values())
+
+
+def with_key_histories(signed: SignedRestart, histories: Iterable[KeyHistory]) -> SignedRestart:
+    """Return the restart with those of the founders' histories that prove a signer's key, and no others."""
+    keys = {entry.key for entry in signed.signatures}
+    needed = [history for history in histories if history.key != history.member.key and history.key in keys]
+    needed.sort(key=lambda history: history.member.key)
+    return msgspec.structs.replace(signed, key_histories=tuple(needed))
 
 
 def verify_restart(signed: SignedRestart, charter: Charter) -> Restart:
@@ -152,11 +179,51 @@ def verify_restart(signed: SignedRestart, charter: Charter) -> Restart:
 
     # `valid_signers` counts any key, so all other signers have to be ruled out first.
     founders = charter.founders
-    strangers = {entry.key for entry in signed.signatures} - set(founders.keys)
+    strangers = {entry.key for entry in signed.signatures} - set(_proven_keys(signed, charter).values())
     if strangers:
         raise CharterError(f"the restart is signed by {min(strangers)}, which is not one of the charter's founders")
     check_quorum("the restart", len(valid_signers(signed)), founders.threshold, f"{len(founders.keys)} founders")
     return signed.restart
+
+
+def _proven_keys(signed: SignedRestart, charter: Charter) -> dict[PeerId, PeerId]:
+    """Return the one key with which each founder may have signed, by its key in the charter. Raises `CharterError`."""
+    keys = {key: key for key in charter.founders.keys}
+    if len(signed.key_histories) > len(keys):
+        raise CharterError("the restart carries more key histories than there are founders")
+    for history in signed.key_histories:
+        if history.member.key not in keys:
+            raise CharterError("the restart carries key changes of somebody who is not one of the charter's founders")
+        verify_history(history, signed.restart.run_id, charter.members)
+        keys[history.member.key] = history.key
+    return keys
+
+
+def check_keys_are_current(signed: SignedRestart, term: int, charter: Charter, histories: Iterable[KeyHistory]) -> None:
+    """Raise `CharterError` if a verified restart owes its quorum to keys that were replaced before it was made.
+
+    Args:
+        term: The restart's ballot term, which key changes refer to.
+        histories: The founders' keys, as far as the caller knows them.
+    """
+    proven_keys = _proven_keys(signed, charter)
+    carried = {history.member.key: history.changes for history in signed.key_histories}
+    for known in histories:
+        if known.newest is not None and term <= known.newest.term:
+            continue  # The restart is older than the change.
+
+        # The restart may carry changes that the caller has not heard of, but they must continue those that it knows.
+        history = known
+        for change in carried.get(known.member.key, ()):
+            with suppress(CharterError):
+                history = history.after(change)
+        if history.key != proven_keys[known.member.key]:
+            del proven_keys[known.member.key]
+
+    founders = charter.founders
+    current_signers = valid_signers(signed).intersection(proven_keys.values())
+    among = f"{len(founders.keys)} founders, with keys that have not been replaced,"
+    check_quorum("the restart", len(current_signers), founders.threshold, among)
 
 
 @lru_cache(_CACHED_RESTARTS)

@@ -6,13 +6,14 @@ order. This module tells whether that list covers a passport, and `swarm.charter
 revocation.
 
 No entry is ever removed from the list. However, a peer can get a new passport, from another member or its own, and an
-amendment can give an expelled member a new key.
+amendment can give an expelled member a new key. The list also has the key changes in force (`key_change.py`), because
+each of them retires a key.
 
 A member also uses a revocation to state that it has withdrawn data (`withdrawal.py`). That one covers no passport.
 """
 
 import hashlib
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 
 import msgspec
@@ -21,6 +22,8 @@ from swarm.charter.amendment import check_reason
 from swarm.charter.checks import check_digest, check_peer_id
 from swarm.charter.cosigning import Signature
 from swarm.charter.documents import canonical
+from swarm.charter.key_change import KeyHistory, SignedKeyChange, key_change_digest
+from swarm.charter.manifest import Member
 from swarm.charter.passport import SignedPassport
 from swarm.charter.passport import digest as passport_digest
 from swarm.charter.withdrawal import Withdrawal, check_withdrawal, describe_data
@@ -49,6 +52,11 @@ class Revocation(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     reason: str
     data: Withdrawal | None = None
     """If set, the member with this `key` withdraws data, and no passport."""
+
+    @property
+    def expels(self) -> bool:
+        """Whether this withdraws a whole key for another reason than that its member leaves."""
+        return not (self.peer or self.passport or self.data) and self.reason != LEAVES
 
 
 class SignedRevocation(
@@ -99,17 +107,36 @@ def describe_scope(revocation: Revocation) -> str:
 
 @dataclass(frozen=True)
 class Revoked:
-    """The list of revocations in force."""
+    """The revocations and the key changes in force."""
 
     entries: frozenset[Revocation] = frozenset()
+    key_changes: tuple[SignedKeyChange, ...] = ()
+    """The verified changes of all members, in the order in which they were applied."""
 
     @cached_property
     def digest(self) -> bytes:
-        """The SHA-256 over the sorted digests of the entries, or empty while nothing is revoked."""
-        if not self.entries:
+        """The SHA-256 over the sorted digests of the entries and of the key changes, or empty if there are none."""
+        if not (self.entries or self.key_changes):
             return b""
         entry_digests = sorted(map(revocation_digest, self.entries))
-        return hashlib.sha256("".join(entry_digests).encode()).digest()
+        change_digests = sorted(key_change_digest(signed.change) for signed in self.key_changes)
+        return hashlib.sha256("".join((*entry_digests, *change_digests)).encode()).digest()
+
+    def history_of(self, member: Member) -> KeyHistory:
+        """Return the keys of one of the charter's members."""
+        return KeyHistory(member, self._changes_by_first_key.get(member.key, ()))
+
+    def has_member(self, member: Member) -> bool:
+        """Return whether a member has left or has been expelled.
+
+        Leaving revokes only the current key. The recovery key can therefore undo it, in case a thief has signed it.
+        """
+        history = self.history_of(member)
+        return self.has_key(history.key) or self.has_expelled(history)
+
+    def has_expelled(self, history: KeyHistory) -> bool:
+        """Return whether the members have revoked any key of this member, which no key change undoes."""
+        return not self._expelled_keys.isdisjoint(history.keys)
 
     @cached_property
     def of_passports(self) -> frozenset[Revocation]:
@@ -121,21 +148,25 @@ class Revoked:
         """The entries that withdraw data, in the order of their digests."""
         return tuple(sorted(self.entries - self.of_passports, key=revocation_digest))
 
-    def withdraws(self, signed: SignedPassport) -> bool:
-        """Return whether any entry covers this passport."""
-        key = signed.signer
+    def withdraws(self, signed: SignedPassport, issuer: PeerId | None = None) -> bool:
+        """Return whether any entry covers this passport.
+
+        Args:
+            issuer: The member's current key, which answers for the passport even if a former key has signed it.
+        """
+        key = issuer or signed.signer
         if self.has_key(key) or self.has_peer(key, signed.payload.peer_id):
             return True
         # The passport is hashed only if its signer has any entry for a single passport.
         return key in self._keys_with_single_passports and (key, "", passport_digest(signed)) in self._scopes
 
-    def reason_for(self, signed: SignedPassport) -> str:
+    def reason_for(self, signed: SignedPassport, issuer: PeerId | None = None) -> str:
         """Return the reason of an entry that covers this passport, or an empty string if there is none."""
-        reasons = [entry.reason for entry in self.entries if Revoked(frozenset({entry})).withdraws(signed)]
+        reasons = [entry.reason for entry in self.entries if Revoked(frozenset({entry})).withdraws(signed, issuer)]
         return min(reasons, default="")
 
     def has_key(self, key: PeerId) -> bool:
-        """Return whether all passports of a key are withdrawn. If it is a member's, that member no longer counts."""
+        """Return whether all passports of a key are withdrawn. For a member, ask `has_member` instead."""
         return (key, "", "") in self._scopes
 
     def has_peer(self, key: PeerId, peer: PeerId) -> bool:
@@ -144,7 +175,23 @@ class Revoked:
 
     def plus(self, revocation: Revocation) -> "Revoked":
         """Return the list with one more entry."""
-        return Revoked(self.entries | {revocation})
+        return replace(self, entries=self.entries | {revocation})
+
+    def with_key_change(self, signed: SignedKeyChange) -> "Revoked":
+        """Return the list with one more key change, which the caller has verified."""
+        return replace(self, key_changes=(*self.key_changes, signed))
+
+    @cached_property
+    def _changes_by_first_key(self) -> dict[PeerId, tuple[SignedKeyChange, ...]]:
+        changes: dict[PeerId, tuple[SignedKeyChange, ...]] = {}
+        for signed in self.key_changes:
+            first_key = signed.change.first_key
+            changes[first_key] = (*changes.get(first_key, ()), signed)
+        return changes
+
+    @cached_property
+    def _expelled_keys(self) -> frozenset[PeerId]:
+        return frozenset(entry.key for entry in self.entries if entry.expels)
 
     @cached_property
     def _scopes(self) -> frozenset[tuple[str, str, str]]:

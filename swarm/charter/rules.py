@@ -51,6 +51,7 @@ from swarm.charter.checks import (
     check_unique,
     fold_name,
 )
+from swarm.charter.cosigning import is_canonical_hex
 from swarm.charter.data_rules import check_corpora, check_licences
 from swarm.charter.model import Model, check_vector
 from swarm.charter.needs import EARLIER_MAX_PARAMETERS, check_needs
@@ -133,6 +134,7 @@ MAX_FOUNDERS = 256
 MAX_GENESIS_PEERS = 4_096
 MAX_FAULTS = (MAX_GENESIS_PEERS - 1) // 3
 
+_MAX_PREDECESSOR_ROUND = 2**40
 _JURISDICTION = re.compile(r"[A-Z]{2}")
 
 
@@ -183,6 +185,13 @@ def _check_run(run: manifest.RunTable) -> None:
         raise CharterError("run.expires is not after run.created")
     check_number("run.final_rounds", run.final_rounds, 0, MAX_DECAY_ROUND)
     check_number("run.scoring_seconds", run.scoring_seconds, 0, int(MAX_ROUND_S))
+
+    predecessor = run.predecessor
+    if predecessor != manifest.Predecessor():
+        check_digest("run.predecessor.run_id", predecessor.run_id)
+        check_number("run.predecessor.round", predecessor.round, 0, _MAX_PREDECESSOR_ROUND)
+        if predecessor.round or predecessor.record:
+            check_digest("run.predecessor.record", predecessor.record)
 
 
 def _check_model(model: Model) -> None:
@@ -332,8 +341,13 @@ def _check_members(charter: manifest.Charter) -> None:
         if fold_name(member.name) == OPEN_MEMBER:
             raise CharterError(f'no member may be called "{OPEN_MEMBER}": volunteers of an open run go by it')
         check_peer_id("members.key", member.key)
+        if member.recovery_key:
+            check_peer_id("members.recovery_key", member.recovery_key)
+        if member.recovery_signature and not (member.recovery_key and is_canonical_hex(member.recovery_signature)):
+            raise CharterError("members.recovery_signature must be 128 hexadecimal digits, and needs a recovery_key")
     check_unique("member name", (fold_name(member.name) for member in charter.members))
-    check_unique("member key", (member.key for member in charter.members))
+    recovery_keys = [member.recovery_key for member in charter.members if member.recovery_key]
+    check_unique("member key", (*(member.key for member in charter.members), *recovery_keys))
     check_number("governance.amend_threshold", charter.governance.amend_threshold, 0, len(charter.members))
 
 

@@ -7,7 +7,8 @@ from typing import Any
 import msgspec
 
 from swarm.charter.amendment import MAX_REASON_CHARACTERS, Change
-from swarm.charter.manifest import Charter, Corpus, QualityVotes
+from swarm.charter.epochs import Rules
+from swarm.charter.manifest import Corpus, QualityVotes
 from swarm.charter.revocation import Revocation
 from swarm.charter.withdrawal import describe_withdrawal
 
@@ -198,10 +199,10 @@ def _describe_corpora(old: Sequence[Corpus], new: Sequence[Corpus]) -> list[str]
     return lines or ["the shared texts change their order"]
 
 
-def describe_revocation(revocation: Revocation, charter: Charter) -> str:
+def describe_revocation(revocation: Revocation, rules: Rules) -> str:
     """Describe what a revocation does. Its reason is only quoted, because its author chose it."""
-    member_by_key = {member.key: member.name for member in charter.members}
-    member = member_by_key.get(revocation.key)
+    history = rules.history_with(revocation.key)
+    member = None if history is None else history.member.name
     issuer = member or f"the key {revocation.key}"
     if revocation.data is not None:
         effect = describe_withdrawal(revocation.data)
@@ -211,7 +212,7 @@ def describe_revocation(revocation: Revocation, charter: Charter) -> str:
         effect = f"{revocation.peer}, a peer of {issuer}, is banned"
     elif member:
         effect = f"{member} is no longer a member, and all its peers are shut out"
-    elif charter.admits_volunteers:
+    elif rules.charter.admits_volunteers:
         effect = f"the volunteer {revocation.key} is banned"
     else:
         effect = f"all passports from {issuer} are cancelled"

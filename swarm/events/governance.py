@@ -4,10 +4,10 @@ from swarm.events.base import Event
 
 
 class DocumentTaken(Event, frozen=True, kw_only=True):
-    """This peer has received a new, valid amendment or revocation. `RulesInForce` follows when it takes effect."""
+    """This peer has received a new, valid governance document. `RulesInForce` follows when it takes effect."""
 
     kind: str
-    """The kind of document: `amendment` or `revocation`."""
+    """The kind of document: `amendment`, `revocation` or `key change`."""
     digest: str
     told: str
     """A sentence that describes the document's effect."""

@@ -12,23 +12,27 @@ is waiting for the keys and signatures of its founding members:
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from types import UnionType
 from typing import Any
 
 from swarm.charter import files
+from swarm.charter.checks import fold_name
 from swarm.charter.cosigning import verify_signature
 from swarm.charter.epochs import Rules
 from swarm.charter.holdings import newest_of
+from swarm.charter.key_advice import lost_key_advice, replaced_key_advice
 from swarm.charter.manifest import Charter
+from swarm.charter.needs import replaces_keys
 from swarm.charter.rules import check_charter
 from swarm.charter.signing import CHARTER_DOMAIN, SignedCharter, canonical_bytes, valid_signers, verify_charter
 from swarm.errors import CharterError
 from swarm.governance.draft import membership_tables
-from swarm.governance.invitations import USED, digests_of, reply_to
+from swarm.governance.invitations import NOT_BEGUN_WITH_RECOVERY_KEYS, USED, digests_of, reply_to
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.net.invite import Invitation
+from swarm.net.invite import Invitation, Invite, encode
 from swarm.net.server import ASK_EVERY_S
 from swarm.storage.documents import DocumentStore
 from swarm.storage.memory_store import MemoryStore
@@ -45,6 +49,10 @@ class Applicant:
     invitation: Invitation
     member: Identity
     peer: PeerId
+    make_recovery_key: Callable[[], PeerId] | None = None
+    """Returns the member's recovery key. It is called only if the run can take one, and this is not a member yet."""
+    key_file: Path = Path("NEW_KEY")
+    """The file of `member`, for the commands that errors suggest."""
     is_member: bool = False
     """Whether it has agreed to the charter, and the rules in force name its key."""
     founding: SignedCharter | None = None
@@ -57,6 +65,10 @@ class Applicant:
     """The digest of the rules to which this member has consented, or "" until it has."""
     _signature: str = ""
     """A founder's signature on the draft, in hex, or "" until it has signed."""
+    _takes_recovery_key: bool = False
+    """Whether the run's nodes and peers can read a recovery key."""
+    _recovery_key: PeerId | None = None
+    """The recovery key in this member's replies, if they name one."""
 
     @property
     def is_founder(self) -> bool:
@@ -146,7 +158,10 @@ class Applicant:
         await self._reply(ask, declines=True)
 
     async def _reply(self, ask: Ask, *, declines: bool = False) -> wire.Signing | wire.Refusal:
-        reply = reply_to(self.invitation.secret, self.member, self.peer, declines=declines)
+        if self._takes_recovery_key and self.make_recovery_key is not None and not self._recovery_key:
+            self._recovery_key = self.make_recovery_key()
+        secret = self.invitation.secret
+        reply = reply_to(secret, self.member, self.peer, declines=declines, recovery_key=self._recovery_key)
         request = wire.AnswerInvitation(reply, self._agreed_digest, self._signature)
         return await ask(request, wire.Signing | wire.Refusal)
 
@@ -155,21 +170,46 @@ class Applicant:
         if self._founding_rules is None:
             answer = await ask(wire.GetCharter(), wire.CharterIs | wire.Refusal)
             if isinstance(answer, wire.Refusal):
+                self._takes_recovery_key = answer.code == NOT_BEGUN_WITH_RECOVERY_KEYS.code
                 return None
             self.founding = files.decode_bytes(answer.charter)
             self._founding_rules = Rules.genesis(verify_charter(self.founding))
-            if self.is_founder:
-                self._check_founded_as_drafted(self.founding)
 
         answer = await ask(wire.GetDocuments(), wire.DocumentsAre | wire.Refusal)
         documents = answer.documents if isinstance(answer, wire.DocumentsAre) else ()
         self.documents = DocumentStore(MemoryStore(), lambda _: None).take(self._founding_rules, documents)
-        return newest_of(self._founding_rules, self.documents)
+        rules = newest_of(self._founding_rules, self.documents)
+        self._takes_recovery_key = replaces_keys(rules.charter)
 
-    def _check_founded_as_drafted(self, founding: SignedCharter) -> None:
+        self._check_name_is_ours(rules)
+        if self.is_founder and self.founding is not None:
+            self._check_founded_as_drafted(self.founding, rules)
+        return rules
+
+    def _check_name_is_ours(self, rules: Rules) -> None:
+        """Raise CharterError if the invited member is in the run under another key. No invitation can change that."""
+        key = self.member.peer_id
+        for member in rules.active_members:
+            history = rules.revoked.history_of(member)
+            if fold_name(member.name) != fold_name(self.invitation.name) or key == history.key:
+                continue
+            if key in history.keys:
+                raise CharterError(f"{replaced_key_advice(history)}. Then give the new key with --member-key")
+            if key == history.recovery_key:
+                raise CharterError(rules.why_key_is_unusable(key))
+
+            invite = encode(Invite(rules.run_id, self.invitation.invite.addresses))
+            advice = lost_key_advice(history, invite, self.key_file)
+            again = ". After `run rekey`, type this line again" if history.recovery_key else ""
+            raise CharterError(
+                f"{USED.reason}: if that was you, give the same --state or --member-key, and if not, warn the others. "
+                f"{advice}{again}"
+            )
+
+    def _check_founded_as_drafted(self, founding: SignedCharter, rules: Rules) -> None:
         """Raise CharterError unless this member is among the run's founders, and all of them have signed."""
         founder_keys = frozenset(founding.charter.founders.keys)
-        if self.member.peer_id not in founder_keys:
+        if self.member.peer_id not in rules.founder_keys:
             raise self._refusal_error(USED)  # the refusal that a node sends if another key has used the invitation
         if valid_signers(founding) != founder_keys:
             raise CharterError("the run has begun with a charter that not all members signed: tell the others")
@@ -183,9 +223,12 @@ class Applicant:
         keys = {member.name: (member.key, peer) for member, peer in members_with_peers}
         # These tables say who votes and signs. They must be exactly those that equal members with these keys get.
         drafted_tables = (charter.members, charter.founders, charter.genesis)
-        if keys.get(name) != (self.member.peer_id, self.peer) or not charter.region_of(country):
+        recovery_keys = {member.name: member.recovery_key for member in charter.members}
+        has_own_keys = keys.get(name) == (self.member.peer_id, self.peer)
+        has_own_recovery_key = recovery_keys.get(name) == (self._recovery_key or "")
+        if not (has_own_keys and has_own_recovery_key) or not charter.region_of(country):
             fault = f"does not have this machine's keys for {name} in {country}"
-        elif drafted_tables != membership_tables(keys):
+        elif drafted_tables != membership_tables(keys, recovery_keys):
             fault = "does not give every member one vote and one signature"
         else:
             return

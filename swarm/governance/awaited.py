@@ -57,8 +57,7 @@ def find_absent_members(
     if len(charter.members) < 2 or (charter.run.final_rounds and has_finished):
         return NOTHING_AWAITED
 
-    keys_in_force = rules.member_keys
-    members = [member.name for member in charter.members if member.key in keys_in_force]
+    members = [member.name for member in rules.active_members]
     absent = tuple(name for name in members if name not in present)
     pauses = isinstance(charter.aggregation, SecureSum) and len(present) < SECURE_MEMBERS
     return replace(NOTHING_AWAITED, absent=absent, pauses=pauses)

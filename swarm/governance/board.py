@@ -69,6 +69,7 @@ class OpenInvitation:
     """The key with which the invited member has replied, or "" until it has."""
     status: wire.SigningStatus
     """This is "invited" before any reply, "here" once the member has accepted, or "declined"."""
+    reply: wire.Reply | None = None
 
 
 class Board:
@@ -183,24 +184,23 @@ class Board:
         rules = self.rules
         signers = frozenset[PeerId]()
         with suppress(CharterError):
-            signers = self._signers(_admission_proposal(rules, invitation.invited, key).id)
-        active_keys = rules.member_keys
-        members = [member for member in rules.charter.members if member.key in active_keys]
-        return wire.Signing(tuple((member.name, "signed" if member.key in signers else "here") for member in members))
+            signers = self._signers(_admission_proposal(rules, invitation).id)
+        keys = {member.name: rules.key_of(member) for member in rules.active_members}
+        return wire.Signing(tuple((name, "signed" if key in signers else "here") for name, key in keys.items()))
 
     def invitations(self) -> list[OpenInvitation]:
         """Return the open invitations, oldest first."""
-        replies: dict[PeerId, tuple[PeerId, wire.SigningStatus]] = {}
+        replies: dict[PeerId, tuple[PeerId, wire.SigningStatus, wire.Reply]] = {}
         for key, reply in self._of_type(wire.Reply):
             if reply.declines:  # declining is final
-                replies[reply.ticket] = (key, "declined")
+                replies[reply.ticket] = (key, "declined", reply)
             else:
-                replies.setdefault(reply.ticket, (key, "here"))
+                replies.setdefault(reply.ticket, (key, "here", reply))
 
         invitations: list[OpenInvitation] = []
         for _, invited in self._of_type(wire.Invited):
-            key, status = replies.get(invited.ticket, (PeerId(""), "invited"))
-            invitations.append(OpenInvitation(invited, key, status))
+            key, status, reply = replies.get(invited.ticket, (PeerId(""), "invited", None))
+            invitations.append(OpenInvitation(invited, key, status, reply))
         return invitations
 
     def proposals(self, head: int = 0) -> list[OpenProposal]:
@@ -217,7 +217,7 @@ class Board:
         for invitation in self.invitations():
             if invitation.status == "here":
                 with suppress(CharterError):
-                    admission = _admission_proposal(self.rules, invitation.invited, invitation.key)
+                    admission = _admission_proposal(self.rules, invitation)
                     documents_by_id.setdefault(admission.id, admission.documents)
 
         still_open: list[OpenProposal] = []
@@ -244,10 +244,11 @@ class Board:
                 for signatures, hex_signature in zip(signature_lists, endorsed.signatures, strict=False):
                     signatures.append(Signature(key=key, signature=hex_signature))
 
-        return [
+        signed = [
             proposal.with_valid_signatures(document, signatures, proposal.eligible_signers(document, rules))
             for document, signatures in zip(documents, signature_lists, strict=True)
         ]
+        return [proposal.with_proof_of_keys(document, rules) for document in signed]
 
     def statement_for(self, signed: Sequence[proposal.Document], key: Identity) -> wire.Sealed:
         """Return the shortest statement that passes on the signatures of these documents, which `key` has signed."""
@@ -290,7 +291,8 @@ def _statement_id(sealed: wire.Sealed) -> bytes:
 
 
 @lru_cache(64)
-def _admission_proposal(rules: Rules, invited: wire.Invited, key: PeerId) -> OpenProposal:
-    """Return the proposal to admit an invited member under the key with which it has replied."""
-    documents = (admission_amendment(rules, invited.name, invited.country, key),)
+def _admission_proposal(rules: Rules, invitation: OpenInvitation) -> OpenProposal:
+    """Return the proposal to admit an invited member under the keys with which it has replied."""
+    invited = invitation.invited
+    documents = (admission_amendment(rules, invited.name, invited.country, invitation.key, invitation.reply),)
     return OpenProposal(id_of(documents), documents)

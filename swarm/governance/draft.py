@@ -22,15 +22,25 @@ from swarm.charter.checks import fold_name
 from swarm.charter.cosigning import Signature, is_canonical_hex, verify_signature
 from swarm.charter.documents import read_document
 from swarm.charter.manifest import CROSSING_MEMBERS, Founders, Genesis, Mean, Member, Region
+from swarm.charter.needs import replaces_keys
 from swarm.charter.rules import check_charter
 from swarm.charter.signing import CHARTER_DOMAIN, SignedCharter, canonical_bytes, run_id
 from swarm.clock import WallClock
 from swarm.errors import CharterError, ProtocolError, StateError, UsageError
-from swarm.governance.invitations import UNKNOWN, USED, VALID_S, read_reply, ticket_of
+from swarm.governance.invitations import (
+    NOT_BEGUN,
+    NOT_BEGUN_WITH_RECOVERY_KEYS,
+    UNKNOWN,
+    USED,
+    VALID_S,
+    read_reply,
+    ticket_of,
+)
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.invite import SECRET_BYTES
 from swarm.storage.disk import replace_file
+from swarm.versioning import serialization
 
 INVITATIONS_NAME = "invitations.json"
 
@@ -47,6 +57,12 @@ class Invitee(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     peer: PeerId = PeerId("")
     signature: str = ""
     declines: bool = False
+    recovery_key: PeerId = PeerId("")
+
+    @property
+    def keys(self) -> set[PeerId]:
+        """All keys that this member has sent."""
+        return {key for key in (self.key, self.peer, self.recovery_key) if key}
 
     @property
     def status(self) -> wire.SigningStatus:
@@ -58,15 +74,21 @@ class Invitee(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
         return "here" if self.key else "invited"
 
 
-def membership_tables(keys: Mapping[str, tuple[PeerId, PeerId]]) -> tuple[tuple[Member, ...], Founders, Genesis]:
+def membership_tables(
+    keys: Mapping[str, tuple[PeerId, PeerId]], recovery_keys: Mapping[str, PeerId] | None = None
+) -> tuple[tuple[Member, ...], Founders, Genesis]:
     """Return the charter's tables for equal members, each of which is a founder and has one voting peer.
 
     `Genesis` is the table that names the voters of the first round.
 
     Args:
         keys: for each member's name, its own key and that of its peer.
+        recovery_keys: the recovery keys of the members that have one, by name.
     """
-    members = tuple(Member(name=name, key=key) for name, (key, _) in keys.items())
+    recovery_keys = recovery_keys or {}
+    members = tuple(
+        Member(name=name, key=key, recovery_key=recovery_keys.get(name, PeerId(""))) for name, (key, _) in keys.items()
+    )
     more_than_two_thirds = 2 * len(keys) // 3 + 1
     founders = Founders(keys=tuple(member.key for member in members), threshold=more_than_two_thirds)
     genesis = Genesis(peers=tuple(peer for _, peer in keys.values()), members=tuple(keys))
@@ -89,7 +111,7 @@ def has_small_region(regions: Sequence[Region], countries: Sequence[str]) -> boo
 
 def save_invitees(charter: Path, invitees: Sequence[Invitee]) -> None:
     """Write `invitations.json` beside the charter. Only its owner can read it, because it holds the secrets."""
-    replace_file(charter.with_name(INVITATIONS_NAME), [msgspec.json.encode(invitees)], mode=0o600)
+    replace_file(charter.with_name(INVITATIONS_NAME), [serialization.to_json(list(invitees))], mode=0o600)
 
 
 def is_draft(charter: Path) -> bool:
@@ -152,6 +174,11 @@ class Draft:
         """Whether all members have signed, so that the run can begin."""
         return all(invitee.signature for invitee in self.invitees)
 
+    @property
+    def not_begun(self) -> wire.Refusal:
+        """The answer to any request but a reply, which also tells members whether to name a recovery key."""
+        return NOT_BEGUN_WITH_RECOVERY_KEYS if replaces_keys(self._template) else NOT_BEGUN
+
     def answer(self, request: wire.AnswerInvitation) -> wire.Signing | wire.Refusal:
         """Store a member's keys and signature, and answer with everybody's status and, if it is new, the charter.
 
@@ -167,7 +194,7 @@ class Draft:
         invitee = self.invitees[index]
         if invitee.key not in ("", key):
             return USED
-        if any({key, reply.peer} & {other.key, other.peer} for other in self.invitees if other is not invitee):
+        if any({key, reply.peer, reply.recovery_key} & other.keys for other in self.invitees if other is not invitee):
             return wire.Refusal("shared_key", "another member has these keys: give each its own --state")
         if request.signature and not is_canonical_hex(request.signature):
             raise ProtocolError("a signature that is not 128 hexadecimal digits")
@@ -181,8 +208,11 @@ class Draft:
 
     def _store_reply(self, index: int, key: PeerId, reply: wire.Reply, signature: str) -> None:
         previous = self.invitees[index]
-        self.invitees[index] = replace(previous, key=key, peer=reply.peer, declines=reply.declines)
-        if (key, reply.peer) != (previous.key, previous.peer):
+        recovery_key = reply.recovery_key if replaces_keys(self._template) else PeerId("")
+        self.invitees[index] = replace(
+            previous, key=key, peer=reply.peer, recovery_key=recovery_key, declines=reply.declines
+        )
+        if (key, reply.peer, recovery_key) != (previous.key, previous.peer, previous.recovery_key):
             self._rebuild_charter()
 
         may_sign = self.run_id and not previous.signature
@@ -235,7 +265,8 @@ class Draft:
             if invitee.name not in placeholders:
                 raise UsageError(f"the members in {self._path} were changed: undo that, or found the run again")
             keys[invitee.name] = (invitee.key, invitee.peer) if invitee.key else placeholders[invitee.name]
-        members, founders, genesis = membership_tables(keys)
+        recovery_keys = {invitee.name: invitee.recovery_key for invitee in self.invitees}
+        members, founders, genesis = membership_tables(keys, recovery_keys)
         self.charter = replace(template, members=members, founders=founders, genesis=genesis)
 
         self.run_id = ""

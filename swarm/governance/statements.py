@@ -17,8 +17,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 
-from msgspec.structs import replace
-
 from swarm.charter import proposal
 from swarm.charter.checks import check_name, fold_name
 from swarm.charter.cosigning import is_canonical_hex
@@ -52,7 +50,7 @@ class PostedProposal:
 
 def id_of(documents: Sequence[proposal.Document]) -> str:
     """Return a proposal's id, which does not depend on its signatures."""
-    unsigned = (proposal.encode(replace(document, signatures=())) for document in documents)
+    unsigned = (proposal.encode(proposal.without_signatures(document)) for document in documents)
     return hashlib.sha256(b"".join(unsigned)).hexdigest()
 
 
@@ -75,7 +73,7 @@ def parse_proposal(data: bytes) -> PostedProposal:
     first = documents[0]
     claimed_signers = {signature.key for signature in first.signatures}
     valid_signatures = proposal.with_valid_signatures(first, first.signatures, claimed_signers).signatures
-    unsigned = tuple(replace(document, signatures=()) for document in documents)
+    unsigned = tuple(proposal.without_signatures(document) for document in documents)
     return PostedProposal(
         id=id_of(unsigned),
         documents=documents,
@@ -97,7 +95,7 @@ class StatementFilter:
         self._next_term = next_term
         self._now_s = now_s
         self._member_keys = rules.member_keys
-        self._allowed_authors = self._member_keys.union(rules.charter.founders.keys)
+        self._allowed_authors = self._member_keys.union(rules.founder_keys)
 
         # What has been admitted so far.
         self._total_bytes = 0

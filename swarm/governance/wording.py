@@ -11,6 +11,7 @@ from swarm.charter import proposal
 from swarm.charter.amendment import Change, SignedAmendment, changes
 from swarm.charter.countries import format_countries
 from swarm.charter.epochs import Rules
+from swarm.charter.manifest import Member
 from swarm.charter.restart import Restart, SignedRestart
 from swarm.charter.revocation import SignedRevocation
 from swarm.charter.wording import describe_change, describe_revocation
@@ -55,7 +56,7 @@ def effects(document: proposal.Document, rules: Rules) -> list[str]:
                 lines += _describe_change(change)
             return lines
         case SignedRevocation(revocation=revocation):
-            return [describe_revocation(revocation, rules.charter)]
+            return [describe_revocation(revocation, rules)]
         case SignedRestart(restart=restart):
             return _describe_restart(restart, rules)
 
@@ -85,7 +86,7 @@ def _describe_withdrawals(ids: Sequence[str], clean_round: int, rules: Rules) ->
     for revocation in rules.revoked.withdrawals:
         withdrawal = revocation.data
         if withdrawal is not None and withdrawal.id in ids and withdrawal.first_round > clean_round:
-            lines.append(describe_revocation(revocation, rules.charter))
+            lines.append(describe_revocation(revocation, rules))
             unknown_ids.discard(withdrawal.id)
     if unknown_ids:
         lines.append("it claims to undo withdrawn data, but no member's statement here confirms that")
@@ -106,8 +107,8 @@ def unsigned_by(document: proposal.Document, signers: Iterable[PeerId], rules: R
     """Return the names of those who may still sign a document."""
     names: dict[PeerId, str] = {}
     for member in rules.charter.members:
-        has_left = rules.revoked.has_key(member.key)
-        names[member.key] = f"{member.name} (has left, and signs by file)" if has_left else member.name
+        has_left = rules.revoked.has_member(member)
+        names[rules.key_of(member)] = f"{member.name} (has left, and signs by file)" if has_left else member.name
     missing = proposal.eligible_signers(document, rules).difference(signers)
     return sorted(names.get(key, f"…{key[-8:]}") for key in missing)
 
@@ -148,15 +149,31 @@ def _describe_change(change: Change) -> list[str]:
     if change.key not in ("members", "regions"):
         return describe_change(change)
 
+    if change.key == "members":
+        return _describe_members(change.old, change.new) or ["the members change their order"]
+
     old = set(change.old)
     new = set(change.new)
-    lines = [f"{entry.name} is removed from the {change.key}" for entry in change.old if entry not in new]
-    added = [entry for entry in change.new if entry not in old]
-    if change.key == "regions":
-        lines += [f"new region {region.name} of {format_countries(region.jurisdictions)}" for region in added]
-    else:
-        lines += [f"new member {member.name} with key fingerprint {key_fingerprint(member.key)}" for member in added]
-    return lines or [f"the {change.key} change their order"]
+    lines = [f"{region.name} is removed from the regions" for region in change.old if region not in new]
+    added = [region for region in change.new if region not in old]
+    lines += [f"new region {region.name} of {format_countries(region.jurisdictions)}" for region in added]
+    return lines or ["the regions change their order"]
+
+
+def _describe_members(old: Sequence[Member], new: Sequence[Member]) -> list[str]:
+    """Return a line for each member that an amendment removes, adds, or gives a recovery key."""
+    before = {(member.name, member.key): member for member in old}
+    after = {(member.name, member.key): member for member in new}
+    lines = [f"{name} is removed from the members" for name, key in before if (name, key) not in after]
+    for name_and_key, member in after.items():
+        if name_and_key not in before:
+            lines.append(f"new member {member.name} with key fingerprint {key_fingerprint(member.key)}")
+        elif member.recovery_key != before[name_and_key].recovery_key:
+            lines.append(
+                f"{member.name} gets a recovery key, which can replace its key. Check with {member.name} that its "
+                f"fingerprint is {key_fingerprint(member.recovery_key)}"
+            )
+    return lines
 
 
 def describe_missed_finish(last_round: int, members: Sequence[str], next_step: str) -> str:

@@ -126,7 +126,11 @@ class Membership:
 
 def _refusal_error(ctx: Context, signed: SignedPassport, refusal: Refused) -> RunExpiredError | PassportError:
     """Return the error that explains why the run no longer accepts this peer's own passport."""
-    revocation_reason = ctx.run.rules.revoked.reason_for(signed)
+    rules = ctx.run.rules
+    advice = rules.why_key_change_excludes(signed)
+    if advice:
+        return PassportError(advice)
+    revocation_reason = rules.revocation_reason(signed)
     if revocation_reason == LEAVES:
         return RunExpiredError(f"{signed.payload.member} has left the run")
 

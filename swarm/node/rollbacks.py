@@ -14,7 +14,7 @@ from collections.abc import Sequence
 
 from swarm import events
 from swarm.chain.position import ChainPosition
-from swarm.chain.restarts import ballot_term, next_term, read_restart, read_restarts
+from swarm.chain.restarts import ballot_term, check_signers, next_term, read_restart, read_restarts
 from swarm.chain.run import Run
 from swarm.chain.voter_set import sample_peers
 from swarm.charter import restart as restart_documents
@@ -64,6 +64,7 @@ async def _consider_restart(
     restart = read_restart(document, replica.run)
     if local.me not in restart.peers:
         raise ProtocolError("a restart that names other voters")
+    check_signers(document, replica.run, replica.run.rules)
 
     servers = sorted({*local.seeds, *replica.voter_set.witnesses})
     has_state = False

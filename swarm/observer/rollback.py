@@ -429,7 +429,7 @@ class Rollback:
             return False
 
         passport = passports.decode(announcement.passport)
-        is_banned = self._chain.end.rules.revoked.withdraws(passport)
+        is_banned = bool(self._chain.end.rules.revocation_reason(passport))
         if is_banned or not announcement.dialable or not may_vote(self._run.charter, passport.payload.member):
             return False
         return isinstance(self._run.rules.admit(passport, peer, announcement.at), Admitted)

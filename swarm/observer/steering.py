@@ -9,9 +9,11 @@ later one usually notices the conflict there and stops.
 """
 
 import asyncio
+from bisect import bisect_left
 from collections.abc import Callable, Sequence, Set
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from itertools import islice
 
 from swarm.chain.held_out import Curve, curve_at
 from swarm.chain.position import ChainPosition, walk_stored_chain
@@ -22,7 +24,11 @@ from swarm.charter import passport as passports
 from swarm.charter.admission import Admitted
 from swarm.charter.amendment import SignedAmendment
 from swarm.charter.epochs import Rules
-from swarm.charter.holdings import in_force_now, newest_of
+from swarm.charter.holdings import in_force_now, is_overtaken, newest_of
+from swarm.charter.key_advice import replaced_key_advice
+from swarm.charter.key_change import SignedKeyChange
+from swarm.charter.manifest import Member
+from swarm.charter.passport import SignedPassport
 from swarm.clock import monotonic_s
 from swarm.errors import CharterError, NetworkError, StateError
 from swarm.identity.peer_id import PeerId
@@ -147,6 +153,39 @@ class Steering:
                 members[participant.peer] = participant.member
         return members | {peer: self._entrance.member_of(peer) for peer in self._announced}
 
+    def passports_of(self, member: str) -> dict[PeerId, SignedPassport]:
+        """Return the newest passport of each peer of a member that is online or appears in a recent record."""
+        self._report("reading the recent records")
+        first = self._chain.position(max(0, self.end.round - RECENT_RECORDS))
+        shown = {signed.payload.peer_id: signed for signed in self.end.voter_set.passports}
+        for _, decided in walk_stored_chain(self._genesis, self._chain.record, first):
+            shown |= {entry.peer: entry.passport for entry in decided.roster.participants if entry.passport}
+        shown |= {peer: passports.decode(entry.passport) for peer, entry in self._announced.items()}
+        return {peer: signed for peer, signed in shown.items() if signed.payload.member == member}
+
+    def first_peers_of(self, member: Member) -> set[PeerId]:
+        """Return the peers with which a member began: those in the charter, or else those in its first roster."""
+        founding_members = self._genesis.charter.members
+        named = {peer for peer, name in self._genesis.genesis_members.items() if name == member.name}
+        if named and any(entry.key == member.key for entry in founding_members):
+            return named
+
+        def is_member_after(round_number: int) -> bool:
+            return self._chain.position(round_number).rules.history_from(member.key) is not None
+
+        admitted_in = bisect_left(range(self.end.round + 1), True, key=is_member_after)
+        start = self._chain.position(max(0, admitted_in - 1))
+        for _, decided in islice(walk_stored_chain(self._genesis, self._chain.record, start), RECENT_RECORDS):
+            peers = {entry.peer for entry in decided.roster.participants if entry.member == member.name}
+            if peers:
+                return peers
+        return set()
+
+    async def rules_at(self, peer: PeerId) -> Rules:
+        """Return the rules that follow from the records and from the documents which one peer holds."""
+        store = DocumentStore(MemoryStore())
+        return newest_of(self.end.rules, store.take(self.end.rules, await self._entrance.documents_of(peer)))
+
     async def names(self) -> tuple[dict[PeerId, str], bool]:
         """Return the peers' names on the run's page, and whether all nodes that keep these names have answered."""
         profiles, are_complete = await self.profiles()
@@ -268,8 +307,7 @@ class Steering:
 
     async def _has_accepted(self, peer: PeerId, documents: Sequence[bytes]) -> bool:
         """Return whether a peer now holds all the documents. Raises ConflictError if it holds a rival amendment."""
-        store = DocumentStore(MemoryStore())
-        its_rules = newest_of(self.end.rules, store.take(self.end.rules, await self._entrance.documents_of(peer)))
+        its_rules = await self.rules_at(peer)
         for data in documents:
             _check_no_conflict(its_rules, data)
         return all(_includes(its_rules, data) for data in documents)
@@ -322,8 +360,17 @@ def _rules_after(rules: Rules, documents: Sequence[bytes]) -> Rules:
 
 
 def _check_no_conflict(rules: Rules, data: bytes) -> None:
-    """Raise ConflictError if the document is an amendment, and the rules have another one in or before its epoch."""
+    """Raise an error if the rules have another document in the place of this one.
+
+    Raises:
+        ConflictError: it is an amendment, and the rules have another one in or before its epoch.
+        CharterError: it is a key change that another one has overtaken.
+    """
     document = epochs.decode(data)
+    if isinstance(document, SignedKeyChange):
+        history = rules.history_from(document.change.first_key)
+        if history is not None and is_overtaken(rules, document.change):
+            raise CharterError(f"another change has won: {replaced_key_advice(history)}")
     if not isinstance(document, SignedAmendment):
         return
     epoch = document.amendment.epoch
@@ -336,8 +383,10 @@ def _check_no_conflict(rules: Rules, data: bytes) -> None:
 
 
 def _includes(rules: Rules, data: bytes) -> bool:
-    """Return whether an amendment or a revocation is already part of the rules."""
+    """Return whether a document is already part of the rules."""
     document = epochs.decode(data)
+    if isinstance(document, SignedKeyChange):
+        return any(signed.change == document.change for signed in rules.revoked.key_changes)
     if not isinstance(document, SignedAmendment):
         return document.revocation in rules.revoked.entries
     existing = rules.of_epoch(document.amendment.epoch)

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 
 from swarm.chain.position import newer_restart
 from swarm.chain.records import Decided, Record, Value, round_of, rules_after
-from swarm.chain.restarts import ballot_term, read_restarts
+from swarm.chain.restarts import ballot_term, check_signers, read_restarts
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
 from swarm.chain.schedule import next_step, step_without_results
@@ -317,7 +317,7 @@ class Replica:
         """Put the founders' restarts into the inbox, if they lead to a later term than any that this peer knows.
 
         Raises:
-            ProtocolError: They are invalid, or this peer has already taken a different restart of the same term.
+            ProtocolError: They are invalid, rely on a replaced key, or rival a restart that this peer has taken.
         """
         newest = newer_restart(self.run, documents, self.voter_set.term, load_restarts(self.store))
         pending_term = 0
@@ -325,6 +325,7 @@ class Replica:
             pending_term = ballot_term(self.run, read_restarts(self.inbox.restarts, self.run))
         if newest is None or ballot_term(self.run, newest) <= pending_term:
             return
+        check_signers(documents[-1], self.run, self.run.rules)
 
         self.inbox.restarts = documents
         if newest.round > self.head.round:

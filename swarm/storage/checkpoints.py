@@ -88,7 +88,7 @@ class Checkpoints:
         self._run = run
         self._own_peer = me
         self._store = store
-        store.keeps_initial_state = run.charter.model.is_from_folder
+        store.keeps_initial_state = run.charter.has_unique_initial_weights
         self._sink = sink
         self._head_queue = _LatestOnlyQueue[Head](Head.release)
         self._residual_queue = _LatestOnlyQueue[Iterator[Buffer]]()

@@ -1,4 +1,4 @@
-"""Keeps a peer's governance documents, which are amendments and revocations, and derives the rules in force from them.
+"""Keeps a peer's governance documents (amendments, revocations and key changes), and derives the rules in force.
 
 Each document is a file in STATE/governance, and a file that somebody puts there is picked up in the next round. The
 rules in force follow from a verified record together with these documents (`swarm.charter.holdings`). Documents are
@@ -25,6 +25,7 @@ from swarm.charter.holdings import (
     keys_over_quota,
     newest_of,
 )
+from swarm.charter.key_change import SignedKeyChange, describe_key_change
 from swarm.charter.wording import describe_revocation
 from swarm.storage.store import Store
 
@@ -91,11 +92,12 @@ class DocumentStore:
         return new_documents
 
     def drop_outvoted(self, on_record: Rules) -> None:
-        """Delete the amendments that have lost to one on record. A restarting peer might otherwise follow them."""
+        """Delete the documents that have lost to one on record. A restarting peer might otherwise follow them."""
         for outvoted in find_outvoted(on_record, self.held):
             self.held = tuple(data for data in self.held if data != outvoted)
             self._store.drop_document(outvoted)
-            reason = f"{describe_document(decode(outvoted), on_record)}: another amendment is on record instead"
+            document = decode(outvoted)
+            reason = f"{describe_document(document, on_record)}: another {_kind_of(document)} is on record instead"
             self._report_once(reason, events.DocumentRefused(code="refused", reason=reason))
 
     def scan_folder(self, rules: Rules) -> list[bytes]:
@@ -105,7 +107,8 @@ class DocumentStore:
     async def save(self, documents: Sequence[bytes]) -> None:
         """Write documents into the state folder."""
         for data in documents:
-            name = f"{_kind_of(decode(data))}-{digest_of(data)[:_DIGEST_DIGITS_IN_NAME]}.json"
+            kind = _kind_of(decode(data)).replace(" ", "-")
+            name = f"{kind}-{digest_of(data)[:_DIGEST_DIGITS_IN_NAME]}.json"
             await self._store.save_document(name, data)
 
     def _accept(self, data: bytes, rules: Rules) -> None:
@@ -122,14 +125,18 @@ class DocumentStore:
 
 def describe_document(document: SignedDocument, rules: Rules) -> str:
     """Describe the effect of a document in one line."""
+    if isinstance(document, SignedKeyChange):
+        return describe_key_change(document.change)
     if isinstance(document, SignedAmendment):
         amendment = document.amendment
         from_round = f" from round {amendment.from_round} on" if amendment.from_round > 1 else ""
         return f"epoch {amendment.epoch}{from_round}: {amendment.reason}"
-    return describe_revocation(document.revocation, rules.charter)
+    return describe_revocation(document.revocation, rules)
 
 
 def _kind_of(document: SignedDocument) -> str:
+    if isinstance(document, SignedKeyChange):
+        return "key change"
     return "amendment" if isinstance(document, SignedAmendment) else "revocation"
 
 

@@ -25,6 +25,7 @@ from swarm.chain.position import (
     stored_rules,
 )
 from swarm.chain.records import Decided, Record, Value, round_of, value_digest
+from swarm.chain.restarts import check_signers
 from swarm.chain.roster import Roster, read_roster, result_digest
 from swarm.chain.run import Run
 from swarm.errors import ProtocolError, StateError
@@ -167,6 +168,7 @@ class StoredChain:
             newest = newer_restart(self.run, documents, self.position.voter_set.term, load_restarts(self.store))
             if newest is None or newest.round > self.position.round:
                 return  # either nothing is new, or records are missing, after which the restart is sent again
+            check_signers(documents[-1], self.run, self.position.rules)
 
             named_position = self.at(newest.round)
             if named_position is None:

@@ -6,7 +6,7 @@ contacts the run through one peer, as an invite would let it. That connection is
 
 from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass
-from typing import Any, cast
+from typing import Any, TypeVar, cast
 
 from benchmarks.memory_network.streams import MemoryTransport
 from peers.cli.run.visit import Outcome, Visit
@@ -29,6 +29,7 @@ from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation
 FOUNDER = 99
 """The peer number under which the founder visits."""
 OTHER_FOUNDER = 98
+T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -65,6 +66,25 @@ async def run_as_member(
         sim.network.kill(own_id)
 
 
+async def run_with_key(
+    sim: Simulation, key: Identity, work: Callable[[Visit], Awaitable[T]], *, through: int = 0, visitor: int = 0
+) -> T:
+    """Run the command `work` with any key that the rules know, which may be a new key or a recovery key."""
+    own_id = visitor_id(0, visitor)
+    ctx = round_context(sim, through)
+    history = ctx.run.rules.history_with(key.peer_id)
+    assert history is not None
+    role = "recovery" if key.peer_id == history.recovery_key else "peer"
+    passport = passports.issue(
+        key, sim.charter, own_id, "DE", CREATED_S + 10**7, CREATED_S, role, member=history.member.name
+    )
+    entrance = make_entrance(sim, _caller_with(sim, passport), through)
+    try:
+        return await work(Visit(entrance, key, "INVITE", lambda text: None, ctx.peer.wall_clock))
+    finally:
+        sim.network.kill(own_id)
+
+
 def sign_as_founder(sim: Simulation, restart: Restart) -> bytes:
     """Return the file of a restart that the founder has signed."""
     signed = restarts.sign_restart(SignedRestart(restart=restart), sim.charter, MEMBER_KEYS[0])
@@ -77,7 +97,11 @@ def make_caller(sim: Simulation, number: int) -> Caller:
 
 
 def _make_caller(sim: Simulation, own_id: PeerId, member_key: Identity) -> Caller:
-    passport = passports.issue(member_key, sim.charter, own_id, "DE", CREATED_S + 10**7, CREATED_S)
+    return _caller_with(sim, passports.issue(member_key, sim.charter, own_id, "DE", CREATED_S + 10**7, CREATED_S))
+
+
+def _caller_with(sim: Simulation, passport: passports.SignedPassport) -> Caller:
+    own_id = passport.payload.peer_id
     ledger = Ledger(None, lambda: 0.0)
     transport = request_only_transport(sim.network.transport(own_id), ledger, min_release(sim.charter))
     return Caller(transport, wire.Hello(sim.run_info.id, passports.encode(passport)))

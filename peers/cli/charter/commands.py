@@ -10,6 +10,7 @@ from peers.cli.governing import DocumentsOption, read_rules
 from peers.cli.output import JsonFlag, print_result
 from swarm.charter import files
 from swarm.charter.epochs import Rules
+from swarm.charter.key_change import describe_key_change
 from swarm.charter.revocation import describe_scope, revocation_digest
 from swarm.charter.rules import check_charter
 from swarm.charter.signing import SignedCharter, check_not_expired, run_id, sign_charter, valid_signers, verify_charter
@@ -99,6 +100,7 @@ def _print_amended_charter(rules: Rules, *, as_json: bool) -> None:
             "epoch_digest": rules.digest,
             "revocation_list": rules.in_force.revocations.hex(),
             "revocations": revocations,
+            "key_changes": [signed.change for signed in rules.revoked.key_changes],
             "charter": rules.charter,
             "faults": text.faults_json(rules.charter, rules.revoked),
             "warnings": text.charter_warnings(rules.charter),
@@ -110,6 +112,8 @@ def _print_amended_charter(rules: Rules, *, as_json: bool) -> None:
     print(f"{len(revocations)} revocations, list {rules.in_force.revocations.hex() or 'empty'}")
     for entry in rules.revoked.entries:
         print(f"  {describe_scope(entry)} withdrawn: {entry.reason}")
+    for signed in rules.revoked.key_changes:
+        print(f"  {describe_key_change(signed.change)}")
     # None stands for the reason why the charter is not valid, of which there is none here.
     text.print_charter(SignedCharter(charter=rules.charter), None, rules.run_id, rules.revoked)
 

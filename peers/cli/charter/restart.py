@@ -14,7 +14,7 @@ import typer
 from msgspec.structs import replace
 
 from peers.cli import arguments
-from peers.cli.governing import CharterOption
+from peers.cli.governing import CharterOption, DocumentsOption, read_rules
 from peers.cli.output import JsonFlag, print_result
 from swarm.charter import files
 from swarm.charter import restart as restarts
@@ -112,11 +112,13 @@ def sign(
     file: File,
     charter: CharterOption,
     identity: Annotated[Path, typer.Option(help="Key file of a founder.")],
+    documents: DocumentsOption = None,
     json: JsonFlag = False,
 ) -> None:
-    """Add a founder's signature to a restart."""
+    """Add a founder's signature to a restart. A founder that has replaced its key gives --documents."""
     founding_charter = verify_charter(files.read(charter))
-    signed = restarts.sign_restart(_read_restart(file), founding_charter, Identity.load(identity))
+    histories = read_rules(charter, documents).founder_histories if documents else ()
+    signed = restarts.sign_restart(_read_restart(file), founding_charter, Identity.load(identity), histories)
     write_document(file, restarts.encode(signed), CharterError)
 
     signatures = len(restarts.valid_signers(signed))

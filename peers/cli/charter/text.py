@@ -141,6 +141,8 @@ def _run_rows(charter: Charter) -> list[_Row]:
     run = charter.run
     optional = [("description", run.description), ("contact", run.contact), ("install_from", run.install_from)]
     rows = [(key, text) for key, text in optional if text]
+    if run.predecessor.run_id:
+        rows.append(("continues", f"round {run.predecessor.round} of run {run.predecessor.run_id}"))
     return [*rows, ("created", format_date_and_time(run.created)), ("expires", format_date_and_time(run.expires))]
 
 
@@ -236,6 +238,7 @@ def _people_rows(signed: SignedCharter) -> list[_Row]:
     signers = valid_signers(signed)
     rows = [(f"region {region.name}", _format_jurisdictions(region.jurisdictions)) for region in charter.regions]
     rows += [(f"member {member.name}", member.key) for member in charter.members]
+    rows += [(f"recovery of {member.name}", member.recovery_key) for member in charter.members if member.recovery_key]
     rows += [("genesis peer", peer) for peer in charter.genesis.peers]
     rows += [("witness", peer) for peer in charter.genesis.witnesses]
     rows += [("founder (signed)" if key in signers else "founder", key) for key in charter.founders.keys]

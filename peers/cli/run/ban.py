@@ -118,7 +118,7 @@ def _new_revocation(rules: Rules, peer: PeerId, member: str, reason: str) -> Rev
         issuer = peer
         scope = all_peers
     else:
-        member_keys = {entry.name: entry.key for entry in rules.charter.members}
+        member_keys = {entry.name: rules.key_of(entry) for entry in rules.charter.members}
         if member not in member_keys:
             return None
         issuer = member_keys[member]

@@ -148,7 +148,7 @@ async def _restart_with_other_voters(visit: Visit, steering: "Steering", shut_ou
     Return False if other founders must sign the restart first.
     """
     cause = f"peers hold the document, and it shuts out {shut_out} of the voters, which leaves no quorum"
-    if visit.key.peer_id not in steering.rules.charter.founders.keys:
+    if visit.key.peer_id not in steering.rules.founder_keys:
         raise CharterError(
             f"{cause}: a founder must type `tapestry run recover {visit.invite} --identity KEY --anyway`"
         )

@@ -105,7 +105,8 @@ def leave(invite: InviteArgument, identity: KeyOption, yes: YesFlag = False, as_
     if should_ask(yes=yes):
         for line in visit_run(invite, identity, check_member, cost_of_leaving):
             print_message(line)
-        typer.confirm("only a new invitation can bring you back. Leave the run?", abort=True, err=True)
+        question = "only a new invitation or a recovery key can bring you back. Leave the run?"
+        typer.confirm(question, abort=True, err=True)
     visit_run(invite, identity, check_member, leave_run).show(as_json=as_json)
 
 
@@ -120,7 +121,7 @@ async def leave_run(visit: Visit) -> Outcome:
     steering = await open_steering(visit)
     key = visit.key.peer_id
     rules = steering.rules
-    name = next(member.name for member in rules.charter.members if member.key == key)
+    name = next(member.name for member in rules.charter.members if rules.key_of(member) == key)
     if len(rules.member_keys) == 1:  # these are the members' keys, and not the peers that vote on rounds
         raise StateError("you are the only member: `tapestry run finish` ends the run")
 
@@ -153,8 +154,8 @@ def _consequences_of_leaving(rules: Rules, key: PeerId) -> list[str]:
 
     # A founder stays a founder after leaving, since a restart is verified against the founding charter alone.
     founders = rules.charter.founders
-    if key in founders.keys:
-        staying = len([other for other in founders.keys if other != key and not rules.revoked.has_key(other)])
+    if key in rules.founder_keys:
+        staying = len([other for other in rules.founder_keys if other != key and not rules.revoked.has_key(other)])
         when = "from now on" if staying < founders.threshold else "if more of them leave"
         lines.append(
             f"keep your key: a rollback or a recovery needs {founders.threshold} founders, and {staying} stay. So "

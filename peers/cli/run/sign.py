@@ -75,7 +75,7 @@ def sign(
 
 
 def _check_signer(run: "Run", key: PeerId) -> None:
-    if key in run.charter.founders.keys:
+    if key in run.rules.founder_keys:
         check_founder(run, key)
     else:
         check_member(run, key)

@@ -175,9 +175,7 @@ def _sign_passport(candidate: _Candidate, rules: Rules, visit: Visit) -> SignedP
     """Return a passport that lasts as long as the run, or raise `PassportError` if the run would refuse its peer."""
     peer = candidate.peer
     now_s = visit.wall_clock()
-    signed = passports.issue(
-        visit.key, rules.charter, peer, candidate.country, passports.RUN_END, now_s, run=rules.run_id
-    )
+    signed = rules.issue_passport(visit.key, peer, candidate.country, passports.RUN_END, now_s)
     if rules.revoked.has_key(peer) or not isinstance(rules.admit(signed, peer, now_s), Admitted):
         raise PassportError(f"{peer} is banned, and a ban is for good. {_NOBODY_ADMITTED}")
     if visit.entrance.run.genesis_members.get(peer) == OPEN_MEMBER:

@@ -37,6 +37,7 @@ if TYPE_CHECKING:
 
 _FILE_NAME_HEX_DIGITS = 8
 _MAX_MEMBER_BOARDS = 3
+_IF_KEY_IS_LOST = "A member replaces a lost key with `tapestry run rekey INVITE --identity RECOVERY_KEY --new NEW_KEY`"
 T = TypeVar("T")
 
 InviteArgument = Annotated[str, typer.Argument(help="An invite to any peer of the run that answers.")]
@@ -111,7 +112,7 @@ def visit_run(
     `check_key` is called first, and raises if the key in `identity` may not do this work.
     """
     from peers.cli.invite import read_invite
-    from peers.running.visiting import run_until_signal, visitor_passport
+    from peers.running.visiting import recovery_passport, run_until_signal, visitor_passport
     from swarm.net.invite import encode
     from swarm.node.discovery.network import Network, fresh_identity, run_as_client
     from swarm.observer.entrance import Visitor, enter
@@ -119,7 +120,8 @@ def visit_run(
     current_invite, dialled_invite = read_invite(invite, identity)
     if not identity.is_file():  # `load` advises a new key, which could sign nothing here
         raise UsageError(
-            f"--identity: there is no file {identity}; `tapestry found RUN` wrote RUN-founder.key beside RUN"
+            f"--identity: there is no file {identity}; `tapestry found RUN` wrote RUN-founder.key beside RUN, and "
+            f"`tapestry join` wrote STATE-member.key beside its state folder. {_IF_KEY_IS_LOST}"
         )
     key = Identity.load(identity)
 
@@ -127,7 +129,11 @@ def visit_run(
 
         def issue_passport(run: "Run") -> SignedPassport:
             check_key(run, key.peer_id)
-            return visitor_passport(run, Identity.load(visitor_key_file), key)
+            visitor = Identity.load(visitor_key_file)
+            history = run.rules.history_with(key.peer_id)
+            if history is not None and history.recovery_key == key.peer_id:
+                return recovery_passport(run, visitor, key, history.member.name)
+            return visitor_passport(run, visitor, key)
 
         async def enter_and_work(network: Network) -> T:
             entrance = await enter(network, dialled_invite, Visitor(visitor_key_file, issue_passport))
@@ -149,20 +155,24 @@ def check_member(run: "Run", key: PeerId) -> None:
     if not run.rules.member_keys:
         raise CharterError(f"run {name} has no members, so nobody can change its rules: found another run")
     if key not in run.rules.member_keys:
-        raise CharterError(f"{key} is no member of run {name}: give --identity with the founder's or a member's key")
+        no_member = f"{key} is no member of run {name}: give --identity with the founder's or a member's key"
+        raise CharterError(run.rules.why_key_is_unusable(key) or f"{no_member}. {_IF_KEY_IS_LOST}")
 
 
 def check_founder(run: "Run", key: PeerId) -> None:
     """Raise a `CharterError` unless this key may sign restarts, and peers will answer its visit."""
     charter = run.charter
-    if key not in charter.founders.keys:
-        raise CharterError(f"{key} is no founder of run {charter.run.name}: give --identity with the founder's key")
-    if run.rules.revoked.has_key(key):
+    rules = run.rules
+    if key not in rules.founder_keys:
+        no_founder = f"{key} is no founder of run {charter.run.name}: give --identity with the founder's key"
+        raise CharterError(rules.why_key_is_unusable(key) or no_founder)
+    member = rules.member_of(key)
+    if rules.revoked.has_key(key) or (member is not None and rules.revoked.has_member(member)):
         raise CharterError(
             "this founder has left the run, so peers do not answer it: ask for the proposal's file, and sign it with "
             "`tapestry charter restart sign FILE --charter STATE/charter.toml --identity KEY`"
         )
-    if not charter.admits_volunteers and all(member.key != key for member in charter.members):
+    if not charter.admits_volunteers and member is None:
         raise CharterError("peers answer only members, and this founder is none: use `tapestry charter restart new`")
 
 

@@ -178,10 +178,10 @@ async def withdraw_in_run(request: Request, visit: Visit, *, signs: bool = True)
 
 def _member_of(visit: Visit, steering: "Steering") -> str:
     """Return the name of the member whose key this visit has."""
-    for member in steering.rules.charter.members:
-        if member.key == visit.key.peer_id:
-            return member.name
-    raise CharterError(f"{visit.key.peer_id} is no longer a member's key")
+    member = steering.rules.member_of(visit.key.peer_id)
+    if member is None:
+        raise CharterError(f"{visit.key.peer_id} is no longer a member's key")
+    return member.name
 
 
 def _trace(request: Request, visit: Visit, steering: "Steering") -> "Withdrawal":
@@ -262,7 +262,7 @@ async def _state(
     if revocation is None or revocation.key != visit.key.peer_id:
         statement = new_statement(data, withdrawal, member=member, name=request.name, first_round=first_round)
         revocation = Revocation(run_id=rules.run_id, key=visit.key.peer_id, reason=request.reason, data=statement)
-    told = describe_revocation(revocation, rules.charter)
+    told = describe_revocation(revocation, rules)
     if not signs:
         return Outcome({"is_stated": False}, [f"the run's records will state, for good: {told}"])
 

@@ -48,7 +48,8 @@ from peers.tools.lineage.replay import replay
 from swarm.chain.run import Run
 from swarm.charter import passport as passports
 from swarm.charter.admission import Admitted, Refused, admit
-from swarm.charter.manifest import Charter
+from swarm.charter.epochs import Rules
+from swarm.charter.revocation import Revoked
 from swarm.errors import LineageError, PassportError, PolicyError, ProtocolError, StateError, UsageError
 from swarm.identity.peer_id import PeerId
 from swarm.sovereignty import statements
@@ -242,9 +243,12 @@ def keys_of(run: Run, verified_rounds: Sequence[VerifiedRound], peer: PeerId) ->
     """List every public key that the charters and records name, with its roles. `peer` made the bundle."""
     roles: dict[PeerId, set[str]] = defaultdict(set)
     roles[peer].add("made this bundle")
-    for charter in _all_charters(run, verified_rounds):
-        for member in charter.members:
-            roles[member.key].add(f"member {member.name}")
+    for rules in _all_rules(run, verified_rounds):
+        for member in rules.charter.members:
+            for key in rules.revoked.history_of(member).keys:
+                roles[key].add(f"member {member.name}")
+            if member.recovery_key:
+                roles[member.recovery_key].add(f"recovery key of {member.name}")
 
     first_charter = run.genesis.charter
     for key in first_charter.founders.keys:
@@ -260,12 +264,9 @@ def keys_of(run: Run, verified_rounds: Sequence[VerifiedRound], peer: PeerId) ->
     return tuple(Key(id=key, roles=tuple(sorted(roles[key]))) for key in sorted(roles))
 
 
-def _all_charters(run: Run, verified_rounds: Sequence[VerifiedRound]) -> list[Charter]:
-    """Return the genesis charter, followed by each amended one."""
-    by_epoch = {0: run.genesis.charter}
-    for verified in verified_rounds:
-        by_epoch[verified.after.rules.epoch] = verified.after.rules.charter
-    return list(by_epoch.values())
+def _all_rules(run: Run, verified_rounds: Sequence[VerifiedRound]) -> list[Rules]:
+    """Return the founding rules, followed by each version that a record has brought."""
+    return list(dict.fromkeys((run.genesis.rules, *(verified.after.rules for verified in verified_rounds))))
 
 
 def _check_keys(into: Path, expected: tuple[Key, ...]) -> None:
@@ -290,7 +291,10 @@ def _check_passport(into: Path, run: Run, verified_rounds: Sequence[VerifiedRoun
 
     # The passport may have expired since, so it is judged at the start of its validity.
     valid_from_s = signed.payload.not_before
-    verdicts = [admit(signed, peer, charter, run.id, valid_from_s) for charter in _all_charters(run, verified_rounds)]
+    verdicts: list[Admitted | Refused] = []
+    for rules in _all_rules(run, verified_rounds):
+        keys_only = Revoked(key_changes=rules.revoked.key_changes)  # A ban does not make it another peer's passport.
+        verdicts.append(admit(signed, peer, rules.charter, run.id, valid_from_s, keys_only))
     was_ever_admitted = any(isinstance(verdict, Admitted) for verdict in verdicts)
     if isinstance(verdicts[-1], Refused) and not was_ever_admitted:
         raise LineageError(f"{manifests.PASSPORT_NAME} is no passport of this peer: {verdicts[-1].reason}")

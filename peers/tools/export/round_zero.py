@@ -162,10 +162,11 @@ def _candidates(run: Run, source: Path | Invite | None, fetcher: BaseFetcher) ->
     spec = run.charter.model
     if isinstance(source, Path) and 0 in snapshot_rounds(source):
         yield _Candidate("the state folder", lambda: fetcher.get_base(source, 0).base_N)
+    is_successor = bool(run.charter.run.predecessor.run_id)  # Its round 0 is another run's trained model.
     is_adopted = spec.origin or spec.checkpoint_digest
-    if not is_adopted:
+    if not (is_adopted or is_successor):
         yield _Candidate("the usual seed", lambda: _draw_initial_weights(run, fetcher))
-    is_on_hub = bool(hub_repository(spec.origin))
+    is_on_hub = bool(hub_repository(spec.origin)) and not is_successor
     cached = hub.find_cached_snapshot(spec.origin) if is_on_hub else None
     if cached is not None:
         yield _Candidate(spec.origin, lambda: _read_adopted_weights(run, cached, fetcher))

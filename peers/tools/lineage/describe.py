@@ -34,14 +34,20 @@ def model_version(lineage: Lineage) -> str:
 
 
 def describe_origin(lineage: Lineage) -> list[str]:
-    """Return a list with one phrase for the pretrained model that the run adopted, or an empty list if it has none."""
+    """Return a phrase for the pretrained model that the run adopted, and one for the run that it continues, if any."""
     base = lineage.base
+    phrases: list[str] = []
     model = f"model {base.origin or NOT_KNOWN}, licence {base.licence or NOT_KNOWN}"
     if base.frozen:
-        return [printable(f"frozen {model}, digest {base.frozen}, relation {lineage.frozen_relation}")]
-    if base.origin:
-        return [printable(f"adopted {model}")]
-    return []
+        phrases.append(f"frozen {model}, digest {base.frozen}, relation {lineage.frozen_relation}")
+    elif base.origin:
+        phrases.append(f"adopted {model}")
+
+    earlier = base.predecessor
+    if earlier.run_id:
+        record = earlier.record or "none"
+        phrases.append(f"Shared Base of round {earlier.round} of the earlier run {earlier.run_id}, record {record}")
+    return [printable(phrase) for phrase in phrases]
 
 
 def made_at(lineage: Lineage) -> datetime:

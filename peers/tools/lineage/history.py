@@ -60,6 +60,7 @@ def base_at(run: Run, position: ChainPosition) -> Base:
         origin=run.charter.model.origin,
         licence=run.charter.model.licence,
         frozen=run.charter.model.adapter.frozen_digest,
+        predecessor=run.charter.run.predecessor,
     )
 
 

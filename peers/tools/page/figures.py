@@ -224,7 +224,7 @@ def _rank_peers(totals: Totals, rules: Rules, names: Mapping[PeerId, wire.Name],
     """Return a row for each peer that has credit, beginning with the most tokens."""
     # A banned peer has lost all its passports. Revoking a single passport is no ban.
     banned_peers = {entry.peer or entry.key for entry in rules.revoked.of_passports if not entry.passport}
-    banned_members = {member.name for member in rules.charter.members if rules.revoked.has_key(member.key)}
+    banned_members = {member.name for member in rules.charter.members if rules.revoked.has_member(member)}
 
     peers: list[Peer] = []
     for peer_id, credit in totals.credit.items():

@@ -47,6 +47,9 @@ class Reply(Frame, frozen=True):
     """The ticket's signature over the new key, which proves that the sender holds the invitation."""
     peer: PeerId
     declines: bool
+    recovery_key: PeerId = PeerId("")
+    recovery_signature: str = ""
+    """The two fields of the member's entry in the charter. They are empty if the run admits releases before 0.11."""
 
 
 class AnswerInvitation(Frame, frozen=True):

@@ -188,7 +188,10 @@ class Credentials:
         if isinstance(verdict, Admitted):
             return
 
-        revocation_reason = run.rules.revoked.reason_for(signed)
+        advice = run.rules.why_key_change_excludes(signed)
+        if advice:
+            raise PassportError(advice)
+        revocation_reason = run.rules.revocation_reason(signed)
         if revocation_reason == LEAVES:
             command = f"tapestry export {shell_word(Path(self.config.state))} --out DIR"
             raise PassportError(f"{signed.payload.member} has left the run: `{command}` writes its model")

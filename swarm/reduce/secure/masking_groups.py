@@ -90,8 +90,7 @@ def _describe_shortage(run: Run, roster: Roster, min_members: int) -> str:
     need = NEEDS_THREE_MEMBERS if min_members == SECURE_MEMBERS else f"secure aggregation needs {min_members} members"
     contributing = {participant.member for participant in roster.participants if participant.contributes}
     if len(contributing) < min_members:
-        keys_in_force = run.rules.member_keys
-        members = [member.name for member in run.charter.members if member.key in keys_in_force]
+        members = [member.name for member in run.rules.active_members]
         return waiting_for((name for name in members if name not in contributing), need)
 
     assert run.secure is not None

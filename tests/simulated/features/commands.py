@@ -49,7 +49,7 @@ async def run_recover(sim: Simulation) -> Outcome:
 async def run_sign_file(sim: Simulation, file: object, *, member: int) -> Outcome:
     """Add a member's signature to the proposal file that an earlier outcome has named."""
     path = Path(str(file))
-    return await run_as_member(sim, partial(_sign, _read_proposal(path), path), member=member)
+    return await run_as_member(sim, partial(_sign, read_proposal(path), path), member=member)
 
 
 async def run_sign_open(sim: Simulation, *, member: int, through: int = 0, name: str = "") -> Outcome:
@@ -62,7 +62,7 @@ async def run_sign_open(sim: Simulation, *, member: int, through: int = 0, name:
     return await run_as_member(sim, command, member=member, through=through)
 
 
-def _read_proposal(path: Path) -> Sequence[proposal.Document]:
+def read_proposal(path: Path) -> list[proposal.Document]:
     return proposal.decode(path.read_bytes())
 
 

@@ -5,6 +5,7 @@ import pytest
 from msgspec.structs import replace
 
 from swarm.charter.amendment import MAY_CHANGE, Change, changes
+from swarm.charter.epochs import Rules
 from swarm.charter.manifest import Corpus, Mean, NoFloor, QualityVotes, SecureSum
 from swarm.charter.revocation import LEAVES, Revocation
 from swarm.charter.wording import describe_change, describe_revocation, format_reason
@@ -65,8 +66,9 @@ def test_an_amendments_reason_has_the_same_words() -> None:
 
 def test_a_revocation_says_who_is_shut_out_whatever_its_reason_claims() -> None:
     expulsion = Revocation(run_id="", key=MEMBER_KEYS[1].peer_id, reason=LEAVES)
-    open_charter = change_charter(CHARTER, admission={"kind": "mixed"})
+    rules = Rules.genesis(CHARTER)
+    open_rules = Rules.genesis(change_charter(CHARTER, admission={"kind": "mixed"}))
 
-    assert describe_revocation(expulsion, CHARTER).startswith("m1 is no longer a member, and all its peers are shut")
-    assert describe_revocation(replace(expulsion, peer=PEER), CHARTER).startswith(f"{PEER}, a peer of m1, is banned")
-    assert describe_revocation(replace(expulsion, key=PEER), open_charter).startswith(f"the volunteer {PEER} is banned")
+    assert describe_revocation(expulsion, rules).startswith("m1 is no longer a member, and all its peers are shut")
+    assert describe_revocation(replace(expulsion, peer=PEER), rules).startswith(f"{PEER}, a peer of m1, is banned")
+    assert describe_revocation(replace(expulsion, key=PEER), open_rules).startswith(f"the volunteer {PEER} is banned")

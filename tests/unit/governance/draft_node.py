@@ -32,7 +32,7 @@ _POLLING_S = 5
 class DraftNode:
     """A bootstrap node with a draft for a run with secure aggregation, whose members are called m0, m1 and so on."""
 
-    def __init__(self, folder: Path, member_count: int = 3) -> None:
+    def __init__(self, folder: Path, member_count: int = 3, needs: str = "") -> None:
         self.charter_path = folder / "charter.toml"
         self.now_s = float(CREATED_S)
         self.status_line = ""
@@ -40,7 +40,7 @@ class DraftNode:
         self.forge: Callable[[Charter], Charter] | None = None
         """If set, the node is dishonest, and changes the charter with this function before it offers it."""
 
-        _write_draft(self.charter_path, member_count)
+        _write_draft(self.charter_path, member_count, needs)
         self.restart()
         self.applicants = [self.make_applicant(number) for number in range(member_count)]
 
@@ -52,7 +52,8 @@ class DraftNode:
         """Return an applicant with new keys, which holds this member's current invitation."""
         invitee = self.draft.invitees[member_number]
         invitation = invite.Invitation(ANY_INVITE, invitee.name, invitee.country, invitee.secret)
-        return Applicant(invitation, member=Identity.generate(), peer=Identity.generate().peer_id)
+        recovery_key = Identity.generate().peer_id
+        return Applicant(invitation, Identity.generate(), Identity.generate().peer_id, lambda: recovery_key)
 
     def poll(self, *applicants: Applicant) -> list[Rules | None]:
         """Let these applicants poll together for a few seconds. Return the rules that each is shown, if any."""
@@ -85,7 +86,7 @@ class DraftNode:
             charter_bytes = self.charter_path.read_bytes()
             if b"signature" in charter_bytes:
                 return wire.CharterIs(charter_bytes)
-        return wire.Refusal(code="draft", reason="")
+        return self.draft.not_begun
 
     async def _wait_for_rules(self, applicant: Applicant) -> Rules | None:
         try:
@@ -97,7 +98,7 @@ class DraftNode:
         self.status_line = who_is_missing(signing.members)
 
 
-def _write_draft(path: Path, member_count: int) -> None:
+def _write_draft(path: Path, member_count: int, needs: str) -> None:
     placeholder_keys = {}
     for number in range(member_count):
         member_key = peer_identity(2 * number).peer_id
@@ -106,5 +107,6 @@ def _write_draft(path: Path, member_count: int) -> None:
     members, founders, genesis = membership_tables(placeholder_keys)
 
     charter = make_charter(1, aggregation=SecureSum(across_regions=True, block_elements=512))
-    files.write(path, SignedCharter(charter=replace(charter, members=members, founders=founders, genesis=genesis)))
+    charter = replace(charter, needs=needs, members=members, founders=founders, genesis=genesis)
+    files.write(path, SignedCharter(charter=charter))
     save_invitees(path, [Invitee(name=name, country="DE") for name in placeholder_keys])

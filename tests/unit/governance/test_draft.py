@@ -98,7 +98,7 @@ def test_an_invitation_works_for_one_key_and_can_be_replaced(node: DraftNode) ->
     reinvited_m2 = node.make_applicant(2)
     node.sign(reinvited_m2, m0, m1)
     assert node.draft.is_signed
-    with pytest.raises(CharterError, match=r"another key.*run invite"):
+    with pytest.raises(CharterError, match=r"another key.*tapestry successor"):
         node.poll(thief)
 
 

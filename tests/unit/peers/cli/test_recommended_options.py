@@ -18,7 +18,7 @@ from tests.unit.peers.cli.commands import COMMANDS
 from tests.unit.peers.cli.reachable import strings_from
 
 _READERS = ("export", "sample", "eval")
-_AMENDING = ("run set", "run trust", "run ban", "run finish", "run sign", "run invite", "run leave")
+_AMENDING = ("run set", "run trust", "run ban", "run finish", "run sign", "run invite", "run leave", "run rekey")
 _PEERS = ("join", "peer", "bootstrap")
 _PLANNING = ("found", "charter new", "bench home")
 NEVER_PRINTED: dict[str, tuple[str, ...]] = {
@@ -77,6 +77,7 @@ NEVER_PRINTED: dict[str, tuple[str, ...]] = {
         "run sign",
         "run invite",
         "run leave",
+        "run rekey",
     ),  # they replace voters that answer
     "swarm.observer.rollback.Rollback": ("run sign",),  # it only delivers
     # At a run's end they print these errors as those of a `tapestry export` line, and write no GGUF.

@@ -1,0 +1,325 @@
+"""A member replaces its key alone, its recovery key outranks a thief, and nobody else can take its place."""
+
+from collections.abc import Sequence
+from itertools import permutations
+
+import pytest
+from msgspec.structs import replace
+
+from swarm.chain.restarts import ballot_term, check_signers
+from swarm.chain.run import Run
+from swarm.charter import epochs, holdings, key_change, passport, proposal
+from swarm.charter import restart as restarts
+from swarm.charter.admission import Admitted, Reason, Refused
+from swarm.charter.cosigning import with_signature
+from swarm.charter.epochs import Rules, apply_document, apply_record_documents
+from swarm.charter.holdings import Rejected, find_outvoted, judge, newest_of
+from swarm.charter.key_change import KeyHistory, SignedKeyChange, new_key_change, sign_recovery_key
+from swarm.charter.manifest import Charter, Founders, Member
+from swarm.charter.restart import SignedRestart
+from swarm.charter.revocation import LEAVES, Revocation, SignedRevocation
+from swarm.charter.withdrawal import Withdrawal
+from swarm.errors import CharterError, PassportError, ProtocolError
+from swarm.governance.statements import id_of
+from swarm.governance.wording import effects
+from swarm.identity.key import Identity
+from swarm.identity.peer_id import PeerId
+from swarm.storage.documents import DocumentStore
+from swarm.storage.memory_store import MemoryStore
+from tests.governing import change_charter, make_amendment, make_revocation
+from tests.simulation import CREATED_S, MEMBER_KEYS, make_charter, peer_identity
+
+OLD, *OTHERS = MEMBER_KEYS[:4]
+RECOVERY, NEW, NEWER, THIEF, NEW_RECOVERY = (peer_identity(500 + number) for number in range(5))
+OWN_PEER = peer_identity(0).peer_id
+THIEFS_PEER = peer_identity(50).peer_id
+
+
+def charter_of(*, recovery_key: PeerId = RECOVERY.peer_id, needs: str = "0.11") -> Charter:
+    """Return a charter of four founding members, any three of which can amend it. All four must sign a restart."""
+    charter = make_charter(4, members=4)
+    members = (replace(charter.members[0], recovery_key=recovery_key), *charter.members[1:])
+    founders = Founders(keys=tuple(member.key for member in members), threshold=4)
+    return change_charter(charter, needs=needs, members=members, founders=founders)
+
+
+RULES = Rules.genesis(charter_of())
+
+
+def history_in(rules: Rules) -> KeyHistory:
+    return rules.revoked.history_of(rules.charter.members[0])
+
+
+def change(
+    rules: Rules, signer: Identity, key: Identity, *, recovery_key: Identity | None = None, term: int = 0
+) -> bytes:
+    """Return the first member's change to a new key, which keeps its own peer."""
+    signed = new_key_change(
+        history_in(rules),
+        signer,
+        run_id=rules.run_id,
+        key=key,
+        recovery_key=recovery_key,
+        peers=[OWN_PEER],
+        epoch=rules.epoch,
+        term=term,
+    )
+    return epochs.encode(signed)
+
+
+def edited(data: bytes, signers: Sequence[Identity], **fields: object) -> bytes:
+    """Return a change with other contents and signatures."""
+    document = epochs.decode(data)
+    assert isinstance(document, SignedKeyChange)
+    payload = replace(document.change, **fields)
+    signatures = ()
+    for signer in signers:
+        message = key_change.key_change_bytes(payload)
+        signatures = with_signature(signatures, signer, key_change.KEY_CHANGE_DOMAIN, message)
+    return epochs.encode(SignedKeyChange(change=payload, signatures=signatures))
+
+
+def verdict_on(rules: Rules, signer: Identity, peer: PeerId, role: passport.Role = "peer") -> Admitted | Refused:
+    signed = passport.issue(
+        signer, rules.charter, peer, "DE", passport.RUN_END, CREATED_S, role, run=rules.run_id, member="m0"
+    )
+    return rules.admit(signed, peer, CREATED_S)
+
+
+def received(rules: Rules, documents: Sequence[bytes]) -> Rules:
+    """Return the rules of a node to which these documents come in one message."""
+    return newest_of(rules, DocumentStore(MemoryStore()).take(rules, documents))
+
+
+def leave(rules: Rules, key: Identity) -> bytes:
+    document = SignedRevocation(revocation=Revocation(run_id=rules.run_id, key=key.peer_id, reason=LEAVES))
+    return proposal.encode(proposal.add_signature(document, rules, key))
+
+
+@pytest.mark.parametrize("signer", [OLD, RECOVERY], ids=["member key", "recovery key"])
+def test_the_new_key_takes_over_and_only_listed_peers_stay(signer: Identity) -> None:
+    rules = apply_document(RULES, change(RULES, signer, NEW))
+
+    assert rules.member_keys == {NEW.peer_id, *(key.peer_id for key in OTHERS)}
+    assert isinstance(verdict_on(rules, NEW, THIEFS_PEER), Admitted)
+    assert isinstance(verdict_on(rules, OLD, OWN_PEER), Admitted)
+    assert verdict_on(rules, OLD, THIEFS_PEER) == Refused(Reason.REVOKED)
+    with pytest.raises(PassportError, match=r"has been replaced.*run rekey"):
+        rules.issue_passport(OLD, THIEFS_PEER, "DE", passport.RUN_END, CREATED_S)
+
+    assert apply_document(rules, make_amendment(rules, [NEW, *OTHERS[:2]], run={"contact": "x"})).epoch == 1
+    with pytest.raises(CharterError, match="has 2"):
+        apply_document(rules, make_amendment(rules, [OLD, *OTHERS[:2]], run={"contact": "x"}))
+
+
+def test_the_recovery_key_signs_no_passport_for_a_peer() -> None:
+    assert verdict_on(RULES, RECOVERY, OWN_PEER) == Refused(Reason.BAD_SIGNATURE)
+    assert verdict_on(RULES, OLD, OWN_PEER, "recovery") == Refused(Reason.BAD_SIGNATURE)
+    assert isinstance(verdict_on(RULES, RECOVERY, OWN_PEER, "recovery"), Admitted)
+
+
+def test_the_recovery_key_wins_in_whatever_order_the_changes_arrive() -> None:
+    theft = change(RULES, OLD, THIEF)
+    stolen = apply_document(RULES, theft)
+    documents = (theft, change(stolen, THIEF, NEWER), change(RULES, RECOVERY, NEW))
+
+    results = [received(RULES, order) for order in permutations(documents)]
+
+    assert {history_in(rules).key for rules in results} == {NEW.peer_id}
+    assert len({rules.in_force for rules in results}) == 1
+
+
+def test_a_thief_cannot_undo_a_recorded_recovery_or_name_a_recovery_key() -> None:
+    recovery = change(RULES, RECOVERY, NEW)
+    recorded = apply_record_documents(RULES, [recovery], 5)
+    theft = change(RULES, OLD, THIEF)
+
+    assert isinstance(judge(recorded, [recovery], theft), Rejected)
+    assert isinstance(judge(recorded, [recovery], edited(theft, [OLD, THIEF], generation=1)), Rejected)
+    with pytest.raises(CharterError, match="only the recovery key"):
+        apply_document(RULES, edited(theft, [OLD, THIEF, NEW_RECOVERY], recovery_key=NEW_RECOVERY.peer_id))
+    with pytest.raises(CharterError, match="does not follow"):
+        apply_document(RULES, edited(recovery, [OLD, NEW], signer=OLD.peer_id))
+
+
+def test_of_two_changes_with_the_same_key_one_wins_everywhere_and_a_record_settles_it() -> None:
+    winner, loser = sorted((change(RULES, OLD, NEW), change(RULES, OLD, THIEF)), key=epochs.digest_of)
+
+    assert received(RULES, [winner, loser]) == received(RULES, [loser, winner]) == apply_document(RULES, winner)
+    assert find_outvoted(apply_record_documents(RULES, [loser], 1), [winner, loser]) == [winner]
+
+
+def test_too_many_rivals_cancel_each_other() -> None:
+    rivals = [change(RULES, OLD, peer_identity(600 + number)) for number in range(holdings.MAX_RIVAL_KEY_CHANGES + 3)]
+
+    assert received(RULES, rivals) == received(RULES, rivals[::-1]) == RULES
+
+
+def test_only_the_recovery_key_goes_on_once_the_member_key_has_made_too_many_changes() -> None:
+    rules = RULES
+    key = OLD
+    for number in range(key_change.MAX_SERIAL):
+        next_key = peer_identity(600 + number)
+        rules = apply_document(rules, change(rules, key, next_key))
+        key = next_key
+
+    with pytest.raises(CharterError, match="use its recovery key"):
+        change(rules, key, NEW)
+    assert history_in(apply_document(rules, change(rules, RECOVERY, NEW))).key == NEW.peer_id
+
+
+def test_a_replaced_recovery_key_can_do_nothing() -> None:
+    rules = apply_document(RULES, change(RULES, RECOVERY, NEW, recovery_key=NEW_RECOVERY))
+
+    with pytest.raises(CharterError, match="neither the current key"):
+        change(rules, RECOVERY, THIEF)
+    assert history_in(apply_document(rules, change(rules, NEW_RECOVERY, NEWER))).key == NEWER.peer_id
+
+
+def test_a_member_cannot_take_the_key_of_another() -> None:
+    with pytest.raises(CharterError, match="its new ones"):
+        apply_document(RULES, edited(change(RULES, OLD, NEW), [OLD], key=OTHERS[0].peer_id))
+    with pytest.raises(CharterError, match="another use"):
+        apply_document(RULES, change(RULES, OLD, OTHERS[0]))
+
+
+def test_a_node_without_records_verifies_what_each_key_signed_in_its_time() -> None:
+    documents: list[bytes] = []
+    rules = RULES
+    for key, signer, next_key in ((OLD, OLD, NEW), (NEW, RECOVERY, NEWER)):
+        documents.append(make_amendment(rules, [key, *OTHERS[:2]], run={"contact": key.peer_id}))
+        rules = apply_document(rules, documents[-1])
+        documents.append(change(rules, signer, next_key))
+        rules = apply_document(rules, documents[-1])
+    by_stolen_key = make_amendment(rules, [NEW, *OTHERS[:2]], run={"contact": "thief"})
+
+    for order in permutations(documents):
+        assert received(RULES, order).in_force == rules.in_force
+    assert received(RULES, [by_stolen_key, *documents]).in_force == rules.in_force
+
+
+def test_a_withdrawal_of_data_outlasts_the_key_that_signed_it_and_a_rollback() -> None:
+    first_change = change(RULES, OLD, NEW)
+    rules = apply_document(RULES, first_change)
+    data = Withdrawal(id="a" * 64, member="m0", kind="dataset", first_round=3)
+    revocation = Revocation(run_id=RULES.run_id, key=NEW.peer_id, reason="no licence", data=data)
+    withdrawal = proposal.encode(proposal.add_signature(SignedRevocation(revocation=revocation), rules, NEW))
+
+    reapplied = newest_of(RULES, [change(rules, RECOVERY, NEWER), withdrawal, first_change])
+
+    assert reapplied.revoked.withdrawals == (revocation,)
+    assert history_in(reapplied).key == NEWER.peer_id
+
+
+def test_the_recovery_key_undoes_a_departure_but_no_expulsion() -> None:
+    left = apply_document(RULES, leave(RULES, OLD))
+    expelled = apply_document(RULES, make_revocation(RULES.run_id, OLD.peer_id, OTHERS))
+
+    returned = apply_document(left, change(left, RECOVERY, NEW))
+    assert NEW.peer_id in returned.member_keys
+    assert isinstance(verdict_on(returned, OLD, OWN_PEER), Admitted)
+    assert NEW.peer_id not in apply_document(expelled, change(expelled, RECOVERY, NEW)).member_keys
+    with pytest.raises(CharterError, match="has left"):
+        apply_document(left, change(left, OLD, THIEF))
+    with pytest.raises(CharterError, match="needs valid signatures of 3"):
+        apply_document(RULES, make_revocation(RULES.run_id, OLD.peer_id, [OLD]))
+
+
+@pytest.mark.parametrize(
+    "entry",
+    [
+        Member(name="m0", key=THIEF.peer_id),
+        Member(name="m0", key=OLD.peer_id),
+        Member(
+            name="m0",
+            key=OLD.peer_id,
+            recovery_key=THIEF.peer_id,
+            recovery_signature=sign_recovery_key(OLD, THIEF.peer_id),
+        ),
+    ],
+    ids=["another key", "no recovery key", "another recovery key"],
+)
+def test_no_amendment_changes_the_keys_of_a_member_with_a_recovery_key(entry: Member) -> None:
+    amendment = make_amendment(RULES, [OLD, *OTHERS], members=(entry, *RULES.charter.members[1:]))
+
+    with pytest.raises(CharterError, match="only that member can replace its keys"):
+        apply_document(RULES, amendment)
+
+
+# --- restarts ---------------------------------------------------------------------------------------------------------
+
+
+def restart_signed_by(rules: Rules, first_signer: Identity, term: int = 1) -> SignedRestart:
+    founding = rules.of_epoch(0)
+    assert founding is not None
+    restart = restarts.new_restart(
+        founding.charter, term=term, round_number=0, record="", voting_peers=[("m0", OWN_PEER)], witnesses=()
+    )
+    signed = SignedRestart(restart=restart)
+    for key in (first_signer, *OTHERS):
+        signed = proposal.add_signature(signed, rules, key)
+    return signed
+
+
+def test_a_restart_by_the_new_key_proves_itself_to_a_peer_that_has_only_the_charter() -> None:
+    rules = apply_document(RULES, change(RULES, RECOVERY, NEW))
+    signed = restart_signed_by(rules, NEW)
+
+    check_signers(restarts.encode(signed), Run(RULES.charter), RULES)
+    assert proposal.decode(proposal.encode(signed)) == [signed]
+    assert id_of([signed]) == id_of([SignedRestart(restart=signed.restart)])
+    with pytest.raises(CharterError, match="not one of the charter's founders"):
+        restarts.verify_restart(replace(signed, key_histories=()), RULES.charter)
+
+
+def test_a_replaced_key_signs_no_new_restart_but_its_old_ones_stay_valid() -> None:
+    run = Run(RULES.charter)
+    stolen = apply_document(RULES, change(RULES, OLD, THIEF))
+    earlier = restart_signed_by(RULES, OLD)
+    rules = apply_document(stolen, change(stolen, RECOVERY, NEW, term=ballot_term(run, earlier.restart)))
+
+    check_signers(restarts.encode(earlier), run, rules)
+    for later in (restart_signed_by(RULES, OLD, term=2), restart_signed_by(stolen, THIEF, term=2)):
+        with pytest.raises(ProtocolError, match="keys that have not been replaced"):
+            check_signers(restarts.encode(later), run, rules)
+
+
+# --- runs of earlier releases -----------------------------------------------------------------------------------------
+
+EARLIER = Rules.genesis(charter_of(recovery_key=PeerId(""), needs="0.10"))
+
+
+def naming(recovery_key: Identity, signer: Identity) -> Charter:
+    """Return the earlier run's charter with a recovery key for its first member."""
+    first, *others = EARLIER.charter.members
+    signature = sign_recovery_key(signer, recovery_key.peer_id)
+    entry = replace(first, recovery_key=recovery_key.peer_id, recovery_signature=signature)
+    return replace(EARLIER.charter, members=(entry, *others))
+
+
+def test_a_run_of_0_10_takes_a_key_change_only_after_an_amendment_has_raised_its_release() -> None:
+    with pytest.raises(CharterError, match="older releases"):
+        apply_document(EARLIER, change(EARLIER, OLD, NEW))
+
+    amendment = proposal.next_epoch(EARLIER, naming(RECOVERY, OLD), "a recovery key")
+    assert "must then run Tapestry 0.11" in effects(amendment, EARLIER)[0]
+    assert effects(amendment, EARLIER)[1].startswith("m0 gets a recovery key")
+    for key in OTHERS:
+        amendment = proposal.add_signature(amendment, EARLIER, key)
+    amended = apply_document(EARLIER, proposal.encode(amendment))
+    rules = apply_document(amended, change(amended, RECOVERY, NEW))
+
+    check_signers(restarts.encode(restart_signed_by(rules, NEW)), Run(EARLIER.charter), rules)
+
+
+def test_the_others_cannot_give_a_member_a_recovery_key() -> None:
+    charter = naming(THIEF, OTHERS[0])
+    with pytest.raises(CharterError, match="that m0 has not signed"):
+        apply_document(EARLIER, make_amendment(EARLIER, OTHERS, needs="0.11", members=charter.members))
+
+    # Nor can they claim one in a restart.
+    claimed = KeyHistory(charter.members[0])
+    history = claimed.after(new_key_change(claimed, THIEF, run_id=EARLIER.run_id, key=NEW, epoch=0, term=0))
+    signed = restarts.sign_restart(restart_signed_by(EARLIER, OTHERS[0]), EARLIER.charter, NEW, [history])
+    with pytest.raises(CharterError, match="has not accepted"):
+        restarts.verify_restart(signed, EARLIER.charter)
