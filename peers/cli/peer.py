@@ -53,14 +53,15 @@ def take_part(options: PeerOptions, final_model: FinalModel, *, is_detailed: boo
         enrolled = enrol(options, decoded)
         options = enrolled.options
         shown_selection = enrolled.shown_selection
-    elif options.fingerprint is not None or options.member_key:
-        raise UsageError(
-            "--fingerprint and --member-key are for a member's invitation; an invite pins its run by itself"
-        )
     else:
         from peers.cli.returning import as_returning_member
 
-        options = as_returning_member(options)
+        returning = as_returning_member(options)
+        if returning is None and (options.fingerprint is not None or options.member_key):
+            raise UsageError(
+                "--fingerprint and --member-key are for a member's invitation; an invite pins its run by itself"
+            )
+        options = returning or options
     screen, totals = check_and_create_screen(options, is_detailed=is_detailed)
 
     from peers.running.ending import ending_of, save_ending

@@ -12,6 +12,7 @@ from peers.running import state_folders
 from peers.running.options import PeerOptions
 from swarm.charter import passport as passports
 from swarm.errors import TapestryError, UsageError
+from swarm.identity.key import Identity
 from swarm.node.lifecycle.preflight_process import PASSPORT_NAME
 from swarm.text.escaping import shell_word
 
@@ -25,7 +26,7 @@ def with_member_folder(options: PeerOptions) -> PeerOptions:
     run_id = _run_of(options)
     if run_id is None or options.state:
         return options
-    members = {folder: _member_of(folder, run_id) for folder in state_folders.default_folders()}
+    members = {folder: _member_of(folder, run_id, options.identity) for folder in state_folders.default_folders()}
     folders = [folder for folder, member in members.items() if member]
     if not folders or _has_taken_part(options.folder):
         return options
@@ -35,21 +36,21 @@ def with_member_folder(options: PeerOptions) -> PeerOptions:
     return replace(options, state=folders[0])
 
 
-def as_returning_member(options: PeerOptions) -> PeerOptions:
-    """Return the options that a member's invitation would have led to, or the given ones for any other peer.
+def as_returning_member(options: PeerOptions) -> PeerOptions | None:
+    """Return the options that a member's invitation would have led to, or None if this peer has not enrolled.
 
     Raises:
         TapestryError: The state folder is ambiguous, or the data cannot have the privacy that the charter demands.
     """
     options = with_member_folder(options)
     run_id = _run_of(options)
-    if run_id is None or not _member_of(options.folder, run_id):
-        return options
+    if run_id is None or not _member_of(options.folder, run_id, options.identity):
+        return None
 
     from peers.cli.enrolment import with_private_policy
     from peers.running.checks import check_ready
 
-    key_file = Path(f"{options.folder.resolve()}-member.key")
+    key_file = options.member_key or Path(f"{options.folder.resolve()}-member.key")
     options = replace(
         options, passport=options.folder / PASSPORT_NAME, member_key=key_file if key_file.exists() else None
     )
@@ -59,8 +60,8 @@ def as_returning_member(options: PeerOptions) -> PeerOptions:
 
 
 def _run_of(options: PeerOptions) -> str | None:
-    """Return the run of the options' invite, or None if there is none, or if they name another peer's credentials."""
-    if options.identity or options.passport:
+    """Return the run of the options' invite, or None if there is none, or if they bring their own passport."""
+    if options.passport:
         return None
     with suppress(UsageError):  # `check_ready` reports a bad invite.
         if options.invited is not None:
@@ -75,11 +76,12 @@ def _has_taken_part(folder: Path) -> bool:
     return (folder / PASSPORT_NAME).exists() or bool(snapshot_rounds(folder))
 
 
-def _member_of(folder: Path, run_id: str) -> str:
-    """Return the member that has enrolled for this run in a state folder, or "" if none has."""
+def _member_of(folder: Path, run_id: str, peer_key: Path | None) -> str:
+    """Return the member that has enrolled for this run in a state folder, with `peer_key` if given, or else ""."""
     if (folder / state_folders.INVITED_TO_NAME).exists():
         with suppress(TapestryError):
             passport = passports.read(folder / PASSPORT_NAME).payload
-            if passport.run_id == run_id:
+            is_same_peer = peer_key is None or Identity.load(peer_key).peer_id == passport.peer_id
+            if passport.run_id == run_id and is_same_peer:
                 return passport.member
     return ""

@@ -80,7 +80,7 @@ async def ask_notices(caller: Caller, servers: Sequence[PeerId]) -> list[wire.Se
     for server in servers:
         answer = await caller.try_ask(server, wire.GetFinish(), wire.FinishIs, _MAX_ANSWER_BYTES, SHORT_CALL_S)
         if answer is not None:
-            notices += answer.notices
+            notices += answer.notices[: wire.MAX_FINISH_NOTICES]
     return notices
 
 

@@ -54,4 +54,5 @@ class GetFinish(Frame, frozen=True):
 class FinishIs(Frame, frozen=True):
     """Delivers the signed `FinishNotice` statements that a server holds, which are none while the run continues."""
 
-    notices: Annotated[tuple[Sealed, ...], msgspec.Meta(max_length=MAX_FINISH_NOTICES)] = ()
+    notices: tuple[Sealed, ...] = ()
+    """At most `MAX_FINISH_NOTICES`. The receiver ignores any further ones."""

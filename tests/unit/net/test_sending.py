@@ -149,6 +149,7 @@ def test_every_frame_that_travels_has_a_kind_in_the_ledger() -> None:
     nested_types = {"Vote", "Join", "Promise", "Roster", "Proposal", "Announcement", "RelayKey", "Value", "Record"}
     nested_types |= {"Name", "MeanMade", "QualityVote", "PartsKept", "AllKept", "SelfMask", "Summary"}
     nested_types |= {"Proposed", "Endorsed", "Invited", "Reply"}
+    nested_types |= {"ServerAddresses", "FinishNotice"}
     nested_types |= {"Endorsement", "PartSent", "InputList", "OwnerStatements", "SelfMasks"}
 
     all_types = {frame_type.__name__ for frame_type in FRAME_TYPES}

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from peers.cli.returning import with_member_folder
+from peers.cli.returning import as_returning_member, with_member_folder
 from peers.running import state_folders
 from peers.running.ending import ending_of, read_ending, save_ending
 from peers.running.options import PeerOptions
@@ -48,7 +48,16 @@ def test_other_runs_and_other_peers_keep_their_own_folders(tmp_path: Path) -> No
 
     assert with_member_folder(PeerOptions(invite=other_run)).folder != folder
     assert with_member_folder(PeerOptions(invite=INVITE, state=tmp_path)).folder == tmp_path
+    assert as_returning_member(PeerOptions(invite=INVITE, state=tmp_path)) is None
     assert with_member_folder(PeerOptions(invite=INVITE, identity=tmp_path / "key")).folder != folder
+
+
+def test_peer_with_a_key_file_of_its_own_finds_its_folder(tmp_path: Path) -> None:
+    folder = enrol(0)
+    peer_identity(0).save(tmp_path / "peer.key")
+    typed = PeerOptions(invite=INVITE, identity=tmp_path / "peer.key")
+
+    assert with_member_folder(typed).folder == folder
 
 
 def test_two_members_on_one_machine_must_choose() -> None:
