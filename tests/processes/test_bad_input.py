@@ -332,7 +332,7 @@ def test_full_disk_is_reported_in_one_line(peer_command: PeerCommand, state: Pat
     # If it is told to start anyway, it fills the disk.
     error = error_on_tiny_disk([*peer_command(), "--anyway"], state)
     assert error.startswith("tapestry: cannot write")
-    assert "No space left on device" in error
+    assert "No space left on device. Free some space on that disk" in error
 
 
 def test_unwritable_state_folder_is_reported(peer_command: PeerCommand, tmp_path: Path) -> None:

@@ -33,7 +33,7 @@ def render_page(result: Audit | ExportCheck, report: Report | None, now_s: float
         main = _failure_section(result)
     else:
         title = " \N{MIDDLE DOT} ".join(part for part in (_TITLE, report.member, report.run) if part)
-        sections = [_recipient_section(report), _kind_section(report), _data_section(report), _event_section(report)]
+        sections = [_event_section(report), _recipient_section(report), _kind_section(report), _data_section(report)]
         main = _fact_list(report) + _finding_section(result, report) + "".join(sections)
 
     return f"""<!doctype html>

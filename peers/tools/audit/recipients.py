@@ -27,14 +27,14 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.addresses import parse_join_address, peer_of, without_peer
 from swarm.net.audited import DIRECTORY, is_service
-from swarm.net.invite import decode as decode_invite
 from swarm.node.discovery.address_book import ADDRESSES_NAME, read_announcements
-from swarm.node.lifecycle.paths import INVITE_NAME
+from swarm.node.discovery.server_book import ServerBook, read_saved_invite
 from swarm.node.lifecycle.preflight_process import PASSPORT_NAME
 from swarm.storage.disk import read_file
 from swarm.storage.documents import DocumentStore
 from swarm.storage.passport_log import read_passports
 from swarm.storage.store import DiskStore
+from swarm.text.names import format_names
 
 Role = Literal["peer", "server", "volunteer", "visitor", "observer", "directory", "service", "unknown", "hidden"]
 
@@ -63,14 +63,14 @@ class Parties:
         self._auxiliary: set[str] = set()
         self._compact_volunteers: set[str] = set()
         """The volunteers that a round's leader has listed without their passports."""
-        self._invite_addresses: dict[str, str] = {}
+        self._server_addresses = defaultdict[str, list[str]](list)
         if state is None:
             return
 
         with suppress(TapestryError):
             self.run = read_run(state, None)
         if self.run is not None:
-            self._read_invite(state, self.run)
+            self._read_server_addresses(state, self.run)
             self._read_passports(state, self.run)
 
     def identify(self, recipient: str) -> Party:
@@ -111,9 +111,9 @@ class Parties:
         run = self.run
         if run is not None and run.genesis_members.get(peer):
             return Party("peer", "named in the signed charter, without a country", run.genesis_members[peer])
-        if peer in self._invite_addresses:
-            address = self._invite_addresses[peer]
-            return Party("server", f"at {address}, according to the invite; nothing signed says who runs it, or where")
+        if peer in self._server_addresses:
+            addresses = format_names(dict.fromkeys(self._server_addresses[peer]), " or ")
+            return Party("server", f"reached at {addresses}; nothing signed says who runs it, or in which country")
         if run is not None and peer in (*run.charter.genesis.witnesses, *run.charter.genesis.peers):
             return Party("server", "a voter in the signed charter, which does not say who runs it, or where")
         if peer in self._compact_volunteers:
@@ -122,12 +122,14 @@ class Parties:
 
     # --- reading the folder -------------------------------------------------------------------------------------------
 
-    def _read_invite(self, state: Path, run: Run) -> None:
-        with suppress(TapestryError):
-            invite = decode_invite((read_file(state / INVITE_NAME) or b"").decode(errors="replace"))
-            addresses = invite.addresses if invite.run_id == run.id else ()
-            for text in addresses:
-                self._invite_addresses.setdefault(peer_of(parse_join_address(text)), without_peer(text))
+    def _read_server_addresses(self, state: Path, run: Run) -> None:
+        """Note the addresses in the invite, and those that servers have had before or after a move."""
+        invite = read_saved_invite(state)
+        in_invite = invite.addresses if invite is not None and invite.run_id == run.id else ()
+        for text in (*in_invite, *ServerBook(state).all_addresses()):
+            with suppress(TapestryError):
+                server = peer_of(parse_join_address(text))
+                self._server_addresses[server].append(without_peer(text))
 
     def _read_passports(self, state: Path, run: Run) -> None:
         encoded = set(read_passports(state))

@@ -94,7 +94,7 @@ class ReportBuilder:
             recipients=self._recipients(parties),
             kinds=kinds,
             data=self._decisions.data_sets(),
-            events=self._decisions.events,
+            events=self._decisions.events(run),
         )
 
     def _recipients(self, parties: Parties) -> tuple[Recipient, ...]:

@@ -13,10 +13,10 @@ _MAX_LISTED = 20
 def format_report(report: Report) -> str:
     """Return the sections of a report, without control characters."""
     sections = {
+        "Events": _event_lines(report),
         "Who received what": _recipient_lines(report),
         "What was sent": _kind_lines(report),
         "Data trained on": _data_lines(report),
-        "Events": _event_lines(report),
     }
     lines = _introduction(report)
     for title, section in sections.items():

@@ -69,13 +69,12 @@ def group_recipients(report: Report) -> list[RecipientGroup]:
         key = (recipient.role, recipient.member, recipient.countries, recipient.basis)
         groups.setdefault(key, []).append(recipient)
 
-    content_of = {sent.kind: sent.content for sent in report.kinds}
-    contents = list(Content)
+    sensitive_kinds = {sent.kind for sent in report.kinds if sent.content in (Content.TEXT, Content.LEARNT)}
     roles = list(_ROLE_NOUNS)
 
-    def rank(group: Sequence[Recipient]) -> tuple[int, int, str]:
-        closest = min(contents.index(content_of[kind]) for recipient in group for kind in recipient.bytes)
-        return closest, roles.index(group[0].role), group[0].member
+    def rank(group: Sequence[Recipient]) -> tuple[bool, int, str]:
+        is_routine = all(sensitive_kinds.isdisjoint(recipient.bytes) for recipient in group)
+        return is_routine, roles.index(group[0].role), group[0].member
 
     return [_describe_group(group, report) for group in sorted(groups.values(), key=rank)]
 
@@ -125,7 +124,9 @@ def describe_destinations(report: Report) -> list[str]:
         receiving = [group for group in groups if content in dict(group.received)]
         names = format_names(dict.fromkeys(map(_name_with_country, receiving)), "; ")
         if names:
-            sentences.append(f"{CONTENT_HEADINGS[content]} went to: {names}.")
+            sentences.append(f"{CONTENT_HEADINGS[content]} went directly to: {names}.")
+    if any(sent.content is Content.LEARNT for sent in report.kinds):
+        sentences.append("The model that these numbers shape reaches every peer of the run, also through other peers.")
     return sentences
 
 

@@ -55,6 +55,13 @@ class ServerBook:
         entry = self._entries.get(server)
         return None if entry is None else entry.signed
 
+    def all_addresses(self) -> list[str]:
+        """Return every address that a server in the book has or has left."""
+        addresses: list[str] = []
+        for server, entry in self._entries.items():
+            addresses += [*self._statements[server].addresses, *entry.former]
+        return addresses
+
     def learn(self, signed: wire.Sealed, run_id: str, *, is_first_hand: bool, suspect: Sequence[str] = ()) -> None:
         """Remember a server's statement, unless a newer one is known.
 

@@ -100,15 +100,16 @@ def check_waiting(run: Consortium, browser: chromium.Browser, stack: ExitStack) 
 
 
 def check_audit(browser: chromium.Browser) -> None:
-    """Berlin's report must name the other members, and must not guess where the server is."""
+    """Berlin's report must name the other members and its withdrawal, and must not guess where the server is."""
     Path("audit.html").unlink(missing_ok=True)
     text = read_screen("audit", "audit", "verify", "berlin", "--notary=paris", "--html=audit.html")
     assert "link test filler" in text
+    assert f'withdrew the data set "{DATA_NAME}"' in text
 
     for width in (WIDE, PHONE):
         look(browser, Path("audit.html").absolute().as_uri(), width, dark=False)
         recipients = browser.read(_RECIPIENTS)
-        assert recipients[:2] == [["madrid", "Spain"], ["paris", "France"]], recipients
+        assert sorted(recipients[:2]) == [["madrid", "Spain"], ["paris", "France"]], recipients
         assert ["unknown", "unknown"] in recipients
         assert DATA_NAME in browser.read(_BODY)
         assert not browser.read(_CUT_OFF)
@@ -121,6 +122,8 @@ def check(executable: str, folder: Path) -> None:
     with chdir(folder), ExitStack() as stack, chromium.Browser(executable) as browser:
         run = Consortium(stack)
         check_waiting(run, browser, stack)
+        as_berlin = (run.invite, "--identity=berlin-member.key", "--state=berlin")
+        read_screen("withdraw", "run", "withdraw", *as_berlin, DATA_NAME, "--yes")
         run.peers["berlin"].end(signal.SIGINT)
         check_audit(browser)
 

@@ -91,6 +91,19 @@ def test_description_names_the_change_and_the_missing_signers_but_not_the_author
     assert "harmless" not in description
 
 
+def test_description_of_a_rollback_says_how_much_training_is_lost() -> None:
+    board = open_board()
+    voter = OTHER_STRANGER.peer_id
+    rollback = Restart(run_id=RULES.run_id, term=1, round=0, record="", peers=(voter,), members=("m1",), undoes=7)
+    sign_and_post(board, SignedRestart(restart=rollback), M0)
+
+    (entry,) = board.proposals()
+    description = describe_proposal(entry, RULES)
+
+    assert "goes back to round 0, and the training of at least 7 later rounds is given up" in description
+    assert f"these peers vote: …{voter[-8:]} of m1" in description
+
+
 def test_a_signature_from_a_file_joins_the_others_and_a_false_one_does_not() -> None:
     board = open_board()
     sign_and_post(board, EXTENSION, M0)

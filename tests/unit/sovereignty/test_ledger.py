@@ -7,6 +7,7 @@ import asyncio
 import errno
 import io
 import os
+import re
 from collections import Counter
 from contextlib import suppress
 from pathlib import Path
@@ -174,7 +175,7 @@ def test_on_a_full_disk_nothing_counts_as_sent_and_the_next_line_stands_alone(pa
     ledger._file = file  # type: ignore[assignment]
 
     for _ in range(2):
-        with pytest.raises(StateError, match="No space left"):
+        with pytest.raises(StateError, match=f"in {re.escape(str(path.parent))}, .*No space left.* Free some space"):
             record(ledger)
     assert ledger.totals == {Kind.UPDATE: len(UPDATE.payload)}
 

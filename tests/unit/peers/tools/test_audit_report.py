@@ -15,9 +15,11 @@ from swarm.charter.passport import SignedPassport
 from swarm.identity.peer_id import PeerId
 from swarm.net import invite, wire
 from swarm.net.link_trial import LOADS_BYTES
+from swarm.sovereignty.gaps import Gap
 from swarm.sovereignty.ledger import LEDGER_NAME, Ledger
 from swarm.sovereignty.permit import Decision, Kind
 from swarm.sovereignty.reasons import Reason
+from swarm.sovereignty.withdrawn import WITHDRAWAL_ENTRY, WithdrawnData, add_withdrawn
 from swarm.storage import passport_log
 from swarm.storage.passport_log import PASSPORTS_NAME, PassportLog, read_passports
 from tests.simulation import CREATED_S, MEMBER_KEYS, make_charter, peer_identity
@@ -142,6 +144,30 @@ def test_refusals_of_the_policy_are_counted(state: Path) -> None:
         note(state, Decision("denied", "update", round_number, Reason.NOT_MASKED, "").line)
 
     assert "present to hide it in a sum. This happened 2 times." in run_audit("verify", state).stdout
+
+
+def test_a_gap_is_an_event_and_qualifies_the_first_sentence(state: Path) -> None:
+    gap = Gap(kept_entries=5, signed_entries=9, first_round=3, last_round=6, since_s=CREATED_S, until_s=CREATED_S + 60)
+    note(state, gap.line)
+
+    document = run_for_json("audit", "verify", state, "--html", state / "report.html")
+
+    assert [event["kind"] for event in document["report"]["events"]] == ["gap"]
+    assert "cannot rule it out" in document["summary"]
+    assert f"This report lacks {gap.description}" in Page(state / "report.html").text
+
+
+def test_a_withdrawal_is_an_event_that_claims_no_retraining_without_a_record(state: Path) -> None:
+    withdrawn = WithdrawnData(id="a" * 64, salt=b"", at=CREATED_S, kind="dataset", name="manuals")
+    add_withdrawn(state, withdrawn)
+    assert "The ledger does not confirm this yet" in run_audit("verify", state).stdout
+    note(state, WITHDRAWAL_ENTRY + withdrawn.id)
+
+    (event,) = run_for_json("audit", "verify", state)["report"]["events"]
+
+    assert event["kind"] == "withdrawal"
+    assert 'withdrew the data set "manuals". This machine trains on it no more' in event["text"]
+    assert "No record on file shows" in event["text"]
 
 
 def test_markup_and_impossible_times_in_a_ledger_stay_text(state: Path, tmp_path: Path) -> None:
