@@ -22,7 +22,7 @@ from blake3 import blake3
 
 import swarm
 from peers.provenance.subjects import Subject
-from peers.provenance.withdrawn import WithdrawnData
+from peers.provenance.withdrawn import AssessedWithdrawal
 from swarm.chain.run import Run
 from swarm.charter.manifest import Predecessor, SecureSum
 from swarm.errors import LineageError
@@ -190,7 +190,7 @@ class Lineage(_Part, frozen=True, kw_only=True):
     """A build's scores after its last stage, or the members' votes on a Shared Base and the signer's scores."""
     stages: tuple[Stage, ...] = ()
     code: Code
-    withdrawals: tuple[WithdrawnData, ...] = ()
+    withdrawals: tuple[AssessedWithdrawal, ...] = ()
     """The data that any member had withdrawn from the run when this was signed, and the effect on this model."""
 
     @property

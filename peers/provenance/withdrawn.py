@@ -19,7 +19,7 @@ unknown       the records do not show which of the model's rounds the member has
 """
 
 
-class WithdrawnData(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class AssessedWithdrawal(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A member's withdrawal of data, with its effect on one model."""
 
     withdrawal: Withdrawal
@@ -36,6 +36,6 @@ class WithdrawnData(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
         return self.effect not in ("absent", "retrained")
 
 
-def is_affected(withdrawals: Iterable[WithdrawnData]) -> bool:
+def is_affected(withdrawals: Iterable[AssessedWithdrawal]) -> bool:
     """Return whether any of these withdrawals affects the model."""
     return any(entry.affects_model for entry in withdrawals)

@@ -20,7 +20,6 @@ from peers.cli.output import print_message, print_result
 from peers.machine.accelerator import Device, devices_to_use
 from peers.machine.discovery import find
 from peers.machine.sandbox_level import AllowedLevels, SandboxChoice, choose_level
-from peers.provenance.withdrawn import is_affected
 from peers.running.options import parse_sandbox_level
 from peers.terminal.wrapping import print_line
 from peers.tools.build.display import (
@@ -38,7 +37,7 @@ from peers.tools.build.rebase import CheckResult
 from peers.tools.build.recipe import StageRequest
 from peers.tools.build.sources import accounting_for
 from peers.tools.build.stages import run_stage
-from peers.tools.build.withdrawals import build_withdrawal_lines, with_current_withdrawals
+from peers.tools.build.withdrawals import build_withdrawal_lines, is_build_affected, with_current_withdrawals
 from swarm.errors import UsageError
 from swarm.runtime.install_commands import install_extra
 from swarm.sovereignty.policy import read_policy
@@ -93,7 +92,7 @@ def run_stages(
     sandbox, device = machine
     console = Console(stderr=True)
     manifest = with_current_withdrawals(read_manifest(build))
-    if is_affected(manifest.withdrawals):  # the user may prefer to stop before hours of training
+    if is_build_affected(manifest):  # the user may prefer to stop before hours of training
         for line in build_withdrawal_lines(manifest):
             print_message(line)
     report_unused_once = cache(partial(report_unused_files, manifest))

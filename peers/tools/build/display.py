@@ -18,8 +18,7 @@ from peers.tools.build.jobs import Confined, FromWorker, PhaseStarted, Step, Tas
 from peers.tools.build.manifest import BuildManifest, Stage, format_trained
 from peers.tools.build.quality_check import worst_retention
 from peers.tools.build.scores import Evaluation, LanguageScore, TaskScore
-from peers.tools.build.withdrawals import build_withdrawal_lines
-from peers.tools.lineage.notices import withdrawal_fields
+from peers.tools.build.withdrawals import build_withdrawal_lines, is_build_affected
 from swarm.text.escaping import printable
 
 
@@ -120,7 +119,7 @@ def manifest_lines(manifest: BuildManifest) -> list[str]:
 
 def manifest_fields(manifest: BuildManifest) -> dict[str, Any]:
     """Return a build's manifest for `--json`, together with whether withdrawn data affects it."""
-    return msgspec.to_builtins(manifest) | withdrawal_fields(manifest.withdrawals)
+    return msgspec.to_builtins(manifest) | {"affected": is_build_affected(manifest)}
 
 
 class Progress:

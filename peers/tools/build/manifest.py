@@ -27,7 +27,7 @@ from typing import Literal, NamedTuple
 import msgspec
 
 from peers.provenance.mark import BUILD_MANIFEST_NAME
-from peers.provenance.withdrawn import WithdrawnData
+from peers.provenance.withdrawn import AssessedWithdrawal
 from peers.tools.build.scores import Evaluation, LanguageScore
 from peers.tools.build.settings import Canaries, Limits, ManifestPart, Method, Settings, StageName
 from swarm.errors import StateError, UsageError
@@ -150,7 +150,7 @@ class BuildManifest(ManifestPart, frozen=True, kw_only=True):
     """None until a stage has been accepted."""
     rebased: Rebased | None = None
     """The newest rebase, or None if all stages were trained on `base`."""
-    withdrawals: tuple[WithdrawnData, ...] = ()
+    withdrawals: tuple[AssessedWithdrawal, ...] = ()
     """The data that members had withdrawn from the run when the build or its model was made, with its effect."""
     state: str = ""
     """The state folder that the first base came from. Data that is withdrawn there is left out of later stages."""

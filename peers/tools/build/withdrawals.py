@@ -3,6 +3,9 @@
 A build is affected if its Shared Base is. A rebase does not clean it, because the adapters were trained on the old base
 and may have learned from it. The manifest lists the withdrawals that were known when the model was made, and the state
 folder that gave the base knows the later ones.
+
+A build is also affected if one of its own stages was trained on data that its member has withdrawn since. Only that
+state folder shows this, because the run's records name no data.
 """
 
 from contextlib import suppress
@@ -11,15 +14,16 @@ from pathlib import Path
 import msgspec
 
 from peers.provenance.withdrawn import is_affected
-from peers.tools.build.manifest import BuildManifest
+from peers.tools.build.manifest import BuildManifest, Stage
 from peers.tools.lineage.affected import reassess
 from peers.tools.lineage.evidence import collect_evidence
 from peers.tools.lineage.history import read_run
-from peers.tools.lineage.notices import withdrawal_lines
+from peers.tools.lineage.notices import unstated_notice, withdrawal_lines
 from swarm.errors import TapestryError
 from swarm.node.lifecycle.paths import CHARTER_NAME
+from swarm.sovereignty.withdrawn import WithdrawnData, read_withdrawn
 
-_REMEDY = "For a model without that data, run the recipe on a new build once the run has been retrained."
+_REMEDY = "For a model without that data, run the recipe on a new build, from a Shared Base that is clean."
 
 
 def find_state_folder(manifest: BuildManifest) -> Path | None:
@@ -61,7 +65,35 @@ def with_current_withdrawals(manifest: BuildManifest) -> BuildManifest:
     return manifest
 
 
+def stages_on_withdrawn_data(manifest: BuildManifest) -> list[Stage]:
+    """Return the stages that were trained on data which the member has withdrawn since. Raises StateError."""
+    state = find_state_folder(manifest)
+    withdrawn = () if state is None else read_withdrawn(state)
+    return [stage for stage in manifest.accepted_stages if any(_may_have_used(stage, data) for data in withdrawn)]
+
+
+def _may_have_used(stage: Stage, data: WithdrawnData) -> bool:
+    for dataset in stage.data:
+        # A stage that began after the withdrawal of a file has its data set without that file.
+        had_file = dataset.name in data.sources and stage.started < data.at
+        if had_file or data.may_be_in(dataset.name, dataset.digest):
+            return True
+    return False
+
+
+def is_build_affected(manifest: BuildManifest) -> bool:
+    """Return whether withdrawn data affects the build's base or one of its stages. Raises StateError."""
+    return is_affected(manifest.withdrawals) or bool(stages_on_withdrawn_data(manifest))
+
+
 def build_withdrawal_lines(manifest: BuildManifest) -> list[str]:
-    """Describe the manifest's withdrawals, and what to do if they affect the build."""
-    remedy = [_REMEDY] if is_affected(manifest.withdrawals) else []
-    return [*withdrawal_lines(manifest.withdrawals), *remedy]
+    """Describe the withdrawals that concern a build, and what to do if they affect it. Raises StateError."""
+    lines = withdrawal_lines(manifest.withdrawals, subject="its Shared Base")
+    state = find_state_folder(manifest)
+    if state is not None and manifest.base.round:
+        lines += unstated_notice(state, manifest.withdrawals)
+    for stage in stages_on_withdrawn_data(manifest):
+        lines.append(f"stage {stage.number}-{stage.name} was trained on data that you have withdrawn since")
+    if is_build_affected(manifest):
+        lines.append(f"This build is affected by withdrawn data. {_REMEDY}")
+    return lines

@@ -145,6 +145,8 @@ def _print_export(request: "Export", verified: "VerifiedBase", warnings: list[st
     if request.form == "peft":
         text += ". Load it as its README.md shows: peft does not read an adapter's stop tokens by itself"
     lines = [printable(text), *withdrawal_lines(verified.withdrawals), *records_notice(out)]
+    if records_notice(out) and request.dtype_of(run) != "float32":
+        lines.append("Only an export with --dtype float32 also proves that its weights belong to those records.")
     print_result(document, "\n".join(lines), as_json=as_json)
 
 

@@ -59,7 +59,7 @@ def successor(
     with interrupt_on_signals(), hidden_beside(folder, "tapestry successor") as staging, ProgressReporter() as progress:
         base = verify_base(state, round_number, progress.report)
         rules, countries = _read_members(base, typed_countries)
-        _refuse_withdrawn_data(base, rules)
+        _refuse_withdrawn_data(base)
 
         charter_file = staging / CHARTER_NAME
         position = base.position
@@ -111,25 +111,17 @@ def _read_members(base: "VerifiedBase", typed_countries: dict[str, str]) -> tupl
     return rules, {name: countries[name] for name in names}
 
 
-def _refuse_withdrawn_data(base: "VerifiedBase", rules: Rules) -> None:
+def _refuse_withdrawn_data(base: "VerifiedBase") -> None:
     """Raise a `StateError` if the base has seen data that a member has withdrawn, which a new run would hide."""
-    from swarm.chain.withdrawals import trace_withdrawals
-    from swarm.storage.past_rounds import record_reader
-
-    if not rules.revoked.withdrawals:
+    affecting = [entry for entry in base.withdrawals if entry.affects_model]
+    if not affecting:
         return
-    traced = {
-        entry.revocation: entry.first_affected for entry in trace_withdrawals(base.run, record_reader(base.state))
-    }
-    for revocation in rules.revoked.withdrawals:
-        assert revocation.data is not None
-        first_affected = traced.get(revocation, revocation.data.first_round)  # No record may carry it yet.
-        if 0 < first_affected <= base.position.round:
-            good_round = first_affected - 1
-            raise StateError(
-                f"the model of round {base.position.round} has seen data that {revocation.data.member} has withdrawn: "
-                f"give --round {good_round} or an earlier one, best with that member's state folder"
-            )
+    earliest = min(affecting, key=lambda entry: entry.first_affected)
+    good_round = max(0, earliest.first_affected - 1)
+    raise StateError(
+        f"the model of round {base.position.round} has seen data that {earliest.withdrawal.member} has withdrawn: "
+        f"give --round {good_round} or an earlier one, best with that member's state folder"
+    )
 
 
 def _write_initial_weights(base: "VerifiedBase", path: Path, report: Callable[[str], None]) -> str:

@@ -34,7 +34,7 @@ from peers.data.tokenizer import TOKENIZER_FOLDER, has_tokenizer
 from peers.provenance.dsse import MAX_ENVELOPE_BYTES, unseal
 from peers.provenance.mark import BUILD_MANIFEST_NAME
 from peers.provenance.subjects import STATEMENT_NAME, Subject, digests
-from peers.provenance.withdrawn import WithdrawnData, is_affected
+from peers.provenance.withdrawn import AssessedWithdrawal, is_affected
 from peers.tools.build.sources import policy_digests
 from peers.tools.exit import manifest as manifests
 from peers.tools.exit import tarball
@@ -98,7 +98,7 @@ class BundleReport:
     has_private_key: bool
     frozen: str
     """In an adapter run, the name of the frozen model, whose weights are not in the bundle."""
-    withdrawals: tuple[WithdrawnData, ...]
+    withdrawals: tuple[AssessedWithdrawal, ...]
     """The data that members have withdrawn from the run, with its effect on the Shared Base."""
     affected_models: tuple[str, ...]
     """Those of `models` that withdrawn data affects."""

@@ -36,6 +36,7 @@ from swarm.sovereignty.ledger import LEDGER_NAME
 from swarm.sovereignty.notary import NOTARY_FOLDER
 from swarm.sovereignty.receipts import RECEIPTS_NAME
 from swarm.sovereignty.sessions import TRAINED_NAME
+from swarm.sovereignty.withdrawn import WITHDRAWN_NAME
 from swarm.storage.disk import disk_errors, read_file
 from swarm.storage.passport_log import PASSPORTS_NAME
 from swarm.storage.policies import POLICIES_NAME
@@ -97,6 +98,7 @@ def state_pieces(state: Path) -> list[BundleFile]:
         pieces += _list_log(state, path.relative_to(state).as_posix())
     pieces += _list_log(state, TRAINED_NAME)
     pieces += _list_log(state, LEDGER_NAME)
+    pieces += _list_log(state, WITHDRAWN_NAME)  # without it, a restored peer would train on that data again
     pieces += _list_log(state, PASSPORTS_NAME)
     for name in _SMALL_FILES:
         pieces += _read_small_file(state, name)

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from peers.data.tokenizer import TOKENIZER_FOLDER
 from peers.models.card import as_code
-from peers.provenance.withdrawn import WithdrawnData
+from peers.provenance.withdrawn import AssessedWithdrawal
 from peers.terminal.figures import format_size
 from peers.tools.exit.manifest import Leaving
 from peers.tools.lineage.describe import NOT_KNOWN
@@ -44,6 +44,7 @@ made from private data.
 | `state/receipts/`, `state/witness/` | what others countersigned for this peer and the heads it holds of others |
 | `state/passports.jsonl` | the passports that callers showed, by which an audit names the recipients |
 | `state/trained.jsonl` | what this peer trained on, session by session |
+| `state/withdrawn.jsonl` | names and digests of the data that its member has withdrawn, if any; not the text |
 | `state/policies/` | the policies that labelled the data, each by the digest that `trained.jsonl` names it by |
 | `passport.json` | the passport, if it was given |
 
@@ -89,7 +90,7 @@ Then `tapestry export FOLDER/state --out DIR` writes the merged model.
 _TOKENIZER_ROW = f"| `state/{TOKENIZER_FOLDER}/` | the tokenizer of the checkpoint that the run began from |\n"
 
 
-def format_guide(leaving: Leaving, model: Model, withdrawals: Sequence[WithdrawnData] = ()) -> bytes:
+def format_guide(leaving: Leaving, model: Model, withdrawals: Sequence[AssessedWithdrawal] = ()) -> bytes:
     """Return the instructions that go into a bundle, for the model that the charter describes."""
     completeness = "It is complete: nothing has to be fetched from anybody."
     frozen = ""

@@ -25,6 +25,7 @@ from peers.running.visiting import run_until_signal, visitor_passport
 from peers.tools.lineage.base import VerifiedBase, verify_base
 from peers.tools.lineage.evidence import collect_evidence
 from peers.tools.lineage.history import read_run
+from peers.tools.lineage.notices import unstated_notice
 from swarm.chain.run import Run
 from swarm.charter import passport as passports
 from swarm.charter.admission import Refused
@@ -108,6 +109,9 @@ class BaseFetcher:
                 f"{state} has no trained round, so this is the model before training. If the run has begun, "
                 "give its invite, or the state folder of a peer that has caught up"
             )
+        if verified.position.round:
+            for line in unstated_notice(state, verified.withdrawals):
+                self.warn(line)
         ending = read_ending(state)
         if round_number is None and ending is not None and not ending.has_final_model:
             self.warn(f"this is only round {verified.position.round}: {ending.advice}")

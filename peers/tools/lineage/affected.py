@@ -7,14 +7,14 @@ them. A model that is not on the chain, because its round was rolled back, is co
 from collections.abc import Sequence
 
 from peers.provenance.statement import Lineage
-from peers.provenance.withdrawn import Effect, WithdrawnData
+from peers.provenance.withdrawn import AssessedWithdrawal, Effect
 from peers.tools.lineage.evidence import Evidence
 from swarm.chain.withdrawals import TracedWithdrawal
 
 
 def assess_model(
     evidence: Evidence | None, round_number: int, state: str, *, is_adapted: bool = False
-) -> tuple[WithdrawnData, ...]:
+) -> tuple[AssessedWithdrawal, ...]:
     """Return the effect of each withdrawal on the Shared Base with this round and hex state digest, or on its build.
 
     Args:
@@ -23,7 +23,7 @@ def assess_model(
     if evidence is None:
         return ()
     round_on_chain = evidence.locate(round_number, state)
-    entries: list[WithdrawnData] = []
+    entries: list[AssessedWithdrawal] = []
     for traced in evidence.withdrawals:
         first_affected = 0
         effect: Effect
@@ -37,7 +37,7 @@ def assess_model(
         else:
             effect = "retrained" if _is_retrained(evidence, traced, round_on_chain) else "absent"
         entries.append(
-            WithdrawnData(
+            AssessedWithdrawal(
                 withdrawal=traced.withdrawal, stated_in=traced.stated_in, effect=effect, first_affected=first_affected
             )
         )
@@ -52,21 +52,23 @@ def _is_retrained(evidence: Evidence, traced: TracedWithdrawal, round_number: in
     return voters is not None and bool(voters.restarts)
 
 
-def assess_lineage(evidence: Evidence | None, lineage: Lineage) -> tuple[WithdrawnData, ...]:
+def assess_lineage(evidence: Evidence | None, lineage: Lineage) -> tuple[AssessedWithdrawal, ...]:
     """Return the effect of each withdrawal on the model that a lineage describes, whatever it claims about them."""
     is_adapted = any(parent.relation == "withdrawn" for parent in lineage.parents)
     return assess_model(evidence, lineage.base.round, lineage.base.state, is_adapted=is_adapted)
 
 
-def combine(preferred: Sequence[WithdrawnData], others: Sequence[WithdrawnData]) -> tuple[WithdrawnData, ...]:
+def combine(
+    preferred: Sequence[AssessedWithdrawal], others: Sequence[AssessedWithdrawal]
+) -> tuple[AssessedWithdrawal, ...]:
     """Return two assessments of one model as one. A withdrawal that both have keeps its preferred entry."""
     known = {entry.withdrawal for entry in preferred}
     return (*preferred, *(entry for entry in others if entry.withdrawal not in known))
 
 
 def reassess(
-    earlier: Sequence[WithdrawnData], evidence: Evidence | None, round_number: int, state: str, *, is_adapted: bool
-) -> tuple[WithdrawnData, ...]:
+    earlier: Sequence[AssessedWithdrawal], evidence: Evidence | None, round_number: int, state: str, *, is_adapted: bool
+) -> tuple[AssessedWithdrawal, ...]:
     """Bring an earlier assessment of a model up to date with other evidence. The arguments are those of `assess_model`.
 
     Evidence that does not lead to the model may merely be behind, so it only adds the withdrawals that were not known.

@@ -15,7 +15,7 @@ import msgspec
 from peers.data.digests import refuse_pickles, weights_digest
 from peers.models.files import files_of, put_stop_tokens
 from peers.models.lora.frozen_sources import frozen_of
-from peers.provenance.withdrawn import WithdrawnData
+from peers.provenance.withdrawn import AssessedWithdrawal
 from peers.tools.lineage.affected import assess_model
 from peers.tools.lineage.evidence import Evidence, collect_evidence
 from peers.tools.lineage.history import read_run
@@ -52,7 +52,7 @@ class VerifiedBase:
     """The run's history, if a member has withdrawn data from it."""
 
     @property
-    def withdrawals(self) -> tuple[WithdrawnData, ...]:
+    def withdrawals(self) -> tuple[AssessedWithdrawal, ...]:
         """The data that members have withdrawn from the run, each with its effect on this base."""
         return assess_model(self.evidence, self.position.round, self.position.state_digest.hex())
 

@@ -6,9 +6,10 @@ from pathlib import Path
 
 from peers.models.card import as_code
 from peers.models.files import CARD_NAME
-from peers.provenance.withdrawn import WithdrawnData, is_affected
+from peers.provenance.withdrawn import AssessedWithdrawal, is_affected
 from peers.tools.lineage.evidence import EVIDENCE_NAME
 from swarm.charter.withdrawal import describe_withdrawal
+from swarm.sovereignty.withdrawn import read_withdrawn
 from swarm.storage.disk import read_file, replace_file
 from swarm.text.escaping import printable
 
@@ -22,12 +23,14 @@ _HEADING = "## Withdrawn data"
 _NEXT_HEADING = r"(?=^## |\Z)"
 
 
-def describe_withdrawn(entry: WithdrawnData, subject: str = _MODEL, quote: Callable[[str], str] = printable) -> str:
+def describe_withdrawn(
+    entry: AssessedWithdrawal, subject: str = _MODEL, quote: Callable[[str], str] = printable
+) -> str:
     """Say what was withdrawn, and what that means for a model. `quote` makes the member's own words harmless."""
     return f"{quote(describe_withdrawal(entry.withdrawal))}. {_as_sentence(_describe_effect(entry, subject))}"
 
 
-def _describe_effect(entry: WithdrawnData, subject: str) -> str:
+def _describe_effect(entry: AssessedWithdrawal, subject: str) -> str:
     match entry.effect:
         case "absent":
             return f"no round of {subject} counted it"
@@ -41,7 +44,7 @@ def _describe_effect(entry: WithdrawnData, subject: str) -> str:
         case "rolled-back":
             return f"{subject} is affected: it is of that round or a later one, and is not in the run's present history"
         case "adapted":
-            return f"{subject} counts as affected, because stages were trained on a base that was rolled back since"
+            return "the build counts as affected, because stages were trained on a base that was rolled back since"
         case "unknown":
             return f"{subject} counts as affected, because the records do not show that it was made without the data"
 
@@ -50,12 +53,27 @@ def _as_sentence(text: str) -> str:
     return f"{text[0].upper()}{text[1:]}."
 
 
-def withdrawal_lines(withdrawals: Sequence[WithdrawnData], subject: str = _MODEL) -> list[str]:
+def withdrawal_lines(withdrawals: Sequence[AssessedWithdrawal], subject: str = _MODEL) -> list[str]:
     """Return a line for each withdrawal, and one on what follows from them. There are none without a withdrawal."""
     if not withdrawals:
         return []
     lines = [f"withdrawn data: {describe_withdrawn(entry, subject)}" for entry in withdrawals]
     return [*lines, f"{_MEMBERS_WORD} {_NOT_RECALLED}"]
+
+
+def unstated_notice(state: Path, withdrawals: Sequence[AssessedWithdrawal]) -> list[str]:
+    """Return a warning if a state folder's own peer has withdrawn data that is not among the run's withdrawals.
+
+    Raises:
+        StateError: the folder cannot be read.
+    """
+    stated_ids = {entry.withdrawal.id for entry in withdrawals}
+    if all(data.id in stated_ids for data in read_withdrawn(state)):
+        return []
+    return [
+        f"the peer in {state} has withdrawn data without a statement in the run's records, so this model may be "
+        "affected although its lineage does not say so. `tapestry run withdraw` shows the affected rounds"
+    ]
 
 
 def records_notice(folder: Path) -> list[str]:
@@ -68,12 +86,12 @@ def records_notice(folder: Path) -> list[str]:
     ]
 
 
-def withdrawal_fields(withdrawals: Sequence[WithdrawnData]) -> dict[str, object]:
+def withdrawal_fields(withdrawals: Sequence[AssessedWithdrawal]) -> dict[str, object]:
     """Return the same facts for a JSON document."""
     return {"affected": is_affected(withdrawals), "withdrawals": list(withdrawals)}
 
 
-def markdown_section(withdrawals: Sequence[WithdrawnData], subject: str = _MODEL) -> str:
+def markdown_section(withdrawals: Sequence[AssessedWithdrawal], subject: str = _MODEL) -> str:
     """Return the section of a card that lists the withdrawals, or an empty string if there are none."""
     if not withdrawals:
         return ""
@@ -86,14 +104,14 @@ def markdown_section(withdrawals: Sequence[WithdrawnData], subject: str = _MODEL
     return "\n".join(lines)
 
 
-def with_withdrawals(card: str, withdrawals: Sequence[WithdrawnData]) -> str:
+def with_withdrawals(card: str, withdrawals: Sequence[AssessedWithdrawal]) -> str:
     """Return a model card whose first section lists these withdrawals, in place of an older list."""
     flags = re.MULTILINE | re.DOTALL
     card = re.sub(rf"^{_HEADING}\n.*?{_NEXT_HEADING}", "", card, flags=flags)
     return re.sub(_NEXT_HEADING, lambda _: markdown_section(withdrawals), card, count=1, flags=flags)
 
 
-def update_card(folder: Path, withdrawals: Sequence[WithdrawnData]) -> None:
+def update_card(folder: Path, withdrawals: Sequence[AssessedWithdrawal]) -> None:
     """List the withdrawals in the card of a model folder, if it has one. Raises StateError."""
     path = folder / CARD_NAME
     data = read_file(path)

@@ -30,7 +30,7 @@ from peers.provenance.statement import (
     source_of,
 )
 from peers.provenance.subjects import STATEMENT_NAME, subjects_of
-from peers.provenance.withdrawn import WithdrawnData
+from peers.provenance.withdrawn import AssessedWithdrawal
 from peers.tools.lineage.affected import assess_lineage, assess_model
 from peers.tools.lineage.base import prove_base, put_byte_tokenizer
 from peers.tools.lineage.evidence import EVIDENCE_NAME, Evidence, collect_evidence, read_evidence, write_evidence
@@ -145,7 +145,7 @@ def sign_export(
     return write_statement(folder, lineage, identity)
 
 
-def refuse_rolled_back(model: Path, withdrawals: Sequence[WithdrawnData]) -> None:
+def refuse_rolled_back(model: Path, withdrawals: Sequence[AssessedWithdrawal]) -> None:
     """Raise a LineageError that names the withdrawal if a model's base was given up with withdrawn data."""
     for entry in withdrawals:
         if entry.effect == "rolled-back":

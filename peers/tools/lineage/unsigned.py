@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from peers.models.card import CardPosition
-from peers.provenance.withdrawn import WithdrawnData, is_affected
+from peers.provenance.withdrawn import AssessedWithdrawal, is_affected
 from peers.tools.lineage.affected import assess_model, reassess
 from peers.tools.lineage.evidence import collect_evidence, read_evidence
 from peers.tools.lineage.exact_weights import compare_with_digest
@@ -29,7 +29,7 @@ class ExportVerdict:
     run: Run
     position: CardPosition
     coverage: Coverage
-    withdrawals: tuple[WithdrawnData, ...]
+    withdrawals: tuple[AssessedWithdrawal, ...]
     has_seen_run: bool
     """Whether the export was compared with a state folder."""
 

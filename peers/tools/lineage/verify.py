@@ -37,7 +37,7 @@ from peers.provenance.dsse import read_statement
 from peers.provenance.mark import BASE_FOLDER, MODEL_FOLDER
 from peers.provenance.statement import Lineage, Statement
 from peers.provenance.subjects import STATEMENT_NAME, check_folder
-from peers.provenance.withdrawn import WithdrawnData, is_affected
+from peers.provenance.withdrawn import AssessedWithdrawal, is_affected
 from peers.tools.lineage import describe
 from peers.tools.lineage.affected import assess_lineage, combine
 from peers.tools.lineage.evidence import EVIDENCE_NAME, Evidence, collect_evidence, read_evidence
@@ -88,7 +88,7 @@ class Verdict:
     signer_is: str
     """The signer's role in the run."""
     coverage: Coverage
-    withdrawals: tuple[WithdrawnData, ...]
+    withdrawals: tuple[AssessedWithdrawal, ...]
     """The withdrawn data, as far as it is known. Without verified records, this is what the statement claims."""
     seen_run: Run | None = None
     """The run, if the statement was compared with a state folder."""
@@ -126,7 +126,7 @@ class Verdict:
         return f"{subject} the base, bit for bit"
 
 
-def describe_withdrawals(withdrawals: Sequence[WithdrawnData], seen_run: Run | None) -> list[str]:
+def describe_withdrawals(withdrawals: Sequence[AssessedWithdrawal], seen_run: Run | None) -> list[str]:
     """Return the lines of a verdict on withdrawn data. `seen_run` is None if only the model itself was read."""
     lines = withdrawal_lines(withdrawals)
     if seen_run is None:
@@ -134,6 +134,8 @@ def describe_withdrawals(withdrawals: Sequence[WithdrawnData], seen_run: Run | N
         return [*lines, f"withdrawals: {stated} stated here, and only --state or --invite can show later ones"]
     if withdrawals:
         return lines
+    if seen_run.charter.run.predecessor.run_id:
+        return ["withdrawals: none in the run's records, which do not cover the earlier run that it continues"]
     if carries_withdrawals(seen_run.charter):
         return ["withdrawals: none in the run's records"]
     return ["withdrawals: not known, because a run that admits releases before 0.11 does not record them"]
@@ -221,7 +223,7 @@ def _check_against_state(
     folder: Path | None,
     run: Run,
     state: Path,
-    found: Sequence[WithdrawnData],
+    found: Sequence[AssessedWithdrawal],
     initial_weights: Path | None,
 ) -> Verdict:
     """Compare a statement with a state folder, in which the withdrawals `found` are known, and return the verdict."""
@@ -248,7 +250,7 @@ def _check_against_state(
     )
 
 
-def _stated_until(round_number: int, withdrawals: Sequence[WithdrawnData]) -> list[WithdrawnData]:
+def _stated_until(round_number: int, withdrawals: Sequence[AssessedWithdrawal]) -> list[AssessedWithdrawal]:
     """Return the withdrawals that the records up to a round carry. All holders of that round know the same ones."""
     return [entry for entry in withdrawals if 0 < entry.stated_in <= round_number]
 

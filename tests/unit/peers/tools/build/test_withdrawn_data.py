@@ -18,6 +18,7 @@ from peers.tools.build.jobs import WEIGHTS_FOLDER, Done, Rebase
 from peers.tools.build.manifest import read_manifest
 from peers.tools.build.rebase import rebase
 from peers.tools.build.sandboxed import WorkerOutcome
+from swarm.sovereignty.withdrawn import WithdrawnData, add_withdrawn
 from tests.command_line import tapestry
 from tests.unit.peers.tools.build.command_line import create_build, tapestry_build
 from tests.unit.peers.tools.build.inputs import PRIVATE_NOTES, MemberData
@@ -65,7 +66,8 @@ def test_a_new_build_on_an_affected_base_says_so(withdrawn_run: WithdrawnRun, me
 
     screen = tapestry_build("new", build, "--base", withdrawn_run.refused, "--data", member_data.folder)
 
-    assert "This model is affected" in screen
+    assert "Its Shared Base is affected from round" in screen
+    assert "This build is affected" in screen
     assert "run the recipe on a new build" in screen
 
 
@@ -97,6 +99,17 @@ def test_a_build_remembers_a_withdrawal_when_its_state_folder_is_gone(
 
     assert shown_effects(build) == ["counted"]
     assert "**This model is affected" in (build / "model" / "README.md").read_text()
+
+
+def test_a_stage_on_the_members_own_withdrawn_data_is_named(state: Path, member_data: MemberData) -> None:
+    build = make_finished_build(state, member_data, "--round", 0)
+    add_withdrawn(state, WithdrawnData(id="01" * 32, salt=b"", at=5.0, kind="dataset", name="other text"))
+    assert not json.loads(tapestry_build("show", build, "--json"))["affected"]
+
+    add_withdrawn(state, WithdrawnData(id="02" * 32, salt=b"", at=5.0, kind="dataset", name=PRIVATE_NOTES))
+
+    assert json.loads(tapestry_build("show", build, "--json"))["affected"]
+    assert "stage 1-cpt was trained on data that you have withdrawn since" in tapestry_build("show", build)
 
 
 @pytest.mark.parametrize(("options", "effect"), [((), "adapted"), (("--round", CLEAN_ROUND), "retrained")])

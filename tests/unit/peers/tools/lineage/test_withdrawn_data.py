@@ -24,6 +24,7 @@ from peers.tools.lineage.sign import write_statement
 from swarm import events
 from swarm.charter import epochs
 from swarm.charter.revocation import SignedRevocation
+from swarm.sovereignty.withdrawn import WithdrawnData, add_withdrawn, read_withdrawn
 from tests.command_line import tapestry
 from tests.simulation import MEMBER_KEYS
 from tests.unit.peers.tools.lineage.state_folders import OWN_IDENTITY
@@ -237,6 +238,23 @@ def test_an_exit_bundle_reports_the_withdrawal(
         guide = tar.extractfile("HOW_TO_RESTORE.md")
         assert guide is not None
         assert b"## Withdrawn data" in guide.read()
+
+
+def test_a_withdrawal_that_the_run_does_not_state_warns_and_survives_an_exit(
+    withdrawn_run: WithdrawnRun, key: Path, tmp_path: Path
+) -> None:
+    state = Path(shutil.copytree(withdrawn_run.retrained, tmp_path / "state"))
+    stated = WithdrawnData(id=withdrawn_run.withdrawal.id, salt=b"", at=0.0, kind="dataset", name="letters")
+    add_withdrawn(state, stated)
+    assert not json.loads(tapestry("export", state, "--out", tmp_path / "first", "--json"))["warnings"]
+    add_withdrawn(state, replace(stated, id="cd" * 32, name="diaries"))
+
+    (warning,) = json.loads(tapestry("export", state, "--out", tmp_path / "second", "--json"))["warnings"]
+    tapestry("exit", state, "--out", tmp_path / "bundle", "--identity", key)
+    tapestry("exit", "restore", tmp_path / "bundle", "--run-id", withdrawn_run.run_id, "--out", tmp_path / "restored")
+
+    assert "may be affected" in warning
+    assert read_withdrawn(tmp_path / "restored" / "state") == read_withdrawn(state)
 
 
 # --- false lineages, each with a valid signature ----------------------------------------------------------------------
