@@ -1,9 +1,9 @@
 """Notices that a peer's state folder is an older copy, such as a backup, and makes it safe for the peer to go on.
 
-Such a peer has forgotten what it has signed and sent since. Only its own signatures count as proof of that, so no other
-peer can talk it into a gap: a tree head that a notary keeps and that the ledger does not match, or its join in the
-record of a round that the folder never reached. Notaries of releases before 0.11 return no heads, which leaves the
-records.
+Such a peer has forgotten what it has signed and sent since. There are two signs of that: a tree head that a notary
+keeps and that the ledger does not match, and this peer's entry in the record of a round that the folder never reached.
+Both bear its own signature, so nobody can talk it into a gap, except that a volunteer's entry may rest on the leader's
+word. Notaries of releases before 0.11 return no heads, which leaves the records.
 
 The peer declares the gap in its ledger (`swarm.sovereignty.gaps`), and then recovers before it enters any round:
 
@@ -17,18 +17,21 @@ The peer declares the gap in its ledger (`swarm.sovereignty.gaps`), and then rec
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 
 from msgspec.structs import replace
 
 from swarm import events
+from swarm.chain.compact_entries import peers_in
 from swarm.chain.position import last_round
+from swarm.chain.records import value_in
 from swarm.chain.voter_set import sample_peers
-from swarm.errors import StateError
+from swarm.errors import ProtocolError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.node.reporting.evidence import MAX_NOTARIES_PER_ROUND, EvidenceExchange
 from swarm.node.training.messages import Restore
-from swarm.node.training.spending import find_lost_privacy, join_in
+from swarm.node.training.spending import find_lost_privacy
 from swarm.round import handover
 from swarm.round.context import Context
 from swarm.round.polling import ask_status
@@ -167,7 +170,7 @@ class RestoreRecovery:
     def _find_forgotten_join(self, me: PeerId, rounds: range) -> int:
         """Return the last of these rounds that an earlier process of this peer has joined, or 0 if there is none."""
         for number in reversed(rounds):
-            if number not in self._attempted_rounds and join_in(self._store.load_record(number), me) is not None:
+            if number not in self._attempted_rounds and _lists_peer(self._store.load_record(number), me):
                 return number
         return 0
 
@@ -214,6 +217,14 @@ class RestoreRecovery:
             polls += 1
             await asyncio.sleep(_POLL_S)
         return confirmed_round or ctx.round, 0
+
+
+def _lists_peer(record: bytes | None, peer: PeerId) -> bool:
+    """Return whether a stored record has a peer in its roster. A missing or damaged one has none."""
+    with suppress(ProtocolError):
+        roster = wire.decode(value_in(record or b"").roster.payload, wire.Roster)
+        return any(join.author == peer for join in roster.joins) or peer in peers_in(roster.short_seats)
+    return False
 
 
 async def _ask_statuses(ctx: Context, voters: list[PeerId]) -> dict[PeerId, wire.Status]:

@@ -213,12 +213,12 @@ def find_lost_privacy(
 def _stated_spendings(load_record: LoadRecord, head: int, peer: PeerId) -> Iterator[tuple[int, Spent]]:
     """Yield each round up to `head` whose record has a statement of the peer's spending, newest first."""
     for round_number in range(head, 0, -1):
-        join = join_in(load_record(round_number), peer)
+        join = _join_in(load_record(round_number), peer)
         if join is not None and join.privacy is not None:
             yield round_number, join.privacy
 
 
-def join_in(record: bytes | None, peer: PeerId) -> wire.Join | None:
+def _join_in(record: bytes | None, peer: PeerId) -> wire.Join | None:
     """Return a peer's join in a stored record, or None if it has none, or the record is missing or damaged."""
     with suppress(ProtocolError):
         roster = wire.decode(value_in(record or b"").roster.payload, wire.Roster)

@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 from msgspec.structs import replace
 
+from peers.cli.corpus.source import ask_for_labels
 from peers.data.choice import DataSelection, select_data
 from peers.data.masks import count_targets
 from peers.data.new_files import find_new_files, remember_files
@@ -163,3 +164,16 @@ def test_a_new_file_that_would_stop_the_next_start_is_announced(tmp_path: Path) 
 
     assert new_files is not None
     assert "before the next start, because" in new_files.describe(is_running=True)
+
+
+def test_the_answers_to_join_label_every_data_set(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    add_files(tmp_path / "docs", "docs/a.txt", "Prüfung/b.txt")
+    monkeypatch.setattr("peers.cli.corpus.source.has_terminal", lambda: True)
+    monkeypatch.setattr("typer.prompt", lambda _question, default: default)
+
+    ask_for_labels(tmp_path / "docs", "ES", script_sees_folder=False)
+
+    selection = select_data(tmp_path / "docs", None)
+    assert [dataset.name for dataset in selection.rules.datasets] == ["Prüfung", "docs", "docs (other files)"]
+    assert {(dataset.label, dataset.residency) for dataset in selection.rules.datasets} == {("sovereign", "ES")}
+    assert selection.votes_on_held_out_part
