@@ -130,10 +130,11 @@ class _MemberVisit:
     def __init__(self, run: Run, member: Identity, visitor: PeerId) -> None:
         """Raises PassportError if the key is no member's."""
         if member.peer_id not in run.rules.member_keys:
-            raise PassportError(
+            no_member = (
                 f"{member.peer_id} is no member of run {run.charter.run.name}: give --identity a member's key, add "
                 "the --passport of this one, or leave it out"
             )
+            raise PassportError(run.rules.why_key_is_unusable(member.peer_id) or no_member)
         self._run = run
         self._member = member
         self._visitor = visitor
@@ -143,10 +144,10 @@ class _MemberVisit:
     def hello(self) -> wire.Hello:
         now_s = unix_s()
         if now_s >= self._renew_at_s:
-            charter = self._run.charter
-            country = charter.jurisdictions[0]  # Any will do, because a visitor asks for nothing that a border stops.
+            # Any country will do, because a visitor asks for nothing that a border stops.
+            country = self._run.charter.jurisdictions[0]
             expires_s = now_s + passports.VISIT_S
-            signed = passports.issue(self._member, charter, self._visitor, country, expires_s, now_s, run=self._run.id)
+            signed = self._run.rules.issue_passport(self._member, self._visitor, country, expires_s, now_s)
             self._passport = passports.encode(signed)
             self._renew_at_s = now_s + passports.VISIT_S / 2
         return wire.Hello(self._run.id, self._passport)
