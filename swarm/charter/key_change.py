@@ -252,9 +252,17 @@ def new_key_change(
 
 
 def describe_key_change(change: KeyChange) -> str:
-    """Say in one line who has changed its key, and by what right."""
-    authority = "its recovery key" if change.is_recovery else "the key that it had"
-    return f"{change.member} has set its key to {change.key}, signed with {authority}"
+    """Say in one line who has changed its key, by what right, and what follows from that."""
+    name = change.member
+    if change.is_recovery:
+        return (
+            f"{name} has set its key to {change.key} with its recovery key, which overrides all earlier changes. "
+            "It has to sign open proposals again"
+        )
+    return (
+        f"{name} has set its key to {change.key} with the key that it had. Ask {name}: if a thief did this, "
+        "`tapestry run rekey` with its recovery key undoes it"
+    )
 
 
 # --- naming a recovery key after the founding -------------------------------------------------------------------------

@@ -114,7 +114,7 @@ def test_a_run_of_three_outlives_its_keys(cleanup: ExitStack) -> None:
     _, _, peers = start_members(cleanup, "next")
     assert peers["berlin"].end(signal.SIGINT) == 0
 
-    run_json("lineage", "sign", "next-berlin", "--identity=next-berlin/identity.key")
+    run_json("lineage", "sign", "--state=next-berlin")
     verdict = run_in_process("lineage", "verify", "next-berlin")
     earlier = successor["predecessor"]
     assert f"round {earlier['round']} of the earlier run {earlier['run_id']}" in unwrap(verdict.stdout)

@@ -239,6 +239,8 @@ def _explain_how_to_sign(
     )
     needs = f"it needs {format_count(missing, 'more signature')}; not signed yet: {format_names(not_signed)}"
     outcome.add(f"signed, and not in force yet: {needs}", in_force=False, missing_signatures=missing)
+    if missing == len(not_signed):
+        outcome.add("a member that has lost its key can sign once it has replaced that, with `tapestry run rekey`")
     if not short_id:
         outcome.add(f"send {file} to one of them, who types this with their key for KEY:", next_command)
         return outcome
