@@ -121,12 +121,17 @@ class FinishWatch:
         if any(entry.round > ctx.round for entry in others.values()):
             return True
 
-        answers = await survey(ctx.peer.caller, sample_peers(sorted(others), _MAX_SURVEYED, ctx.me))
+        # A sample of a large run would miss the voters, whose presence is what refutes a false notice.
+        sampled = sample_peers(sorted(others), _MAX_SURVEYED, ctx.me)
+        voters = ctx.voter_set.voters.intersection(others)
+        answers = await survey(ctx.peer.caller, sorted(voters.union(sampled)))
         own_progress = (ctx.voter_set.term, ctx.head.round)
         if any((status.term, status.head) > own_progress for status in answers.statuses.values()):
             return True
-        # Every round takes a quorum, so the run cannot have gone on without one that is still here.
-        return finish.term == ctx.voter_set.term and ctx.voter_set.has_quorum([ctx.me, *answers.statuses])
+        # Every round takes a quorum, so the run cannot have gone on without one that is still here, unless the founders
+        # have replaced it. Only their signed restart proves that, because a notice may claim any term.
+        is_replaced = finish.term > ctx.voter_set.term and ctx.replica.is_restart_due
+        return not is_replaced and ctx.voter_set.has_quorum([ctx.me, *answers.statuses])
 
     def _plain_servers(self) -> list[PeerId]:
         """Return the servers that are no peers. One that is has the records and the model, and needs no notices."""

@@ -26,12 +26,13 @@ from swarm.chain.compact_entries import peers_in
 from swarm.chain.position import last_round
 from swarm.chain.records import value_in
 from swarm.chain.voter_set import sample_peers
+from swarm.charter.rules import OPEN_MEMBER
 from swarm.errors import ProtocolError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.node.reporting.evidence import MAX_NOTARIES_PER_ROUND, EvidenceExchange
 from swarm.node.training.messages import Restore
-from swarm.node.training.spending import find_lost_privacy
+from swarm.node.training.spending import WATERMARK_FILE, find_lost_privacy
 from swarm.round import handover
 from swarm.round.context import Context
 from swarm.round.polling import ask_status
@@ -42,6 +43,8 @@ from swarm.storage.store import Store
 _POLL_S = 2.0
 _MAX_ASK_INTERVAL_S = 60.0
 _REMIND_EVERY_POLLS = 150
+_MAX_CHARGED_ATTEMPTS = 8
+"""Voters keep counting attempts during an outage, and may lie about them. Neither may use up a privacy budget."""
 _NO_WAY_ON = "If that cannot happen, the founders must use `tapestry run recover`"
 
 
@@ -93,7 +96,8 @@ class RestoreRecovery:
             await ctx.aggregator.masks.spend_before_start(lost_round)
 
         # After its last known round, the peer may have sent an update in the next one, and in each attempt at that.
-        last_sending_round = min(ctx.round, self._restores.gaps[-1].last_round + 1) + attempts
+        next_round = min(ctx.round, self._restores.gaps[-1].last_round + 1)
+        last_sending_round = next_round + min(attempts, _MAX_CHARGED_ATTEMPTS)
         round_steps = ctx.run.charter.training.round_steps
         privacy = await asyncio.to_thread(
             find_lost_privacy, self._store.load_record, ctx.head.round, ctx.me, last_sending_round, round_steps
@@ -146,7 +150,8 @@ class RestoreRecovery:
         if not self._has_taken_part and ctx.head.round > self._checked_round:
             unchecked = range(self._checked_round + 1, ctx.head.round + 1)
             self._checked_round = ctx.head.round
-            joined_round = await asyncio.to_thread(self._find_forgotten_join, ctx.me, unchecked)
+            trusts_compact = self._trusts_compact_entries(ctx)
+            joined_round = await asyncio.to_thread(self._find_forgotten_join, ctx.me, unchecked, trusts_compact)
         # The records that follow a gap may arrive only after it was declared, and are then no sign of another.
         if self._restores.is_recovering:
             joined_round = 0
@@ -167,10 +172,20 @@ class RestoreRecovery:
         )
         return True
 
-    def _find_forgotten_join(self, me: PeerId, rounds: range) -> int:
+    def _trusts_compact_entries(self, ctx: Context) -> bool:
+        """Return whether an unsigned roster entry, which a leader can make up, counts as a sign of a restore.
+
+        Members and peers with a privacy budget have their signed joins in the records, so they need no such sign.
+        """
+        is_volunteer = ctx.peer.passport.signed().payload.member == OPEN_MEMBER
+        return is_volunteer and not (self._folder / WATERMARK_FILE).exists()
+
+    def _find_forgotten_join(self, me: PeerId, rounds: range, trusts_compact: bool) -> int:
         """Return the last of these rounds that an earlier process of this peer has joined, or 0 if there is none."""
         for number in reversed(rounds):
-            if number not in self._attempted_rounds and _lists_peer(self._store.load_record(number), me):
+            if number in self._attempted_rounds:
+                continue
+            if _lists_peer(self._store.load_record(number), me, trusts_compact):
                 return number
         return 0
 
@@ -195,22 +210,21 @@ class RestoreRecovery:
 
             others = ctx.voter_set.voters - {ctx.me}
             statuses = await _ask_statuses(ctx, sorted(others))
-            if any(status.head > ctx.head.round for status in statuses.values()):
+            # A sole voter has no other voter to ask, and gets its lost rounds from peers without a vote.
+            if self._lacks_rounds(ctx) or any(status.head > ctx.head.round for status in statuses.values()):
                 await catch_up()
                 others = ctx.voter_set.voters - {ctx.me}
             # A voter that is still ahead, or claims to be, has not confirmed that the round is open.
             level = {peer: status for peer, status in statuses.items() if peer in others and status.head < ctx.round}
 
-            # Rounds are numbered anew after a restart, so only before the first one does the gap prove any missing.
-            lost_round = self._restores.gaps[-1].last_round
-            lacks_rounds = ctx.head.round < lost_round and not ctx.voter_set.term
-            if level.keys() == others and not lacks_rounds:
+            if level.keys() == others and not self._lacks_rounds(ctx):
                 return ctx.round, await _skip_reached_attempts(ctx, list(level.values()))
             if confirmed_round is None and ctx.voter_set.has_quorum(level):
                 confirmed_round = ctx.round
 
             if polls % _REMIND_EVERY_POLLS == 1:
                 silent = ", ".join(sorted(others - level.keys()))
+                lost_round = self._restores.gaps[-1].last_round
                 awaited = f"it has heard from {silent}" if silent else f"it has round {lost_round} back"
                 text = f"after the restore, this peer may not vote until {awaited}, or a round is committed without it"
                 ctx.sink(events.Note(text=f"{text}. {_NO_WAY_ON}", is_warning=True))
@@ -218,12 +232,18 @@ class RestoreRecovery:
             await asyncio.sleep(_POLL_S)
         return confirmed_round or ctx.round, 0
 
+    def _lacks_rounds(self, ctx: Context) -> bool:
+        """Return whether the newest gap proves that rounds were committed which this peer does not have yet."""
+        # Rounds are numbered anew after a restart, so only before the first one does the gap prove any missing.
+        return ctx.head.round < self._restores.gaps[-1].last_round and not ctx.voter_set.term
 
-def _lists_peer(record: bytes | None, peer: PeerId) -> bool:
+
+def _lists_peer(record: bytes | None, peer: PeerId, trusts_compact: bool) -> bool:
     """Return whether a stored record has a peer in its roster. A missing or damaged one has none."""
     with suppress(ProtocolError):
         roster = wire.decode(value_in(record or b"").roster.payload, wire.Roster)
-        return any(join.author == peer for join in roster.joins) or peer in peers_in(roster.short_seats)
+        has_signed_join = any(join.author == peer for join in roster.joins)
+        return has_signed_join or (trusts_compact and peer in peers_in(roster.short_seats))
     return False
 
 

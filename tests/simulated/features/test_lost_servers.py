@@ -86,10 +86,10 @@ async def test_peer_that_nobody_can_tell_says_once_what_to_type() -> None:
     await sim.finish()
 
 
-def notices_of_first_peer(sim: Simulation, last_round: int) -> FinishNotices:
+def notices_of_first_peer(sim: Simulation, last_round: int, terms_ahead: int = 0) -> FinishNotices:
     ctx = round_context(sim, 0)
     notices = FinishNotices()
-    notice = wire.FinishNotice(ctx.run.id, last_round, ctx.voter_set.term, ctx.peer.passport.encoded())
+    notice = wire.FinishNotice(ctx.run.id, last_round, ctx.voter_set.term + terms_ahead, ctx.peer.passport.encoded())
     notices.add([ctx.peer.seal(notice)], ctx.run.rules)
     return notices
 
@@ -121,9 +121,11 @@ async def test_false_notice_does_not_end_a_peer_whose_voters_are_there() -> None
     sim = await start_timed_run(trainers=2, rounds=1)
     last_round = (await run_finish(sim, rounds=50)).fields["last_round"]
     notices = notices_of_first_peer(sim, last_round)
+    of_made_up_term = notices_of_first_peer(sim, last_round, terms_ahead=5)
     ctx = round_context(sim, 1)
     await wait_until(lambda: ctx.head.rules.last_round)
 
     assert notices.finish(ctx.run.rules) is not None
     assert await FinishWatch(ctx, [], notices).check_at_start() is None
+    assert await FinishWatch(ctx, [], of_made_up_term).check_at_start() is None
     await sim.finish()

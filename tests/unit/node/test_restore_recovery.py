@@ -9,6 +9,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from swarm import events
 from swarm.identity.peer_id import PeerId
@@ -19,7 +20,7 @@ from swarm.node.restore_recovery import RestoreRecovery
 from swarm.round.context import Context
 from swarm.sovereignty.gaps import Gap
 from swarm.sovereignty.ledger import Ledger
-from swarm.storage.restores import Restores, read_restores, save_restores
+from swarm.storage.restores import LostPrivacy, Restores, read_restores, save_restores
 from tests.async_tests import in_real_time
 from tests.simulation import Simulation, make_charter, peer_identity
 
@@ -30,7 +31,7 @@ CY = peer_identity(2).peer_id
 
 @asynccontextmanager
 async def recovering(
-    folder: Path, monkeypatch: pytest.MonkeyPatch, statuses: dict[PeerId, wire.Status]
+    folder: Path, monkeypatch: pytest.MonkeyPatch, statuses: dict[PeerId, wire.Status], gap: Gap = GAP
 ) -> AsyncIterator[tuple[Context, asyncio.Task[None], asyncio.Event]]:
     """Yield the restored peer's context, its recovery, and an event that is set once it says that it waits."""
 
@@ -50,7 +51,7 @@ async def recovering(
     monkeypatch.setattr(restore_recovery, "ask_status", ask_status)
     monkeypatch.setattr(restore_recovery, "_POLL_S", 0)
     monkeypatch.setattr("swarm.node.engine.Engine.run", run_no_rounds)
-    save_restores(folder, Restores(gaps=(GAP,), is_recovering=True))
+    save_restores(folder, Restores(gaps=(gap,), is_recovering=True))
 
     simulation = Simulation(make_charter(3))
     peer = await simulation.start(0, trains=False)
@@ -83,3 +84,42 @@ async def test_a_voter_waits_for_all_others_and_then_refuses_the_attempts_that_t
         assert not read_restores(tmp_path).is_recovering
         assert not await ctx.replica.acceptor.accept(1, ctx.ballot(4), b"another value")
         assert await ctx.replica.acceptor.promise(1, ctx.ballot(5))
+
+
+@in_real_time
+async def test_attempts_of_a_long_outage_do_not_use_up_the_privacy_budget(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    charged_rounds: list[int] = []
+
+    def find_lost_privacy(_: object, head: int, peer: PeerId, last_sending_round: int, steps: int) -> LostPrivacy:
+        charged_rounds.append(last_sending_round)
+        return LostPrivacy()
+
+    monkeypatch.setattr(restore_recovery, "find_lost_privacy", find_lost_privacy)
+    statuses = dict.fromkeys((BO, CY), wire.Status(0, b"", attempt=100_000, phase=""))
+
+    async with recovering(tmp_path, monkeypatch, statuses) as (_, recovery, _):
+        await recovery
+
+    assert charged_rounds == [1 + 8]
+
+
+@in_real_time
+async def test_a_voter_looks_for_lost_rounds_that_no_other_voter_has(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    has_looked = asyncio.Event()
+
+    async def catch_up(_: object) -> None:
+        has_looked.set()
+
+    monkeypatch.setattr("swarm.node.engine.Engine.catch_up", catch_up)
+    statuses = dict.fromkeys((BO, CY), wire.Status(0, b"", attempt=1, phase=""))
+
+    async with recovering(tmp_path, monkeypatch, statuses, replace(GAP, last_round=5)) as (_, recovery, _):
+        has_looked.clear()  # Only calls from the recovery count, and it has not begun yet.
+        await has_looked.wait()
+        recovery.cancel()
+
+    assert read_restores(tmp_path).is_recovering
