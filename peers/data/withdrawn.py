@@ -1,7 +1,7 @@
 """Leaves withdrawn data out of a data folder's files, even if the folder and its policy still have it.
 
-A file is withdrawn if it belongs to a withdrawn data set, has the path of a withdrawn file, or has the same content as
-one. Text that was both changed and moved cannot be recognised, and neither can a passage within another file.
+A file is withdrawn if it belongs to a withdrawn data set or folder, has the path of a withdrawn file, or has the same
+content as one. Text that was both changed and moved cannot be recognised, and neither can a passage in another file.
 """
 
 from collections.abc import Callable, Sequence
@@ -14,6 +14,7 @@ from swarm.sovereignty.files.labelling import LabelledFile
 from swarm.sovereignty.withdrawn import WithdrawnData, read_withdrawn
 
 _IN_DATASET = "its data set was withdrawn, so new text needs a data set with another name"
+_IN_FOLDER = "its folder was withdrawn, so new text needs another folder"
 _WITHDRAWN = "it was withdrawn, under this name or another"
 
 
@@ -35,6 +36,7 @@ def sort_out_withdrawn(
 ) -> RemainingFiles:
     """Hash a data folder's files as `fingerprint_files` does with its `cache`, and separate the withdrawn ones."""
     names = {data.name for data in withdrawn if data.kind == "dataset"}
+    folder_prefixes = tuple(f"{data.name}/" for data in withdrawn if data.kind == "folder")
     paths = {path for data in withdrawn for path in data.paths}
     digests = {digest for data in withdrawn for digest in data.digests}
     versions = {version for data in withdrawn for version in data.versions}
@@ -43,9 +45,12 @@ def sort_out_withdrawn(
     reasons: dict[LabelledFile, str] = {}
     resolved_folder = folder.resolve()
     for file in files if withdrawn else ():
+        path = path_text(resolved_folder / file.path.relative_to(folder))
         if file.dataset.name in names:
             reasons[file] = _IN_DATASET
-        elif path_text(resolved_folder / file.path.relative_to(folder)) in paths:
+        elif path.startswith(folder_prefixes):
+            reasons[file] = _IN_FOLDER
+        elif path in paths:
             reasons[file] = _WITHDRAWN
 
     hashed = fingerprint_files([file for file in files if file not in reasons], cache, progress)

@@ -115,6 +115,7 @@ def write_charter(
     lora = parse_lora_options(options.lora, options.lora_targets, options.adopt, options.seed)
 
     from peers.founding.initial_weights import create_initial_weights  # imports numpy
+    from peers.founding.withdrawn_data import withdrawn_data_warnings
     from peers.models.initial_state_file import create_initial_state_file
     from swarm.chain.run import outer_rule
 
@@ -152,7 +153,7 @@ def write_charter(
         for corpus, folder in zip(charter.data.corpora, options.corpus or (), strict=True):
             locations[corpus.digest] = folder
     save_locations(out, locations | weights.locations)
-    return charter, weights.warnings
+    return charter, [*weights.warnings, *withdrawn_data_warnings(options.adopt)]
 
 
 def draft_charter(options: RunOptions) -> manifest.Charter:

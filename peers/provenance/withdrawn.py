@@ -18,6 +18,9 @@ adapted       a build's stages were trained on a base that is not in the run's h
 unknown       the records do not show which of the model's rounds the member has vouched for
 """
 
+AFFECTED_NOTICE = "is affected by data that was withdrawn from its run"
+"""The words with which the card of an affected model says so."""
+
 
 class AssessedWithdrawal(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A member's withdrawal of data, with its effect on one model."""

@@ -19,7 +19,7 @@ MAX_LISTED = 64
 """The limit on each list in a statement, which every peer has to store."""
 _MAX_ROUND = 2**40
 
-DataKind = Literal["dataset", "file"]
+DataKind = Literal["dataset", "folder", "file"]
 
 
 class Withdrawal(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -62,9 +62,14 @@ def check_withdrawal(withdrawal: Withdrawal) -> None:
         check_peer_id("a peer of the withdrawal", peer)
 
 
+def describe_kind(kind: DataKind) -> str:
+    """Return the noun for a kind of data."""
+    return "data set" if kind == "dataset" else kind
+
+
 def describe_data(withdrawal: Withdrawal) -> str:
     """Name the withdrawn data, as far as the member has chosen to."""
-    noun = "data set" if withdrawal.kind == "dataset" else "file"
+    noun = describe_kind(withdrawal.kind)
     return f'the {noun} "{withdrawal.name}"' if withdrawal.name else f"a {noun}"
 
 

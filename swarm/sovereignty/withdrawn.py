@@ -22,7 +22,7 @@ WITHDRAWAL_ENTRY = "withdrawal/"
 
 
 class WithdrawnData(msgspec.Struct, frozen=True, kw_only=True):
-    """One withdrawn data set or file. A *version* is the digest of a data set's content at one time."""
+    """One withdrawn data set, folder or file. A *version* is the digest of a data set's content at one time."""
 
     id: str
     """The commitment to `salt`, `kind` and `name`, in hex."""
@@ -31,7 +31,7 @@ class WithdrawnData(msgspec.Struct, frozen=True, kw_only=True):
     """The time of the withdrawal, in Unix seconds."""
     kind: DataKind
     name: str
-    """The data set's name, or the file's absolute path."""
+    """The data set's name, or the absolute path of the folder or file."""
     paths: tuple[str, ...] = ()
     """The absolute paths of its files, so that a file stays withdrawn if it is edited."""
     digests: tuple[str, ...] = ()

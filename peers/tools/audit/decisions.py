@@ -7,6 +7,7 @@ from pathlib import Path
 from peers.terminal.figures import format_count, format_size
 from swarm.chain.run import Run
 from swarm.chain.withdrawals import TracedWithdrawal, trace_withdrawals
+from swarm.charter.withdrawal import describe_kind
 from swarm.sovereignty.entry import Entry
 from swarm.sovereignty.gaps import read_gap
 from swarm.sovereignty.permit import Decision, read_decision
@@ -141,8 +142,7 @@ class Decisions:
         events: list[Event] = []
         for withdrawal_id, at in times_s.items():
             data = listed.get(withdrawal_id)
-            noun = "file" if data is not None and data.kind == "file" else "data set"
-            name = "data" if data is None else f'the {noun} "{data.name}"'
+            name = "data" if data is None else f'the {describe_kind(data.kind)} "{data.name}"'
             effect = "The ledger does not confirm this yet."
             if withdrawal_id in self._withdrawn_at_s:
                 effect = "This machine trains on it no more."

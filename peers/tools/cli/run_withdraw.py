@@ -243,6 +243,7 @@ async def _state(
     """Sign the statement and hand it to the run's peers, unless the run already has it or cannot carry it."""
     from peers.tools.lineage.withdrawal_statement import find_statement, new_statement
     from swarm.charter import proposal
+    from swarm.charter.holdings import MAX_OWN_REVOCATIONS, may_revoke_alone
     from swarm.charter.needs import carries_withdrawals
     from swarm.charter.revocation import Revocation, SignedRevocation
     from swarm.charter.wording import describe_revocation
@@ -260,6 +261,13 @@ async def _state(
     if revocation is not None and revocation in steering.end.rules.revoked.entries:
         return Outcome({"is_stated": True}, ["the run's records already state this withdrawal"])
     if revocation is None or revocation.key != visit.key.peer_id:
+        # Beyond the quota no record would carry this statement, nor the member's earlier ones after a rollback.
+        if not may_revoke_alone(rules, visit.key.peer_id):
+            text = (
+                f"a member can sign {MAX_OWN_REVOCATIONS} withdrawals and bans alone, so the run's records cannot "
+                "state this one, and the other members see an ordinary rollback: tell them why"
+            )
+            return Outcome({"is_stated": False}, [text])
         statement = new_statement(data, withdrawal, member=member, name=request.name, first_round=first_round)
         revocation = Revocation(run_id=rules.run_id, key=visit.key.peer_id, reason=request.reason, data=statement)
     told = describe_revocation(revocation, rules)

@@ -22,7 +22,9 @@ if TYPE_CHECKING:
 
 _MAX_LISTED_COPIES = 8
 
-DataArgument = Annotated[str, typer.Argument(help="The data set's name in the policy file, or the path of one file.")]
+DataArgument = Annotated[
+    str, typer.Argument(help="The data set's name in the policy file, or the path of one file or subfolder.")
+]
 StatesOption = Annotated[
     list[Path],
     typer.Option(help="State folder of a peer that may have trained on it. Repeat for all peers of the member."),

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from peers.models.card import as_code
 from peers.models.files import CARD_NAME
-from peers.provenance.withdrawn import AssessedWithdrawal, is_affected
+from peers.provenance.withdrawn import AFFECTED_NOTICE, AssessedWithdrawal, is_affected
 from peers.tools.lineage.evidence import EVIDENCE_NAME
 from swarm.charter.withdrawal import describe_withdrawal
 from swarm.sovereignty.withdrawn import read_withdrawn
@@ -97,7 +97,7 @@ def markdown_section(withdrawals: Sequence[AssessedWithdrawal], subject: str = _
         return ""
     lines = [_HEADING, ""]
     if is_affected(withdrawals):
-        warning = _as_sentence(f"{subject} is affected by data that was withdrawn from its run")
+        warning = _as_sentence(f"{subject} {AFFECTED_NOTICE}")
         lines += [f"**{warning}**", ""]
     lines += [f"- {describe_withdrawn(entry, subject, as_code)}" for entry in withdrawals]
     lines += ["", f"{_MEMBERS_WORD} {_NOT_RECALLED} Later withdrawals are not listed here.", "", ""]

@@ -99,13 +99,13 @@ def open_folders(typed: str, states: Sequence[Path], unaffected: Collection[Peer
 
 def describe_unknown_name(folders: Folders) -> str:
     """Return a sentence if no session here has used a data set of this name, which may be mistyped, and else ""."""
-    if folders.data.kind == "file" or folders.data.sources:
+    if folders.data.kind != "dataset" or folders.data.sources:
         return ""
     sessions = [session for state in folders.states for session in read_sessions(state)]
     names = ", ".join(sorted({artefact.source for session in sessions for artefact in session.data})) or "none at all"
     return (
-        f"no peer here has trained on a data set called {folders.data.name!r}, and there is no such file; "
-        f"on record: {names}"
+        f"no peer here has trained on a data set called {folders.data.name!r}, and it is neither a file nor a known "
+        f"subfolder of the data folder. Give one of those, or a data set's name; on record: {names}"
     )
 
 

@@ -1,4 +1,4 @@
-"""Identifies the data set or file that a member withdraws, from what its state folders remember.
+"""Identifies the data set, folder or file that a member withdraws, from what its state folders remember.
 
 A peer's *sessions* name the data sets that it used after each start, each with its *version*, the digest of its
 content. `peers.data.contents` lists the files of each version. Data is followed by its content, so the result covers
@@ -26,12 +26,12 @@ _MAX_SHOWN_PATHS = 3
 
 
 def identify(typed: str, states: Sequence[Path]) -> WithdrawnData:
-    """Return the data that a data set's name or a file's path stands for. Nothing is written.
+    """Return the data that a data set's name, or the path of a file or subfolder, stands for. Nothing is written.
 
-    A name that is neither is taken for a data set that these folders do not know, so its `sources` are empty.
+    Any other name is taken for a data set that these folders do not know, so its `sources` are empty.
 
     Raises:
-        UsageError: The name fits several files, or is that of a file which a script or a job may read by itself.
+        UsageError: The name fits several paths, or is a path which a script or a job may read by itself.
         DataError: The file cannot be read.
         StateError: A folder cannot be read.
     """
@@ -45,6 +45,9 @@ def identify(typed: str, states: Sequence[Path]) -> WithdrawnData:
     is_dataset = any(source == typed for source, _ in known)
     path = None if is_dataset else _find_file(typed, lists, earlier)
     kind: DataKind = "dataset" if path is None else "file"
+    if path is None and not is_dataset:
+        path = _find_subfolder(typed, lists, earlier)
+        kind = "dataset" if path is None else "folder"
     name = typed if path is None else path
     earlier = [data for data in earlier if (data.kind, data.name) == (kind, name)]
 
@@ -53,7 +56,7 @@ def identify(typed: str, states: Sequence[Path]) -> WithdrawnData:
         versions = {version for source, version in known if source == typed and version}
     else:
         _refuse_unread_text(states)
-        files = {file for contents in lists for file in contents.absolute_files() if file[0] == path}
+        files = {file for contents in lists for file in contents.absolute_files() if _is_within(file[0], path)}
         if Path(typed).is_file():
             files.add((path, fingerprint_file(Path(typed)).digest))
         versions = set[str]()
@@ -104,6 +107,35 @@ def _find_file(typed: str, lists: Sequence[Contents], earlier: Sequence[Withdraw
     if in_data_folders:
         return in_data_folders[0]
     return absolute if os.path.isfile(typed) else None  # noqa: PTH113 - `Path.is_file` fails on a very long name
+
+
+def _find_subfolder(typed: str, lists: Sequence[Contents], earlier: Sequence[WithdrawnData]) -> str | None:
+    """Return the absolute path of a data folder's subfolder, which may be deleted by now, or None if there is none.
+
+    The path may be relative to the current folder or to the data folder. The data folder itself does not count, so that
+    a slip such as "." cannot withdraw everything for good.
+    """
+    if not typed:
+        return None
+    data_folders = {contents.folder for contents in lists}
+    on_record = {file_path for contents in lists for file_path, _ in contents.absolute_files()}
+    on_record.update(data.name for data in earlier if data.kind == "folder")
+
+    found: list[str] = []
+    candidates = {path_text(Path(os.path.realpath(Path(start, typed)))) for start in (".", *data_folders)}
+    for candidate in sorted(candidates - data_folders):
+        is_subfolder = any(_is_within(candidate, folder) for folder in data_folders)
+        exists = os.path.isdir(candidate)  # noqa: PTH112 - `Path.is_dir` fails on a very long name
+        if is_subfolder and (exists or any(_is_within(path, candidate) for path in on_record)):
+            found.append(candidate)
+    if len(found) > 1:
+        raise UsageError(f"{typed} may be {' or '.join(found[:_MAX_SHOWN_PATHS])}: give the whole path")
+    return found[0] if found else None
+
+
+def _is_within(path: str, outer: str) -> bool:
+    """Return whether an absolute path is `outer` itself or lies below it."""
+    return path == outer or path.startswith(f"{outer}/")
 
 
 def _refuse_unread_text(states: Sequence[Path]) -> None:

@@ -16,7 +16,7 @@ from peers.tools.cli.run_withdraw import Request, withdraw_in_run
 from peers.tools.lineage.withdrawal import open_folders, withdraw_locally
 from swarm import events
 from swarm.chain.withdrawals import TracedWithdrawal, trace_withdrawals
-from swarm.charter import files
+from swarm.charter import files, holdings
 from swarm.charter.signing import SignedCharter, sign_charter
 from swarm.identity.peer_id import PeerId
 from swarm.node import proposals
@@ -135,6 +135,23 @@ async def test_signed_run_returns_to_the_base_from_before_the_data(run: Consorti
 
     repeated = await run.withdraw_letters()
     assert "nothing to retrain" in repeated.lines[-1]
+    await run.sim.finish()
+
+
+@in_virtual_time
+async def test_member_without_room_in_its_quota_states_nothing_and_still_proposes(
+    run: Consortium, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await run.begin()
+    first_round = await run.add_and_remove_letters(rounds=3)
+    monkeypatch.setattr(holdings, "may_revoke_alone", lambda rules, key: False)
+
+    proposed = await run.withdraw_letters()
+    await run.sim.until_round(run.sim.committed(1) + 3, 1)
+
+    assert not proposed.fields["is_stated"]
+    assert not run.withdrawals()
+    assert proposed.fields["round"] == first_round - 1
     await run.sim.finish()
 
 

@@ -40,7 +40,7 @@ STATE = Path("state")
 RULES = Rules.genesis(make_charter(3))
 TABLE = """[[dataset]]
 name = "{name}"
-files = ["{name}/*.txt"]
+files = ["{name}/**/*.txt"]
 label = "open"
 residency = "DE"
 licence = "CC0-1.0"
@@ -128,6 +128,32 @@ def test_file_is_traced_from_when_it_was_added(typed: str) -> None:
     assert affected_sessions(data) == [False, True, True]
     later_files = {"docs/first.txt": "F", "docs/late.txt": "edited again", "docs/old.txt": "draft"}
     assert trained_files(later_files) == ["docs/first.txt"]
+
+
+@pytest.mark.parametrize("typed", ["docs/letters", "data/docs/letters/"])
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_subfolder_is_withdrawn_with_all_of_its_files(typed: str, is_deleted: bool) -> None:
+    other_files = {"docs/letters-index.txt": "I"}
+    start_with(other_files)
+    start_with({**other_files, "docs/letters/a.txt": "A", "docs/letters/2024/b.txt": "B"})
+    if is_deleted:
+        shutil.rmtree(DATA / "docs/letters")
+
+    data = withdraw(typed)
+
+    assert data.kind == "folder"
+    assert affected_sessions(data) == [False, True]
+    assert trained_files({**other_files, "docs/letters/new.txt": "N", "docs/copy.txt": "B"}) == list(other_files)
+    assert identify(typed, [STATE]).id == data.id
+
+
+@pytest.mark.parametrize("typed", ["", ".", "..", "data", "docs/..", "docs/missing", "x" * 5_000])
+def test_other_folders_are_not_taken_for_data(typed: str) -> None:
+    start_with({"docs/a.txt": "A"})
+
+    data = identify(typed, [STATE])
+
+    assert (data.kind, data.paths, data.sources) == ("dataset", (), ())
 
 
 def test_deleted_file_can_be_withdrawn() -> None:

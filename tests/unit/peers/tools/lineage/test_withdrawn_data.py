@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from typer.testing import CliRunner
 
 from peers.cli.app import app
+from peers.founding.withdrawn_data import withdrawn_data_warnings
 from peers.provenance.statement import Lineage
 from peers.provenance.subjects import STATEMENT_NAME
 from peers.tools.cli.export import final_model
@@ -133,6 +134,18 @@ def test_a_run_that_was_not_retrained_says_so_everywhere(
     assert "each round's members" in screen, "the user learns what the records disclose"
     assert effects(verify(model)) == ["counted"]
     assert effects(verify(model, "--state", withdrawn_run.retrained)) == ["counted"]
+
+
+def test_founder_is_warned_of_adopting_an_affected_model(withdrawn_run: WithdrawnRun, key: Path) -> None:
+    unsigned = export(withdrawn_run.refused, key.with_name("unsigned"))
+    without_card = export_and_sign(withdrawn_run.refused, key)
+    (without_card / "README.md").unlink()
+
+    screen = tapestry("found", key.with_name("run"), "--name", "next", "--adopt", unsigned)
+
+    assert "the adopted model is affected" in screen
+    assert withdrawn_data_warnings(without_card)
+    assert not withdrawn_data_warnings(export_and_sign(withdrawn_run.retrained, key))
 
 
 def test_a_withdrawal_counts_before_any_record_carries_it(withdrawn_run: WithdrawnRun, key: Path) -> None:
