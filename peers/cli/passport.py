@@ -139,6 +139,10 @@ def _new_revocation(
     if peer is None and member is None:
         raise UsageError("say what is withdrawn: --peer, --passport or --member")
     issuer = signer.peer_id if member is None else arguments.parse_peer(member, "--member")
+    # The charter shows a member's first key, but only a revocation of its current one covers a peer.
+    history = rules.history_with(issuer)
+    if history is not None and issuer in history.keys:
+        issuer = history.key
     holder = PeerId("") if peer is None else arguments.parse_peer(peer, "--peer")
     return Revocation(run_id=run_id, key=issuer, peer=holder, reason=reason)
 

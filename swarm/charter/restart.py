@@ -21,7 +21,7 @@ from swarm.charter.checks import HEX_DIGEST, check_count, check_digest, check_pe
 from swarm.charter.cosigning import Signature, check_quorum, signers, with_signature
 from swarm.charter.documents import canonical, decode_as_written
 from swarm.charter.key_advice import replaced_key_advice
-from swarm.charter.key_change import KeyHistory, verify_history
+from swarm.charter.key_change import KeyHistory, has_signed_recovery_key, verify_history
 from swarm.charter.manifest import Charter
 from swarm.charter.rules import MAX_FOUNDERS, MAX_GENESIS_PEERS, check_voter_member_names
 from swarm.charter.signing import run_id
@@ -207,23 +207,36 @@ def check_keys_are_current(signed: SignedRestart, term: int, charter: Charter, h
         histories: The founders' keys, as far as the caller knows them.
     """
     proven_keys = _proven_keys(signed, charter)
-    carried = {history.member.key: history.changes for history in signed.key_histories}
+    carried = {history.member.key: history for history in signed.key_histories}
     for known in histories:
         if known.newest is not None and term <= known.newest.term:
             continue  # The restart is older than the change.
 
         # The restart may carry changes that the caller has not heard of, but they must continue those that it knows.
-        history = known
-        for change in carried.get(known.member.key, ()):
-            with suppress(CharterError):
-                history = history.after(change)
-        if history.key != proven_keys[known.member.key]:
-            del proven_keys[known.member.key]
+        first_key = known.member.key
+        history = _continue_history(known, carried[first_key]) if first_key in carried else known
+        if history.key != proven_keys[first_key]:
+            del proven_keys[first_key]
 
     founders = charter.founders
     current_signers = valid_signers(signed).intersection(proven_keys.values())
     among = f"{len(founders.keys)} founders, with keys that have not been replaced,"
     check_quorum("the restart", len(current_signers), founders.threshold, among)
+
+
+def _continue_history(known: KeyHistory, carried: KeyHistory) -> KeyHistory:
+    """Return the known history, followed by those changes of the carried one that validly continue it."""
+    recovery_key = carried.member.recovery_key
+    signature = carried.member.recovery_signature
+    history = known
+    for change in carried.changes:
+        # A rollback may lead to a round before the amendment that gave the member its recovery key.
+        if not history.recovery_key and has_signed_recovery_key([history.key], recovery_key, signature):
+            member = msgspec.structs.replace(history.member, recovery_key=recovery_key, recovery_signature=signature)
+            history = KeyHistory(member, history.changes)
+        with suppress(CharterError):
+            history = history.after(change)
+    return history
 
 
 @lru_cache(_CACHED_RESTARTS)

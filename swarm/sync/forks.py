@@ -21,7 +21,9 @@ from itertools import islice
 
 from swarm.chain.position import ChainPosition, walk_stored_chain
 from swarm.chain.records import Decided
+from swarm.chain.restarts import check_signers
 from swarm.chain.run import Run
+from swarm.errors import ProtocolError
 from swarm.storage.stored_chain import StoredChain
 from swarm.sync.records import RecordSource, fetch_records
 
@@ -76,7 +78,7 @@ def weight_of(run: Run, decided: Decided) -> int:
 async def find_fork(
     chain: StoredChain, source: RecordSource, *, our_round: int, their_round: int, first_rounds_back: int
 ) -> Fork | None:
-    """Return the fork between a source's chain and the stored one, or None if none of the source's records verifies.
+    """Return the fork between a source's chain and the stored one, or None if the source's records do not count.
 
     The search begins `first_rounds_back` rounds back, and doubles that distance until it reaches the start of the run.
     """
@@ -108,12 +110,26 @@ async def find_fork(
     )
     fork = Fork(run, fork_point, tuple(decided for _, decided in our_rounds), tuple(theirs[shared_rounds:]))
     has_read_all = theirs[-1].value.round < our_round + _LOOKAHEAD_ROUNDS
-    if fork.is_theirs_better or has_read_all:
-        return fork
+    if not (fork.is_theirs_better or has_read_all):
+        # Their chain is worse so far, but the rest of it could change that.
+        more = await fetch_records(run, source, ChainPosition.after(run, theirs[-1]))
+        fork = replace(fork, theirs=(*fork.theirs, *more))
+    return None if _relies_on_replaced_keys(fork, chain.position) else fork
 
-    # Their chain is worse so far, but the rest of it could change that.
-    more = await fetch_records(run, source, ChainPosition.after(run, theirs[-1]))
-    return replace(fork, theirs=(*fork.theirs, *more))
+
+def _relies_on_replaced_keys(fork: Fork, our_end: ChainPosition) -> bool:
+    """Return whether their chain owes its later term to founders' keys that our chain has replaced.
+
+    Their records were verified under the rules at the fork, and a thief can fork from before its key was replaced.
+    """
+    restarts = [document for decided in fork.theirs if decided.voters for document in decided.voters.restarts]
+    if not restarts or fork.their_term <= our_end.voter_set.term:
+        return False
+    try:
+        check_signers(restarts[-1], fork.run, our_end.rules)
+    except ProtocolError:
+        return True
+    return False
 
 
 def _term_of(chain: Sequence[Decided]) -> int:

@@ -5,6 +5,7 @@ outranks all earlier ones. The first record of that term carries the document.
 """
 
 import asyncio
+from collections.abc import AsyncGenerator
 from dataclasses import replace
 
 import msgspec
@@ -14,12 +15,14 @@ from swarm.chain.position import ChainPosition, stored_position
 from swarm.chain.records import Record
 from swarm.chain.run import Run
 from swarm.chain.voter_set import VoterSet
+from swarm.charter.key_change import new_key_change
 from swarm.charter.manifest import Admission, Quorum
 from swarm.charter.restart import Restart, SignedRestart, encode, sign_restart
 from swarm.errors import ProtocolError
 from swarm.net import wire
 from swarm.storage.memory_store import MemoryStore
 from swarm.storage.stored_chain import StoredChain
+from swarm.sync.forks import Fork, find_fork
 from tests.simulation import MEMBER_KEYS, peer_identity
 from tests.unit.chain.samples import SampleRound, make_chain, make_round, small_charter
 
@@ -111,6 +114,31 @@ def test_restart_at_an_unknown_record_is_refused() -> None:
 
     with pytest.raises(ProtocolError, match="unknown record"):
         AFTER_ROUND_2.restarted(RUN, (restart_at(on_another_chain),))
+
+
+@pytest.mark.parametrize("is_key_replaced", [False, True])
+def test_a_fork_counts_only_if_its_restart_has_current_keys(is_key_replaced: bool) -> None:
+    their_round_2 = with_restarts(first_record_after_restart(ROUND_1), (restart_at(AFTER_ROUND_1),))
+    (history,) = RUN.rules.founder_histories
+    change = new_key_change(history, MEMBER_KEYS[0], run_id=RUN.id, key=peer_identity(500), epoch=0, term=0)
+
+    async def their_records(first_round: int) -> AsyncGenerator[bytes]:
+        for record in (ROUND_1.record, their_round_2)[first_round - 1 :]:
+            yield record
+
+    async def main() -> Fork | None:
+        chain = StoredChain(RUN, MemoryStore())
+        await chain.advance(ROUND_1.record)
+        await chain.advance(ROUND_2.record)
+        if is_key_replaced:
+            rules = replace(RUN.rules, revoked=RUN.rules.revoked.with_key_change(change))
+            chain.position = replace(chain.position, rules=rules)
+        return await find_fork(chain, their_records, our_round=2, their_round=2, first_rounds_back=1)
+
+    fork = asyncio.run(main())
+
+    is_followed = fork is not None and fork.is_theirs_better
+    assert is_followed != is_key_replaced
 
 
 def test_stored_chain_follows_a_rollback_and_persists_it() -> None:

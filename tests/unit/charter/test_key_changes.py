@@ -6,6 +6,7 @@ from itertools import permutations
 import pytest
 from msgspec.structs import replace
 
+from peers.cli.passport import _new_revocation
 from swarm.chain.restarts import ballot_term, check_signers
 from swarm.chain.run import Run
 from swarm.charter import epochs, holdings, key_change, passport, proposal
@@ -110,6 +111,14 @@ def test_the_new_key_takes_over_and_only_listed_peers_stay(signer: Identity) -> 
     assert apply_document(rules, make_amendment(rules, [NEW, *OTHERS[:2]], run={"contact": "x"})).epoch == 1
     with pytest.raises(CharterError, match="has 2"):
         apply_document(rules, make_amendment(rules, [OLD, *OTHERS[:2]], run={"contact": "x"}))
+
+
+def test_a_ban_that_names_the_first_key_covers_a_peer_of_the_new_one() -> None:
+    rules = apply_document(RULES, change(RULES, RECOVERY, NEW))
+    revocation = _new_revocation(rules, NEW, OWN_PEER, None, OLD.peer_id, "stolen")
+    ban = proposal.add_signature(SignedRevocation(revocation=revocation), rules, NEW)
+
+    assert verdict_on(apply_document(rules, proposal.encode(ban)), NEW, OWN_PEER) == Refused(Reason.REVOKED)
 
 
 def test_the_recovery_key_signs_no_passport_for_a_peer() -> None:
@@ -310,6 +319,25 @@ def test_a_run_of_0_10_takes_a_key_change_only_after_an_amendment_has_raised_its
     rules = apply_document(amended, change(amended, RECOVERY, NEW))
 
     check_signers(restarts.encode(restart_signed_by(rules, NEW)), Run(EARLIER.charter), rules)
+
+
+def test_a_rollback_may_lead_to_a_round_before_the_recovery_key_was_named() -> None:
+    run = Run(EARLIER.charter)
+    members = naming(RECOVERY, OLD).members
+    amended = apply_document(EARLIER, make_amendment(EARLIER, OTHERS, needs="0.11", members=members))
+    rules = apply_document(amended, change(amended, RECOVERY, NEW))
+    document = restarts.encode(restart_signed_by(rules, NEW))
+
+    check_signers(document, run, EARLIER)
+
+    # A recovery key does not count if the key that named it has been replaced, or if the member has another.
+    upgraded = apply_document(EARLIER, make_amendment(EARLIER, OTHERS, needs="0.11"))
+    replaced = apply_document(upgraded, change(upgraded, OLD, NEWER))
+    members = naming(NEW_RECOVERY, OLD).members
+    with_another = apply_document(EARLIER, make_amendment(EARLIER, OTHERS, needs="0.11", members=members))
+    for known in (replaced, with_another):
+        with pytest.raises(ProtocolError, match="keys that have not been replaced"):
+            check_signers(document, run, known)
 
 
 def test_the_others_cannot_give_a_member_a_recovery_key() -> None:
