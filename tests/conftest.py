@@ -19,7 +19,15 @@ from tests.long import IS_THOROUGH, LONG, example_count
 from tests.no_buses import NO_BUSES
 
 PROCESSES = Path(__file__).with_name("processes")
-LONGEST = ("test_continued", "test_resuming", "test_library", "test_several_ranks", "test_on_device", "test_schedules")
+LONGEST = (
+    "test_consortium_life",
+    "test_continued",
+    "test_resuming",
+    "test_library",
+    "test_several_ranks",
+    "test_on_device",
+    "test_schedules",
+)
 """The test files that take longest, and therefore run first."""
 
 # Hypothesis has no deadline, because any example can be slow on a busy machine.

@@ -35,7 +35,7 @@ def warn_of_repetition(selection: DataSelection, charter: Charter) -> list[str]:
         return []
     bytes_per_token = _BYTES_PER_TOKEN if charter.model.tokenizer_digest else 1
     text_tokens = max(1, selection.size_bytes // bytes_per_token)
-    planned_tokens = charter.lr_decay.tokens // max(1, len(charter.members))
+    planned_tokens = _planned_tokens_of_member(charter)
     epochs = planned_tokens / text_tokens
     if epochs < _MANY_EPOCHS:
         return []
@@ -45,3 +45,13 @@ def warn_of_repetition(selection: DataSelection, charter: Charter) -> list[str]:
         "learn it by heart, and repeat it to others. Add text, or agree on an earlier end (`found --rounds`, or later "
         "`run finish`)"
     ]
+
+
+def _planned_tokens_of_member(charter: Charter) -> int:
+    """Return the tokens that one member trains on until the planned decay has ended, or 0 if nothing is planned."""
+    decay = charter.lr_decay
+    if decay.tokens or not decay.from_round:
+        return decay.tokens // max(1, len(charter.members))
+    training = charter.training
+    planned_rounds = decay.from_round - 1 + decay.rounds
+    return planned_rounds * training.round_steps * training.batch_size * training.sequence_length

@@ -40,12 +40,14 @@ _HAS_ENDED = (FileNotFoundError, ProcessLookupError)
 _POLL_INTERVAL_S = 0.05
 
 
-def wait_for(what: str, is_there: Callable[[], bool], limit_s: float = LIMIT_S) -> None:
+def wait_for(
+    what: str, is_there: Callable[[], bool], limit_s: float = LIMIT_S, interval_s: float = _POLL_INTERVAL_S
+) -> None:
     """Wait until `is_there` returns true. After `limit_s`, fail the test with a message that names `what`."""
     deadline_s = time.monotonic() + limit_s
     while not is_there():
         assert time.monotonic() < deadline_s, f"{what}: not within {limit_s:.0f} s"
-        time.sleep(_POLL_INTERVAL_S)
+        time.sleep(interval_s)
 
 
 def run_as_process(*arguments: object, limit_s: float = LIMIT_S) -> subprocess.CompletedProcess[str]:

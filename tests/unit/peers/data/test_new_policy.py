@@ -123,6 +123,16 @@ def test_a_member_is_warned_only_of_many_repetitions(tmp_path: Path, charter: Ch
     assert warn_of_repetition(selection, replace(charter, lr_decay=RateDecay(tokens=3 * 4_000))) == []
 
 
+def test_a_plan_in_rounds_also_warns_of_repetitions(tmp_path: Path, charter: Charter) -> None:
+    selection = label(tmp_path, "a.txt")
+    training = replace(charter.training, inner_steps=10, fragments=1, batch_size=5, sequence_length=50)
+    planned = replace(charter, training=training, lr_decay=RateDecay(from_round=81, rounds=20))
+
+    (warning,) = warn_of_repetition(selection, planned)
+
+    assert "about 250 times" in warning
+
+
 def test_eval_refuses_training_text_and_names_the_held_out_part(tmp_path: Path) -> None:
     label(tmp_path, "a.txt")
 

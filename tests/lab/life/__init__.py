@@ -1,0 +1,1 @@
+"""A consortium's whole life, with its ordinary mishaps: `make lab NAME=life`."""

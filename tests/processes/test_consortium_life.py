@@ -1,0 +1,31 @@
+"""Plays a short form of a consortium's life on loopback. `make lab NAME=life` plays all of it on separate hosts."""
+
+from contextlib import ExitStack
+
+import pytest
+
+from tests.lab.life.machines import Machine
+from tests.lab.life.members import COUNTRIES
+from tests.lab.life.story import Life
+from tests.processes.conftest import LOOPBACK
+
+OTHER_LOOPBACK = "/ip4/127.0.0.2/tcp/0"
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.usefixtures("in_tmp_path")
+def test_consortium_outlives_a_key_its_server_and_a_data_set(cleanup: ExitStack) -> None:
+    machines = {name: Machine(name, cleanup, listen=LOOPBACK) for name in ("server", *COUNTRIES)}
+    machines["new-server"] = Machine("new-server", cleanup, listen=OTHER_LOOPBACK)
+    life = Life(machines)
+
+    life.enrol()
+    life.add_documents()
+    life.lose_a_key()
+    life.move_the_server()
+    life.withdraw_and_retrain()
+    life.finish_with_a_machine_off()
+    life.export()
+    life.audit()
+
+    assert life.figures["last_round"] > life.figures["retrained_from_round"]
