@@ -6,10 +6,12 @@ from typing import Annotated
 import typer
 
 from peers.cli.arguments import require_existing
+from peers.cli.output import print_message
 from swarm.charter import epochs, files
 from swarm.charter.documents import read_document
 from swarm.charter.epochs import MAX_DOCUMENT_BYTES, Rules, SignedDocument
 from swarm.charter.holdings import Accepted, Equivocation, Rejected, judge, newest_of
+from swarm.charter.key_change import SignedKeyChange
 from swarm.charter.signing import check_not_expired, verify_charter
 from swarm.clock import unix_s
 from swarm.errors import CharterError
@@ -68,10 +70,20 @@ def _accept_in_order(genesis: Rules, pending: list[bytes]) -> tuple[bytes, ...]:
 
         acceptable = [verdict.data for verdict in verdicts if isinstance(verdict, Accepted)]
         if not acceptable:
-            for verdict in verdicts:
-                if isinstance(verdict, Rejected):
-                    raise CharterError(verdict.reason)
+            _report_rejections([verdict for verdict in verdicts if isinstance(verdict, Rejected)], accepted)
             break
         accepted += (acceptable[0],)
         pending = [data for data in pending if data not in accepted]
     return accepted
+
+
+def _report_rejections(rejections: list[Rejected], accepted: tuple[bytes, ...]) -> None:
+    """Raise `CharterError` for a rejected document, or only mention it if a key change may be the cause.
+
+    A state folder can still hold what a thief has signed with a key that has lost since.
+    """
+    has_key_change = any(isinstance(epochs.decode(data), SignedKeyChange) for data in accepted)
+    for rejection in rejections:
+        if not has_key_change or rejection.code not in ("refused", "too_many"):
+            raise CharterError(rejection.reason)
+        print_message(f"ignoring a document that is not in force: {rejection.reason}")

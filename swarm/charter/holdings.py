@@ -10,7 +10,8 @@ wins, so that peers which received different ones first still come to agree. The
 claim the same position in a member's history.
 
 A key change applies immediately, but after the amendments that the old key may have signed. A change that the recovery
-key has signed instead comes before all amendments after its `epoch`, so that a stolen key cannot sign those.
+key has signed instead comes before all amendments after its `epoch`, so that a stolen key cannot sign those. Changes of
+different members apply in the order in which they were made, so that each revocation meets the keys that signed it.
 """
 
 from collections import Counter
@@ -79,6 +80,9 @@ def in_force_for(
         step = next((data for data in candidates if _is_valid(rules, data)), None)
         if step is None:
             return rules, tuple(applied)
+        if step in key_changes:
+            step = _earliest_change(rules, key_changes, step)
+            key_changes = _without_changes_after_rivals(key_changes, key_changes[step])
         rules = apply_document(rules, step)
         applied.append(step)
 
@@ -96,6 +100,35 @@ def _in_order_of_position(key_changes: dict[bytes, KeyChange]) -> dict[bytes, Ke
 def _claim_of(change: KeyChange) -> tuple[PeerId, tuple[int, int], PeerId]:
     """Return what a key change has in common with the rivals that the same key has signed."""
     return change.first_key, change.position, change.signer
+
+
+def _earliest_change(rules: Rules, key_changes: dict[bytes, KeyChange], due: bytes) -> bytes:
+    """Return the key change to apply next, which is `due` unless another member has made a valid one before it."""
+    limit = key_changes[due].earlier_changes
+    earlier = [
+        change for data, change in key_changes.items() if change.earlier_changes < limit and _is_valid(rules, data)
+    ]
+    if not earlier:
+        return due
+
+    # This only chooses the member. Its own changes keep the order of their positions and digests.
+    first_key = min(earlier, key=lambda change: change.earlier_changes).first_key
+    return next(
+        data for data, change in key_changes.items() if change.first_key == first_key and _is_valid(rules, data)
+    )
+
+
+def _without_changes_after_rivals(key_changes: dict[bytes, KeyChange], winner: KeyChange) -> dict[bytes, KeyChange]:
+    """Leave out the rest of a member's generation if the member key has signed a rival to a change that no record has.
+
+    Each rival's key could otherwise sign rivals of its own, and a thief could fill `MAX_DOCUMENTS` with them. A plain
+    limit on their number would leave peers with different ones, depending on the order of arrival.
+    """
+    claims = sum(_claim_of(change) == _claim_of(winner) for change in key_changes.values())
+    if winner.is_recovery or claims == 1:
+        return key_changes
+    closed = (winner.first_key, winner.generation)
+    return {data: change for data, change in key_changes.items() if (change.first_key, change.generation) != closed}
 
 
 def _changes_of_recovering_members(rules: Rules, key_changes: dict[bytes, KeyChange]) -> list[bytes]:

@@ -62,6 +62,8 @@ class KeyChange(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     """The newest amendment for which a former key's signature counts."""
     term: int
     """The ballot term of the newest restart for which a former key's signature counts."""
+    earlier_changes: int = 0
+    """How many changes of all members were in force before this one. It orders the changes of different members."""
 
     @property
     def position(self) -> tuple[int, int]:
@@ -201,6 +203,7 @@ def check_key_change(change: KeyChange) -> None:
         raise CharterError("only the recovery key can name another recovery key, or list former keys")
     if not (0 <= change.epoch <= _MAX_EXACT_NUMBER and 0 <= change.term <= _MAX_EXACT_NUMBER):
         raise CharterError("the key change names an epoch or a term that cannot be")
+    check_count("the key change's earlier changes", change.earlier_changes, 0, _MAX_EXACT_NUMBER)
 
 
 def new_key_change(
@@ -213,6 +216,7 @@ def new_key_change(
     peers: Iterable[PeerId] = (),
     epoch: int,
     term: int,
+    earlier_changes: int = 0,
 ) -> SignedKeyChange:
     """Return the signed change that follows a history, or raise `CharterError` if it would be invalid.
 
@@ -239,6 +243,7 @@ def new_key_change(
         peers=tuple(sorted(set(peers))),
         epoch=epoch,
         term=term,
+        earlier_changes=earlier_changes,
     )
     trusted = (history.key, history.recovery_key)
     new_keys = [new for new in (key, recovery_key) if new is not None and new.peer_id not in trusted]

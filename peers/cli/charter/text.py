@@ -133,7 +133,7 @@ def _table_rows(signed: SignedCharter, cause: str | None, revoked: Revoked) -> l
         *_training_rows(charter),
         *_reduction_rows(charter),
         *_governance_rows(charter, revoked),
-        *_people_rows(signed),
+        *_people_rows(signed, revoked),
     ]
 
 
@@ -233,12 +233,18 @@ def _governance_rows(charter: Charter, revoked: Revoked) -> list[_Row]:
     ]
 
 
-def _people_rows(signed: SignedCharter) -> list[_Row]:
+def _people_rows(signed: SignedCharter, revoked: Revoked) -> list[_Row]:
     charter = signed.charter
     signers = valid_signers(signed)
     rows = [(f"region {region.name}", _format_jurisdictions(region.jurisdictions)) for region in charter.regions]
-    rows += [(f"member {member.name}", member.key) for member in charter.members]
-    rows += [(f"recovery of {member.name}", member.recovery_key) for member in charter.members if member.recovery_key]
+    histories = {member.name: revoked.history_of(member) for member in charter.members}
+    for name, history in histories.items():
+        rows.append((f"member {name}", history.key))
+        if history.key != history.member.key:
+            rows.append((f"first key of {name}", history.member.key))
+    rows += [
+        (f"recovery of {name}", history.recovery_key) for name, history in histories.items() if history.recovery_key
+    ]
     rows += [("genesis peer", peer) for peer in charter.genesis.peers]
     rows += [("witness", peer) for peer in charter.genesis.witnesses]
     rows += [("founder (signed)" if key in signers else "founder", key) for key in charter.founders.keys]

@@ -15,6 +15,8 @@ from peers.cli.output import print_message
 from swarm.charter import passport as passports
 from swarm.charter.admission import Admitted
 from swarm.charter.key_change import MAX_KEPT_PEERS, KeyHistory
+from swarm.charter.passport import SignedPassport
+from swarm.charter.revocation import Revoked
 from swarm.errors import PassportError, UsageError
 from swarm.identity.peer_id import PeerId, parse_peer_id
 
@@ -77,7 +79,7 @@ def choose_peers(steering: "Steering", history: KeyHistory, signer: PeerId, choi
         kept.add(choice.own)
     if choice.keeps_all:
         kept |= admitted | listed
-    kept = {peer for peer in kept if not any(rules.revoked.has_peer(key, peer) for key in history.keys)}
+    kept = {peer for peer in kept if not _may_be_banned(rules.revoked, history, peer, shown.get(peer))}
 
     named_kept = {_resolve(text, known, "--keep") for text in choice.keep}
     named_dropped = {_resolve(text, known, "--drop") for text in choice.drop}
@@ -90,6 +92,19 @@ def choose_peers(steering: "Steering", history: KeyHistory, signer: PeerId, choi
             "and admit the others again with the new key"
         )
     return {peer: peer in kept for peer in sorted(known | kept)}
+
+
+def _may_be_banned(revoked: Revoked, history: KeyHistory, peer: PeerId, passport: SignedPassport | None) -> bool:
+    """Return whether a peer or its passport is revoked under any of a member's keys.
+
+    A revocation names a single passport only by its digest, so it may mean any peer whose passport is unknown.
+    """
+    if any(revoked.has_peer(key, peer) for key in history.keys):
+        return True
+    digests = {entry.passport for entry in revoked.of_passports if entry.passport and entry.key in history.keys}
+    if passport is None:
+        return bool(digests)
+    return passports.digest(passport) in digests
 
 
 def _resolve(text: str, known: Collection[PeerId], option: str) -> PeerId:

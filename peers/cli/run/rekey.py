@@ -193,6 +193,7 @@ async def deliver_change(request: Request, visit: Visit) -> Delivered:
         peers=[peer for peer, is_kept in stays.items() if is_kept],
         epoch=rules.epoch,
         term=steering.term,
+        earlier_changes=len(rules.revoked.key_changes),
     )
     await steering.deliver([epochs.encode(signed)])
     return Delivered(signed, request, stays, visit.invite)

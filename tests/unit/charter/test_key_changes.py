@@ -1,12 +1,16 @@
 """A member replaces its key alone, its recovery key outranks a thief, and nobody else can take its place."""
 
 from collections.abc import Sequence
-from itertools import permutations
+from itertools import count, islice, permutations
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
 
+from peers.cli.charter.text import print_charter
+from peers.cli.governing import _accept_in_order
 from peers.cli.passport import _new_revocation
+from peers.cli.run.kept_peers import PeerChoice, choose_peers
 from swarm.chain.restarts import ballot_term, check_signers
 from swarm.chain.run import Run
 from swarm.charter import epochs, holdings, key_change, passport, proposal
@@ -19,6 +23,7 @@ from swarm.charter.key_change import KeyHistory, SignedKeyChange, new_key_change
 from swarm.charter.manifest import Charter, Founders, Member
 from swarm.charter.restart import SignedRestart
 from swarm.charter.revocation import LEAVES, Revocation, SignedRevocation
+from swarm.charter.signing import SignedCharter
 from swarm.charter.withdrawal import Withdrawal
 from swarm.errors import CharterError, PassportError, ProtocolError
 from swarm.governance.statements import id_of
@@ -64,6 +69,7 @@ def change(
         peers=[OWN_PEER],
         epoch=rules.epoch,
         term=term,
+        earlier_changes=len(rules.revoked.key_changes),
     )
     return epochs.encode(signed)
 
@@ -164,6 +170,60 @@ def test_too_many_rivals_cancel_each_other() -> None:
     assert received(RULES, rivals) == received(RULES, rivals[::-1]) == RULES
 
 
+def test_rivals_of_rivals_cannot_fill_a_node_without_records() -> None:
+    store = DocumentStore(MemoryStore())
+    keys = (peer_identity(600 + number) for number in count())
+
+    def flood(rules: Rules, signer: Identity, depth: int) -> None:
+        """Send three rivals, each of which beats the last and is followed by rivals of its own."""
+        key_of = {change(rules, signer, key): key for key in islice(keys, 3)}
+        for data in sorted(key_of, key=epochs.digest_of, reverse=True):
+            if store.take(RULES, [data]) and depth > 1:
+                flood(apply_document(rules, data), key_of[data], depth - 1)
+
+    flood(RULES, OLD, 4)
+
+    # Of 120 changes, it takes three rivals at each of four places, and the children of the later two at three of them.
+    assert len(store.held) == 4 * 3 + 3 * 2 * 3
+    assert history_in(newest_of(RULES, store.held)).position == (0, 1)
+    assert received(RULES, store.held[::-1]) == newest_of(RULES, store.held)
+    store.take(RULES, [change(RULES, RECOVERY, NEW)])
+    assert history_in(newest_of(RULES, store.held)).key == NEW.peer_id
+
+
+def test_a_change_that_follows_rivals_applies_once_a_record_has_settled_them() -> None:
+    rivals = [change(RULES, OLD, NEW), change(RULES, OLD, THIEF)]
+    recorded = apply_record_documents(RULES, rivals[:1], 1)
+    held = [*rivals, change(recorded, NEW, NEWER)]
+
+    assert history_in(newest_of(RULES, held)).position == (0, 1)
+    assert history_in(newest_of(recorded, held)).key == NEWER.peer_id
+
+
+@pytest.mark.parametrize("signer", [OLD, RECOVERY], ids=["member key", "recovery key"])
+@pytest.mark.parametrize("number", range(4))
+def test_an_expulsion_between_the_changes_of_two_signers_outlasts_a_rollback(signer: Identity, number: int) -> None:
+    second_key = peer_identity(600 + number)  # The digests of the two changes differ with it.
+    history = KeyHistory(RULES.charter.members[1])
+    before = epochs.encode(new_key_change(history, OTHERS[0], run_id=RULES.run_id, key=second_key, epoch=0, term=0))
+    expulsion = make_revocation(RULES.run_id, OTHERS[2].peer_id, [OLD, second_key, OTHERS[1]])
+    expelled = apply_record_documents(RULES, [before, expulsion], 1)
+    after = change(expelled, signer, NEW)
+
+    for order in permutations((before, expulsion, after)):
+        assert received(RULES, order).in_force == apply_document(expelled, after).in_force
+
+
+def test_another_change_lets_a_node_verify_an_amendment_that_crossed_with_a_recovery() -> None:
+    amendment = make_amendment(RULES, [OLD, *OTHERS[:2]], run={"contact": "x"})
+    recovery = change(RULES, RECOVERY, NEW)
+    recorded = apply_record_documents(RULES, [amendment, recovery], 1)
+
+    for signer in (NEW, RECOVERY):
+        again = change(recorded, signer, NEWER)
+        assert received(RULES, [recovery, amendment, again]).in_force == apply_document(recorded, again).in_force
+
+
 def test_only_the_recovery_key_goes_on_once_the_member_key_has_made_too_many_changes() -> None:
     rules = RULES
     key = OLD
@@ -253,6 +313,53 @@ def test_no_amendment_changes_the_keys_of_a_member_with_a_recovery_key(entry: Me
 
     with pytest.raises(CharterError, match="only that member can replace its keys"):
         apply_document(RULES, amendment)
+
+
+# --- commands ---------------------------------------------------------------------------------------------------------
+
+
+def test_what_a_thief_has_signed_in_vain_does_not_keep_the_rules_from_being_read(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    recovery = change(RULES, RECOVERY, NEW)
+    in_vain = change(apply_document(RULES, change(RULES, OLD, THIEF)), THIEF, peer_identity(600))
+
+    accepted = _accept_in_order(RULES, [in_vain, recovery])
+
+    assert history_in(newest_of(RULES, accepted)).key == NEW.peer_id
+    assert "ignoring a document that is not in force" in capsys.readouterr().err
+    with pytest.raises(CharterError, match="governance document"):
+        _accept_in_order(RULES, [recovery, b"{}"])
+    with pytest.raises(CharterError, match="neither the current key"):
+        _accept_in_order(RULES, [in_vain])
+
+
+def test_a_charter_is_shown_with_the_current_keys(capsys: pytest.CaptureFixture[str]) -> None:
+    rules = apply_document(RULES, change(RULES, RECOVERY, NEW, recovery_key=NEW_RECOVERY))
+
+    print_charter(SignedCharter(charter=rules.charter), None, rules.run_id, rules.revoked)
+
+    shown = " ".join(capsys.readouterr().out.replace("│", " ").split())
+    assert f"member m0 {NEW.peer_id} first key of m0 {OLD.peer_id}" in shown
+    assert f"recovery of m0 {NEW_RECOVERY.peer_id}" in shown
+
+
+def test_a_first_peer_whose_passport_is_revoked_stays_only_if_it_is_named() -> None:
+    signed = RULES.issue_passport(OLD, OWN_PEER, "DE", passport.RUN_END, CREATED_S)
+
+    def stays(document: bytes, *, is_shown: bool = True, keep: tuple[str, ...] = ()) -> bool:
+        rules = apply_document(RULES, document)
+        steering = Mock(rules=rules)
+        steering.passports_of.return_value = {OWN_PEER: signed} if is_shown else {}
+        steering.first_peers_of.return_value = {OWN_PEER}
+        return choose_peers(steering, history_in(rules), RECOVERY.peer_id, PeerChoice(keep=keep))[OWN_PEER]
+
+    revocation = make_revocation(RULES.run_id, OLD.peer_id, [OLD], passport=passport.digest(signed))
+    assert not stays(revocation)
+    assert not stays(revocation, is_shown=False)
+    assert stays(revocation, keep=(OWN_PEER,))
+    assert stays(make_revocation(RULES.run_id, OLD.peer_id, [OLD], passport="a" * 64))
+    assert stays(leave(RULES, OLD))
 
 
 # --- restarts ---------------------------------------------------------------------------------------------------------
