@@ -27,7 +27,7 @@ from bootstrap.opening import POLL_EVERY_S, Opening
 from bootstrap.reconnecting import keep_reconnecting
 from swarm import events
 from swarm.chain.position import carried_documents
-from swarm.chain.restarts import next_term, read_restarts
+from swarm.chain.restarts import ballot_term, next_term, read_restarts
 from swarm.chain.run import Run
 from swarm.charter import files
 from swarm.charter import passport as passports
@@ -415,8 +415,11 @@ class BootstrapNode:
                 if self._is_witness:
                     await self._witness.learn(record)
             case wire.PushRestarts(documents):
+                restart = read_restarts(documents, self._run)
+                rules, _ = self._rules_and_next_term()
+                self._finish_notices.drop_before(ballot_term(self._run, restart), rules)
                 # A restart can make this node a witness.
-                if self._identity.peer_id in read_restarts(documents, self._run).witnesses:
+                if self._identity.peer_id in restart.witnesses:
                     self._is_witness = True
                 if self._is_witness:
                     await self._witness.restart(documents)

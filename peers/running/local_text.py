@@ -23,7 +23,7 @@ from peers.data.handover import TrainerData
 from peers.data.new_files import remember_files
 from peers.data.progress import show_progress
 from peers.data.shards.own import create_copy_folder
-from peers.data.withdrawn import sort_out_withdrawn, without_withdrawn
+from peers.data.withdrawn import sort_out_withdrawn
 from peers.machine.sandbox_level import AllowedLevels
 from peers.running import cluster, withdrawals
 from peers.running.options import PeerOptions
@@ -138,7 +138,7 @@ class OwnText:
         policy = self.selection.rules
         keep_policy(self._state, policy)
         remember_files(self._state, self.selection, self._policy_file)
-        selection, used = self._hash_remaining_files(screen)
+        selection, used, held_out_data = self._hash_remaining_files(screen)
         if selection.trained:
             screen.show_data_selection(selection)
         obstacle = self._obstacle_to_training(selection, has_own_script=bool(training.command))
@@ -160,6 +160,7 @@ class OwnText:
             held_out=join_all(held_out) if held_out else None,
             dp=self.dp,
             data=used,
+            held_out_data=held_out_data,
             services=self._services,
             figures_to=policy.figures_to,
         )
@@ -175,24 +176,30 @@ class OwnText:
         packed = create_copy_folder(self._state, self._data) if needs_packed_copy else None
         return node, replace(training, data_files=trainer_data, packed=packed, required=policy.isolation)
 
-    def _hash_remaining_files(self, screen: Screen) -> tuple[DataSelection, tuple[DataUsed, ...]]:
-        """Return the selection without the withdrawn files, and its data sets. Their lists of files are saved."""
+    def _hash_remaining_files(self, screen: Screen) -> tuple[DataSelection, tuple[DataUsed, ...], tuple[DataUsed, ...]]:
+        """Return the selection without the withdrawn files, its trained data sets, and its held-out ones.
+
+        The lists of their files are saved, so that they can be withdrawn by name.
+        """
         selection = self.selection
         withdrawn = read_withdrawn(self._state)
-        trained = selection.trained
-        held_out = selection.held_out
+        files = [*selection.trained, *selection.held_out]
         if withdrawn:  # Their owner may have deleted files while the peer was running.
-            trained = [file for file in trained if file.path.exists()]
-            held_out = without_withdrawn([file for file in held_out if file.path.exists()], self._data, self._state)
+            files = [file for file in files if file.path.exists()]
         else:
             screen.show_data_selection(selection)  # Hashing may take long, and will not change it.
 
-        with show_progress(screen.console, "reading the data", selection.size_bytes) as progress:
-            remaining = sort_out_withdrawn(self._data, trained, withdrawn, self._state, progress)
-        keep_contents(self._state, list_contents(self._data, remaining.fingerprints))
+        size_bytes = sum(file.size_bytes for file in files)
+        with show_progress(screen.console, "reading the data", size_bytes) as progress:
+            remaining = sort_out_withdrawn(self._data, files, withdrawn, self._state, progress)
+        fingerprints = remaining.fingerprints
+        keep_contents(self._state, list_contents(self._data, fingerprints))
+
+        trained = {file: fingerprints[file] for file in selection.trained if file in fingerprints}
+        held_out = {file: fingerprints[file] for file in selection.held_out if file in fingerprints}
         left_out = (*selection.left_out, *remaining.left_out)
-        selection = replace(selection, trained=tuple(remaining.fingerprints), held_out=held_out, left_out=left_out)
-        return selection, describe_datasets(self._data, remaining.fingerprints)
+        selection = replace(selection, trained=tuple(trained), held_out=tuple(held_out), left_out=left_out)
+        return selection, describe_datasets(self._data, trained), describe_datasets(self._data, held_out)
 
     def _obstacle_to_training(self, remaining: DataSelection, *, has_own_script: bool) -> str:
         """Return why withdrawals keep this peer from training at all, and how to change that, or "" if they do not."""
@@ -219,4 +226,5 @@ class OwnText:
             held_out=None,
             dp=None,
             data=(),
+            held_out_data=(),
         )

@@ -36,6 +36,8 @@ MAX_REVOCATIONS = 4_096
 """The limit on the list's length, so that a member cannot fill peers' memory by issuing and revoking passports."""
 LEAVES = "the member leaves the run"
 """The reason that a member gives when it revokes its own key."""
+NO_REASON = "no reason given"
+"""The reason in a revocation whose author gives none, because the field may not be empty."""
 _SHOWN_DIGEST_CHARACTERS = 16
 
 

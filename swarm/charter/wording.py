@@ -9,7 +9,7 @@ import msgspec
 from swarm.charter.amendment import MAX_REASON_CHARACTERS, Change
 from swarm.charter.epochs import Rules
 from swarm.charter.manifest import Corpus, QualityVotes
-from swarm.charter.revocation import Revocation
+from swarm.charter.revocation import NO_REASON, Revocation
 from swarm.charter.withdrawal import describe_withdrawal
 
 _SHOWN_DIGEST_CHARACTERS = 16
@@ -216,4 +216,6 @@ def describe_revocation(revocation: Revocation, rules: Rules) -> str:
         effect = f"the volunteer {revocation.key} is banned"
     else:
         effect = f"all passports from {issuer} are cancelled"
+    if revocation.reason == NO_REASON:
+        return effect
     return f'{effect} (reason: "{revocation.reason}")'

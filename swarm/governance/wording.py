@@ -76,7 +76,15 @@ def _describe_restart(restart: Restart, rules: Rules) -> list[str]:
     peers_with_members = zip_longest(restart.peers, restart.members)
     peers = [f"{peer} of {member}" if member else peer for peer, member in peers_with_members]
     voters = ", ".join((*peers, *restart.witnesses))
-    return [*purposes, effect, f"this is restart number {restart.term:,}, after which these peers vote: {voters}"]
+    if restart.undoes:
+        # A rollback names only a peer that has the old model. The first new record then names the next voters.
+        voting = (
+            f"the vote is with {voters} for round {restart.round + 1:,} only, and the others vote again from the next "
+            "round, once they have caught up"
+        )
+    else:
+        voting = f"after it, these peers vote: {voters}"
+    return [*purposes, effect, f"this is restart number {restart.term:,}: {voting}"]
 
 
 def _describe_withdrawals(ids: Sequence[str], clean_round: int, rules: Rules) -> list[str]:

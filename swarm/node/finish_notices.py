@@ -53,7 +53,14 @@ class FinishNotices:
     def add(self, notices: Iterable[wire.Sealed], rules: Rules) -> None:
         """Keep those of the notices that are valid under these rules, and newer than their members' earlier ones."""
         newest = _newest_by_member([*self.signed, *notices], rules)
-        signed = tuple(sealed for sealed, _ in newest.values())[: wire.MAX_FINISH_NOTICES]
+        self._keep(tuple(sealed for sealed, _ in newest.values())[: wire.MAX_FINISH_NOTICES])
+
+    def drop_before(self, term: int, rules: Rules) -> None:
+        """Forget the notices of earlier terms, because a restart that begins `term` has resumed the run."""
+        newest = _newest_by_member(self.signed, rules)
+        self._keep(tuple(sealed for sealed, notice in newest.values() if notice.term >= term))
+
+    def _keep(self, signed: tuple[wire.Sealed, ...]) -> None:
         if signed == self.signed:
             return
         self.signed = signed

@@ -141,7 +141,8 @@ class Steering:
         if 0 < self.end.rules.last_round <= self.end.round:
             return self.end.round
         finish = await self._entrance.reported_finish() if self._chain.has_only_bootstrap_nodes else None
-        return 0 if finish is None else finish.round
+        # A later term means that a rollback has resumed the run.
+        return 0 if finish is None or finish.term < self.term else finish.round
 
     async def peers(self) -> dict[PeerId, str]:
         """Return the peers that are online or appear in a recent record, each with its member's name."""

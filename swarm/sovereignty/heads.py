@@ -7,7 +7,9 @@ one is signed only if the ledger extends the one under the previous head. Otherw
 any peer that kept the previous head could prove.
 """
 
+import math
 from collections.abc import Iterator
+from itertools import islice
 from pathlib import Path
 
 from swarm.errors import StateError
@@ -17,6 +19,8 @@ from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.signed import Signed, TreeHead
 
 HEADS_NAME = "heads.jsonl"
+MAX_HEADS_PER_SEARCH = 256
+"""The number of stored heads that one search verifies. Other peers can cause searches, which block the event loop."""
 
 
 class OwnHeads:
@@ -35,6 +39,9 @@ class OwnHeads:
         self.newest: Signed | None = None
         self.size = 0
         """The number of entries that the newest head covers."""
+        self._known_sizes: set[int] = set()
+        self._unsearched_heads = self.newest_first()
+        self._searched_down_to = math.inf
 
         for signed, head in self.newest_first():
             if ledger.root(head.size) != head.root:
@@ -51,6 +58,19 @@ class OwnHeads:
         for signed, head in statements.newest_first(self._path, TreeHead.read):
             if signed.author == self._identity.peer_id and head.run_id == self._run_id:
                 yield signed, head
+
+    def has_signed(self, size: int) -> bool:
+        """Return whether a head of this size is known to be stored. Raises StateError.
+
+        Each call continues the search where the last one stopped, so a very old head is found only after several.
+        """
+        if size < self._searched_down_to and size not in self._known_sizes:
+            for _, head in islice(self._unsearched_heads, MAX_HEADS_PER_SEARCH):
+                self._known_sizes.add(head.size)
+                self._searched_down_to = head.size
+                if head.size <= size:
+                    break
+        return size in self._known_sizes
 
     async def sign(self, round_number: int, at: float) -> Signed | None:
         """Return a signed head that covers everything recorded so far, or None if the ledger is empty.
@@ -69,4 +89,5 @@ class OwnHeads:
         statements.append(self._path, [head])
         self.newest = head
         self.size = size
+        self._known_sizes.add(size)
         return head

@@ -13,7 +13,7 @@ from peers.cli.run.visit import InviteArgument, KeyOption, Outcome, Visit, check
 from swarm.charter.amendment import check_reason
 from swarm.charter.epochs import Rules
 from swarm.charter.proposal import MAX_DOCUMENTS
-from swarm.charter.revocation import Revocation, SignedRevocation
+from swarm.charter.revocation import NO_REASON, Revocation, SignedRevocation
 from swarm.charter.rules import OPEN_MEMBER
 from swarm.errors import UsageError
 from swarm.identity.peer_id import PeerId
@@ -30,7 +30,7 @@ def ban(
         list[str], typer.Argument(metavar="PEER...", help="Names on the page, peer ids, or their last letters.")
     ],
     identity: KeyOption,
-    reason: Annotated[str, typer.Option(help="Why, in a sentence that the banned peers show.")] = "no reason given",
+    reason: Annotated[str, typer.Option(help="Why, in a sentence that the banned peers show.")] = NO_REASON,
     anyway: Annotated[bool, typer.Option("--anyway", help="Also ban a server: a member's auxiliary peer.")] = False,
     as_json: JsonFlag = False,
 ) -> None:

@@ -151,7 +151,7 @@ def verify(
     from peers.models.card import read_card_position
     from peers.provenance.subjects import STATEMENT_NAME
     from peers.provenance.withdrawn import is_affected
-    from peers.tools.lineage.notices import withdrawal_fields
+    from peers.tools.lineage.notices import unstated_notice, withdrawal_fields
     from peers.tools.lineage.unsigned import verify_export
     from peers.tools.lineage.verify import verify as verify_statement
 
@@ -172,7 +172,10 @@ def verify(
             verdict = verify_export(model, card_position, records, run_id, initial_weights)
             document = _export_fields(verdict)
 
-    print_result({"valid": True, **document, **withdrawal_fields(verdict.withdrawals)}, verdict.text, as_json=json)
+    warnings = unstated_notice(state, verdict.withdrawals) if state is not None and document["round"] else []
+    document = {"valid": True, **document, **withdrawal_fields(verdict.withdrawals), "warnings": warnings}
+    lines = [verdict.text, *(f"warning: {warning}" for warning in warnings)]
+    print_result(document, "\n".join(lines), as_json=json)
     if is_affected(verdict.withdrawals):
         raise LineageError(f"{model} is affected by withdrawn data: make it again from a retrained Shared Base")
 

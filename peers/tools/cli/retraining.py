@@ -1,6 +1,7 @@
 """Proposes the rollback that removes withdrawn data from a run's model. This is the last step of `run withdraw`."""
 
 from collections.abc import Collection, Sequence
+from typing import cast
 
 from peers.cli.run.restart import deliver_rollback
 from peers.cli.run.visit import AwaitsSignatures, Outcome, Visit, fetch_board, sign_or_propose
@@ -72,12 +73,19 @@ def _describe_plan(client: Rollback, restart: Restart, first_round: int, outcome
     """Add where the rollback leads, and what it costs."""
     tokens, seconds = client.cost_of(restart.round)
     cost = {"round": restart.round, "rounds": restart.undoes, "tokens": tokens, "seconds": seconds}
-    outcome.add(describe_cost(restart.round, restart.undoes, tokens, seconds), round=restart.round, cost=cost)
+    outcome.add(round=restart.round, cost=cost)
+    outcome.add(cost_line(outcome))
     if restart.round < first_round - 1:
         outcome.add(
             f"round {first_round - 1} is clean too, but no running peer with an open port has it. If a peer that is "
             "stopped or behind NAT may have it, start that with an open port, and type this command again"
         )
+
+
+def cost_line(outcome: Outcome) -> str:
+    """Return the sentence for an outcome's field `cost`, or "" if it plans no rollback."""
+    cost = cast("dict[str, int] | None", outcome.fields["cost"])
+    return "" if cost is None else describe_cost(cost["round"], cost["rounds"], cost["tokens"], cost["seconds"])
 
 
 def _find_same(rivals: Sequence[OpenProposal], restart: Restart) -> OpenProposal | None:

@@ -18,16 +18,24 @@ from peers.cli import arguments
 from peers.cli.long_work import ProgressReporter
 from peers.cli.output import JsonFlag, print_message
 from peers.cli.run.visit import InviteArgument, KeyOption, Outcome, Visit, YesFlag, check_member, should_ask, visit_run
-from peers.tools.cli.withdraw import DataArgument, StatesOption, UnaffectedOption, describe_report, read_arguments
+from peers.tools.cli.withdraw import (
+    DataArgument,
+    StatesOption,
+    UnaffectedOption,
+    describe_report,
+    read_arguments,
+    summarise_report,
+)
 from swarm.charter.amendment import check_reason
 from swarm.charter.checks import check_name
+from swarm.charter.revocation import NO_REASON, Revocation, SignedRevocation
 from swarm.charter.rules import SECURE_MEMBERS
 from swarm.errors import CharterError, TapestryError, UsageError
 from swarm.identity.peer_id import PeerId
 
 if TYPE_CHECKING:
     from peers.tools.lineage.stopping import Stopped
-    from peers.tools.lineage.withdrawal import Folders, Withdrawal
+    from peers.tools.lineage.withdrawal import Folders, WithdrawalReport
     from swarm.observer.steering import Steering
 
 
@@ -38,7 +46,7 @@ class Request:
     folders: "Folders"
     stopped: "Stopped"
     name: str = ""
-    reason: str = "no reason given"
+    reason: str = NO_REASON
     stopped_peers: frozenset[PeerId] = frozenset()
     """The member's peers on other machines that no longer use the data."""
     retrains: bool = True
@@ -83,12 +91,14 @@ def withdraw(
     print_message(f"{dataset} is withdrawn: no peer of these state folders trains on it any more")
     try:
         returns = _wait_for_peers(request)
+        sign = partial(withdraw_in_run, request)
         if should_ask(yes=yes):
             preview = visit_run(invite, identity, check_member, partial(withdraw_in_run, request, signs=False))
             for line in preview.lines:
                 print_message(line)
             typer.confirm("sign this, and tell the members?", abort=True, err=True)
-        outcome = visit_run(invite, identity, check_member, partial(withdraw_in_run, request))
+            sign = partial(sign_after_preview, request, preview)
+        outcome = visit_run(invite, identity, check_member, sign)
     except TapestryError as error:
         error.add_note("the data stays withdrawn on this machine. To tell the run and retrain, type this command again")
         raise
@@ -129,6 +139,19 @@ def _wait_for_peers(request: Request) -> list[str]:
                 if folders.run.secure is not None:
                     lines.append(f"secure sums need the updates of {SECURE_MEMBERS} members, and pause with fewer")
     return lines
+
+
+async def sign_after_preview(request: Request, preview: Outcome, visit: Visit) -> Outcome:
+    """Do what `withdraw_in_run` does, and keep only those lines that the user has not read in the preview."""
+    from peers.tools.cli.retraining import cost_line
+
+    outcome = await withdraw_in_run(request, visit)
+    known_lines = set(preview.lines)
+    # The cost grows with every round, which is no news as long as the rollback leads to the same round.
+    if outcome.fields.get("round") == preview.fields.get("round"):
+        known_lines.add(cost_line(outcome))
+    outcome.lines = [line for line in outcome.lines if line not in known_lines] or ["there was nothing new to sign"]
+    return outcome
 
 
 async def withdraw_in_run(request: Request, visit: Visit, *, signs: bool = True) -> Outcome:
@@ -184,7 +207,7 @@ def _member_of(visit: Visit, steering: "Steering") -> str:
     return member.name
 
 
-def _trace(request: Request, visit: Visit, steering: "Steering") -> "Withdrawal":
+def _trace(request: Request, visit: Visit, steering: "Steering") -> "WithdrawalReport":
     from peers.tools.lineage.folder_history import read_chain
     from peers.tools.lineage.withdrawal import trace
 
@@ -193,16 +216,18 @@ def _trace(request: Request, visit: Visit, steering: "Steering") -> "Withdrawal"
     return trace(request.folders, request.stopped, live)
 
 
-def _describe(request: Request, withdrawal: "Withdrawal") -> Outcome:
+def _describe(request: Request, withdrawal: "WithdrawalReport") -> Outcome:
     """Return the report, with defaults for the fields of the later steps."""
-    outcome = describe_report(withdrawal)
+    outcome = Outcome(describe_report(withdrawal).fields, summarise_report(withdrawal))
     steps = withdrawal.next_steps
     outcome.add(*(f"next: {step}" for step in steps), id=request.folders.data.id, steps=steps)
     outcome.add(is_stated=False, cost=None, proposal=None, next=None, in_force=False)
     return outcome
 
 
-async def _training_elsewhere(request: Request, visit: Visit, withdrawal: "Withdrawal", member: str) -> list[PeerId]:
+async def _training_elsewhere(
+    request: Request, visit: Visit, withdrawal: "WithdrawalReport", member: str
+) -> list[PeerId]:
     """Return the member's running peers that may still train on the data, because this command cannot reach them."""
     from swarm.net import wire
 
@@ -218,7 +243,7 @@ async def _training_elsewhere(request: Request, visit: Visit, withdrawal: "Withd
     return [peer for peer in candidates if await entrance.ask(peer, wire.GetStatus(), wire.Status) is not None]
 
 
-def _explain_other_machines(request: Request, withdrawal: "Withdrawal", peers: Sequence[PeerId]) -> Outcome:
+def _explain_other_machines(request: Request, withdrawal: "WithdrawalReport", peers: Sequence[PeerId]) -> Outcome:
     """Say why nothing is signed yet: the statement promises that no peer of the member uses the data any more."""
     outcome = _describe(request, withdrawal)
     outcome.add(
@@ -234,7 +259,7 @@ async def _state(
     request: Request,
     visit: Visit,
     steering: "Steering",
-    withdrawal: "Withdrawal",
+    withdrawal: "WithdrawalReport",
     member: str,
     first_round: int,
     *,
@@ -245,7 +270,6 @@ async def _state(
     from swarm.charter import proposal
     from swarm.charter.holdings import MAX_OWN_REVOCATIONS, may_revoke_alone
     from swarm.charter.needs import carries_withdrawals
-    from swarm.charter.revocation import Revocation, SignedRevocation
     from swarm.charter.wording import describe_revocation
 
     rules = steering.rules

@@ -49,6 +49,7 @@ def successor(
     from peers.founding.charter import initial_weights_path
     from peers.founding.successor import draft_successor
     from peers.tools.lineage.base import verify_base
+    from peers.tools.lineage.notices import unstated_notice
     from swarm.governance.draft import Invitee, save_invitees
     from swarm.storage.past_rounds import record_reader
     from swarm.storage.tokens import TokensOnRecord
@@ -60,6 +61,8 @@ def successor(
         base = verify_base(state, round_number, progress.report)
         rules, countries = _read_members(base, typed_countries)
         _refuse_withdrawn_data(base)
+        # This is no refusal, because the data may never have been counted, or a rollback may have undone it.
+        unstated = unstated_notice(base.state, base.withdrawals) if base.position.round else []
 
         charter_file = staging / CHARTER_NAME
         position = base.position
@@ -73,7 +76,7 @@ def successor(
         Identity.generate().save(staging / BOOTSTRAP_KEY_NAME)
         staging.rename(folder)
 
-    _report(folder, charter, countries, _warnings(charter, rules), as_json=as_json)
+    _report(folder, charter, countries, [*unstated, *_warnings(charter, rules)], as_json=as_json)
 
 
 def _read_members(base: "VerifiedBase", typed_countries: dict[str, str]) -> tuple[Rules, dict[str, str]]:

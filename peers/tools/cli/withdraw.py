@@ -16,9 +16,11 @@ import typer
 from peers.cli import arguments
 from peers.cli.output import JsonFlag
 from peers.cli.run.visit import Outcome
+from swarm.charter.rules import OPEN_MEMBER
+from swarm.text.names import format_names
 
 if TYPE_CHECKING:
-    from peers.tools.lineage.withdrawal import Folders, Withdrawal
+    from peers.tools.lineage.withdrawal import Folders, WithdrawalReport
 
 _MAX_LISTED_COPIES = 8
 
@@ -76,7 +78,7 @@ def read_arguments(dataset: str, states: Sequence[Path], unaffected: Sequence[st
     return open_folders(dataset, existing_states, unaffected_peers)
 
 
-def describe_report(withdrawal: "Withdrawal") -> Outcome:
+def describe_report(withdrawal: "WithdrawalReport") -> Outcome:
     """Return the report on the affected rounds and files."""
     impact = withdrawal.impact
     clean = impact.last_clean
@@ -110,7 +112,32 @@ def describe_report(withdrawal: "Withdrawal") -> Outcome:
     return Outcome(fields, lines)
 
 
-def _assumption_warnings(withdrawal: "Withdrawal") -> list[str]:
+def summarise_report(withdrawal: "WithdrawalReport") -> list[str]:
+    """Return the report in a few lines, without digests. They stay the same while the run commits further rounds."""
+    impact = withdrawal.impact
+    if withdrawal.rounds:
+        lines = [
+            f"{impact.dataset}: in rounds {_format_ranges(withdrawal.rounds)}, so the last model without it is that "
+            f"of round {impact.last_clean.round}"
+        ]
+    else:
+        lines = [f"{impact.dataset}: in no committed round"]
+
+    if impact.holders:
+        peers_by_member = withdrawal.newest.peers_by_member
+        members = sorted(member for member, peers in peers_by_member.items() if not peers.isdisjoint(impact.holders))
+        names = ["volunteers" if member == OPEN_MEMBER else member for member in members]
+        lines.append(f"later models are or were held by {format_names(names)}")
+    if withdrawal.copies:
+        lines.append("your state folders have checkpoints or results that derive from it, which --json lists")
+    if withdrawal.erased:
+        lines.append("its packed text is erased")
+    lines += [f"warning: {warning}" for warning in (*_assumption_warnings(withdrawal), *withdrawal.warnings)]
+    lines += [f"failed check: {fault}" for fault in impact.faults]
+    return lines
+
+
+def _assumption_warnings(withdrawal: "WithdrawalReport") -> list[str]:
     """Return a sentence for each peer with rounds that count as affected only because their data is not known."""
     assumed = [update for update in withdrawal.impact.contributions if update.is_assumed]
     sentences: list[str] = []

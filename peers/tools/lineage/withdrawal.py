@@ -54,7 +54,7 @@ class Folders:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Withdrawal:
+class WithdrawalReport:
     """The report on a withdrawal."""
 
     impact: Impact
@@ -116,7 +116,7 @@ def withdraw_locally(folders: Folders) -> Stopped:
     return stop_using(folders.data, folders.states)
 
 
-def trace(folders: Folders, stopped: Stopped, live: FolderHistory | None = None) -> Withdrawal:
+def trace(folders: Folders, stopped: Stopped, live: FolderHistory | None = None) -> WithdrawalReport:
     """Trace the data through the newest chain that the folders have, or through the `live` one of the run's peers.
 
     Raises:
@@ -156,7 +156,7 @@ def trace(folders: Folders, stopped: Stopped, live: FolderHistory | None = None)
             warnings.append(f"the record of round {history.end.round + 1} in {state} is missing or damaged")
 
     copies = [path for state in states for path in derived_files(state, impact.last_clean.round + 1)]
-    return Withdrawal(
+    return WithdrawalReport(
         impact=impact,
         trails=trails,
         members=members,
@@ -169,7 +169,7 @@ def trace(folders: Folders, stopped: Stopped, live: FolderHistory | None = None)
     )
 
 
-def plan_offline_restart(folders: Folders, withdrawal: Withdrawal) -> Restart | None:
+def plan_offline_restart(folders: Folders, withdrawal: WithdrawalReport) -> Restart | None:
     """Plan a restart from the newest unaffected round that one of the folders can restore, if any round is affected."""
     impact = withdrawal.impact
     if not impact.affected:

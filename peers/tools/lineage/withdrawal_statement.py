@@ -5,14 +5,14 @@ The command that signs statements may be typed again at any time, so this also r
 
 import math
 
-from peers.tools.lineage.withdrawal import Withdrawal as Report
+from peers.tools.lineage.withdrawal import WithdrawalReport
 from swarm.charter.epochs import Rules
 from swarm.charter.revocation import Revocation
 from swarm.charter.withdrawal import MAX_LISTED, Withdrawal
 from swarm.sovereignty.withdrawn import WithdrawnData
 
 
-def first_affected_round(data: WithdrawnData, report: Report, *, may_miss_update: bool) -> int:
+def first_affected_round(data: WithdrawnData, report: WithdrawalReport, *, may_miss_update: bool) -> int:
     """Return the first round that has counted the data, or may have or may yet, or 0 if there is none.
 
     Args:
@@ -29,7 +29,7 @@ def first_affected_round(data: WithdrawnData, report: Report, *, may_miss_update
     return report.last_round + 1 if is_undecided else 0
 
 
-def find_statement(data: WithdrawnData, report: Report, rules: Rules, first_round: int) -> Revocation | None:
+def find_statement(data: WithdrawnData, report: WithdrawalReport, rules: Rules, first_round: int) -> Revocation | None:
     """Return an earlier statement on this data by which `first_round` counts as affected, if there is one."""
     stated_in = dict(_carried_statements(data, report))
     for revocation in rules.revoked.withdrawals:
@@ -41,13 +41,15 @@ def find_statement(data: WithdrawnData, report: Report, rules: Rules, first_roun
     return None
 
 
-def _carried_statements(data: WithdrawnData, report: Report) -> list[tuple[Revocation, int]]:
+def _carried_statements(data: WithdrawnData, report: WithdrawalReport) -> list[tuple[Revocation, int]]:
     """Return the statements on this data in the report's chain, each with the round whose record carries it."""
     carried = report.newest.withdrawals.items()
     return [(revocation, number) for revocation, number in carried if revocation.data and revocation.data.id == data.id]
 
 
-def new_statement(data: WithdrawnData, report: Report, *, member: str, name: str, first_round: int) -> Withdrawal:
+def new_statement(
+    data: WithdrawnData, report: WithdrawalReport, *, member: str, name: str, first_round: int
+) -> Withdrawal:
     """Return the statement, which has nothing of the data's own name, paths or digests."""
     artefacts = [artefact for trail in report.trails for session in trail.sessions for artefact in session.data]
     ids = [artefact.artifact_id for artefact in artefacts if data.is_in(artefact.source, artefact.version)]

@@ -64,6 +64,8 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """
     data: tuple[DataUsed, ...] = ()
     """The data sets, which the peer records in its state folder."""
+    held_out_data: tuple[DataUsed, ...] = ()
+    """The data sets that are only for evaluation, so that the node notices their withdrawal."""
     corpora_bytes: int = 0
     """The disk space for shards if this peer trains on the run's corpora, or 0 if it has data of its own."""
     dp: DpRules | None = None

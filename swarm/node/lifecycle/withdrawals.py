@@ -32,6 +32,7 @@ class WithdrawalGuard:
     def __init__(self, config: NodeConfig, current_rules: Callable[[], Rules]) -> None:
         self._state = Path(config.state)
         self._data = config.data
+        self._held_out_data = config.held_out_data
         self._current_rules = current_rules
         self._list = WithdrawnList(self._state)
         self._known_at_start = self._list.read()
@@ -91,7 +92,8 @@ class WithdrawalGuard:
         for withdrawn in self._list.read():
             if withdrawn in self._known_at_start:
                 continue  # the data was selected without it
-            if any(withdrawn.may_be_in(dataset.name, dataset.digest) for dataset in self._data):
+            datasets = (*self._data, *self._held_out_data)
+            if any(withdrawn.may_be_in(dataset.name, dataset.digest) for dataset in datasets):
                 return "it was made from data that has been withdrawn"
 
         # A folder that was restored from a backup has lost its list, but still gives its data sets the same ids.

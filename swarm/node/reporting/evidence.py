@@ -72,12 +72,12 @@ class EvidenceExchange:
         self._notary = Notary(self.folder)
         self._receipts = Receipts(self.folder, self.identity, self.run_id)
         self._me = self.identity.peer_id
-        self._round = 0
         self._peers: tuple[PeerId, ...] = ()
         """The peers that will be shown the next head."""
         self._is_due = asyncio.Event()
 
         self._head_at_start = next((head for _, head in self._heads.newest_first()), None)
+        self._round = self.signed_round
         self._gaps: tuple[Gap, ...] = ()
         self._lost_heads: list[TreeHead] = []
         """This peer's own heads that its ledger does not match, and that no declared gap explains yet."""
@@ -149,8 +149,7 @@ class EvidenceExchange:
         """Return whether a notary's head, of which only the size is known, cannot be a lost one."""
         if any(size > gap.kept_entries for gap in self._gaps):
             return False
-        own_sizes = (head.size for _, head in self._heads.newest_first())
-        return next((own_size for own_size in own_sizes if own_size <= size), 0) == size
+        return self._heads.has_signed(size)
 
     # --- as the owner of a restored ledger ----------------------------------------------------------------------------
 

@@ -12,7 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 from peers.cli.run.visit import Outcome
-from peers.tools.cli.run_withdraw import Request, withdraw_in_run
+from peers.tools.cli.run_withdraw import Request, sign_after_preview, withdraw_in_run
 from peers.tools.lineage.withdrawal import open_folders, withdraw_locally
 from swarm import events
 from swarm.chain.withdrawals import TracedWithdrawal, trace_withdrawals
@@ -28,7 +28,15 @@ from swarm.sovereignty.ledger import LEDGER_NAME, Ledger
 from swarm.storage.kept_bases import MAX_KEPT_BASES, KeptBases, pinned_rounds
 from tests.simulated.features.commands import run_rollback, run_sign_file, unanimous_founders
 from tests.simulated.steering import run_as_member
-from tests.simulated.swarm_helpers import counted_peers, has_noted, id_of, in_virtual_time, start_peers, wait_until
+from tests.simulated.swarm_helpers import (
+    counted_peers,
+    has_noted,
+    id_of,
+    in_virtual_time,
+    round_context,
+    start_peers,
+    wait_until,
+)
 from tests.simulation import MEMBER_KEYS, Simulation, make_charter
 from tests.unit.peers.tools.lineage.state_folders import make_data_used
 
@@ -45,16 +53,19 @@ class Consortium:
         self.state = state
         self._ledger = ledger
 
-    async def begin(self, *, needs: str = "0.11") -> None:
-        """Train a few rounds, of which none sees the letters."""
-        charter = make_charter(3, members=3, elements=600)
-        charter = replace(charter, founders=unanimous_founders(3), needs=needs)
+    async def begin(self, *, needs: str = "0.11", faults: int = 0) -> None:
+        """Train a few rounds, of which none sees the letters. To tolerate a fault, the run gets a fourth member."""
+        members = 3 + faults
+        charter = make_charter(members, members=members, elements=600)
+        quorum = replace(charter.quorum, faults=faults)
+        reduce = replace(charter.reduce, verified=True) if faults else charter.reduce
+        charter = replace(charter, founders=unanimous_founders(3), needs=needs, quorum=quorum, reduce=reduce)
         signed = SignedCharter(charter=charter)
         for key in MEMBER_KEYS[:3]:
             signed = sign_charter(signed, key)
         files.write(self.state / "charter.toml", signed)
         self.sim = Simulation(charter)
-        await start_peers(self.sim, (1, 2))
+        await start_peers(self.sim, range(1, members))
         await self.train_on("manuals", rounds=3)
         for number in (1, 2):
             proposals.open_board(self.sim.peers[number].engine, None)
@@ -244,4 +255,38 @@ async def test_number_of_kept_bases_is_limited(run: Consortium) -> None:
         await run.train_on(f"version {number}", rounds=2)
 
     assert len(run.sim.peers[0].store.pinned) == MAX_KEPT_BASES
+    await run.sim.finish()
+
+
+@in_virtual_time
+async def test_report_is_short_and_is_not_repeated_after_the_question(run: Consortium) -> None:
+    await run.begin()
+    await run.add_and_remove_letters(rounds=3)
+    folders = open_folders("letters", [run.state])
+    request = Request(folders=folders, stopped=withdraw_locally(folders))
+
+    preview = await run_as_member(run.sim, partial(withdraw_in_run, request, signs=False), through=1)
+    await run.sim.until_round(run.sim.committed(1) + 2, 1)
+    signed = await run_as_member(run.sim, partial(sign_after_preview, request, preview), through=1)
+
+    screen = "\n".join([*preview.lines, *signed.lines])
+    for fact in ("letters: in rounds", "held by m0, m1, m2", "goes back to round", "tapestry run sign "):
+        assert screen.count(fact) == 1, screen
+    assert "reason" not in screen
+    assert id_of(1) not in "".join(preview.lines)
+    assert {"last_clean", "holders", "copies", "cost"} <= signed.fields.keys()
+    await run.sim.finish()
+
+
+@in_virtual_time
+async def test_all_members_vote_again_after_retraining_begins_in_a_run_that_tolerates_a_fault(run: Consortium) -> None:
+    await run.begin(faults=1)
+    await run.add_and_remove_letters(rounds=3)
+
+    await run.sign(await run.withdraw_letters())
+
+    voter_set = round_context(run.sim, 1).voter_set
+    assert voter_set.term > 0
+    assert voter_set.peers == {id_of(number) for number in range(4)}
+    assert voter_set.faults == 1
     await run.sim.finish()

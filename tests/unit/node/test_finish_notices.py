@@ -59,6 +59,16 @@ def test_finish_after_a_rollback_replaces_the_earlier_one() -> None:
     assert finish_of(signed, rules()) == Finish(7, 1, (NAMES[0],))
 
 
+def test_rollback_drops_the_notices_of_earlier_terms_for_good(tmp_path: Path) -> None:
+    notices = FinishNotices(tmp_path)
+    notices.add([notice(0), notice(1, last_round=7, term=1)], rules())
+
+    notices.drop_before(1, rules())
+    assert notices.finish(rules()) == Finish(7, 1, (NAMES[1],))
+    notices.drop_before(2, rules())
+    assert FinishNotices(tmp_path).finish(rules()) is None
+
+
 def test_notices_that_a_server_could_make_up_do_not_count() -> None:
     genuine = notice(0)
     server = peer_identity(50)

@@ -27,7 +27,7 @@ from swarm.net.audited import AuditedStream, AuditedTransport
 from swarm.net.calls import Caller
 from swarm.net.server import Server
 from swarm.node.reporting.evidence import EvidenceExchange
-from swarm.sovereignty import statements
+from swarm.sovereignty import heads, statements
 from swarm.sovereignty.auditing.audit import audit
 from swarm.sovereignty.auditing.reconcile import reconcile
 from swarm.sovereignty.gate import Gate
@@ -36,6 +36,7 @@ from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.notary import KEPT_HEADS, MAX_FORK_LINES, Notary
 from swarm.sovereignty.permit import Kind
 from swarm.sovereignty.signed import FrameReceipt, TreeHead
+from swarm.versioning.serialization import CURRENT_RELEASE
 from tests.async_tests import in_real_time
 from tests.simulation import CREATED_S, MEMBER_KEYS, make_charter, peer_identity
 
@@ -58,6 +59,7 @@ class Peer:
         self.ledger_path = folder / "ledger.jsonl"
         self.ledger = Ledger(self.ledger_path, clock=lambda: float(CREATED_S))
 
+        network.releases[identity.peer_id] = CURRENT_RELEASE
         gate = Gate(region="eu", label=Label.OPEN, min_contributors=1)
         self.transport = AuditedTransport(network.transport(identity.peer_id), self.ledger, gate.protocol_permit)
         passport = passports.issue(
@@ -357,6 +359,36 @@ async def test_head_whose_sender_leaves_before_proving_it_is_kept_as_unproven(tm
         assert challenge.size == 3
         assert not bo.forks
         assert bo.kept_sizes(ADA) == [3]
+
+
+@in_real_time
+async def test_search_for_an_old_head_is_spread_over_calls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(heads, "MAX_HEADS_PER_SEARCH", 2)
+    async with start_ada_and_bo(tmp_path) as (ada, _):
+        for _ in range(5):
+            ada.add_ledger_entries(2)
+            await ada.evidence.finish(ada.caller)
+        own_heads = heads.OwnHeads(ada.folder, ADA, RUN.id, ada.ledger)
+
+        assert [own_heads.has_signed(2) for _ in range(3)] == [False, False, True]
+        ada.add_ledger_entries(2)
+        await own_heads.sign(1, 0.0)
+        assert [size for size in range(14) if own_heads.has_signed(size)] == [2, 4, 6, 8, 10, 12]
+
+
+@in_real_time
+async def test_session_without_rounds_signs_the_round_of_the_one_before(tmp_path: Path) -> None:
+    async with start_ada_and_bo(tmp_path) as (ada, _):
+        ada.add_ledger_entries(3)
+        await ada.show_head(BO, round_number=7)
+
+    restarted = Peer(ada.network, ada.folder, ADA)
+    with restarted.ledger:
+        restarted.add_ledger_entries(1)
+        await restarted.evidence.finish(restarted.caller)
+
+    stored = statements.read(ada.folder / heads.HEADS_NAME)
+    assert [TreeHead.read(signed).round for signed in stored] == [7, 7]
 
 
 HEAD = make_head(size=3)

@@ -3,15 +3,22 @@
 import asyncio
 import shutil
 from pathlib import Path
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
 from msgspec.structs import replace
+from rich.console import Console
 
 from peers.data.choice import select_data
 from peers.data.contents import CONTENTS_NAME, keep_contents
 from peers.data.fingerprint import describe_datasets, list_contents
+from peers.data.handover import TrainerData
 from peers.data.withdrawn import sort_out_withdrawn
+from peers.running.local_text import OwnText
+from peers.running.options import PeerOptions
+from peers.running.screen import Screen
+from peers.running.trainer_launch import TrainerLaunch
 from peers.running.withdrawals import refuse_earlier_jobs
 from peers.tools.build.sources import read_labelled_folder
 from peers.tools.lineage.stopping import stop_using
@@ -217,6 +224,29 @@ def test_gate_closes_as_soon_as_the_data_is_withdrawn() -> None:
     assert denial() is None
     withdraw("docs/a.txt")
     assert denial() is Reason.DATA_WITHDRAWN
+
+
+def test_data_set_for_evaluation_is_withdrawn_by_name() -> None:
+    write_files({"docs/a.txt": "A", "exam/q.txt": "Q"})
+    tables = TABLE.format(name="docs") + TABLE.format(name="exam").replace("shared-base", "evaluation")
+    (DATA / "policy.toml").write_text(f"version = 2\n{tables}")
+    text = OwnText(PeerOptions(state=STATE), DATA)
+    settings = (NodeConfig(join=(), state=str(STATE)), TrainerLaunch(data_files=TrainerData(trained=()), data=DATA))
+    screen = Mock(Screen, console=Console(quiet=True))
+    node, training = text.add_to(*settings, screen)
+    record_session(node.data)
+    guard = WithdrawalGuard(node, lambda: RULES)
+    assert training.data_files.held_out
+    assert not guard.objection()
+
+    data = withdraw("exam")
+
+    assert data.sources == ("exam",)
+    assert affected_sessions(data) == [False]
+    assert guard.objection()
+    restarted_node, restarted_training = text.add_to(*settings, screen)
+    assert restarted_node.data == node.data
+    assert not restarted_training.data_files.held_out
 
 
 def test_restored_backup_learns_of_the_withdrawal_from_the_run() -> None:

@@ -21,6 +21,7 @@ from peers.provenance.statement import Lineage
 from peers.provenance.subjects import STATEMENT_NAME
 from peers.tools.cli.export import final_model
 from peers.tools.lineage.evidence import EVIDENCE_NAME, EvidenceFile
+from peers.tools.lineage.history import read_run
 from peers.tools.lineage.sign import write_statement
 from swarm import events
 from swarm.charter import epochs
@@ -268,6 +269,22 @@ def test_a_withdrawal_that_the_run_does_not_state_warns_and_survives_an_exit(
 
     assert "may be affected" in warning
     assert read_withdrawn(tmp_path / "restored" / "state") == read_withdrawn(state)
+
+
+def test_verify_and_successor_warn_of_a_withdrawal_that_the_run_was_not_told(
+    withdrawn_run: WithdrawnRun, tmp_path: Path
+) -> None:
+    state = Path(shutil.copytree(withdrawn_run.before, tmp_path / "state"))
+    model = export(state, tmp_path / "model")
+    assert not verify(model, "--state", state)["warnings"]
+    add_withdrawn(state, WithdrawnData(id="cd" * 32, salt=b"", at=0.0, kind="dataset", name="diaries"))
+
+    (warning,) = verify(model, "--state", state)["warnings"]
+
+    assert "may be affected" in warning
+    countries = [f"--member={member.name}=DE" for member in read_run(state, None).charter.members]
+    successor = json.loads(tapestry("successor", state, tmp_path / "next", *countries, "--json"))
+    assert warning in successor["warnings"]
 
 
 # --- false lineages, each with a valid signature ----------------------------------------------------------------------
