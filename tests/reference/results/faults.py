@@ -46,8 +46,8 @@ def arbitrary_member() -> Rows:
     The honest members crash and are partitioned meanwhile. A schedule fails if a round can have two records, if an
     honest member is named, or if rounds with honest updates do not resume once the honest members are connected.
 
-    Deadlines have a ceiling of 3 s instead of 60 s, so real recoveries take longer. Under secure aggregation, rounds
-    must resume only while the faulty member leaves the sums alone.
+    Deadlines have a ceiling of 3 s instead of 60 s, so real recoveries take longer. Under secure aggregation, the
+    faulty member also spoils masks, and withholds or falsifies its statements about the sums.
     """
     name = "faults/arbitrary.json"
     run = read(name)
@@ -203,6 +203,34 @@ def steering() -> Rows:
     yield "the rollback restores", run["rollback"]["round"], f"{loss['restored']:.2f}"
     yield "the run finishes", run["last_round"], f"{loss['final']:.2f}"
     yield f"{sum(run['bars'].values())} of {len(run['bars'])} checks hold."
+    yield Source(name)
+
+
+@table("A consortium's life", "Measured")
+def consortium_life() -> Rows:
+    """Three members train a tiny model with secure sums, on hosts in their own network namespaces, one behind NAT.
+    They type only commands that a screen or the manual suggests. After each mishap, all three must count in rounds
+    again. One member has planted two secrets in the text that it later withdraws.
+
+    A secret's exposure is 10 bits if the model prefers it to all 1,023 alternatives, and averages 1.4 bits for a model
+    that never saw it. The times include the start of every command, on a machine that runs all hosts.
+    """
+    name = "consortium/life.json"
+    life = read(name)
+    yield "stage", "seconds"
+    yield from life["seconds_by_stage"].items()
+
+    def format_exposures(key: str) -> str:
+        return " and ".join(f"{exposure['bits']:.1f}" for exposure in life[key]["exposures"])
+
+    yield (
+        f"The run went back from round {life['withdrawn_in_round']} to round {life['retrained_from_round']}, and "
+        f"finished with round {life['last_round']}."
+    )
+    yield (
+        f"The secrets' exposures were {format_exposures('extraction_before')} bits before the withdrawal, and "
+        f"{format_exposures('extraction_after')} bits in the final model."
+    )
     yield Source(name)
 
 

@@ -3,7 +3,8 @@
 Each docstring is printed with its table, as `table.py` explains.
 """
 
-from statistics import mean
+import math
+from statistics import mean, stdev
 from typing import Any
 
 from benchmarks.report import changes_percent
@@ -11,6 +12,9 @@ from tests.reference.results.table import Rows, Source, format_percent, format_v
 
 _MAX_LOSS_INCREASE_PERCENT = 1.5
 _MAX_SECURE_INCREASE_PERCENT = 0.5
+_SECURE_SEEDS = 10
+_T_QUANTILE = 2.262
+"""The 97.5 % quantile of Student's t with nine degrees of freedom."""
 
 
 def _format_loss_cells(variant: Any) -> tuple[str, str, str]:
@@ -90,6 +94,13 @@ def _format_changes(changes: list[float]) -> tuple[str, str]:
     return f"{mean(changes):+z.2f} %", ", ".join(f"{change:+z.2f}" for change in changes) + " %"
 
 
+def _format_interval(changes: list[float]) -> str:
+    """Return the 95 % confidence interval of the mean of ten seeds' changes."""
+    assert len(changes) == _SECURE_SEEDS
+    margin = _T_QUANTILE * stdev(changes) / math.sqrt(len(changes))
+    return f"{mean(changes) - margin:+z.2f} to {mean(changes) + margin:+z.2f} %"
+
+
 @table("Secure sums in one byte", "Simulated")
 def secure_losses() -> Rows:
     """One group of members trains a model of 32,000 parameters from scratch, with the codes, ranges and outer step that
@@ -97,8 +108,8 @@ def secure_losses() -> Rows:
     with theirs. Each row is compared with plain int8 averaging under the same overlap, initial weights and batches.
     The loss is the mean over the languages, and positive changes are worse.
 
-    The seeds that miss the target do so mainly in Korean, which only one member has. That loss also varies by about a
-    tenth between the seeds of plain averaging, so three seeds cannot resolve half a per cent.
+    Single seeds fall on both sides of the target, because any small disturbance leads a training to another model. The
+    interval is that of the mean, at 95 % confidence by Student's t.
 
     Each of four fragments is averaged every 16 steps, 42 times in all. A round has four steps, and its result arrives
     three steps late. `found` plans a cluster's sum to take at most four fifths of a round, so this is nearly the
@@ -107,7 +118,8 @@ def secure_losses() -> Rows:
     """
     name = "secure-loss.json"
     target = f"target of {_MAX_SECURE_INCREASE_PERCENT} %"
-    yield "members", "plain, bits per byte", "secure", "change", "by seed", f"{target}, mean", "every seed", "clipped"
+    header = ("members", "plain, bits per byte", "secure", "change", "by seed", "interval")
+    yield *header, f"{target}, mean", "every seed", "clipped"
     for swarm in read(name)["swarms"]:
         plain = _losses_by_seed(swarm["plain"])
         secure = _losses_by_seed(swarm["secure"])
@@ -117,6 +129,7 @@ def secure_losses() -> Rows:
             f"{mean(plain):.3f}",
             f"{mean(secure):.3f}",
             *_format_changes(changes),
+            _format_interval(changes),
             format_verdict(mean(changes) <= _MAX_SECURE_INCREASE_PERCENT),
             format_verdict(max(changes) <= _MAX_SECURE_INCREASE_PERCENT),
             format_percent(mean(outcome["clipped_share"] for outcome in swarm["secure"]), decimals=2),
@@ -126,7 +139,7 @@ def secure_losses() -> Rows:
 
 @table("Overlap against waiting under secure sums", "Simulated")
 def secure_overlap_losses() -> Rows:
-    """The secure runs of the previous table are compared with trainers that wait for every sum, also in one byte.
+    """The first three secure runs of the previous table are compared with trainers that wait for every sum.
     Those idle for 43 % of their time, so in equal time they make four sevenths of the steps, with a learning rate that
     is planned for that length. A positive change means that overlap is worse.
 
@@ -136,9 +149,9 @@ def secure_overlap_losses() -> Rows:
     name = "secure-loss.json"
     yield "members", "compared at", "waiting, bits per byte", "overlap", "change", "by seed"
     for swarm in read(name)["swarms"]:
-        overlap = _losses_by_seed(swarm["secure"])
         for label, key in (("equal steps", "waiting_equal_steps"), ("equal time", "waiting_equal_time")):
             waiting = _losses_by_seed(swarm[key])
+            overlap = _losses_by_seed(swarm["secure"])[: len(waiting)]
             changes = changes_percent(overlap, waiting)
             yield swarm["members"], label, f"{mean(waiting):.3f}", f"{mean(overlap):.3f}", *_format_changes(changes)
     yield Source(name)
