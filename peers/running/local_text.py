@@ -139,8 +139,7 @@ class OwnText:
         keep_policy(self._state, policy)
         remember_files(self._state, self.selection, self._policy_file)
         selection, used, held_out_data = self._hash_remaining_files(screen)
-        if selection.trained:
-            screen.show_data_selection(selection)
+        screen.show_data_selection(selection)
         obstacle = self._obstacle_to_training(selection, has_own_script=bool(training.command))
         if obstacle:
             screen.warn([obstacle])

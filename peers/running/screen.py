@@ -166,7 +166,7 @@ class Screen:
 
     def show_data_selection(self, selection: DataSelection) -> None:
         """Name the files that are trained on and those that are left out, once, and keep them for `--json`."""
-        if selection.sentence != self.shown_selection:
+        if selection.trained and selection.sentence != self.shown_selection:
             self.shown_selection = selection.sentence
             self.print(selection.sentence)
         self._totals.fields.update(selection.for_peer().file_fields)

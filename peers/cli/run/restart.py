@@ -239,7 +239,8 @@ async def deliver_rollback(client: "Rollback", document: bytes) -> Outcome:
         if first_round > restart.round:
             lines.append(f"the run now trains without {data}. Earlier exports and builds still have it")
         else:
-            lines.append(f"the model has still seen {data}: to undo that too, roll back with --before {first_round}")
+            command = f"tapestry run rollback --before {first_round}"
+            lines.append(f"the model has still seen {data}: `{command}` undoes that too")
     if client.is_finishing:
         lines.append(
             "so does the finish: the run goes to its end again, unless you type `tapestry run finish --cancel`"

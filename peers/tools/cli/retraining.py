@@ -32,7 +32,8 @@ async def propose_retraining(
     if first_round > client.head:
         outcome.add(
             f"no running peer has round {first_round}, so nothing is proposed. Either a rollback has just undone it, "
-            "or the members' peers are stopped. Type this command again once they run, after a finish with `--stay`"
+            "or the members' peers are stopped. Type this command again once they run. After a finish, they start with "
+            "`tapestry join --stay`"
         )
         return
 

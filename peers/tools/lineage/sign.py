@@ -151,7 +151,7 @@ def refuse_rolled_back(model: Path, withdrawals: Sequence[AssessedWithdrawal]) -
         if entry.effect == "rolled-back":
             raise LineageError(
                 f"{model} cannot be signed: {describe_withdrawn(entry)} Make it again from the retrained Shared Base, "
-                "or give --state a folder that has its round"
+                "or sign it with a state folder that has its round"
             )
 
 
@@ -170,7 +170,7 @@ def add_withdrawals(
     if earlier is not None and any(traced.withdrawal not in known for traced in earlier.withdrawals):
         raise LineageError(
             f"{folder} has a withdrawal of data that the state folder does not know: "
-            "give --state the folder of a peer that has caught up"
+            "use the folder of a peer that has caught up"
         )
 
     update_card(folder, withdrawals)

@@ -131,7 +131,8 @@ def describe_withdrawals(withdrawals: Sequence[AssessedWithdrawal], seen_run: Ru
     lines = withdrawal_lines(withdrawals)
     if seen_run is None:
         stated = "these are" if withdrawals else "none is"
-        return [*lines, f"withdrawals: {stated} stated here, and only --state or --invite can show later ones"]
+        advice = "`tapestry lineage verify --state` can show later ones"
+        return [*lines, f"withdrawals: {stated} stated here, and only {advice}"]
     if withdrawals:
         return lines
     if seen_run.charter.run.predecessor.run_id:

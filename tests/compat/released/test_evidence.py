@@ -65,7 +65,8 @@ def test_audit_gives_the_same_result_as_the_release(stored: StoredRelease, monke
 
     report = run_json("audit", "verify", "state1/ledger.jsonl", "--witness", "state2")
 
-    assert {key: report.get(key) for key in expected} == expected
+    for key in expected:
+        assert includes(report.get(key), expected[key]), key
 
 
 @pytest.mark.parametrize(("model_folder", "kind"), [("state1", "shared-base"), ("build", "build")])

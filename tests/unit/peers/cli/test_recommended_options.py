@@ -66,6 +66,8 @@ NEVER_PRINTED: dict[str, tuple[str, ...]] = {
         "dashboard",
         "run recover",
         "run rollback",
+        "run withdraw",
+        "lineage verify",
         *_AMENDING,
         *_READERS,
     ),
@@ -79,14 +81,26 @@ NEVER_PRINTED: dict[str, tuple[str, ...]] = {
         "run leave",
         "run rekey",
     ),  # they replace voters that answer
-    "swarm.observer.rollback.Rollback": ("run sign",),  # it only delivers
+    "swarm.observer.rollback.Rollback": ("run sign", "run withdraw"),  # one only delivers, one takes any earlier round
+    # It fetches only records, and no model.
+    "peers.tools.export.source.BaseFetcher": ("lineage verify",),
+    "swarm.observer.model_download.ModelDownload": ("lineage verify",),
     # At a run's end they print these errors as those of a `tapestry export` line, and write no GGUF.
     "peers.tools.export.write.Export": _PEERS,
     "peers.tools.export.gguf_file._read_generation_settings": _PEERS,
     "peers.tools.export.gguf_model.unsupported": _PEERS,
     "swarm.node.chain_switch.ChainSwitch": ("bench home",),  # it prints no notes of its peers
     "peers.running.state_folders.lock": _READERS,  # they lock only a folder that nobody holds
-    "swarm.node.lifecycle.paths.default_state": (*_READERS, "service remove"),  # caught; a service has a home
+    "swarm.node.lifecycle.paths.default_state": (
+        *_READERS,
+        *_AMENDING,
+        "admit",
+        "watch",
+        "dashboard",
+        "run rollback",
+        "run recover",
+        "service remove",
+    ),  # caught; a service has a home
     "swarm.node.lifecycle.state_lock.StateLock": (
         "service remove",
         "watch",

@@ -173,7 +173,7 @@ def test_an_older_export_is_checked_against_a_folder_that_knows_more(withdrawn_r
     clean = export(withdrawn_run.before, key.with_name("clean"), "--round", CLEAN_ROUND)
 
     assert not (signed / EVIDENCE_NAME).exists(), "without a withdrawal, no record leaves the member"
-    assert "only --state or --invite can show later ones" in tapestry("lineage", "verify", signed)
+    assert "only `tapestry lineage verify --state` can show later ones" in tapestry("lineage", "verify", signed)
     assert "give --state or --invite" in tapestry("lineage", "verify", unsigned, code=WRONG_USAGE)
     for model in (signed, unsigned):
         assert effects(verify(model, "--state", withdrawn_run.before)) == []
