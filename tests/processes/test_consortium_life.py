@@ -28,4 +28,5 @@ def test_consortium_outlives_a_key_its_server_and_a_data_set(cleanup: ExitStack)
     life.export()
     life.audit()
 
-    assert life.figures["last_round"] > life.figures["retrained_from_round"]
+    # Madrid's peer has kept the base from before the letters, so the run did not have to begin anew.
+    assert 0 < life.figures["retrained_from_round"] < life.figures["last_round"]

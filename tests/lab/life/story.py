@@ -140,7 +140,7 @@ class Life:
         self.figures["withdrawn_in_round"] = switched.from_round
         self.figures["retrained_from_round"] = switched.fork_round
         # An update that was made before the restart may still have counted in the round after it.
-        assert 0 < switched.fork_round <= self.figures["last_round_without_letters"] + 1
+        assert switched.fork_round <= self.figures["last_round_without_letters"] + 1
         self._wait_until_healthy()
 
     def retrain_as_long_as_before(self) -> None:
