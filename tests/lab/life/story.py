@@ -61,9 +61,10 @@ class Life:
 
         madrid.screen.read(r"1 file \(letters.txt\). To use")
         madrid.screen.interrupt()
-        self.figures["last_round_without_letters"] = madrid.events_of(events.RoundCommitted)[-1].round
         madrid.start_peer()
-        self._wait_until_healthy()
+        # The first of these rounds may count an update from before the restart, but the second has seen the letters.
+        madrid.wait_for_full_rounds(2)
+        self._round_with_letters = madrid.events_of(events.RoundCommitted)[-1].round
 
     def lose_a_disk(self) -> None:
         """Berlin loses its state folder and its member key at once. Only the recovery key was elsewhere."""
@@ -139,8 +140,7 @@ class Life:
         switched = madrid.events_of(events.ChainSwitched)[-1]
         self.figures["withdrawn_in_round"] = switched.from_round
         self.figures["retrained_from_round"] = switched.fork_round
-        # An update that was made before the restart may still have counted in the round after it.
-        assert switched.fork_round <= self.figures["last_round_without_letters"] + 1
+        assert switched.fork_round < self._round_with_letters
         self._wait_until_healthy()
 
     def retrain_as_long_as_before(self) -> None:
@@ -239,4 +239,4 @@ def _with_option(line: str, option: str, value: object) -> str:
 
 def _document_on(screen: Screen) -> dict[str, Any]:
     """Return the document that a command with `--json` has printed among its messages."""
-    return json.loads(screen.read(r"(?m)^(\{.*\})$"))
+    return json.loads(screen.read(r'(?m)(\{".*\})$'))
