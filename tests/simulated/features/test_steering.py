@@ -370,7 +370,8 @@ def test_a_ban_by_several_members_collects_the_founders_restart_too() -> None:
         proposed = await run_ban(sim, [sim.peers[1].id, sim.peers[2].id], reason="noise")
         seconded = await run_sign_file(sim, proposed.fields["file"], member=1)
         assert not seconded.fields["in_force"]
-        assert "not signed yet: m0\nsend " in "\n".join(seconded.lines[-3:])
+        assert any(line.endswith("not signed yet: m0") for line in seconded.lines)
+        assert seconded.lines[-2].startswith("send ")
         assert (await run_sign_file(sim, seconded.fields["file"], member=0)).fields["in_force"]
 
         await sim.until_round(sim.committed(0) + 2, 0)
