@@ -257,7 +257,7 @@ steering: setup #: with real peers, the founder bans a faulty owner, rolls a rui
 friends: setup #: a server with one open port and three PCs behind NAT take turns on pythia-14m; the founder exports one model
 	$(BIN)/python -m tests.lab.friends --out benchmarks/results/home/friends.json
 
-life: setup #: a consortium on separate hosts loses a disk and a key, moves its server, withdraws data, retrains and finishes (ten minutes)
+life: setup #: a consortium on separate hosts loses a disk and a key, moves its server, withdraws data, retrains and finishes (twelve minutes)
 	$(BIN)/python -m tests.lab.life --out benchmarks/results/consortium/life.json
 
 race: setup #: four peers on shaped links race hivemind.Optimizer to a held-out loss, at two link speeds (twelve minutes)
