@@ -39,9 +39,11 @@ def warn_of_repetition(selection: DataSelection, charter: Charter) -> list[str]:
     epochs = planned_tokens / text_tokens
     if epochs < _MANY_EPOCHS:
         return []
+
+    rounded_epochs = float(f"{epochs:.2g}")  # two significant digits, because the estimate is rough
     return [
         f"warning: the run plans {format_large_number(planned_tokens)} tokens for each member, so it would read your "
-        f"{format_size(selection.size_bytes)} of text about {float(f'{epochs:.2g}'):,.0f} times. The model may then "
+        f"{format_size(selection.size_bytes)} of text about {rounded_epochs:,.0f} times. The model may then "
         "learn it by heart, and repeat it to others. Add text, or agree on an earlier end (`found --rounds`, or later "
         "`run finish`)"
     ]

@@ -108,8 +108,7 @@ def secure_losses() -> Rows:
     with theirs. Each row is compared with plain int8 averaging under the same overlap, initial weights and batches.
     The loss is the mean over the languages, and positive changes are worse.
 
-    Single seeds fall on both sides of the target, because any small disturbance leads a training to another model. The
-    interval is that of the mean, at 95 % confidence by Student's t.
+    Single seeds differ by more than the target, in both directions. The interval is the mean's, at 95 % confidence.
 
     Each of four fragments is averaged every 16 steps, 42 times in all. A round has four steps, and its result arrives
     three steps late. `found` plans a cluster's sum to take at most four fifths of a round, so this is nearly the
