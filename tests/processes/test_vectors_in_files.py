@@ -12,7 +12,6 @@ from pathlib import Path
 import pytest
 
 from swarm import events
-from swarm.chain.run import KEPT_ROUNDS
 from tests.processes.commands import ENVIRONMENT, Peer, assert_same_states, digests_by_round, wait_for
 from tests.processes.credentials import TINY_MODEL
 from tests.processes.founded_run import FoundedRun
@@ -104,11 +103,8 @@ def test_peer_that_dies_in_an_outer_step_resumes_from_its_own_disk(run: MixedRun
     restarted = run.start(name)
 
     run.assert_takes_part(restarted)
-    missed_rounds = restarted.events_of(events.StateReady)[0].round - last_round
-    assert missed_rounds >= 0
-    # On a busy machine, the restart may take more rounds than the others keep for replaying.
-    if missed_rounds <= KEPT_ROUNDS:
-        assert not restarted.events_of(events.StateProgress), "it must not download the state"
+    assert restarted.events_of(events.StateReady)[0].round >= last_round
+    assert not restarted.events_of(events.StateProgress), "it must not download the state"
 
 
 def test_an_auxiliary_peer_outlasts_a_full_disk_in_an_outer_step(run: MixedRun) -> None:
