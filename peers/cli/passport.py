@@ -14,7 +14,7 @@ from swarm.charter import countries, epochs, proposal
 from swarm.charter import passport as passports
 from swarm.charter.admission import Reason, Refused
 from swarm.charter.documents import read_document, write_document
-from swarm.charter.epochs import Rules, revocation_signers
+from swarm.charter.epochs import Rules
 from swarm.charter.passport import SignedPassport
 from swarm.charter.revocation import Revocation, SignedRevocation, describe_scope, revocation_digest
 from swarm.clock import unix_s
@@ -80,19 +80,15 @@ def revoke(
 
     if peer and not (member or passport) and rules.charter.admits_volunteers:
         print_message(f"warning: --peer covers only passports that you issued. To ban a volunteer, use --member {peer}")
-    _print_revocations(file, signed, rules, signer, as_json=json)
+    _print_revocations(file, signed, rules, as_json=json)
 
 
-def _print_revocations(
-    file: Path, signed: list[SignedRevocation], rules: Rules, signer: Identity, *, as_json: bool
-) -> None:
+def _print_revocations(file: Path, signed: list[SignedRevocation], rules: Rules, *, as_json: bool) -> None:
     """Print what the revocations in a file withdraw, the signatures that they have and need, and the next step."""
     scopes = ", ".join(describe_scope(document.revocation) for document in signed)
-    signatures = min(len(revocation_signers(document, rules.member_keys)) for document in signed)
-    # A revocation's `key` is the issuer of the passports. A member needs nobody else to withdraw its own.
-    revocations = [document.revocation for document in signed]
-    are_all_own = all(entry.key == signer.peer_id and rules.is_own_matter(entry) for entry in revocations)
-    needed = 1 if are_all_own else rules.threshold
+    counts = [proposal.count_signatures(document, rules) for document in signed]
+    signatures = min(valid for valid, _ in counts)
+    needed = max(needed for _, needed in counts)
     if len(signed) > 1:  # A peer reads only one document from each file.
         next_step = f"a member runs `tapestry run sign INVITE --identity KEY {shell_word(file)}`"
     else:
@@ -127,24 +123,18 @@ def _new_revocation(
     rules: Rules, signer: Identity, peer: str | None, passport: Path | None, member: str | None, reason: str
 ) -> Revocation:
     """Return the revocation that `--passport`, or else `--peer` and `--member`, describe."""
-    run_id = rules.run_id
     if passport is not None:
         signed = passports.read(passport)
         # A volunteer would simply sign itself another passport, so its key is revoked instead.
         if signed.signer == signed.payload.peer_id:
-            return Revocation(run_id=run_id, key=signed.signer, peer=signed.signer, reason=reason)
-        issuer = rules.issuer_of(signed)
-        return Revocation(run_id=run_id, key=issuer, passport=passports.digest(signed), reason=reason)
+            return Revocation(run_id=rules.run_id, key=signed.signer, peer=signed.signer, reason=reason)
+        return proposal.new_revocation(rules, signer.peer_id, signed.signer, reason, passport=passports.digest(signed))
 
     if peer is None and member is None:
         raise UsageError("say what is withdrawn: --peer, --passport or --member")
     issuer = signer.peer_id if member is None else arguments.parse_peer(member, "--member")
-    # The charter shows a member's first key, but only a revocation of its current one covers a peer.
-    history = rules.history_with(issuer)
-    if history is not None and issuer in history.keys:
-        issuer = history.key
-    holder = PeerId("") if peer is None else arguments.parse_peer(peer, "--peer")
-    return Revocation(run_id=run_id, key=issuer, peer=holder, reason=reason)
+    holder = None if peer is None else arguments.parse_peer(peer, "--peer")
+    return proposal.new_revocation(rules, signer.peer_id, issuer, reason, peer=holder)
 
 
 @app.command("issue")

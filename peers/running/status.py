@@ -77,7 +77,7 @@ def read_awaited_lines(state: Path) -> list[str]:
     """Return the lines of a running peer's screen on absent members, invitations and proposals."""
     awaited = _read_awaited(state)
     lines = waiting.describe_awaited(awaited)
-    if awaited.proposals:
+    if awaited.needs_signature:
         from swarm.net.invite import encode  # These two load slowly.
         from swarm.node.discovery.server_book import ServerBook, read_saved_invite
 

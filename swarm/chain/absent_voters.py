@@ -42,5 +42,5 @@ def is_still_admitted(rules: Rules, peer: PeerId, member: str, passport: SignedP
     """Return whether the rules admit a member's peer. Expiry does not count, as the member may renew a passport."""
     if passport is not None:
         return isinstance(rules.admit(passport, peer, passport.payload.not_before), Admitted)
-    keys = [rules.key_of(entry) for entry in rules.active_members if entry.name == member]
-    return any(not rules.revoked.has_peer(key, peer) for key in keys)
+    histories = [rules.revoked.history_of(entry) for entry in rules.active_members if entry.name == member]
+    return any(not rules.revoked.has_banned(history, peer) for history in histories)

@@ -120,7 +120,7 @@ def _judge_members_signer(signed: SignedPassport, history: KeyHistory, revoked: 
     if is_recovery:
         return None  # Nothing that the member's key has revoked may keep its recovery key out.
 
-    is_valid = history.admits(signed.signer, passport.peer_id) and not revoked.withdraws(signed, history.key)
+    is_valid = history.admits(signed.signer, passport.peer_id) and not revoked.withdraws(signed, history)
     return None if is_valid else Reason.REVOKED
 
 

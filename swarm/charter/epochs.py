@@ -9,14 +9,15 @@ applied one at a time, and each is verified under the rules that the earlier one
  3. It may change only what `swarm.charter.amendment` allows.
  4. Enough of the current members must have signed it: `governance.amend_threshold`, or more than two thirds if that is
     0. Revoked members do not count.
- 5. A revocation needs as many signatures, or only that of the current member whose passports it withdraws.
+ 5. A revocation needs as many signatures, or only that of the current member whose passports it withdraws. A member
+    with a recovery key cannot sign a final one alone.
  6. A withdrawal of data needs the signature of the member whose data it is, and no other.
  7. A key change needs only its member's own keys (`key_change.py`), and no amendment can make one in their place.
 
 `holdings.py` decides which of the documents that a peer has are in force.
 """
 
-from collections.abc import Container, Sequence
+from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property, lru_cache
 from typing import Any
@@ -181,12 +182,23 @@ class Rules:
     def is_own_matter(self, revocation: Revocation) -> bool:
         """Return whether a revocation is one that the member with its `key` may sign alone.
 
-        An expulsion is final, so a thief must not be able to sign one for a member that could recover its key.
+        A thief must not be able to sign a final one for a member that could recover its key.
         """
-        if not revocation.expels:
+        if not revocation.is_final:
             return True
         member = self.member_of(revocation.key)
         return member is None or not self.revoked.history_of(member).recovery_key
+
+    def revocations_to_keep(self, history: KeyHistory) -> list[str]:
+        """Return the digests that a member's key change lists, beginning with those that it can least do without."""
+
+        def rank(revocation: Revocation) -> tuple[bool, bool, bool, str]:
+            bans_volunteer = self.history_with(revocation.key) is None
+            is_withdrawal = revocation.data is not None
+            return revocation.ends_with_key, bans_volunteer, is_withdrawal, revocation_digest(revocation)
+
+        own_withdrawals = [entry for entry in self.revoked.withdrawals if entry.key in history.keys]
+        return [revocation_digest(entry) for entry in sorted((*self.revoked.of_passports, *own_withdrawals), key=rank)]
 
     @property
     def threshold(self) -> int:
@@ -238,14 +250,9 @@ class Rules:
             key, self.charter, peer, jurisdiction, expires_s, now_s, role, run=self.run_id, member=member.name
         )
 
-    def issuer_of(self, signed: SignedPassport) -> PeerId:
-        """Return the key that a revocation of this passport must name, which is its member's current key."""
-        history = self._history_behind(signed)
-        return signed.signer if history is None else history.key
-
     def revocation_reason(self, signed: SignedPassport) -> str:
         """Return the reason of a revocation that covers this passport, or "" if none does."""
-        return self.revoked.reason_for(signed, self.issuer_of(signed))
+        return self.revoked.reason_for(signed, self._history_behind(signed))
 
     def why_key_change_excludes(self, signed: SignedPassport) -> str:
         """Explain that a key change has ended this passport, and what to do. If none has, return ""."""
@@ -371,7 +378,8 @@ def _apply_amendment(rules: Rules, signed: SignedAmendment) -> Rules:
     check_amendment(amendment, rules.charter)
 
     # The signers and the threshold come from the old rules, so an amendment cannot authorise itself.
-    valid_signers = _members_that_signed(rules, signed)
+    member_by_key = _members_by_key(rules, lambda history: history.keys_for_epoch(amendment.epoch))
+    valid_signers = {member_by_key[key] for key in amendment_signers(signed, member_by_key)}
     check_quorum("the amendment", len(valid_signers), rules.threshold, f"{len(rules.member_keys)} members in force")
     check_members_keep_keys(rules, amendment.charter)
 
@@ -385,14 +393,14 @@ def _apply_amendment(rules: Rules, signed: SignedAmendment) -> Rules:
     return replace(rules, charter=amendment.charter, in_force=in_force, previous=rules)
 
 
-def _members_that_signed(rules: Rules, signed: SignedAmendment) -> set[Member]:
-    """Return the active members that have signed an amendment with a key that counts for its epoch."""
+def _members_by_key(rules: Rules, keys_that_count: Callable[[KeyHistory], frozenset[PeerId]]) -> dict[PeerId, Member]:
+    """Return the active members by those of their keys whose signatures count for a document."""
     member_by_key: dict[PeerId, Member] = {}
     for member in rules.active_members:
-        for key in rules.revoked.history_of(member).keys_for_epoch(signed.amendment.epoch):
+        for key in keys_that_count(rules.revoked.history_of(member)):
             member_by_key[key] = member
-    member_by_key |= {rules.key_of(member): member for member in rules.active_members}
-    return {member_by_key[key] for key in amendment_signers(signed, member_by_key)}
+    # The current keys come last, because a member could list another's key among its own former ones.
+    return member_by_key | {rules.key_of(member): member for member in rules.active_members}
 
 
 def check_members_keep_keys(rules: Rules, amended: Charter) -> None:
@@ -454,17 +462,30 @@ def _apply_revocation(rules: Rules, signed: SignedRevocation) -> Rules:
     if len(rules.revoked.entries) >= MAX_REVOCATIONS:
         raise CharterError(f"the list has {MAX_REVOCATIONS} revocations, and that is the most")
 
-    valid_signers = revocation_signers(signed, rules.member_keys)
+    if revocation.ends_with_key and not replaces_keys(rules.charter):
+        raise CharterError("a ban that ends with its key, which the older releases that this run admits cannot read")
+
     if revocation.data is not None:
         _check_owner(rules, signed, revocation.data)
-    elif revocation.key not in valid_signers or not rules.is_own_matter(revocation):
-        # A member may withdraw its own passports alone. Anyone else's need the threshold.
-        what = "a revocation that its key did not sign as a member in force"
-        check_quorum(what, len(valid_signers), rules.threshold, f"{len(rules.member_keys)} members in force")
+    else:
+        _check_revokers(rules, signed)
 
     revoked = rules.revoked.plus(revocation)
     in_force = RulesId(rules.epoch, rules.in_force.amendment, revoked.digest)
     return replace(rules, revoked=revoked, in_force=in_force)
+
+
+def _check_revokers(rules: Rules, signed: SignedRevocation) -> None:
+    """Raise `CharterError` unless a revocation of passports is its signer's own matter, or has the threshold."""
+    revocation = signed.revocation
+    if revocation.key in revocation_signers(signed, rules.member_keys) and rules.is_own_matter(revocation):
+        return
+
+    digest = revocation_digest(revocation)
+    member_by_key = _members_by_key(rules, lambda history: history.keys_for_revocation(digest))
+    valid_signers = {member_by_key[key] for key in revocation_signers(signed, member_by_key)}
+    what = "a revocation that its key did not sign as a member in force"
+    check_quorum(what, len(valid_signers), rules.threshold, f"{len(rules.member_keys)} members in force")
 
 
 def _check_owner(rules: Rules, signed: SignedRevocation, withdrawal: Withdrawal) -> None:
@@ -474,8 +495,9 @@ def _check_owner(rules: Rules, signed: SignedRevocation, withdrawal: Withdrawal)
 
     # A member that has left still counts. After a rollback, its departure and its withdrawal apply again in any order.
     key = signed.revocation.key
-    member = rules.member_of(key)
-    is_owner = member is not None and member.name == withdrawal.member
+    digest = revocation_digest(signed.revocation)
+    owner = member_named(rules.charter, withdrawal.member)
+    is_owner = owner is not None and key in rules.revoked.history_of(owner).keys_for_revocation(digest)
     if not is_owner or not revocation_signers(signed, {key}):
         raise CharterError(f"a withdrawal of data that its owner {withdrawal.member} did not sign")
 

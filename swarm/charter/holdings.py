@@ -9,9 +9,9 @@ Two amendments may claim the same epoch. If a commit record contains one, that o
 wins, so that peers which received different ones first still come to agree. The same holds for two key changes that
 claim the same position in a member's history.
 
-A key change applies immediately, but after the amendments that the old key may have signed. A change that the recovery
-key has signed instead comes before all amendments after its `epoch`, so that a stolen key cannot sign those. Changes of
-different members apply in the order in which they were made, so that each revocation meets the keys that signed it.
+A key change applies immediately, but after the other documents that the old key may have signed. A change that the
+recovery key has signed instead comes before the amendments after its `epoch`, and before the revocations that it does
+not list. A stolen key therefore cannot sign those, even where no record shows which came first.
 """
 
 from collections import Counter
@@ -72,16 +72,18 @@ def in_force_for(
     # Each amendment and each key change may make further revocations valid, so those are tried again after every step.
     applied: list[bytes] = []
     while True:
-        rules, applied_revocations = _apply_valid(rules, revocations)
+        disowned = _find_disowned(rules, revocations, key_changes.values())
+        rules, applied_revocations = _apply_valid(rules, [data for data in revocations if data not in disowned])
         applied += applied_revocations
 
+        # A disowned revocation gets its turn only if the recovery that disowns it never applies.
         amendments = amendments_by_epoch.get(rules.epoch + 1, ())
-        candidates = (*_changes_of_recovering_members(rules, key_changes), *amendments, *key_changes)
+        recoveries = _changes_of_recovering_members(rules, key_changes)
+        candidates = (*recoveries, *amendments, *key_changes, *sorted(disowned, key=digest_of))
         step = next((data for data in candidates if _is_valid(rules, data)), None)
         if step is None:
             return rules, tuple(applied)
         if step in key_changes:
-            step = _earliest_change(rules, key_changes, step)
             key_changes = _without_changes_after_rivals(key_changes, key_changes[step])
         rules = apply_document(rules, step)
         applied.append(step)
@@ -102,33 +104,36 @@ def _claim_of(change: KeyChange) -> tuple[PeerId, tuple[int, int], PeerId]:
     return change.first_key, change.position, change.signer
 
 
-def _earliest_change(rules: Rules, key_changes: dict[bytes, KeyChange], due: bytes) -> bytes:
-    """Return the key change to apply next, which is `due` unless another member has made a valid one before it."""
-    limit = key_changes[due].earlier_changes
-    earlier = [
-        change for data, change in key_changes.items() if change.earlier_changes < limit and _is_valid(rules, data)
-    ]
-    if not earlier:
-        return due
-
-    # This only chooses the member. Its own changes keep the order of their positions and digests.
-    first_key = min(earlier, key=lambda change: change.earlier_changes).first_key
-    return next(
-        data for data, change in key_changes.items() if change.first_key == first_key and _is_valid(rules, data)
-    )
+def _find_disowned(rules: Rules, revocations: Sequence[bytes], key_changes: Iterable[KeyChange]) -> set[bytes]:
+    """Return the revocations that a member's key has signed, and that a pending recovery of that member omits."""
+    disowned: set[bytes] = set()
+    for change in key_changes:
+        history = rules.history_from(change.first_key)
+        if history is None or not change.is_recovery or change.position <= history.position:
+            continue
+        for data in revocations:
+            signed = decode(data)
+            assert isinstance(signed, SignedRevocation)
+            if not change.keeps_revocation(digest_of(data)) and revocation_signers(signed, history.keys):
+                disowned.add(data)
+    return disowned
 
 
 def _without_changes_after_rivals(key_changes: dict[bytes, KeyChange], winner: KeyChange) -> dict[bytes, KeyChange]:
-    """Leave out the rest of a member's generation if the member key has signed a rival to a change that no record has.
+    """Leave out the changes that could follow from one with rivals, since no record has settled between those.
 
-    Each rival's key could otherwise sign rivals of its own, and a thief could fill `MAX_DOCUMENTS` with them. A plain
-    limit on their number would leave peers with different ones, depending on the order of arrival.
+    Each rival's keys could otherwise sign rivals of their own, and fill `MAX_DOCUMENTS` with them. A plain limit on
+    their number would leave peers with different ones, depending on the order of arrival.
     """
     claims = sum(_claim_of(change) == _claim_of(winner) for change in key_changes.values())
-    if winner.is_recovery or claims == 1:
+    if claims == 1:
         return key_changes
-    closed = (winner.first_key, winner.generation)
-    return {data: change for data, change in key_changes.items() if (change.first_key, change.generation) != closed}
+
+    def may_follow_winner(change: KeyChange) -> bool:
+        # Rivals by the member key leave the recovery key as it is, so the next generation does not depend on them.
+        return change.first_key == winner.first_key and (winner.is_recovery or change.generation == winner.generation)
+
+    return {data: change for data, change in key_changes.items() if not may_follow_winner(change)}
 
 
 def _changes_of_recovering_members(rules: Rules, key_changes: dict[bytes, KeyChange]) -> list[bytes]:
@@ -150,12 +155,12 @@ def _is_valid(rules: Rules, data: bytes) -> bool:
     return True
 
 
-def may_revoke_alone(rules: Rules, key: PeerId) -> bool:
-    """Return whether a member's key has room in its quota for one more revocation of its own passports."""
+def may_revoke_alone(rules: Rules, key: PeerId, count: int = 1) -> bool:
+    """Return whether a member's key has room in its quota for this many more revocations."""
     history = rules.history_with(key)
     keys = {key} if history is None else history.keys
     revocations = sum(revocation.key in keys for revocation in rules.revoked.entries)
-    return not rules.charter.quorum.faults or revocations < MAX_OWN_REVOCATIONS
+    return not rules.charter.quorum.faults or revocations + count <= MAX_OWN_REVOCATIONS
 
 
 def keys_over_quota(rules: Rules, held: Iterable[bytes]) -> frozenset[PeerId]:
@@ -338,13 +343,13 @@ def _judge_key_change(
         apply_document(newest_of(rules, others), data)
     except CharterError as error:
         return Rejected("refused", str(error))
-    return Accepted(data)
+    return Rejected("refused", f"a key change of {change.member} that follows rival ones, which no record has settled")
 
 
 def _judge_revocation(
     rules: Rules, held: Sequence[bytes], data: bytes, signed: SignedRevocation
 ) -> Accepted | AlreadyKnown | Rejected:
-    """Accept a revocation if it is valid either under the recorded rules or under the newest ones."""
+    """Accept a revocation if it is valid under the newest rules, or under the recorded ones and not disowned."""
     if signed.revocation in rules.revoked.entries:
         return AlreadyKnown()
     # The one that exceeds the quota is still accepted, because it shows other peers that the quota is exceeded.
@@ -354,15 +359,12 @@ def _judge_revocation(
     if signed.revocation in newest.revoked.entries:
         return AlreadyKnown()
 
-    errors: list[str] = []
-    for candidate in dict.fromkeys((newest, rules)):
-        try:
-            apply_document(candidate, data)
-        except CharterError as error:
-            errors.append(str(error))
-        else:
-            return Accepted(data)
-    return Rejected("refused", errors[0])
+    try:
+        apply_document(newest, data)
+    except CharterError as error:
+        if not _is_valid(rules, data) or _find_disowned(rules, [data], _key_changes_in(held).values()):
+            return Rejected("refused", str(error))
+    return Accepted(data)
 
 
 def _judge_amendment(

@@ -12,11 +12,12 @@ A member's changes are ordered by their *position*, a pair of a generation and a
  3. Only the recovery key can name another recovery key.
 
 A change also says what remains valid of all that the former keys have signed: the passports of some peers, and the
-amendments and restarts that were made before it. `swarm.charter.epochs` applies changes to a run's rules.
+amendments, restarts and revocations that were made before it. `swarm.charter.epochs` applies changes to a run's rules.
 """
 
 import hashlib
-from collections.abc import Iterable
+import re
+from collections.abc import Iterable, Sequence
 
 import msgspec
 
@@ -36,6 +37,10 @@ MAX_SERIAL = 8
 """Each change ends the attempts that are forming, so a member may make only this many in each generation."""
 MAX_KEPT_PEERS = 64
 MAX_FORMER_KEYS = (MAX_GENERATION + 1) * (MAX_SERIAL + 1)
+MAX_KEPT_REVOCATIONS = 512
+_LISTED_DIGITS = 32
+"""A change lists only the beginning of each revocation's digest, because restarts have to carry whole histories."""
+_LISTED_DIGEST = re.compile(f"[0-9a-f]{{{_LISTED_DIGITS}}}")
 _MAX_EXACT_NUMBER = 2**53 - 1
 
 
@@ -62,8 +67,8 @@ class KeyChange(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     """The newest amendment for which a former key's signature counts."""
     term: int
     """The ballot term of the newest restart for which a former key's signature counts."""
-    earlier_changes: int = 0
-    """How many changes of all members were in force before this one. It orders the changes of different members."""
+    revocations: tuple[str, ...] = ()
+    """The revocations for which a former key's signature counts, by the beginnings of their digests."""
 
     @property
     def position(self) -> tuple[int, int]:
@@ -74,6 +79,10 @@ class KeyChange(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     def is_recovery(self) -> bool:
         """Whether the recovery key authorises this change."""
         return self.serial == 0
+
+    def keeps_revocation(self, digest: str) -> bool:
+        """Return whether the change lists the revocation with this hex digest."""
+        return digest[:_LISTED_DIGITS] in self.revocations
 
 
 class SignedKeyChange(
@@ -131,6 +140,11 @@ class KeyHistory(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def keys_for_epoch(self, epoch: int) -> frozenset[PeerId]:
         """Return the keys with which the member can have signed the amendment of this epoch."""
         is_older = self.newest is not None and epoch <= self.newest.epoch
+        return self.keys if is_older else frozenset({self.key})
+
+    def keys_for_revocation(self, digest: str) -> frozenset[PeerId]:
+        """Return the keys with which the member can have signed the revocation with this hex digest."""
+        is_older = self.newest is not None and self.newest.keeps_revocation(digest)
         return self.keys if is_older else frozenset({self.key})
 
     def admits(self, signer: PeerId, peer: PeerId) -> bool:
@@ -203,7 +217,9 @@ def check_key_change(change: KeyChange) -> None:
         raise CharterError("only the recovery key can name another recovery key, or list former keys")
     if not (0 <= change.epoch <= _MAX_EXACT_NUMBER and 0 <= change.term <= _MAX_EXACT_NUMBER):
         raise CharterError("the key change names an epoch or a term that cannot be")
-    check_count("the key change's earlier changes", change.earlier_changes, 0, _MAX_EXACT_NUMBER)
+    check_count("the key change's revocations", len(change.revocations), 0, MAX_KEPT_REVOCATIONS)
+    if not all(map(_LISTED_DIGEST.fullmatch, change.revocations)):
+        raise CharterError(f"a key change names each revocation by {_LISTED_DIGITS} lowercase hexadecimal digits")
 
 
 def new_key_change(
@@ -216,7 +232,7 @@ def new_key_change(
     peers: Iterable[PeerId] = (),
     epoch: int,
     term: int,
-    earlier_changes: int = 0,
+    revocations: Sequence[str] = (),
 ) -> SignedKeyChange:
     """Return the signed change that follows a history, or raise `CharterError` if it would be invalid.
 
@@ -224,6 +240,7 @@ def new_key_change(
         signer: The member's current key or its recovery key.
         key: The member's key from now on, which may be the current one.
         recovery_key: A new recovery key, if it is to change.
+        revocations: The digests of the revocations that stay valid. If there are too many, the first ones do.
     """
     generation, serial = history.position_for(signer.peer_id)
     next_recovery_key = history.recovery_key if serial == 0 else PeerId("")
@@ -243,7 +260,7 @@ def new_key_change(
         peers=tuple(sorted(set(peers))),
         epoch=epoch,
         term=term,
-        earlier_changes=earlier_changes,
+        revocations=tuple(digest[:_LISTED_DIGITS] for digest in revocations[:MAX_KEPT_REVOCATIONS]),
     )
     trusted = (history.key, history.recovery_key)
     new_keys = [new for new in (key, recovery_key) if new is not None and new.peer_id not in trusted]

@@ -20,8 +20,9 @@ from swarm.charter.epochs import Rules, amendment_signers, check_members_keep_ke
 from swarm.charter.holdings import may_revoke_alone
 from swarm.charter.key_change import SignedKeyChange
 from swarm.charter.manifest import Charter
+from swarm.charter.needs import replaces_keys
 from swarm.charter.restart import SignedRestart
-from swarm.charter.revocation import REVOCATION_DOMAIN, SignedRevocation, check_revocation, revocation_bytes
+from swarm.charter.revocation import REVOCATION_DOMAIN, Revocation, SignedRevocation, check_revocation, revocation_bytes
 from swarm.compat.charters import with_raised_needs
 from swarm.errors import CharterError
 from swarm.identity.key import Identity
@@ -51,6 +52,24 @@ def next_epoch(rules: Rules, charter: Charter, reason: str, from_round: int = 1)
     check_amendment(amendment, rules.charter)
     check_members_keep_keys(rules, amendment.charter)
     return SignedAmendment(amendment=amendment)
+
+
+def new_revocation(
+    rules: Rules, signer: PeerId, issuer: PeerId, reason: str, *, peer: PeerId | None = None, passport: str = ""
+) -> Revocation:
+    """Return the revocation with which `signer` withdraws passports: all of an issuer's, one peer's, or a single one.
+
+    Args:
+        issuer: A volunteer's key, or any present or former key of a member.
+    """
+    revocation = Revocation(run_id=rules.run_id, key=issuer, peer=peer or PeerId(""), passport=passport, reason=reason)
+    history = rules.history_with(issuer)
+    if history is None or issuer not in history.keys:
+        return revocation
+    if signer != history.key:
+        # Only the first key is the member's in every history, even if a rival key change wins after a rollback.
+        return replace(revocation, key=history.member.key)
+    return replace(revocation, key=signer, ends_with_key=bool(peer or passport) and replaces_keys(rules.charter))
 
 
 def encode(document: Document) -> bytes:
@@ -98,7 +117,7 @@ def add_signature(document: D, rules: Rules, key: Identity) -> D:
     """
     if isinstance(document, SignedRestart):
         unproven = replace(document, key_histories=())  # The rules know the founders' keys better than a file does.
-        cosigned = restarts.sign_restart(unproven, _founding_charter(rules), key, rules.founder_histories)
+        cosigned = restarts.sign_restart(unproven, founding_charter(rules), key, rules.founder_histories)
         return replace(document, signatures=cosigned.signatures, key_histories=cosigned.key_histories)
 
     if key.peer_id not in rules.member_keys:
@@ -157,7 +176,7 @@ def check(document: Document, rules: Rules) -> None:
     """Raise `CharterError` if a document's contents break a rule, without looking at its signatures."""
     match document:
         case SignedRestart(restart=payload):
-            restarts.check_restart(payload, _founding_charter(rules))
+            restarts.check_restart(payload, founding_charter(rules))
         case SignedAmendment(amendment=payload):
             check_amendment(payload, rules.charter)
             if payload.previous == rules.digest:
@@ -202,6 +221,7 @@ def count_missing_signatures(documents: Sequence[Document], rules: Rules) -> int
     return max(0, shortfall)
 
 
-def _founding_charter(rules: Rules) -> Charter:
+def founding_charter(rules: Rules) -> Charter:
+    """Return the charter of epoch 0, against which restarts are verified."""
     genesis = rules.of_epoch(0)
     return rules.charter if genesis is None else genesis.charter

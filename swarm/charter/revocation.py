@@ -9,6 +9,9 @@ No entry is ever removed from the list. However, a peer can get a new passport, 
 amendment can give an expelled member a new key. The list also has the key changes in force (`key_change.py`), because
 each of them retires a key.
 
+Most revocations are *final*: they cover a member's passports whichever of its keys they name. The exceptions are a
+member's departure and its bans of its own peers. These end with its key, because a thief may have signed them.
+
 A member also uses a revocation to state that it has withdrawn data (`withdrawal.py`). That one covers no passport.
 """
 
@@ -54,11 +57,14 @@ class Revocation(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     reason: str
     data: Withdrawal | None = None
     """If set, the member with this `key` withdraws data, and no passport."""
+    ends_with_key: bool = False
+    """Whether this is a member's ban of its own peer or passport, which holds only until it replaces `key`."""
 
     @property
-    def expels(self) -> bool:
-        """Whether this withdraws a whole key for another reason than that its member leaves."""
-        return not (self.peer or self.passport or self.data) and self.reason != LEAVES
+    def is_final(self) -> bool:
+        """Whether this withdraws passports, and no key change undoes that."""
+        is_departure = self.reason == LEAVES and not (self.peer or self.passport)
+        return not (is_departure or self.ends_with_key or self.data)
 
 
 class SignedRevocation(
@@ -89,6 +95,8 @@ def check_revocation(revocation: Revocation) -> None:
         raise CharterError("the revocation names a peer and a passport: it withdraws one or the other")
     if revocation.passport:
         check_digest("the revocation's passport", revocation.passport)
+    if revocation.ends_with_key and not (revocation.peer or revocation.passport):
+        raise CharterError("the revocation ends with its key, so it must name a peer or a passport")
     if revocation.data is not None:
         if revocation.peer or revocation.passport:
             raise CharterError("the revocation names data and passports: it withdraws one or the other")
@@ -138,7 +146,16 @@ class Revoked:
 
     def has_expelled(self, history: KeyHistory) -> bool:
         """Return whether the members have revoked any key of this member, which no key change undoes."""
-        return not self._expelled_keys.isdisjoint(history.keys)
+        return any(map(self.final.has_key, history.keys))
+
+    def has_banned(self, history: KeyHistory, peer: PeerId) -> bool:
+        """Return whether all passports that a member has signed for one peer are withdrawn."""
+        return self.has_peer(history.key, peer) or any(self.final.has_peer(key, peer) for key in history.keys)
+
+    @cached_property
+    def final(self) -> "Revoked":
+        """The list with only those entries that no key change undoes."""
+        return Revoked(frozenset(entry for entry in self.entries if entry.is_final))
 
     @cached_property
     def of_passports(self) -> frozenset[Revocation]:
@@ -150,21 +167,26 @@ class Revoked:
         """The entries that withdraw data, in the order of their digests."""
         return tuple(sorted(self.entries - self.of_passports, key=revocation_digest))
 
-    def withdraws(self, signed: SignedPassport, issuer: PeerId | None = None) -> bool:
+    def withdraws(self, signed: SignedPassport, history: KeyHistory | None = None) -> bool:
         """Return whether any entry covers this passport.
 
         Args:
-            issuer: The member's current key, which answers for the passport even if a former key has signed it.
+            history: The keys of the passport's member, unless it is a volunteer's.
         """
-        key = issuer or signed.signer
+        if history is None:
+            return self._covers(signed, signed.signer)
+        return self._covers(signed, history.key) or any(self.final._covers(signed, key) for key in history.keys)
+
+    def _covers(self, signed: SignedPassport, key: PeerId) -> bool:
+        """Return whether an entry that names this key covers the passport."""
         if self.has_key(key) or self.has_peer(key, signed.payload.peer_id):
             return True
-        # The passport is hashed only if its signer has any entry for a single passport.
+        # The passport is hashed only if the key has any entry for a single passport.
         return key in self._keys_with_single_passports and (key, "", passport_digest(signed)) in self._scopes
 
-    def reason_for(self, signed: SignedPassport, issuer: PeerId | None = None) -> str:
+    def reason_for(self, signed: SignedPassport, history: KeyHistory | None = None) -> str:
         """Return the reason of an entry that covers this passport, or an empty string if there is none."""
-        reasons = [entry.reason for entry in self.entries if Revoked(frozenset({entry})).withdraws(signed, issuer)]
+        reasons = [entry.reason for entry in self.entries if Revoked(frozenset({entry})).withdraws(signed, history)]
         return min(reasons, default="")
 
     def has_key(self, key: PeerId) -> bool:
@@ -190,10 +212,6 @@ class Revoked:
             first_key = signed.change.first_key
             changes[first_key] = (*changes.get(first_key, ()), signed)
         return changes
-
-    @cached_property
-    def _expelled_keys(self) -> frozenset[PeerId]:
-        return frozenset(entry.key for entry in self.entries if entry.expels)
 
     @cached_property
     def _scopes(self) -> frozenset[tuple[str, str, str]]:

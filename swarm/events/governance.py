@@ -72,3 +72,5 @@ class MembersAwaited(Event, frozen=True, kw_only=True):
     """A sentence about each open proposal."""
     pauses: bool
     """Whether the run is paused because too few members are present for a secure sum."""
+    needs_signature: bool = False
+    """Whether a proposal waits for this peer's member. On a node without a member, whether one waits for anybody."""

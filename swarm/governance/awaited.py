@@ -15,13 +15,15 @@ from msgspec.structs import replace
 
 from swarm import events
 from swarm.charter import passport as passports
+from swarm.charter import proposal
+from swarm.charter.admission import member_named
 from swarm.charter.epochs import Rules
 from swarm.charter.manifest import SecureSum
 from swarm.charter.rules import SECURE_MEMBERS
 from swarm.clock import WallClock
 from swarm.errors import StateError
 from swarm.governance import wording
-from swarm.governance.board import Board
+from swarm.governance.board import Board, OpenProposal
 from swarm.net import wire
 from swarm.storage.disk import read_file, write_file
 
@@ -63,11 +65,36 @@ def find_absent_members(
     return replace(NOTHING_AWAITED, absent=absent, pauses=pauses)
 
 
-def with_open_matters(awaited: events.MembersAwaited, board: Board, head: int) -> events.MembersAwaited:
-    """Add a board's invitations and proposals. `head` is the last committed round that the caller knows of."""
+def with_open_matters(
+    awaited: events.MembersAwaited, board: Board, head: int, own_member: str | None = None
+) -> events.MembersAwaited:
+    """Add a board's invitations and proposals.
+
+    Args:
+        head: The last committed round that the caller knows of.
+        own_member: The caller's member if the caller is a peer.
+    """
     rules = board.rules
-    proposals = tuple(wording.describe_proposal(pending, rules) for pending in board.proposals(head))
-    return replace(awaited, invited=tuple(wording.describe_invitations(board)), proposals=proposals)
+    proposals = board.proposals(head)
+    return replace(
+        awaited,
+        invited=tuple(wording.describe_invitations(board)),
+        proposals=tuple(wording.describe_proposal(pending, rules) for pending in proposals),
+        needs_signature=any(_waits_for(pending, rules, own_member) for pending in proposals),
+    )
+
+
+def _waits_for(pending: OpenProposal, rules: Rules, member_name: str | None) -> bool:
+    """Return whether a proposal lacks signatures, and this member could add one. None stands for anybody."""
+    first = pending.documents[0]
+    eligible = proposal.eligible_signers(first, rules)
+    _, needed = proposal.count_signatures(first, rules)
+    if len(pending.signers & eligible) >= needed:
+        return False
+    if member_name is None:
+        return True
+    member = member_named(rules.charter, member_name)
+    return member is not None and rules.key_of(member) in eligible - pending.signers
 
 
 class AwaitedReporter:

@@ -20,10 +20,12 @@ from functools import lru_cache
 from pathlib import Path
 from typing import TypeVar
 
+from swarm.chain.restarts import ballot_term
+from swarm.chain.run import Run
 from swarm.charter import proposal
 from swarm.charter.cosigning import Signature
 from swarm.charter.epochs import Rules
-from swarm.charter.restart import SignedRestart
+from swarm.charter.restart import Restart, SignedRestart
 from swarm.clock import WallClock
 from swarm.errors import CharterError, ProtocolError, StateError
 from swarm.governance.invitations import DECLINED, UNKNOWN, USED, VALID_S, admission_amendment, read_reply
@@ -223,8 +225,7 @@ class Board:
         still_open: list[OpenProposal] = []
         for proposal_id, documents in documents_by_id.items():
             first = documents[0]
-            # A restart that undoes no rounds recovers a stuck run. It is obsolete if the run has continued by itself.
-            if isinstance(first, SignedRestart) and not first.restart.undoes and head > first.restart.round:
+            if isinstance(first, SignedRestart) and _is_obsolete(first.restart, self.rules, head):
                 continue
             still_open.append(OpenProposal(proposal_id, documents, self._signers(proposal_id)))
         return still_open
@@ -284,6 +285,17 @@ class Board:
     def _statements_except(self, known_ids: Collection[bytes]) -> tuple[wire.Sealed, ...]:
         excluded = set(known_ids)
         return tuple(sealed for statement_id, (sealed, _) in self._statements.items() if statement_id not in excluded)
+
+
+def _is_obsolete(restart: Restart, rules: Rules, head: int) -> bool:
+    """Return whether a proposed restart needs no more signatures, after the committed round `head`."""
+    if head:
+        # A restart that undoes no rounds recovers a stuck run, which may have continued by itself.
+        return not restart.undoes and head > restart.round
+
+    # A node without records never learns that a restart is in force, except from the term in a later key change.
+    term = ballot_term(Run(proposal.founding_charter(rules)), restart)
+    return any(signed.change.term == term for signed in rules.revoked.key_changes)
 
 
 def _statement_id(sealed: wire.Sealed) -> bytes:

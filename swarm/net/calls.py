@@ -40,8 +40,13 @@ class Caller:
         return self._transport.peer_id
 
     @property
+    def passport(self) -> bytes:
+        """The encoded passport that this peer shows, which is empty for a stranger."""
+        return self._hello().passport
+
+    @property
     def has_passport(self) -> bool:
-        return bool(self._hello().passport)
+        return bool(self.passport)
 
     async def open(
         self, peer: PeerId, request: wire.Frame, limit_s: float, permit: Permit | None = None

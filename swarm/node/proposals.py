@@ -87,7 +87,7 @@ async def _exchange_with_one_peer(
 def _find_awaited(engine: Engine, ctx: Context, board: Board) -> events.MembersAwaited:
     """Return the event that lists the absent members, the open invitations and the open proposals."""
     awaited = NOTHING_AWAITED
+    own_member = engine.passport.signed().payload.member
     if not engine.is_sampled and not handover.is_over(ctx):
-        own_member = engine.passport.signed().payload.member
         awaited = find_absent_members(board.rules, engine.announced().values(), own_member)
-    return with_open_matters(awaited, board, ctx.head.round)
+    return with_open_matters(awaited, board, ctx.head.round, own_member)

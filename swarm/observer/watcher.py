@@ -148,6 +148,13 @@ class Watcher:
         if self.is_member and number % _PROPOSALS_EVERY == 0:
             await self._fetch_proposals(number // _PROPOSALS_EVERY)
         self._report_awaited()
+        if self.is_member:
+            self._report_replaced_key()
+
+    def _report_replaced_key(self) -> None:
+        """Warn if the member's key has been replaced since watching began, because peers then refuse this observer."""
+        member_key = passports.decode(self.caller.passport).signer
+        self._remark("member key", self.run_now.rules.why_key_is_unusable(member_key))
 
     def _report_awaited(self) -> None:
         """Remark on the members without a running peer, and on the open proposals."""

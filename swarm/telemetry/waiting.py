@@ -40,7 +40,7 @@ def describe_news(before: events.MembersAwaited | None, now: events.MembersAwait
     """Return the lines that a log adds when the run waits for something else than `before`."""
     old_lines = [] if before is None else describe_awaited(before)
     lines = [line for line in describe_awaited(now) if line not in old_lines]
-    if any(printable(proposal) in lines for proposal in now.proposals):
+    if now.needs_signature and any(printable(proposal) in lines for proposal in now.proposals):
         lines.append(f"to read and sign: {how_to_sign}")
     if before is not None and before.absent and not now.absent:
         lines.insert(0, f"no longer waiting for {format_names(before.absent)}")

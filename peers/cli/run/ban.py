@@ -10,9 +10,11 @@ from peers.cli.output import JsonFlag
 from peers.cli.run.enacting import enact, open_steering
 from peers.cli.run.peer_names import Purpose, resolve_peer
 from peers.cli.run.visit import InviteArgument, KeyOption, Outcome, Visit, check_member, visit_run
+from swarm.charter.admission import member_named
 from swarm.charter.amendment import check_reason
 from swarm.charter.epochs import Rules
-from swarm.charter.proposal import MAX_DOCUMENTS
+from swarm.charter.holdings import MAX_OWN_REVOCATIONS, may_revoke_alone
+from swarm.charter.proposal import MAX_DOCUMENTS, new_revocation
 from swarm.charter.revocation import NO_REASON, Revocation, SignedRevocation
 from swarm.charter.rules import OPEN_MEMBER
 from swarm.errors import UsageError
@@ -77,7 +79,7 @@ async def ban_peers(typed: Sequence[str], reason: str, visit: Visit, *, anyway: 
         if names.get(peer):
             description += f" named {names[peer]!r}"
 
-        revocations = _new_revocations(rules, peer, member, reason)
+        revocations = _new_revocations(rules, visit.key.peer_id, peer, member, reason)
         if revocations:
             outcome.add(f"ban {peer}, {description}")
             documents += [SignedRevocation(revocation=revocation) for revocation in revocations]
@@ -85,6 +87,7 @@ async def ban_peers(typed: Sequence[str], reason: str, visit: Visit, *, anyway: 
             outcome.add(f"{peer}, {description}, is banned already")
 
     if documents:
+        _check_quota(rules, visit.key.peer_id, documents)
         await enact(visit, steering, documents, outcome)
     else:
         outcome.add(in_force=True)
@@ -99,32 +102,38 @@ async def ban_peers(typed: Sequence[str], reason: str, visit: Visit, *, anyway: 
     return outcome
 
 
-def _new_revocations(rules: Rules, peer: PeerId, member: str, reason: str) -> list[Revocation]:
+def _check_quota(rules: Rules, signer: PeerId, documents: Sequence[SignedRevocation]) -> None:
+    """Refuse bans beyond the signer's quota. None of them would apply, nor its withdrawals after a rollback."""
+    own_bans = sum(document.revocation.key == signer for document in documents)
+    if own_bans and not may_revoke_alone(rules, signer, own_bans):
+        raise UsageError(
+            f"a member can sign {MAX_OWN_REVOCATIONS} withdrawals and bans alone, and this would exceed that, so "
+            "nobody was banned. Use `tapestry run rekey INVITE --identity KEY --new NEW_KEY --drop PEER` instead"
+        )
+
+
+def _new_revocations(rules: Rules, signer: PeerId, peer: PeerId, member: str, reason: str) -> list[Revocation]:
     """Return the revocations that are still needed to ban a peer which shows a passport of `member`."""
     charter = rules.charter
     members = [member]
     if charter.is_public and len(charter.members) == 1:
         # A volunteer that the founder has admitted has two passports, and could otherwise continue with the other.
         members = [OPEN_MEMBER, charter.members[0].name]
-    revocations = [_new_revocation(rules, peer, name, reason) for name in members]
+    revocations = [_new_revocation(rules, signer, peer, name, reason) for name in members]
     return [revocation for revocation in revocations if revocation is not None]
 
 
-def _new_revocation(rules: Rules, peer: PeerId, member: str, reason: str) -> Revocation | None:
+def _new_revocation(rules: Rules, signer: PeerId, peer: PeerId, name: str, reason: str) -> Revocation | None:
     """Return the revocation that bans a peer, or None if it is banned already or its member has left the run."""
-    # A revocation withdraws the passports that an issuer has signed, either for one peer (its scope) or for all.
-    all_peers = PeerId("")
-    if member == OPEN_MEMBER:  # A volunteer signs its own passports, so everything that its key signs is revoked.
-        issuer = peer
-        scope = all_peers
-    else:
-        member_keys = {entry.name: rules.key_of(entry) for entry in rules.charter.members}
-        if member not in member_keys:
-            return None
-        issuer = member_keys[member]
-        scope = peer
+    if name == OPEN_MEMBER:  # A volunteer signs its own passports, so everything that its key signs is revoked.
+        return None if rules.revoked.has_key(peer) else new_revocation(rules, signer, peer, reason)
 
-    revoked_scopes = {entry.peer for entry in rules.revoked.of_passports if entry.key == issuer and not entry.passport}
-    if scope in revoked_scopes or all_peers in revoked_scopes:
+    member = member_named(rules.charter, name)
+    if member is None or rules.revoked.has_member(member):
         return None
-    return Revocation(run_id=rules.run_id, key=issuer, peer=scope, reason=reason)
+    # The member could lift its own ban with a key change, so for the others only a final one counts.
+    history = rules.revoked.history_of(member)
+    revoked = rules.revoked if signer == history.key else rules.revoked.final
+    if revoked.has_banned(history, peer):
+        return None
+    return new_revocation(rules, signer, member.key, reason, peer=peer)

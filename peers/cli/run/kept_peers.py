@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 import typer
 
 from peers.cli.output import print_message
+from swarm.charter import countries
 from swarm.charter import passport as passports
 from swarm.charter.admission import Admitted
 from swarm.charter.key_change import MAX_KEPT_PEERS, KeyHistory
@@ -85,6 +86,9 @@ def choose_peers(steering: "Steering", history: KeyHistory, signer: PeerId, choi
     named_dropped = {_resolve(text, known, "--drop") for text in choice.drop}
     if named_kept & named_dropped:
         raise UsageError(f"--keep and --drop both name {min(named_kept & named_dropped)}: leave one out")
+    for peer in sorted(named_kept):
+        if _is_banned_for_good(rules.revoked, history, peer, shown.get(peer)):
+            raise UsageError(f"{peer} is banned for good, so it cannot stay. Nothing was changed")
     kept = (kept | named_kept) - named_dropped
     if len(kept) > MAX_KEPT_PEERS:
         raise UsageError(
@@ -92,6 +96,13 @@ def choose_peers(steering: "Steering", history: KeyHistory, signer: PeerId, choi
             "and admit the others again with the new key"
         )
     return {peer: peer in kept for peer in sorted(known | kept)}
+
+
+def _is_banned_for_good(revoked: Revoked, history: KeyHistory, peer: PeerId, passport: SignedPassport | None) -> bool:
+    """Return whether a peer or its passport is revoked in a way that no key change undoes."""
+    if passport is None:
+        return revoked.final.has_banned(history, peer)
+    return revoked.final.withdraws(passport, history)
 
 
 def _may_be_banned(revoked: Revoked, history: KeyHistory, peer: PeerId, passport: SignedPassport | None) -> bool:
@@ -107,10 +118,15 @@ def _may_be_banned(revoked: Revoked, history: KeyHistory, peer: PeerId, passport
     return passports.digest(passport) in digests
 
 
+def is_named_by(peer: PeerId, text: str) -> bool:
+    """Return whether the value of an option is a peer's id, or enough of its end, which screens show after dots."""
+    suffix = text.lstrip("….")
+    return len(suffix) >= _MIN_ID_LETTERS and peer.endswith(suffix)
+
+
 def _resolve(text: str, known: Collection[PeerId], option: str) -> PeerId:
     """Return the peer with this id, or the only known one whose id ends with it."""
-    suffix = text.lstrip("….")
-    matches = [peer for peer in known if len(suffix) >= _MIN_ID_LETTERS and peer.endswith(suffix)]
+    matches = [peer for peer in known if is_named_by(peer, text)]
     if len(matches) == 1:
         return matches[0]
     try:
@@ -125,11 +141,28 @@ def _resolve(text: str, known: Collection[PeerId], option: str) -> PeerId:
         raise error from None
 
 
-def ask_about_peers(suggested: Mapping[PeerId, bool]) -> PeerChoice:
+def describe_peer(
+    peer: PeerId, passport: SignedPassport | None, *, is_first: bool, is_beside_key: bool, is_running: bool
+) -> str:
+    """Return a peer's id with whatever may help its member to recognise it."""
+    facts = ["running" if is_running else "not running"]
+    if passport is not None:
+        facts.append(f"in {countries.name_of(passport.payload.jurisdiction)}")
+    if is_first:
+        facts.append("the one that you joined with")
+    if is_beside_key:
+        facts.append("its state folder is beside the key")
+    return f"{peer} ({', '.join(facts)})"
+
+
+def ask_about_peers(suggested: Mapping[PeerId, bool], descriptions: Mapping[PeerId, str]) -> PeerChoice:
     """Ask the user about each peer, with the suggested answer as the default."""
     if suggested:
         print_message(
             "keep only your own machines, and no stolen one: `tapestry keys show STATE/identity.key` names each"
         )
-    keep = [peer for peer, stays in suggested.items() if typer.confirm(f"keep peer {peer}?", default=stays, err=True)]
+    keep: list[PeerId] = []
+    for peer, stays in suggested.items():
+        if typer.confirm(f"keep peer {descriptions[peer]}?", default=stays, err=True):
+            keep.append(peer)
     return PeerChoice(keep=tuple(keep), drop=tuple(peer for peer in suggested if peer not in keep))

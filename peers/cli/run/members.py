@@ -155,7 +155,8 @@ def _consequences_of_leaving(rules: Rules, key: PeerId) -> list[str]:
     # A founder stays a founder after leaving, since a restart is verified against the founding charter alone.
     founders = rules.charter.founders
     if key in rules.founder_keys:
-        staying = len([other for other in rules.founder_keys if other != key and not rules.revoked.has_key(other)])
+        gone = {history.key for history in rules.founder_histories if revoked.has_member(history.member)}
+        staying = len(set(rules.founder_keys) - gone)
         when = "from now on" if staying < founders.threshold else "if more of them leave"
         lines.append(
             f"keep your key: a rollback or a recovery needs {founders.threshold} founders, and {staying} stay. So "

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from peers.cli.output import JsonFlag
 from peers.cli.run.enacting import describe_documents, enact, open_steering
-from peers.cli.run.kept_peers import PeerChoice, ask_about_peers, choose_peers, peer_beside
+from peers.cli.run.kept_peers import PeerChoice, ask_about_peers, choose_peers, describe_peer, is_named_by, peer_beside
 from peers.cli.run.visit import InviteArgument, Outcome, Visit, YesFlag, should_ask, visit_run
 from swarm.charter import epochs, proposal
 from swarm.charter.epochs import Rules
@@ -96,8 +96,8 @@ def rekey(
         return
 
     if new and should_ask(yes=yes) and not (keep or drop or keep_all):
-        suggested = visit_run(invite, identity, check_owner, partial(_suggest_peers, request))
-        request = Request(new=new, new_recovery=new_recovery, peers=ask_about_peers(suggested))
+        suggested, descriptions = visit_run(invite, identity, check_owner, partial(_suggest_peers, request))
+        request = Request(new=new, new_recovery=new_recovery, peers=ask_about_peers(suggested, descriptions))
 
     delivered = visit_run(invite, identity, check_owner, partial(deliver_change, request))
     check_new_key = partial(_check_new_key, delivered.signed)
@@ -166,9 +166,23 @@ def _check_has_no_recovery_key(history: KeyHistory) -> None:
         )
 
 
-async def _suggest_peers(request: Request, visit: Visit) -> dict[PeerId, bool]:
+async def _suggest_peers(request: Request, visit: Visit) -> tuple[dict[PeerId, bool], dict[PeerId, str]]:
+    """Return for each known peer of the member whether it would stay, and a description."""
     steering, history = await _open_for_change(request, visit)
-    return choose_peers(steering, history, visit.key.peer_id, request.peers)
+    suggested = choose_peers(steering, history, visit.key.peer_id, request.peers)
+    passports = steering.passports_of(history.member.name)
+    first_peers = steering.first_peers_of(history.member)
+    descriptions = {
+        peer: describe_peer(
+            peer,
+            passports.get(peer),
+            is_first=peer in first_peers,
+            is_beside_key=peer == request.peers.own,
+            is_running=peer in visit.entrance.announcements,
+        )
+        for peer in suggested
+    }
+    return suggested, descriptions
 
 
 async def deliver_change(request: Request, visit: Visit) -> Delivered:
@@ -193,7 +207,7 @@ async def deliver_change(request: Request, visit: Visit) -> Delivered:
         peers=[peer for peer, is_kept in stays.items() if is_kept],
         epoch=rules.epoch,
         term=steering.term,
-        earlier_changes=len(rules.revoked.key_changes),
+        revocations=rules.revocations_to_keep(history),
     )
     await steering.deliver([epochs.encode(signed)])
     return Delivered(signed, request, stays, visit.invite)
@@ -221,7 +235,7 @@ def _with_peers_of_current_key(
     passports = steering.passports_of(history.member.name)
     admitted = {peer for peer, signed in passports.items() if signed.signer == history.key}
     for peer in sorted(admitted):
-        if any(peer.endswith(text.lstrip("….")) for text in request.peers.drop):
+        if any(is_named_by(peer, text) for text in request.peers.drop):
             raise UsageError(
                 f"the current key has admitted {peer}: give a new key with --new, or `tapestry run ban` it"
             )

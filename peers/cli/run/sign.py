@@ -71,6 +71,8 @@ def sign(
         outcome = visit_run(invite, identity, check_founder, partial(sign_restart, documents, file))
     else:
         outcome = visit_run(invite, identity, check_member, partial(sign_documents, documents, file))
+    if can_ask:  # The user has just read what the proposal does.
+        outcome.lines = [line for line in outcome.lines if line not in preview.lines]
     outcome.show(as_json=as_json)
 
 
@@ -108,9 +110,10 @@ async def find_open_proposal(typed_id: str, visit: Visit) -> tuple[list[proposal
     board = await fetch_board(visit, rules, steering.next_term)
     all_open = board.proposals(steering.end.round)
 
-    candidates = [entry for entry in all_open if key in proposal.eligible_signers(entry.documents[0], rules)]
+    named = all_open
     if typed_id:
-        candidates = [entry for entry in candidates if typed_id.lower() in (entry.id, entry.id[: wording.SHORT_ID])]
+        named = [entry for entry in all_open if typed_id.lower() in (entry.id, entry.id[: wording.SHORT_ID])]
+    candidates = [entry for entry in named if key in proposal.eligible_signers(entry.documents[0], rules)]
     # A proposal that this key has signed counts only if there is no other. Signing again delivers a complete one.
     unsigned = [entry for entry in candidates if key not in entry.signers]
     if unsigned:
@@ -119,6 +122,8 @@ async def find_open_proposal(typed_id: str, visit: Visit) -> tuple[list[proposal
     if len(candidates) != 1:
         if candidates:
             error = UsageError("several proposals are open: choose one above with --proposal ID")
+        elif any(isinstance(entry.documents[0], SignedRestart) for entry in named):
+            error = UsageError("only the founding members sign a rollback or a recovery, so you need to do nothing")
         else:
             which = " with that id" if typed_id else ""
             error = UsageError(f"no open proposal{which} waits for this key: it may be in force, outdated or expired")

@@ -21,6 +21,7 @@ from peers.terminal.figures import format_count
 from swarm.charter import proposal
 from swarm.charter.documents import write_document
 from swarm.charter.epochs import Rules
+from swarm.charter.key_advice import lost_key_advice
 from swarm.charter.passport import SignedPassport
 from swarm.charter.rules import OPEN_MEMBER
 from swarm.clock import WallClock, unix_s
@@ -240,7 +241,7 @@ def _explain_how_to_sign(
     needs = f"it needs {format_count(missing, 'more signature')}; not signed yet: {format_names(not_signed)}"
     outcome.add(f"signed, and not in force yet: {needs}", in_force=False, missing_signatures=missing)
     if missing == len(not_signed):
-        outcome.add("a member that has lost its key can sign once it has replaced that, with `tapestry run rekey`")
+        outcome.add(*_advise_absent_signers(visit, rules, not_signed))
     if not short_id:
         outcome.add(f"send {file} to one of them, who types this with their key for KEY:", next_command)
         return outcome
@@ -249,6 +250,18 @@ def _explain_how_to_sign(
         outcome.add(f"for a key that is kept offline, it is also in {file}")
     outcome.add(f"their peers show proposal {short_id}. They type this with their key for KEY:", command)
     return outcome
+
+
+def _advise_absent_signers(visit: Visit, rules: Rules, needed: Sequence[str]) -> list[str]:
+    """Say what to do if a needed signer has no running peer, because a lost disk may also have taken its key."""
+    from swarm.governance.awaited import find_absent_members
+
+    absent = find_absent_members(rules, visit.entrance.announcements.values()).absent
+    for member in rules.active_members:
+        if member.name in needed and member.name in absent:
+            advice = lost_key_advice(rules.revoked.history_of(member))
+            return [f"{member.name} has to sign, and has no running peer. {advice}"]
+    return []
 
 
 def _save_proposal(data: bytes, file: Path | None, *, is_posted: bool) -> Path | None:

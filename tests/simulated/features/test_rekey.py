@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from peers.cli.run import restart, sign
 from peers.cli.run.kept_peers import PeerChoice
-from peers.cli.run.rekey import Request, add_recovery_key, confirm_change, deliver_change
+from peers.cli.run.rekey import Request, _suggest_peers, add_recovery_key, confirm_change, deliver_change
 from peers.cli.run.visit import Outcome, check_founder, check_member
 from swarm.charter import passport as passports
 from swarm.errors import CharterError, PassportError, UsageError
@@ -92,7 +92,9 @@ async def test_the_run_goes_on_after_a_lost_key_and_a_rollback_does_not_bring_it
     assert counted_peers(sim, 0) == {0, 1, 2}
 
     # The new key signs between the other two, whose commands must pass its proof on.
-    file = Path(str((await run_rollback(sim, to_round=round_before)).fields["file"]))
+    proposed = await run_rollback(sim, to_round=round_before)
+    assert not any("lost its key" in line for line in proposed.lines)
+    file = Path(str(proposed.fields["file"]))
     await run_with_key(sim, new_key, partial(sign.sign_restart, read_proposal(file), file))
     assert (await run_sign_file(sim, file, member=1)).fields["round"] == round_before
     await wait_for_rounds_with_updates(sim, count=2)
@@ -112,6 +114,8 @@ async def test_a_run_is_revived_after_a_disk_has_taken_both_the_peer_and_the_key
     sim = await start_run()
     sim.kill(2)
     await asyncio.sleep(120)
+    proposed = await run_rollback(sim, to_round=sim.committed(0) - 1)
+    assert any(line.startswith("m2 has to sign, and has no running peer. If m2 has lost") for line in proposed.lines)
 
     outcome = await rekey(sim, RECOVERY, Request(new=NEW_FILE))
     assert any("join INVITATION --member-key new.key" in line for line in outcome.lines)
@@ -129,6 +133,10 @@ async def test_the_owner_takes_its_key_back_from_a_thief_whose_peer_is_then_shut
     sim = await start_run()
     await sim.start(SECOND_PEER)
     await wait_for_rounds_with_updates(sim, count=2)
+
+    suggested, descriptions = await run_with_key(sim, RECOVERY, partial(_suggest_peers, Request(new=NEW_FILE)))
+    assert suggested == {id_of(2): True, id_of(SECOND_PEER): False}
+    assert [peer for peer, text in descriptions.items() if "the one that you joined with" in text] == [id_of(2)]
 
     # The thief keeps its own peer, and drops the owner's.
     choice = PeerChoice(keep=(id_of(SECOND_PEER),), drop=(id_of(2)[-8:],))

@@ -10,7 +10,9 @@ from msgspec.structs import replace
 from peers.cli.charter.text import print_charter
 from peers.cli.governing import _accept_in_order
 from peers.cli.passport import _new_revocation
+from peers.cli.run.ban import _new_revocations
 from peers.cli.run.kept_peers import PeerChoice, choose_peers
+from swarm.chain.absent_voters import is_still_admitted
 from swarm.chain.restarts import ballot_term, check_signers
 from swarm.chain.run import Run
 from swarm.charter import epochs, holdings, key_change, passport, proposal
@@ -25,7 +27,7 @@ from swarm.charter.restart import SignedRestart
 from swarm.charter.revocation import LEAVES, Revocation, SignedRevocation
 from swarm.charter.signing import SignedCharter
 from swarm.charter.withdrawal import Withdrawal
-from swarm.errors import CharterError, PassportError, ProtocolError
+from swarm.errors import CharterError, PassportError, ProtocolError, UsageError
 from swarm.governance.statements import id_of
 from swarm.governance.wording import effects
 from swarm.identity.key import Identity
@@ -69,7 +71,7 @@ def change(
         peers=[OWN_PEER],
         epoch=rules.epoch,
         term=term,
-        earlier_changes=len(rules.revoked.key_changes),
+        revocations=rules.revocations_to_keep(history_in(rules)),
     )
     return epochs.encode(signed)
 
@@ -98,9 +100,27 @@ def received(rules: Rules, documents: Sequence[bytes]) -> Rules:
     return newest_of(rules, DocumentStore(MemoryStore()).take(rules, documents))
 
 
+def signed_by(rules: Rules, revocation: Revocation, signers: Sequence[Identity]) -> bytes:
+    document = SignedRevocation(revocation=revocation)
+    for signer in signers:
+        document = proposal.add_signature(document, rules, signer)
+    return proposal.encode(document)
+
+
 def leave(rules: Rules, key: Identity) -> bytes:
-    document = SignedRevocation(revocation=Revocation(run_id=rules.run_id, key=key.peer_id, reason=LEAVES))
-    return proposal.encode(proposal.add_signature(document, rules, key))
+    return signed_by(rules, Revocation(run_id=rules.run_id, key=key.peer_id, reason=LEAVES), [key])
+
+
+def withdraw(rules: Rules, key: Identity, first_round: int = 3) -> bytes:
+    data = Withdrawal(id="a" * 64, member="m0", kind="dataset", first_round=first_round)
+    return signed_by(rules, Revocation(run_id=rules.run_id, key=key.peer_id, reason="no licence", data=data), [key])
+
+
+def ban(rules: Rules, signers: Sequence[Identity], *, peer: PeerId | None = None, digest: str = "") -> bytes:
+    """Return a revocation of the first member's passports, as the first signer's command would write it."""
+    issuer = history_in(rules).key
+    revocation = proposal.new_revocation(rules, signers[0].peer_id, issuer, "noise", peer=peer, passport=digest)
+    return signed_by(rules, revocation, signers)
 
 
 @pytest.mark.parametrize("signer", [OLD, RECOVERY], ids=["member key", "recovery key"])
@@ -122,9 +142,43 @@ def test_the_new_key_takes_over_and_only_listed_peers_stay(signer: Identity) -> 
 def test_a_ban_that_names_the_first_key_covers_a_peer_of_the_new_one() -> None:
     rules = apply_document(RULES, change(RULES, RECOVERY, NEW))
     revocation = _new_revocation(rules, NEW, OWN_PEER, None, OLD.peer_id, "stolen")
-    ban = proposal.add_signature(SignedRevocation(revocation=revocation), rules, NEW)
 
-    assert verdict_on(apply_document(rules, proposal.encode(ban)), NEW, OWN_PEER) == Refused(Reason.REVOKED)
+    banned = apply_document(rules, signed_by(rules, revocation, [NEW]))
+
+    assert verdict_on(banned, NEW, OWN_PEER) == Refused(Reason.REVOKED)
+
+
+@pytest.mark.parametrize("signer", [OLD, RECOVERY], ids=["member key", "recovery key"])
+def test_a_ban_by_the_others_outlasts_a_key_change(signer: Identity) -> None:
+    signed = RULES.issue_passport(OLD, OWN_PEER, "DE", passport.RUN_END, CREATED_S)
+    peer_banned = apply_document(RULES, ban(RULES, OTHERS, peer=OWN_PEER))
+    passport_revoked = apply_document(RULES, ban(RULES, OTHERS, digest=passport.digest(signed)))
+
+    for banned in (peer_banned, passport_revoked):
+        rules = apply_document(banned, change(banned, signer, NEW))
+        assert rules.admit(signed, OWN_PEER, CREATED_S) == Refused(Reason.REVOKED)
+        assert rules.revocation_reason(signed) == "noise"
+
+    rules = apply_document(peer_banned, change(peer_banned, signer, NEW))
+    assert verdict_on(rules, NEW, OWN_PEER) == Refused(Reason.REVOKED)
+    assert not is_still_admitted(rules, OWN_PEER, "m0", None)
+
+
+def test_a_rival_change_after_a_rollback_does_not_undo_an_expulsion() -> None:
+    rival, recorded = sorted((change(RULES, OLD, NEW), change(RULES, OLD, NEWER)), key=epochs.digest_of)
+    expulsion = ban(apply_document(RULES, recorded), OTHERS)
+
+    assert received(RULES, [recorded, expulsion, rival]).member_keys == {key.peer_id for key in OTHERS}
+
+
+def test_a_thief_can_ban_the_owners_peer_only_until_the_recovery() -> None:
+    banned = apply_document(RULES, ban(RULES, [OLD], peer=OWN_PEER))
+    recovered = apply_document(banned, change(banned, RECOVERY, NEW))
+
+    assert verdict_on(banned, OLD, OWN_PEER) == Refused(Reason.REVOKED)
+    assert isinstance(verdict_on(recovered, OLD, OWN_PEER), Admitted)
+    with pytest.raises(CharterError, match="needs valid signatures of 3"):
+        apply_document(RULES, make_revocation(RULES.run_id, OLD.peer_id, [OLD], peer=OWN_PEER))
 
 
 def test_the_recovery_key_signs_no_passport_for_a_peer() -> None:
@@ -170,6 +224,24 @@ def test_too_many_rivals_cancel_each_other() -> None:
     assert received(RULES, rivals) == received(RULES, rivals[::-1]) == RULES
 
 
+def test_rivals_by_recovery_keys_cannot_fill_a_node_without_records() -> None:
+    store = DocumentStore(MemoryStore())
+    keys = (peer_identity(600 + number) for number in count())
+
+    def flood(rules: Rules, signer: Identity, depth: int) -> None:
+        """Send three rivals, each of which beats the last, and names a recovery key that signs rivals of its own."""
+        key_of = {change(rules, signer, OLD, recovery_key=key): key for key in islice(keys, 3)}
+        for data in sorted(key_of, key=epochs.digest_of, reverse=True):
+            if store.take(RULES, [data]) and depth > 1:
+                flood(apply_document(rules, data), key_of[data], depth - 1)
+
+    flood(RULES, RECOVERY, 4)
+
+    assert len(store.held) == 4 * 3
+    assert history_in(newest_of(RULES, store.held)).position == (1, 0)
+    assert received(RULES, store.held[::-1]) == newest_of(RULES, store.held)
+
+
 def test_rivals_of_rivals_cannot_fill_a_node_without_records() -> None:
     store = DocumentStore(MemoryStore())
     keys = (peer_identity(600 + number) for number in count())
@@ -183,8 +255,8 @@ def test_rivals_of_rivals_cannot_fill_a_node_without_records() -> None:
 
     flood(RULES, OLD, 4)
 
-    # Of 120 changes, it takes three rivals at each of four places, and the children of the later two at three of them.
-    assert len(store.held) == 4 * 3 + 3 * 2 * 3
+    # Of 120 changes, it takes three rivals at each of four places.
+    assert len(store.held) == 4 * 3
     assert history_in(newest_of(RULES, store.held)).position == (0, 1)
     assert received(RULES, store.held[::-1]) == newest_of(RULES, store.held)
     store.take(RULES, [change(RULES, RECOVERY, NEW)])
@@ -270,14 +342,57 @@ def test_a_node_without_records_verifies_what_each_key_signed_in_its_time() -> N
 def test_a_withdrawal_of_data_outlasts_the_key_that_signed_it_and_a_rollback() -> None:
     first_change = change(RULES, OLD, NEW)
     rules = apply_document(RULES, first_change)
-    data = Withdrawal(id="a" * 64, member="m0", kind="dataset", first_round=3)
-    revocation = Revocation(run_id=RULES.run_id, key=NEW.peer_id, reason="no licence", data=data)
-    withdrawal = proposal.encode(proposal.add_signature(SignedRevocation(revocation=revocation), rules, NEW))
+    withdrawal = withdraw(rules, NEW)
+    withdrawn = apply_document(rules, withdrawal)
 
-    reapplied = newest_of(RULES, [change(rules, RECOVERY, NEWER), withdrawal, first_change])
+    recovery = change(withdrawn, RECOVERY, NEWER)
 
-    assert reapplied.revoked.withdrawals == (revocation,)
-    assert history_in(reapplied).key == NEWER.peer_id
+    for order in permutations((recovery, withdrawal, first_change)):
+        assert received(RULES, order).in_force == apply_document(withdrawn, recovery).in_force
+    # A node may have missed the first change, or have followed a rival.
+    assert received(RULES, [recovery, withdrawal]).revoked.withdrawals == withdrawn.revoked.withdrawals
+
+
+@pytest.mark.parametrize(
+    "by_thief",
+    [
+        withdraw(RULES, OLD, first_round=1),
+        make_revocation(RULES.run_id, OTHERS[2].peer_id, [OLD, *OTHERS[:2]]),
+        leave(RULES, OLD),
+    ],
+    ids=["withdrawal", "expulsion", "departure"],
+)
+def test_a_recovered_key_signs_no_revocation_after_a_rollback_or_on_a_node_without_records(by_thief: bytes) -> None:
+    by_owner = withdraw(RULES, OLD)
+    withdrawn = apply_document(RULES, by_owner)
+    recovery = change(withdrawn, RECOVERY, NEW)
+
+    assert isinstance(judge(RULES, [by_owner, recovery], by_thief), Rejected)
+    for order in permutations((by_owner, recovery, by_thief)):
+        assert received(RULES, order).in_force == apply_document(withdrawn, recovery).in_force
+
+
+def test_a_recovery_that_never_applies_does_not_block_a_revocation() -> None:
+    impostor = edited(change(RULES, RECOVERY, NEW), [THIEF, NEW], signer=THIEF.peer_id)
+
+    assert newest_of(RULES, [impostor, withdraw(RULES, OLD)]).revoked.withdrawals
+
+
+def test_a_change_keeps_the_most_important_revocations_if_there_are_too_many(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(key_change, "MAX_KEPT_REVOCATIONS", 2)
+    important = [make_revocation(RULES.run_id, OTHERS[2].peer_id, [OLD, *OTHERS[:2]]), withdraw(RULES, OLD)]
+    own_bans = [ban(RULES, [OLD], peer=peer_identity(600 + number).peer_id) for number in range(4)]
+    recovery = change(apply_record_documents(RULES, [*own_bans, *important], 1), RECOVERY, NEW)
+
+    reapplied = newest_of(RULES, [*own_bans, *important, recovery])
+
+    assert reapplied.in_force == apply_record_documents(RULES, [*important, recovery], 1).in_force
+
+
+@pytest.mark.parametrize("listed", [("A" * 32,), ("a" * 64,), ("a" * 32,) * (key_change.MAX_KEPT_REVOCATIONS + 1)])
+def test_a_change_with_a_malformed_list_of_revocations_is_refused(listed: tuple[str, ...]) -> None:
+    with pytest.raises(CharterError, match="revocation"):
+        apply_document(RULES, edited(change(RULES, OLD, NEW), [OLD, NEW], revocations=listed))
 
 
 def test_the_recovery_key_undoes_a_departure_but_no_expulsion() -> None:
@@ -354,12 +469,23 @@ def test_a_first_peer_whose_passport_is_revoked_stays_only_if_it_is_named() -> N
         steering.first_peers_of.return_value = {OWN_PEER}
         return choose_peers(steering, history_in(rules), RECOVERY.peer_id, PeerChoice(keep=keep))[OWN_PEER]
 
-    revocation = make_revocation(RULES.run_id, OLD.peer_id, [OLD], passport=passport.digest(signed))
+    revocation = ban(RULES, [OLD], digest=passport.digest(signed))
     assert not stays(revocation)
     assert not stays(revocation, is_shown=False)
     assert stays(revocation, keep=(OWN_PEER,))
-    assert stays(make_revocation(RULES.run_id, OLD.peer_id, [OLD], passport="a" * 64))
+    assert stays(ban(RULES, [OLD], digest="a" * 64))
     assert stays(leave(RULES, OLD))
+    for is_shown in (True, False):
+        with pytest.raises(UsageError, match="banned for good"):
+            stays(ban(RULES, OTHERS, peer=OWN_PEER), is_shown=is_shown, keep=(OWN_PEER,))
+
+
+def test_the_others_can_make_a_members_own_ban_final() -> None:
+    rules = apply_document(RULES, ban(RULES, [OLD], peer=OWN_PEER))
+
+    assert not _new_revocations(rules, OLD.peer_id, OWN_PEER, "m0", "noise")
+    (revocation,) = _new_revocations(rules, OTHERS[0].peer_id, OWN_PEER, "m0", "noise")
+    assert revocation.is_final
 
 
 # --- restarts ---------------------------------------------------------------------------------------------------------
@@ -445,6 +571,23 @@ def test_a_rollback_may_lead_to_a_round_before_the_recovery_key_was_named() -> N
     for known in (replaced, with_another):
         with pytest.raises(ProtocolError, match="keys that have not been replaced"):
             check_signers(document, run, known)
+
+
+def test_a_run_of_0_10_gets_bans_that_its_peers_can_read() -> None:
+    assert b"ends_with_key" not in ban(EARLIER, [OLD], peer=OWN_PEER)
+
+    revocation = Revocation(run_id=EARLIER.run_id, key=OLD.peer_id, peer=OWN_PEER, reason="x", ends_with_key=True)
+    with pytest.raises(CharterError, match="older releases"):
+        apply_document(EARLIER, signed_by(EARLIER, revocation, [OLD]))
+
+
+def test_a_replaced_key_cannot_expel_its_member_in_a_round_before_the_recovery_key_was_named() -> None:
+    amendment = make_amendment(EARLIER, OTHERS, needs="0.11", members=naming(RECOVERY, OLD).members)
+    recovery = change(apply_document(EARLIER, amendment), RECOVERY, NEW)
+    expulsion = make_revocation(EARLIER.run_id, OLD.peer_id, [OLD])
+
+    assert NEW.peer_id in newest_of(EARLIER, [amendment, recovery, expulsion]).member_keys
+    assert isinstance(judge(EARLIER, [amendment, recovery], expulsion), Rejected)
 
 
 def test_the_others_cannot_give_a_member_a_recovery_key() -> None:

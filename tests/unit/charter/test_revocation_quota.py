@@ -4,11 +4,13 @@ import random
 
 import pytest
 
+from peers.cli.run.ban import _check_quota
 from swarm.chain.run import Run
 from swarm.charter import holdings
 from swarm.charter.epochs import Rules, decode
 from swarm.charter.holdings import Accepted, Rejected, judge, newest_of
 from swarm.charter.proposal import count_signatures
+from swarm.errors import UsageError
 from tests.governing import change_charter, make_revocation
 from tests.simulation import MEMBER_KEYS, make_charter, peer_identity
 
@@ -80,6 +82,18 @@ def test_a_member_that_has_used_up_its_quota_is_asked_for_more_signatures() -> N
 
     assert count_signatures(decode(last_alone), newest_of(rules, earlier)) == (1, 1)
     assert count_signatures(decode(one_more), newest_of(rules, [*earlier, last_alone])) == (1, rules.threshold)
+
+
+def test_the_command_refuses_bans_that_would_together_exceed_the_quota() -> None:
+    rules = rules_with(faults=1)
+    first, *others = own_revocations(rules, QUOTA + 1)
+    rules = newest_of(rules, [first])
+    documents = [decode(data) for data in others]
+
+    _check_quota(rules, FLOODER.peer_id, documents[:-1])
+    _check_quota(rules, MEMBERS[1].peer_id, documents)
+    with pytest.raises(UsageError, match="nobody was banned"):
+        _check_quota(rules, FLOODER.peer_id, documents)
 
 
 def test_a_run_without_faults_has_no_quota() -> None:

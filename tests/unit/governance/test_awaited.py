@@ -43,9 +43,11 @@ def test_nobody_is_missed_once_a_finishing_run_has_ended() -> None:
 
 
 def test_a_log_gets_only_what_is_new() -> None:
-    with_proposal = replace(WITHOUT_M2, proposals=("proposal 1: \x1b[2J",))
+    with_proposal = replace(WITHOUT_M2, proposals=("proposal 1: \x1b[2J",), needs_signature=True)
+    for_others = replace(with_proposal, needs_signature=False)
 
     assert describe_news(WITHOUT_M2, with_proposal, "sign") == ["proposal 1: ?[2J", "to read and sign: sign"]
+    assert describe_news(WITHOUT_M2, for_others, "sign") == ["proposal 1: ?[2J"]
     assert describe_news(WITHOUT_M2, NOTHING_AWAITED, "sign") == ["no longer waiting for m2"]
 
 

@@ -12,11 +12,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from swarm.chain.restarts import ballot_term
+from swarm.chain.run import Run
 from swarm.charter import epochs, proposal
 from swarm.charter.amendment import SignedAmendment
 from swarm.charter.epochs import Rules
+from swarm.charter.key_change import KeyHistory, new_key_change
+from swarm.charter.manifest import Founders
 from swarm.charter.restart import Restart, SignedRestart
 from swarm.errors import CharterError
+from swarm.governance.awaited import NOTHING_AWAITED, with_open_matters
 from swarm.governance.board import Board
 from swarm.governance.invitations import DECLINED, UNKNOWN, USED, VALID_S, reply_to, ticket_of
 from swarm.governance.statements import MAX_OPEN_PER_MEMBER, id_of
@@ -179,6 +184,38 @@ def test_board_shows_a_delayed_start_and_hides_an_outdated_recovery() -> None:
     (entry,) = board.proposals(head=1)
 
     assert "only from round 1,000,000,000" in describe_proposal(entry, RULES)
+
+
+def members_asked_to_sign(board: Board) -> list[str | None]:
+    """Return the members whose peers ask for a signature, with None for a server."""
+    names = (None, "m0", "m1", "m2")
+    return [name for name in names if with_open_matters(NOTHING_AWAITED, board, 0, name).needs_signature]
+
+
+def test_only_members_whose_signature_is_missing_are_asked_for_it() -> None:
+    board = open_board()
+    sign_and_post(board, EXTENSION, M0)
+    assert members_asked_to_sign(board) == [None, "m1", "m2"]
+
+    for member in (M1, M2):
+        sign_and_post(board, EXTENSION, member)
+    assert members_asked_to_sign(board) == []
+
+
+def test_a_rollback_waits_only_for_founders_and_is_over_once_a_key_change_names_its_term() -> None:
+    founders = Founders(keys=(M0.peer_id, M1.peer_id), threshold=2)
+    rules = Rules.genesis(replace(RULES.charter, needs="0.11", founders=founders))
+    board = Board(lambda: (rules, 1), lambda: CREATED_S)
+    restart = Restart(run_id=rules.run_id, term=1, round=0, record="", peers=(STRANGER.peer_id,), undoes=5)
+    board.merge([board.statement_for([proposal.add_signature(SignedRestart(restart=restart), rules, M0)], M0)])
+    assert members_asked_to_sign(board) == [None, "m1"]
+
+    term = ballot_term(Run(rules.charter), restart)
+    history = KeyHistory(rules.charter.members[1])
+    change = new_key_change(history, M1, run_id=rules.run_id, key=OTHER_STRANGER, epoch=0, term=term)
+    rules = epochs.apply_document(rules, epochs.encode(change))
+
+    assert not board.proposals(head=0)
 
 
 def test_amendment_that_needs_an_invalid_release_is_refused() -> None:

@@ -14,6 +14,7 @@ from benchmarks.memory_network import MemoryDHT, MemoryNetwork
 from swarm.chain.run import Run
 from swarm.charter import epochs
 from swarm.charter import passport as passports
+from swarm.charter.key_change import KeyHistory, new_key_change
 from swarm.charter.manifest import Member, Region
 from swarm.identity.key import Identity
 from swarm.net import wire
@@ -182,6 +183,25 @@ async def test_a_run_is_watched_past_its_first_expiry_and_is_over_by_the_charter
     server.documents = (make_amendment(expired_run.rules, ENOUGH_SIGNERS, run={"expires": FAR_FUTURE_S}),)
     await observer.poll(times=1)
     assert not any("the run is over" in remark for remark in observer.dashboard.remarks)
+
+
+@in_virtual_time
+async def test_a_member_is_told_if_its_key_is_replaced_while_it_watches() -> None:
+    run = Run(change_charter(small_charter(), needs="0.11"))
+    network = MemoryNetwork(seed=0)
+    server = BootstrapStandIn(network, SERVER, run.charter)
+    await server.open()
+    observer = Observer(network, run, has_passport=True)
+    observer.watcher.is_member = True
+    await observer.watcher.poll(1)
+    assert not any("has been replaced" in remark for remark in observer.dashboard.remarks)
+
+    history = KeyHistory(run.charter.members[0])
+    change = new_key_change(history, MEMBER_KEYS[0], run_id=run.id, key=NEW_MEMBER, epoch=0, term=0)
+    server.documents = (epochs.encode(change),)
+    await observer.watcher.poll(DOCUMENTS_EVERY)
+
+    assert any("the key of m0 has been replaced" in remark for remark in observer.dashboard.remarks)
 
 
 @in_virtual_time
