@@ -162,6 +162,8 @@ MOVED_TYPES = {
     "peers.tools.build.record.Settings": "peers.tools.build.settings.Settings",
     "peers.tools.build.record.TaskLimits": "peers.tools.build.settings.TaskLimits",
     "peers.tools.build.record._Part": "peers.tools.build.settings.ManifestPart",
+    "peers.fingerprint._Known": "peers.data.fingerprint.Fingerprint",
+    "peers.data.fingerprint._Known": "peers.data.fingerprint.Fingerprint",
     "swarm.charter.manifest.Adapter": "swarm.charter.model.Adapter",
     "swarm.charter.manifest.Model": "swarm.charter.model.Model",
     "swarm.sovereignty.signed.Receipt": "swarm.sovereignty.signed.FrameReceipt",

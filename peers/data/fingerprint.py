@@ -21,20 +21,17 @@ from swarm.sovereignty.files.labelling import LabelledFile
 from swarm.storage.disk import replace_file
 
 CACHE_NAME = "fingerprints.json"
+EMPTY_FILE_DIGEST = blake3.blake3().hexdigest()
 _OWNER_ONLY = 0o600
 _CHUNK_BYTES = 2**20
 
 
-class _Known(msgspec.Struct, frozen=True, array_like=True):
+class Fingerprint(msgspec.Struct, frozen=True, array_like=True):
     """A file's digest, and the size and modification time for which that is valid."""
 
     size: int
     changed_ns: int
     digest: str
-
-
-Fingerprint = _Known
-"""The type's name for other modules. `swarm/versioning/releases.json` lists its stored fields under the private one."""
 
 
 def data_used(

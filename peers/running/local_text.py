@@ -102,6 +102,9 @@ class JobText:
             restrictions=self._restrictions,
             held_out=self._held_out_restrictions,
             data=tuple(DataUsed.of(dataset) for dataset in policy.datasets if Use.SHARED_BASE in dataset.uses),
+            held_out_data=tuple(
+                DataUsed.of(dataset) for dataset in policy.datasets if Use.SHARED_BASE not in dataset.uses
+            ),
             services=self._services,
             figures_to=policy.figures_to,
         )

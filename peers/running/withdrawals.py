@@ -80,7 +80,7 @@ def _read_done(state: Path) -> _Done:
 
 def refuse_earlier_jobs(state: Path, cluster: Path) -> None:
     """Raise `StateError` if a cluster's folder has a job from before a withdrawal, which may still use the data."""
-    count = len(read_withdrawn(state))
+    count = sum(not data.is_acknowledgement for data in read_withdrawn(state))
     marker = str(count).encode()
     if not count or read_file(cluster / _CLUSTER_FILE) == marker:
         return

@@ -4,9 +4,11 @@ The statement is part of a revocation (`revocation.py`), so the member signs it 
 says that no round before `first_round` counted the data, and that no update of the member does from that record on.
 Only the member's own ledgers can show whether this is true. `swarm.chain.withdrawals` finds the affected rounds.
 
-The statement names no file and quotes no text, unless the member chooses to give a `name`.
+The statement names no file and quotes no text, unless the member chooses to give a `name`. It has no digest that a
+holder of the data could test either, because it reaches strangers with every export, and they could test their guesses.
 """
 
+from itertools import chain
 from typing import Literal
 
 import msgspec
@@ -41,6 +43,10 @@ class Withdrawal(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """The member's peers on whose ledgers the statement rests."""
     assumed: tuple[PeerId, ...] = ()
     """The member's peers whose ledgers were missing, so that all of their updates count as made from the data."""
+    unaffected: tuple[PeerId, ...] = ()
+    """The member's other peers that never had the data."""
+    stopped: tuple[PeerId, ...] = ()
+    """The member's peers on other machines, where it has withdrawn the data by a separate command."""
 
 
 def check_withdrawal(withdrawal: Withdrawal) -> None:
@@ -54,11 +60,12 @@ def check_withdrawal(withdrawal: Withdrawal) -> None:
     if withdrawal.clean_record:
         check_digest("the withdrawal's clean record", withdrawal.clean_record)
 
-    if max(len(withdrawal.artefacts), len(withdrawal.peers), len(withdrawal.assumed)) > MAX_LISTED:
+    peer_lists = (withdrawal.peers, withdrawal.assumed, withdrawal.unaffected, withdrawal.stopped)
+    if max(map(len, (withdrawal.artefacts, *peer_lists))) > MAX_LISTED:
         raise CharterError(f"the withdrawal lists more than {MAX_LISTED} artefacts or peers")
     for artefact in withdrawal.artefacts:
         check_digest("an artefact of the withdrawal", artefact)
-    for peer in (*withdrawal.peers, *withdrawal.assumed):
+    for peer in chain(*peer_lists):
         check_peer_id("a peer of the withdrawal", peer)
 
 

@@ -3,15 +3,20 @@
 Each line of `STATE/withdrawn.jsonl` identifies one data set or file by its name, its paths and the digests of its
 content, so that the peer recognises it under another name too. The list never leaves the machine. Other members see
 only the `id` of a line, in the member's signed statement (`swarm.charter.withdrawal`) and in the ledger.
+
+A new folder, or one from a backup, lacks that line, and cannot tell from the statement which data is meant. Its peer
+then sends nothing until the operator has made sure that the data is gone, which adds an *acknowledgement* to the list.
 """
 
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
 import msgspec
 
-from swarm.charter.withdrawal import DataKind
+from swarm.charter.withdrawal import DataKind, Withdrawal
 from swarm.errors import disk_errors
+from swarm.identity.peer_id import PeerId
 from swarm.sovereignty import statements
 from swarm.sovereignty.sessions import append_private_line
 from swarm.versioning import serialization
@@ -43,6 +48,16 @@ class WithdrawnData(msgspec.Struct, frozen=True, kw_only=True):
     sources: tuple[str, ...] = ()
     """The names of the data sets with any of those versions."""
 
+    @classmethod
+    def acknowledging(cls, statement: Withdrawal, at: float) -> "WithdrawnData":
+        """Return the entry by which an operator declares that a peer has none of a statement's data."""
+        return cls(id=statement.id, salt=b"", at=at, kind="dataset", name="")
+
+    @property
+    def is_acknowledgement(self) -> bool:
+        """Whether this entry only answers a statement, and matches no data."""
+        return not self.name
+
     def is_in(self, source: str, version: str) -> bool:
         """Return whether the data set with this name and version is known to contain some of the data."""
         return (self.kind == "dataset" and source == self.name) or version in self.versions
@@ -68,6 +83,39 @@ def read_withdrawn(state: Path) -> tuple[WithdrawnData, ...]:
         with suppress(msgspec.DecodeError, UnicodeDecodeError, RecursionError):
             withdrawn.append(msgspec.json.decode(line, type=WithdrawnData))
     return tuple(withdrawn)
+
+
+def find_unanswered(
+    own_statements: Sequence[Withdrawal], withdrawn: Sequence[WithdrawnData], peer: PeerId | None
+) -> list[Withdrawal]:
+    """Return those of a member's statements whose data one of its peers may still have, given that peer's list."""
+    listed_ids = {data.id for data in withdrawn}
+    unanswered = [
+        statement for statement in own_statements if statement.id not in listed_ids and peer not in statement.unaffected
+    ]
+    # A separate command has drawn an id of its own, so only the numbers show whether a backup has lost its entry.
+    separate_ids = _ids_of_stopped(unanswered, peer)
+    unstated_ids = listed_ids - {statement.id for statement in own_statements}
+    if len(unstated_ids) >= len(separate_ids):
+        return [statement for statement in unanswered if statement.id not in separate_ids]
+    return unanswered
+
+
+def has_unstated(run_statements: Sequence[Withdrawal], withdrawn: Sequence[WithdrawnData], peer: PeerId | None) -> bool:
+    """Return whether a peer's list has data that none of the run's statements stands for, under any id."""
+    stated_ids = {statement.id for statement in run_statements}
+    unstated_ids: set[str] = set()
+    for data in withdrawn:
+        if data.is_acknowledgement:
+            unstated_ids.clear()  # The operator has withdrawn these in answer to that statement.
+        elif data.id not in stated_ids:
+            unstated_ids.add(data.id)
+    return len(unstated_ids) > len(_ids_of_stopped(run_statements, peer))
+
+
+def _ids_of_stopped(candidates: Iterable[Withdrawal], peer: PeerId | None) -> set[str]:
+    """Return the ids of the statements by which the data was withdrawn separately on this peer's machine."""
+    return {statement.id for statement in candidates if peer in statement.stopped}
 
 
 class WithdrawnList:

@@ -142,7 +142,9 @@ class Decisions:
         events: list[Event] = []
         for withdrawal_id, at in times_s.items():
             data = listed.get(withdrawal_id)
-            name = "data" if data is None else f'the {describe_kind(data.kind)} "{data.name}"'
+            name = (
+                "data" if data is None or data.is_acknowledgement else f'the {describe_kind(data.kind)} "{data.name}"'
+            )
             effect = "The ledger does not confirm this yet."
             if withdrawal_id in self._withdrawn_at_s:
                 effect = "This machine trains on it no more."

@@ -3,8 +3,8 @@
 A ledger's *head* is a signed hash of its entries so far. Other peers keep such heads as its *notaries*, so that a
 rewritten ledger is noticed. A *tier* is the audience of an export, and decides how much of each entry it sees.
 
-The group also has `evidence`, which verifies proofs of other peers' faults, `withdraw`, which traces a withdrawn data
-set, and `canaries` and `extraction`, which test whether a model has memorised random secrets that were planted in its
+The group also has `evidence`, which verifies proofs of other peers' faults, `withdraw` and `acknowledge` for withdrawn
+data, and `canaries` and `extraction`, which test whether a model has memorised random secrets that were planted in its
 training text.
 """
 
@@ -18,6 +18,7 @@ from peers.cli import arguments
 from peers.cli.output import JsonFlag, print_result
 from peers.privacy import extraction as canary_test
 from peers.privacy.extraction import REFERENCES, THRESHOLD_BITS
+from peers.tools.cli.acknowledge import acknowledge
 from peers.tools.cli.evidence import evidence
 from peers.tools.cli.withdraw import withdraw
 from swarm.clock import unix_s
@@ -197,6 +198,7 @@ def export(
 
 app.command("evidence")(evidence)
 app.command("withdraw")(withdraw)
+app.command("acknowledge")(acknowledge)
 app.command("canaries")(canaries)
 app.command("extraction")(extraction)
 

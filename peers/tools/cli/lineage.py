@@ -153,6 +153,7 @@ def verify(
     from peers.provenance.withdrawn import is_affected
     from peers.tools.lineage.notices import unstated_notice, withdrawal_fields
     from peers.tools.lineage.unsigned import verify_export
+    from peers.tools.lineage.unstated import first_unstated_round
     from peers.tools.lineage.verify import verify as verify_statement
 
     if state is not None and invite is not None:
@@ -168,15 +169,28 @@ def verify(
         if card_position is None:
             verdict = verify_statement(model, records, run_id, initial_weights)
             document = _statement_fields(verdict)
+            model_round = verdict.statement.predicate.base.round
         else:
             verdict = verify_export(model, card_position, records, run_id, initial_weights)
             document = _export_fields(verdict)
+            model_round = card_position.round
 
-    warnings = unstated_notice(state, verdict.withdrawals) if state is not None and document["round"] else []
-    document = {"valid": True, **document, **withdrawal_fields(verdict.withdrawals), "warnings": warnings}
-    lines = [verdict.text, *(f"warning: {warning}" for warning in warnings)]
+    lines = [verdict.text]
+    warnings: list[str] = []
+    unstated_round = 0
+    if state is not None and model_round:
+        unstated_round = first_unstated_round(state, verdict.withdrawals, until=model_round)
+        warnings = [] if unstated_round else unstated_notice(state, verdict.withdrawals)
+    if unstated_round:
+        cause = f"round {unstated_round} counted data that the peer in {state} has withdrawn"
+        lines.insert(0, f"affected by withdrawn data: {cause}. The run's records do not state this, and give:")
+    lines += [f"warning: {warning}" for warning in warnings]
+
+    affected = is_affected(verdict.withdrawals) or unstated_round > 0
+    document = {"valid": True, **document, **withdrawal_fields(verdict.withdrawals)}
+    document |= {"affected": affected, "first_unstated_round": unstated_round, "warnings": warnings}
     print_result(document, "\n".join(lines), as_json=json)
-    if is_affected(verdict.withdrawals):
+    if affected:
         raise LineageError(f"{model} is affected by withdrawn data: make it again from a retrained Shared Base")
 
 

@@ -10,6 +10,7 @@ The command has three steps, and repeating it continues where it has stopped:
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -17,7 +18,8 @@ import typer
 from peers.cli import arguments
 from peers.cli.long_work import ProgressReporter
 from peers.cli.output import JsonFlag, print_message
-from peers.cli.run.visit import InviteArgument, KeyOption, Outcome, Visit, YesFlag, check_member, should_ask, visit_run
+from peers.cli.run.visit import InviteArgument, KeyOption, Outcome, Visit, check_member, should_ask, visit_run
+from peers.terminal.figures import format_count, format_size
 from peers.tools.cli.withdraw import (
     DataArgument,
     StatesOption,
@@ -30,13 +32,18 @@ from swarm.charter.amendment import check_reason
 from swarm.charter.checks import check_name
 from swarm.charter.revocation import NO_REASON, Revocation, SignedRevocation
 from swarm.charter.rules import SECURE_MEMBERS
+from swarm.charter.withdrawal import describe_kind
 from swarm.errors import CharterError, TapestryError, UsageError
 from swarm.identity.peer_id import PeerId
+from swarm.sovereignty.files.data_folder import format_file_count
+from swarm.text.escaping import printable
+from swarm.text.names import format_names
 
 if TYPE_CHECKING:
     from peers.tools.lineage.stopping import Stopped
     from peers.tools.lineage.withdrawal import Folders, WithdrawalReport
     from swarm.observer.steering import Steering
+    from swarm.sovereignty.withdrawn import WithdrawnData
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -68,7 +75,7 @@ def withdraw(
     anyway: Annotated[
         bool, typer.Option("--anyway", help="Accept a data set that only a lost peer has trained on.")
     ] = False,
-    yes: YesFlag = False,
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask before withdrawing or signing.")] = False,
     as_json: JsonFlag = False,
 ) -> None:
     """Take back a data set or a file: stop training on it at once, and propose to retrain the model without it.
@@ -83,6 +90,8 @@ def withdraw(
     stopped_peers = frozenset(arguments.parse_peer(text, "--stopped") for text in stopped or ())
     folders = read_arguments(dataset, state, unaffected)
     _check_target(invite, folders, anyway=anyway)
+    if should_ask(yes=yes):
+        _confirm_target(folders)
 
     done_here = withdraw_locally(folders)
     request = Request(
@@ -119,6 +128,38 @@ def _check_target(invite: str, folders: "Folders", *, anyway: bool) -> None:
     unknown_name = describe_unknown_name(folders)
     if unknown_name and not anyway:
         raise UsageError(f"{unknown_name}. Nothing was withdrawn. If a lost peer had that data set, add --anyway")
+
+
+def _confirm_target(folders: "Folders") -> None:
+    """Show what the typed name stands for, and end the command unless the user agrees. A repetition asks nothing."""
+    from peers.tools.lineage.stopping import is_withdrawn
+
+    if all(is_withdrawn(folders.data, state) for state in folders.states):
+        return
+    for line in _describe_target(folders.data):
+        print_message(printable(line))
+    print_message("your peers will never train on it again, even under another name. This cannot be undone")
+    typer.confirm("withdraw it?", abort=True, err=True)
+
+
+def _describe_target(data: "WithdrawnData") -> list[str]:
+    """Name the data with its files and their present size, and the data sets that have any of its text."""
+    subject = f"this is the {describe_kind(data.kind)} {data.name!r}"
+    paths = [Path(path) for path in data.paths]
+    present = [path for path in paths if path.is_file()]
+    if paths:
+        size = format_size(sum(path.stat().st_size for path in present))
+        lines = [f"{subject}: {format_file_count(paths)}, {size}"]
+    else:
+        lines = [f"{subject}, of whose files these state folders have no list"]
+    if len(present) < len(paths):
+        lines.append(f"already moved or deleted: {format_count(len(paths) - len(present), 'file')}")
+
+    if not data.sources:
+        lines.append("no peer of these state folders has used it")
+    elif data.sources != (data.name,):
+        lines.append(f"its text is or was in these data sets: {format_names(data.sources)}")
+    return lines
 
 
 def _wait_for_peers(request: Request) -> list[str]:
@@ -187,16 +228,32 @@ async def withdraw_in_run(request: Request, visit: Visit, *, signs: bool = True)
 
     outcome = _describe(request, withdrawal)
     outcome.add(*stated.lines, **stated.fields)
+    ended_states = _ended_by_withdrawal(request.folders)
     if not first_round:
         outcome.add("the run's model has not seen the data, so there is nothing to retrain", in_force=True)
     elif first_round > withdrawal.last_round:
         outcome.add(f"round {first_round} may count the data: to retrain, type this command again after that round")
     elif not request.retrains:
         outcome.add("the model keeps what it has learnt: to retrain, type this command again without --no-retrain")
+    elif ended_states:
+        # Without that peer, the rollback would give up more rounds than it has to.
+        outcome.add(
+            f"no rollback is proposed yet, because the peer in {ended_states[0]} keeps the clean base and has ended. "
+            "Start it without the data, or as `tapestry join --no-trainer`, and type this command again",
+            f"if it will not return, type `tapestry run rollback INVITE --identity KEY --before {first_round}`",
+        )
     else:
         own_peers = [trail.peer for trail in withdrawal.trails if trail.peer is not None]
         await propose_retraining(visit, first_round, own_peers, outcome, signs=signs)
     return outcome
+
+
+def _ended_by_withdrawal(folders: "Folders") -> list[Path]:
+    """Return the state folders of the gateways and loops that had the data, and have not been started again."""
+    from peers.running.state_folders import is_in_use
+    from peers.tools.lineage.stopping import is_read_by_script
+
+    return [state for state in folders.states if is_read_by_script(state, folders.data) and not is_in_use(state)]
 
 
 def _member_of(visit: Visit, steering: "Steering") -> str:
@@ -292,7 +349,14 @@ async def _state(
                 "state this one, and the other members see an ordinary rollback: tell them why"
             )
             return Outcome({"is_stated": False}, [text])
-        statement = new_statement(data, withdrawal, member=member, name=request.name, first_round=first_round)
+        statement = new_statement(
+            request.folders,
+            withdrawal,
+            member=member,
+            name=request.name,
+            first_round=first_round,
+            stopped=request.stopped_peers,
+        )
         revocation = Revocation(run_id=rules.run_id, key=visit.key.peer_id, reason=request.reason, data=statement)
     told = describe_revocation(revocation, rules)
     if not signs:

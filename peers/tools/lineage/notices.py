@@ -9,7 +9,9 @@ from peers.models.files import CARD_NAME
 from peers.provenance.withdrawn import AFFECTED_NOTICE, AssessedWithdrawal, is_affected
 from peers.tools.lineage.evidence import EVIDENCE_NAME
 from swarm.charter.withdrawal import describe_withdrawal
-from swarm.sovereignty.withdrawn import read_withdrawn
+from swarm.sovereignty.auditing.stored_heads import owner_of
+from swarm.sovereignty.ledger import LEDGER_NAME
+from swarm.sovereignty.withdrawn import has_unstated, read_withdrawn
 from swarm.storage.disk import read_file, replace_file
 from swarm.text.escaping import printable
 
@@ -67,8 +69,9 @@ def unstated_notice(state: Path, withdrawals: Sequence[AssessedWithdrawal]) -> l
     Raises:
         StateError: the folder cannot be read.
     """
-    stated_ids = {entry.withdrawal.id for entry in withdrawals}
-    if all(data.id in stated_ids for data in read_withdrawn(state)):
+    withdrawn = read_withdrawn(state)
+    statements = [entry.withdrawal for entry in withdrawals]
+    if not withdrawn or not has_unstated(statements, withdrawn, owner_of(state / LEDGER_NAME)):
         return []
     return [
         f"the peer in {state} has withdrawn data without a statement in the run's records, so this model may be "

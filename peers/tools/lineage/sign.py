@@ -178,7 +178,18 @@ def add_withdrawals(
     if not has_records:
         with disk_errors(folder):
             (folder / EVIDENCE_NAME).unlink(missing_ok=True)
-    return msgspec.structs.replace(lineage, withdrawals=withdrawals)
+    return msgspec.structs.replace(lineage, withdrawals=withdrawals, data=_counted_data(lineage, withdrawals))
+
+
+def _counted_data(lineage: Lineage, withdrawals: Sequence[AssessedWithdrawal]) -> tuple[DataSource, ...]:
+    """Return a lineage's data sets, without the withdrawn ones that no round of its Shared Base has counted."""
+    if lineage.kind != "shared-base":
+        return lineage.data  # These are the data sets of a build's own stages.
+    absent: set[str] = set()
+    for entry in withdrawals:
+        if not entry.affects_model:
+            absent.update(entry.withdrawal.artefacts)
+    return tuple(source for source in lineage.data if source.artifact_id not in absent)
 
 
 def _make_lineage(

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from peers.data.shards.own import is_packed
 from peers.running import pausing, withdrawals
-from peers.tools.lineage.withdrawn_data import last_data
+from peers.tools.lineage.withdrawn_data import last_data, unread_datasets
 from swarm import events
 from swarm.clock import pause_s, process_s
 from swarm.errors import StateError, disk_errors
@@ -35,6 +35,11 @@ class Stopped:
     restarted: list[Path] = field(default_factory=list[Path])
     """The state folders whose peers were running, and start again without the data."""
     warnings: list[str] = field(default_factory=list[str])
+
+
+def is_withdrawn(data: WithdrawnData, state: Path) -> bool:
+    """Return whether an earlier command has put exactly this data on a folder's list."""
+    return _find_entry(state, data) is not None
 
 
 def stop_using(data: WithdrawnData, states: Sequence[Path]) -> Stopped:
@@ -71,11 +76,15 @@ def stop_using(data: WithdrawnData, states: Sequence[Path]) -> Stopped:
 
 def _add_once(state: Path, data: WithdrawnData) -> WithdrawnData:
     """Add data to a folder's list unless an earlier command has, and return its entry."""
-    for entry in read_withdrawn(state):
-        if replace(entry, at=data.at) == data:
-            return entry
+    entry = _find_entry(state, data)
+    if entry is not None:
+        return entry
     add_withdrawn(state, data)
     return data
+
+
+def _find_entry(state: Path, data: WithdrawnData) -> WithdrawnData | None:
+    return next((entry for entry in read_withdrawn(state) if replace(entry, at=data.at) == data), None)
 
 
 def _carry_out(state: Path, data: WithdrawnData, stopped: Stopped) -> bool:
@@ -86,13 +95,10 @@ def _carry_out(state: Path, data: WithdrawnData, stopped: Stopped) -> bool:
             stopped.erased += withdrawals.last_erased(state)
             return True
 
-        if not withdrawals.is_watched(state):
-            used = [artefact for artefact in last_data(state) if data.may_be_in(artefact.source, artefact.version)]
-            if not used and not any(is_packed(state, source) for source in data.sources):
-                return True  # This peer has other data, and its next start does the rest.
-            # The node of a script or a cluster's job ends by itself, which frees the folder.
-            if all(artefact.version for artefact in used):
-                return False
+        # A supervisor does the work. The node of a script or a cluster's job ends by itself, which frees the folder.
+        will_stop = withdrawals.is_watched(state) or is_read_by_script(state, data)
+        if not will_stop:
+            return not _may_be_in_use(state, data)  # If this peer has other data, its next start does the rest.
         if process_s() > deadline_s:
             return False
         pause_s(_POLL_INTERVAL_S)
@@ -100,6 +106,17 @@ def _carry_out(state: Path, data: WithdrawnData, stopped: Stopped) -> bool:
     stopped.erased += withdrawals.last_erased(state)
     stopped.restarted.append(state)
     return True
+
+
+def is_read_by_script(state: Path, data: WithdrawnData) -> bool:
+    """Return whether the last policy of a peer's own script or cluster job names the data."""
+    return any(data.is_in(name, "") for name in unread_datasets(state))
+
+
+def _may_be_in_use(state: Path, data: WithdrawnData) -> bool:
+    """Return whether a peer's last session or its packed copy may have any of the data."""
+    is_in_session = any(data.may_be_in(artefact.source, artefact.version) for artefact in last_data(state))
+    return is_in_session or any(is_packed(state, source) for source in data.sources)
 
 
 def _carry_out_if_stopped(state: Path) -> bool:

@@ -18,8 +18,8 @@ from peers.running import state_folders
 from peers.tools.lineage.folder_history import FolderHistory, members_of, read_history
 from peers.tools.lineage.history import read_run
 from peers.tools.lineage.restart_plan import Restart, plan_restart
-from peers.tools.lineage.stopping import Stopped, stop_using
-from peers.tools.lineage.withdrawn_data import identify, is_shared_text
+from peers.tools.lineage.stopping import Stopped, is_read_by_script, stop_using
+from peers.tools.lineage.withdrawn_data import identify, is_shared_text, last_data, unread_datasets
 from swarm.chain.run import Run
 from swarm.charter.rules import OPEN_MEMBER
 from swarm.errors import UsageError
@@ -102,7 +102,9 @@ def describe_unknown_name(folders: Folders) -> str:
     if folders.data.kind != "dataset" or folders.data.sources:
         return ""
     sessions = [session for state in folders.states for session in read_sessions(state)]
-    names = ", ".join(sorted({artefact.source for session in sessions for artefact in session.data})) or "none at all"
+    known = {artefact.source for session in sessions for artefact in session.data}
+    known.update(name for state in folders.states for name in unread_datasets(state))
+    names = ", ".join(sorted(known)) or "none at all"
     return (
         f"no peer here has trained on a data set called {folders.data.name!r}, and it is neither a file nor a known "
         f"subfolder of the data folder. Give one of those, or a data set's name; on record: {names}"
@@ -165,7 +167,7 @@ def trace(folders: Folders, stopped: Stopped, live: FolderHistory | None = None)
         copies=copies,
         erased=stopped.erased,
         warnings=warnings,
-        next_steps=list(_next_steps(folders, trails)),
+        next_steps=list(_next_steps(folders)),
     )
 
 
@@ -199,23 +201,21 @@ def _unconfirmed_updates(folders: Folders, trails: Sequence[Trail], newest: Fold
     return []
 
 
-def _next_steps(folders: Folders, trails: Sequence[Trail]) -> Iterator[str]:
+def _next_steps(folders: Folders) -> Iterator[str]:
     """Yield what the user still has to do about the data itself."""
     is_in_a_data_folder = any(map(os.path.exists, folders.data.paths))
-    for trail in trails:
-        last_data = trail.sessions[-1].data if trail.sessions else ()
-        used = list(filter(folders.may_have_data, last_data))
-        if any(not artefact.version for artefact in used):  # the peer has not read the text, so it has no digest
+    for state in folders.states:
+        if is_read_by_script(state, folders.data):
             yield (
-                f"the script or cluster job of {trail.place} reads the text by itself, so its peer refuses to run "
+                f"the script or cluster job of {state} reads the text by itself, so its peer refuses to run "
                 f"while the policy names {folders.data.name!r}. Stop it, remove the text from it and the data set from "
                 "the policy, and start it again without its own checkpoints, whose optimizer state has seen the text"
             )
-        elif used and not folders.data.paths:  # An earlier release has kept no list of the files.
-            is_in_a_data_folder = True
+        elif not folders.data.paths and any(map(folders.may_have_data, last_data(state))):
+            is_in_a_data_folder = True  # An earlier release has kept no list of the files.
 
     if is_in_a_data_folder:
         yield (
             "these peers leave the data out from now on, even under another name. Remove its files from the data "
-            "folder too, because a peer with a new state folder would train on them again"
+            "folder too, because a peer with a new state folder cannot recognise them"
         )

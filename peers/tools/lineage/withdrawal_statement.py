@@ -4,11 +4,13 @@ The command that signs statements may be typed again at any time, so this also r
 """
 
 import math
+from collections.abc import Collection
 
-from peers.tools.lineage.withdrawal import WithdrawalReport
+from peers.tools.lineage.withdrawal import Folders, WithdrawalReport
 from swarm.charter.epochs import Rules
 from swarm.charter.revocation import Revocation
 from swarm.charter.withdrawal import MAX_LISTED, Withdrawal
+from swarm.identity.peer_id import PeerId
 from swarm.sovereignty.withdrawn import WithdrawnData
 
 
@@ -48,9 +50,10 @@ def _carried_statements(data: WithdrawnData, report: WithdrawalReport) -> list[t
 
 
 def new_statement(
-    data: WithdrawnData, report: WithdrawalReport, *, member: str, name: str, first_round: int
+    folders: Folders, report: WithdrawalReport, *, member: str, name: str, first_round: int, stopped: Collection[PeerId]
 ) -> Withdrawal:
     """Return the statement, which has nothing of the data's own name, paths or digests."""
+    data = folders.data
     artefacts = [artefact for trail in report.trails for session in trail.sessions for artefact in session.data]
     ids = [artefact.artifact_id for artefact in artefacts if data.is_in(artefact.source, artefact.version)]
     peers = sorted({trail.peer for trail in report.trails if trail.peer is not None})
@@ -65,4 +68,6 @@ def new_statement(
         clean_record=records.get(first_round - 1, ""),
         peers=tuple(peers[:MAX_LISTED]),
         assumed=report.impact.missing_peers[:MAX_LISTED],
+        unaffected=tuple(sorted(folders.unaffected.difference(peers))[:MAX_LISTED]),
+        stopped=tuple(sorted(stopped)[:MAX_LISTED]),
     )

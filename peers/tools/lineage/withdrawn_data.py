@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from peers.data.contents import Contents, read_contents
-from peers.data.fingerprint import fingerprint_file, path_text
+from peers.data.fingerprint import EMPTY_FILE_DIGEST, fingerprint_file, path_text
 from swarm.charter.withdrawal import DataKind
 from swarm.clock import unix_s
 from swarm.errors import UsageError
@@ -20,6 +20,7 @@ from swarm.sovereignty.entry import SALT_BYTES
 from swarm.sovereignty.policy import POLICY_NAME, read_policy
 from swarm.sovereignty.sessions import read_sessions
 from swarm.sovereignty.withdrawn import WithdrawnData, read_withdrawn
+from swarm.storage.policies import policy_path
 from swarm.text.escaping import shell_word
 
 _MAX_SHOWN_PATHS = 3
@@ -40,34 +41,32 @@ def identify(typed: str, states: Sequence[Path]) -> WithdrawnData:
     listed_versions = {contents.version for contents in lists}
     known = {(artefact.source, artefact.version) for artefact in artefacts}
     known |= {(contents.source, contents.version) for contents in lists}
-    earlier = [data for state in states for data in read_withdrawn(state)]
+    known |= {(name, "") for state in states for name in unread_datasets(state)}
+    earlier = [data for state in states for data in read_withdrawn(state) if not data.is_acknowledgement]
 
+    # A data set's name wins over a path, because `join` names data sets after folders.
     is_dataset = any(source == typed for source, _ in known)
-    path = None if is_dataset else _find_file(typed, lists, earlier)
-    kind: DataKind = "dataset" if path is None else "file"
-    if path is None and not is_dataset:
-        path = _find_subfolder(typed, lists, earlier)
-        kind = "dataset" if path is None else "folder"
-    name = typed if path is None else path
+    kind, name = ("dataset", typed) if is_dataset else _find_path(typed, lists, earlier)
     earlier = [data for data in earlier if (data.kind, data.name) == (kind, name)]
 
-    if path is None:
+    if kind == "dataset":
         files = {file for contents in lists if contents.source == typed for file in contents.absolute_files()}
         versions = {version for source, version in known if source == typed and version}
     else:
         _refuse_unread_text(states)
-        files = {file for contents in lists for file in contents.absolute_files() if _is_within(file[0], path)}
-        if Path(typed).is_file():
-            files.add((path, fingerprint_file(Path(typed)).digest))
+        files = {file for contents in lists for file in contents.absolute_files() if _is_within(file[0], name)}
+        if Path(name).is_file():  # It may have been edited since a peer last read it.
+            files.add((name, fingerprint_file(Path(name)).digest))
         versions = set[str]()
 
     paths = {file_path for file_path, _ in files}.union(*(data.paths for data in earlier))
     digests = {digest for _, digest in files}.union(*(data.digests for data in earlier))
+    digests.discard(EMPTY_FILE_DIGEST)  # An empty file elsewhere is no copy of the data.
     versions = versions.union(*(data.versions for data in earlier))
     for contents in lists:
         if any(file_path in paths or digest in digests for file_path, digest in contents.absolute_files()):
             versions.add(contents.version)
-    unlisted = set[str]() if path is None else {version for _, version in known} - listed_versions
+    unlisted = set[str]() if kind == "dataset" else {version for _, version in known} - listed_versions
 
     sources = {source for source, version in known if version in versions or version in unlisted}
     if is_dataset:
@@ -86,6 +85,17 @@ def identify(typed: str, states: Sequence[Path]) -> WithdrawnData:
         unlisted_versions=tuple(sorted(unlisted)),
         sources=tuple(sorted(sources)),
     )
+
+
+def _find_path(typed: str, lists: Sequence[Contents], earlier: Sequence[WithdrawnData]) -> tuple[DataKind, str]:
+    """Return the kind and the absolute path of a file or subfolder. Anything else is taken for a data set's name."""
+    file = _find_file(typed, lists, earlier)
+    if file is not None:
+        return "file", file
+    folder = _find_subfolder(typed, lists, earlier)
+    if folder is not None:
+        return "folder", folder
+    return "dataset", typed
 
 
 def _find_file(typed: str, lists: Sequence[Contents], earlier: Sequence[WithdrawnData]) -> str | None:
@@ -141,7 +151,7 @@ def _is_within(path: str, outer: str) -> bool:
 def _refuse_unread_text(states: Sequence[Path]) -> None:
     """Raise `UsageError` if a peer knows its data sets only by name, and so cannot leave out a single file."""
     for state in states:
-        unread = [artefact.source for artefact in last_data(state) if not artefact.version]
+        unread = unread_datasets(state)
         if unread:
             raise UsageError(
                 f"the script or cluster job of {shell_word(state)} reads its text by itself, so this peer cannot leave "
@@ -154,6 +164,19 @@ def last_data(state: Path) -> tuple[Artefact, ...]:
     """Return the data sets of a peer's last session."""
     sessions = read_sessions(state)
     return sessions[-1].data if sessions else ()
+
+
+def unread_datasets(state: Path) -> list[str]:
+    """Return the data sets that a peer's script or cluster job read by itself in the last session, by name."""
+    sessions = read_sessions(state)
+    if not sessions:
+        return []
+    names = {artefact.source for artefact in sessions[-1].data if not artefact.version}
+    # A session lists only what is trained on, whereas its policy also has the data sets for evaluation.
+    path = policy_path(state, sessions[-1].policy)
+    if names and path.exists():
+        names.update(dataset.name for dataset in read_policy(path).datasets)
+    return sorted(names)
 
 
 def is_shared_text(name: str, states: Sequence[Path]) -> bool:

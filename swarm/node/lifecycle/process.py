@@ -399,7 +399,7 @@ class Node:
         if self._config.has_trainer:
             session.begin(self._config, self._ledger, store, passport.member, self._sink)
         if self._config.has_trainer and not self._config.corpora_bytes:
-            self._withdrawals.begin(passport.member, self._sink)
+            self._withdrawals.begin(passport.member, self._identity.peer_id, self._sink)
             gate.follow_withdrawals(self._withdrawals.objection)
 
         self._services.open(gate, run, self._identity.peer_id, passport.region)

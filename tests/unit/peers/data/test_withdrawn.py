@@ -15,7 +15,7 @@ from peers.data.contents import CONTENTS_NAME, keep_contents
 from peers.data.fingerprint import describe_datasets, list_contents
 from peers.data.handover import TrainerData
 from peers.data.withdrawn import sort_out_withdrawn
-from peers.running.local_text import OwnText
+from peers.running.local_text import JobText, OwnText
 from peers.running.options import PeerOptions
 from peers.running.screen import Screen
 from peers.running.trainer_launch import TrainerLaunch
@@ -38,13 +38,15 @@ from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import LEDGER_NAME, Ledger
 from swarm.sovereignty.reasons import Reason
 from swarm.sovereignty.sessions import begin_session, read_sessions
-from swarm.sovereignty.withdrawn import WithdrawnData, read_withdrawn
+from swarm.sovereignty.withdrawn import WithdrawnData, has_unstated, read_withdrawn
 from swarm.vector.grid import Grid
-from tests.simulation import MEMBER_KEYS, make_charter
+from tests.simulation import MEMBER_KEYS, make_charter, peer_identity
 
 DATA = Path("data")
 STATE = Path("state")
 RULES = Rules.genesis(make_charter(3))
+PEER = peer_identity(0).peer_id
+STATEMENT = Withdrawal(id="ab" * 32, member="m0", kind="dataset", first_round=1)
 TABLE = """[[dataset]]
 name = "{name}"
 files = ["{name}/**/*.txt"]
@@ -71,10 +73,10 @@ def write_files(texts: dict[str, str]) -> None:
     (DATA / "policy.toml").write_text("version = 2\n" + "".join(tables))
 
 
-def record_session(data: tuple[DataUsed, ...]) -> None:
+def record_session(data: tuple[DataUsed, ...], policy: str = "") -> None:
     STATE.mkdir(exist_ok=True)
     with Ledger(STATE / LEDGER_NAME, lambda: 0.0) as ledger:
-        begin_session(STATE, ledger, policy="", data=data, isolation="none", owner="m0", at=0.0)
+        begin_session(STATE, ledger, policy=policy, data=data, isolation="none", owner="m0", at=0.0)
 
 
 def start_with(texts: dict[str, str]) -> tuple[list[str], tuple[DataUsed, ...]]:
@@ -104,6 +106,21 @@ def affected_sessions(data: WithdrawnData) -> list[bool]:
 
 def make_guard(data: tuple[DataUsed, ...], rules: Rules = RULES) -> WithdrawalGuard:
     return WithdrawalGuard(NodeConfig(join=(), state=str(STATE), data=data), lambda: rules)
+
+
+def rules_stating(*statements: Withdrawal) -> Rules:
+    revocations = [
+        Revocation(run_id=RULES.run_id, key=MEMBER_KEYS[0].peer_id, reason="why", data=statement)
+        for statement in statements
+    ]
+    return Rules(RULES.run_id, RULES.charter, revoked=Revoked(frozenset(revocations)))
+
+
+def begin_guard(data: tuple[DataUsed, ...], *statements: Withdrawal) -> WithdrawalGuard:
+    """Return the guard of a node of the member m0 that has just started."""
+    guard = make_guard(data, rules_stating(*statements))
+    guard.begin("m0", PEER, lambda event: None)
+    return guard
 
 
 def test_data_set_stays_withdrawn_if_it_is_renamed_copied_or_edited() -> None:
@@ -252,15 +269,96 @@ def test_data_set_for_evaluation_is_withdrawn_by_name() -> None:
 def test_restored_backup_learns_of_the_withdrawal_from_the_run() -> None:
     _, used = start_with({"docs/a.txt": "A"})
     artefacts = (read_sessions(STATE)[0].data[0].artifact_id,)
-    statement = Withdrawal(id="ab" * 32, member="m0", kind="dataset", artefacts=artefacts, first_round=1)
-    revocation = Revocation(run_id=RULES.run_id, key=MEMBER_KEYS[0].peer_id, reason="why", data=statement)
-    guard = make_guard(used, Rules(RULES.run_id, RULES.charter, revoked=Revoked(frozenset({revocation}))))
+    guard = make_guard(used, rules_stating(replace(STATEMENT, artefacts=artefacts)))
     notes: list[events.AnyEvent] = []
 
-    guard.begin("m0", notes.append)
+    guard.begin("m0", PEER, notes.append)
 
     assert "tapestry audit withdraw docs" in guard.objection()
     assert len(notes) == 1
+
+
+def test_new_folder_sends_nothing_until_it_has_restarted_after_an_acknowledgement() -> None:
+    _, used = start_with({"docs/a.txt": "A", "docs/b.txt": "B"})
+    assert "tapestry audit acknowledge --state state" in begin_guard(used, STATEMENT).objection()
+
+    withdraw("docs/b.txt")
+    _, used = start_with({"docs/a.txt": "A"})
+    waiting = begin_guard(used, STATEMENT)
+    assert waiting.objection(), "the member may have withdrawn more than this file"
+
+    stop_using(WithdrawnData.acknowledging(STATEMENT, at=0.0), [STATE])
+    assert waiting.objection(), "its update may be from files that were deleted meanwhile"
+    assert trained_files({"docs/a.txt": "A"}) == ["docs/a.txt"]
+    assert not begin_guard(used, STATEMENT).objection()
+    assert begin_guard(used, STATEMENT, replace(STATEMENT, id="cd" * 32)).objection()
+
+
+def test_own_loop_continues_after_an_acknowledgement() -> None:
+    _, (read_data,) = start_with({"docs/a.txt": "A"})
+    guard = begin_guard((replace(read_data, digest=""),), STATEMENT)
+    assert guard.objection()
+
+    stop_using(WithdrawnData.acknowledging(STATEMENT, at=0.0), [STATE])
+
+    assert not guard.objection()
+
+
+def test_peer_is_not_held_up_by_a_statement_that_does_not_concern_it() -> None:
+    _, used = start_with({"docs/a.txt": "A"})
+
+    assert not begin_guard(used, replace(STATEMENT, member="m1")).objection()
+    assert not begin_guard(used, replace(STATEMENT, unaffected=(PEER,))).objection()
+
+
+def test_peer_on_another_machine_continues_only_if_it_still_lists_its_own_withdrawal() -> None:
+    statement = replace(STATEMENT, stopped=(PEER,))
+    later_statement = replace(statement, id="cd" * 32)
+    _, used = start_with({"docs/a.txt": "A", "docs/b.txt": "B"})
+    assert begin_guard(used, statement).objection()
+
+    withdraw("docs/b.txt")
+    _, used = start_with({"docs/a.txt": "A"})
+
+    assert not begin_guard(used, statement).objection()
+    assert begin_guard(used, statement, later_statement).objection()
+    assert not has_unstated([statement], read_withdrawn(STATE), PEER)
+    assert has_unstated([STATEMENT], read_withdrawn(STATE), PEER)
+
+
+def test_empty_files_are_no_copies_of_each_other() -> None:
+    start_with({"manuals/m.txt": "M", "manuals/empty.txt": ""})
+    start_with({"manuals/m.txt": "M", "manuals/empty.txt": "", "letters/a.txt": "A", "letters/empty.txt": ""})
+
+    assert affected_sessions(withdraw("letters")) == [False, True]
+
+
+def test_file_is_not_confused_with_one_of_that_name_in_the_current_folder() -> None:
+    start_with({"docs/a.txt": "A", "docs/b.txt": "B"})
+    (DATA / "docs/b.txt").write_text("edited since")
+    Path("docs").mkdir()
+    Path("docs/b.txt").write_text("A")
+
+    withdraw("docs/b.txt")
+
+    assert trained_files({"docs/a.txt": "A", "docs/moved.txt": "edited since"}) == ["docs/a.txt"]
+
+
+def test_data_set_for_evaluation_is_withdrawn_from_a_job_by_name() -> None:
+    DATA.mkdir()
+    tables = TABLE.format(name="docs") + TABLE.format(name="exam").replace("shared-base", "evaluation")
+    (DATA / "policy.toml").write_text(f"version = 2\n{tables}")
+    text = JobText(PeerOptions(state=STATE, data=DATA, cluster=Path("cluster")))
+    settings = (NodeConfig(join=(), state=str(STATE)), TrainerLaunch(data_files=TrainerData(trained=()), data=DATA))
+    node, _ = text.add_to(*settings, Mock(Screen))
+    record_session(node.data, policy=node.policy)
+
+    data = withdraw("exam")
+
+    assert data.sources == ("exam",)
+    assert affected_sessions(data) == [False]
+    with pytest.raises(PolicyError, match="'exam' is withdrawn"):
+        WithdrawalGuard(node, lambda: RULES).check_unread_text()
 
 
 def test_node_of_an_own_loop_ends_and_takes_no_single_file() -> None:

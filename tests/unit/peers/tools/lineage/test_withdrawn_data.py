@@ -26,10 +26,13 @@ from peers.tools.lineage.sign import write_statement
 from swarm import events
 from swarm.charter import epochs
 from swarm.charter.revocation import SignedRevocation
+from swarm.sovereignty.labels import Label
+from swarm.sovereignty.ledger import LEDGER_NAME, Ledger
+from swarm.sovereignty.sessions import begin_session
 from swarm.sovereignty.withdrawn import WithdrawnData, add_withdrawn, read_withdrawn
 from tests.command_line import tapestry
 from tests.simulation import MEMBER_KEYS
-from tests.unit.peers.tools.lineage.state_folders import OWN_IDENTITY
+from tests.unit.peers.tools.lineage.state_folders import OWN_IDENTITY, make_data_used, write_state_folder
 from tests.unit.peers.tools.lineage.statements import flip_bit, read_lineage
 from tests.unit.peers.tools.lineage.withdrawn_run import (
     CLEAN_ROUND,
@@ -87,6 +90,14 @@ def with_document(state: Path, folder: Path, document: bytes) -> Path:
     shutil.copytree(state, folder)
     (folder / "governance" / "other.json").write_bytes(document)
     return folder
+
+
+def record_session(state: Path, member: str) -> list[str]:
+    """Record that the folder's peer trains on manuals and letters, and return the public ids of both."""
+    data = [make_data_used(name, Label.OPEN) for name in ("manuals", "letters")]
+    with Ledger(state / LEDGER_NAME, lambda: 0.0) as ledger:
+        start = begin_session(state, ledger, policy="", data=data, isolation="none", owner=member, at=0.0)
+    return [artefact.artifact_id for artefact in start.session.data]
 
 
 # --- true lineages ----------------------------------------------------------------------------------------------------
@@ -285,6 +296,49 @@ def test_verify_and_successor_warn_of_a_withdrawal_that_the_run_was_not_told(
     countries = [f"--member={member.name}=DE" for member in read_run(state, None).charter.members]
     successor = json.loads(tapestry("successor", state, tmp_path / "next", *countries, "--json"))
     assert warning in successor["warnings"]
+
+
+def test_acknowledging_answers_only_the_own_members_statements(withdrawn_run: WithdrawnRun, tmp_path: Path) -> None:
+    acknowledged: dict[str, list[str]] = {}
+    for member in ("m0", OWNER):
+        state = Path(shutil.copytree(withdrawn_run.retrained, tmp_path / member))
+        record_session(state, member)
+        add_withdrawn(state, WithdrawnData(id="cd" * 32, salt=b"", at=0.0, kind="dataset", name="its copy"))
+        acknowledged[member] = json.loads(tapestry("audit", "acknowledge", "--state", state, "--json"))["acknowledged"]
+
+    assert acknowledged == {"m0": [], OWNER: [withdrawn_run.withdrawal.id]}
+    assert "no withdrawal to acknowledge" in tapestry("audit", "acknowledge", "--state", tmp_path / OWNER)
+    assert not json.loads(tapestry("export", tmp_path / OWNER, "--out", tmp_path / "model", "--json"))["warnings"]
+
+
+def test_own_ledger_shows_a_model_to_be_affected_by_a_withdrawal_that_the_run_was_not_told(
+    key: Path, tmp_path: Path
+) -> None:
+    state = tmp_path / "state"
+    write_state_folder(state, rounds=2, elements=600)
+    tapestry("lineage", "sign", "--state", state, "--identity", key)
+    assert not verify(state, "--state", state)["affected"]
+    tapestry("audit", "withdraw", "manuals", "--state", state)
+
+    verdict = verify(state, "--state", state)
+
+    assert verdict["affected"]
+    assert verdict["first_unstated_round"] == 1
+
+
+def test_lineage_lists_no_data_set_that_the_model_is_clean_of(withdrawn_run: WithdrawnRun, key: Path) -> None:
+    state = Path(shutil.copytree(withdrawn_run.before, key.with_name("state")))
+    manuals_id, letters_id = record_session(state, OWNER)
+    statement = replace(withdrawn_run.withdrawal, artefacts=(letters_id,))
+    (state / "governance" / "withdrawal.json").write_bytes(sign_withdrawal(withdrawn_run.run_id, statement))
+
+    listed: list[set[str]] = []
+    for round_number in (CLEAN_ROUND, FIRST_AFFECTED):
+        model = export(state, key.with_name(f"model-{round_number}"), "--round", round_number)
+        tapestry("lineage", "sign", model, "--state", state, "--identity", key)
+        listed.append({source.artifact_id for source in read_lineage(model / STATEMENT_NAME).data})
+
+    assert listed == [{manuals_id}, {manuals_id, letters_id}]
 
 
 # --- false lineages, each with a valid signature ----------------------------------------------------------------------
