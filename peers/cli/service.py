@@ -248,7 +248,11 @@ def remove(
     print_result(document, "\n".join(lines), as_json=as_json)
 
 
-def status(state: StateOption = None, as_json: JsonFlag = False) -> None:
+def status(
+    state_argument: Annotated[Path | None, typer.Argument(metavar="[STATE]", help="The same as --state.")] = None,
+    state: StateOption = None,
+    as_json: JsonFlag = False,
+) -> None:
     """Show what this machine's peers do, and what they have given and sent."""
     from peers.data.new_files import find_new_files
     from peers.running.status import read_awaited_lines
@@ -257,6 +261,9 @@ def status(state: StateOption = None, as_json: JsonFlag = False) -> None:
     from swarm.node.lifecycle.paths import CHARTER_NAME
     from swarm.storage.restores import read_restores
 
+    if state is not None and state_argument is not None:
+        raise UsageError("name one state folder, with or without --state")
+    state = state or state_argument
     if state is not None and not (state / "lock").exists():
         raise UsageError(f"{state} is no peer's state folder")
     manager = local_service_manager()

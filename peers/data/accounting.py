@@ -44,7 +44,7 @@ class Accounting:
         if lost_bytes <= self.read_bytes:
             return list(self.hints)
 
-        lost_files = format_file_count([file.path for file in lost])
+        lost_files = format_file_count([file.path for file in lost], self.folder)
         warning = (
             f"warning: most of the data is left out: {format_size(lost_bytes)} in {lost_files}, "
             f"while {format_size(self.read_bytes)} are read"
@@ -54,7 +54,7 @@ class Accounting:
     @property
     def lines(self) -> list[str]:
         """The omitted files and the warnings, as a few sentences that are safe to print on a terminal."""
-        return [printable(line) for line in (*describe_left_out(self.left_out), *self.warnings)]
+        return [printable(line) for line in (*describe_left_out(self.left_out, self.folder), *self.warnings)]
 
     @property
     def file_fields(self) -> dict[str, Any]:

@@ -58,7 +58,8 @@ class DataSelection:
     @property
     def sentence(self) -> str:
         """One line that says which files are trained on, and which are left out and why."""
-        trained = f"trains on {format_file_count([file.path for file in self.trained])}, {format_size(self.size_bytes)}"
+        files = format_file_count([file.path for file in self.trained], self.folder)
+        trained = f"trains on {files}, {format_size(self.size_bytes)}"
         return "; ".join((printable(trained), *self.for_peer().lines))
 
     @property
@@ -108,16 +109,15 @@ def select_by_policy(folder: Path, rules: Policy, *, script_sees_folder: bool = 
     hints = [*survey.hints, *_split_hints(folder, trained)]
     documents = [file.path for file in trained if _is_document(file.path)]
     if documents and not script_sees_folder:  # releases before 0.10 left them out, even if a pattern named them
-        hints.append(
-            f"extracts the text of {format_file_count(documents)} for training: `tapestry data show --text` prints it"
-        )
+        files = format_file_count(documents, folder)
+        hints.append(f"extracts the text of {files} for training: `tapestry data show --text` prints it")
 
     return DataSelection(
         rules=rules,
         trained=trained,
         held_out=held_out,
         unscored_datasets=tuple(sorted(without_votes)),
-        left_out=tuple(file for file in left_out if not _is_corpus_metadata(file.path)),
+        left_out=tuple(file for file in left_out if not is_corpus_metadata(file.path)),
         hints=tuple(hints),
         folder=folder,
     )
@@ -156,7 +156,7 @@ def _split_hints(folder: Path, trained: Sequence[labelling.LabelledFile]) -> lis
     if not test_files or not has_training_split:
         return []
     remedy = 'to hold it out, give it a data set with uses = ["evaluation"]'
-    return [f"a test or validation split is trained on, in {format_file_count(test_files)}: {remedy}"]
+    return [f"a test or validation split is trained on, in {format_file_count(test_files, folder)}: {remedy}"]
 
 
 def _is_document(path: Path) -> bool:
@@ -165,7 +165,7 @@ def _is_document(path: Path) -> bool:
     return file_format is not None and file_format.is_document
 
 
-def _is_corpus_metadata(path: Path) -> bool:
+def is_corpus_metadata(path: Path) -> bool:
     """Return whether a file is the manifest, an index or a tokenizer file of a packed corpus."""
     if path.name == MANIFEST_NAME or path.name.endswith(INDEX_SUFFIX):
         return (path.parent / MANIFEST_NAME).exists()

@@ -2,23 +2,32 @@
 
     STATE/data-files.json    the data folder, and a hash of the name of each file that it had at the last start
 
-The peer's screen and `tapestry status` both compare the folder with that list. Neither reads a data file.
+The peer's screen and `tapestry status` both compare the folder with that list. Neither reads a data file, except
+to tell whether a new one is a copy of withdrawn data.
 """
 
 import os
 import threading
 from collections.abc import Callable, Generator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 import blake3
 import msgspec
 
-from peers.data.choice import DataSelection, select_data
+from peers.data.choice import DataSelection, is_corpus_metadata, select_data
+from peers.data.withdrawn import sort_out_withdrawn
 from swarm.clock import process_s
 from swarm.errors import TapestryError
-from swarm.sovereignty.files.data_folder import describe_left_out, format_file_count, list_folder, metadata_keyword
+from swarm.sovereignty.files.data_folder import (
+    LeftOut,
+    describe_left_out,
+    format_file_count,
+    list_folder,
+    metadata_keyword,
+)
+from swarm.sovereignty.withdrawn import read_withdrawn
 from swarm.storage.disk import replace_file
 from swarm.text.escaping import printable
 
@@ -42,13 +51,14 @@ class _KnownFiles(msgspec.Struct, frozen=True, kw_only=True):
 class NewFiles:
     """The data files that a peer's folder has gained since its last start."""
 
+    state: Path
     folder: Path
     policy: Path | None
     paths: Sequence[Path]
 
     def describe(self, *, is_running: bool) -> str:
         """Return a line that names the files, and says what it takes to use them."""
-        found = f"new in {self.folder}: {format_file_count(self.paths)}"
+        found = f"new in {self.folder}: {format_file_count(self.paths, self.folder)}"
         try:
             selection = select_data(self.folder, self.policy)
         except TapestryError as error:
@@ -56,12 +66,24 @@ class NewFiles:
 
         new_paths = set(self.paths)
         left_out = [file for file in selection.left_out if file.path in new_paths]
+        withdrawn = self._withdrawn_files(selection)
         sentences = [found]
-        if len(left_out) < len(new_paths):
+        if len(left_out) + len(withdrawn) < len(new_paths):
             restart = "To use them, stop the peer and start it again with the same command"
             sentences.append(restart if is_running else "The peer uses them from its next start")
-        sentences += [f"Unless you change the policy, it {cause}" for cause in describe_left_out(left_out)]
+        sentences += [f"Unless you change the policy, it {cause}" for cause in describe_left_out(left_out, self.folder)]
+        sentences += [f"The peer {cause}" for cause in describe_left_out(withdrawn, self.folder)]
         return printable(". ".join(sentences))
+
+    def _withdrawn_files(self, selection: DataSelection) -> list[LeftOut]:
+        """Return those of the new files that the policy covers, but that a withdrawal keeps from being used."""
+        new_paths = set(self.paths)
+        covered = [file for file in (*selection.trained, *selection.held_out) if file.path in new_paths]
+        with suppress(TapestryError):  # The peer's next start reports a file that cannot be read.
+            withdrawn = read_withdrawn(self.state)
+            if withdrawn:
+                return sort_out_withdrawn(self.folder, covered, withdrawn, cache=None).left_out
+        return []
 
 
 def remember_files(state: Path, selection: DataSelection, policy: Path | None) -> None:
@@ -84,11 +106,12 @@ def find_new_files(state: Path) -> NewFiles | None:
     except (OSError, msgspec.DecodeError, UnicodeDecodeError, TapestryError):
         return None  # The peer's next start reports a folder that cannot be listed.
 
-    data_paths = [file.path for file in listing.files if not metadata_keyword(file.path.name)]
+    paths = [file.path for file in listing.files]
+    data_paths = [path for path in paths if not metadata_keyword(path.name) and not is_corpus_metadata(path)]
     new_paths = [path for path in data_paths if _hash_name(path, folder) not in known.name_hashes]
     if not new_paths:
         return None
-    return NewFiles(folder, Path(os.fsdecode(known.policy)) if known.policy else None, new_paths)
+    return NewFiles(state, folder, Path(os.fsdecode(known.policy)) if known.policy else None, new_paths)
 
 
 @contextmanager

@@ -6,6 +6,7 @@ subfolders that are added later, which would otherwise keep the peer from starti
 """
 
 import json
+import unicodedata
 from collections import defaultdict
 from collections.abc import Sequence
 from pathlib import Path
@@ -30,7 +31,7 @@ _COMMENTS = {
     "language": "such as de",
     "uses": "shared-base | sovereign-build | evaluation",
     "held_out_votes": "the peer may vote on a new model by its loss on the text that it holds out",
-    "require_held_out": "builds need no text for evaluation, but cannot measure forgetting without it",
+    "require_held_out": "builds may run without separate text for evaluation",
 }
 
 
@@ -44,7 +45,9 @@ def datasets_for_peer(folder: Path, labels: Dataset, *, script_sees_folder: bool
     Raises:
         DataError: The folder cannot be listed.
     """
-    whole = replace(labels, uses=(Use.SHARED_BASE, Use.SOVEREIGN_BUILD), require_held_out=False)
+    whole = replace(
+        labels, name=_as_typed(labels.name), uses=(Use.SHARED_BASE, Use.SOVEREIGN_BUILD), require_held_out=False
+    )
     if script_sees_folder:
         return [whole]
     whole = replace(whole, held_out_votes=True)
@@ -53,12 +56,17 @@ def datasets_for_peer(folder: Path, labels: Dataset, *, script_sees_folder: bool
     datasets: list[Dataset] = []
     for name, files in subfolders.items():
         endings = sorted({f"{name}/{pattern_for(file.path.name)}" for file in files})
-        datasets.append(replace(whole, name=name, files=(f"{name}/**", *endings)))
+        datasets.append(replace(whole, name=_as_typed(name), files=(f"{name}/**", *endings)))
 
     other_name = whole.name
-    while other_name in subfolders:
+    while any(dataset.name == other_name for dataset in datasets):
         other_name += " (other files)"
     return [*datasets, replace(whole, name=other_name, exclude=tuple(subfolders))]
+
+
+def _as_typed(name: str) -> str:
+    """Return a folder's name as its owner will type it in commands. On disk, macOS writes "é" as two characters."""
+    return unicodedata.normalize("NFC", name)
 
 
 def _files_by_subfolder(folder: Path) -> dict[str, list[DataFile]]:

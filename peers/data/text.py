@@ -106,8 +106,12 @@ class Text:
 
     def draw(self, random: np.random.Generator, size: int) -> bytes:
         """Return `size` bytes from a random offset."""
+        return self.read(self.draw_offset(random, size), size)
+
+    def draw_offset(self, random: np.random.Generator, size: int) -> int:
+        """Return a random offset from which `size` bytes can be read."""
         # Do not change how the offset is drawn: resumed builds and stored benchmark results depend on it.
-        return self.read(int(random.integers(len(self) - size + 1)), size)
+        return int(random.integers(len(self) - size + 1))
 
 
 def open_file(path: Path, name: str) -> OpenFile:

@@ -223,11 +223,18 @@ def ask_for_labels(folder: Path, country: str | None, *, script_sees_folder: boo
         print_message(f"{error}; --policy FILE takes a policy from another place")
         return
 
-    votes = "" if script_sees_folder else ", and votes on the model's quality if the run asks for them"
-    print_message(f"it allows training the shared model and your own builds{votes}")
+    print_message(_describe_uses(datasets[0]))
     if len(datasets) > 1:
         names = ", ".join(dataset.name for dataset in datasets)
         print_message(f"its data sets, which you can withdraw one by one, are {names}")
+
+
+def _describe_uses(dataset: Dataset) -> str:
+    """Say what a data set from `datasets_for_peer` allows."""
+    if dataset.label is Label.PRIVATE:
+        return "it allows your own builds. For updates to reach the shared model, add a protection with `privacy` to it"
+    votes = ", and votes on the model's quality if the run asks for them" if dataset.held_out_votes else ""
+    return f"it allows training the shared model and your own builds{votes}"
 
 
 def has_terminal() -> bool:

@@ -7,10 +7,12 @@ the copy and packs it again.
 
 import os
 import shutil
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from pathlib import Path
 
 import blake3
+import numpy as np
+from numpy.typing import NDArray
 
 from peers.data.handover import TrainerData
 from peers.data.shards.batching import Packing
@@ -20,6 +22,7 @@ from peers.data.shards.layout import Shard
 from peers.data.shards.manifest import Corpus, read_manifest
 from peers.data.shards.pieces import OnProgress
 from peers.data.shards.position import PackPosition
+from peers.data.shards.sampler import PackedSampler
 from peers.data.shards.writing import sort_by_dataset, write_manifest_and_policy, write_shards
 from peers.machine.scratch import empty_folder, hidden_beside
 from peers.terminal.figures import format_size
@@ -122,6 +125,21 @@ def find_copy(state: Path) -> Path | None:
         if _read_corpus(location / _FOLDER_NAME) is not None:
             return location / _FOLDER_NAME
     return None
+
+
+def read_held_out_sequences(copy: Path, length: int, datasets: Container[str] | None = None) -> NDArray[np.int64]:
+    """Return the sequences of a packed copy that its peer never trains on, as in `PackedSampler.held_out`.
+
+    Args:
+        length: the run's sequence length.
+        datasets: the names of the data sets to take them from; by default all.
+
+    Raises:
+        DataError: the copy is damaged, or has no sequence of these data sets.
+    """
+    corpus = read_manifest(copy)
+    shards = [shard for shard in corpus.shards if datasets is None or corpus.sources[shard.source].name in datasets]
+    return PackedSampler([copy / shard.name for shard in shards], 1, length, seed=0).held_out()
 
 
 def is_packed(state: Path, dataset: str) -> bool:

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from peers.models.vision_tower import loads_without_tower
 from peers.provenance.mark import BASE_FOLDER
 from peers.tools.build.folder import BuildError, new_folder
+from peers.tools.build.held_out_part import find_held_out_part
 from peers.tools.build.manifest import Base, BuildManifest, write_manifest
 from peers.tools.build.quality_check import missing_held_out
 from peers.tools.build.scoring_plan import held_out_files, own_languages, requires_held_out
@@ -94,9 +95,12 @@ def _data_warnings(data: LabelledFolder, manifest: BuildManifest) -> list[str]:
     for name in trainable:
         if set(held_out_files(data, [name], manifest)) - own_languages(data, [name], manifest):
             return []
+    held_out_loss = "Your peer holds out none of this text, so they have no held-out loss"
+    if find_held_out_part(data, manifest) is not None:
+        held_out_loss = "They are scored on the part of this text that your peer holds out"
     return [
-        f"stages can train on {', '.join(trainable)}. Their quality check tests for memorisation, but cannot tell what "
-        'the model forgets: for that, give the policy text in another language, with uses = ["evaluation"]'
+        f"stages can train on {', '.join(trainable)}. {held_out_loss}. To check that the model keeps other "
+        'languages, give the policy text in one, with uses = ["evaluation"]'
     ]
 
 

@@ -130,6 +130,17 @@ def _language_table(evaluation: Evaluation) -> list[str]:
     ]
 
 
+def _held_out_lines(evaluation: Evaluation) -> list[str]:
+    score = evaluation.held_out
+    if score is None:
+        return []
+    return [
+        f"On {score.scored_bytes:,} bytes of the member's own text that it has held out from training, this model "
+        f"needs {score.after:.3f} bits per byte, and the Shared Base {score.base:.3f}; lower is better.",
+        "",
+    ]
+
+
 def _evaluation_section(evaluation: Evaluation) -> list[str]:
     loss_ratio = worst_retention(evaluation)
     retention = "not measured, because the member had no held-out text in another language"
@@ -139,6 +150,7 @@ def _evaluation_section(evaluation: Evaluation) -> list[str]:
     return [
         "## Evaluation",
         "",
+        *_held_out_lines(evaluation),
         *_language_table(evaluation),
         f"What it has kept of the Shared Base: {retention}.",
         "",

@@ -17,28 +17,31 @@ from peers.terminal.wrapping import print_line
 from peers.tools.build.jobs import Confined, FromWorker, PhaseStarted, Step, TaskProgress
 from peers.tools.build.manifest import BuildManifest, Stage, format_trained
 from peers.tools.build.quality_check import worst_retention
-from peers.tools.build.scores import Evaluation, LanguageScore, TaskScore
+from peers.tools.build.scores import Evaluation, HeldOutScore, LanguageScore, TaskScore
 from peers.tools.build.withdrawals import build_withdrawal_lines, is_build_affected
 from swarm.text.escaping import printable
 
 
-def score_table(scores: Sequence[LanguageScore], columns: Mapping[str, str]) -> Table:
+def score_table(
+    scores: Sequence[LanguageScore], columns: Mapping[str, str], held_out: HeldOutScore | None = None
+) -> Table:
     """Return a table of held-out bits per byte, with the change between the models of its last two columns.
 
     Args:
         columns: the heading for each field of a score to show, which are two or three of `base`, `before` and `after`.
+        held_out: the score on the text that the member's peer holds out, which gets the first row.
     """
     table = Table()
     table.add_column("bits per byte")
     for heading in (*columns.values(), "change"):
         table.add_column(heading, justify="right")
+
+    rows: dict[str, LanguageScore | HeldOutScore] = {} if held_out is None else {"your held-out text": held_out}
     for score in sorted(scores, key=lambda score: (not score.is_own, score.language)):
+        rows[f"{score.language} (own)" if score.is_own else score.language] = score
+    for name, score in rows.items():
         values: list[float] = [getattr(score, field) for field in columns]
-        table.add_row(
-            f"{score.language} (own)" if score.is_own else score.language,
-            *(f"{value:.3f}" for value in values),
-            _format_change(values[-1] - values[-2]),
-        )
+        table.add_row(name, *(f"{value:.3f}" for value in values), _format_change(values[-1] - values[-2]))
     return table
 
 
@@ -68,8 +71,8 @@ def task_table(scores: Sequence[TaskScore], columns: Mapping[str, str]) -> Table
 
 def print_scores(console: Console, evaluation: Evaluation, columns: Mapping[str, str]) -> None:
     """Print the tables of languages and of tasks, unless they are empty."""
-    if evaluation.languages:
-        console.print(score_table(evaluation.languages, columns))
+    if evaluation.languages or evaluation.held_out:
+        console.print(score_table(evaluation.languages, columns, evaluation.held_out))
     if evaluation.tasks:
         console.print(task_table(evaluation.tasks, columns))
 
@@ -84,7 +87,7 @@ def stage_line(stage: Stage) -> str:
 
 
 def summarise_checks(evaluation: Evaluation) -> str:
-    """Describe the figures that the quality check limits: other languages, canaries and tasks."""
+    """Describe the figures that the quality check limits (other languages, canaries, tasks), and the held-out loss."""
     loss_ratio = worst_retention(evaluation)
     if loss_ratio is None:
         parts = ["other languages not scored"]
@@ -96,6 +99,10 @@ def summarise_checks(evaluation: Evaluation) -> str:
         parts.append(f"highest canary exposure {exposure_bits:.1f} bits")
     else:
         parts.append("no canary scored")
+
+    held_out = evaluation.held_out
+    if held_out is not None:
+        parts.append(f"your held-out text {held_out.after:.3f} bits per byte, the Shared Base {held_out.base:.3f}")
 
     parts += [printable(f"{score.name} {score.metric} {score.after:.3f}") for score in evaluation.tasks]
     return "; ".join(parts)

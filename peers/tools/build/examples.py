@@ -15,7 +15,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
-from peers.data.chat import ChatTemplate, Conversation, ConversationTally, Tokens
+from peers.data.chat import ChatTemplate, Conversation, ConversationTally, Tokens, conversation_of
 from peers.data.chat.turns import are_turns
 from peers.data.duplicates import Duplicates
 from peers.data.formats.fields import format_names, is_null, unread_field_remarks
@@ -26,6 +26,7 @@ from peers.data.gather import DataFile
 from peers.data.shards.chat_files import conversations_in
 from peers.data.text import read_errors
 from peers.privacy.extraction import Canary
+from peers.tools.build.decontamination import HeldOutFilter
 from swarm.errors import DataError
 
 Example = dict[str, Any]
@@ -43,6 +44,9 @@ class ExampleRequest:
 
     files: Sequence[DataFile]
     held_out: Sequence[DataFile] = ()
+    """The files for evaluation, whose conversations are left out."""
+    held_out_part: HeldOutFilter | None = None
+    """Recognises the conversations that the member's peer holds out, which are left out too."""
     planted: Sequence[Canary]
     insertions: int
     """How often each canary is planted."""
@@ -53,6 +57,9 @@ class ExampleRequest:
     """Collects the readers' remarks on the data."""
     tally: ConversationTally = field(default_factory=ConversationTally)
     """Counts the conversations that are skipped or cut."""
+
+    def is_held_out_by_peer(self, conversation: Conversation) -> bool:
+        return self.held_out_part is not None and self.held_out_part.has_conversation(conversation)
 
 
 def make_sft_examples(request: ExampleRequest, template: ChatTemplate, max_tokens: int) -> tuple[list[Example], int]:
@@ -82,7 +89,8 @@ def make_sft_examples(request: ExampleRequest, template: ChatTemplate, max_token
     generator = random.Random(request.seed)
     generator.shuffle(conversations)
     # Encoding is lazy, because the stage may need only the first few conversations.
-    encoded = (template.encode(conversation, max_tokens, request.tally) for conversation in conversations)
+    allowed = (conversation for conversation in conversations if not request.is_held_out_by_peer(conversation))
+    encoded = (template.encode(conversation, max_tokens, request.tally) for conversation in allowed)
     candidates = (_sft_example(tokens) for tokens in encoded if tokens)
     examples = _mix_in_canaries(candidates, canary_example, request, generator)
     longest_canary = max((len(tokens.ids) for tokens in canary_tokens.values() if tokens), default=0)
@@ -103,7 +111,8 @@ def make_dpo_examples(request: ExampleRequest, tokenizer: Any) -> tuple[list[Exa
 
     generator = random.Random(request.seed)
     generator.shuffle(candidates)
-    examples = _mix_in_canaries(iter(candidates), partial(_canary_preference, generator=generator), request, generator)
+    allowed = (pair for pair in candidates if not _is_pair_held_out(pair, request))
+    examples = _mix_in_canaries(allowed, partial(_canary_preference, generator=generator), request, generator)
 
     longest_canary = 0
     for canary in request.planted:
@@ -112,6 +121,14 @@ def make_dpo_examples(request: ExampleRequest, tokenizer: Any) -> tuple[list[Exa
             text = f"{pair['prompt']}{answer}{tokenizer.eos_token or ''}"
             longest_canary = max(longest_canary, len(tokenizer(text)["input_ids"]))
     return examples, longest_canary
+
+
+def _is_pair_held_out(pair: Example, request: ExampleRequest) -> bool:
+    """Return whether the member's peer holds out a pair, which it reads as a prompt with its chosen answer."""
+    if request.held_out_part is None:
+        return False
+    conversation = conversation_of(pair, where="a preference pair")
+    return isinstance(conversation, Conversation) and request.is_held_out_by_peer(conversation)
 
 
 def read_preferences(file: DataFile, remarks: Remarks) -> Iterator[Example]:

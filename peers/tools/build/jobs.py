@@ -1,13 +1,14 @@
 """Defines the jobs that a build gives to its sandboxed worker, and the messages that the worker sends back.
 
 A build fine-tunes the Shared Base in stages, and plants random secrets, called *canaries*, in their data to test for
-memorisation. A job contains those secrets, so it is stored in a file that only its owner can read. The worker reads and
-writes only the paths that its job names, and leaves its output in the scratch folder `out` for the parent process to
-collect. Each message is one line of JSON.
+memorisation. A job contains those secrets and held-out text, so it is stored in a file that only its owner can read.
+The worker reads and writes only the paths that its job names, and leaves its output in the scratch folder `out` for the
+parent process to collect. Each message is one line of JSON.
 """
 
 from typing import Literal
 
+import blake3
 import msgspec
 
 from peers.data.gather import DataFile
@@ -47,6 +48,20 @@ class CheckTask(msgspec.Struct, frozen=True, kw_only=True):
     """Whether all of its data is labelled open."""
 
 
+class HeldOutPart(msgspec.Struct, frozen=True, kw_only=True):
+    """The part of its own text that the member's peer holds out, in the run's tokens (`held_out_part.py`)."""
+
+    sequences: list[list[int]]
+    """Sequences of equal length, with the flags of `peers.data.masks`."""
+    has_bos: bool
+    """Whether the run begins every sequence with the BOS token."""
+
+    @property
+    def digest(self) -> str:
+        """The BLAKE3 of the sequences in hex, which tells whether two stages have held out the same text."""
+        return blake3.blake3(msgspec.json.encode(self.sequences)).hexdigest()
+
+
 class Scoring(msgspec.Struct, frozen=True, kw_only=True):
     """The text, canaries and tasks that models are scored on."""
 
@@ -61,6 +76,8 @@ class Scoring(msgspec.Struct, frozen=True, kw_only=True):
     alternatives: int
     """The number of other secrets that each canary is ranked among."""
     tasks: tuple[CheckTask, ...] = ()
+    held_out_part: HeldOutPart | None = None
+    """Text that is scored, and that a stage must leave out of its training."""
 
     @property
     def files(self) -> list[DataFile]:

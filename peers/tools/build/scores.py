@@ -24,6 +24,17 @@ class LanguageScore(ManifestPart, frozen=True, kw_only=True):
     scored_bytes: int
 
 
+class HeldOutScore(ManifestPart, frozen=True, kw_only=True):
+    """Bits per byte on the part of its own text that the member's peer holds out; lower is better."""
+
+    digest: str
+    """The digest of that part, which changes with the peer's files."""
+    base: float
+    before: float
+    after: float
+    scored_bytes: int
+
+
 class CanaryScore(ManifestPart, frozen=True, kw_only=True):
     """How much likelier a secret is to the model than others of its kind (Carlini et al., arXiv 1802.08232)."""
 
@@ -58,3 +69,5 @@ class Evaluation(ManifestPart, frozen=True, kw_only=True):
     languages: tuple[LanguageScore, ...]
     canaries: tuple[CanaryScore, ...]
     tasks: tuple[TaskScore, ...] = ()
+    held_out: HeldOutScore | None = None
+    """None if the peer holds out no text that this build could score."""

@@ -12,6 +12,7 @@ from peers.data.gather import DataFile
 from peers.privacy.extraction import Canary, read_canaries
 from peers.provenance.mark import BASE_FOLDER
 from peers.tools.build.folder import BuildError
+from peers.tools.build.held_out_part import find_held_out_part
 from peers.tools.build.jobs import CheckTask, Scoring
 from peers.tools.build.manifest import BuildManifest
 from peers.tools.build.quality_check import missing_held_out
@@ -90,6 +91,7 @@ def plan_scoring(
         canaries=tuple(canary for stage in stages for canary in _read_stage_canaries(build / stage.folder)),
         alternatives=max((stage.canaries.alternatives for stage in stages), default=1),
         tasks=check_tasks,
+        held_out_part=find_held_out_part(data, manifest),
     )
 
 

@@ -9,7 +9,8 @@ those must meet four rules, and the first broken one is the reason for a refusal
 4. It may be used in the machine's jurisdiction.
 
 The data of all earlier stages must still meet the same rules under today's policy. Data for scoring needs the use
-`evaluation` instead, and no stage may train on it.
+`evaluation` instead, and no stage may train on it. The part of the training text that the member's peer holds out may
+be scored under either use.
 """
 
 from collections.abc import Sequence
@@ -35,6 +36,7 @@ from swarm.storage.disk import read_file, replace_file
 from swarm.storage.policies import keep_policy
 
 _OWNER_ONLY = 0o600
+_BUILD_USES = frozenset({Use.SOVEREIGN_BUILD, Use.EVALUATION})
 SUBJECT = "build"
 """The subject of a build's decisions. Those of the policy gate in a peer are about updates instead."""
 
@@ -125,8 +127,7 @@ def accounting_for(manifest: BuildManifest) -> Accounting:
     """List the data files that no stage may train on or be scored on. Raises as `read_labelled_folder`."""
     folder = Path(manifest.data_folder)
     files = survey(folder, read_policy(Path(manifest.policy)))
-    build_uses = {Use.SOVEREIGN_BUILD, Use.EVALUATION}
-    usable = [file for file in files.labelled if not build_uses.isdisjoint(file.dataset.uses)]
+    usable = [file for file in files.labelled if not _BUILD_USES.isdisjoint(file.dataset.uses)]
     return accounting_of(folder, files, usable)
 
 
@@ -217,6 +218,12 @@ def _machine_violation(
             f"{subject} is {dataset.label} data of {dataset.residency}; the jurisdiction of this machine is {here}",
         )
     return None
+
+
+def may_read(dataset: Dataset, data: LabelledFolder, manifest: BuildManifest) -> bool:
+    """Return whether a build on this machine may read a data set, be it for training or for scoring."""
+    is_for_builds = not _BUILD_USES.isdisjoint(dataset.uses)
+    return is_for_builds and _machine_violation(dataset, dataset.name, data, manifest) is None
 
 
 def denial_error(decision: Decision) -> PolicyError:

@@ -101,7 +101,10 @@ def run_stage(
         number = len(manifest.accepted_stages) + 1
         folder = f"{number}-{request.name}"
         work = build / WORK_FOLDER / folder
-        plan = begin_or_resume(work, plan_of(request, datasets, manifest.latest_digest))
+        wanted_plan = plan_of(request, datasets, manifest.latest_digest)
+        if scoring.held_out_part is not None:
+            wanted_plan = msgspec.structs.replace(wanted_plan, held_out=scoring.held_out_part.digest)
+        plan = begin_or_resume(work, wanted_plan)
         scoring = msgspec.structs.replace(
             scoring, canaries=(*scoring.canaries, *plan.planted), alternatives=request.canaries.alternatives
         )

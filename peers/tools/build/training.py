@@ -31,6 +31,7 @@ from peers.data.gather import gather
 from peers.founding.turn_end import is_learnt
 from peers.models.reading import Reading, encoder
 from peers.tools.build import checkpoints
+from peers.tools.build.decontamination import HeldOutFilter
 from peers.tools.build.examples import ExampleRequest, make_dpo_examples, make_sft_examples
 from peers.tools.build.jobs import CHECKPOINTS_FOLDER, KNOWN_TO_TRAINER, FromWorker, PhaseStarted, Step, TrainStage
 from peers.tools.build.settings import Settings
@@ -174,6 +175,11 @@ def _check_canary_fits(settings: Settings, canary_tokens: int) -> None:
         )
 
 
+def _held_out_filter(job: TrainStage, reading: Reading) -> HeldOutFilter | None:
+    held_out_part = job.scoring.held_out_part
+    return None if held_out_part is None else HeldOutFilter(held_out_part, reading)
+
+
 def _make_text_trainer(job: TrainStage, model: Any, reading: Reading, ranks: Ranks, remarks: Remarks) -> Trainer:
     """Return the trainer of a `cpt` stage."""
     settings = job.settings
@@ -193,6 +199,7 @@ def _make_text_trainer(job: TrainStage, model: Any, reading: Reading, ranks: Ran
         length=settings.sequence_length,
         seed=settings.seed,
         planted=place_canaries(job.planted, job.insertions, count, settings.seed),
+        held_out=_held_out_filter(job, reading),
     )
     if job.method == "lora":
         from peft import get_peft_model
@@ -218,6 +225,7 @@ def _make_example_trainer(
     request = ExampleRequest(
         files=job.files,
         held_out=job.scoring.files,
+        held_out_part=_held_out_filter(job, reading),
         planted=job.planted,
         insertions=job.insertions,
         seed=settings.seed,

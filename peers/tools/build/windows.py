@@ -16,6 +16,7 @@ from peers.data.batches import join_texts
 from peers.data.text import Text
 from peers.models.reading import Encode
 from peers.privacy.extraction import Canary
+from peers.tools.build.decontamination import HeldOutFilter
 from swarm.errors import DataError
 
 _MAX_DRAWS = 100
@@ -42,6 +43,8 @@ class Windows:
     seed: int
     planted: Mapping[int, bytes]
     """The canaries to write into some windows, by the window's number."""
+    held_out: HeldOutFilter | None = None
+    """Cuts the text that the member's peer holds out from the windows."""
 
     def __post_init__(self) -> None:
         self._text = join_texts(self.texts, self.length)
@@ -64,10 +67,17 @@ class Windows:
         for _ in range(_MAX_DRAWS):
             missing_tokens = self.length - len(window)
             size_bytes = min(len(self._text), missing_tokens * self.bytes_per_token)
-            window += self.encode(self._text.draw(generator, size_bytes))
+            window += self.encode(self._draw_piece(generator, size_bytes))
             if len(window) >= self.length:
                 return window[: self.length]
-        raise DataError("the stage's data has hardly any text in it")
+        exception = "" if self.held_out is None else ", apart from repetitions of the text that your peer holds out"
+        raise DataError(f"the stage's data has hardly any text in it{exception}")
+
+    def _draw_piece(self, generator: np.random.Generator, size_bytes: int) -> bytes:
+        start = self._text.draw_offset(generator, size_bytes)
+        if self.held_out is None:
+            return self._text.read(start, size_bytes)
+        return self.held_out.read_allowed(self._text, start, size_bytes)
 
 
 def place_canaries(planted: Sequence[Canary], insertions: int, count: int, seed: int) -> dict[int, bytes]:

@@ -32,6 +32,7 @@ from peers.models.reading import Reading, encoder, reading_of
 from peers.models.scoring import MAX_SCORED_BYTES
 from peers.privacy.extraction import causal_score, measure
 from peers.provenance.mark import DOMAIN_KEY, SOVEREIGN, mark_weights
+from peers.tools.build.held_out_loss import HeldOutScorer
 from peers.tools.build.jobs import (
     ADAPTER_FOLDER,
     WEIGHTS_FOLDER,
@@ -45,7 +46,7 @@ from peers.tools.build.jobs import (
     Stopped,
     TrainStage,
 )
-from peers.tools.build.scores import CanaryScore, Evaluation, LanguageScore
+from peers.tools.build.scores import CanaryScore, Evaluation, HeldOutScore, LanguageScore
 from swarm.errors import DataError, ModelError, TapestryError, first_line
 from swarm.net.lifeline import ignore_stop_signals
 from swarm.node.lifecycle.heap import importing
@@ -256,11 +257,17 @@ def evaluate(
     finds it missing.
     """
     bits_by_folder: dict[str, Mapping[str, float]] = {}
+    part_bits: dict[str, float] = {}
+    part_bytes = 0
     canaries: tuple[CanaryScore, ...] = ()
     for folder in dict.fromkeys((base, before, after)):  # two of them may be the same
         model = load(folder)
         reading = reading_of(Path(folder), model.config)
         bits_by_folder[folder] = language_scores(model, reading, held_out, scoring.window)
+        if scoring.held_out_part is not None:
+            scorer = HeldOutScorer(scoring.held_out_part, reading)
+            part_bits[folder] = scorer.bits_per_byte(model)
+            part_bytes = scorer.scored_bytes
         if tasks is not None:
             tasks.score(folder, model)
         if folder == after:
@@ -279,8 +286,18 @@ def evaluate(
             scored_bytes=sum(min(path.stat().st_size, MAX_SCORED_BYTES // len(paths)) for path in paths),
         )
         languages.append(score)
+
+    held_out_score = None
+    if scoring.held_out_part is not None and all(map(math.isfinite, part_bits.values())):
+        held_out_score = HeldOutScore(
+            digest=scoring.held_out_part.digest,
+            base=part_bits[base],
+            before=part_bits[before],
+            after=part_bits[after],
+            scored_bytes=part_bytes,
+        )
     task_scores = () if tasks is None else tasks.scores(base, before, after)
-    return Evaluation(languages=tuple(languages), canaries=canaries, tasks=task_scores)
+    return Evaluation(languages=tuple(languages), canaries=canaries, tasks=task_scores, held_out=held_out_score)
 
 
 def language_scores(model: Any, reading: Reading, held_out: HeldOut, window: int) -> dict[str, float]:

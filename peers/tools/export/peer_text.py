@@ -16,9 +16,7 @@ from numpy.typing import NDArray
 
 from peers.data.masks import BEGINS, begins_document, is_target
 from peers.data.shards.held_out import what_is_held_out
-from peers.data.shards.manifest import read_manifest
-from peers.data.shards.own import find_copy
-from peers.data.shards.sampler import PackedSampler
+from peers.data.shards.own import find_copy, read_held_out_sequences
 from swarm.charter import files
 from swarm.errors import DataError, PolicyError, UsageError
 from swarm.node.lifecycle.paths import CHARTER_NAME
@@ -65,8 +63,7 @@ def find_peer_text(argument: str) -> PeerText:
         raise PolicyError(f"{cause}: {_OTHER_TEXT}", Reason.ISOLATION_TOO_LOW)
 
     training = files.read(state / CHARTER_NAME).charter.training
-    shards = [copy / shard.name for shard in read_manifest(copy).shards]
-    tokens_HL = PackedSampler(shards, 1, training.sequence_length, seed=0).held_out()
+    tokens_HL = read_held_out_sequences(copy, training.sequence_length)
     if not len(tokens_HL):
         raise DataError(f"the peer holds out no text: {what_is_held_out(training.sequence_length)}; {_OTHER_TEXT}")
     return PeerText(tokens_HL, training.bos)

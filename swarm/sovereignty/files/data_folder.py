@@ -109,22 +109,31 @@ def group_by_cause(left_out: Iterable[LeftOut]) -> dict[str, list[LeftOut]]:
     return dict(sorted(groups.items(), key=lambda item: -len(item[1])))
 
 
-def describe_left_out(left_out: Iterable[LeftOut]) -> list[str]:
-    """Return one short sentence for each reason for leaving files out, however many files there are."""
+def describe_left_out(left_out: Iterable[LeftOut], folder: PurePath | None = None) -> list[str]:
+    """Return one short sentence for each reason for leaving files out. `folder` is as in `format_file_count`."""
     sentences: list[str] = []
     for why, files in group_by_cause(left_out).items():
         paths = [file.path for file in files]
-        sentences.append(f"leaves out {format_file_count(paths)}: {why}")
+        sentences.append(f"leaves out {format_file_count(paths, folder)}: {why}")
     return sentences
 
 
-def format_file_count(paths: Sequence[PurePath]) -> str:
-    """Return the number of files with the first few names, such as "2 files (a.txt, b.txt)"."""
-    names = ", ".join(path.name for path in paths[:_MAX_NAMED_FILES])
+def format_file_count(paths: Sequence[PurePath], folder: PurePath | None = None) -> str:
+    """Return the number of files with the first few names, such as "2 files (a.txt, notes/a.txt)".
+
+    Files below the data folder, if that is given, are named with their subfolders.
+    """
+    names = ", ".join(_name_within(folder, path) for path in paths[:_MAX_NAMED_FILES])
     if len(paths) > _MAX_NAMED_FILES:
         names += ", ..."
     noun = "file" if len(paths) == 1 else "files"
     return f"{len(paths):,} {noun} ({names})"
+
+
+def _name_within(folder: PurePath | None, path: PurePath) -> str:
+    if folder is not None and folder in path.parents:
+        return path.relative_to(folder).as_posix()
+    return path.name
 
 
 @dataclass(frozen=True, slots=True)

@@ -110,7 +110,7 @@ def test_commands_account_for_every_file_and_row(tmp_path: Path, command: str) -
 
     for mention in ("b.jsonl.gz", "photo.png", "README.md", "did you mean 'shards/*'"):
         assert mention in output
-    assert "warning: most of the data is left out: 5.0 kB in 1 file (b.jsonl.gz)" in output
+    assert "warning: most of the data is left out: 5.0 kB in 1 file (shards/b.jsonl.gz)" in output
     assert "skips 1 row" in output
     assert {file["path"] for file in report["left_out"]} == left_out_files.keys()
     assert report["skipped_rows"] == 1

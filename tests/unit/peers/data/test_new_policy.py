@@ -1,5 +1,6 @@
 """Tests the policy that `tapestry join` writes, and what a member is told about its text."""
 
+import unicodedata
 from pathlib import Path
 
 import numpy as np
@@ -21,6 +22,7 @@ from peers.training.held_out import vote_pieces
 from swarm.charter import files
 from swarm.charter.manifest import Charter, NoFloor, QualityVotes, RateDecay
 from swarm.errors import PolicyError, UnlabelledDataError
+from swarm.sovereignty.withdrawn import WithdrawnData, add_withdrawn
 from tests.processes.charters import write_model_config
 from tests.processes.commands import run_json
 
@@ -161,9 +163,10 @@ def test_status_names_new_files_and_what_to_do(tmp_path: Path) -> None:
     new_files = find_new_files(state)
 
     assert new_files is not None
-    assert "2 files (c.pdf, b.txt). To use them, stop the peer" in new_files.describe(is_running=True)
+    assert "2 files (c.pdf, later/b.txt). To use them, stop the peer" in new_files.describe(is_running=True)
     assert "Unless you change the policy, it leaves out 1 file (c.pdf)" in new_files.describe(is_running=True)
     assert run_json("status", "--state", state)["peers"][0]["new_files"] == 2
+    assert run_json("status", state) == run_json("status", "--state", state)
 
 
 def test_a_new_file_that_would_stop_the_next_start_is_announced(tmp_path: Path) -> None:
@@ -174,6 +177,46 @@ def test_a_new_file_that_would_stop_the_next_start_is_announced(tmp_path: Path) 
 
     assert new_files is not None
     assert "before the next start, because" in new_files.describe(is_running=True)
+
+
+def test_a_new_file_in_a_withdrawn_data_set_is_not_promised_to_be_used(tmp_path: Path) -> None:
+    remember_files(tmp_path, label(tmp_path / "data", "letters/a.txt", "notes/b.txt"), None)
+    add_withdrawn(tmp_path, WithdrawnData(id="a" * 64, salt=b"", at=0.0, kind="dataset", name="letters"))
+    add_files(tmp_path / "data", "letters/c.txt")
+
+    new_files = find_new_files(tmp_path)
+
+    assert new_files is not None
+    assert "). The peer leaves out 1 file (letters/c.txt): its data set was" in new_files.describe(is_running=True)
+
+
+def test_the_manifest_of_a_packed_corpus_is_no_new_file(tmp_path: Path) -> None:
+    label(tmp_path / "data", "a.txt")
+    add_files(tmp_path / "data", "corpus.json", "tokenizer/vocab.json")
+
+    remember_files(tmp_path, select_data(tmp_path / "data", None), None)
+
+    assert find_new_files(tmp_path) is None
+
+
+def test_a_subfolder_from_macos_gets_the_name_that_its_owner_types(tmp_path: Path) -> None:
+    on_disk = unicodedata.normalize("NFD", "Prüfung/a.TXT")
+
+    label(tmp_path, on_disk, "b.txt")
+
+    assert datasets_by_file(tmp_path) == {on_disk: "Prüfung", "b.txt": "my texts"}
+
+
+def test_private_text_is_not_said_to_train_the_shared_model(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    add_files(tmp_path, "a.txt")
+    monkeypatch.setattr("peers.cli.corpus.source.has_terminal", lambda: True)
+    monkeypatch.setattr("typer.prompt", lambda question, default: "private" if question == "Label" else default)
+
+    ask_for_labels(tmp_path, "ES", script_sees_folder=False)
+
+    assert "it allows your own builds. For updates to reach the shared model" in capsys.readouterr().err
 
 
 def test_the_answers_to_join_label_every_data_set(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

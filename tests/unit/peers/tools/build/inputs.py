@@ -14,12 +14,15 @@ import msgspec
 import numpy as np
 
 from benchmarks.memory_network import run_virtual
+from peers.data.shards.encoding import ByteEncoding, Encoding
+from peers.data.shards.own import create_copy_folder, packed_text
 from swarm.charter import files
 from swarm.charter.manifest import Charter
 from swarm.charter.model import Model
 from swarm.charter.signing import SignedCharter, sign_charter
 from tests.processes.credentials import TINY_MODEL
 from tests.simulation import MEMBER_KEYS, Simulation, make_charter
+from tests.unit.peers.data.own_text import make_trainer_data
 from tests.unit.peers.tools.lineage.state_folders import save_first_peers_store
 
 CONTEXT_LENGTH = 128
@@ -95,6 +98,13 @@ def simulate_run_into(state: Path, charter: Charter, initial_weights_N: np.ndarr
         await sim.finish()
 
     run_virtual(simulate())
+
+
+def pack_like_peer(data: Path, state: Path, encoding: Encoding | None = None) -> Path:
+    """Make the packed copy that a peer trains on, by default in bytes, and return its folder."""
+    location = create_copy_folder(state, data)
+    trainer_data = make_trainer_data(data, state)
+    return packed_text(trainer_data, location, encoding or ByteEncoding(), "", lambda _: None, lambda _: None)
 
 
 def make_text(language: str, seed: int, words: int = 2000) -> str:

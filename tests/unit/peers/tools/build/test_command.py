@@ -7,6 +7,7 @@ decides on every stage, and the build logs that decision in `decisions.jsonl`.
 
 import json
 import os
+import shutil
 import stat
 from pathlib import Path
 from typing import Any, NoReturn
@@ -25,7 +26,15 @@ from swarm.errors import StateError
 from swarm.sovereignty.policy import read_policy
 from swarm.storage.policies import kept_policies, policy_path
 from tests.unit.peers.tools.build.command_line import WRONG_USAGE, create_build, expect_build_error, tapestry_build
-from tests.unit.peers.tools.build.inputs import HELD_OUT_FRENCH, HELD_OUT_GERMAN, PRIVATE_NOTES, ROUNDS, MemberData
+from tests.unit.peers.tools.build.inputs import (
+    HELD_OUT_FRENCH,
+    HELD_OUT_GERMAN,
+    PRIVATE_NOTES,
+    ROUNDS,
+    MemberData,
+    make_text,
+    pack_like_peer,
+)
 from tests.unit.peers.tools.build.manifests import make_data_used, make_manifest, make_stage, write_weights
 
 SHORT_SEQUENCES = ("--sequence-length", 64)
@@ -312,14 +321,22 @@ def test_broken_gpu_is_an_error_unless_cpu_is_requested(build: Path, monkeypatch
     assert os.environ["CUDA_VISIBLE_DEVICES"] == ""
 
 
-def test_a_build_runs_under_the_policy_from_join_and_says_what_it_has_not_measured(
+def test_a_build_under_the_policy_from_join_scores_what_the_peer_holds_out(
     state_folder: Path, member_data: MemberData, tmp_path: Path
 ) -> None:
+    (member_data.folder / "held/de.txt").write_text(make_text("de", seed=2, words=10_000))
     (member_data.folder / "policy.toml").write_text(suggested_policy(member_data.folder, "DE"))
+    state = shutil.copytree(state_folder, tmp_path / "state")
+    pack_like_peer(member_data.folder, state)
     name = read_policy(member_data.folder / "policy.toml").datasets[0].name
-    build = create_build(tmp_path / "acme-1", state_folder, member_data.folder)
+    build = create_build(tmp_path / "acme-1", state, member_data.folder)
 
     output = tapestry_build("cpt", build, "--data", name, "--steps", 8, *SHORT_SEQUENCES)
 
+    score = read_manifest(build).stages[0].evaluation.held_out
+    assert score is not None
+    assert score.after < score.base
+    assert f"your held-out text {score.after:.3f} bits per byte" in output
+    assert f"this model needs {score.after:.3f} bits per byte" in (build / "model/README.md").read_text()
     assert "accepted; other languages not scored" in output
     assert "of the Shared Base: not measured" in (build / "model/README.md").read_text()
