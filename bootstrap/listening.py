@@ -5,7 +5,6 @@ from dataclasses import dataclass
 
 from multiaddr import Multiaddr
 
-from swarm.clock import unix_s
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -41,4 +40,4 @@ def invite_addresses(me: PeerId, own: Sequence[Multiaddr], chosen: Sequence[Mult
 
 def sign_addresses(identity: Identity, run_id: str, offered: OfferedAddresses) -> wire.Sealed:
     """Return the statement from which peers learn the addresses of this node's invite."""
-    return wire.seal(identity, wire.ServerAddresses(run_id, offered.addresses[:MAX_ADDRESSES], unix_s()))
+    return wire.seal(identity, wire.ServerAddresses(run_id, offered.addresses[:MAX_ADDRESSES]))

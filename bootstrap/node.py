@@ -52,7 +52,7 @@ from swarm.net.calls import Caller
 from swarm.net.dht.kademlia import KademliaDHT
 from swarm.net.nat.relay import Relay
 from swarm.net.server import Server
-from swarm.node.discovery.address_book import AddressBook
+from swarm.node.discovery.address_book import ADDRESSES_NAME, AddressBook
 from swarm.node.discovery.announcements import read_announcement
 from swarm.node.discovery.network import Network, open_network
 from swarm.node.finish_notices import FinishNotices, read_notice
@@ -64,7 +64,7 @@ from swarm.round.acceptor import Acceptor
 from swarm.round.witness import Witness
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
-from swarm.sovereignty.ledger import Ledger
+from swarm.sovereignty.ledger import LEDGER_NAME, Ledger
 from swarm.storage.documents import DocumentStore
 from swarm.storage.passport_log import PassportLog
 from swarm.storage.resume import initial_outer_state, initial_state_leaves, read_initial_weights
@@ -156,7 +156,7 @@ class BootstrapNode:
         self._documents.scan_folder(self._witness.chain.position.rules)
         check_not_expired(self._run_now.charter, unix_s())
 
-        self._address_book = AddressBook(state / "addresses", self._identity.peer_id, self._log)
+        self._address_book = AddressBook(state / ADDRESSES_NAME, self._identity.peer_id, self._log)
         self._address_book.open(self._run_now)
         self._finish_notices = FinishNotices(state)
         self._reported_last_round = 0
@@ -211,7 +211,7 @@ class BootstrapNode:
 
     async def _start_serving(self, network: Network) -> AuditedTransport:
         """Open the ledger, begin to answer requests and join the DHT. Return the transport that writes the ledger."""
-        ledger = network.stack.enter_context(Ledger(self._state / "ledger.jsonl", unix_s))
+        ledger = network.stack.enter_context(Ledger(self._state / LEDGER_NAME, unix_s))
         self._evidence = EvidenceExchange(
             run_id=self._run.id,
             identity=self._identity,

@@ -59,7 +59,7 @@ def read_invite(text: str, key_file: Path | None) -> "tuple[Invite, Invite]":
     Raises:
         UsageError: The text is no invite.
     """
-    from peers.running.invites import current_invite, with_both_addresses
+    from peers.running.invites import current_invite, invite_to_dial
     from peers.running.messages import describe_move
     from swarm.net.invite import decode, encode
 
@@ -67,4 +67,4 @@ def read_invite(text: str, key_file: Path | None) -> "tuple[Invite, Invite]":
     current = current_invite(typed, key_file)
     if current != typed:
         print_message(describe_move(encode(current)))
-    return current, with_both_addresses(current, typed)
+    return current, invite_to_dial(typed, key_file)

@@ -24,7 +24,7 @@ from swarm.net.calls import Caller
 from swarm.net.invite import Invite
 from swarm.net.transport import StreamLostError
 from swarm.node.discovery.charters import ask_run
-from swarm.node.discovery.entry import dial_all, group_by_peer, unreachable_error
+from swarm.node.discovery.entry import IF_MOVED, dial_all, group_by_peer, unreachable_error
 from swarm.node.discovery.network import Network, fresh_identity, request_only_transport, run_as_client
 from swarm.sovereignty.ledger import Ledger
 
@@ -119,7 +119,8 @@ async def _sign_and_deliver(invite: Invite, sign: Sign, network: Network) -> Sig
     entries = await dial_all(network.transport, group_by_peer(addresses))
     if not entries:
         cause = f"nobody answers at {' or '.join(invite.addresses)}"
-        raise unreachable_error(network.transport, addresses, cause, "is the run's bootstrap node running?")
+        remedy = f"is the run's bootstrap node running? {IF_MOVED}"
+        raise unreachable_error(network.transport, addresses, cause, remedy)
 
     with Ledger(None, unix_s) as ledger:
         caller = Caller(request_only_transport(network.transport, ledger))

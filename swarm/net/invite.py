@@ -67,6 +67,8 @@ class Invite:
     """The run's id in hex, as `swarm.charter.signing.run_id` returns it."""
     addresses: tuple[str, ...]
     """Multiaddrs, the best first. Each one ends in its peer's id."""
+    fallback: tuple[str, ...] = ()
+    """Multiaddrs of further peers, to dial only if nobody answers at `addresses`. They are not encoded."""
 
 
 @dataclass(frozen=True)

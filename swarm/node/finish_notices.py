@@ -5,9 +5,10 @@ peer which was off can still learn of the end, every peer leaves a signed notice
 the last round and its author, which the DHT has shown to everybody.
 
 The server is not trusted. Notices count only if the members have signed an amendment that ends the run, and if they
-come from more members than may be dishonest.
+come from more members than may be dishonest. A peer demands more before it stops for them (`finish_watch.py`).
 """
 
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -37,10 +38,22 @@ class Finish:
     term: int
     members: tuple[str, ...]
     """The members whose peers have the final model."""
+    peers: frozenset[PeerId]
+    """The authors of the notices."""
+
+
+@dataclass(frozen=True)
+class VerifiedNotice:
+    """A valid notice, and the member that it speaks for."""
+
+    signed: wire.Sealed
+    member: str
+    term: int
+    round: int
 
 
 class FinishNotices:
-    """The newest valid notice of each member. With a state folder, they survive a restart."""
+    """The newest valid notice of each peer. With a state folder, they survive a restart."""
 
     def __init__(self, state: Path | None = None) -> None:
         self._path = None if state is None else state / _FILE_NAME
@@ -51,14 +64,15 @@ class FinishNotices:
                 self.signed = wire.decode(read_file(self._path) or b"", wire.FinishIs).notices
 
     def add(self, notices: Iterable[wire.Sealed], rules: Rules) -> None:
-        """Keep those of the notices that are valid under these rules, and newer than their members' earlier ones."""
-        newest = _newest_by_member([*self.signed, *notices], rules)
-        self._keep(tuple(sealed for sealed, _ in newest.values())[: wire.MAX_FINISH_NOTICES])
+        """Keep those of the notices that are valid under these rules, and newer than their authors' earlier ones."""
+        newest = _newest_of_each_peer([*self.signed, *notices], rules)
+        kept = _members_in_turn(newest)[: wire.MAX_FINISH_NOTICES]
+        self._keep(tuple(notice.signed for notice in kept))
 
     def drop_before(self, term: int, rules: Rules) -> None:
         """Forget the notices of earlier terms, because a restart that begins `term` has resumed the run."""
-        newest = _newest_by_member(self.signed, rules)
-        self._keep(tuple(sealed for sealed, notice in newest.values() if notice.term >= term))
+        newest = _newest_of_each_peer(self.signed, rules)
+        self._keep(tuple(notice.signed for notice in newest if notice.term >= term))
 
     def _keep(self, signed: tuple[wire.Sealed, ...]) -> None:
         if signed == self.signed:
@@ -68,17 +82,25 @@ class FinishNotices:
             with suppress(StateError):  # With a full disk, they are still passed on until this process ends.
                 replace_file(self._path, [wire.encode(wire.FinishIs(signed))])
 
-    def finish(self, rules: Rules) -> Finish | None:
-        """Return the latest end on which at least one honest member agrees, or None if there is none."""
-        members_by_end: dict[tuple[int, int], list[str]] = {}
-        for member, (_, notice) in _newest_by_member(self.signed, rules).items():
-            members_by_end.setdefault((notice.term, notice.round), []).append(member)
+    def finishes(self, rules: Rules) -> list[Finish]:
+        """Return the ends that more members have stated than may be faulty, the latest first."""
+        notices_by_end: dict[tuple[int, int], list[VerifiedNotice]] = {}
+        for notice in _newest_of_each_peer(self.signed, rules):
+            notices_by_end.setdefault((notice.term, notice.round), []).append(notice)
 
         faults = fault_tolerance(rules.charter, rules.revoked).faults
-        for (term, last_round), members in sorted(members_by_end.items(), reverse=True):
+        finishes: list[Finish] = []
+        for term, last_round in sorted(notices_by_end, reverse=True):
+            notices = notices_by_end[term, last_round]
+            members = sorted({notice.member for notice in notices})
             if len(members) > faults:
-                return Finish(last_round, term, tuple(sorted(members)))
-        return None
+                peers = frozenset(notice.signed.author for notice in notices)
+                finishes.append(Finish(last_round, term, tuple(members), peers))
+        return finishes
+
+    def finish(self, rules: Rules) -> Finish | None:
+        """Return the latest of `finishes`, or None if there is none."""
+        return next(iter(self.finishes(rules)), None)
 
 
 async def ask_notices(caller: Caller, servers: Sequence[PeerId]) -> list[wire.Sealed]:
@@ -91,8 +113,8 @@ async def ask_notices(caller: Caller, servers: Sequence[PeerId]) -> list[wire.Se
     return notices
 
 
-def read_notice(signed: wire.Sealed, rules: Rules) -> tuple[str, wire.FinishNotice]:
-    """Return the member that a notice speaks for, and the notice.
+def read_notice(signed: wire.Sealed, rules: Rules) -> VerifiedNotice:
+    """Verify a notice.
 
     Raises:
         ProtocolError: The rules set no end, or the notice is not that of a peer which may vote in this run.
@@ -112,17 +134,29 @@ def read_notice(signed: wire.Sealed, rules: Rules) -> tuple[str, wire.FinishNoti
     is_peer = isinstance(verdict, Admitted) and verdict.passport.role == "peer"
     if notice.run_id != rules.run_id or not is_peer or not may_vote(rules.charter, passport.payload.member):
         raise ProtocolError("a notice of the finish from a peer that may not vote in this run")
-    return passport.payload.member, notice
+    return VerifiedNotice(signed, passport.payload.member, notice.term, notice.round)
 
 
-def _newest_by_member(notices: Iterable[wire.Sealed], rules: Rules) -> dict[str, tuple[wire.Sealed, wire.FinishNotice]]:
-    newest: dict[str, tuple[wire.Sealed, wire.FinishNotice]] = {}
+def _newest_of_each_peer(notices: Iterable[wire.Sealed], rules: Rules) -> list[VerifiedNotice]:
+    """Return the valid notice with the latest end of each author."""
+    newest: dict[PeerId, VerifiedNotice] = {}
     for signed in notices:
         try:
-            member, notice = read_notice(signed, rules)
+            notice = read_notice(signed, rules)
         except ProtocolError:
             continue
-        _, known = newest.get(member, (None, None))
+        known = newest.get(signed.author)
         if known is None or (notice.term, notice.round) > (known.term, known.round):
-            newest[member] = (signed, notice)
-    return newest
+            newest[signed.author] = notice
+    return list(newest.values())
+
+
+def _members_in_turn(notices: Iterable[VerifiedNotice]) -> list[VerifiedNotice]:
+    """Order notices so that each member has one before any has a second, and none can crowd out the others."""
+    latest_first = sorted(notices, key=lambda notice: (notice.term, notice.round), reverse=True)
+    counts = Counter[str]()
+    turns: dict[PeerId, int] = {}
+    for notice in latest_first:
+        counts[notice.member] += 1
+        turns[notice.signed.author] = counts[notice.member]
+    return sorted(latest_first, key=lambda notice: turns[notice.signed.author])

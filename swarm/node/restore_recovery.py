@@ -9,14 +9,15 @@ The peer declares the gap in its ledger (`swarm.sovereignty.gaps`), and then rec
 
     votes      It may have voted in the open round. So a voter waits until all other voters have confirmed that none has
                committed that round, and then skips the attempts that they have reached. If one stays silent, it waits
-               until the others have committed the round without it.
+               until the others have committed the round without it. A peer without a vote waits for one voter's word,
+               because in its old records it cannot see the open round, nor whether it votes there.
     updates    It drops its residual. Under secure sums the open round counts as spent, so it signs no list and reveals
                no mask there. The built-in trainer also reshuffles its text, so that it does not remake a lost update.
     privacy    Its trainer is told how many private steps are lost, and charges them to its account again.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Set
 from contextlib import suppress
 
 from msgspec.structs import replace
@@ -194,7 +195,7 @@ class RestoreRecovery:
     async def _wait_until_votes_are_safe(
         self, ctx: Context, catch_up: Callable[[], Awaitable[None]]
     ) -> tuple[int, int]:
-        """Wait until no forgotten vote can matter any more.
+        """Wait until this peer has the newest round, and no forgotten vote can matter any more.
 
         Returns:
             The last round in which this peer may have signed something, and the attempts that it has had so far.
@@ -205,32 +206,41 @@ class RestoreRecovery:
             if confirmed_round is not None and ctx.head.round >= confirmed_round:
                 break
             # A restart overrules all earlier votes, and a halted peer casts none before it.
-            if not ctx.is_voter or ctx.replica.is_restart_due or ctx.replica.is_halted or handover.is_over(ctx):
+            if ctx.replica.is_restart_due or ctx.replica.is_halted or handover.is_over(ctx):
                 break
 
             others = ctx.voter_set.voters - {ctx.me}
             statuses = await _ask_statuses(ctx, sorted(others))
-            # A sole voter has no other voter to ask, and gets its lost rounds from peers without a vote.
-            if self._lacks_rounds(ctx) or any(status.head > ctx.head.round for status in statuses.values()):
+            is_behind = self._lacks_rounds(ctx) or any(status.head > ctx.head.round for status in statuses.values())
+            # If no other voter answers, because there is none or all have been replaced, other peers may be ahead.
+            if is_behind or not statuses:
                 await catch_up()
                 others = ctx.voter_set.voters - {ctx.me}
             # A voter that is still ahead, or claims to be, has not confirmed that the round is open.
             level = {peer: status for peer, status in statuses.items() if peer in others and status.head < ctx.round}
 
-            if level.keys() == others and not self._lacks_rounds(ctx):
+            if not ctx.is_voter and level and not self._lacks_rounds(ctx):
+                break
+            if ctx.is_voter and level.keys() == others and not self._lacks_rounds(ctx):
                 return ctx.round, await _skip_reached_attempts(ctx, list(level.values()))
             if confirmed_round is None and ctx.voter_set.has_quorum(level):
                 confirmed_round = ctx.round
 
             if polls % _REMIND_EVERY_POLLS == 1:
-                silent = ", ".join(sorted(others - level.keys()))
-                lost_round = self._restores.gaps[-1].last_round
-                awaited = f"it has heard from {silent}" if silent else f"it has round {lost_round} back"
-                text = f"after the restore, this peer may not vote until {awaited}, or a round is committed without it"
-                ctx.sink(events.Note(text=f"{text}. {_NO_WAY_ON}", is_warning=True))
+                self._report_wait(ctx, silent=others - level.keys())
             polls += 1
             await asyncio.sleep(_POLL_S)
         return confirmed_round or ctx.round, 0
+
+    def _report_wait(self, ctx: Context, silent: Set[PeerId]) -> None:
+        names = ", ".join(sorted(silent))
+        if not silent:
+            wait = f"takes no part until it has round {self._restores.gaps[-1].last_round} back"
+        elif ctx.is_voter:
+            wait = f"may not vote until it has heard from {names}, or a round is committed without it"
+        else:
+            wait = f"takes no part until it has the newest round from one of the voters {names}"
+        ctx.sink(events.Note(text=f"after the restore, this peer {wait}. {_NO_WAY_ON}", is_warning=True))
 
     def _lacks_rounds(self, ctx: Context) -> bool:
         """Return whether the newest gap proves that rounds were committed which this peer does not have yet."""

@@ -37,7 +37,7 @@ from swarm.net.transport import DHT
 from swarm.node.discovery.address_book import addresses_of
 from swarm.node.discovery.announcements import read_announcement
 from swarm.node.discovery.charters import apply_documents, ask_charter, ask_documents
-from swarm.node.discovery.entry import dial_all, group_by_peer, try_connect, unreachable_error
+from swarm.node.discovery.entry import IF_MOVED, dial_or_fall_back, try_connect, unreachable_error
 from swarm.node.discovery.naming import keepers_of
 from swarm.node.discovery.network import Network, request_only_transport
 from swarm.node.finish_notices import Finish, FinishNotices, ask_notices
@@ -79,7 +79,7 @@ class Entrance:
     """The run under its newest rules."""
     charter_bytes: bytes
     seeds: list[PeerId]
-    """Those of the invite's nodes that answered."""
+    """Those of the invite's nodes that answered, or else those of its fallback."""
     caller: Caller
     announcements: dict[PeerId, wire.Announcement]
     """The peers that `read_dht` has found."""
@@ -170,14 +170,14 @@ async def enter(network: Network, invite: Invite, visitor: Visitor) -> Entrance:
     """
     transport = network.transport
     addresses = [parse_join_address(text) for text in invite.addresses]
-    reached = await dial_all(transport, group_by_peer(addresses))
+    reached = await dial_or_fall_back(transport, addresses, invite.fallback)
     if not reached:
         raise unreachable_error(
             transport,
             addresses,
             f"nobody answers at {' or '.join(invite.addresses)}",
-            "is the run's bootstrap node running? If it is lost, `tapestry invite` makes an invite to any other peer "
-            "with an open port",
+            f"is the run's bootstrap node running? {IF_MOVED}. If it is lost, `tapestry invite --charter "
+            "STATE/charter.toml --address MULTIADDR` makes an invite to any other peer with an open port",
         )
     seeds = [peer_of(address) for address in reached]
 

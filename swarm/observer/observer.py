@@ -25,7 +25,7 @@ from swarm.net.addresses import parse_join_address, peer_of
 from swarm.net.calls import Caller
 from swarm.net.nat.relayed import RelayedTransport
 from swarm.node.discovery.charters import apply_documents, ask_charter, ask_documents
-from swarm.node.discovery.entry import dial_all, group_by_peer, unreachable_error
+from swarm.node.discovery.entry import IF_MOVED, dial_or_fall_back, unreachable_error
 from swarm.node.discovery.network import Network, fresh_identity, request_only_transport, run_as_client
 from swarm.observer.watcher import Watcher
 from swarm.sovereignty.ledger import Ledger
@@ -37,6 +37,7 @@ async def observe(
     joins: Sequence[Multiaddr],
     on_observation: Callable[[Seen], None],
     *,
+    fallback: Sequence[str] = (),
     run_id: str | None = None,
     passport: Path | None = None,
     identity: Path | None = None,
@@ -45,6 +46,7 @@ async def observe(
     """Watch the run at the addresses `joins`, and pass every observation to `on_observation`.
 
     Args:
+        fallback: addresses to dial if nobody answers at `joins`.
         run_id: the id that the run must have. Without it, whatever run is found there is trusted.
         passport: a passport, with which peers also report their own figures.
         identity: the key that the passport was issued to, or without a passport, a member's key.
@@ -62,30 +64,37 @@ async def observe(
     with key_context as key:
 
         async def watch(network: Network) -> None:
-            watcher = await _connect_watcher(network, joins, on_observation, run_id, key, member or passport_bytes)
+            entries = await _dial_run(network, joins, fallback)
+            watcher = await _connect_watcher(network, entries, on_observation, run_id, key, member or passport_bytes)
             await watcher.keep_watching(polls)
 
         await run_as_client(key, watch)
 
 
+async def _dial_run(network: Network, joins: Sequence[Multiaddr], fallback: Sequence[str]) -> list[Multiaddr]:
+    """Return an address of each node that answers, or raise NetworkError if none does."""
+    entries = await dial_or_fall_back(network.transport, joins, fallback)
+    if not entries:
+        cause = f"cannot reach {' or '.join(map(str, joins))}"
+        remedy = f"is it running, and is the address the one it printed? {IF_MOVED}"
+        raise unreachable_error(network.transport, joins, cause, remedy)
+    return entries
+
+
 async def _connect_watcher(
     network: Network,
-    joins: Sequence[Multiaddr],
+    entries: Sequence[Multiaddr],
     on_observation: Callable[[Seen], None],
     run_id: str | None,
     key: Path,
     credentials: bytes | Identity,
 ) -> Watcher:
-    """Dial the run, fetch its charter and join its DHT, and return a watcher that uses these connections.
+    """Fetch the charter from the dialled nodes, join the DHT, and return a watcher that uses these connections.
 
     Args:
         credentials: The passport of `key`, which may be empty, or the member's key that signs one.
     """
     transport = network.transport
-    entries = await dial_all(transport, group_by_peer(joins))
-    if not entries:
-        cause = f"cannot reach {' or '.join(map(str, joins))}"
-        raise unreachable_error(transport, joins, cause, "is it running, and is the address the one it printed?")
     seeds = [peer_of(address) for address in entries]
 
     # Every message passes through a ledger. That of an observer has no file, and only keeps totals.

@@ -5,6 +5,7 @@ Every member has its own home for default state folders, and types only commands
 
 import json
 import re
+import shutil
 import signal
 from contextlib import ExitStack
 from pathlib import Path
@@ -28,6 +29,7 @@ from tests.processes.commands import (
 from tests.processes.conftest import LOOPBACK
 from tests.processes.founded_run import FoundedRun
 from tests.processes.member_texts import write_member_text
+from tests.simulation import peer_identity
 
 MEMBERS = ("lille", "lyon", "paris")
 NEW_HOST = "/ip4/127.0.0.2/tcp/0"
@@ -86,7 +88,9 @@ def start_server(cleanup: ExitStack, listen: str) -> Peer:
 
 @LAB
 @pytest.mark.usefixtures("in_tmp_path")
-def test_run_outlives_a_move_of_its_server_and_a_late_member_gets_the_final_model(cleanup: ExitStack) -> None:
+def test_run_outlives_a_move_of_its_server_and_a_late_member_gets_the_final_model(
+    cleanup: ExitStack, monkeypatch: pytest.MonkeyPatch
+) -> None:
     members = [f"--member={name}=FR" for name in MEMBERS]
     model = ("--config", write_model_config(Path()), "--sequence-length=32", "--inner-steps=2")
     run_json("found", "run", "--name=r", *model, *members)
@@ -105,6 +109,12 @@ def test_run_outlives_a_move_of_its_server_and_a_late_member_gets_the_final_mode
 
     # The server moves. It finds its peers, and they tell their operators.
     assert server.end(signal.SIGINT) == 0
+    # Meanwhile, commands go through the peers that this machine has met, whatever the key is called.
+    renamed_key = Path(shutil.copy(lille.key, lille.state.with_name("replaced.key")))
+    as_lille = ("--identity", renamed_key)
+    assert "lyon" in run_in_process("watch", old_invite, *as_lille, "--once").stdout
+    assert "no open proposal" in unwrap(run_in_process("run", "sign", old_invite, *as_lille).stderr)
+    assert run_json("export", old_invite, *as_lille, "--out", "without-server")["round"]
     server = start_server(cleanup, NEW_HOST)
     new_invite = wait_for_bootstrap(server)["invite"]
     assert f"its invite has changed. The new invite: {new_invite}" in server.stderr
@@ -122,6 +132,23 @@ def test_run_outlives_a_move_of_its_server_and_a_late_member_gets_the_final_mode
     lille.join(invitations["lille"])
     assert lille.wait_for_text(r"the run's invite, for `tapestry run`: (\w+)\n") == new_invite
     lille.wait_for_text(r"round \d+ committed by 3 peers")
+
+    # Other commands follow the move too, on a machine whose peer knows of it.
+    assert run_json("page", old_invite, *as_lille, "--out", "site", "--state", "page")["round"]
+    assert new_invite in Path("site/index.html").read_text()
+    watched = run_in_process("watch", old_invite, *as_lille, "--once")
+    assert watched.returncode == 0, watched.stderr
+    assert "lyon" in watched.stdout
+    assert run_json("export", old_invite, *as_lille, "--out", "early")["round"]
+    run_json("lineage", "verify", "early", "--invite", old_invite, *as_lille)
+    nobody = peer_identity(1).peer_id
+    admitted = run_in_process("admit", nobody, "--invite", old_invite, *as_lille, "--jurisdiction", "FR")
+    assert f"no peer {nobody} waits for this run" in unwrap(admitted.stderr)
+    assert new_invite in admitted.stderr
+    assert "If it has moved, use the new invite" in unwrap(run_in_process("watch", old_invite, "--once").stderr)
+    with monkeypatch.context() as on_lilles_machine:
+        on_lilles_machine.setenv("XDG_STATE_HOME", str(lille.home))
+        assert new_invite in run_in_process("doctor", "--join", old_invite).stderr
 
     # The members finish the run with the old invite, while Paris is off.
     assert paris.command.end(signal.SIGINT) == 0

@@ -76,10 +76,9 @@ def doctor(
     from peers.tools.doctor.finding import Verdict, good
     from peers.tools.doctor.report import Report
     from swarm.net.addresses import parse_join_address, parse_listen_address
-    from swarm.net.invite import expand_invites
     from swarm.node.lifecycle.config import ANY_PORT
 
-    joins = [parse_join_address(text) for text in expand_invites(join or ()).addresses]
+    joins = [parse_join_address(text) for text in _addresses_to_check(join or [])]
     listens = [parse_listen_address(text) for text in listen or ANY_PORT]
     link_bps = None if link is None else 1e6 * link
     optimizer = inner_optimizer or "adamw"
@@ -150,3 +149,18 @@ def _check_other_machine(gpu_gb: float, memory_gb: float | None, *, has_local_op
         raise UsageError("--gpu-gb describes another machine: give its memory as well, with --memory-gb")
     if has_local_options:
         raise UsageError("--gpu-gb describes another machine: leave out --join, --listen, --state and --device")
+
+
+def _addresses_to_check(joins: list[str]) -> tuple[str, ...]:
+    """Return the addresses of `--join`, including those to which the server of an invite is known to have moved."""
+    from peers.cli.invite import read_invite
+    from swarm.net.invite import encode, expand_invites, is_invite
+
+    texts: list[str] = []
+    for text in joins:
+        if is_invite(text):
+            _, dialled_invite = read_invite(text, key_file=None)
+            texts.append(encode(dialled_invite))
+        else:
+            texts.append(text)
+    return expand_invites(texts).addresses

@@ -12,7 +12,6 @@ from peers.cli.long_work import ProgressReporter, interrupt_on_signals
 from peers.cli.output import JsonFlag, print_result
 from peers.tools.cli.export import MemberKey, Warnings
 from swarm.errors import StateError, UsageError
-from swarm.identity.key import Identity
 from swarm.node.lifecycle.paths import default_state
 from swarm.node.lifecycle.state_lock import StateLock
 
@@ -104,8 +103,7 @@ def page(
             page_source = origin
         else:
             _lock_work_folder(stack, work_folder)
-            member = None if identity is None else Identity.load(identity)
-            page_source = Mirror(origin, work_folder, member, output.report)
+            page_source = Mirror(origin, work_folder, identity, output.report)
         publisher = Publisher(
             source=page_source,
             work_folder=work_folder,

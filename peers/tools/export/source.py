@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING
 from peers.models.lora.frozen_sources import provide
 from peers.running import state_folders
 from peers.running.ending import read_ending
-from peers.running.invites import current_invite, with_both_addresses
+from peers.running.invites import invite_to_dial
 from peers.running.visiting import run_until_signal, visitor_passport
 from peers.tools.lineage.base import VerifiedBase, verify_base
 from peers.tools.lineage.evidence import collect_evidence
@@ -139,7 +139,8 @@ class BaseFetcher:
         folder = self.scratch / invite.run_id
         folder.mkdir(exist_ok=True)
         with self._visitor(own_state) as visitor:
-            doubt = run_until_signal(fetch_records(invite, visitor, folder, self.report))
+            fetching = fetch_records(invite_to_dial(invite, self.identity), visitor, folder, self.report)
+            doubt = run_until_signal(fetching)
         if doubt:
             self.warn(f"the run may have later rounds and withdrawals, because {doubt}")
         return folder
@@ -164,12 +165,7 @@ class BaseFetcher:
         if isinstance(source, Path) or is_peer_running:
             raise NetworkError("other peers give them through the run's invite, while this machine's peer is stopped")
         with self._visitor(own_state) as visitor:
-            run_until_signal(fetch_frozen_weights(self._to_dial(source), visitor, folder, on_progress))
-
-    def _to_dial(self, invite: Invite) -> Invite:
-        """Return the invite with the addresses to which its servers have moved, as far as this machine knows them."""
-        current = current_invite(invite, self.identity)
-        return invite if current == invite else with_both_addresses(current, invite)
+            run_until_signal(fetch_frozen_weights(invite_to_dial(source, self.identity), visitor, folder, on_progress))
 
     def _find_own_state(self, invite: Invite) -> Path | None:
         """Return the state folder in which `tapestry join` keeps a passport for this run, unless a key was given."""
@@ -218,7 +214,7 @@ class BaseFetcher:
         folder = self.scratch / invite.run_id
         folder.mkdir(exist_ok=True)
         with self._visitor(own_state) as visitor:
-            fetching = fetch_base(self._to_dial(invite), visitor, folder, round_number, self.report)
+            fetching = fetch_base(invite_to_dial(invite, self.identity), visitor, folder, round_number, self.report)
             run, download = run_until_signal(fetching)
         if download.doubt:
             self.warn(download.doubt)

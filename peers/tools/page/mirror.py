@@ -12,6 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import NoReturn
 
+from peers.running.invites import current_invite, invite_to_dial
 from peers.running.visiting import visitor_passport
 from peers.tools.page.page import SourceStatus, refresh_interval_s
 from swarm.chain.restarts import next_term
@@ -23,6 +24,7 @@ from swarm.errors import NetworkError, StateError
 from swarm.governance.awaited import NOTHING_AWAITED, find_absent_members, with_open_matters
 from swarm.governance.board import Board
 from swarm.identity.key import Identity
+from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.invite import Invite, encode
 from swarm.node.discovery.charters import apply_documents
@@ -50,13 +52,14 @@ class Mirror:
     Call `fetch` once, and then `follow` if the folder is to stay up to date.
     """
 
-    def __init__(self, invite: Invite, folder: Path, member: Identity | None, report: Callable[[str], None]) -> None:
-        """Prepare a mirror. In a run that admits no volunteers, `member` signs the visitor's passport."""
+    def __init__(self, invite: Invite, folder: Path, member_key: Path | None, report: Callable[[str], None]) -> None:
+        """Prepare a mirror. In a run that admits no volunteers, `member_key` signs the visitor's passport."""
         self._invite = invite
-        self._extended_invite = invite
-        """The invite with the addresses of the run's current servers added."""
+        self._announcements: dict[PeerId, wire.Announcement] = {}
+        """The last announcements that were found. The servers among them extend the invite."""
         self._store = DiskStore(folder)
-        self._member = member
+        self._member_key = member_key
+        self._member = None if member_key is None else Identity.load(member_key)
         self._report = report
         self._names: NameRegistries = {}
         self._documents: tuple[bytes, ...] = ()
@@ -72,11 +75,12 @@ class Mirror:
     @property
     def status(self) -> SourceStatus:
         """What the last update has learnt besides the records."""
+        invite = with_servers(current_invite(self._invite, self._member_key), self._announcements)
         return SourceStatus(
             names=[signed for registry in self._names.values() if registry for signed in registry.names],
             has_trainers=self._has_trainers,
             last_round=self._last_round,
-            invite=encode(self._extended_invite),
+            invite=encode(invite),
             may_be_behind=self._may_be_behind,
             awaited=self._awaited,
         )
@@ -117,7 +121,8 @@ class Mirror:
         visitor = Visitor(
             key, passport=lambda run: visitor_passport(run, Identity.load(key), self._member), records=self._store
         )
-        entrance = await enter(network, self._extended_invite, visitor)
+        invite = with_servers(invite_to_dial(self._invite, self._member_key), self._announcements)
+        entrance = await enter(network, invite, visitor)
         run = entrance.run.genesis
         self._next_dht_read_s = 0.0  # a new entrance knows no announcements yet
         await work(entrance, VisitorChain(run, entrance.caller, self._report, self._store))
@@ -153,7 +158,7 @@ class Mirror:
             announcements = entrance.announcements
             self._has_trainers = any(entry.phase in ("training", "ready") for entry in announcements.values())
             if announcements:
-                self._extended_invite = with_servers(self._invite, announcements)
+                self._announcements = dict(announcements)
 
     async def _fetch_records(self, entrance: Entrance, chain: VisitorChain) -> None:
         """Bring the chain up to date from the seeds and a few other peers. Raises NetworkError if nobody answers."""

@@ -8,7 +8,7 @@ the user. Each has a subject, under which a later remark replaces it and an empt
 import asyncio
 from pathlib import Path
 
-from peers.running.invites import current_invite, with_both_addresses
+from peers.running.invites import invite_to_dial
 from peers.tools.page.figures import Figures
 from peers.tools.page.mirror import Mirror
 from peers.tools.page.publishing import Publisher
@@ -83,9 +83,11 @@ class Source:
 
         target = expand_invites(() if address is None else (address,), run_id)
         addresses = target.addresses
+        self._fallback: tuple[str, ...] = ()
         if target.run_id is not None and address is not None and is_invite(address):
-            typed = Invite(target.run_id, addresses)
-            addresses = with_both_addresses(current_invite(typed, identity), typed).addresses
+            invite = invite_to_dial(Invite(target.run_id, addresses), identity)
+            addresses = invite.addresses
+            self._fallback = invite.fallback
         self._joins = [parse_join_address(text) for text in addresses]
         self._run_id = target.run_id
         self._passport = passport
@@ -127,6 +129,7 @@ class Source:
         await observer.observe(
             self._joins,
             self._on_live_observation,
+            fallback=self._fallback,
             run_id=self._run_id,
             passport=self._passport,
             identity=self._identity,
@@ -157,8 +160,7 @@ class Source:
             with cached_records(f"{run.run_id}-watch") as store:
                 source = folder
                 if source is None:
-                    member = None if member_key is None else Identity.load(member_key)
-                    source = Mirror(invite, store.folder, member, self._report_figures_progress)
+                    source = Mirror(invite, store.folder, member_key, self._report_figures_progress)
                 publisher = Publisher(
                     source=source,
                     work_folder=store.folder,

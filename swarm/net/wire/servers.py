@@ -16,8 +16,6 @@ class ServerAddresses(Frame, frozen=True, forbid_unknown_fields=False):
 
     run_id: str
     addresses: tuple[str, ...]
-    at: float
-    """Unix seconds on the server's clock."""
 
 
 class GetAddresses(Frame, frozen=True):

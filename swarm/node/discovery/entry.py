@@ -12,7 +12,7 @@ from multiaddr import Multiaddr
 
 from swarm.errors import NetworkError
 from swarm.identity.peer_id import PeerId
-from swarm.net.addresses import peer_of
+from swarm.net.addresses import parse_join_address, peer_of
 from swarm.net.tasks import cancel_all
 from swarm.net.transport import StreamLostError
 
@@ -21,6 +21,8 @@ REACH_LIMIT_S = 7.0
 MORE_LIMIT_S = 0.5
 """How long to wait for further peers once one has answered, which is already enough."""
 MAX_REMEMBERED_DIALLED = 8
+IF_MOVED = "If it has moved, use the new invite, which it prints and its peers' `tapestry status` shows"
+"""Advice for a command that cannot reach the server of its invite."""
 
 
 class Dialler(Protocol):
@@ -72,6 +74,19 @@ async def dial_all(dialler: Dialler, addresses_by_peer: Mapping[PeerId, Sequence
         return [addresses_by_peer[peer][0] for peer in reached()]
     finally:
         await cancel_all(*tasks.values())
+
+
+async def dial_or_fall_back(
+    dialler: Dialler, addresses: Sequence[Multiaddr], fallback: Sequence[str]
+) -> list[Multiaddr]:
+    """Like `dial_all`, but if nobody answers at `addresses`, dial the `fallback` of their invite.
+
+    The two are not dialled together, because a quick peer would then leave a slower server out.
+    """
+    reached = await dial_all(dialler, group_by_peer(addresses))
+    if reached:
+        return reached
+    return await dial_all(dialler, group_by_peer([parse_join_address(text) for text in fallback]))
 
 
 async def enter(

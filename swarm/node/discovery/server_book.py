@@ -1,12 +1,12 @@
 """Remembers in `STATE/servers` where a run's servers are, so that an invite from before a move still leads to the run.
 
-A server signs the addresses of its invite. Its peer id is part of every such address and survives a move, so a
-statement can be trusted whoever passes it on. Beside the newest statement of each server, the book keeps the addresses
-that the server has left. Those tell an outdated invite from one that is newer than the book, or that somebody has made
-with an address of their own.
+A server signs the addresses of its invite. The book has the last such statement that each server has itself given to
+this peer, and the addresses that the server has left. Those tell an outdated invite from one that is newer than the
+book, or that somebody has made with an address of their own.
+
+A statement that another peer passes on never enters the book, because it may be older than this peer's invite.
 """
 
-import math
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -22,7 +22,7 @@ from swarm.node.lifecycle.paths import INVITE_NAME
 from swarm.storage.disk import read_file, replace_file
 from swarm.versioning import serialization
 
-_FILE_NAME = "servers"
+SERVERS_NAME = "servers"
 MAX_SERVERS = 32
 MAX_FORMER_ADDRESSES = 64
 
@@ -40,14 +40,14 @@ class ServerBook:
 
     def __init__(self, state: Path) -> None:
         """Read the folder's book. A damaged one counts as empty, since servers state their addresses again."""
-        self._path = state / _FILE_NAME
+        self._path = state / SERVERS_NAME
         self._entries: dict[PeerId, _Entry] = {}
         self._statements: dict[PeerId, wire.ServerAddresses] = {}
         with suppress(StateError, ProtocolError):
             data = read_file(self._path)
             stored = () if data is None else wire.decode(data, tuple[_Entry, ...])
             for entry in stored[:MAX_SERVERS]:
-                self._statements[entry.signed.author] = _read_statement(entry.signed)
+                self._statements[entry.signed.author] = read_statement(entry.signed)
                 self._entries[entry.signed.author] = entry
 
     def signed_by(self, server: PeerId) -> wire.Sealed | None:
@@ -62,26 +62,24 @@ class ServerBook:
             addresses += [*self._statements[server].addresses, *entry.former]
         return addresses
 
-    def learn(self, signed: wire.Sealed, run_id: str, *, is_first_hand: bool, suspect: Sequence[str] = ()) -> None:
-        """Remember a server's statement, unless a newer one is known.
+    def learn(self, signed: wire.Sealed, run_id: str, failed: Sequence[str] = ()) -> None:
+        """Remember the statement that a server itself has just sent.
 
         Args:
-            is_first_hand: Whether the server itself has just sent it. It is then the newest whatever its time says,
-                because the server's new machine may have another clock.
-            suspect: Addresses that the user has given for the server, and that may be outdated.
+            failed: Addresses that the user has given for the server, and at which it has not answered.
 
         Raises:
             ProtocolError: The statement is invalid, or is about another run.
         """
         server = signed.author
-        statement = _read_statement(signed)
+        statement = read_statement(signed)
         if statement.run_id != run_id:
             raise ProtocolError("the addresses of a server of another run")
 
-        former = list(suspect)
+        former = list(failed)
         if server in self._entries:
             known = self._statements[server]
-            if statement == known or (statement.at <= known.at and not is_first_hand):
+            if statement == known:
                 return
             # An address of the user's own, such as a DNS name, stays good for as long as the server stays in place.
             if not has_moved(known.addresses, statement.addresses):
@@ -98,10 +96,10 @@ class ServerBook:
 
     def current(self, addresses: Sequence[str]) -> tuple[str, ...]:
         """Return these addresses, with the new ones in place of those of each server that has moved since."""
-        by_server: dict[PeerId, list[str]] = {}
+        best_addresses: dict[PeerId, str] = {}
         for address in addresses:
-            by_server.setdefault(_server_of(address), []).append(address)
-        moved = {server for server, entry in self._entries.items() if by_server.get(server, [""])[0] in entry.former}
+            best_addresses.setdefault(_server_of(address), address)
+        moved = {server for server, entry in self._entries.items() if best_addresses.get(server) in entry.former}
 
         current: list[str] = []
         for address in addresses:
@@ -135,13 +133,13 @@ def _server_of(address: str) -> PeerId:
     return peer_of(parse_join_address(address))
 
 
-def _read_statement(signed: wire.Sealed) -> wire.ServerAddresses:
+def read_statement(signed: wire.Sealed) -> wire.ServerAddresses:
     """Return a statement whose addresses fit into an invite and all name its author, or raise `ProtocolError`."""
     statement = wire.unseal(signed, wire.ServerAddresses)
     try:
         addresses = decode(encode(Invite(statement.run_id, statement.addresses))).addresses
     except (UsageError, ValueError):
         raise ProtocolError("a server's addresses that make no invite") from None
-    if any(_server_of(address) != signed.author for address in addresses) or not math.isfinite(statement.at):
-        raise ProtocolError("a server's statement with the address of another peer, or without a time")
+    if any(_server_of(address) != signed.author for address in addresses):
+        raise ProtocolError("a server's statement with the address of another peer")
     return msgspec.structs.replace(statement, addresses=addresses)

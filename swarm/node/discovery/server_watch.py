@@ -1,7 +1,8 @@
 """Follows the servers of a peer's invite when they move, and reports the new invite.
 
 A server that restarts elsewhere dials the peers that it knew, and those then ask it for its addresses. It cannot dial a
-peer behind NAT, so a peer that has lost its connection to a server asks the other peers instead.
+peer behind NAT, so a peer that has lost its connection to a server asks the other peers instead. Their answer may
+be outdated, so it only tells this peer where to dial. A move is reported once the server itself has confirmed it.
 """
 
 import asyncio
@@ -23,7 +24,7 @@ from swarm.net.addresses import parse_join_address
 from swarm.net.invite import Invite, encode
 from swarm.node.discovery.announcements import idle_period_s
 from swarm.node.discovery.entry import group_by_peer
-from swarm.node.discovery.server_book import ServerBook
+from swarm.node.discovery.server_book import ServerBook, read_statement
 from swarm.node.engine import Engine
 from swarm.round.local_peer import SHORT_CALL_S
 
@@ -57,6 +58,8 @@ class ServerWatch:
         self._typed_by_server = group_by_peer([parse_join_address(text) for text in self.typed])
         self._asked_s: dict[PeerId, float] = {}
         """When each of the connected servers was last asked."""
+        self._hints: dict[PeerId, tuple[str, ...]] = {}
+        """Where another peer has last said that each server is."""
         self._last_contact_s = monotonic_s()
         self._reported = Invite(self.engine.run_info.id, tuple(self.typed))
 
@@ -66,6 +69,7 @@ class ServerWatch:
         while True:
             connected = await self.connected()
             await asyncio.gather(*(self._look_for(server, connected, turn) for server in self._typed_by_server))
+            self._pass_on_addresses()
             self._report_move()
             self._advise_if_cut_off(connected)
             await asyncio.sleep(max(_MIN_PAUSE_S, idle_period_s(self.engine.run_now)))
@@ -76,25 +80,41 @@ class ServerWatch:
         if server not in connected:
             self._asked_s.pop(server, None)
             for peer in sample_peers(self._other_dialable_peers(), 1, f"{self.engine.caller.peer_id}/{turn}"):
-                await self._ask(peer, server, are_typed_good=False)
+                await self._ask_for_hint(peer, server)
             return
 
         self._add_seed(server)
-        if monotonic_s() - self._asked_s.get(server, -math.inf) >= _ASK_AGAIN_S:
-            self._asked_s[server] = monotonic_s()
-            # The typed addresses have just worked, even if the server does not know them, as with a forwarded port.
-            await self._ask(server, server, are_typed_good=turn == 0 and server in self.answered_at_start)
+        if monotonic_s() - self._asked_s.get(server, -math.inf) < _ASK_AGAIN_S:
+            return
+        self._asked_s[server] = monotonic_s()
+        signed = await self._ask(server, server)
+        if signed is None:
+            return
 
-    async def _ask(self, peer: PeerId, server: PeerId, *, are_typed_good: bool) -> None:
+        # Typed addresses that have just worked are good even if the server does not know them, like a forwarded port.
+        have_typed_worked = turn == 0 and server in self.answered_at_start
+        failed = [] if have_typed_worked else [str(address) for address in self._typed_by_server[server]]
+        with suppress(ProtocolError):
+            self.book.learn(signed, self.engine.run_info.id, failed)
+
+    async def _ask_for_hint(self, peer: PeerId, server: PeerId) -> None:
+        signed = await self._ask(peer, server)
+        if signed is None:
+            return
+        with suppress(ProtocolError):
+            statement = read_statement(signed)
+            if statement.run_id == self.engine.run_info.id:
+                self._hints[server] = statement.addresses
+
+    async def _ask(self, peer: PeerId, server: PeerId) -> wire.Sealed | None:
+        """Return the server's statement that `peer` has, without verifying it, or None if it gives none."""
         request = wire.GetAddresses(server)
         answer = await self.engine.caller.try_ask(
             peer, request, wire.AddressesAre, wire.MAX_REQUEST_BYTES, SHORT_CALL_S
         )
         if answer is None or answer.statement.author != server:
-            return
-        suspect = [] if are_typed_good else [str(address) for address in self._typed_by_server[server]]
-        with suppress(ProtocolError):
-            self.book.learn(answer.statement, self.engine.run_info.id, is_first_hand=peer == server, suspect=suspect)
+            return None
+        return answer.statement
 
     def _add_seed(self, server: PeerId) -> None:
         """Let a server that was away at this peer's start exchange proposals and amendments like any other."""
@@ -109,12 +129,17 @@ class ServerWatch:
             peer for peer, entry in self.engine.announced().items() if entry.dialable and peer not in excluded
         )
 
+    def _pass_on_addresses(self) -> None:
+        addresses = list(self.book.to_dial(self.typed))
+        for hint in self._hints.values():
+            addresses += hint
+        self.on_addresses([parse_join_address(text) for text in dict.fromkeys(addresses)])
+
     def _report_move(self) -> None:
         current = Invite(self._reported.run_id, self.book.current(self.typed))
         if set(current.addresses) == set(self._reported.addresses):
             return
         self._reported = current
-        self.on_addresses([parse_join_address(text) for text in self.book.to_dial(self.typed)])
         self.sink(events.ServerMoved(invite=encode(self.book.update(current))))
 
     def _advise_if_cut_off(self, connected: Collection[PeerId]) -> None:

@@ -1,6 +1,7 @@
 """Finds a run's servers among the announcements, and adds them to an invite so that it has several entry points."""
 
 from collections.abc import Mapping
+from dataclasses import replace
 from itertools import zip_longest
 
 from swarm.charter import passport as passports
@@ -31,4 +32,4 @@ def with_servers(invite: Invite, known: Mapping[PeerId, wire.Announcement]) -> I
     interleaved: list[str] = []
     for row in zip_longest(*addresses_by_peer.values()):
         interleaved += [str(address) for address in row if address is not None]
-    return Invite(invite.run_id, tuple(interleaved[:MAX_ADDRESSES]))
+    return replace(invite, addresses=tuple(interleaved[:MAX_ADDRESSES]))

@@ -15,7 +15,6 @@ import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
-from itertools import islice
 from pathlib import Path
 
 import msgspec
@@ -200,14 +199,17 @@ def find_lost_privacy(
         last_sending_round: The peer is assumed to have sent one more update for each round up to this one.
         round_steps: The steps of such an update, unless the last recorded one had more.
     """
-    statements = list(islice(_stated_spendings(load_record, head, peer), 2))
+    statements = list(_stated_spendings(load_record, head, peer))
     if not statements:
         return LostPrivacy(unrecorded_steps=round_steps)
-    stated_round, newest = statements[0]
-    steps_before = statements[1][1].steps if len(statements) > 1 else 0
-    update_steps = max(round_steps, newest.steps - steps_before)
-    unrecorded_updates = max(1, last_sending_round - stated_round)
-    return LostPrivacy(steps=newest.steps, epsilon=newest.epsilon, unrecorded_steps=unrecorded_updates * update_steps)
+
+    # The newest statement is not the highest if the older copy has sent updates before it noticed the restore.
+    later_updates = max(range(len(statements)), key=lambda index: statements[index][1].steps)
+    (stated_round, highest), *earlier = statements[later_updates:]
+    steps_before = max((spent.steps for _, spent in earlier), default=0)
+    update_steps = max(round_steps, highest.steps - steps_before)
+    unrecorded_updates = max(1, last_sending_round - stated_round) + later_updates
+    return LostPrivacy(steps=highest.steps, epsilon=highest.epsilon, unrecorded_steps=unrecorded_updates * update_steps)
 
 
 def _stated_spendings(load_record: LoadRecord, head: int, peer: PeerId) -> Iterator[tuple[int, Spent]]:

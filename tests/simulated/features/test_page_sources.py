@@ -42,7 +42,7 @@ async def publish_page(sim: Simulation, reachable: list[PeerId], folder: Path) -
     caller = make_visitor_download(sim)._caller
     unused = cast(Any, None)
     invite = Invite(run.id, (f"/ip4/127.0.0.1/tcp/1/p2p/{reachable[0]}",))
-    mirror = Mirror(invite, folder, member=None, report=ignore)
+    mirror = Mirror(invite, folder, member_key=None, report=ignore)
     mirror._next_dht_read_s = math.inf  # the in-memory network has no DHT
     entrance = InMemoryEntrance(run, b"", reachable, caller, {}, MemoryStore(), unused, unused)
     await mirror._update(entrance, VisitorChain(run, caller, ignore, mirror._store))

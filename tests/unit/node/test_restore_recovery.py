@@ -43,7 +43,7 @@ async def recovering(
         await asyncio.Event().wait()
 
     def on_event(event: events.AnyEvent) -> None:
-        if isinstance(event, events.Note) and f"may not vote until it has heard from {CY}" in event.text:
+        if isinstance(event, events.Note) and event.text.startswith("after the restore") and CY in event.text:
             is_waiting.set()
 
     has_started = asyncio.Event()
@@ -84,6 +84,29 @@ async def test_a_voter_waits_for_all_others_and_then_refuses_the_attempts_that_t
         assert not read_restores(tmp_path).is_recovering
         assert not await ctx.replica.acceptor.accept(1, ctx.ballot(4), b"another value")
         assert await ctx.replica.acceptor.promise(1, ctx.ballot(5))
+
+
+@in_real_time
+async def test_a_peer_without_a_vote_in_its_old_records_waits_for_a_voters_word(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its backup dates from a handover, and the rounds that show its lost updates are out of reach at first."""
+
+    async def find_nobody(_: object) -> None:
+        return
+
+    monkeypatch.setattr("swarm.node.engine.Engine.catch_up", find_nobody)
+    statuses: dict[PeerId, wire.Status] = {}
+
+    async with recovering(tmp_path, monkeypatch, statuses) as (_, recovery, is_waiting):
+        monkeypatch.setattr(Context, "is_voter", False)
+        await asyncio.wait([recovery, asyncio.create_task(is_waiting.wait())], return_when=asyncio.FIRST_COMPLETED)
+        assert read_restores(tmp_path).is_recovering
+
+        statuses[BO] = wire.Status(0, b"", attempt=1, phase="")
+        await recovery
+
+    assert not read_restores(tmp_path).is_recovering
 
 
 @in_real_time

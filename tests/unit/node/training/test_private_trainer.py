@@ -21,7 +21,14 @@ from swarm.identity.key import Identity
 from swarm.net import wire
 from swarm.node.training.interface import Update
 from swarm.node.training.messages import Progress, TrainerHello, UpdateMade, without_private_figures
-from swarm.node.training.spending import WATERMARK_FILE, PrivacySettings, PrivateTraining, Spending, newest_spending
+from swarm.node.training.spending import (
+    WATERMARK_FILE,
+    PrivacySettings,
+    PrivateTraining,
+    Spending,
+    find_lost_privacy,
+    newest_spending,
+)
 from swarm.sovereignty.policy import DpRules
 from swarm.sovereignty.privacy import Receipt, Spent
 from tests.async_tests import in_real_time
@@ -151,6 +158,19 @@ def test_newest_spending_is_found_up_to_the_head_despite_damaged_records(records
     assert newest_spending(records.get, head=1, peer=ME.peer_id) is None
     assert newest_spending(records.get, head=3, peer=ME.peer_id) == make_receipt(40).spent
     assert newest_spending(with_damage.get, head=3, peer=ME.peer_id) == make_receipt(40).spent
+
+
+def test_update_of_a_restored_peer_that_has_not_noticed_yet_hides_no_lost_privacy(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    # The backup had 10 steps, and the lost folder got to 100.
+    steps_by_round = {12: 20, 10: 100, 9: 90, 1: 10}
+    statements = [(number, make_receipt(steps).spent) for number, steps in steps_by_round.items()]
+    monkeypatch.setattr("swarm.node.training.spending._stated_spendings", lambda *_: statements)
+
+    lost = find_lost_privacy({}.get, head=12, peer=ME.peer_id, last_sending_round=11, round_steps=10)
+
+    assert (lost.steps, lost.unrecorded_steps) == (100, 20)
 
 
 @in_real_time
