@@ -475,8 +475,10 @@ def format_terms(rules: Rules, country: str) -> list[str]:
         "the voting, the weights, the rate and the end",
         "rollbacks": f"need {founders.threshold} of the {len(founders.keys)} founding members, even if some have left",
         "fixed": f"{fixed} and your own policy. You can leave at any time, with the model",
-        "fingerprint": fingerprint(rules.digest),
     }
+    if predecessor.run_id:
+        rows["your text"] = "this run knows no earlier withdrawal: first remove such text from your data folder"
+    rows["fingerprint"] = fingerprint(rules.digest)
     return [f"  {name:12}{text}" for name, text in rows.items()]
 
 

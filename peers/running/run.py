@@ -45,6 +45,7 @@ from swarm.node.lifecycle.data_cap import DataCap
 from swarm.node.lifecycle.paths import CHARTER_NAME
 from swarm.node.lifecycle.preflight_process import PreflightProcess
 from swarm.node.lifecycle.signals import stop_on_signals
+from swarm.node.lifecycle.spawn import CUT_OFF
 from swarm.node.lifecycle.state_lock import StateLock
 from swarm.sandbox.start import TEMPORARY
 
@@ -247,6 +248,10 @@ class _Session:
 
     def _on_event(self, stamped: events.Stamped) -> None:
         """Pass an event on. A newly fetched charter is checked here, before the node downloads the model."""
+        is_about_hand_over = isinstance(stamped.event, events.HandOverBegan) or stamped.event == CUT_OFF
+        if is_about_hand_over and self._schedule.is_killing_peer:
+            return  # The peer starts again by itself in a moment, so the advice in these would mislead.
+
         is_outdated = False
         if isinstance(stamped.event, events.CharterReady) and not self._is_charter_checked:
             self._is_charter_checked = True

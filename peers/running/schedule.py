@@ -72,6 +72,13 @@ class Schedule:
         self._is_leaving_to_idle = False
         """Whether the schedule has told the current peer to stop, and will start another one later."""
 
+    @property
+    def is_killing_peer(self) -> bool:
+        """Whether data has been withdrawn since the current peer started, which is therefore being killed."""
+        with suppress(StateError):  # The node cannot read the list either, and lets no update out.
+            return self.withdrawals is not None and self.withdrawals.has_changed()
+        return False
+
     def stop(self) -> None:
         """Stop the peer for good. A second call stops it at once."""
         # A peer that is already leaving would take the first Ctrl+C for a second one, and cut its hand-over off.
@@ -149,8 +156,7 @@ class Schedule:
         has_ended = threading.Event()
         threading.Thread(target=self._stop_when_idle_is_due, args=(peer, has_ended), daemon=True).start()
         if self.withdrawals is not None:
-            arguments = (peer, self.withdrawals, has_ended)
-            threading.Thread(target=self._kill_on_withdrawal, args=arguments, daemon=True).start()
+            threading.Thread(target=self._kill_on_withdrawal, args=(peer, has_ended), daemon=True).start()
         try:
             with self.power.keeping_awake_for(peer):
                 peer.run()
@@ -161,15 +167,14 @@ class Schedule:
         self._is_leaving_to_idle = False
         return has_left_to_idle
 
-    def _kill_on_withdrawal(self, peer: Peer, withdrawals: WithdrawalWatch, has_ended: threading.Event) -> None:
+    def _kill_on_withdrawal(self, peer: Peer, has_ended: threading.Event) -> None:
         """Wait in a thread until data is withdrawn, and then kill the peer. To the run, that is a short crash."""
         while not has_ended.wait(_POLL_INTERVAL_S):
-            with suppress(StateError):  # The node cannot read the list either, and lets no update out.
-                if withdrawals.has_changed():
-                    self._is_leaving_to_idle = True
-                    peer.set_stop_timeouts(trainer_limit_s=0, node_limit_s=0)
-                    peer.stop()
-                    return
+            if self.is_killing_peer:
+                self._is_leaving_to_idle = True
+                peer.set_stop_timeouts(trainer_limit_s=0, node_limit_s=0)
+                peer.stop()
+                return
 
     def _stop_when_idle_is_due(self, peer: Peer, has_ended: threading.Event) -> None:
         """Wait in a thread for a reason to idle, then stop the peer and follow it until it has ended."""

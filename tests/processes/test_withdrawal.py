@@ -93,6 +93,7 @@ def test_run_resumes_from_the_last_clean_base_without_the_withdrawn_data(cleanup
     # Now every round is clean.
     second_report = run_json("audit", "withdraw", "letters", "--state", state)
     assert second_report["rounds"] == []
+    assert second_report["copies"] == []
     assert second_report["last_clean"]["round"] == 4
 
     # A running peer stops using its last data set at once, and goes on without training.
@@ -103,4 +104,5 @@ def test_run_resumes_from_the_last_clean_base_without_the_withdrawn_data(cleanup
     peer.wait_for(events.NodeStarted, lambda event: event.is_auxiliary)
     assert peer.end(signal.SIGINT) == 0, peer.stderr
     assert "goes on without training" in unwrap(peer.output)
+    assert "hand-over was cut off" not in unwrap(peer.output).partition("data was withdrawn")[0]
     assert not any(entry["permit"].startswith("permit/update/") for entry in peer.ledger()[entries_before:])

@@ -8,6 +8,7 @@ The command has three steps, and repeating it continues where it has stopped:
 """
 
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -33,7 +34,7 @@ from swarm.charter.checks import check_name
 from swarm.charter.revocation import NO_REASON, Revocation, SignedRevocation
 from swarm.charter.rules import SECURE_MEMBERS
 from swarm.charter.withdrawal import describe_kind
-from swarm.errors import CharterError, TapestryError, UsageError
+from swarm.errors import CharterError, StateError, TapestryError, UsageError
 from swarm.identity.peer_id import PeerId
 from swarm.sovereignty.files.data_folder import format_file_count
 from swarm.text.escaping import printable
@@ -44,6 +45,8 @@ if TYPE_CHECKING:
     from peers.tools.lineage.withdrawal import Folders, WithdrawalReport
     from swarm.observer.steering import Steering
     from swarm.sovereignty.withdrawn import WithdrawnData
+
+_IF_UNFINISHED = "the data stays withdrawn on this machine. To tell the run and retrain, type this command again"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -72,9 +75,7 @@ def withdraw(
         typer.Option(metavar="PEER", help="Id of a peer on another machine where you have withdrawn the data."),
     ] = None,
     retrain: Annotated[bool, typer.Option("--retrain/--no-retrain", help="Propose the rollback.")] = True,
-    anyway: Annotated[
-        bool, typer.Option("--anyway", help="Accept a data set that only a lost peer has trained on.")
-    ] = False,
+    anyway: Annotated[bool, typer.Option("--anyway", help="Accept data that only a lost peer has trained on.")] = False,
     yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask before withdrawing or signing.")] = False,
     as_json: JsonFlag = False,
 ) -> None:
@@ -109,7 +110,10 @@ def withdraw(
             sign = partial(sign_after_preview, request, preview)
         outcome = visit_run(invite, identity, check_member, sign)
     except TapestryError as error:
-        error.add_note("the data stays withdrawn on this machine. To tell the run and retrain, type this command again")
+        error.add_note(_IF_UNFINISHED)
+        raise
+    except (KeyboardInterrupt, typer.Abort):
+        print_message(_IF_UNFINISHED)
         raise
     outcome.lines[:0] = returns
     outcome.show(as_json=as_json)
@@ -127,7 +131,7 @@ def _check_target(invite: str, folders: "Folders", *, anyway: bool) -> None:
         raise UsageError(f"{folders.data.name!r} {SHARED_TEXT}")
     unknown_name = describe_unknown_name(folders)
     if unknown_name and not anyway:
-        raise UsageError(f"{unknown_name}. Nothing was withdrawn. If a lost peer had that data set, add --anyway")
+        raise UsageError(f"{unknown_name}. Nothing was withdrawn. If a lost peer had that data, add --anyway")
 
 
 def _confirm_target(folders: "Folders") -> None:
@@ -363,5 +367,19 @@ async def _state(
         return Outcome({"is_stated": False}, [f"the run's records will state, for good: {told}"])
 
     document = proposal.add_signature(SignedRevocation(revocation=revocation), rules, visit.key)
-    await steering.deliver([proposal.encode(document)])
+    encoded = proposal.encode(document)
+    await steering.deliver([encoded])
+    await _give_to_stopped_peers(encoded, request.folders.states)
     return Outcome({"is_stated": True}, [f"the peers hold your statement, and the next record carries it: {told}"])
+
+
+async def _give_to_stopped_peers(document: bytes, states: Sequence[Path]) -> None:
+    """Save the statement in the folders of peers that do not run, so that exports from there report it too."""
+    from peers.running.state_folders import is_in_use
+    from swarm.storage.documents import DocumentStore
+    from swarm.storage.store import DiskStore
+
+    for state in states:
+        if (state / "governance").is_dir() and not is_in_use(state):
+            with suppress(StateError):  # The peer still gets it from the run at its next start.
+                await DocumentStore(DiskStore(state, read_only=True)).save([document])

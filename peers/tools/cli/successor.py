@@ -61,7 +61,7 @@ def successor(
         base = verify_base(state, round_number, progress.report)
         rules, countries = _read_members(base, typed_countries)
         _refuse_withdrawn_data(base)
-        # This is no refusal, because the data may never have been counted, or a rollback may have undone it.
+        # This is no refusal, because this peer's ledger shows the data in none of the model's rounds.
         unstated = unstated_notice(base.state, base.withdrawals) if base.position.round else []
 
         charter_file = staging / CHARTER_NAME
@@ -116,15 +116,19 @@ def _read_members(base: "VerifiedBase", typed_countries: dict[str, str]) -> tupl
 
 def _refuse_withdrawn_data(base: "VerifiedBase") -> None:
     """Raise a `StateError` if the base has seen data that a member has withdrawn, which a new run would hide."""
-    affecting = [entry for entry in base.withdrawals if entry.affects_model]
-    if not affecting:
+    from peers.tools.lineage.unstated import first_unstated_round
+
+    causes = [(entry.first_affected, entry.withdrawal.member) for entry in base.withdrawals if entry.affects_model]
+    unstated_round = first_unstated_round(base.state, base.withdrawals, until=base.position.round)
+    if unstated_round:
+        causes.append((unstated_round, f"the peer in {base.state}"))
+    if not causes:
         return
-    earliest = min(affecting, key=lambda entry: entry.first_affected)
-    good_round = max(0, earliest.first_affected - 1)
-    raise StateError(
-        f"the model of round {base.position.round} has seen data that {earliest.withdrawal.member} has withdrawn: "
-        f"give --round {good_round} or an earlier one, best with that member's state folder"
-    )
+    first_round, owner = min(causes)
+    remedy = "give --round 0"
+    if first_round > 1:
+        remedy = f"give --round {first_round - 1} or an earlier one, best with that member's state folder"
+    raise StateError(f"the model of round {base.position.round} has seen data that {owner} has withdrawn: {remedy}")
 
 
 def _write_initial_weights(base: "VerifiedBase", path: Path, report: Callable[[str], None]) -> str:

@@ -74,7 +74,7 @@ def unstated_notice(state: Path, withdrawals: Sequence[AssessedWithdrawal]) -> l
     if not withdrawn or not has_unstated(statements, withdrawn, owner_of(state / LEDGER_NAME)):
         return []
     return [
-        f"the peer in {state} has withdrawn data without a statement in the run's records, so this model may be "
+        f"the peer in {state} has withdrawn data, and the records there do not state that, so this model may be "
         "affected although its lineage does not say so. `tapestry run withdraw` shows the affected rounds"
     ]
 

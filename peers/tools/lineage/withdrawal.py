@@ -98,9 +98,14 @@ def open_folders(typed: str, states: Sequence[Path], unaffected: Collection[Peer
 
 
 def describe_unknown_name(folders: Folders) -> str:
-    """Return a sentence if no session here has used a data set of this name, which may be mistyped, and else ""."""
-    if folders.data.kind != "dataset" or folders.data.sources:
+    """Return a sentence if no peer here has used data of this name, which may be mistyped, and else ""."""
+    if folders.data.sources:
         return ""
+    if folders.data.kind != "dataset":
+        return (
+            f"no peer here has read the {folders.data.kind} {folders.data.name}, or a copy of it. Check the path. To "
+            "keep out text that no peer has read yet, just remove it from the data folder"
+        )
     sessions = [session for state in folders.states for session in read_sessions(state)]
     known = {artefact.source for session in sessions for artefact in session.data}
     known.update(name for state in folders.states for name in unread_datasets(state))
@@ -122,7 +127,7 @@ def trace(folders: Folders, stopped: Stopped, live: FolderHistory | None = None)
     """Trace the data through the newest chain that the folders have, or through the `live` one of the run's peers.
 
     Raises:
-        UsageError: no peer can have trained on a data set of that name.
+        UsageError: no peer can have trained on data of that name.
         StateError: a folder cannot be read.
     """
     run = folders.run
@@ -157,7 +162,9 @@ def trace(folders: Folders, stopped: Stopped, live: FolderHistory | None = None)
         if ends_early and not state_folders.is_in_use(state):
             warnings.append(f"the record of round {history.end.round + 1} in {state} is missing or damaged")
 
-    copies = [path for state in states for path in derived_files(state, impact.last_clean.round + 1)]
+    copies: list[Path] = []
+    if impact.affected:
+        copies = [path for state in states for path in derived_files(state, impact.last_clean.round + 1)]
     return WithdrawalReport(
         impact=impact,
         trails=trails,

@@ -131,13 +131,16 @@ def _find_subfolder(typed: str, lists: Sequence[Contents], earlier: Sequence[Wit
     on_record = {file_path for contents in lists for file_path, _ in contents.absolute_files()}
     on_record.update(data.name for data in earlier if data.kind == "folder")
 
-    found: list[str] = []
     candidates = {path_text(Path(os.path.realpath(Path(start, typed)))) for start in (".", *data_folders)}
-    for candidate in sorted(candidates - data_folders):
-        is_subfolder = any(_is_within(candidate, folder) for folder in data_folders)
-        exists = os.path.isdir(candidate)  # noqa: PTH112 - `Path.is_dir` fails on a very long name
-        if is_subfolder and (exists or any(_is_within(path, candidate) for path in on_record)):
-            found.append(candidate)
+    subfolders = [
+        candidate
+        for candidate in sorted(candidates - data_folders)
+        if any(_is_within(candidate, folder) for folder in data_folders)
+    ]
+    # After the data folder is renamed, a withdrawn subfolder has a new path too, under which no peer has read it.
+    found = [subfolder for subfolder in subfolders if any(_is_within(path, subfolder) for path in on_record)]
+    if not found:
+        found = list(filter(os.path.isdir, subfolders))  # `Path.is_dir` fails on a very long name.
     if len(found) > 1:
         raise UsageError(f"{typed} may be {' or '.join(found[:_MAX_SHOWN_PATHS])}: give the whole path")
     return found[0] if found else None

@@ -107,9 +107,15 @@ class WithdrawalGuard:
         for statement in statements:
             for artefact in sorted(self._names_by_artefact.keys() & statement.artefacts):
                 name = self._names_by_artefact[artefact]
+                if statement.kind == "dataset":
+                    # The statement also lists other data sets that had a copy of some of its files.
+                    return (
+                        f"the run's records say that {name!r} is withdrawn, or has files of a withdrawn data set: "
+                        f"type `{self._command(name)}`, or the same with those files"
+                    )
                 return (
-                    f"the run's records say that {name!r} or a file in it is withdrawn: type "
-                    f"`{self._command(name)}`, or the same with that file"
+                    f"the run's records say that a {statement.kind} in {name!r} is withdrawn, and not which: type "
+                    f"`{self._command(statement.kind.upper())}` with its path"
                 )
 
         # A supervisor restarts the peer after an answer, which drops all that was made from the earlier files.

@@ -12,8 +12,8 @@ from peers.tools.cli import run_withdraw
 from peers.tools.lineage.history import read_run
 from swarm.net import invite
 from swarm.sovereignty.withdrawn import read_withdrawn
-from tests.unit.peers.cli.invoking import run_command
-from tests.unit.peers.tools.lineage.state_folders import write_state_folder
+from tests.unit.peers.cli.invoking import expect_usage_error, run_command
+from tests.unit.peers.tools.lineage.state_folders import SECRET_NAME, write_state_folder
 
 
 @pytest.fixture
@@ -23,7 +23,9 @@ def state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     write_state_folder(folder, rounds=1, elements=600)
     (tmp_path / "a.txt").write_text("x" * 2_000)
     files = (("a.txt", "aa"), ("deleted.txt", "bb"))
-    keep_contents(folder, [Contents(source="manuals", version="digest of manuals", folder=str(tmp_path), files=files)])
+    for name, its_files in (("manuals", files), (SECRET_NAME, ())):
+        contents = Contents(source=name, version=f"digest of {name}", folder=str(tmp_path), files=its_files)
+        keep_contents(folder, [contents])
 
     monkeypatch.setattr(invite, "decode", lambda text: Mock(run_id=read_run(folder, None).id))
     monkeypatch.setattr(run_withdraw, "should_ask", lambda yes: not yes)
@@ -47,13 +49,22 @@ def test_nothing_is_withdrawn_if_the_user_declines(state: Path) -> None:
 
 
 def test_repeated_command_asks_only_about_signing(state: Path) -> None:
-    withdraw_manuals(state, answers="y\nn\n", code=1)
+    assert "stays withdrawn" in withdraw_manuals(state, answers="y\nn\n", code=1).stderr
     assert len(read_withdrawn(state)) == 1
 
     screen = withdraw_manuals(state, answers="y\n").stderr
 
     assert "withdraw it?" not in screen
     assert "sign this" in screen
+
+
+@pytest.mark.parametrize("command", [("audit", "withdraw"), ("run", "withdraw", "INVITE", "--identity=member.key")])
+def test_file_that_no_peer_has_read_is_refused(command: tuple[str, ...], state: Path, tmp_path: Path) -> None:
+    other_file = tmp_path / "other.txt"
+    other_file.write_text("somebody else's text")
+
+    assert "no peer here has read the file" in expect_usage_error(*command, other_file, "--state", state)
+    assert not read_withdrawn(state)
 
 
 def test_yes_skips_both_questions(state: Path) -> None:

@@ -27,7 +27,7 @@ from peers.training.state.files import STATE_FILE
 from swarm import events
 from swarm.charter.epochs import Rules
 from swarm.charter.revocation import Revocation, Revoked
-from swarm.charter.withdrawal import Withdrawal
+from swarm.charter.withdrawal import DataKind, Withdrawal
 from swarm.errors import PolicyError, StateError, UsageError
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.lifecycle.withdrawals import WithdrawalGuard
@@ -180,6 +180,16 @@ def test_other_folders_are_not_taken_for_data(typed: str) -> None:
     assert (data.kind, data.paths, data.sources) == ("dataset", (), ())
 
 
+def test_withdrawn_subfolder_is_found_again_after_the_data_folder_is_renamed() -> None:
+    start_with({"docs/a.txt": "A", "docs/notes/b.txt": "B"})
+    data = withdraw("docs/notes")
+    renamed = DATA.rename("renamed")
+    remaining = sort_out_withdrawn(renamed, select_data(renamed, None).trained, read_withdrawn(STATE), STATE)
+    keep_contents(STATE, list_contents(renamed, remaining.fingerprints))
+
+    assert identify("docs/notes/", [STATE]).id == data.id
+
+
 def test_deleted_file_can_be_withdrawn() -> None:
     start_with({"docs/a.txt": "A", "docs/b.txt": "B"})
     start_with({"docs/a.txt": "A"})
@@ -266,15 +276,16 @@ def test_data_set_for_evaluation_is_withdrawn_by_name() -> None:
     assert not restarted_training.data_files.held_out
 
 
-def test_restored_backup_learns_of_the_withdrawal_from_the_run() -> None:
+@pytest.mark.parametrize(("kind", "argument"), [("dataset", "docs"), ("file", "FILE"), ("folder", "FOLDER")])
+def test_restored_backup_learns_of_the_withdrawal_from_the_run(kind: DataKind, argument: str) -> None:
     _, used = start_with({"docs/a.txt": "A"})
     artefacts = (read_sessions(STATE)[0].data[0].artifact_id,)
-    guard = make_guard(used, rules_stating(replace(STATEMENT, artefacts=artefacts)))
+    guard = make_guard(used, rules_stating(replace(STATEMENT, kind=kind, artefacts=artefacts)))
     notes: list[events.AnyEvent] = []
 
     guard.begin("m0", PEER, notes.append)
 
-    assert "tapestry audit withdraw docs" in guard.objection()
+    assert f"tapestry audit withdraw {argument} " in guard.objection()
     assert len(notes) == 1
 
 

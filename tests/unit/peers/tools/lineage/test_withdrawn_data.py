@@ -324,6 +324,8 @@ def test_own_ledger_shows_a_model_to_be_affected_by_a_withdrawal_that_the_run_wa
 
     assert verdict["affected"]
     assert verdict["first_unstated_round"] == 1
+    countries = [f"--member={member.name}=DE" for member in read_run(state, None).charter.members]
+    assert "has withdrawn: give --round 0\n" in tapestry("successor", state, tmp_path / "next", *countries, code=1)
 
 
 def test_lineage_lists_no_data_set_that_the_model_is_clean_of(withdrawn_run: WithdrawnRun, key: Path) -> None:
