@@ -82,6 +82,10 @@ def test_a_run_of_three_outlives_its_keys(cleanup: ExitStack) -> None:
     stolen = ("--identity", "run-madrid-member.key")
     assert "has been replaced" in error_of("run", "rekey", invite, *stolen, "--new", "thief.key")
     assert "has been replaced" in error_of("run", "rollback", invite, *stolen, "--round=0")
+    assert "has been replaced" in error_of("watch", invite, *stolen, "--once")
+    watched = run_in_process("watch", invite, "--identity=madrid.key", "--once")
+    assert watched.returncode == 0, watched.stderr
+    assert "cannot be read" not in unwrap(watched.stdout)
 
     # Paris loses its disk with the peer and the member key, and types what `join` and `run invite` say.
     kill_all_processes(peers["paris"])
@@ -103,6 +107,22 @@ def test_a_run_of_three_outlives_its_keys(cleanup: ExitStack) -> None:
     assert report["in_force"]
     wait_for_all(peers)
     assert "has been replaced" in error_of("run", "leave", invite, *stolen, "--yes")
+
+    # Lyon is invited later, replaces its key in the same way, keeps its peer, and leaves with the new key.
+    invitation = run_json("run", "invite", invite, "--identity=madrid.key", "lyon=FR")["invitation"]
+    lyon = start_join(cleanup, Path("run-lyon").absolute(), invitation, "--data=paris-data", "--yes", *STAND_IN_TRAINER)
+    pattern = re.compile(r"proposal (\w+): new member lyon")
+    wait_for("the proposal that admits lyon", lambda: pattern.search(unwrap(peers["berlin"].output)))
+    admission = pattern.findall(unwrap(peers["berlin"].output))[0]
+    for key in ("madrid.key", "run-paris-member.key", "run-berlin-member.key"):
+        run_json("run", "sign", invite, "--identity", key, "--proposal", admission)
+    wait_for_all(peers | {"lyon": lyon})
+    recovery = ("--identity", "run-lyon-recovery.key", "--new", "lyon.key")
+    assert run_json("run", "rekey", invite, *recovery)["kept_peers"] == [lyon.id]
+    wait_for_all(peers | {"lyon": lyon})
+    assert "has been replaced" in error_of("run", "leave", invite, "--identity=run-lyon-member.key", "--yes")
+    run_json("run", "leave", invite, "--identity=lyon.key", "--yes")
+    kill_all_processes(lyon)
 
     # Now Paris loses both keys, and Berlin founds the successor.
     for process in (*peers.values(), server):
