@@ -74,6 +74,7 @@ def take_part(options: PeerOptions, final_model: FinalModel, *, is_detailed: boo
     screen.shown_selection = shown_selection
     screen.is_gateway = options.cluster is not None
     screen.member_key = options.member_key or "KEY"
+    screen.member_news.skip_stored(options.folder)
     if options.invited:
         screen.invite = encode(ServerBook(options.folder).update(options.invited))
 

@@ -255,6 +255,7 @@ def status(
 ) -> None:
     """Show what this machine's peers do, and what they have given and sent."""
     from peers.data.new_files import find_new_files
+    from peers.running.member_news import read_member_news
     from peers.running.status import read_awaited_lines
     from peers.running.totals import Totals
     from swarm.charter import files
@@ -291,6 +292,7 @@ def status(
             gaps = read_restores(folder).gaps
         awaited = read_awaited_lines(folder) if is_running else []
 
+        member_news = read_member_news(folder)
         news, news_lines = _read_news(folder)
         peers.append(
             {
@@ -303,6 +305,7 @@ def status(
                 "given": contribution,
                 "new_files": 0 if new_files is None else len(new_files.paths),
                 "ledger_gaps": len(gaps),
+                "member_news": member_news,
                 **news,
             }
         )
@@ -313,7 +316,7 @@ def status(
             lines.append(f"  restored from an older copy: its ledger lacks {gaps[-1].description}")
         if new_files is not None:
             lines.append(f"  {new_files.describe(is_running=is_running)}")
-        lines += [f"  {line}" for line in news_lines]
+        lines += [f"  {line}" for line in (*member_news, *news_lines)]
 
     text = "\n".join(map(printable, lines)) or "You have no peer here. `tapestry service install INVITE` starts one."
     print_result({"peers": peers}, text, as_json=as_json)

@@ -19,6 +19,7 @@ from rich.text import Text
 from peers.data.choice import DataSelection
 from peers.machine.sandbox_level import SandboxChoice
 from peers.running import messages
+from peers.running.member_news import MemberNews
 from peers.running.messages import activity_after, describe_event, how_to_stop, replace_own_id
 from peers.running.totals import Totals
 from peers.running.wait_causes import WaitCauses
@@ -116,6 +117,7 @@ class Screen:
         self.memory_mode = ""
         self.sandbox = ""
         self.shown_selection = ""
+        self.member_news = MemberNews()
         self._peers = 0
         self._voters = 0
         self._has_voter_events = False
@@ -228,7 +230,19 @@ class Screen:
             for text in self._brief_log(event, stamped.at):
                 self.print(text)
 
+    def _print_member_news(self, event: events.DocumentTaken) -> bool:
+        """Announce a new key change or withdrawal, and return whether the document is one."""
+        own_member = "" if self._started is None else self._started.member
+        lines = self.member_news.lines_for(event, own_member)
+        for text, style in lines:
+            self.print(text, style)
+        if event.member and event.member == own_member:
+            self.member_key = "KEY"  # The file that the peer was started with may have the replaced key.
+        return bool(lines)
+
     def _print_messages(self, event: events.AnyEvent) -> None:
+        if isinstance(event, events.DocumentTaken) and self._print_member_news(event):
+            return
         # After the warning about a single voter, a brief screen also shows that the danger has passed.
         ends_single_voter = isinstance(event, events.VotersChanged) and self._voters == 1
         shows_all = self.is_detailed or ends_single_voter or isinstance(event, events.CheckpointBudget)

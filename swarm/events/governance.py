@@ -7,10 +7,12 @@ class DocumentTaken(Event, frozen=True, kw_only=True):
     """This peer has received a new, valid governance document. `RulesInForce` follows when it takes effect."""
 
     kind: str
-    """The kind of document: `amendment`, `revocation` or `key change`."""
+    """The kind of document: `amendment`, `revocation`, `withdrawal` or `key change`."""
     digest: str
     told: str
     """A sentence that describes the document's effect."""
+    member: str = ""
+    """The member whose key a key change replaces."""
 
 
 class DocumentRefused(Event, frozen=True, kw_only=True):

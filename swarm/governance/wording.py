@@ -9,7 +9,7 @@ from itertools import zip_longest
 
 from swarm.charter import proposal
 from swarm.charter.amendment import Change, SignedAmendment, changes
-from swarm.charter.countries import format_countries
+from swarm.charter.countries import format_countries, name_of
 from swarm.charter.epochs import Rules
 from swarm.charter.manifest import Member
 from swarm.charter.restart import Restart, SignedRestart
@@ -148,7 +148,7 @@ def describe_invitations(board: Board) -> list[str]:
         else:
             state = f"not come yet; it must see the fingerprint {fingerprint(board.rules.digest)}"
         invited = invitation.invited
-        lines.append(f"{invited.name} in {invited.country} is invited, and has {state}")
+        lines.append(f"{invited.name} in {name_of(invited.country)} is invited, and has {state}")
     return lines
 
 

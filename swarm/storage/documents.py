@@ -34,6 +34,9 @@ MAX_AT_ONCE = 4_096
 MAX_REPORTED = 256
 """The maximum number of different refusals that are reported, so that endless nonsense cannot fill a log."""
 _DIGEST_DIGITS_IN_NAME = 16
+# The kinds of document that a member issues alone, as events and file names spell them.
+KEY_CHANGE = "key change"
+WITHDRAWAL = "withdrawal"
 
 
 class DocumentStore:
@@ -115,7 +118,10 @@ class DocumentStore:
         self.held = (*self.held, data)
         document = decode(data)
         description = describe_document(document, rules)
-        self._sink(events.DocumentTaken(kind=_kind_of(document), digest=digest_of(data), told=description))
+        member = document.change.member if isinstance(document, SignedKeyChange) else ""
+        self._sink(
+            events.DocumentTaken(kind=_kind_of(document), digest=digest_of(data), told=description, member=member)
+        )
 
     def _report_once(self, reason: str, event: events.AnyEvent) -> None:
         if reason not in self._reported and len(self._reported) < MAX_REPORTED:
@@ -136,8 +142,10 @@ def describe_document(document: SignedDocument, rules: Rules) -> str:
 
 def _kind_of(document: SignedDocument) -> str:
     if isinstance(document, SignedKeyChange):
-        return "key change"
-    return "amendment" if isinstance(document, SignedAmendment) else "revocation"
+        return KEY_CHANGE
+    if isinstance(document, SignedAmendment):
+        return "amendment"
+    return "revocation" if document.revocation.data is None else WITHDRAWAL
 
 
 class Rulebook:

@@ -1,20 +1,15 @@
-"""Words the entries of a ledger that are no messages: the data that was trained on, refusals, and incidents."""
+"""Words the entries of a ledger that are no messages: the data that was trained on, refusals, and gaps."""
 
 import re
 from dataclasses import dataclass, replace
 from pathlib import Path
 
 from peers.terminal.figures import format_count, format_size
-from swarm.chain.run import Run
-from swarm.chain.withdrawals import TracedWithdrawal, trace_withdrawals
-from swarm.charter.withdrawal import describe_kind
 from swarm.sovereignty.entry import Entry
 from swarm.sovereignty.gaps import read_gap
 from swarm.sovereignty.permit import Decision, read_decision
 from swarm.sovereignty.reasons import Reason
 from swarm.sovereignty.sessions import POLICY_ENTRY, read_sessions_with_digests
-from swarm.sovereignty.withdrawn import WITHDRAWAL_ENTRY, read_withdrawn
-from swarm.storage.past_rounds import record_reader
 
 _FILES_AND_BYTES = re.compile(r"(\d{1,20}) files, (\d{1,20}) bytes")
 _HELD_BACK = {"update": "an update", "aggregate": "a sum", "verdict": "a vote", "figures": "statistics"}
@@ -89,8 +84,6 @@ class Decisions:
         self._state = state
         self._sessions: list[_Session] = []
         self._events: dict[str, Event] = {}
-        self._withdrawn_at_s: dict[str, float] = {}
-        """The time of each withdrawal's entry, by its id."""
 
     def add(self, entry: Entry) -> None:
         decision = read_decision(entry.permit)
@@ -103,8 +96,6 @@ class Decisions:
                 "the ledger's owner says that the loss was an accident."
             )
             self._add_event("gap", entry.at, text)
-        elif entry.permit.startswith(WITHDRAWAL_ENTRY):
-            self._withdrawn_at_s.setdefault(entry.permit.removeprefix(WITHDRAWAL_ENTRY), entry.at)
         elif entry.permit.startswith(POLICY_ENTRY):
             self._sessions.append(_Session(entry.digest, entry.at, entry.at, set()))
 
@@ -125,33 +116,9 @@ class Decisions:
         else:
             self._events[text] = replace(earlier, last_s=at, count=earlier.count + 1)
 
-    def events(self, run: Run | None) -> tuple[Event, ...]:
-        """Return the events in the order in which they began. Raises StateError."""
-        events = [*self._events.values(), *self._withdrawals(run)]
-        return tuple(sorted(events, key=lambda event: event.first_s))
-
-    def _withdrawals(self, run: Run | None) -> list[Event]:
-        """Return an event for each withdrawal, which also says whether the run's model still depends on the data."""
-        listed = {} if self._state is None else {data.id: data for data in read_withdrawn(self._state)}
-        # A stopped peer writes the ledger's entry only at its next start.
-        times_s = self._withdrawn_at_s | {data.id: data.at for data in listed.values()}
-        traced: dict[str, TracedWithdrawal] = {}
-        if times_s and self._state is not None and run is not None:
-            traced = {each.withdrawal.id: each for each in trace_withdrawals(run, record_reader(self._state))}
-
-        events: list[Event] = []
-        for withdrawal_id, at in times_s.items():
-            data = listed.get(withdrawal_id)
-            name = (
-                "data" if data is None or data.is_acknowledgement else f'the {describe_kind(data.kind)} "{data.name}"'
-            )
-            effect = "The ledger does not confirm this yet."
-            if withdrawal_id in self._withdrawn_at_s:
-                effect = "This machine trains on it no more."
-            retraining = _describe_retraining(traced.get(withdrawal_id))
-            text = f"The member withdrew {name}. {effect} {retraining} Copies of earlier models cannot be recalled."
-            events.append(Event(kind="withdrawal", first_s=at, last_s=at, text=text))
-        return events
+    def events(self) -> list[Event]:
+        """Return the refusals and the gaps."""
+        return list(self._events.values())
 
     def data_sets(self) -> tuple[DataSet, ...]:
         """Return the data sets of the sessions whose descriptions the ledger vouches for. Raises StateError."""
@@ -178,17 +145,6 @@ class Decisions:
                 elif new.updates:
                     data_sets[key] = replace(earlier, last_s=new.last_s, updates=earlier.updates + new.updates)
         return tuple(data_sets.values())
-
-
-def _describe_retraining(traced: TracedWithdrawal | None) -> str:
-    if traced is None:
-        return "No record on file shows that the run's model is free of it."
-    if traced.first_affected:
-        return (
-            f"The newest model on file still depends on it, from round {traced.first_affected:,} on, because the run "
-            "has not gone back before that round."
-        )
-    return "By the member's signed statement, no round that leads to the newest model on file has used it."
 
 
 def _describe_content(provenance: str) -> str:

@@ -49,7 +49,10 @@ _LEARNT = {
         "samples for checking",
         "Parts of updates, this machine's among them, for a peer that checks an average. Masked ones stay masked.",
     ),
-    Kind.STATE: ("the shared model", "The model that all have trained together, for a peer that needs a copy."),
+    Kind.STATE: (
+        "the shared model",
+        "The model that all have trained together, for a peer that needs a copy. A few hundred bytes only describe it.",
+    ),
     Kind.AUDITED: (
         "spot checks",
         "Parts of other peers' updates from the run's open text, sent for checking.",

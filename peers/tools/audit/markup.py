@@ -5,6 +5,7 @@ Other people chose the names of runs and members, and a ledger may have been edi
 
 import base64
 import hashlib
+import re
 from collections.abc import Iterable, Sequence
 from html import escape
 from importlib.resources import files
@@ -33,8 +34,16 @@ def render_page(result: Audit | ExportCheck, report: Report | None, now_s: float
         main = _failure_section(result)
     else:
         title = " \N{MIDDLE DOT} ".join(part for part in (_TITLE, report.member, report.run) if part)
-        sections = [_event_section(report), _recipient_section(report), _kind_section(report), _data_section(report)]
-        main = _fact_list(report) + _finding_section(result, report) + "".join(sections)
+        sections = [
+            _fact_list(report),
+            _finding_section(result, report),
+            _event_section(report),
+            _change_section(report),
+            _recipient_section(report),
+            _kind_section(report),
+            _data_section(report),
+        ]
+        main = "".join(sections)
 
     return f"""<!doctype html>
 <html lang="en"><head><meta charset="utf-8">
@@ -52,6 +61,11 @@ it, run <code>tapestry audit verify</code> on the same ledger, and compare the d
 def _text(text: str) -> str:
     """Escape any text, and isolate it so that right-to-left letters do not reorder their neighbours."""
     return f"<bdi>{escape(printable(text))}</bdi>"
+
+
+def _keep_units(text: str) -> str:
+    """Keep a line from breaking between a number and its unit."""
+    return re.sub(r"(?<=\d) ", "\N{NO-BREAK SPACE}", text)
 
 
 def _small(text: str) -> str:
@@ -99,7 +113,7 @@ def _finding_section(result: Audit | ExportCheck, report: Report) -> str:
     answer, _, caveats = result.summary.partition(". ")
     headline = f"{answer}." if caveats else answer
     paragraphs = "".join(f"<p>{_text(line)}</p>" for line in (caveats, *wording.describe_destinations(report)) if line)
-    return _section("finding", _text(headline), paragraphs)
+    return _section("finding", _text(headline), paragraphs) + f'<p class="note">{_text(wording.TERMS_NOTE)}</p>'
 
 
 def _failure_section(result: Audit | ExportCheck) -> str:
@@ -113,7 +127,7 @@ def _recipient_section(report: Report) -> str:
         id_list = group.ids[0] if len(group.ids) == 1 else shorten_peer_ids(format_names(group.ids))
         ids = f"<small><code>{_text(id_list)}</code></small>" if id_list else ""
         received = "".join(
-            f'<p class="{content}"><b>{wording.CONTENT_HEADINGS[content]}:</b> {_text(kinds)}</p>'
+            f'<p class="{content}"><b>{wording.CONTENT_HEADINGS[content]}:</b> {_text(_keep_units(kinds))}</p>'
             for content, kinds in group.received
         )
         who = _text(group.who[0].upper() + group.who[1:]) + _small(group.basis) + ids
@@ -155,6 +169,11 @@ def _event_section(report: Report) -> str:
         for event in report.events
     ]
     return _section("events", "Events", _table(("When", "What happened"), rows)) if rows else ""
+
+
+def _change_section(report: Report) -> str:
+    rows = [[f"by {wording.format_time(change.by_s)}", _text(change.text)] for change in report.changes]
+    return _section("changes", "Changes to the run", _table(("When", "What happened"), rows)) if rows else ""
 
 
 def _evidence_section(result: Audit | ExportCheck, report: Report | None) -> str:

@@ -5,6 +5,7 @@ was revoked since. Passports are found in the commit records, in the remembered 
 have shown. Each is verified by itself, so even the records of a history that was rolled back are of use.
 """
 
+import re
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import suppress
@@ -37,6 +38,7 @@ from swarm.storage.store import DiskStore
 from swarm.text.names import format_names
 
 Role = Literal["peer", "server", "volunteer", "visitor", "observer", "directory", "service", "unknown", "hidden"]
+_HOST_AND_PORT = re.compile(r"/(?:ip[46]|dns[46]?)/(?P<host>[^/]+)/tcp/(?P<port>\d+)")
 
 
 @dataclass(frozen=True)
@@ -57,13 +59,21 @@ class Parties:
     def __init__(self, state: Path | None) -> None:
         """Read a state folder. An export has none."""
         self.run: Run | None = None
+        self.rules: Rules | None = None
+        """The run's newest rules on file."""
+        self.has_restarted = False
+        """Whether a record on file follows a restart, such as a rollback."""
         self._passports = defaultdict[str, set[Passport]](set)
         self._revoked: set[Passport] = set()
+        self._of_replaced_key: set[Passport] = set()
+        """The revoked passports that a member has not kept when it replaced the key that had signed them."""
         self._trainers: set[str] = set()
         self._auxiliary: set[str] = set()
         self._compact_volunteers: set[str] = set()
         """The volunteers that a round's leader has listed without their passports."""
         self._server_addresses = defaultdict[str, list[str]](list)
+        self._former_addresses = defaultdict[str, list[str]](list)
+        """The addresses that each server has left."""
         if state is None:
             return
 
@@ -103,7 +113,10 @@ class Parties:
             role = "server"
 
         basis = f"passport signed by {member}" if member else "its own claim, which no member has signed"
-        if known <= self._revoked:
+        if known <= self._of_replaced_key:
+            # The key may have been stolen, so the passport does not prove that the machine was the member's.
+            basis = f"passport signed with a key that {member} has since replaced, by whoever had that key"
+        elif known <= self._revoked:
             basis += ", since revoked"
         return Party(role, basis, member, countries)
 
@@ -112,13 +125,19 @@ class Parties:
         if run is not None and run.genesis_members.get(peer):
             return Party("peer", "named in the signed charter, without a country", run.genesis_members[peer])
         if peer in self._server_addresses:
-            addresses = format_names(dict.fromkeys(self._server_addresses[peer]), " or ")
-            return Party("server", f"reached at {addresses}; nothing signed says who runs it, or in which country")
+            return Party(
+                "server", f"{self._describe_location(peer)}; nothing signed says who runs it, or in which country"
+            )
         if run is not None and peer in (*run.charter.genesis.witnesses, *run.charter.genesis.peers):
             return Party("server", "a voter in the signed charter, which does not say who runs it, or where")
         if peer in self._compact_volunteers:
             return Party("volunteer", "listed by a round's leader, without its passport")
         return Party("unknown", "no passport of it is on file")
+
+    def _describe_location(self, server: str) -> str:
+        current = format_names(dict.fromkeys(self._server_addresses[server]), " or ")
+        former = format_names(dict.fromkeys(self._former_addresses[server]), " or ")
+        return f"reached at {current}, and before it moved at {former}" if former else f"reached at {current}"
 
     # --- reading the folder -------------------------------------------------------------------------------------------
 
@@ -126,10 +145,13 @@ class Parties:
         """Note the addresses in the invite, and those that servers have had before or after a move."""
         invite = read_saved_invite(state)
         in_invite = invite.addresses if invite is not None and invite.run_id == run.id else ()
-        for text in (*in_invite, *ServerBook(state).all_addresses()):
+        book = ServerBook(state)
+        for text in (*in_invite, *book.all_addresses()):
             with suppress(TapestryError):
                 server = peer_of(parse_join_address(text))
-                self._server_addresses[server].append(without_peer(text))
+                is_current = text in book.current([text])
+                addresses = self._server_addresses if is_current else self._former_addresses
+                addresses[server].append(_format_address(text))
 
     def _read_passports(self, state: Path, run: Run) -> None:
         encoded = set(read_passports(state))
@@ -145,10 +167,10 @@ class Parties:
         documents = DocumentStore(DiskStore(state, read_only=True))
         with suppress(TapestryError):
             documents.scan_folder(run.rules)
-        rules = newest_of(run.rules, documents.held)
+        self.rules = newest_of(run.rules, documents.held)
         for data in encoded:
             with suppress(TapestryError):
-                self._add_if_genuine(passports.decode(data), rules)
+                self._add_if_genuine(passports.decode(data), self.rules)
 
     def _note_participant(self, peer: str, *, is_auxiliary: bool) -> None:
         (self._auxiliary if is_auxiliary else self._trainers).add(peer)
@@ -158,6 +180,7 @@ class Parties:
         for path in (state / "records").glob("*"):
             with suppress(TapestryError):
                 roster = wire.decode(value_in(read_file(path) or b"").roster.payload, wire.Roster)
+                self.has_restarted |= roster.ballot.term > 0
                 self._compact_volunteers.update(entry.peer for entry in unpack_entries(roster.short_seats, run))
                 for sealed in roster.joins:
                     yield wire.decode(sealed.payload, wire.Join), sealed.author
@@ -174,8 +197,17 @@ class Parties:
                 self._passports[passport.peer_id].add(passport)
                 if is_revoked:
                     self._revoked.add(passport)
+                if is_revoked and rules.why_key_change_excludes(signed):
+                    self._of_replaced_key.add(passport)
                 return
             rules = rules.previous
+
+
+def _format_address(text: str) -> str:
+    """Write an address such as /ip4/192.0.2.1/tcp/80/p2p/ID as "192.0.2.1 (port 80)". Other forms stay as they are."""
+    address = without_peer(text)
+    match = _HOST_AND_PORT.fullmatch(address)
+    return address if match is None else f"{match['host']} (port {match['port']})"
 
 
 def _is_for_a_visit(passport: Passport) -> bool:

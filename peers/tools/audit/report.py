@@ -6,7 +6,9 @@ from pathlib import Path
 from peers.tools.audit.decisions import DataSet, Decisions, Event
 from peers.tools.audit.kinds import Content, describe_kind
 from peers.tools.audit.recipients import Parties, Role
+from peers.tools.audit.run_changes import RoundTimes, RunChange, read_run_changes
 from peers.tools.audit.traffic import Traffic
+from peers.tools.audit.withdrawals import Withdrawals
 from swarm.sovereignty.auditing.audit import Recognise
 from swarm.sovereignty.entry import Entry
 from swarm.sovereignty.permit import Kind
@@ -61,6 +63,7 @@ class Report:
     kinds: tuple[KindSent, ...]
     data: tuple[DataSet, ...]
     events: tuple[Event, ...]
+    changes: tuple[RunChange, ...]
 
 
 class ReportBuilder:
@@ -71,10 +74,14 @@ class ReportBuilder:
         self._state = state
         self._traffic = Traffic(recognise)
         self._decisions = Decisions(state)
+        self._withdrawals = Withdrawals(state)
+        self._round_times = RoundTimes()
 
     def add(self, entry: Entry) -> None:
+        self._round_times.add(entry)
         if entry.kind is Kind.DECISION:
             self._decisions.add(entry)
+            self._withdrawals.add(entry)
         else:
             self._traffic.add(entry)
 
@@ -84,6 +91,7 @@ class ReportBuilder:
         run = parties.run
         own = parties.identify(owner or "")
         kinds = self._kinds(is_masked=None if run is None else run.secure is not None)
+        events = [*self._decisions.events(), *self._withdrawals.events(run)]
         return Report(
             run="" if run is None else run.charter.run.name,
             run_id="" if run is None else run.id,
@@ -94,8 +102,17 @@ class ReportBuilder:
             recipients=self._recipients(parties),
             kinds=kinds,
             data=self._decisions.data_sets(),
-            events=self._decisions.events(run),
+            events=tuple(sorted(events, key=lambda event: event.first_s)),
+            changes=self._changes(parties),
         )
+
+    def _changes(self, parties: Parties) -> tuple[RunChange, ...]:
+        if self._state is None or parties.run is None or parties.rules is None:
+            return ()
+        revoked = parties.rules.revoked
+        if not (parties.has_restarted or revoked.key_changes or revoked.withdrawals):
+            return ()  # Verifying all records of a long run takes minutes.
+        return read_run_changes(self._state, parties.run, parties.rules, self._round_times)
 
     def _recipients(self, parties: Parties) -> tuple[Recipient, ...]:
         recipients: list[Recipient] = []

@@ -14,6 +14,7 @@ def format_report(report: Report) -> str:
     """Return the sections of a report, without control characters."""
     sections = {
         "Events": _event_lines(report),
+        "Changes to the run": [f"by {wording.format_time(change.by_s)}: {change.text}" for change in report.changes],
         "Who received what": _recipient_lines(report),
         "What was sent": _kind_lines(report),
         "Data trained on": _data_lines(report),

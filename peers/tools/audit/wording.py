@@ -24,6 +24,11 @@ SOURCES_NOTE = (
     "Members and countries come from passports, which a member signs for each of its machines. A country is that "
     "member's statement, and nobody has measured it. Times are UTC, by this machine's clock."
 )
+TERMS_NOTE = (
+    "A run is the joint training of one model by its members. In each round, their machines (peers) learn from their "
+    "own text and send out changes to the model (updates). Each peer lists all that it sends in a ledger, and other "
+    'peers (notaries) keep proof of that list. "On file" means in the folder from which this report was written.'
+)
 LIMITS = (
     "The ledger covers one peer. It omits other programs on the machine, enrolment, the upkeep of connections, "
     "downloads of models, and commands that were typed there.",
@@ -48,7 +53,7 @@ _ROLE_NOUNS: dict[Role, tuple[str, str]] = {
 
 @dataclass(frozen=True, kw_only=True)
 class RecipientGroup:
-    """The recipients with the same role, member and countries, which share a row."""
+    """The recipients with the same role, member and countries, which share a row if they got the same sort of thing."""
 
     member: str
     country: str
@@ -64,16 +69,20 @@ class RecipientGroup:
 
 def group_recipients(report: Report) -> list[RecipientGroup]:
     """Return the rows of the table of recipients. Those that got text, or numbers learnt from it, come first."""
+    sensitive_kinds = {
+        sent.kind: sent.content for sent in report.kinds if sent.content in (Content.TEXT, Content.LEARNT)
+    }
     groups: dict[object, list[Recipient]] = {}
     for recipient in report.recipients:
-        key = (recipient.role, recipient.member, recipient.countries, recipient.basis)
+        # A row must not suggest that many have received what only one of them has.
+        sensitive = frozenset(sensitive_kinds[kind] for kind in recipient.bytes if kind in sensitive_kinds)
+        key = (recipient.role, recipient.member, recipient.countries, recipient.basis, sensitive)
         groups.setdefault(key, []).append(recipient)
 
-    sensitive_kinds = {sent.kind for sent in report.kinds if sent.content in (Content.TEXT, Content.LEARNT)}
     roles = list(_ROLE_NOUNS)
 
     def rank(group: Sequence[Recipient]) -> tuple[bool, int, str]:
-        is_routine = all(sensitive_kinds.isdisjoint(recipient.bytes) for recipient in group)
+        is_routine = sensitive_kinds.keys().isdisjoint(group[0].bytes)
         return is_routine, roles.index(group[0].role), group[0].member
 
     return [_describe_group(group, report) for group in sorted(groups.values(), key=rank)]
@@ -131,8 +140,11 @@ def describe_destinations(report: Report) -> list[str]:
 
 
 def _name_with_country(group: RecipientGroup) -> str:
-    name = group.who if group.member in (UNKNOWN, "none") else group.member
-    return f"{name}, country unknown" if group.country == UNKNOWN else f"{name} in {group.country}"
+    has_member = group.member not in (UNKNOWN, "none")
+    if group.country != UNKNOWN:
+        return f"{group.member if has_member else group.who} in {group.country}"
+    # The member's bare name would look like a second, contradictory entry for its machines.
+    return f"{group.who}, member {group.member}, country unknown" if has_member else f"{group.who}, country unknown"
 
 
 def describe_data_set(data: DataSet) -> tuple[str, str]:

@@ -258,7 +258,7 @@ def test_members_leave_while_the_others_keep_a_quorum() -> None:
         assert "training pauses" in str((await run_leave(sim, member=2)).lines)
         sim.kill(2)
         await run_invite(sim, "m3")
-        await wait_until_all_show(sim, "m3 in DE is invited, and has not come yet")
+        await wait_until_all_show(sim, "m3 in Germany is invited, and has not come yet")
         await wait_until_all_show(sim, "pauses=True")
         await sim.until_round(sim.committed(0) + 1, 0, 1)
 

@@ -169,7 +169,7 @@ def test_an_invitation_becomes_a_proposal_for_the_first_key_that_accepts() -> No
     # Declining is final.
     assert reply_to_invitation(board, rome, declines=True) == DECLINED
     assert reply_to_invitation(board, rome) == DECLINED
-    assert describe_invitations(board) == ["rome in IT is invited, and has declined"]
+    assert describe_invitations(board) == ["rome in Italy is invited, and has declined"]
 
 
 def test_board_shows_a_delayed_start_and_hides_an_outdated_recovery() -> None:

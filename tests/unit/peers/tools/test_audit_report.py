@@ -1,6 +1,7 @@
 """The report of `tapestry audit verify` says who received what, and names only what signed documents support."""
 
 import json
+import shutil
 from html.parser import HTMLParser
 from pathlib import Path
 from typing import Any
@@ -9,15 +10,21 @@ import pytest
 from msgspec.structs import replace
 
 from peers.tools.audit.kinds import describe_kind
-from swarm.charter import files
+from peers.tools.audit.run_changes import describe_restart
+from peers.tools.lineage.folder_history import read_history
+from peers.tools.lineage.history import read_run
+from swarm.charter import epochs, files
 from swarm.charter import passport as passports
+from swarm.charter.key_change import KeyHistory, new_key_change
 from swarm.charter.passport import SignedPassport
+from swarm.charter.restart import Restart, Retraining
 from swarm.identity.peer_id import PeerId
 from swarm.net import invite, wire
 from swarm.net.link_trial import LOADS_BYTES
+from swarm.node.discovery.server_book import ServerBook
 from swarm.sovereignty.gaps import Gap
 from swarm.sovereignty.ledger import LEDGER_NAME, Ledger
-from swarm.sovereignty.permit import Decision, Kind
+from swarm.sovereignty.permit import Decision, Kind, basis_of
 from swarm.sovereignty.reasons import Reason
 from swarm.sovereignty.withdrawn import WITHDRAWAL_ENTRY, WithdrawnData, add_withdrawn
 from swarm.storage import passport_log
@@ -26,6 +33,7 @@ from tests.simulation import CREATED_S, MEMBER_KEYS, make_charter, peer_identity
 from tests.unit.peers.cli.audit_command import run_audit
 from tests.unit.peers.cli.invoking import expect_usage_error, run_for_json
 from tests.unit.peers.tools.lineage.state_folders import SECRET_NAME, write_state_folder
+from tests.unit.peers.tools.lineage.withdrawn_run import CLEAN_ROUND, WithdrawnRun
 
 STRANGER = peer_identity(40).peer_id
 MARKUP = "<script>alert(1)</script>\x1b[2J"
@@ -58,8 +66,8 @@ def send(state: Path, recipient: str, kind: Kind, payload: bytes = b"x", at_s: f
         ledger.record(recipient, kind, payload, "protocol")
 
 
-def note(state: Path, line: str) -> None:
-    with Ledger(state / LEDGER_NAME, lambda: CREATED_S) as ledger:
+def note(state: Path, line: str, at_s: float = CREATED_S) -> None:
+    with Ledger(state / LEDGER_NAME, lambda: at_s) as ledger:
         ledger.note(b"", line)
 
 
@@ -119,7 +127,65 @@ def test_the_invites_server_has_an_address_but_no_member_or_country(state: Path)
     server = find_recipient(state, STRANGER)
 
     assert (server["role"], server["member"], server["countries"]) == ("server", "", [])
-    assert "127.0.0.1" in server["basis"]
+    assert "reached at 127.0.0.1 (port 31337);" in server["basis"]
+
+
+def test_a_moved_server_has_its_new_and_its_former_address(state: Path) -> None:
+    run_id = run_for_json("audit", "verify", state)["report"]["run_id"]
+    for host in ("192.0.2.1", "192.0.2.2"):
+        statement = wire.ServerAddresses(run_id, (f"/ip4/{host}/tcp/80/p2p/{STRANGER}",))
+        ServerBook(state).learn(wire.seal(peer_identity(40), statement), run_id)
+    send(state, STRANGER, Kind.REQUEST)
+
+    basis = find_recipient(state, STRANGER)["basis"]
+
+    assert basis.startswith("reached at 192.0.2.2 (port 80), and before it moved at 192.0.2.1 (port 80);")
+
+
+def test_a_machine_that_a_replaced_key_admitted_is_not_vouched_for(withdrawn_run: WithdrawnRun, tmp_path: Path) -> None:
+    state = shutil.copytree(withdrawn_run.before, tmp_path / "state")
+    PassportLog(state).keep(issue_passport(state, STRANGER, 10**7))
+    history = KeyHistory(files.read(state / "charter.toml").charter.members[1])
+    own_peer = peer_identity(1).peer_id
+    for recipient in (STRANGER, own_peer):
+        send(state, recipient, Kind.STATE)
+    change = new_key_change(
+        history, MEMBER_KEYS[1], run_id=withdrawn_run.run_id, key=peer_identity(41), peers=[own_peer], epoch=0, term=0
+    )
+    (state / "governance/key-change.json").write_bytes(epochs.encode(change))
+
+    output = run_audit("verify", state).stdout
+
+    assert "The key with which m1 admits its machines was replaced" in output
+    assert "a key that m1 has since replaced" in find_recipient(state, STRANGER)["basis"]
+    assert find_recipient(state, own_peer)["basis"] == "passport signed by m1"
+
+
+def test_a_restart_is_dated_by_the_first_update_of_its_term(withdrawn_run: WithdrawnRun, tmp_path: Path) -> None:
+    state = shutil.copytree(withdrawn_run.retrained, tmp_path / "state")
+    new_term = read_history(read_run(state, None), state).term
+    for term, round_number, at_s in ((0, CLEAN_ROUND + 1, CREATED_S), (new_term, CLEAN_ROUND + 2, CREATED_S + 600)):
+        note(state, Decision("permit", "update", round_number, Reason.ALLOWED, "", basis_of(b"1", term, 1)).line, at_s)
+
+    send(state, STRANGER, Kind.REQUEST, at_s=CREATED_S + 900)
+
+    withdrawal, restart = run_for_json("audit", "verify", state, "--html", state / "report.html")["report"]["changes"]
+
+    assert (restart["kind"], restart["by_s"]) == ("restart", CREATED_S + 600)
+    assert "m1 has withdrawn a data set" in withdrawal["text"]
+    assert "The run has since gone back before the first round that used it" in withdrawal["text"]
+    assert f"from the model of round {CLEAN_ROUND}" in Page(state / "report.html").text
+
+
+def test_a_rollback_names_only_withdrawals_that_a_member_has_signed(withdrawn_run: WithdrawnRun) -> None:
+    retraining = Retraining(withdrawals=(withdrawn_run.withdrawal.id,), tokens=1, seconds=1)
+    rollback = Restart(run_id="", term=1, round=0, record="", peers=(), undoes=4, retraining=retraining)
+    run = read_run(withdrawn_run.before, None)
+    rules_before = read_history(run, withdrawn_run.before).end.rules
+    rules_after = read_history(run, withdrawn_run.refused).end.rules
+
+    assert "at least 4 later rounds. Copies" in describe_restart(rollback, rules_before)
+    assert "retrain without data that was withdrawn by m1." in describe_restart(rollback, rules_after)
 
 
 def test_only_zeros_count_as_filler(state: Path) -> None:
@@ -157,6 +223,19 @@ def test_a_gap_is_an_event_and_qualifies_the_first_sentence(state: Path) -> None
     assert f"This report lacks {gap.description}" in Page(state / "report.html").text
 
 
+def test_only_those_who_got_the_model_share_a_row(state: Path) -> None:
+    send(state, STRANGER, Kind.STATE)
+    send(state, peer_identity(41).peer_id, Kind.CHARTER)
+
+    assert "2 unidentified machines" not in run_audit("verify", state).stdout
+
+
+def test_the_ledger_clears_withdrawn_data_that_no_update_was_made_from(state: Path) -> None:
+    add_withdrawn(state, WithdrawnData(id="a" * 64, salt=b"", at=CREATED_S, kind="file", name="/never/read.txt"))
+
+    assert "has no update that this machine made from it" in run_audit("verify", state).stdout
+
+
 def test_a_withdrawal_is_an_event_that_claims_no_retraining_without_a_record(state: Path) -> None:
     withdrawn = WithdrawnData(id="a" * 64, salt=b"", at=CREATED_S, kind="dataset", name="manuals")
     add_withdrawn(state, withdrawn)
@@ -167,7 +246,7 @@ def test_a_withdrawal_is_an_event_that_claims_no_retraining_without_a_record(sta
 
     assert event["kind"] == "withdrawal"
     assert 'withdrew the data set "manuals". This machine trains on it no more' in event["text"]
-    assert "No record on file shows" in event["text"]
+    assert "still depends on it, from round 1 on" in event["text"]
 
 
 def test_markup_and_impossible_times_in_a_ledger_stay_text(state: Path, tmp_path: Path) -> None:
