@@ -2,7 +2,7 @@
 
 `python -m tests.quick_imports` copies this file into the virtual environment, where sandboxed processes find it too.
 It acts only where TAPESTRY_QUICK_IMPORTS is set, as in `.ci/run`, and only once a process imports a patched module.
-Processes load the same modules and give the same answers as without it.
+Processes give the same answers as without it.
 """
 
 import atexit
@@ -90,11 +90,17 @@ def _list_models_once(module: ModuleType) -> None:
     module.create_import_structure_from_path = listed
 
 
+def _leave_out_scipy(module: ModuleType) -> None:
+    """Keep transformers from importing scipy with every model, since only its losses for object detection use it."""
+    module.is_scipy_available = lambda: False
+
+
 _AFTER: dict[str, Callable[[ModuleType], None]] = {
     "dataclasses": _compile_methods_once,
     "torch.library": _find_modules_by_name,
     "torch.version": _collect_less,  # among the first of torch's modules
     "torch._library.utils": _name_callers_directly,
+    "transformers.utils": _leave_out_scipy,
     "transformers.utils.import_utils": _list_models_once,
 }
 """The patch to apply to each of these modules, right after it has been imported."""
