@@ -4,14 +4,14 @@ from msgspec.structs import replace
 
 from swarm.charter.faults import fault_tolerance, max_faults
 from swarm.charter.manifest import Charter, Mean
-from swarm.charter.revocation import NOTHING_REVOKED, Revoked
+from swarm.charter.revocation import NO_RETRACTIONS, Retractions
 from swarm.errors import CharterError
 
 USUAL_FAULTS = 1
 """`found` tolerates no more by itself, because each further fault raises the quorum, and so allows fewer outages."""
 
 
-def with_faults(charter: Charter, faults: int, revoked: Revoked = NOTHING_REVOKED) -> Charter:
+def with_faults(charter: Charter, faults: int, revoked: Retractions = NO_RETRACTIONS) -> Charter:
     """Return the charter with a quorum that tolerates this many dishonest members, verified means and bounded claims.
 
     Raises:

@@ -16,7 +16,7 @@ from enum import StrEnum
 from swarm.charter.key_change import KeyHistory
 from swarm.charter.manifest import Charter, Member
 from swarm.charter.passport import Passport, SignedPassport, has_valid_signature
-from swarm.charter.revocation import NOTHING_REVOKED, Revoked
+from swarm.charter.revocation import NO_RETRACTIONS, Retractions
 from swarm.charter.rules import OPEN_MEMBER
 from swarm.identity.peer_id import PeerId
 
@@ -64,7 +64,7 @@ def admit(
     charter: Charter,
     run_id: str,
     now_s: float,
-    revoked: Revoked = NOTHING_REVOKED,
+    revoked: Retractions = NO_RETRACTIONS,
 ) -> Admitted | Refused:
     """Check the passport that the peer `remote` has shown.
 
@@ -100,7 +100,7 @@ def admit(
     return Admitted(passport)
 
 
-def _judge_volunteers_signer(signed: SignedPassport, revoked: Revoked) -> Reason | None:
+def _judge_volunteers_signer(signed: SignedPassport, revoked: Retractions) -> Reason | None:
     """Return why the signature on a volunteer's passport does not count, or None if it does."""
     passport = signed.payload
     if signed.signer != passport.peer_id or passport.role == "recovery" or not has_valid_signature(signed):
@@ -108,7 +108,7 @@ def _judge_volunteers_signer(signed: SignedPassport, revoked: Revoked) -> Reason
     return Reason.REVOKED if revoked.withdraws(signed) else None
 
 
-def _judge_members_signer(signed: SignedPassport, history: KeyHistory, revoked: Revoked) -> Reason | None:
+def _judge_members_signer(signed: SignedPassport, history: KeyHistory, revoked: Retractions) -> Reason | None:
     """Return why the signature on a passport of this member does not count, or None if it does."""
     passport = signed.payload
     is_recovery = passport.role == "recovery"

@@ -44,10 +44,10 @@ from swarm.charter.needs import carries_withdrawals, check_readable_amendment, r
 from swarm.charter.passport import Role, SignedPassport
 from swarm.charter.revocation import (
     MAX_REVOCATIONS,
-    NOTHING_REVOKED,
+    NO_RETRACTIONS,
     REVOCATION_DOMAIN,
+    Retractions,
     Revocation,
-    Revoked,
     SignedRevocation,
     check_revocation,
     revocation_bytes,
@@ -95,7 +95,7 @@ class Rules:
     """The charter in force. After an amendment, `run_id` is no longer its digest."""
     in_force: RulesId = GENESIS_RULES
     """The id of these rules, which names the amendment and the revocations that have been applied."""
-    revoked: Revoked = field(default=NOTHING_REVOKED, compare=False)
+    revoked: Retractions = field(default=NO_RETRACTIONS, compare=False)
     previous: "Rules | None" = field(default=None, repr=False, compare=False)
     """The rules that the newest amendment replaced."""
     since: int = 0

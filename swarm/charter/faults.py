@@ -7,7 +7,7 @@ actual round comes from its voters (`swarm.chain.voter_set`).
 from dataclasses import dataclass
 
 from swarm.charter.manifest import Charter, SecureSum
-from swarm.charter.revocation import NOTHING_REVOKED, Revoked
+from swarm.charter.revocation import NO_RETRACTIONS, Retractions
 from swarm.charter.rules import SECURE_MEMBERS
 
 
@@ -31,7 +31,7 @@ def max_faults(votes: int) -> int:
     return max(0, votes - 1) // 3
 
 
-def fault_tolerance(charter: Charter, revoked: Revoked = NOTHING_REVOKED) -> FaultTolerance:
+def fault_tolerance(charter: Charter, revoked: Retractions = NO_RETRACTIONS) -> FaultTolerance:
     """Return the votes of a charter's members that have not been revoked, and the faults that these tolerate."""
     votes = sum(1 for member in charter.members if not revoked.has_member(member))
     if charter.volunteers_may_vote:
@@ -41,7 +41,7 @@ def fault_tolerance(charter: Charter, revoked: Revoked = NOTHING_REVOKED) -> Fau
     return FaultTolerance(votes, min(charter.quorum.faults, max_faults(votes)))
 
 
-def describe_faults(charter: Charter, revoked: Revoked = NOTHING_REVOKED) -> str:
+def describe_faults(charter: Charter, revoked: Retractions = NO_RETRACTIONS) -> str:
     """Return one line on the votes that a round needs, and on what a dishonest member can do."""
     tolerance = fault_tolerance(charter, revoked)
     is_masked = isinstance(charter.aggregation, SecureSum)

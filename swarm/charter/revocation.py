@@ -116,8 +116,8 @@ def describe_scope(revocation: Revocation) -> str:
 
 
 @dataclass(frozen=True)
-class Revoked:
-    """The revocations and the key changes in force."""
+class Retractions:
+    """All that has been taken back in a run: passports by revocations, data by withdrawals, and keys by key changes."""
 
     entries: frozenset[Revocation] = frozenset()
     key_changes: tuple[SignedKeyChange, ...] = ()
@@ -153,9 +153,9 @@ class Revoked:
         return self.has_peer(history.key, peer) or any(self.final.has_peer(key, peer) for key in history.keys)
 
     @cached_property
-    def final(self) -> "Revoked":
+    def final(self) -> "Retractions":
         """The list with only those entries that no key change undoes."""
-        return Revoked(frozenset(entry for entry in self.entries if entry.is_final))
+        return Retractions(frozenset(entry for entry in self.entries if entry.is_final))
 
     @cached_property
     def of_passports(self) -> frozenset[Revocation]:
@@ -186,7 +186,7 @@ class Revoked:
 
     def reason_for(self, signed: SignedPassport, history: KeyHistory | None = None) -> str:
         """Return the reason of an entry that covers this passport, or an empty string if there is none."""
-        reasons = [entry.reason for entry in self.entries if Revoked(frozenset({entry})).withdraws(signed, history)]
+        reasons = [entry.reason for entry in self.entries if Retractions(frozenset({entry})).withdraws(signed, history)]
         return min(reasons, default="")
 
     def has_key(self, key: PeerId) -> bool:
@@ -197,11 +197,11 @@ class Revoked:
         """Return whether all passports that a key has signed for one peer are withdrawn."""
         return (key, peer, "") in self._scopes
 
-    def plus(self, revocation: Revocation) -> "Revoked":
+    def plus(self, revocation: Revocation) -> "Retractions":
         """Return the list with one more entry."""
         return replace(self, entries=self.entries | {revocation})
 
-    def with_key_change(self, signed: SignedKeyChange) -> "Revoked":
+    def with_key_change(self, signed: SignedKeyChange) -> "Retractions":
         """Return the list with one more key change, which the caller has verified."""
         return replace(self, key_changes=(*self.key_changes, signed))
 
@@ -223,4 +223,4 @@ class Revoked:
         return frozenset(entry.key for entry in self.entries if entry.passport)
 
 
-NOTHING_REVOKED = Revoked()
+NO_RETRACTIONS = Retractions()

@@ -10,7 +10,7 @@ from swarm.charter.epochs import Rules
 from swarm.charter.faults import describe_faults, fault_tolerance
 from swarm.charter.manifest import Aggregation, Charter, Corpus, Mean, Nesterov, NoFloor, Quality, RateDecay, Recipe
 from swarm.charter.model import Model
-from swarm.charter.revocation import NOTHING_REVOKED, Revoked
+from swarm.charter.revocation import NO_RETRACTIONS, Retractions
 from swarm.charter.signing import SignedCharter, run_id, valid_signers
 
 # A region with more than `_MAX_CODES` jurisdictions is abbreviated to its first `_ABBREVIATED_CODES`.
@@ -79,7 +79,7 @@ def quorum_warnings(charter: Charter) -> list[str]:
     return []
 
 
-def faults_json(charter: Charter, revoked: Revoked = NOTHING_REVOKED) -> dict[str, int | str | None]:
+def faults_json(charter: Charter, revoked: Retractions = NO_RETRACTIONS) -> dict[str, int | str | None]:
     """Return the faults that a run tolerates, for `--json`. Only the quorum `majority` has a fixed number of votes."""
     tolerance = fault_tolerance(charter, revoked)
     is_majority = charter.quorum.kind == "majority"
@@ -92,7 +92,7 @@ def faults_json(charter: Charter, revoked: Revoked = NOTHING_REVOKED) -> dict[st
 
 
 def print_charter(
-    signed: SignedCharter, cause: str | None, run: str | None = None, revoked: Revoked = NOTHING_REVOKED
+    signed: SignedCharter, cause: str | None, run: str | None = None, revoked: Retractions = NO_RETRACTIONS
 ) -> None:
     """Print a charter's table and its notes on stdout.
 
@@ -124,7 +124,7 @@ def format_model_size(model: Model) -> str:
     return f"a model of {model.parameters:,} parameters"
 
 
-def _table_rows(signed: SignedCharter, cause: str | None, revoked: Revoked) -> list[_Row]:
+def _table_rows(signed: SignedCharter, cause: str | None, revoked: Retractions) -> list[_Row]:
     charter = signed.charter
     return [
         ("valid", "yes" if cause is None else f"no: {cause}"),
@@ -216,7 +216,7 @@ def _describe_claims(charter: Charter) -> str:
     return text if limit is None else f"{text}; a round counts at most {limit:,} tokens"
 
 
-def _governance_rows(charter: Charter, revoked: Revoked) -> list[_Row]:
+def _governance_rows(charter: Charter, revoked: Retractions) -> list[_Row]:
     amendments = "none: there are no members"
     if charter.members:
         amendments = f"{Rules.genesis(charter).threshold} of {len(charter.members)} members sign"
@@ -233,7 +233,7 @@ def _governance_rows(charter: Charter, revoked: Revoked) -> list[_Row]:
     ]
 
 
-def _people_rows(signed: SignedCharter, revoked: Revoked) -> list[_Row]:
+def _people_rows(signed: SignedCharter, revoked: Retractions) -> list[_Row]:
     charter = signed.charter
     signers = valid_signers(signed)
     rows = [(f"region {region.name}", _format_jurisdictions(region.jurisdictions)) for region in charter.regions]

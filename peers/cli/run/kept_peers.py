@@ -17,7 +17,7 @@ from swarm.charter import passport as passports
 from swarm.charter.admission import Admitted
 from swarm.charter.key_change import MAX_KEPT_PEERS, KeyHistory
 from swarm.charter.passport import SignedPassport
-from swarm.charter.revocation import Revoked
+from swarm.charter.revocation import Retractions
 from swarm.errors import PassportError, UsageError
 from swarm.identity.peer_id import PeerId, parse_peer_id
 
@@ -98,14 +98,16 @@ def choose_peers(steering: "Steering", history: KeyHistory, signer: PeerId, choi
     return {peer: peer in kept for peer in sorted(known | kept)}
 
 
-def _is_banned_for_good(revoked: Revoked, history: KeyHistory, peer: PeerId, passport: SignedPassport | None) -> bool:
+def _is_banned_for_good(
+    revoked: Retractions, history: KeyHistory, peer: PeerId, passport: SignedPassport | None
+) -> bool:
     """Return whether a peer or its passport is revoked in a way that no key change undoes."""
     if passport is None:
         return revoked.final.has_banned(history, peer)
     return revoked.final.withdraws(passport, history)
 
 
-def _may_be_banned(revoked: Revoked, history: KeyHistory, peer: PeerId, passport: SignedPassport | None) -> bool:
+def _may_be_banned(revoked: Retractions, history: KeyHistory, peer: PeerId, passport: SignedPassport | None) -> bool:
     """Return whether a peer or its passport is revoked under any of a member's keys.
 
     A revocation names a single passport only by its digest, so it may mean any peer whose passport is unknown.

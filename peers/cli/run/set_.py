@@ -22,7 +22,7 @@ from swarm.charter import proposal, rules
 from swarm.charter.amendment import SignedAmendment, changes
 from swarm.charter.epochs import Rules
 from swarm.charter.manifest import Admission, Charter, Corpus, NoFloor, QualityVotes
-from swarm.charter.revocation import NOTHING_REVOKED, Revoked
+from swarm.charter.revocation import NO_RETRACTIONS, Retractions
 from swarm.charter.wording import format_reason
 from swarm.clock import unix_s
 from swarm.compat.charters import passports_end_s
@@ -330,7 +330,7 @@ async def set_values(wanted: SetOptions, visit: Visit) -> Outcome:
     return outcome
 
 
-def amend_charter(charter: Charter, wanted: SetOptions, revoked: Revoked = NOTHING_REVOKED) -> Charter:
+def amend_charter(charter: Charter, wanted: SetOptions, revoked: Retractions = NO_RETRACTIONS) -> Charter:
     """Return the charter with the wanted values, or raise a `CharterError` if this run cannot take them."""
     if wanted.round_seconds is not None and charter.training.due != "seconds":
         raise CharterError(

@@ -49,7 +49,7 @@ from swarm.chain.run import Run
 from swarm.charter import passport as passports
 from swarm.charter.admission import Admitted, Refused, admit
 from swarm.charter.epochs import Rules
-from swarm.charter.revocation import Revoked
+from swarm.charter.revocation import Retractions
 from swarm.errors import LineageError, PassportError, PolicyError, ProtocolError, StateError, UsageError
 from swarm.identity.peer_id import PeerId
 from swarm.sovereignty import statements
@@ -293,7 +293,8 @@ def _check_passport(into: Path, run: Run, verified_rounds: Sequence[VerifiedRoun
     valid_from_s = signed.payload.not_before
     verdicts: list[Admitted | Refused] = []
     for rules in _all_rules(run, verified_rounds):
-        keys_only = Revoked(key_changes=rules.revoked.key_changes)  # A ban does not make it another peer's passport.
+        # A ban does not make it another peer's passport.
+        keys_only = Retractions(key_changes=rules.revoked.key_changes)
         verdicts.append(admit(signed, peer, rules.charter, run.id, valid_from_s, keys_only))
     was_ever_admitted = any(isinstance(verdict, Admitted) for verdict in verdicts)
     if isinstance(verdicts[-1], Refused) and not was_ever_admitted:

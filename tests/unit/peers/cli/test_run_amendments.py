@@ -20,7 +20,7 @@ from swarm.chain.run import Run
 from swarm.charter import epochs, proposal
 from swarm.charter.epochs import Rules
 from swarm.charter.manifest import MIN_SHARE, Charter, Mean, NoFloor, QualityVotes, SecureSum
-from swarm.charter.revocation import NOTHING_REVOKED, Revocation
+from swarm.charter.revocation import NO_RETRACTIONS, Revocation
 from swarm.errors import CharterError
 from swarm.governance.invitations import admission_amendment
 from swarm.net.invite import Invite, encode
@@ -127,7 +127,7 @@ def test_a_plan_for_the_tokens_of_a_round_needs_the_limits_that_faults_turns_on(
 
 
 def test_a_member_that_has_left_is_no_fourth_vote_but_volunteers_are() -> None:
-    revoked = NOTHING_REVOKED.plus(Revocation(run_id=FIRST_RULES.run_id, key=MEMBER_KEYS[3].peer_id, reason="left"))
+    revoked = NO_RETRACTIONS.plus(Revocation(run_id=FIRST_RULES.run_id, key=MEMBER_KEYS[3].peer_id, reason="left"))
 
     with pytest.raises(CharterError, match="this run has 3"):
         amend_charter(consortium(4), SetOptions(faults=1), revoked)

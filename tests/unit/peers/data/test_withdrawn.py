@@ -26,7 +26,7 @@ from peers.tools.lineage.withdrawn_data import identify
 from peers.training.state.files import STATE_FILE
 from swarm import events
 from swarm.charter.epochs import Rules
-from swarm.charter.revocation import Revocation, Revoked
+from swarm.charter.revocation import Retractions, Revocation
 from swarm.charter.withdrawal import DataKind, Withdrawal
 from swarm.errors import PolicyError, StateError, UsageError
 from swarm.node.lifecycle.config import NodeConfig
@@ -113,7 +113,7 @@ def rules_stating(*statements: Withdrawal) -> Rules:
         Revocation(run_id=RULES.run_id, key=MEMBER_KEYS[0].peer_id, reason="why", data=statement)
         for statement in statements
     ]
-    return Rules(RULES.run_id, RULES.charter, revoked=Revoked(frozenset(revocations)))
+    return Rules(RULES.run_id, RULES.charter, revoked=Retractions(frozenset(revocations)))
 
 
 def begin_guard(data: tuple[DataUsed, ...], *statements: Withdrawal) -> WithdrawalGuard:
