@@ -55,12 +55,20 @@ def summarise_run(
     text_bytes = 0
     if options.takes_corpora:
         text_bytes = min(sum(corpus.bytes for corpus in charter.data.corpora), options.data_disk * 1e9)
+    # The base from before the peer's own data is no need, because it is given up if the disk is tight.
+    kept_base_bytes = Run(charter).state_bytes if _keeps_bases(options) else 0
+    disk_bytes = needs.disk_bytes + text_bytes + kept_base_bytes
     cost_line = _format_monthly_cost(
-        options, peer, round_s, one_time_bytes=download_bytes + text_bytes, disk_bytes=needs.disk_bytes + text_bytes
+        options, peer, round_s, one_time_bytes=download_bytes + text_bytes, disk_bytes=disk_bytes
     )
 
     is_useful = is_fast_enough or options.no_trainer or options.cluster is not None
     return [run_line, role_line, text_line, cost_line], is_useful
+
+
+def _keeps_bases(options: PeerOptions) -> bool:
+    """Return whether the peer trains on text of its own, and so keeps older bases in case that is withdrawn."""
+    return not (options.takes_corpora or options.no_trainer)
 
 
 def _describe_run(charter: Charter, findings: Findings, *, downloads_frozen: bool) -> str:
@@ -154,6 +162,8 @@ def estimate_lines(
         f"it works with {count}{device.name}{gpu}, and {format_size(needs.disk_bytes)} of disk in {options.folder}",
     ]
 
+    if _keeps_bases(options):
+        lines.append("up to a third of the free disk keeps older models, in case you withdraw text")
     if needs.frozen is not None:
         lines.append(describe_frozen(needs.frozen))
     lines += _describe_frozen_download(charter.model, findings, planned)

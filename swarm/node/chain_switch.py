@@ -232,7 +232,10 @@ class ChainSwitch:
         choose_sources = partial(sources_in_term, ctx.peer, ballot_term(ctx.run, restart), sources)
         branch = _BranchPoint(position, restarted=position.restarted(ctx.run, ctx.inbox.restarts))
         if not await self._switch(branch, choose_sources):
-            text = f"nobody gives the state of round {position.round} yet, where founders restart"
+            text = (
+                f"the founders restart from round {position.round}, and no peer gives that state yet. If the peer that "
+                "has it is gone for good, they must roll back further"
+            )
             self.sink(events.Note(text=text, holds_up="peer"))
             await asyncio.sleep(1.0)
             return False

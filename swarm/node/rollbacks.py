@@ -3,10 +3,10 @@
 A *restart* is a document in which the founders name a commit record and the voters that continue from it. Restarts are
 numbered by their *term*, and the highest one wins. A rollback is a restart from an earlier round.
 
-The command first offers its restart to the one peer that it names as the voter, which accepts only if it can restore
-that state and knows no other restart of the same term. The command spreads no restart that was refused. If two
-rollbacks compete, the winner therefore always has a voter with its state, even though the other one discards
-checkpoints.
+The command first offers its restart to one peer, the *holder*, which accepts only if it can restore that state and
+knows no other restart of the same term. The command spreads no restart that was refused. If two rollbacks compete, the
+winner therefore always has a peer with its state, even though the other one discards checkpoints. The holder need not
+be one of the restart's voters, which then download the state from it.
 """
 
 import asyncio
@@ -17,8 +17,9 @@ from swarm.chain.position import ChainPosition
 from swarm.chain.restarts import ballot_term, check_signers, next_term, read_restart, read_restarts
 from swarm.chain.run import Run
 from swarm.chain.voter_set import sample_peers
+from swarm.charter import passport as passports
 from swarm.charter import restart as restart_documents
-from swarm.errors import ProtocolError
+from swarm.charter.rules import OPEN_MEMBER
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
@@ -30,6 +31,7 @@ from swarm.sync.survey import offers_initial_state, survey
 
 _SURVEYED_VOTERS = 3
 _SURVEYED_OTHERS = 6
+_SURVEYED_UNDIALABLE = 2
 _MAX_ROUNDS_AHEAD = 2
 _POLL_INTERVAL_S = 0.05
 
@@ -44,7 +46,7 @@ async def serve_rollback(
     """Answer a request for the states that this peer can restore, or the offer of a restart.
 
     Raises:
-        ProtocolError: The restart is not valid, or does not name this peer as a voter.
+        ProtocolError: The restart is not valid.
     """
     if isinstance(request, wire.GetRestorable):
         async for restorable in restorer.offers(min(request.until, replica.head.round)):
@@ -62,8 +64,6 @@ async def _consider_restart(
     Answer with the restarts that now apply, or `Missing` if the state is unavailable.
     """
     restart = read_restart(document, replica.run)
-    if local.me not in restart.peers:
-        raise ProtocolError("a restart that names other voters")
     check_signers(document, replica.run, replica.run.rules)
 
     servers = sorted({*local.seeds, *replica.voter_set.witnesses})
@@ -119,12 +119,19 @@ async def sources_in_term(
     salt = f"{local.me}/{asyncio.get_running_loop().time()}"
     voters = sample_peers(sorted(last.voter_set.eligible_leaders), _SURVEYED_VOTERS, salt)
     others = sample_peers(sorted(nearby), _SURVEYED_OTHERS, salt)
-    answers = await survey(local.caller, [*voters, *others, *sources])
+    undialable = sample_peers(_undialable_members_at(local, last), _SURVEYED_UNDIALABLE, salt)
+    answers = await survey(local.caller, [*voters, *others, *undialable, *sources])
 
     switched = {peer: status for peer, status in answers.statuses.items() if status.term >= term}
     if any(status.phase != "bootstrap" for status in switched.values()):
         return list(switched)
     return sources
+
+
+def _undialable_members_at(local: LocalPeer, last: ChainPosition) -> list[PeerId]:
+    """Return the members' undialable peers that announce the round after `last`. One may be the rollback's holder."""
+    entries = [entry for entry in local.announced().values() if not entry.dialable and entry.round == last.round + 1]
+    return sorted(entry.peer for entry in entries if passports.decode(entry.passport).payload.member != OPEN_MEMBER)
 
 
 def report_rollback(run: Run, documents: Sequence[bytes], sink: events.Sink) -> None:

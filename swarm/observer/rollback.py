@@ -5,19 +5,29 @@ voters of the next round. Each restart has a number, its *term*, and the highest
 the rules, which each amendment raises by one.
 
 The founder need not run a peer, but some peer, the *holder*, must be able to restore the state from its checkpoints. It
-becomes the restart's only voter, so nobody has to download anything before the rollback is committed. The first new
-record then names the next voters. `swarm.node.rollbacks` has the peers' side.
+follows the restart first, and the others download the state from it. That works even if it cannot be dialled, because
+relays and its own connections lead to it. The restart names the voters of just one round, whose record names the next:
+
+- Normally, that is a single peer, so that no outage of others can hold up the rollback. It is the holder itself if that
+  can be dialled, because nobody then has to download anything before the rollback is committed.
+- A run that tolerates faulty members gets a voter of each member, because a single one could keep the vote for itself.
+
+`swarm.node.rollbacks` has the peers' side.
 """
 
 import asyncio
-from collections.abc import Callable, Collection, Sequence
-from contextlib import suppress
+from collections.abc import AsyncGenerator, Callable, Collection, Sequence
+from contextlib import AbstractAsyncContextManager, aclosing, nullcontext, suppress
 from dataclasses import dataclass
+from enum import Enum, auto
+from itertools import cycle
 from typing import NoReturn
 
 from msgspec.structs import replace
 
+from swarm.chain.absent_voters import is_still_admitted
 from swarm.chain.held_out import loss_near
+from swarm.chain.link_times import transfer_s
 from swarm.chain.position import stored_digest
 from swarm.chain.records import Decided
 from swarm.chain.restarts import ballot_term, next_term, read_restart, read_restarts
@@ -31,10 +41,11 @@ from swarm.charter.restart import Restart, Retraining, new_restart
 from swarm.charter.rules import OPEN_MEMBER
 from swarm.charter.withdrawal import MAX_LISTED, Withdrawal
 from swarm.clock import monotonic_s, unix_s
-from swarm.compat.charters import is_outdated, is_outdated_witness
+from swarm.compat.charters import is_outdated, is_outdated_witness, min_release
 from swarm.errors import NetworkError, ProtocolError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
+from swarm.net.nat.relay import MAX_JOINED_PER_PEER
 from swarm.net.transport import StreamLostError
 from swarm.node.discovery.charters import apply_documents
 from swarm.observer.entrance import Entrance
@@ -45,14 +56,23 @@ from swarm.storage.stored_chain import Archive
 from swarm.storage.tokens import TokensOnRecord
 from swarm.sync.records import fetch_records, peer_record_source
 from swarm.sync.survey import offers_initial_state
+from swarm.versioning import serialization
 
 _MAX_OFFERS = 100_000
 """The number of states that are read from one holder's list."""
 _MAX_ASKED = 32
 """The number of dialable peers that are asked for the chain."""
 _MAX_HOLDERS = 8
-"""The number of peers that are asked for their states, and also for documents and rival restarts."""
+"""The number of dialable peers that are asked for their states, and also for documents and rival restarts."""
+_MAX_UNDIALABLE = 64
+"""The number of members' peers that are asked for their states although they cannot be dialled."""
+_RELAYED_AT_ONCE = MAX_JOINED_PER_PEER // 2
+"""They may all use the same relay, which refuses more streams than its limit, and counts closed ones for a moment."""
+_HOLDS_WITHOUT_VOTE = "0.11"
+"""The first release that restores the state for a rollback which names other voters."""
 _PAUSE_S = 1.0
+_RETURN_S = 15.0
+"""The time that a peer which has just been restarted gets to announce itself, and to reach its relays."""
 _COMMIT_S = 120.0
 """The time that the first record may take, beyond the length of a round and the restoring of the state."""
 _UNCHANGED = "Nothing was changed"
@@ -69,7 +89,15 @@ class StateFigures:
 
 
 class GoneError(StateError):
-    """The voter could restore a state when it was asked, but no longer can."""
+    """A peer could restore a state when the rollback was planned, but none that answers can now."""
+
+
+class _OfferOutcome(Enum):
+    """What has become of the offer of a restart to one peer."""
+
+    TAKEN = auto()
+    NO_STATE = auto()
+    NO_ANSWER = auto()
 
 
 class Rollback:
@@ -86,7 +114,7 @@ class Rollback:
 
         Args:
             report: receives the current activity, for a progress display.
-            first_holders: peers that are known to keep the wanted state, and are therefore preferred.
+            first_holders: peers that are known to keep the wanted state, and are therefore awaited and preferred.
         """
         self._first_holders = frozenset(first_holders)
         self._ages_s: dict[int, float] = {}
@@ -97,6 +125,9 @@ class Rollback:
         self._report = report
         self._chain = VisitorChain(self._run.genesis, entrance.caller, report, entrance.records)
         self._peers_to_ask: list[PeerId] = []
+        self._other_present: set[PeerId] = set()
+        """The peers that have answered, although they are not asked for the chain."""
+        self._relay_slots = asyncio.Semaphore(_RELAYED_AT_ONCE)
         self._documents: tuple[bytes, ...] = ()
         """The valid amendments and revocations, which the new voter must have."""
         self._first_term: int | None = None
@@ -136,6 +167,7 @@ class Rollback:
 
     async def refresh(self) -> None:
         """Verify the chain, and collect the bans and amendments. Raises NetworkError if no peer answers."""
+        await self._wait_for_first_holders()
         dialable = [peer for peer, announcement in self._announced.items() if announcement.dialable]
         furthest = sorted(self._announced, key=lambda peer: self._announced[peer].round)[-1:]
         self._peers_to_ask = [*self._entrance.seeds, *furthest, *sorted(dialable, key=self._rank)[:_MAX_ASKED]]
@@ -148,6 +180,10 @@ class Rollback:
             self._first_term = self._chain.voters.term
         await self._collect_documents()
 
+        # Volunteers are left out, because the whole run would wait for one that claims a state and does not give it.
+        undialable = [peer for peer in self._announced if not (self._is_dialable(peer) or self._is_volunteer(peer))]
+        self._other_present = await self._find_present(sorted(undialable, key=self._rank)[:_MAX_UNDIALABLE])
+
     async def states(self, newest_until: int | None = None) -> list[RestorableState]:
         """Return the states that can be restored, oldest first. Raises NetworkError if no peer could vote on one.
 
@@ -155,10 +191,8 @@ class Rollback:
             newest_until: if given, each holder is asked only for its newest state up to this round, which saves it
                 much reading.
         """
-        # A base from before withdrawn data is old, so perhaps only one member still has it.
-        max_holders = _MAX_ASKED if self._first_holders or self.rules.revoked.withdrawals else _MAX_HOLDERS
-        holders = sorted(filter(self._may_vote, self._chain.source_peers), key=self._rank)[:max_holders]
-        if not holders:
+        holders = list(filter(self._is_sure_to_serve, self._possible_holders()))
+        if not any(map(self._is_dialable, holders)):
             await self._refuse_if_overtaken()
             peer = "admitted peer" if self._run.charter.is_public else "peer"
             raise NetworkError(
@@ -245,19 +279,39 @@ class Rollback:
 
         chain = self._chain
         state = states[-1]
+        voters = self._choose_voters(state.holder)
         restart = new_restart(
             self._run.genesis.charter,
             term=next_term(self._run, chain.voters.term),
             round_number=state.round,
             record=chain.position(state.round).digest.hex(),
-            voting_peers=[(self._entrance.member_of(state.holder), state.holder)],
-            witnesses=sorted(self.witnesses.intersection(chain.source_peers) - {state.holder}),
+            voting_peers=[(member, peer) for peer, member in voters.items()],
+            witnesses=sorted(self.witnesses.intersection(chain.source_peers).difference(voters)),
         )
         # The restart names the newest epoch, so that amendments in the undone rounds apply again at once.
         last_restart_epoch = 0 if chain.restart is None else chain.restart.epoch
         epoch = max(chain.end.rules.epoch, last_restart_epoch)
         retraining = self._retraining_from(state.round)
         return replace(restart, undoes=chain.end.round - state.round, epoch=epoch, retraining=retraining)
+
+    def _choose_voters(self, holder: PeerId) -> dict[PeerId, str]:
+        """Return the voters of the round after the rollback, each with its member. A holder among them comes first."""
+        candidates = sorted(self._participants(), key=lambda peer: (not self._is_dialable(peer), peer != holder))
+        if not self._run.charter.quorum.faults:
+            return {candidates[0]: self._entrance.member_of(candidates[0])}
+
+        peer_of: dict[str, PeerId] = {}
+        for peer in candidates:
+            peer_of.setdefault(self._entrance.member_of(peer), peer)
+        # A member that is offline keeps its vote, as in any other round. Fewer voters might tolerate no fault.
+        current = self._chain.voters
+        passport_of = {passport.payload.peer_id: passport for passport in current.passports}
+        for peer, member in sorted(current.members):
+            if member != OPEN_MEMBER and is_still_admitted(self.rules, peer, member, passport_of.get(peer)):
+                peer_of.setdefault(member, peer)
+
+        member_of = {peer: member for member, peer in peer_of.items()}
+        return {peer: member_of[peer] for peer in sorted(member_of, key=lambda peer: (peer != holder, peer))}
 
     def _retraining_from(self, round_number: int) -> Retraining | None:
         """Return the purpose and the cost of a rollback to this round, if it undoes any withdrawn data."""
@@ -272,25 +326,41 @@ class Rollback:
 
         Raises:
             StateError: another restart has won, an amendment is newer, or the state is gone (`GoneError`).
-            NetworkError: the voter does not answer, or commits nothing.
+            NetworkError: the voters or the holder do not answer, or nothing is committed.
         """
         restart = read_restart(document, self._run)
-        voter = restart.peers[0]
         self._refuse_if_outdated()
-        if not self._may_vote(voter):
+        self._other_present |= await self._find_present(set(restart.peers) - self._present)
+        if not self._can_commit(restart):
             await self._refuse_if_overtaken()
-            raise NetworkError(
-                f"{voter}, the rollback's voter, is away or banned. {_UNCHANGED}: begin the rollback again"
-            )
+            raise NetworkError(self._describe_missing_voters(restart))
         epoch = self._chain.end.rules.epoch
         if epoch > restart.epoch:  # after the rollback, that amendment would wait for its `from_round` again
             raise StateError(f"epoch {epoch} has begun since this rollback was planned. {_UNCHANGED}: begin it again")
 
-        # The other peers hear of the rollback only after its voter has restored the state.
-        await self._offer_to_voter(restart, document)
+        # The other peers hear of the rollback only after a holder has restored the state.
+        holder = await self._hand_to_holder(restart, document)
         push = wire.PushRestarts((document,))
         await asyncio.gather(*(self._entrance.ask(peer, push, wire.Missing) for peer in self._chain.source_peers))
-        return await self._wait_for_first_record(restart, document)
+        return await self._wait_for_first_record(restart, document, holder)
+
+    def _can_commit(self, restart: Restart, without: Collection[PeerId] = ()) -> bool:
+        """Return whether those of a restart's voters that answer have a quorum, and a peer that can lead."""
+        peers = set(self._participants()).intersection(restart.peers).difference(without)
+        voter_set = self._chain.voters_under(restart)
+        return any(map(self._is_dialable, peers)) and voter_set.has_quorum(
+            peers | (voter_set.witnesses & self._present)
+        )
+
+    def _describe_missing_voters(self, restart: Restart) -> str:
+        missing = set(restart.peers).difference(self._participants()) | (set(restart.witnesses) - self._present)
+        if not missing:
+            return f"none of the rollback's voters can be dialled any more. {_UNCHANGED}: begin the rollback again"
+        remedy = "Start them and type this command again, or else begin the rollback again"
+        if len(restart.peers) > 1:
+            remedy += " after `tapestry run recover`"
+        names = ", ".join(sorted(missing))
+        return f"the rollback needs voters that are away or banned: {names}. {_UNCHANGED}. {remedy}"
 
     async def _collect_documents(self) -> None:
         """Fetch the amendments and revocations from a few peers, and adopt the rules that the valid ones give."""
@@ -303,55 +373,121 @@ class Rollback:
         if self._documents:
             self._run = amended_run
 
-    async def _offer_to_voter(self, restart: Restart, document: bytes) -> None:
-        """Ask the rollback's voter to restore the state and follow the restart. Raises as `deliver` does."""
-        voter = restart.peers[0]
-        self._report(f"the voter restores round {restart.round}")
-        await self._entrance.ask(voter, wire.PushDocuments(self._documents), wire.Missing)
+    async def _wait_for_first_holders(self) -> None:
+        """Wait briefly until the preferred holders answer. A withdrawal restarts them just before it plans."""
+        deadline_s = monotonic_s() + _RETURN_S
+        while monotonic_s() < deadline_s:
+            announced = [peer for peer in self._first_holders if self._may_vote(peer)]
+            if self._first_holders <= await self._find_present(announced):
+                return
+            self._report("waiting for the peers that keep the base")
+            await asyncio.sleep(_PAUSE_S)
+            await self._entrance.read_dht()
+
+    async def _find_present(self, peers: Collection[PeerId]) -> set[PeerId]:
+        """Return those of the peers that answer."""
+        present: set[PeerId] = set()
+
+        async def ask_status(peer: PeerId) -> None:
+            async with self._slot_for(peer):
+                if await self._entrance.ask(peer, wire.GetStatus(), wire.Status) is not None:
+                    present.add(peer)
+
+        await self._entrance.dial(peers)
+        await asyncio.gather(*map(ask_status, sorted(peers)))
+        return present
+
+    def _slot_for(self, peer: PeerId) -> AbstractAsyncContextManager[None]:
+        """Return the context in which to ask one of many peers, which makes relayed requests take turns."""
+        return nullcontext() if self._is_dialable(peer) else self._relay_slots
+
+    async def _hand_to_holder(self, restart: Restart, document: bytes) -> PeerId:
+        """Have a peer restore the state and follow the restart, and return it. Raises as `deliver` does."""
+        silent: list[PeerId] = []
+        async with aclosing(self._likely_holders(restart)) as holders:
+            async for holder in holders:
+                outcome = await self._offer(holder, restart, document)
+                if outcome is _OfferOutcome.TAKEN:
+                    return holder
+                if outcome is _OfferOutcome.NO_ANSWER:
+                    silent.append(holder)
+                if not self._can_commit(restart, without=silent):
+                    break
+
+        if silent:
+            raise NetworkError(
+                f"{silent[-1]} did not answer when it was asked to restore round {restart.round}: `tapestry watch` "
+                "shows whether the run went back. If it did not, type this command again"
+            )
+        raise GoneError(
+            f"no peer that answers can restore round {restart.round} any more. {_UNCHANGED}: if the peer that had it "
+            "is stopped, start it and type this command again. Otherwise choose another round"
+        )
+
+    async def _likely_holders(self, restart: Restart) -> AsyncGenerator[PeerId]:
+        """Yield the peers to offer a restart to. It names no holder, so any peer that has the state by now serves."""
+        first_voter = restart.peers[0]
+        if first_voter in self._participants():
+            yield first_voter  # If this is the holder, the others need not check their checkpoints again.
+
+        # An older release would break off the offer. A new plan can make such a peer the voter instead.
+        others = [peer for peer in self._possible_holders() if peer != first_voter and not self._is_known_older(peer)]
+        answers = await asyncio.gather(*(self._states_of(peer, restart.round, max_offers=1) for peer in others))
+        for peer, states in zip(others, answers, strict=True):
+            may_ask_bootstrap_node = restart.round == 0 and peer in restart.peers  # That keeps the initial weights.
+            if may_ask_bootstrap_node or any(state.round == restart.round for state in states):
+                yield peer
+
+    async def _offer(self, peer: PeerId, restart: Restart, document: bytes) -> _OfferOutcome:
+        """Ask a peer to restore the state and follow the restart. Raises StateError if another restart has won."""
+        self._report(f"a peer restores round {restart.round}")
+        await self._entrance.ask(peer, wire.PushDocuments(self._documents), wire.Missing)
 
         offer = wire.OfferRestart(document)
         expected = wire.RestartsAre | wire.Missing
         answer = None
         with suppress(StreamLostError, ProtocolError):
             limit_s = restore_limit_s(self._run)
-            answer = await self._entrance.caller.ask(voter, offer, expected, wire.MAX_CONTROL_BYTES, limit_s)
+            answer = await self._entrance.caller.ask(peer, offer, expected, wire.MAX_CONTROL_BYTES, limit_s)
         if isinstance(answer, wire.Missing):
-            raise GoneError(f"round {restart.round} can no longer be restored. {_UNCHANGED}: choose another round")
-        if not isinstance(answer, wire.RestartsAre):
-            raise NetworkError(
-                f"{voter}, the rollback's voter, did not answer: `tapestry watch` shows whether the run went back. "
-                "If it did not, type this command again"
-            )
+            return _OfferOutcome.NO_STATE
 
         followed = self._restart_in(answer)
-        if followed != restart:
+        if followed == restart:
+            return _OfferOutcome.TAKEN
+        if followed is not None and followed.term >= restart.term:
             raise StateError(_describe_winner(followed))
+        return _OfferOutcome.NO_ANSWER
 
     async def _states_of(self, holder: PeerId, last_round: int, max_offers: int) -> list[RestorableState]:
-        return await ask_for_states(
-            self._entrance.caller,
-            self._run,
-            holder,
-            last_round=last_round,
-            max_offers=max_offers,
-            load_record=self._chain.record,
-            report=self._report,
-        )
+        async with self._slot_for(holder):
+            return await ask_for_states(
+                self._entrance.caller,
+                self._run,
+                holder,
+                last_round=last_round,
+                max_offers=max_offers,
+                load_record=self._chain.record,
+                report=self._report,
+            )
 
-    async def _wait_for_first_record(self, restart: Restart, document: bytes) -> int:
-        """Wait until the voter has committed a round after the rollback, and return its number."""
+    async def _wait_for_first_record(self, restart: Restart, document: bytes, holder: PeerId) -> int:
+        """Wait until the voters have committed a round after the rollback, and return its number."""
         self._report(
             f"waiting for the first record after round {restart.round}; the rollback stays if you press Ctrl+C"
         )
         entrance = self._entrance
         run = self._run
-        voter = restart.peers[0]
-        deadline_s = monotonic_s() + _COMMIT_S + run.charter.training.round_seconds + restore_limit_s(run)
+        downloads = len(set(restart.peers) - {holder})  # The holder's uplink may have to carry all of them.
+        download_s = downloads * transfer_s(run.charter.deadlines, run.state_bytes)
+        deadline_s = monotonic_s() + _COMMIT_S + run.charter.training.round_seconds + restore_limit_s(run) + download_s
         # The position from which the first new record has to continue.
         start = self._chain.position(restart.round).restarted(run.genesis, (document,))
+        voters = cycle([peer for peer in restart.peers if peer in self._present])
 
         while monotonic_s() < deadline_s:
             await asyncio.sleep(_PAUSE_S)
+            voter = next(voters)
             records: list[Decided] = []
             status = await entrance.ask(voter, wire.GetStatus(), wire.Status)
             if status is not None and status.term == start.voter_set.term:
@@ -362,10 +498,7 @@ class Rollback:
             await self._refuse_if_superseded(voter, start.voter_set.term)
             if records:
                 return records[-1].value.round
-        raise NetworkError(
-            f"the peers have taken the rollback to round {restart.round}, and its voter {voter} has committed nothing "
-            "yet: see its screen. If it is lost, `tapestry run recover` names another"
-        )
+        raise NetworkError(_describe_stall(restart, holder))
 
     async def _update_chain(self) -> None:
         await self._entrance.follow(self._chain, sorted(set(self._peers_to_ask)))
@@ -419,27 +552,63 @@ class Rollback:
         remedy = f"The nearest: {', '.join(nearest)}" if nearest else "None can be had"
         raise StateError(f"{cause}. {remedy}. {_UNCHANGED}")
 
+    @property
+    def _present(self) -> set[PeerId]:
+        """All nodes that answer."""
+        return self._other_present.union(self._chain.source_peers)
+
+    def _participants(self) -> list[PeerId]:
+        """Return the peers that answer and could vote after the rollback, the best-ranked first."""
+        return sorted(filter(self._may_vote, self._present), key=self._rank)
+
+    def _possible_holders(self) -> list[PeerId]:
+        """Return the peers to ask for their states. Dialable ones come first, because they need no relay."""
+        # A base from before withdrawn data is old, so perhaps only one member still has it.
+        max_dialable = _MAX_ASKED if self._first_holders or self.rules.revoked.withdrawals else _MAX_HOLDERS
+        participants = self._participants()
+        dialable = [peer for peer in participants if self._is_dialable(peer)]
+        undialable = [peer for peer in participants if not (self._is_dialable(peer) or self._is_volunteer(peer))]
+        return [*dialable[:max_dialable], *undialable]
+
+    def _is_sure_to_serve(self, holder: PeerId) -> bool:
+        """Return whether a holder can be the voter itself, or else runs a release that need not be one."""
+        # A relay hides a peer's release. The preferred holders run that of this command, on the same machine.
+        if self._is_dialable(holder) or holder in self._first_holders:
+            return True
+        oldest_release = min_release(self._run.charter) or serialization.FIRST_RELEASE
+        return not serialization.is_newer(_HOLDS_WITHOUT_VOTE, oldest_release)
+
+    def _is_known_older(self, peer: PeerId) -> bool:
+        """Return whether a connection has shown that a peer restores a state only for a rollback that names it."""
+        release = self._entrance.release_of(peer)
+        return release is not None and serialization.is_newer(_HOLDS_WITHOUT_VOTE, release)
+
     def _may_vote(self, peer: PeerId) -> bool:
-        """Return whether a peer answers, is dialable, is not leaving, and may vote under the newest rules."""
+        """Return whether a peer keeps the model, is not leaving, and may vote under the newest rules."""
         announcement = self._announced.get(peer)
-        status = self._chain.source_peers.get(peer)
-        if announcement is None or status is None:
+        if announcement is None or announcement.phase in ("leaving", "finished"):
             return False
-        if status.phase == BOOTSTRAP or announcement.phase in ("leaving", "finished"):
+        status = self._chain.source_peers.get(peer)
+        if status is not None and status.phase == BOOTSTRAP:
             return False
 
         passport = passports.decode(announcement.passport)
         is_banned = bool(self._chain.end.rules.revocation_reason(passport))
-        if is_banned or not announcement.dialable or not may_vote(self._run.charter, passport.payload.member):
+        if is_banned or not may_vote(self._run.charter, passport.payload.member):
             return False
         return isinstance(self._run.rules.admit(passport, peer, announcement.at), Admitted)
 
+    def _is_dialable(self, peer: PeerId) -> bool:
+        return peer in self._announced and self._announced[peer].dialable
+
+    def _is_volunteer(self, peer: PeerId) -> bool:
+        return self._entrance.member_of(peer) == OPEN_MEMBER
+
     def _rank(self, peer: PeerId) -> tuple[bool, bool, bool, int, PeerId]:
         """Return a sort key that prefers members' peers, then auxiliary ones, then those with more rounds served."""
-        is_volunteer = self._entrance.member_of(peer) == OPEN_MEMBER
         is_auxiliary = self._announced[peer].phase == "auxiliary"
         service = dict(self._chain.end.voter_set.service).get(peer, 0)
-        return is_volunteer, peer not in self._first_holders, not is_auxiliary, -service, peer
+        return self._is_volunteer(peer), peer not in self._first_holders, not is_auxiliary, -service, peer
 
     def _restart_in(self, answer: wire.Frame | None) -> Restart | None:
         """Return the restart that a peer's answer shows, if it shows a valid one."""
@@ -449,6 +618,21 @@ class Rollback:
             return read_restarts(answer.documents, self._run)
         except ProtocolError:
             return None
+
+
+def _describe_stall(restart: Restart, holder: PeerId) -> str:
+    """Return the message for a rollback that is in force, and on which no round has been committed in time."""
+    text = (
+        f"the peers have taken the rollback to round {restart.round}, and have committed nothing yet: see the screens "
+        f"of its voters, {', '.join(restart.peers)}. If they are lost, `tapestry run recover` names others"
+    )
+    if restart.round == 0 or restart.peers == (holder,):
+        return text
+    first_round = restart.round
+    return (
+        f"{text}. They need the state from {holder}, and continue when it is back. If it is lost for good, "
+        f"`tapestry run rollback --before {first_round}` goes further back"
+    )
 
 
 def _describe_winner(winner: Restart | None) -> str:

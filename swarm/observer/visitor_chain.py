@@ -71,8 +71,10 @@ class VisitorChain(ChainClient):
     def voters(self) -> VoterSet:
         """The voters of the round after `end`."""
         restart = self.pending_restart
-        if restart is None:
-            return self.end.voter_set
+        return self.end.voter_set if restart is None else self.voters_under(restart)
+
+    def voters_under(self, restart: Restart) -> VoterSet:
+        """Return the voters that a restart names, tolerating as many faults as the run does now."""
         return dataclasses.replace(voters_named_by(self.stored.run, restart), max_faults=self.end.voter_set.max_faults)
 
     @property

@@ -5,7 +5,8 @@ The store only stops deleting the newest checkpoint before that round, and the r
 which `restorer.py` rebuilds the base. `STATE/kept-bases.json` lists these rounds.
 
 A base serves for all data that came later too, at the price of more rounds to repeat. When there are too many, the one
-that saves the fewest rounds is therefore given up.
+that saves the fewest rounds is therefore given up. Bases that have seen withdrawn data go first, because the pending
+retraining has to begin before them.
 """
 
 from collections.abc import Callable, Collection, Sequence
@@ -38,12 +39,13 @@ class KeptBase(msgspec.Struct, frozen=True, kw_only=True):
 
     versions: tuple[str, ...]
     round: int
-    record: str
-    """The hex digest of that round's record, which shows whether a rollback has undone it."""
     snapshot: int | None
     """The checkpoint from which the base is replayed, or None if there was none or it has been given up."""
-    is_final: bool = False
-    """Whether the next round has counted an update. Until then, the base moves on with the head."""
+    next_record: str = ""
+    """The hex digest of the next round's record, which has counted an update, and which a rollback may undo.
+
+    It is empty until there is such a record, and so long the base moves on with the head.
+    """
 
     @property
     def rounds(self) -> range:
@@ -63,6 +65,11 @@ def pinned_rounds(bases: Sequence[KeptBase]) -> tuple[range, ...]:
     return tuple(base.rounds for base in bases if base.rounds)
 
 
+def _without_files(base: KeptBase) -> KeptBase:
+    """Return the entry for a base that is no longer kept. It stays in the list, so that its versions are not new."""
+    return replace(base, snapshot=None)
+
+
 class KeptBases:
     """Decides which bases a training peer keeps. Call `update` before each round.
 
@@ -70,6 +77,7 @@ class KeptBases:
         state: The folder for the list, or None to keep it only in memory.
         versions: The versions of the data that the peer trains on now.
         free_bytes: Returns the disk's free space.
+        withdrawn_versions: The versions that may contain withdrawn data.
     """
 
     def __init__(
@@ -81,55 +89,60 @@ class KeptBases:
         versions: Collection[str],
         free_bytes: Callable[[], int],
         sink: events.Sink,
+        *,
+        withdrawn_versions: Collection[str] = (),
     ) -> None:
         self._run = run
         self._own_peer = me
         self._store = store
         self._state = state
         self._versions = frozenset(versions)
+        self._withdrawn_versions = frozenset(withdrawn_versions)
         self._free_bytes = free_bytes
         self._sink = sink
         self._bases = [] if state is None else read_kept_bases(state)
+        self._saved_bases = self._bases
         store.pinned = pinned_rounds(self._bases)
 
     async def update(self, head: Head) -> None:
         """Keep the head if the open round may be the first to count some of the data, and stay within the limits."""
-        bases = self._final_bases(head)
+        snapshots = self._store.snapshots()
+        # A checkpoint that was damaged or deleted must not take the place of one that exists.
+        bases = [base if base.snapshot in snapshots else _without_files(base) for base in self._final_bases(head)]
         new_versions = self._versions.difference(version for base in bases for version in base.versions)
         given_up = self._give_up_excess(bases)
         if new_versions:
-            snapshot = next((number for number in self._store.snapshots() if number <= head.round), None)
-            versions = tuple(sorted(new_versions))
-            record = head.record_digest.hex()
-            bases.append(KeptBase(versions=versions, round=head.round, record=record, snapshot=snapshot))
-        if bases == self._bases:
-            return
+            snapshot = next((number for number in snapshots if number <= head.round), None)
+            bases.append(KeptBase(versions=tuple(sorted(new_versions)), round=head.round, snapshot=snapshot))
 
         self._bases = bases
         self._store.pinned = pinned_rounds(bases)
-        with suppress(StateError):  # the rounds report a full disk
+        with suppress(StateError):  # The rounds report a full disk, and the next one saves the list again.
             for base in given_up:
                 await self._remove_checkpoint(base)
-            if self._state is not None:
+            if self._state is not None and bases != self._saved_bases:
                 await write_file(self._state / KEPT_BASES_NAME, [serialization.to_json(bases)], mode=_OWNER_ONLY)
+                self._saved_bases = bases
 
     def _final_bases(self, head: Head) -> list[KeptBase]:
         """Return the bases after which this chain has counted an update. The others are to be replaced by the head."""
         bases = list(self._bases)
-        # A rollback undoes the newest bases first. Their data then counts for the first time again.
-        while bases and not self._is_before(bases[-1], head):
-            bases.pop()
-        if bases and not bases[-1].is_final:
+        if bases and not bases[-1].next_record:
             newest = bases.pop()
-            if self._was_counted(newest.round + 1):
-                bases.append(replace(newest, is_final=True))
+            if newest.round < head.round and self._was_counted(newest.round + 1):
+                bases.append(replace(newest, next_record=self._digest_of(newest.round + 1)))
+        # A rollback undoes the newest bases first. Their data then counts for the first time again.
+        while bases and self._is_undone(bases[-1], head):
+            bases.pop()
         return bases
 
-    def _is_before(self, base: KeptBase, head: Head) -> bool:
-        """Return whether a base is an earlier state of the head's chain."""
-        if base.round >= head.round:
-            return False
-        return base.round == 0 or stored_digest(self._store.load_record, base.round) == bytes.fromhex(base.record)
+    def _is_undone(self, base: KeptBase, head: Head) -> bool:
+        """Return whether the head's chain lacks the round after a base. A damaged record is no proof of that."""
+        return base.round >= head.round or self._digest_of(base.round + 1) not in ("", base.next_record)
+
+    def _digest_of(self, round_number: int) -> str:
+        """Return the hex digest of a round's record, or "" if it is missing or damaged."""
+        return (stored_digest(self._store.load_record, round_number) or b"").hex()
 
     def _was_counted(self, round_number: int) -> bool:
         """Return whether a round has counted an update of this peer, or may have."""
@@ -148,18 +161,30 @@ class KeptBases:
 
         given_up: list[KeptBase] = []
         while len(kept) > MAX_KEPT_BASES or self._size_bytes(kept) > budget_bytes:
-            # Round 0 comes before the first base, because the run's server has the initial weights.
-            rounds = [0, *(base.round for base in kept)]
-            saved_rounds = [later - earlier for earlier, later in pairwise(rounds)]
-            base = kept.pop(saved_rounds.index(min(saved_rounds)))
-            bases[bases.index(base)] = replace(base, snapshot=None)
+            base = self._least_useful(kept, bases)
+            kept.remove(base)
+            bases[bases.index(base)] = _without_files(base)
             given_up.append(base)
-            text = (
-                f"the base of round {base.round} is no longer kept, to save disk space: withdrawing the data that was "
-                "added then may take the run further back"
-            )
-            self._sink(events.Note(text=text))
+            if base.round > 0:  # The run's server has the initial weights.
+                text = (
+                    f"the base of round {base.round} is no longer kept, to save disk space: withdrawing the data that "
+                    "was added then may take the run further back"
+                )
+                self._sink(events.Note(text=text))
         return given_up
+
+    def _least_useful(self, kept: Sequence[KeptBase], bases: Sequence[KeptBase]) -> KeptBase:
+        """Return the base to give up among `kept`, which are those of `bases` that still have their files."""
+        # Withdrawing a file makes a new version, whose base must not displace the one that the retraining needs.
+        newest = kept[-1]
+        earlier_versions = {version for base in bases if base.round < newest.round for version in base.versions}
+        if earlier_versions & self._withdrawn_versions:
+            return newest
+
+        # Round 0 comes before the first base, because the run's server has the initial weights.
+        rounds = [0, *(base.round for base in kept)]
+        saved_rounds = [later - earlier for earlier, later in pairwise(rounds)]
+        return kept[saved_rounds.index(min(saved_rounds))]
 
     def _size_bytes(self, bases: Sequence[KeptBase]) -> int:
         snapshots = {base.snapshot for base in bases}

@@ -63,6 +63,9 @@ class Restorer:
         The state is held for `take`, because any commit may remove the files that it came from.
         """
         async with self.lock:
+            # A peer that waits for a download keeps asking, and must not load an older snapshot in vain each time.
+            if round_number not in self._store.snapshots() and not await self._can_replay(round_number):
+                return False
             head = await resume(self._run, self._store, self._report, until=round_number)
         if head is None:
             return False

@@ -4,7 +4,7 @@ A command is not a peer of the run. It *visits*: it takes a temporary identity w
 contacts the run through one peer, as an invite would let it. That connection is its `Entrance`.
 """
 
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import dataclass
 from typing import Any, TypeVar, cast
 
@@ -34,6 +34,11 @@ T = TypeVar("T")
 
 @dataclass(frozen=True)
 class InMemoryEntrance(Entrance):
+    announced_now: Callable[[], Mapping[PeerId, wire.Announcement]] = dict
+
+    async def read_dht(self) -> None:
+        self.announcements.update(self.announced_now())
+
     async def dial(self, peers: Collection[PeerId]) -> None:
         """Do nothing, because the in-memory network needs no connections."""
 
@@ -44,7 +49,9 @@ def make_entrance(sim: Simulation, caller: Caller, through: int = 0) -> Entrance
     announcements = dict(ctx.peer.announced())
     transport = cast(Any, MemoryTransport(sim.network, ctx.me))  # It only tells the peers' releases.
     unused = cast(Any, None)
-    return InMemoryEntrance(ctx.run.whole, b"", [ctx.me], caller, announcements, MemoryStore(), transport, unused)
+    return InMemoryEntrance(
+        ctx.run.whole, b"", [ctx.me], caller, announcements, MemoryStore(), transport, unused, ctx.peer.announced
+    )
 
 
 def visitor_id(member: int = 0, visitor: int = 0) -> PeerId:

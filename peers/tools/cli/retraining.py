@@ -78,8 +78,8 @@ def _describe_plan(client: Rollback, restart: Restart, first_round: int, outcome
     outcome.add(cost_line(outcome))
     if restart.round < first_round - 1:
         outcome.add(
-            f"round {first_round - 1} is clean too, but no running peer with an open port has it. If a peer that is "
-            "stopped or behind NAT may have it, start that with an open port, and type this command again"
+            f"round {first_round - 1} is clean too, but no peer that answers has it. If a stopped peer may have it, "
+            "start that, and type this command again"
         )
 
 

@@ -258,9 +258,9 @@ class GetRestorable(Frame, frozen=True):
 
 
 class OfferRestart(Frame, frozen=True):
-    """Offers a founders' rollback to the voter that it names, before any other peer sees it.
+    """Offers a founders' rollback to a peer that may have its state, before any other peer sees it.
 
-    The answer is `RestartsAre` with the restart that the voter now follows, or `Missing` if it lacks the state.
+    The answer is `RestartsAre` with the restart that the peer now follows, or `Missing` if it lacks the state.
     """
 
     document: bytes

@@ -21,6 +21,7 @@ from swarm.sovereignty.dispatch import protections_of
 from swarm.sovereignty.gate import ActivePolicy, Gate
 from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.privacy import Budget
+from swarm.sovereignty.withdrawn import read_withdrawn
 from swarm.storage.chunk_stores import ChunkStores
 from swarm.storage.disk import disk_errors
 from swarm.storage.history import History
@@ -69,7 +70,11 @@ def make_kept_bases(config: NodeConfig, run: Run, me: PeerId, store: DiskStore, 
         return None
     # The text that a script or a job reads by itself has no digest.
     versions = [dataset.digest or dataset.name for dataset in config.data]
-    return KeptBases(run, me, store, store.folder, versions, partial(_free_bytes, store), sink)
+    withdrawn_versions: set[str] = set()
+    for withdrawn in read_withdrawn(store.folder):
+        withdrawn_versions.update(withdrawn.versions, withdrawn.unlisted_versions, [withdrawn.name])
+    free_bytes = partial(_free_bytes, store)
+    return KeptBases(run, me, store, store.folder, versions, free_bytes, sink, withdrawn_versions=withdrawn_versions)
 
 
 def _free_bytes(store: DiskStore) -> int:

@@ -140,7 +140,8 @@ class Life:
         switched = madrid.events_of(events.ChainSwitched)[-1]
         self.figures["withdrawn_in_round"] = switched.from_round
         self.figures["retrained_from_round"] = switched.fork_round
-        assert switched.fork_round < self._round_with_letters
+        # Madrid's peer has kept the base from before the letters, and gives it to the others even from behind NAT.
+        assert 0 < switched.fork_round < self._round_with_letters
         self._wait_until_healthy()
 
     def retrain_as_long_as_before(self) -> None:

@@ -215,8 +215,7 @@ def consortium_life() -> Rows:
     A secret's exposure is 10 bits if the model prefers it to all 1,023 alternatives, and averages 1.4 bits for a model
     that never saw it. The times include the start of every command, on a machine that runs all hosts.
 
-    The member that withdraws is the one behind NAT, so the others cannot download the clean base that its peer has
-    kept. The run then goes back further than the data requires.
+    The member that withdraws is the one behind NAT. The others download the clean base that its peer has kept.
     """
     name = "consortium/life.json"
     life = read(name)

@@ -27,6 +27,7 @@ from swarm.sovereignty.lattice import Restrictions
 from swarm.sovereignty.ledger import LEDGER_NAME, Ledger
 from swarm.storage.kept_bases import MAX_KEPT_BASES, KeptBases, pinned_rounds
 from tests.simulated.features.commands import run_rollback, run_sign_file, unanimous_founders
+from tests.simulated.relayed import RelayedSimulation
 from tests.simulated.steering import run_as_member
 from tests.simulated.swarm_helpers import (
     counted_peers,
@@ -37,7 +38,7 @@ from tests.simulated.swarm_helpers import (
     start_peers,
     wait_until,
 )
-from tests.simulation import MEMBER_KEYS, Simulation, make_charter
+from tests.simulation import MEMBER_KEYS, make_charter
 from tests.unit.peers.tools.lineage.state_folders import make_data_used
 
 POLICY = ActivePolicy("ab" * 32, Restrictions())
@@ -52,6 +53,8 @@ class Consortium:
     def __init__(self, state: Path, ledger: Ledger) -> None:
         self.state = state
         self._ledger = ledger
+        self.is_dialable = True
+        """Whether peer 0 is dialable from its next start on."""
 
     async def begin(self, *, needs: str = "0.11", faults: int = 0) -> None:
         """Train a few rounds, of which none sees the letters. To tolerate a fault, the run gets a fourth member."""
@@ -64,7 +67,7 @@ class Consortium:
         for key in MEMBER_KEYS[:3]:
             signed = sign_charter(signed, key)
         files.write(self.state / "charter.toml", signed)
-        self.sim = Simulation(charter)
+        self.sim = RelayedSimulation(charter)
         await start_peers(self.sim, range(1, members))
         await self.train_on("manuals", rounds=3)
         for number in (1, 2):
@@ -88,7 +91,7 @@ class Consortium:
         self._kept = kept
 
         first_round = sim.committed(1) + 1
-        await sim.start(0, policy=POLICY, ledger=self._ledger, kept_bases=kept)
+        await sim.start(0, dialable=self.is_dialable, policy=POLICY, ledger=self._ledger, kept_bases=kept)
         await sim.until_round(first_round + rounds, 0, 1)
         return next(number for number in range(first_round, sim.committed(1) + 1) if 0 in counted_peers(sim, 1, number))
 
@@ -146,6 +149,22 @@ async def test_signed_run_returns_to_the_base_from_before_the_data(run: Consorti
 
     repeated = await run.withdraw_letters()
     assert "nothing to retrain" in repeated.lines[-1]
+    await run.sim.finish()
+
+
+@pytest.mark.parametrize("needs", ["0.11", "0.10"])
+@in_virtual_time
+async def test_base_that_only_a_peer_behind_nat_has_kept_serves(run: Consortium, needs: str) -> None:
+    await run.begin(needs=needs)
+    run.is_dialable = False
+    first_round = await run.add_and_remove_letters(rounds=BEYOND_CHECKPOINTS)
+    clean_state = run.sim.decided(1, first_round - 1).value.state_digest
+
+    signed = await run.sign(await run.withdraw_letters())
+
+    assert run.sim.decided(1, first_round).value.base_digest == clean_state
+    assert signed.fields["round"] == first_round - 1
+    assert id_of(0) not in signed.fields["voters"]
     await run.sim.finish()
 
 
@@ -279,12 +298,13 @@ async def test_report_is_short_and_is_not_repeated_after_the_question(run: Conso
 
 
 @in_virtual_time
-async def test_all_members_vote_again_after_retraining_begins_in_a_run_that_tolerates_a_fault(run: Consortium) -> None:
+async def test_all_members_keep_voting_when_retraining_begins_in_a_run_that_tolerates_a_fault(run: Consortium) -> None:
     await run.begin(faults=1)
     await run.add_and_remove_letters(rounds=3)
 
-    await run.sign(await run.withdraw_letters())
+    signed = await run.sign(await run.withdraw_letters())
 
+    assert set(signed.fields["voters"]) == {id_of(number) for number in range(4)}
     voter_set = round_context(run.sim, 1).voter_set
     assert voter_set.term > 0
     assert voter_set.peers == {id_of(number) for number in range(4)}
