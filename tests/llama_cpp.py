@@ -3,12 +3,9 @@
 The programs come from PATH. Otherwise micromamba installs conda-forge's CPU build once, below the virtual environment.
 """
 
-import fcntl
 import json
-import shutil
 import socket
 import subprocess
-import sys
 import tempfile
 import time
 from pathlib import Path
@@ -16,6 +13,8 @@ from pathlib import Path
 import httpx2
 import numpy as np
 from numpy.typing import NDArray
+
+from tests.programs import find_program, run_program
 
 BUILD = 9222
 """The release of llama.cpp that is installed if none is on PATH."""
@@ -79,33 +78,8 @@ def _is_ready(client: httpx2.Client, socket_path: str) -> bool:
 
 
 def _run_on_prompt(program: str, gguf: Path, prompt: str, *options: str) -> str:
-    return _run(_find_program(program), "--model", gguf, "--no-escape", "--prompt", prompt, *options)
+    return run_program(_find_program(program), "--model", gguf, "--no-escape", "--prompt", prompt, *options)
 
 
 def _find_program(name: str) -> str | Path:
-    return shutil.which(name) or _install_once() / name
-
-
-def _install_once() -> Path:
-    """Install llama.cpp unless an earlier test has done so, and return the folder with its programs."""
-    prefix = Path(sys.prefix) / f"llama.cpp-{BUILD}"
-    success_marker = prefix / "installed"
-    with open(f"{prefix}.lock", "w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)  # tests may run in several processes
-        if not success_marker.exists():
-            if shutil.which("micromamba") is None:
-                raise RuntimeError("this needs llama.cpp: put its programs on PATH, or micromamba to install them")
-            shutil.rmtree(prefix, ignore_errors=True)
-            package = f"llama.cpp={BUILD}=cpu*"
-            _run("micromamba", "create", "-y", "-p", prefix, "--override-channels", "-c", "conda-forge", package)
-            success_marker.touch()
-    return prefix / "bin"
-
-
-def _run(*command: str | Path) -> str:
-    """Run a command and return its output. If it fails, raise an error that quotes the end of its stderr."""
-    process = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, timeout=600)
-    if process.returncode:
-        errors = process.stderr.decode(errors="replace")
-        raise RuntimeError(f"{command[0]} ended with {process.returncode}: {errors[-2000:]}")
-    return process.stdout.decode(errors="replace")
+    return find_program(name, "llama.cpp", str(BUILD))

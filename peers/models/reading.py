@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from peers.data.byte_tokens import CHAT_TEMPLATE, END, PAD, byte_tokenizer, byte_vocabulary
+from peers.data.portable_tokenizer import make_tokenizer_portable
 from peers.data.shards.encoding import ByteEncoding, Encoding, TokenizerEncoding
 from peers.data.tokenizer import tokenizer_digest_of
 from peers.data.tokens import TextTokenizer, boundary_of, read_tokenizer
@@ -112,6 +113,7 @@ def write_tokenizer(folder: Path, context_length: int) -> None:
         chat_template=CHAT_TEMPLATE,
     )
     wrapped.save_pretrained(folder)
+    make_tokenizer_portable(folder)
 
 
 def reading_of(folder: Path, config: Any) -> Reading:

@@ -252,10 +252,15 @@ def save_model(
         put_stop_tokens(folder, model.config_json)
 
 
-def write_config(config: dict[str, Any], folder: Path, dtype: Dtype) -> None:
+def write_config(config: dict[str, Any], folder: Path, dtype: str) -> None:
     """Write the config of a model folder whose weights have this dtype. Raises OSError."""
     config = _make_portable(config | {"dtype": dtype}, dtype)
     (folder / CONFIG_NAME).write_text(json.dumps(config, indent=2, sort_keys=True) + "\n")
+
+
+def make_config_portable(folder: Path, dtype: str) -> None:
+    """Rewrite a folder's config so that transformers 4 computes the same model. Raises OSError."""
+    write_config(json.loads((folder / CONFIG_NAME).read_bytes()), folder, dtype)
 
 
 def save_tensors(tensors: Mapping[str, Tensor], path: Path) -> None:

@@ -132,6 +132,11 @@ class ChatTemplate:
         """Whether the model has a chat template. Without one, only conversations of the form "plain" can be encoded."""
         return bool(self._source.template)
 
+    @property
+    def renderer(self) -> Renderer:
+        """The compiled default template, which knows the model's special tokens. Raises ModelError."""
+        return self._default_template.finder.renderer
+
     def encode(
         self, conversation: Conversation, max_tokens: int, tally: ConversationTally | None = None
     ) -> Tokens | None:

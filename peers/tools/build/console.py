@@ -20,6 +20,8 @@ from peers.cli.output import print_message, print_result
 from peers.machine.accelerator import Device, devices_to_use
 from peers.machine.discovery import find
 from peers.machine.sandbox_level import AllowedLevels, SandboxChoice, choose_level
+from peers.models.chatting import chat_lines
+from peers.provenance.mark import MODEL_FOLDER
 from peers.running.options import parse_sandbox_level
 from peers.terminal.wrapping import print_line
 from peers.tools.build.display import (
@@ -121,10 +123,13 @@ def run_stages(
             raise BuildError(f"stage {stage.number}-{stage.name} is refused: {'; '.join(stage.reasons)}")
 
     manifest = with_current_withdrawals(manifest)
-    return manifest_fields(manifest) | report_unused_once(), "\n".join(manifest_lines(manifest))
+    lines = [*manifest_lines(manifest), *chat_lines(build / MODEL_FOLDER)]
+    return manifest_fields(manifest) | report_unused_once(), "\n".join(lines)
 
 
-def show_check_result(result: CheckResult, title: str, columns: dict[str, str], *, as_json: bool) -> None:
+def show_check_result(
+    result: CheckResult, title: str, columns: dict[str, str], last_lines: Sequence[str] = (), *, as_json: bool
+) -> None:
     """Print the scores of `build evaluate` or `build rebase`. Raises BuildError if the model was refused."""
     console = Console(stderr=as_json)
     print_line(console, f"{title}: held-out bits per byte, lower is better")
@@ -137,7 +142,7 @@ def show_check_result(result: CheckResult, title: str, columns: dict[str, str], 
         "refused": list(result.reasons),
         "isolation": result.isolation,
     }
-    lines = [summarise_checks(result.evaluation), *build_withdrawal_lines(manifest)]
+    lines = [summarise_checks(result.evaluation), *build_withdrawal_lines(manifest), *last_lines]
     print_result(document, "\n".join(lines), as_json=as_json)
     if result.reasons:
         raise BuildError(f"the quality check refuses it: {'; '.join(result.reasons)}")

@@ -27,6 +27,7 @@ import msgspec
 from peers.data.digests import matches_digest, weights_digest
 from peers.data.formats.remarks import Remarks
 from peers.data.gather import as_text_files
+from peers.data.portable_tokenizer import make_tokenizer_portable
 from peers.models.files import put_licences, put_stop_tokens
 from peers.models.reading import Reading, encoder, reading_of
 from peers.models.scoring import MAX_SCORED_BYTES
@@ -352,13 +353,17 @@ def _save_adapter(model: Any, folder: Path) -> None:
 
 def _save_model(model: Any, tokenizer: Any, folder: Path) -> None:
     """Write a model folder with its tokenizer and its stop tokens, marked as a member's own."""
+    from peers.models.weights import make_config_portable
+
     for config in (model.config, model.generation_config):
         for name in ("eos_token_id", "pad_token_id"):
             if getattr(config, name) is None:
                 setattr(config, name, getattr(tokenizer, name))
     setattr(model.config, DOMAIN_KEY, SOVEREIGN)
     model.save_pretrained(folder)
+    make_config_portable(folder, "float32")
     tokenizer.save_pretrained(folder)
+    make_tokenizer_portable(folder)
     put_stop_tokens(folder, model.config.to_json_string())
     mark_weights(folder)
 

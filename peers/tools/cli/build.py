@@ -197,6 +197,8 @@ def rebase(
     as_json: JsonFlag = False,
 ) -> None:
     """Put the build's adapters on a newer Shared Base, and say what that gained or lost."""
+    from peers.models.chatting import chat_lines
+    from peers.provenance.mark import MODEL_FOLDER
     from peers.tools.build import console
     from peers.tools.build.rebase import rebase as rebase_build
 
@@ -206,7 +208,7 @@ def rebase(
         result = rebase_build(build, base, round_number, out, console.progress_printer("rebase"), *machine)
     title = f"on the Shared Base of round {result.manifest.base.round}"
     columns = {"base": "new Shared Base", "before": "before", "after": "rebased"}
-    console.show_check_result(result, title, columns, as_json=as_json)
+    console.show_check_result(result, title, columns, chat_lines(out / MODEL_FOLDER), as_json=as_json)
 
 
 @app.command("show")

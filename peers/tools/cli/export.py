@@ -1,14 +1,17 @@
-"""`tapestry export` writes the Shared Base as a model folder, and `tapestry sample` lets a model write text."""
+"""`tapestry export` writes a run's model, a build or a model folder in a format, and `tapestry sample` tries it."""
 
 import io
 import math
+import os
 import re
 import secrets
 import signal
 import sys
+from collections.abc import Generator
+from contextlib import contextmanager
 from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -22,12 +25,16 @@ from swarm.errors import StateError, UsageError
 from swarm.text.escaping import printable, shell_word
 
 if TYPE_CHECKING:
+    from peers.tools.export.local_model import LocalModel
     from peers.tools.export.write import Export
     from peers.tools.lineage.base import VerifiedBase
+    from swarm.net.invite import Invite
 
 SourceOrModel = Annotated[
     str,
-    typer.Argument(metavar="SOURCE_OR_MODEL", help="A state folder, an invite, a model folder or a Hugging Face id."),
+    typer.Argument(
+        metavar="SOURCE_OR_MODEL", help="A state folder, an invite, a build, a model folder or a Hugging Face id."
+    ),
 ]
 Round = Annotated[
     int | None, typer.Option("--round", min=0, metavar="N", help="The model after this round; the newest if left out.")
@@ -58,38 +65,55 @@ class Warnings:
 
 
 def export(
-    source: Annotated[str, typer.Argument(help="A peer's state folder (the peer may be running), or an invite.")],
+    source: Annotated[
+        str,
+        typer.Argument(help="A peer's state folder (the peer may be running), an invite, a build or a model folder."),
+    ],
     out: Annotated[Path, typer.Option(metavar="DIR", help="Folder to make; must not exist yet.")],
     round_number: Round = None,
     form: Annotated[
-        str, typer.Option("--format", help="hf for transformers, gguf for llama.cpp, or peft for an adapter alone.")
+        str,
+        typer.Option("--format", help="hf for transformers, gguf for llama.cpp and Ollama, or peft for an adapter."),
     ] = "hf",
-    dtype: Annotated[str, typer.Option(help="original (that of the adopted model), or float32.")] = "original",
+    dtype: Annotated[
+        str, typer.Option(help="original (that of the adopted model, build or folder), or float32.")
+    ] = "original",
     identity: MemberKey = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Take the model home: weights, tokenizer, licence and a model card, verified from the charter on.
+    """Take the model home: weights, tokenizer, licence and a model card.
 
-    The run continues meanwhile. With an invite this machine only downloads; it does not train.
+    A run's model is verified from the charter on, and the run continues meanwhile.
+    With an invite this machine only downloads; it does not train.
     In an adapter run, hf and gguf have the adapter merged into the frozen weights.
     """
     arguments.parse_choice(form, ["hf", "gguf", "peft"], "--format")
     arguments.parse_choice(dtype, ["original", "float32"], "--dtype")
     arguments.require_new_file(out)
 
-    from peers.models.vision_tower import is_tower_missing
-    from peers.tools.export.source import BaseFetcher, read_source
+    from peers.tools.export.source import read_source
     from peers.tools.export.write import Export
 
-    origin = read_source(source)
-    if origin is None:
-        raise UsageError(
-            f"{source} is neither a peer's state folder nor an invite: give the folder with the peer's charter.toml, "
-            "or the invite that `tapestry bootstrap` printed"
-        )
-
     request = Export(out=out, form=form, dtype=dtype)
-    warn = Warnings()
+    origin = read_source(source)
+    if origin is not None:
+        _export_run(origin, round_number, identity, request, as_json=as_json)
+        return
+    if not os.path.isdir(source):  # noqa: PTH112 - unlike `Path`, this treats a name that is too long as missing
+        raise UsageError(
+            f"{source} is neither a peer's state folder nor an invite, a build or a model folder: give a folder that "
+            "exists, or the invite that `tapestry bootstrap` printed"
+        )
+    for option, value in (("--round", round_number), ("--identity", identity)):
+        if value is not None:
+            raise UsageError(f"{option} is for a state folder or an invite, and {source} is neither: leave it out")
+    _export_folder(Path(source), request, as_json=as_json)
+
+
+@contextmanager
+def _writing(request: "Export") -> Generator[tuple[Path, ProgressReporter]]:
+    """Provide a scratch folder and a progress reporter for an export, and explain a full disk or an interruption."""
+    out = request.out
     try:
         with (
             interrupt_on_signals(),
@@ -97,22 +121,109 @@ def export(
             ProgressReporter() as progress,
             hidden_beside(out, "tapestry export") as scratch,
         ):
-            fetcher = BaseFetcher(
-                scratch=scratch, identity=identity, report=progress.report, warn=warn, check=request.check
-            )
-            verified = fetcher.get_base(origin, round_number)
-            if form != "peft":
-                fetcher.get_frozen_weights(origin, verified)
-            request.check(verified.run)  # again, because the download may have used up space on this disk
-            request.write(verified, scratch, progress.report)
+            yield scratch, progress
     except KeyboardInterrupt:
         if out.exists():
             raise
         raise StateError(f"interrupted, and {out} was not written: the same command begins again") from None
 
-    if is_tower_missing(verified.run.charter.model.config_json, out):
+
+def _export_run(
+    origin: "Path | Invite", round_number: int | None, identity: Path | None, request: "Export", *, as_json: bool
+) -> None:
+    from peers.models.vision_tower import is_tower_missing
+    from peers.tools.export.source import BaseFetcher
+
+    warn = Warnings()
+    with _writing(request) as (scratch, progress):
+        fetcher = BaseFetcher(
+            scratch=scratch, identity=identity, report=progress.report, warn=warn, check=request.check
+        )
+        verified = fetcher.get_base(origin, round_number)
+        if request.form != "peft":
+            fetcher.get_frozen_weights(origin, verified)
+        request.check(verified.run)  # again, because the download may have used up space on this disk
+        for warning in request.write(verified, scratch, progress.report):
+            warn(warning)
+
+    if is_tower_missing(verified.run.charter.model.config_json, request.out):
         warn(_NO_TOWER)
     _print_export(request, verified, warn.messages, as_json=as_json)
+
+
+def _export_folder(source: Path, request: "Export", *, as_json: bool) -> None:
+    from peers.provenance.subjects import STATEMENT_NAME
+    from peers.tools.export.local_export import check_destination, export_local_model
+    from peers.tools.export.local_model import open_local_model
+
+    warn = Warnings()
+    with open_local_model(source) as model:
+        check_destination(model, request.out)
+        with _writing(request) as (scratch, progress):
+            dtype, warnings = export_local_model(model, request, scratch, progress.report)
+    for warning in (*model.warnings, *warnings):
+        warn(warning)
+    if (model.folder / STATEMENT_NAME).exists():
+        warn(f"the export is not signed, because the statement in {model.folder} covers only the files there")
+    _print_folder_export(request, model, dtype, warn.messages, as_json=as_json)
+
+
+def _print_folder_export(
+    request: "Export", model: "LocalModel", dtype: str, warnings: list[str], *, as_json: bool
+) -> None:
+    from peers.models.files import CARD_NAME, licence_in
+    from peers.provenance.withdrawn import AFFECTED_NOTICE, is_affected
+    from peers.tools.lineage.notices import records_notice, withdrawal_fields
+
+    out = request.out
+    card = (out / CARD_NAME).read_bytes()
+    document, destination = _describe_files(request, dtype)
+    document |= {
+        **model.origin_fields,
+        "verified": "nothing" if model.manifest is None else "manifest",
+        "private": model.is_private,
+        "warnings": warnings,
+        **withdrawal_fields(model.withdrawals),
+        # The card also has what only the member knows, and what the source's card has stated without records.
+        "affected": AFFECTED_NOTICE.encode() in card,
+    }
+    document["licence"] = document["licence"] or licence_in(card)
+
+    if model.manifest is None:
+        lines = [f"the model in {model.folder} is written to {destination}, without verifying its weights"]
+    else:
+        lines = [f"the model of {model.root} matches the build's manifest, and is written to {destination}"]
+    if model.is_private:
+        lines.append("It is marked as private, so that no run adopts it.")
+    lines += model.notices
+    if document["affected"] and model.manifest is None and not is_affected(model.withdrawals):
+        lines.append(f"Its card says that it {AFFECTED_NOTICE}.")
+    lines += records_notice(out)
+    print_result(document, "\n".join([*map(printable, lines), *_next_step_lines(request)]), as_json=as_json)
+
+
+def _describe_files(request: "Export", dtype: str) -> tuple[dict[str, Any], str]:
+    """Return what an export has written, as fields for `--json` and as a path with its dtype and size."""
+    out = request.out
+    sizes = {str(path.relative_to(out)): path.stat().st_size for path in sorted(out.rglob("*")) if path.is_file()}
+    total_bytes = sum(sizes.values())
+    fields = {"folder": str(out), "format": request.form, "dtype": dtype, "files": list(sizes), "bytes": total_bytes}
+    model_path = next(out.glob("*.gguf"), out)
+    return fields, f"{model_path} ({dtype}, {format_size(total_bytes)})"
+
+
+def _next_step_lines(request: "Export") -> list[str]:
+    """Return the line that says how to use an export, if there is something to say."""
+    from peers.models.chatting import chat_lines
+    from peers.models.hub import CONFIG_NAME
+
+    if request.form == "gguf":
+        from peers.tools.export.modelfile import serving_line
+
+        return [serving_line(next(request.out.glob("*.gguf")))]
+    if request.form == "peft":
+        return ["Load it as its README.md shows: peft does not read an adapter's stop tokens by itself."]
+    return chat_lines(request.out) if (request.out / CONFIG_NAME).exists() else []
 
 
 def _print_export(request: "Export", verified: "VerifiedBase", warnings: list[str], *, as_json: bool) -> None:
@@ -121,38 +232,30 @@ def _print_export(request: "Export", verified: "VerifiedBase", warnings: list[st
     out = request.out
     run = verified.run
     position = verified.position
-    sizes = {str(path.relative_to(out)): path.stat().st_size for path in sorted(out.rglob("*")) if path.is_file()}
-    total_bytes = sum(sizes.values())
-    document = {
-        "folder": str(out),
-        "format": request.form,
-        "dtype": request.dtype_of(run),
+    document, destination = _describe_files(request, request.dtype_of(run))
+    document |= {
         "run_id": run.id,
         "round": position.round,
         "state_digest": position.state_digest.hex(),
         "origin": run.charter.model.origin,
         "licence": run.charter.model.licence,
-        "files": list(sizes),
-        "bytes": total_bytes,
+        "verified": "records",
+        "private": False,
         "warnings": warnings,
         **withdrawal_fields(verified.withdrawals),
     }
 
-    gguf_names = [name for name in sizes if name.endswith(".gguf")]
-    model_path = out / gguf_names[0] if gguf_names else out
-    details = f"{request.dtype_of(run)}, {format_size(total_bytes)}"
-    text = f"round {position.round} of run {run.charter.run.name} is verified and written to {model_path} ({details})"
-    if request.form == "peft":
-        text += ". Load it as its README.md shows: peft does not read an adapter's stop tokens by itself"
+    text = f"round {position.round} of run {run.charter.run.name} is verified and written to {destination}"
     lines = [printable(text), *withdrawal_lines(verified.withdrawals), *records_notice(out)]
     if records_notice(out) and request.dtype_of(run) != "float32":
         lines.append("Only an export with --dtype float32 also proves that its weights belong to those records.")
-    print_result(document, "\n".join(lines), as_json=as_json)
+    print_result(document, "\n".join([*lines, *_next_step_lines(request)]), as_json=as_json)
 
 
 def final_model(state: Path, ended: events.RunEnded) -> tuple[Path, str]:
     """Export the model of a peer whose run has ended, and return its folder and a message. Raises StateError."""
     from peers.models.card import read_card_position
+    from peers.models.chatting import chat_lines
     from peers.models.files import ADAPTER_NAME
     from peers.models.vision_tower import is_tower_missing
     from peers.tools.export.write import export_final
@@ -173,16 +276,22 @@ def final_model(state: Path, ended: events.RunEnded) -> tuple[Path, str]:
     if is_tower_missing(run.charter.model.config_json, folder):
         message += f"; {_NO_TOWER}"
 
+    lines = [message]
     position = read_card_position(folder)
-    if position is None:
-        return folder, message
-    withdrawals = assess_model(collect_evidence(run, state), position.round, position.state_digest)
-    return folder, "\n".join([message, *withdrawal_lines(withdrawals), *records_notice(folder)])
+    if position is not None:
+        withdrawals = assess_model(collect_evidence(run, state), position.round, position.state_digest)
+        lines += [*withdrawal_lines(withdrawals), *records_notice(folder)]
+    if run.charter.model.config_json:
+        lines += chat_lines(folder)
+    return folder, "\n".join(lines)
 
 
 def sample(
     model: SourceOrModel,
-    prompt: Annotated[str, typer.Argument(help="The beginning of a text, or a question for a chat model.")],
+    prompt: Annotated[
+        str | None,
+        typer.Argument(help="The beginning of a text, or a question for a chat model. If left out, you type them."),
+    ] = None,
     chat: Annotated[
         bool | None,
         typer.Option("--chat/--plain", help="Answer by the chat template, or continue; chat if the model has one."),
@@ -199,26 +308,35 @@ def sample(
     identity: MemberKey = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Let a run's model, or any other, write text with its own generation settings."""
+    """Let a run's model, or any other, write text with its own generation settings, or chat with it."""
+    if prompt is None and as_json:
+        raise UsageError("--json prints one answer: give a PROMPT")
     if greedy and temperature:
         raise UsageError("--greedy draws nothing: leave it or --temperature out")
     if temperature is not None and not math.isfinite(temperature):
         raise UsageError("--temperature must be a number, such as 0.7")
-    if _SURROGATES.search(prompt):
+    if prompt is not None and _SURROGATES.search(prompt):
         raise UsageError("the prompt is not UTF-8 text: set the terminal to UTF-8")
     if seed is None:
         seed = secrets.randbits(32)
+    if isinstance(sys.stdout, io.TextIOWrapper):  # a model may write characters that the locale lacks
+        sys.stdout.reconfigure(encoding="utf-8" if as_json else None, errors="replace")
 
     warn = Warnings()
     with interrupt_on_signals(), ProgressReporter() as progress, temporary_folder("tapestry-sample-") as scratch:
         from peers.tools.export.loading import open_model
+        from peers.tools.export.prompt_loop import run_prompt_loop
         from peers.tools.export.sampling import Sampling, write_text
         from peers.tools.export.source import BaseFetcher
 
         fetcher = BaseFetcher(scratch=Path(scratch), identity=identity, report=progress.report, warn=warn)
         loaded = open_model(model, round_number, fetcher)
-        progress.report(f"writing up to {max_tokens:,} tokens")
         sampling = Sampling(chat=chat, temperature=0 if greedy else temperature, max_tokens=max_tokens, seed=seed)
+        if prompt is None:
+            progress.report("")
+            run_prompt_loop(loaded, sampling, lambda text: _print_sample({}, text, as_json=False))
+            return
+        progress.report(f"writing up to {max_tokens:,} tokens")
         result = write_text(loaded, prompt, sampling)
 
     document = {
@@ -229,7 +347,8 @@ def sample(
         "round": loaded.round,
         "warnings": warn.messages,
     }
-    if isinstance(sys.stdout, io.TextIOWrapper):  # a model may write characters that the locale lacks
-        sys.stdout.reconfigure(encoding="utf-8" if as_json else None, errors="replace")
-    text = result.text if result.chat else prompt + result.text
+    _print_sample(document, result.text if result.chat else prompt + result.text, as_json=as_json)
+
+
+def _print_sample(document: dict[str, Any], text: str, *, as_json: bool) -> None:
     print_result(document, _CONTROL_CHARACTERS.sub("?", text), as_json=as_json)

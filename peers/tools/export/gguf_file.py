@@ -23,6 +23,8 @@ from safetensors import SafetensorError, safe_open
 from peers.data.chat.stops import stop_tokens
 from peers.models.files import CARD_NAME, front_matter
 from peers.models.hub import weight_names
+from peers.provenance.mark import DOMAIN_KEY, SOVEREIGN
+from peers.provenance.withdrawn import AFFECTED_NOTICE
 from peers.tools.export.gguf_model import ARCHITECTURES, add_hyperparameters, head_size, read_config, unsupported
 from peers.tools.export.gguf_vocabulary import add_vocabulary
 from swarm.errors import ModelError
@@ -32,6 +34,8 @@ _FILE_TYPES = {
     "F16": gguf.LlamaFileType.MOSTLY_F16,
     "BF16": gguf.LlamaFileType.MOSTLY_BF16,
 }
+_MAX_SETTING = 2**31
+"""GGUF stores the sampling settings in 32 bits."""
 EMBEDDING = "token_embd.weight"
 _OUTPUT = "output.weight"
 _DTYPES = {"F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16}
@@ -40,12 +44,22 @@ _COMPUTED_BUFFERS = (".rotary_emb.inv_freq", ".attention.bias", ".attention.mask
 """Buffers in older checkpoints, which every reader computes by itself."""
 
 
-def write_gguf(folder: Path, out: Path, *, name: str) -> None:
+@dataclass(frozen=True)
+class GgufSummary:
+    """What a GGUF file says besides its tensors."""
+
+    metadata: Mapping[str, Any]
+    stops: list[int]
+    """All tokens that end a generation, of which the file has room for three."""
+
+
+def write_gguf(folder: Path, out: Path, *, name: str, is_private: bool = False) -> GgufSummary:
     """Write the model with its tokenizer, chat template, sampling settings and licence. A failure leaves no file.
 
     Args:
         folder: a model as `save_pretrained` writes it. If it has no tokenizer, its tokens are bytes.
         name: the model's display name.
+        is_private: whether to mark the file as a member's own model.
 
     Raises:
         ModelError: llama.cpp would compute another model, or make other tokens.
@@ -61,18 +75,27 @@ def write_gguf(folder: Path, out: Path, *, name: str) -> None:
     writer.add_file_type(_FILE_TYPES[tensors[EMBEDDING].kind.name])
     writer.add_quantization_version(gguf.GGML_QUANT_VERSION)
     card_path = folder / CARD_NAME
-    _add_card(writer, front_matter(card_path.read_bytes()) if card_path.exists() else {})
+    card = card_path.read_bytes() if card_path.exists() else b""
+    _add_card(writer, front_matter(card))
+    # A GGUF is often passed on without its card.
+    if AFFECTED_NOTICE.encode() in card:
+        writer.add_description(f"This model {AFFECTED_NOTICE}.")
+    if is_private:
+        writer.add_string(DOMAIN_KEY, SOVEREIGN)
     _add_sampling(writer, generation)
     add_hyperparameters(writer, config)
     # GGUF keeps only the first three stop tokens, so their order matters.
     configured_stops = _as_list(generation.get("eos_token_id", config.eos_token_id))
-    add_vocabulary(writer, folder, config.vocab_size, [*stop_tokens(folder), *configured_stops])
+    stops = [*stop_tokens(folder), *(token for token in configured_stops if isinstance(token, int))]
+    add_vocabulary(writer, folder, config.vocab_size, stops)
+    metadata = {key: entry.value for key, entry in writer.kv_data[0].items()}
 
     try:
         _write_file(writer, tensors.values())
     except BaseException:
         out.unlink(missing_ok=True)
         raise
+    return GgufSummary(metadata, stops)
 
 
 def _write_file(writer: gguf.GGUFWriter, tensors: Collection["GgufTensor"]) -> None:
@@ -104,7 +127,7 @@ def _read_generation_settings(folder: Path) -> dict[str, Any]:
 def _add_sampling(writer: gguf.GGUFWriter, generation: Mapping[str, Any]) -> None:
     if not generation.get("do_sample"):
         generation = {**generation, "temperature": 0.0}  # greedy decoding
-    adders = {
+    adders: dict[str, Callable[[Any], None]] = {
         "temperature": writer.add_sampling_temp,
         "top_k": writer.add_sampling_top_k,
         "top_p": writer.add_sampling_top_p,
@@ -112,8 +135,13 @@ def _add_sampling(writer: gguf.GGUFWriter, generation: Mapping[str, Any]) -> Non
         "repetition_penalty": writer.add_sampling_penalty_repeat,
     }
     for key, add in adders.items():
-        if key in generation:
-            add(generation[key])
+        value = generation.get(key)
+        if value is None:
+            continue
+        is_number = type(value) is int or (type(value) is float and key != "top_k")
+        if not (is_number and abs(value) < _MAX_SETTING):
+            raise ModelError(f"{key} in the model's generation_config.json is no usable number: mend it")
+        add(value)
 
 
 def _add_card(writer: gguf.GGUFWriter, card: Mapping[str, Any]) -> None:

@@ -64,7 +64,7 @@ def splitting_of(spec: dict[str, Any]) -> ByteLevel | SentencePiece:
     steps = _flatten_steps(spec["pre_tokenizer"])
     splitting = None
     if steps and steps[-1]["type"] == "ByteLevel" and not normalizers:
-        splitting = _match_byte_level(steps, model["ignore_merges"])
+        splitting = _match_byte_level(steps, model)
     elif model["byte_fallback"] and not model["ignore_merges"]:
         splitting = _match_sentence_piece([*normalizers, *steps])
     if splitting is None:
@@ -83,7 +83,7 @@ def _flatten_steps(part: dict[str, Any] | None) -> list[dict[str, Any]]:
     return [step for child in children for step in _flatten_steps(child)]
 
 
-def _match_byte_level(steps: list[dict[str, Any]], ignores_merges: bool) -> ByteLevel | None:
+def _match_byte_level(steps: list[dict[str, Any]], model: dict[str, Any]) -> ByteLevel | None:
     patterns: list[str] = []
     for step in steps:
         match step:
@@ -96,6 +96,9 @@ def _match_byte_level(steps: list[dict[str, Any]], ignores_merges: bool) -> Byte
                     patterns.append(_GPT2)
             case _:
                 return None
+    ignores_merges = model["ignore_merges"]
+    if not model["merges"] and not ignores_merges:  # every byte is a token, wherever the text is split
+        patterns = [_GPT2]
     name = _PRE_TOKENIZERS.get((tuple(patterns), ignores_merges))
     return ByteLevel(name) if name else None
 

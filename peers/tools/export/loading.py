@@ -11,6 +11,7 @@ from glob import glob
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 from transformers import PreTrainedModel
 from transformers.utils import logging as transformers_logging
 
@@ -29,6 +30,7 @@ from peers.models.weights import (
     model_from_base,
     with_settings,
 )
+from peers.provenance.mark import BUILD_MANIFEST_NAME, MODEL_FOLDER
 from peers.provenance.withdrawn import is_affected
 from peers.tools.export.source import BaseFetcher, read_source
 from peers.tools.lineage.history import read_run, read_run_from_charter
@@ -106,10 +108,14 @@ def _require_config(run: Run) -> None:
 
 
 def open_folder(argument: str) -> LoadedModel:
-    """Load the model in a folder, or the one with a Hugging Face id. Raises as `open_model`."""
+    """Load the model in a folder or a build, or the one with a Hugging Face id. Raises as `open_model`."""
     if _is_gguf(argument):
         raise UsageError(f"{argument} is a GGUF, which llama.cpp reads: give a folder of `tapestry export --format hf`")
     folder = resolve(argument).folder
+    if (folder / BUILD_MANIFEST_NAME).is_file():
+        folder /= MODEL_FOLDER
+        if not folder.is_dir():
+            raise ModelError(f"the build {argument} has no model yet: finish a stage with `tapestry build run` first")
     parent = folder.absolute().parent
     state = parent if (parent / CHARTER_NAME).is_file() else None
 
@@ -140,13 +146,18 @@ def _load_run_folder(folder: Path, spec: Model, state: Path | None) -> Any:
     is_merged = not (folder / ADAPTER_CONFIG_NAME).exists()
     if is_merged:
         return with_settings(load_frozen(folder), folder).eval()
+    return load_adapted_base(spec, read_run_adapter(folder, spec), find_frozen_weights(folder, spec, state), folder)
+
+
+def read_run_adapter(folder: Path, spec: Model) -> np.ndarray:
+    """Return the factors of the run's adapter in a folder. Raises ModelError."""
     base_N = read_adapter(folder, spec)
     if base_N is None:
         raise ModelError(f"the adapter in {folder} is damaged, or not that of the charter beside it: export it again")
-    return load_adapted_base(spec, base_N, _find_frozen_weights(folder, spec, state), folder)
+    return base_N
 
 
-def _find_frozen_weights(folder: Path, spec: Model, state: Path | None) -> Path:
+def find_frozen_weights(folder: Path, spec: Model, state: Path | None) -> Path:
     """Return the verified frozen weights for the adapter in a folder."""
     if state is not None:
         with suppress(ModelError):

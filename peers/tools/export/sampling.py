@@ -1,5 +1,6 @@
 """Generates text for `tapestry sample`, with the model's own generation settings unless the user gives others."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -8,11 +9,12 @@ from typing import Any
 import torch
 from transformers import AutoTokenizer
 
-from peers.data.byte_tokens import CHAT_TEMPLATE
 from peers.data.chat import ChatTemplate
+from peers.data.chat.conversation import Turn
 from peers.data.chat.source import read_source
 from peers.data.chat.stops import stop_tokens
 from peers.data.tokenizer import TOKENIZER_NAME
+from peers.models.chatting import has_own_template
 from peers.tools.export.loading import LoadedModel
 from swarm.errors import ModelError, UsageError
 
@@ -40,8 +42,11 @@ class Sample:
     tokens: list[int]
 
 
-def write_text(loaded: LoadedModel, prompt: str, sampling: Sampling) -> Sample:
+def write_text(loaded: LoadedModel, prompt: str, sampling: Sampling, history: Sequence[Turn] = ()) -> Sample:
     """Continue a prompt, or answer it as a chat message.
+
+    Args:
+        history: the earlier questions and answers of a chat. The oldest are left out if the context is too short.
 
     Raises:
         UsageError: the prompt is empty or too long, or the model cannot chat.
@@ -49,9 +54,9 @@ def write_text(loaded: LoadedModel, prompt: str, sampling: Sampling) -> Sample:
     """
     model: Any = loaded.model
     tokenizer = tokenizer_of(loaded)
-    is_chat = _should_chat(loaded, sampling.chat)
+    is_chat = should_chat(loaded, sampling.chat)
     if is_chat:
-        prompt_ids, end_of_turn = _encode_chat(loaded.tokenizer, tokenizer, prompt)
+        prompt_ids, end_of_turn = _encode_chat(loaded, tokenizer, prompt, history, sampling.max_tokens)
     else:
         prompt_ids = tokenizer.encode(prompt)
         end_of_turn = None
@@ -96,12 +101,11 @@ def write_text(loaded: LoadedModel, prompt: str, sampling: Sampling) -> Sample:
     return Sample(text=text, chat=is_chat, greedy=not settings["do_sample"], prompt_tokens=prompt_ids, tokens=tokens)
 
 
-def _should_chat(loaded: LoadedModel, wanted: bool | None) -> bool:
-    template = read_source(loaded.tokenizer).template
+def should_chat(loaded: LoadedModel, wanted: bool | None) -> bool:
+    """Return whether to answer through the chat template. Raises UsageError if that is wanted, and there is none."""
     if wanted is None:
-        # The byte tokenizer's template is only for fine-tuning. A Shared Base has never been trained with it.
-        return template not in ("", CHAT_TEMPLATE)
-    if wanted and not template:
+        return has_own_template(loaded.tokenizer)
+    if wanted and not read_source(loaded.tokenizer).template:
         raise UsageError("the model has no chat template: leave --chat out")
     return wanted
 
@@ -132,14 +136,25 @@ def tokenizer_of(loaded: LoadedModel) -> Any:
         raise ModelError(f"the tokenizer in {loaded.tokenizer} cannot be read ({error}): get it again") from None
 
 
-def _encode_chat(folder: Path, tokenizer: Any, prompt: str) -> tuple[list[int], int | None]:
-    """Return the tokens of a user's message as training encodes them, and the token that ends the answer."""
+def _encode_chat(
+    loaded: LoadedModel, tokenizer: Any, prompt: str, history: Sequence[Turn], answer_tokens: int
+) -> tuple[list[int], int | None]:
+    """Return the tokens of a chat as training encodes them, and the token that ends the answer."""
+    folder = loaded.tokenizer
+    context_length = loaded.context_length
+    turns = [*history, {"role": "user", "content": prompt}]
     try:
         with TemporaryDirectory() as converted:
             if not (folder / TOKENIZER_NAME).is_file():  # transformers has converted it from an older format
                 tokenizer.save_pretrained(converted)
                 folder = Path(converted)
             template = ChatTemplate(folder)
-        return template.prompt([{"role": "user", "content": prompt}]), template.end_of_turn()
+        prompt_ids = template.prompt(turns)
+        if context_length is not None:
+            max_prompt_tokens = max(context_length - answer_tokens, context_length // 2)
+            while len(turns) > 1 and len(prompt_ids) > max_prompt_tokens:
+                del turns[:2]  # the oldest question, with its answer
+                prompt_ids = template.prompt(turns)
+        return prompt_ids, template.end_of_turn()
     except ModelError as error:
         raise ModelError(f"{error}: give --plain") from None

@@ -1,7 +1,7 @@
 """Writes a verified Shared Base as a folder for transformers, peft or llama.cpp.
 
 `tapestry export` does this on request, and a peer does it when its run ends. The folder is built under another name and
-renamed at the end, so it is either complete or absent.
+renamed at the end, so it is either complete or absent. `local_export.py` does the same for a build or a model folder.
 
 An *adapter run* trains only a LoRA adapter for a frozen model. The format `peft` writes that adapter alone, and the
 other formats merge it into the frozen weights.
@@ -16,6 +16,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from peers.data.portable_tokenizer import needs_transformers_5
 from peers.machine.scratch import hidden_beside
 from peers.models.card import CHARTER_COPY, model_card
 from peers.models.files import CARD_NAME, put_licences
@@ -76,15 +77,18 @@ class Export:
                 raise ModelError("this run's members bring the model themselves, so it has no GGUF: leave --format out")
             read_config(model.config_json)  # refuses what llama.cpp would compute differently
             needed_bytes *= 2  # the GGUF is made from a folder for transformers
+        self.require_space(needed_bytes)
 
+    def require_space(self, needed_bytes: int) -> None:
+        """Check that the destination's disk has this much free space. Raises StateError."""
         available_bytes = free_bytes(self.out.parent)
         if available_bytes < needed_bytes:
             raise self._disk_full_error(
                 f"it needs {format_size(needed_bytes)} of disk space, and {format_size(available_bytes)} are free"
             )
 
-    def write(self, verified: VerifiedBase, scratch: Path, report: Callable[[str], None]) -> None:
-        """Build the folder in `scratch`, which must be on the same disk, and then move it to `out`."""
+    def write(self, verified: VerifiedBase, scratch: Path, report: Callable[[str], None]) -> list[str]:
+        """Build the folder in `scratch`, which must be on the same disk, move it to `out`, and return warnings."""
         run = verified.run
         folder = scratch / "hf"
         report(f"writing the model of round {verified.position.round}")
@@ -97,10 +101,23 @@ class Export:
         (folder / CARD_NAME).write_text(with_withdrawals(card, verified.withdrawals), encoding="utf-8")
         shutil.copyfile(verified.state / CHARTER_NAME, folder / CHARTER_COPY)
 
+        warnings: list[str] = []
         if self.form == "gguf":
-            folder = _convert_to_gguf(verified, folder, scratch / "gguf", report)
+            suffix = f"-round-{verified.position.round}"
+            warnings = convert_to_gguf(folder, scratch / "gguf", run.charter.run.name, report, suffix=suffix)
+            folder = scratch / "gguf"
+        elif needs_transformers_5(folder):
+            warnings.append(
+                "the run has adopted a tokenizer that transformers 5 saved, and its charter pins those files. For "
+                f"transformers 4, convert them with `tapestry export {shell_word(self.out)} --out DIR`"
+            )
         if verified.evidence is not None:
             write_evidence(folder, verified.evidence, verified.leaves)
+        self.move_into_place(folder)
+        return warnings
+
+    def move_into_place(self, folder: Path) -> None:
+        """Flush a finished folder that has its card, and rename it to `out`."""
         for path in folder.glob("*.safetensors"):
             shutil.copymode(folder / CARD_NAME, path)  # safetensors writes for the owner alone, whatever the umask
         sync_folder(folder)
@@ -124,18 +141,32 @@ class Export:
         return StateError(f"cannot write {self.out} ({cause}): make room, or give an --out on another disk")
 
 
-def _convert_to_gguf(verified: VerifiedBase, model_folder: Path, out: Path, report: Callable[[str], None]) -> Path:
-    """Create and return the folder `out`, with the model as GGUF, its card and its licences."""
+def convert_to_gguf(
+    model_folder: Path,
+    out: Path,
+    name: str,
+    report: Callable[[str], None],
+    *,
+    suffix: str = "",
+    is_private: bool = False,
+) -> list[str]:
+    """Create the folder `out`, with the model as GGUF, its Modelfile, its card and its licences. Return warnings.
+
+    Args:
+        name: the model's display name, from which the file gets its own.
+        suffix: the end of the file's name, before ".gguf".
+    """
     from peers.tools.export.gguf_file import write_gguf
+    from peers.tools.export.modelfile import write_modelfile
 
     report("converting the model to GGUF")
-    run_name = verified.run.charter.run.name
-    stem = re.sub(r"\W+", "-", run_name)[:_MAX_NAME_CHARACTERS].strip("-") or "model"
+    stem = re.sub(r"\W+", "-", name)[:_MAX_NAME_CHARACTERS].strip("-") or "model"
+    gguf_file = out / f"{stem}{suffix}.gguf"
     out.mkdir()
-    write_gguf(model_folder, out / f"{stem}-round-{verified.position.round}.gguf", name=run_name)
+    summary = write_gguf(model_folder, gguf_file, name=name, is_private=is_private)
     shutil.copyfile(model_folder / CARD_NAME, out / CARD_NAME)
     put_licences(model_folder, out)
-    return out
+    return write_modelfile(model_folder, gguf_file, summary)
 
 
 def export_final(state: Path, report: Callable[[str], None]) -> Path:

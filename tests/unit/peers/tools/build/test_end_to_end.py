@@ -44,6 +44,8 @@ def test_a_recipe_becomes_a_model_that_transformers_loads(
 
     # The same recipe finds its stage finished, and trains nothing.
     assert run_recipe(build, recipe)["stages"] == report["stages"]
+    last_line = tapestry_build("run", build, "--recipe", recipe).splitlines()[-1]
+    assert last_line.endswith(f": tapestry sample {build / 'model'}")
     check_signed_statements(build, recipe, key=tmp_path / "me.key")
 
     # A finished build takes neither another recipe nor a rebase onto its own base.

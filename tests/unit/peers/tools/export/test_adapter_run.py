@@ -6,6 +6,7 @@ model is the fixture `checkpoint`, which the charter names as `ORIGIN` on Huggin
 
 import json
 import random
+import shlex
 import shutil
 from pathlib import Path
 
@@ -19,6 +20,8 @@ from safetensors.torch import load_file
 from typer.testing import CliRunner
 
 from peers.cli.app import app
+from peers.data.digests import weights_digest
+from peers.models.chatting import chat_lines
 from peers.models.dry_run import logits_of
 from peers.models.lora.options import Lora
 from peers.models.weights import load_model
@@ -107,6 +110,29 @@ def test_peft_loads_the_adapter_by_itself_and_computes_the_merged_model(
 
     torch.testing.assert_close(logits, logits_of(load_model(merged)))
     assert not torch.allclose(logits, logits_of(load_model(checkpoint)), atol=1e-3), "the adapter has an effect"
+
+
+@pytest.mark.usefixtures("frozen_model_in_cache")
+def test_an_exported_adapter_is_merged_as_its_run_would_be(adapter: Path, merged: Path, tmp_path: Path) -> None:
+    tapestry("export", adapter, "--out", tmp_path / "merged", "--dtype", "float32")
+    report = tapestry_json("export", adapter, "--out", tmp_path / "gguf", "--format", "gguf")
+    tapestry("export", adapter, "--out", tmp_path / "copy", "--format", "peft")
+
+    assert weights_digest(tmp_path / "merged") == weights_digest(merged)
+    assert weights_digest(tmp_path / "copy") == weights_digest(adapter)
+    assert "peft" not in (tmp_path / "merged" / "README.md").read_text().lower()
+    assert report["dtype"] == "bfloat16"
+
+
+def test_the_chat_line_of_a_final_adapter_works(state: Path, tmp_path: Path) -> None:
+    (line,) = chat_lines(export_final_model(shutil.copytree(state, tmp_path / "state")))
+    _, *words = shlex.split(line.partition(": ")[2])
+
+    result = CliRunner().invoke(app, words, input="a question\n")
+
+    assert result.exit_code == 0, result.output
+    assert "type a message" in result.stderr
+    assert result.stdout
 
 
 def test_the_adapters_config_names_the_frozen_model_and_its_commit(adapter: Path) -> None:

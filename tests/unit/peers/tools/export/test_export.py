@@ -152,7 +152,8 @@ def test_a_model_whose_tokens_are_bytes_gets_a_tokenizer(byte_model_state: Path,
 def test_a_gguf_comes_with_card_and_licence(adopted_state: Path, tmp_path: Path) -> None:
     report = tapestry_json("export", adopted_state, "--out", tmp_path / "model", "--format", "gguf")
 
-    assert report["files"] == ["LICENSE", "ORIGINAL_README.md", "README.md", f"simulation-round-{ROUNDS}.gguf"]
+    gguf_name = f"simulation-round-{ROUNDS}.gguf"
+    assert report["files"] == ["LICENSE", "Modelfile", "ORIGINAL_README.md", "README.md", gguf_name]
     assert "llama.cpp reads" in tapestry("sample", tmp_path / "model", "a", code=WRONG_USAGE)
 
 
