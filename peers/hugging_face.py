@@ -18,6 +18,7 @@ The callback is for runs that average weights (`diloco`). In `gradient` mode no 
 """
 
 import logging
+from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -34,6 +35,7 @@ from swarm.corpora import mailbox
 from swarm.diloco.fresh_batches import FreshBatches
 from swarm.diloco.handle import Swarm, log_note
 from swarm.diloco.library import join
+from swarm.diloco.local_parameters import read_patterns
 from swarm.diloco.optimizer import SwarmOptimizer
 from swarm.diloco.token_counter import TokenCounter
 from swarm.errors import UsageError
@@ -95,14 +97,16 @@ class TapestryCallback(TrainerCallback):
     amend the run's rate. Under secure aggregation, a restarted Trainer does not train on its earlier batches again.
     """
 
-    def __init__(self, run: Swarm | None = None) -> None:
+    def __init__(self, run: Swarm | None = None, *, local: Iterable[str] = ()) -> None:
         """Create the callback. It joins the run only when training begins.
 
         Args:
             run: This script's connection to a run, which is closed when training ends. By default it is
                 `swarm.join()`, which connects to the peer of `tapestry join --trainer`.
+            local: Patterns for the parameters that stay on this machine, as for `run.wrap`.
         """
         self._run = run
+        self._local = read_patterns(local)
         self._optimizer: SwarmOptimizer | None = None
         self._counter: TokenCounter | None = None
         """Counts tokens if the Trainer does not."""
@@ -141,7 +145,7 @@ class TapestryCallback(TrainerCallback):
             )
 
         model: torch.nn.Module = kwargs["model"]
-        optimizer = run.wrap(model, kwargs["optimizer"])
+        optimizer = run.wrap(model, kwargs["optimizer"], local=self._local)
         self._optimizer = optimizer
         if optimizer.is_finished:
             _log.warning("this peer has already finished with round %d: nothing is left to train", self.final_round)

@@ -12,11 +12,11 @@ from benchmarks.home.scale import Scale
 from peers.machine.daily import PAGE_BYTES
 from peers.machine.needs import needs_of
 from peers.machine.trainer_memory import TrainerSetup, inner_state_bytes
-from peers.training.state.files import SaveSchedule
 from swarm.chain.position import last_round
 from swarm.clock import monotonic_s
 from swarm.storage import write_budget
 from swarm.storage.memory_store import MemoryStore
+from swarm.storage.save_schedule import SaveSchedule
 from swarm.sync.partial import DownloadStore, PartialState
 from swarm.vector.grid import Buffer, Readable, bytes_of
 

@@ -40,6 +40,7 @@ from swarm.sandbox.levels import LEVELS
 from swarm.sandbox.places import program_paths
 from swarm.sandbox.start import Scratch, start_sandboxed
 from swarm.storage.disk import disk_errors
+from swarm.storage.local_folder import LOCAL_MODEL, local_folder
 from swarm.storage.shared_base import EXPORT, set_aside
 
 NODE_STOP_LIMIT_S = 4.0
@@ -392,6 +393,7 @@ def take_export(scratch: Path, state: Path) -> Path | None:
     """Move the Shared Base that a trainer wrote into the state folder. Return its new folder, or None if there is none.
 
     An older export in that folder is removed. If it has a signed provenance statement, it is renamed and kept instead.
+    What a script with local parameters has saved may contain them, so it is no Shared Base, and gets another name.
 
     Raises:
         StateError: The state folder cannot be written.
@@ -400,6 +402,12 @@ def take_export(scratch: Path, state: Path) -> Path | None:
     folder = state / EXPORT
     if not written.is_dir() or written.is_symlink():
         return None
+    if local_folder(state).exists():
+        with disk_errors(state / LOCAL_MODEL):
+            shutil.rmtree(state / LOCAL_MODEL, ignore_errors=True)
+            written.rename(state / LOCAL_MODEL)
+        return None
+
     with disk_errors(folder):
         if (folder / STATEMENT_NAME).exists():
             set_aside(folder)

@@ -10,6 +10,7 @@ from peers.terminal.figures import format_count
 from swarm import events
 from swarm.errors import StateError
 from swarm.storage.disk import replace_file
+from swarm.storage.local_folder import LOCAL_MODEL
 from swarm.storage.store import snapshot_rounds
 from swarm.text.escaping import shell_word
 
@@ -108,4 +109,9 @@ def describe_saved_model(state: Path, round_number: int, exported: Path | None) 
     if not round_number:  # A peer that only idled has reported no round.
         round_number = max(snapshot_rounds(state), default=0)
     unexported = f"in {state}; `tapestry export {shell_word(state)} --out model` writes it for transformers"
-    return f"Shared Base of round {round_number}: {exported or unexported}"
+    line = f"Shared Base of round {round_number}: {exported or unexported}"
+    if exported is None and (state / LOCAL_MODEL).is_dir():
+        return (
+            f"{line}\nthe model that your script has saved, which may have its local parameters: {state / LOCAL_MODEL}"
+        )
+    return line

@@ -24,6 +24,7 @@ from swarm.errors import StateError, disk_errors
 from swarm.sandbox.start import SCRATCH_NAME, TEMPORARY
 from swarm.sovereignty.withdrawn import WithdrawnData, WithdrawnList, read_withdrawn
 from swarm.storage.disk import read_file, replace_file
+from swarm.storage.local_folder import erase_local_parameters
 from swarm.storage.store import DiskStore
 from swarm.versioning import serialization
 
@@ -66,6 +67,7 @@ def carry_out(state: Path) -> None:
     # The residual is the part of earlier updates that has not been sent, and would go out with the next one.
     DiskStore(state, read_only=True).drop_residual()
     remove_saved_state(state / SCRATCH_NAME)
+    erase_local_parameters(state)  # they would pass what they have learnt on to the shared gradients
     shutil.rmtree(state / TEMPORARY, ignore_errors=True)
 
     done = _Done(tuple((data.id, data.at) for data in withdrawn), tuple(map(str, erased)))

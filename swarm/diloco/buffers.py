@@ -8,14 +8,15 @@ step, and because statistics have a different form in the vector (`layout.py`).
 import logging
 from collections.abc import Generator, Mapping
 from contextlib import contextmanager
-from typing import NamedTuple
 
 import torch
 from torch import Tensor, nn
 
 from swarm.charter.model import Model
 from swarm.diloco.layout import Layout, from_vector_form, is_statistic, schema_key, to_vector_form
-from swarm.diloco.parameters import find_vector, saved_name, shared_parameters, unwrap_model
+from swarm.diloco.local_parameters import NO_LOCAL_PARAMETERS, LocalParameters
+from swarm.diloco.model_names import Slot, find_slots, saved_name, unwrap_model
+from swarm.diloco.parameters import LOCAL_REMEDY, find_vector, match_charter, shared_parameters
 from swarm.errors import ModelError
 from swarm.text.escaping import printable
 
@@ -25,33 +26,19 @@ _ROUTER_BIASES = ("e_score_correction_bias", "expert_bias")
 _REMEDY = "build the model whose file the founder has adopted"
 
 
-class _Slot(NamedTuple):
-    """The attribute of a module that holds a tensor. It stays valid when the module replaces that tensor."""
-
-    module: nn.Module
-    attribute: str
-
-    @property
-    def tensor(self) -> Tensor:
-        return getattr(self.module, self.attribute)
-
-    def checksum(self) -> float | None:
-        """Return a checksum if this is a dense floating-point buffer of the `state_dict`, and None otherwise."""
-        tensor = getattr(self.module, self.attribute, None)
-        if type(tensor) is not Tensor or self.attribute in self.module._non_persistent_buffers_set:  # pyright: ignore[reportPrivateUsage]
-            return None
-        if not tensor.is_floating_point() or tensor.is_meta or tensor.layout != torch.strided:
-            return None
-        return float(tensor.detach().float().nan_to_num(0.0, 0.0, 0.0).square().sum())
-
-
 class Buffers:
     """Keeps the copies of a model's shared buffers, and watches the other buffers for changes.
 
-    `shared` holds the buffers that are part of the vector, under their names in the founder's file.
+    `shared` holds the buffers that are part of the vector, under their names in the founder's file. Those that are
+    `local` are meant to change, and are not watched.
     """
 
-    def __init__(self, model: nn.Module | None = None, shared: Mapping[str, _Slot] | None = None) -> None:
+    def __init__(
+        self,
+        model: nn.Module | None = None,
+        shared: Mapping[str, Slot] | None = None,
+        local: LocalParameters = NO_LOCAL_PARAMETERS,
+    ) -> None:
         self._shared = shared or {}
         self.copies: dict[str, Tensor] = {}
         """The tensors that stand for the shared buffers in the vector, by schema key."""
@@ -59,9 +46,13 @@ class Buffers:
             values = to_vector_form(name, slot.tensor.detach())
             self.copies[schema_key(name)] = values.clone(memory_format=torch.contiguous_format)
 
-        all_slots = {} if model is None else _find_slots(model)
+        all_slots = {} if model is None else find_slots(model)
         shared_slots = set(self._shared.values())
-        self._watched = {name: (slot, slot.checksum()) for name, slot in all_slots.items() if slot not in shared_slots}
+        self._watched = {
+            name: (slot, slot.checksum())
+            for name, slot in all_slots.items()
+            if slot not in shared_slots and slot.tensor not in local
+        }
 
     def read(self) -> None:
         """Update the copies from the model."""
@@ -99,41 +90,62 @@ class Buffers:
             )
 
 
-def router_biases(model: nn.Module) -> dict[str, _Slot]:
+def router_biases(model: nn.Module) -> dict[str, Slot]:
     """Return the buffers with which mixture-of-experts routers, such as DeepSeek's, balance their experts."""
     return {
         saved_name(name): slot
-        for name, slot in _find_slots(model).items()
+        for name, slot in find_slots(model).items()
         if slot.attribute in _ROUTER_BIASES and not isinstance(slot.tensor, nn.Parameter)
     }
 
 
-def vector_by_config(model: nn.Module, charter: Model) -> tuple[dict[str, Tensor], Buffers]:
+def vector_by_config(
+    model: nn.Module, charter: Model, local: LocalParameters = NO_LOCAL_PARAMETERS
+) -> tuple[dict[str, Tensor], Buffers]:
     """Return the tensors of the vector and the model's buffers, for a run that has no layout of named tensors.
 
     Raises:
         ModelError: The model does not match the charter (see `find_vector`).
     """
     if not charter.shares_bias:
-        return find_vector(model, charter), Buffers(model)
-    buffers = Buffers(model, router_biases(model))
-    return shared_parameters(model) | buffers.copies, buffers
+        return find_vector(model, charter, local), Buffers(model, local=local)
+
+    biases = router_biases(model)
+    local_biases = {name: slot.tensor for name, slot in biases.items() if slot.tensor in local}
+    buffers = Buffers(model, {name: slot for name, slot in biases.items() if name not in local_biases}, local)
+    named = shared_parameters(model) | buffers.copies | local_biases
+    vector = match_charter([named], charter, local)
+    return local.without_local(named) if vector is None else vector, buffers  # the node refuses another model
 
 
-def vector_by_layout(model: nn.Module, layout: Layout) -> tuple[dict[str, Tensor], Buffers]:
+def vector_by_layout(
+    model: nn.Module, layout: Layout, local: LocalParameters = NO_LOCAL_PARAMETERS
+) -> tuple[dict[str, Tensor], Buffers]:
     """Return the tensors of the vector and the model's buffers, and load the founder's constants into the model.
 
     Raises:
         ModelError: The model lacks a tensor of the run, has it in another shape, ties two of them, or trains a
-            parameter that the run does not share.
+            parameter that the run does not share and has named no local ones.
     """
-    slots = _find_slots(model)
+    slots = find_slots(model)
     slots |= {saved_name(name): slot for name, slot in slots.items()}
-    shared = {name: _match_slot(slots, name, entry.shape) for name, entry in layout.shared.items()}
-    _check_shared_tensors(model, shared)
+
+    def is_local(name: str) -> bool:
+        # The model may have a local tensor of the founder's file in another shape, or not at all.
+        slot = slots.get(name, slots.get(saved_name(name)))
+        return local.matches(name) if slot is None else slot.tensor in local
+
+    shared: dict[str, Slot] = {}
+    stand_ins: dict[str, Tensor] = {}
+    for name, entry in layout.shared.items():
+        if is_local(name):
+            stand_ins[schema_key(name)] = local.stand_in(name, entry.shape)
+        else:
+            shared[name] = _match_slot(slots, name, entry.shape)
+    _check_shared_tensors(model, shared, local)
 
     for name, values in layout.constants.items():
-        if saved_name(name) in slots:  # a state_dict may also have a module's extra state
+        if saved_name(name) in slots and not is_local(name):  # a state_dict may also have a module's extra state
             _match_slot(slots, name, tuple(values.shape)).tensor.detach().copy_(values)
 
     # Ordinary parameters are in the vector directly. Everything else goes through a copy.
@@ -142,11 +154,11 @@ def vector_by_layout(model: nn.Module, layout: Layout) -> tuple[dict[str, Tensor
         for name, slot in shared.items()
         if isinstance(slot.tensor, nn.Parameter) and not is_statistic(name)
     }
-    buffers = Buffers(model, {name: slot for name, slot in shared.items() if name not in parameters})
-    return parameters | buffers.copies, buffers
+    buffers = Buffers(model, {name: slot for name, slot in shared.items() if name not in parameters}, local)
+    return parameters | buffers.copies | stand_ins, buffers
 
 
-def _match_slot(slots: Mapping[str, _Slot], name: str, shape: tuple[int, ...]) -> _Slot:
+def _match_slot(slots: Mapping[str, Slot], name: str, shape: tuple[int, ...]) -> Slot:
     """Return the model's slot for a tensor of the founder's file, or raise ModelError if it has no matching one."""
     slot = slots.get(name)
     if slot is None:
@@ -156,12 +168,14 @@ def _match_slot(slots: Mapping[str, _Slot], name: str, shape: tuple[int, ...]) -
 
     own_shape = tuple(slot.tensor.shape)
     if own_shape != shape:
-        raise ModelError(f"{name} has the shape {own_shape} in this model, and {shape} in the run: {_REMEDY}")
+        raise ModelError(
+            f"{name} has the shape {own_shape} in this model, and {shape} in the run: {_REMEDY}, or {LOCAL_REMEDY}"
+        )
     return slot
 
 
-def _check_shared_tensors(model: nn.Module, shared: Mapping[str, _Slot]) -> None:
-    """Check that the shared tensors are all distinct, and that they include every trainable parameter."""
+def _check_shared_tensors(model: nn.Module, shared: Mapping[str, Slot], local: LocalParameters) -> None:
+    """Check that the shared tensors are all distinct, and that every trainable parameter is either shared or local."""
     names_by_id: dict[int, str] = {}
     for name, slot in shared.items():
         first_name = names_by_id.setdefault(id(slot.tensor), name)
@@ -171,17 +185,14 @@ def _check_shared_tensors(model: nn.Module, shared: Mapping[str, _Slot]) -> None
                 "file from safetensors.torch.save_model, which writes a tied tensor once"
             )
 
-    for name, parameter in unwrap_model(model).named_parameters():
-        if parameter.requires_grad and id(parameter) not in names_by_id:
-            raise ModelError(f"this model trains {name}, which the run does not share: freeze it, or {_REMEDY}")
-
-
-def _find_slots(model: nn.Module) -> dict[str, _Slot]:
-    """Return the slots of all parameters and buffers by name. A tied tensor appears under each of its names."""
-    slots: dict[str, _Slot] = {}
-    for path, module in unwrap_model(model).named_modules(remove_duplicate=False):
-        parameters = module.named_parameters(path, recurse=False, remove_duplicate=False)
-        buffers = module.named_buffers(path, recurse=False, remove_duplicate=False)
-        for name, _ in (*parameters, *buffers):
-            slots[name] = _Slot(module, name.rpartition(".")[2])
-    return slots
+    unshared = {
+        name: parameter
+        for name, parameter in unwrap_model(model).named_parameters()
+        if parameter.requires_grad and id(parameter) not in names_by_id and parameter not in local
+    }
+    if unshared and not local.patterns:
+        raise ModelError(
+            f"this model trains {next(iter(unshared))}, which the run does not share: freeze such parameters, "
+            f"{LOCAL_REMEDY}, or {_REMEDY}"
+        )
+    local.include_unshared(unshared)

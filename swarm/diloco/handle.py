@@ -13,7 +13,7 @@ import signal
 import socket
 import sys
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
 from pathlib import Path
@@ -30,17 +30,22 @@ from swarm.events import AnyEvent, NodeStopped, Note
 from swarm.node.lifecycle.spawn import NodeProcess
 from swarm.sandbox.start import CONTROL_VARIABLE, FILE_VARIABLE, SCRATCH_NAME, SCRATCH_VARIABLE, SHARED_VARIABLE
 from swarm.storage.disk import read_file
+from swarm.storage.local_folder import PARAMETERS_NAME, local_folder
 from swarm.telemetry.warnings import evidence_kept, halted
 
 if TYPE_CHECKING:
     import torch
 
+    from swarm.diloco.local_keeper import LocalKeeper
+    from swarm.diloco.local_parameters import LocalParameters
     from swarm.diloco.optimizer import SwarmOptimizer
     from swarm.node.training.link import TrainerEnd
 
 _log = logging.getLogger("tapestry")
 _POLL_S = 0.2
 _LEAVING = b"\nleaving the run after this step; Ctrl+C again interrupts at once\n"
+_MAX_WARNING_CHARACTERS = 600
+"""A warning for the peer's screen is cut to this length, because the node limits what a trainer may send."""
 _TORCHRUN_VARIABLE = "TORCHELASTIC_RUN_ID"
 """`torchrun` sets this variable for the processes that it starts."""
 
@@ -161,7 +166,11 @@ class Swarm:
         return self._optimizer.final_round if self._optimizer.is_finished else self._optimizer.round
 
     def wrap(
-        self, model: "torch.nn.Module", optimizer: "torch.optim.Optimizer | Sequence[torch.optim.Optimizer]"
+        self,
+        model: "torch.nn.Module",
+        optimizer: "torch.optim.Optimizer | Sequence[torch.optim.Optimizer]",
+        *,
+        local: Iterable[str] = (),
     ) -> "SwarmOptimizer":
         """Return an optimizer that also takes part in rounds. When this returns, `model` holds the Shared Base.
 
@@ -171,18 +180,25 @@ class Swarm:
         Args:
             optimizer: One optimizer, or a list of all that train the model. The returned optimizer steps them in
                 order. A loop that steps them itself calls `count_step` instead.
+            local: Patterns for the parameters and buffers that stay on this machine, such as `["head", "*.norm"]`.
+                Each names a tensor or a whole module. They are trained as usual, and no Shared Base changes them.
+                The state folder keeps their values, which this call loads after a restart.
 
         Raises:
-            UsageError: This run has already wrapped a model.
+            UsageError: This run has already wrapped a model, or it cannot have local parameters because it averages
+                gradients or demands differential privacy.
+            StateError: The stored local parameters are damaged.
             NetworkError: The node process has ended, for example because this model is not the charter's.
             ModelError: Nothing keeps the models of several ranks in sync, or the model's adapter, frozen weights or
                 trainable parameters are not the charter's.
         """
         from swarm.diloco.buffers import vector_by_config, vector_by_layout
         from swarm.diloco.layout import Layout
+        from swarm.diloco.local_parameters import LocalParameters, read_patterns
+        from swarm.diloco.model_names import unwrap_model
         from swarm.diloco.optimizer import SwarmOptimizer
         from swarm.diloco.optimizer_list import combine_optimizers
-        from swarm.diloco.parameters import is_synchronised, unwrap_model
+        from swarm.diloco.parameters import is_synchronised
         from swarm.diloco.ranked_end import RankedEnd
         from swarm.diloco.sketch import SKETCH_NAME, check_frozen
         from swarm.node.training.shared_vectors import SharedVectors
@@ -202,26 +218,81 @@ class Swarm:
                 "DistributedDataParallel, or fully_shard it, before run.wrap"
             )
 
+        patterns = read_patterns(local)
+        if patterns:
+            self._check_local_is_possible()
+        local_parameters = LocalParameters(model, patterns)
+        for warning in local_parameters.warnings_about_model():
+            self._warn(warning)
+
         charter = self.charter
         link = self._link
         if charter.model.named_tensors:
-            named, buffers = vector_by_layout(model, Layout.read(self.model_files(), charter.model))
+            named, buffers = vector_by_layout(model, Layout.read(self.model_files(), charter.model), local_parameters)
         else:
-            named, buffers = vector_by_config(model, charter.model)
+            named, buffers = vector_by_config(model, charter.model, local_parameters)
         if charter.model.is_adapter:
             sketch = read_file(self.model_files() / SKETCH_NAME) or b""
-            check_frozen(unwrap_model(model), sketch, charter.model.origin)
+            check_frozen(unwrap_model(model), sketch, charter.model.origin, local_parameters)
+        local_keeper = self._keep_local(model, local_parameters)
 
         shared = SharedVectors(self._node.shared_fd, self._node.file_fd, self.state)
         if link is None or self._ranks.count > 1:
             link = RankedEnd(link, self._ranks)
         self._optimizer = SwarmOptimizer(
-            model, inner, link, shared, charter.training, charter.reduce.chunk_elements, self._ranks, named, buffers
+            model,
+            inner,
+            link,
+            shared,
+            charter.training,
+            charter.reduce.chunk_elements,
+            self._ranks,
+            named,
+            buffers,
+            local_keeper,
         )
         self._optimizer.score_with = self._score
         self._optimizer.watch_loop()
         atexit.register(self._warn_if_unfinished)
         return self._optimizer
+
+    def _check_local_is_possible(self) -> None:
+        if self.charter.privacy.epsilon:
+            # Local parameters learn from the data without noise, and every shared gradient depends on them.
+            raise UsageError(
+                "this run demands differential privacy, which local parameters would undo, because they learn without "
+                "noise and shape the shared gradients: train your own head on the finished model instead"
+            )
+        if self.charter.training.mode == "gradient":
+            raise UsageError(
+                "this run averages gradients, so your optimizer makes no steps and cannot train local parameters: "
+                "leave `local` out, or join a run of mode `diloco`"
+            )
+
+    def _keep_local(self, model: "torch.nn.Module", local: "LocalParameters") -> "LocalKeeper | None":
+        """Warn of patterns that do not fit the run, and return a keeper if the model has local parameters."""
+        from swarm.diloco.local_keeper import LocalKeeper
+
+        for warning in local.warnings_about_run(is_secure=isinstance(self.charter.aggregation, SecureSum)):
+            self._warn(warning)
+        if local.slots():
+            return LocalKeeper(model, local, state=self.state, charter=self.charter, ranks=self._ranks, warn=self._warn)
+
+        stored = local_folder(self.state) / PARAMETERS_NAME
+        if stored.exists():
+            self._warn(f"this loop has no local parameters, so those that are stored in {stored} stay unused")
+        return None
+
+    def _warn(self, text: str) -> None:
+        """Log a warning once for all ranks. A peer that has started this script shows it too, as few read the log."""
+        from swarm.node.training.messages import Warned
+
+        if not self._ranks.is_first:
+            return
+        _log.warning("%s", text)
+        if isinstance(self._node, SupervisedNode) and self._link is not None:
+            with suppress(NetworkError):
+                self._link.send(Warned(text[:_MAX_WARNING_CHARACTERS]))
 
     def model_files(self) -> Path:
         """Wait for the tokenizer, chat template and licence of the run's adopted model, and return their folder.

@@ -10,6 +10,7 @@ It exchanges messages with its node, always between two steps. A round goes like
 
 This file decides when these things happen, and `local_model.py` does the work on the weights. `weight_checks.py` stops
 a loop that has loaded weights instead of training them, and `last_steps.py` plans for a loop that ends before its run.
+Local parameters take no part in rounds, and `local_keeper.py` only needs to hear of each base and of the end.
 
 In the charter's mode `gradient`, the inner optimizer makes no steps, and the update is the mean of the gradients.
 
@@ -33,6 +34,7 @@ from swarm.clock import process_s
 from swarm.diloco.buffers import Buffers
 from swarm.diloco.hyperparameters import apply_outer_step_limits
 from swarm.diloco.last_steps import TOO_SHORT, LastSteps, RoundWait
+from swarm.diloco.local_keeper import LocalKeeper
 from swarm.diloco.local_model import LocalModel
 from swarm.diloco.optimizer_list import hookable_parts
 from swarm.diloco.pace import StepPace
@@ -97,6 +99,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
         ranks: Ranks = ALONE,
         named: Mapping[str, torch.Tensor] | None = None,
         buffers: Buffers | None = None,
+        local_keeper: LocalKeeper | None = None,
     ) -> None:
         """Introduce the model to the node, and block until the Shared Base has been loaded into it.
 
@@ -110,6 +113,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
             ranks: This process's place among the trainer's ranks.
             named: The tensors that form the run's vector, including `buffers.copies`. By default, all parameters.
             buffers: The model's buffers, if the run shares or watches any.
+            local_keeper: Looks after the model's local parameters, if it has any.
 
         Raises:
             NetworkError: The node process has ended.
@@ -131,6 +135,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
             ranks=ranks,
         )
         self._weight_checks = WeightChecks(self._model, ranks)
+        self._local_keeper = local_keeper
 
         # The current round.
         self._round = 0
@@ -413,8 +418,10 @@ class SwarmOptimizer(torch.optim.Optimizer):
         self.inner.add_param_group(param_group)
 
     def restore_base(self) -> None:
-        """Load the newest Shared Base into the model, discarding all changes since."""
+        """Load the newest Shared Base into the model, discarding all changes since, also those to local parameters."""
         self._model.restore_base()
+        if self._local_keeper is not None:
+            self._local_keeper.revert()
         self._has_stepped_alone = False
 
     # --- handing over updates -----------------------------------------------------------------------------------------
@@ -532,6 +539,8 @@ class SwarmOptimizer(torch.optim.Optimizer):
             case Stop():
                 self._model.base_N = self._shared.base(message.table)
                 self._stop_at(message.round)
+                if self._local_keeper is not None:
+                    self._local_keeper.on_stop(message)
                 if self._last_steps is not None:
                     self._last_steps.on_account(message.account)
             case _:
@@ -569,7 +578,8 @@ class SwarmOptimizer(torch.optim.Optimizer):
     def _load_base(self, base: Base) -> None:
         """Load a new base into the model, and discard the optimizer's state and the newer steps if the node says so."""
         self._weight_checks.before_new_base()
-        if base.is_fresh:
+        has_local_diverged = self._local_keeper is not None and self._local_keeper.on_base(base)
+        if base.is_fresh or has_local_diverged:
             self.state.clear()
         self._model.load_base(base, previous_round=self._round, steps=self.steps)
         self._weight_checks.after_new_base()
@@ -628,12 +638,17 @@ class SwarmOptimizer(torch.optim.Optimizer):
             last_steps.note_failure(_INTERRUPTED)
             raise
         finally:
-            if not self.is_finished:
+            has_node_stopped = self.is_finished
+            if not has_node_stopped:
                 self._stop_at(self._round - 1)
                 with suppress(NetworkError):
                     self._link.send(Idle(is_idle=True))  # so that no round waits for this loop
             if self._ranks.is_first:
                 last_steps.warn_if_lost(self.final_round)
+
+        # This needs all ranks, so it must not follow an exception that may have reached only one.
+        if self._local_keeper is not None and not has_node_stopped:
+            self._local_keeper.on_end()
 
     def _hand_over_last_steps(self, last_steps: LastSteps) -> None:
         """Serve the node until no steps are left to hand over or to wait for, or until a wait has taken too long."""
@@ -671,7 +686,8 @@ class SwarmOptimizer(torch.optim.Optimizer):
         return RoundWait(self._round, process_s(), limit_s)
 
     def _stop_at(self, final_round: int) -> None:
-        self.restore_base()
+        self._model.restore_base()
+        self._has_stepped_alone = False
         self.is_finished = True
         self.final_round = final_round
 

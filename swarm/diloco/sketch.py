@@ -17,7 +17,8 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from swarm.diloco.parameters import plain_name
+from swarm.diloco.local_parameters import NO_LOCAL_PARAMETERS, LocalParameters
+from swarm.diloco.model_names import plain_name
 from swarm.errors import ModelError
 from swarm.text.escaping import printable
 from swarm.vector.flatten import named_parameters
@@ -55,8 +56,8 @@ def make_sketch(model: nn.Module, transposed: Collection[str] = ()) -> bytes:
     return msgspec.msgpack.encode(samples)
 
 
-def check_frozen(model: nn.Module, sketch: bytes, origin: str) -> None:
-    """Check a model against the sketch of the model named `origin`. All ranks call this.
+def check_frozen(model: nn.Module, sketch: bytes, origin: str, local: LocalParameters = NO_LOCAL_PARAMETERS) -> None:
+    """Check a model against the sketch of the model named `origin`, except what it trains locally. All ranks call this.
 
     Raises:
         ModelError: The sketch is malformed, or the model lacks one of its tensors or has other values in it.
@@ -74,7 +75,12 @@ def check_frozen(model: nn.Module, sketch: bytes, origin: str) -> None:
 
     faults: list[str] = []
     for name, sample in samples.items():
-        fault = _describe_fault(sample, tensors.get(name), layers.get(name.removesuffix(".weight")), input_dtype)
+        tensor = tensors.get(name)
+        # A local module may also have replaced the tensor, as peft's `modules_to_save` does.
+        is_retrained = local.matches(name) if tensor is None else tensor in local and tensor.requires_grad
+        if is_retrained:
+            continue
+        fault = _describe_fault(sample, tensor, layers.get(name.removesuffix(".weight")), input_dtype)
         if fault:
             faults.append(f"{printable(name)} {fault}")
     if faults:

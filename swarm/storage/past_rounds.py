@@ -17,6 +17,7 @@ from swarm.sovereignty.ledger import LEDGER_NAME, read_entries
 from swarm.sovereignty.permit import Decision, Kind, basis_of, read_decision
 from swarm.sovereignty.sessions import POLICY_ENTRY, TRAINED_NAME, Session, read_sessions_with_digests
 from swarm.storage.disk import read_file
+from swarm.storage.local_folder import LOCAL_MODEL
 from swarm.storage.shared_base import exports
 from swarm.storage.store import result_rounds, snapshot_rounds
 
@@ -126,7 +127,7 @@ def derived_files(state: Path, since: int) -> tuple[Path, ...]:
             if round_digits.isdecimal() and int(round_digits) >= since:
                 paths.append(path)
 
-    for name in ("residual", "trainer", "download", "final-model"):
+    for name in ("residual", "trainer", "download", "final-model", LOCAL_MODEL):
         if (state / name).exists():
             paths.append(state / name)
     return (*paths, *exports(state))

@@ -16,6 +16,7 @@ from peers.machine.scratch import temporary_folder
 from swarm.clock import unix_s
 from swarm.errors import UsageError
 from swarm.identity.key import Identity
+from swarm.storage.local_folder import local_folder
 
 if TYPE_CHECKING:
     from peers.tools.exit.check import BundleReport
@@ -85,7 +86,11 @@ def write(
     with interrupt_on_signals(), ProgressReporter() as progress:
         result = write_bundle(state, out, key, extras, at=unix_s(), report=progress.report)
     fields = {"bundle": str(out), "bytes": out.stat().st_size}
-    _print_report(result, fields, f"{result.text}\nwritten to {out}", as_json=json)
+    text = f"{result.text}\nwritten to {out}"
+    if local_folder(state).exists():
+        fields["local_parameters_left_in"] = str(local_folder(state))
+        text += f"\nyour local parameters are not in the bundle: to keep them, copy {local_folder(state)}"
+    _print_report(result, fields, text, as_json=json)
 
 
 @app.command("verify")

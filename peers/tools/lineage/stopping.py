@@ -20,6 +20,7 @@ from swarm.errors import StateError, disk_errors
 from swarm.events.tail import LOG_NAME, Tail
 from swarm.node.lifecycle.state_lock import StateLock
 from swarm.sovereignty.withdrawn import WithdrawnData, add_withdrawn, read_withdrawn
+from swarm.storage.local_folder import local_folder
 
 _STOP_LIMIT_S = 60.0
 _RETURN_LIMIT_S = 180.0
@@ -49,6 +50,7 @@ def stop_using(data: WithdrawnData, states: Sequence[Path]) -> Stopped:
         StateError: A running peer uses the data and does not stop by itself. The data stays on the lists.
     """
     stopped = Stopped()
+    with_local_parameters = [state for state in states if local_folder(state).exists()]
     # Every peer is told before any is waited for.
     listed: dict[Path, WithdrawnData] = {}
     for state in states:
@@ -71,6 +73,11 @@ def stop_using(data: WithdrawnData, states: Sequence[Path]) -> Stopped:
             "(2) Remove the data from the policy, and its files from the data folder. "
             "(3) Type this command again, and then start the peer"
         )
+    stopped.warnings += [
+        f"the local parameters in {local_folder(state)} may have seen the data, so they are erased and start afresh"
+        for state in with_local_parameters
+        if state in pending
+    ]
     return stopped
 
 

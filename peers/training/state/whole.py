@@ -24,7 +24,6 @@ from peers.training.state.files import (
     LEAN_SUFFIX,
     SHARDS_FOLDER,
     STATE_FILE,
-    SaveSchedule,
     StateMetadata,
     UnusableError,
     age_s,
@@ -32,6 +31,7 @@ from peers.training.state.files import (
 from peers.training.state.forms import Source, fill
 from swarm.clock import process_s
 from swarm.diloco.ranks import ALONE, Ranks
+from swarm.storage.save_schedule import SaveSchedule
 
 _HEADER_LENGTH = struct.Struct("<Q")
 _ELEMENTS_AT_ONCE = 2**22

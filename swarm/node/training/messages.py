@@ -91,7 +91,7 @@ class SetUp(Message, frozen=True):
 
 
 class Warned(Message, frozen=True):
-    """The built-in trainer has a warning for its user, for example that it is waiting for memory."""
+    """The trainer has a warning for its user, for example that it is waiting for memory."""
 
     text: str
     holds_up: bool = False
@@ -184,6 +184,8 @@ class Account(msgspec.Struct, frozen=True):
     is_last_update: bool = False
     """Whether no round after the coming one will take an update of this trainer."""
     restore: Restore | None = None
+    withdrawals: int = 0
+    """How often data has been withdrawn in this peer's state folder, which a sandboxed trainer cannot read."""
 
 
 class Base(Message, frozen=True):

@@ -3,7 +3,7 @@
     python -m tests.unit.diloco.rank_loop whole|replicas|shards [STEPS]
 
 The model stays whole in one process, is replicated with DDP, or is sharded with FSDP. Without STEPS, the loop trains
-until the node stops it.
+until the node stops it. The variable LOCAL_PATTERN may name local parameters.
 """
 
 import os
@@ -51,7 +51,8 @@ def main(parallelism: str, max_steps: int | None) -> None:
 
     run = swarm.join()
     model = parallelise(make_model(), parallelism)
-    optimizer = run.wrap(model, torch.optim.AdamW(model.parameters(), lr=0.01))
+    local = os.environ.get("LOCAL_PATTERN", "").split()
+    optimizer = run.wrap(model, torch.optim.AdamW(model.parameters(), lr=0.01), local=local)
 
     step = 0
     while not optimizer.is_finished and step != max_steps:

@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 import torch
 from accelerate import Accelerator
+from safetensors.torch import load_file
 from torch import nn
 from torch.utils.data import DataLoader
 from transformers import AutoConfig, AutoModelForCausalLM, Trainer, TrainerCallback, TrainingArguments
@@ -20,6 +21,7 @@ from swarm.charter.manifest import RateDecay, Recipe, SecureSum, Training
 from swarm.diloco.token_counter import TokenCounter
 from swarm.errors import UsageError
 from swarm.node.training.messages import Base
+from swarm.storage.local_folder import PARAMETERS_NAME, local_folder
 from tests.unit.diloco.fake_node import (
     BackgroundScript,
     FakeNode,
@@ -101,6 +103,19 @@ def test_a_callback_takes_a_trainer_through_rounds(model, node: FakeNode, run: S
 
     final_N = base_N - sum(updates) / 2  # the fake node applies half of each update
     np.testing.assert_allclose(flatten_weights(model), final_N, atol=1e-6)
+
+
+def test_a_callback_keeps_a_trainers_head_local(model, tmp_path: Path) -> None:
+    initial_head = model.lm_head.weight.detach().clone()
+    body_N = flatten_weights(model.model)
+
+    with closing(FakeNode(body_N.size)) as node, rounds_in_background(node, body_N, rounds=1) as updates:
+        callback = TapestryCallback(node.join(TRAINING, tmp_path), local=["lm_head"])
+        Trainer(model=model, args=make_arguments(tmp_path), train_dataset=DATASET, callbacks=[callback]).train()
+
+    np.testing.assert_allclose(flatten_weights(model.model), body_N - updates[0] / 2, atol=1e-6)
+    assert not model.lm_head.weight.equal(initial_head)
+    assert load_file(local_folder(tmp_path) / PARAMETERS_NAME)["lm_head.weight"].equal(model.lm_head.weight)
 
 
 def test_a_trainer_takes_the_wrapped_optimizer_without_the_callback(model, node: FakeNode, tmp_path: Path) -> None:

@@ -5,6 +5,7 @@ tensors that the run shares, and `check_frozen` compares the frozen weights with
 of them that also fits weights which were loaded in the 4-bit format NF4.
 """
 
+import re
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
@@ -21,7 +22,9 @@ from peers.models.lora.frozen import load_adapted
 from peers.models.lora.options import Lora
 from peers.models.model import vector_parameters
 from swarm.charter.model import Model
-from swarm.diloco.parameters import find_vector, unwrap_model
+from swarm.diloco.local_parameters import LocalParameters
+from swarm.diloco.model_names import unwrap_model
+from swarm.diloco.parameters import find_vector
 from swarm.diloco.sketch import SKETCH_NAME, check_frozen
 from swarm.errors import ModelError
 from swarm.vector.flatten import elements, schema, schema_digest
@@ -63,10 +66,11 @@ class AdapterRun:
             checkpoint = self.load_checkpoint()
         return get_peft_model(checkpoint, config, adapter_name)
 
-    def check(self, model: nn.Module) -> dict[str, torch.Tensor]:
+    def check(self, model: nn.Module, *local_patterns: str) -> dict[str, torch.Tensor]:
         """Check a model as `run.wrap` does, and return its shared tensors by name."""
-        shared = find_vector(model, self.charter_model)
-        check_frozen(unwrap_model(model), self.sketch, "acme/loom")
+        local = LocalParameters(model, local_patterns)
+        shared = find_vector(model, self.charter_model, local)
+        check_frozen(unwrap_model(model), self.sketch, "acme/loom", local)
         return shared
 
 
@@ -240,3 +244,70 @@ def test_peft_model_matches_a_charter_that_was_made_from_a_saved_adapter(run: Ad
     shared = find_vector(run.make_peft_model(adapter_name="mine"), describe_in_charter(saved_tensors))
 
     assert list(shared) == sorted(saved_tensors)
+
+
+# --- local parameters beside the adapter ------------------------------------------------------------------------------
+
+
+def with_own_head(run: AdapterRun) -> nn.Module:
+    model = run.make_peft_model()
+    model.value_head = nn.Linear(3, 1)
+    return model
+
+
+def with_retrained_norm(run: AdapterRun) -> nn.Module:
+    """Return a model as a loop's own checkpoint leaves it, with other values in a weight that the run has frozen."""
+    model = run.make_peft_model()
+    model.get_base_model().model.norm.weight.add_(1).requires_grad_()
+    return model
+
+
+def with_second_adapter(run: AdapterRun) -> nn.Module:
+    from peft import LoraConfig
+
+    model = run.make_peft_model()
+    model.add_adapter("site", LoraConfig(r=3, target_modules=["q_proj", "lm_head"]))
+    model.base_model.set_adapter(["site", "default"])
+    return model
+
+
+@pytest.mark.filterwarnings("ignore:.*tie_word_embeddings")
+@pytest.mark.parametrize(
+    ("make_model", "pattern"),
+    [
+        (with_own_head, "value_head"),
+        (lambda run: run.make_peft_model(modules_to_save=["model.norm"]), "model.norm"),
+        (with_retrained_norm, "model.norm"),
+        (with_second_adapter, "*.site"),
+    ],
+)
+def test_an_adapter_run_shares_the_adapter_alone_beside_local_parameters(
+    run: AdapterRun, make_model: Callable[[AdapterRun], nn.Module], pattern: str
+) -> None:
+    model = make_model(run)
+    with pytest.raises(ModelError):
+        run.check(model)
+
+    shared = run.check(model, pattern)
+
+    factors = [tensor for name, tensor in model.named_parameters() if re.search(r"lora_[AB]\.default", name)]
+    assert set(map(id, shared.values())) == set(map(id, factors))
+
+
+def test_local_factors_of_the_shared_adapter_get_stand_ins(run: AdapterRun) -> None:
+    model = run.make_peft_model()
+
+    shared = run.check(model, "*.q_proj")
+
+    own_ids = set(map(id, model.parameters()))
+    stand_ins = {name for name, tensor in shared.items() if id(tensor) not in own_ids}
+    assert stand_ins
+    assert stand_ins == {name for name in shared if ".q_proj." in name}
+
+
+def test_a_pattern_does_not_exempt_frozen_weights_from_their_check(run: AdapterRun) -> None:
+    model = run.make_peft_model()
+    model.get_base_model().model.norm.weight.add_(1)
+
+    with pytest.raises(ModelError, match="other frozen weights"):
+        run.check(model, "model.norm")

@@ -11,17 +11,20 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from pathlib import Path
 
 import msgspec
 import numpy as np
 import pytest
+from safetensors.numpy import load_file
 
 from swarm.charter import files
 from swarm.charter.manifest import Training
 from swarm.charter.needs import with_needs
 from swarm.diloco.ranks import ALONE, discover_ranks
 from swarm.node.training.messages import Base, Begin
-from swarm.sandbox.start import CONTROL_VARIABLE, SHARED_VARIABLE
+from swarm.sandbox.start import CONTROL_VARIABLE, SCRATCH_NAME, SCRATCH_VARIABLE, SHARED_VARIABLE
+from swarm.storage.local_folder import PARAMETERS_NAME, local_folder
 from swarm.vector.grid import Fragments, Grid
 from tests.long import LAB, LONG
 from tests.simulation import make_charter
@@ -36,8 +39,8 @@ ROUNDS = 4
 ROUND_STEPS = 3
 
 
-def encode_charter(training: Training) -> str:
-    charter = make_charter(2, elements=ELEMENTS, chunk_elements=CHUNK_ELEMENTS)
+def encode_charter(training: Training, elements: int) -> str:
+    charter = make_charter(2, elements=elements, chunk_elements=CHUNK_ELEMENTS)
     charter = with_needs(msgspec.structs.replace(charter, training=training))
     return files.encode_toml(samples.signed_charter(charter))
 
@@ -68,10 +71,12 @@ def start_rank(node: FakeNode, arguments: list[str], *, rank: int, world_size: i
 
 
 @contextmanager
-def run_ranks(training: Training, arguments: list[str], *, world_size: int) -> Iterator[FakeNode]:
+def run_ranks(
+    training: Training, arguments: list[str], *, world_size: int, elements: int = ELEMENTS
+) -> Iterator[FakeNode]:
     """Start `rank_loop.py` with these arguments, and yield its node. Afterwards, every rank must exit successfully."""
-    node = FakeNode(ELEMENTS)
-    node.send(Begin(encode_charter(training)))
+    node = FakeNode(elements)
+    node.send(Begin(encode_charter(training, elements)))
     port = find_free_port()
     ranks = [start_rank(node, arguments, rank=rank, world_size=world_size, port=port) for rank in range(world_size)]
     node._trainer_socket.close()  # otherwise the node would not notice if the first rank died
@@ -149,3 +154,30 @@ def test_ranks_that_end_by_themselves_hand_over_their_last_step() -> None:
 
     assert node.tokens == [ROUND_STEPS * BATCH_ROWS, BATCH_ROWS]
     assert np.all(bases[2] != bases[1]), "each rank has written its part of the last update"
+
+
+@LAB
+def test_local_parameters_pass_between_replicas_shards_and_one_process(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The first layer is local, and its five rows are sharded unevenly."""
+    monkeypatch.setenv("LOCAL_PATTERN", "0")
+    shared_N = flatten_weights(make_model()[2])
+
+    def train_in_turn(state: Path, *starts: tuple[str, int]) -> dict[str, np.ndarray]:
+        monkeypatch.setenv(SCRATCH_VARIABLE, str(state / SCRATCH_NAME))
+        for round_number, (parallelism, world_size) in enumerate(starts, 1):
+            training = Training(inner_steps=ROUND_STEPS)
+            with run_ranks(training, [parallelism], world_size=world_size, elements=shared_N.size) as node:
+                node.receive_hello()
+                node.send_base(round_number, shared_N)
+                node.receive_update()
+                node.stop(shared_N, round_number)
+        return load_file(local_folder(state) / PARAMETERS_NAME)
+
+    expected = train_in_turn(tmp_path / "alone", ("whole", 1), ("whole", 1), ("whole", 1))
+    stored = train_in_turn(tmp_path / "ranks", ("whole", 1), ("shards", 2), ("replicas", 2))
+
+    assert stored.keys() == {"0.weight", "0.bias"}
+    for name, values in stored.items():
+        np.testing.assert_allclose(values, expected[name], atol=1e-5)

@@ -16,6 +16,7 @@ from peers.provenance.subjects import STATEMENT_NAME
 from peers.running.options import PeerOptions
 from peers.running.run import run
 from peers.running.supervisor import Peer, take_export
+from peers.running.totals import describe_saved_model
 from peers.running.trainer_launch import TrainerLaunch
 from swarm import events
 from swarm.charter import files
@@ -25,6 +26,7 @@ from swarm.errors import StateError
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.lifecycle.spawn import CUT_OFF
 from swarm.node.lifecycle.state_lock import StateLock
+from swarm.storage.local_folder import LOCAL_MODEL, local_folder
 from tests.governing import change_charter
 from tests.simulation import make_charter
 from tests.unit.peers.running.recorded_screen import RecordedScreen
@@ -68,6 +70,19 @@ def test_unsigned_base_is_replaced(state: Path) -> None:
 
     assert {path.name for path in state.iterdir()} == {"trainer", "shared-base"}
     assert (state / "shared-base" / WEIGHTS).read_text() == "second"
+
+
+def test_a_model_with_local_parameters_does_not_pass_for_the_shared_base(
+    state: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    local_folder(state).mkdir(parents=True)
+    monkeypatch.setattr("peers.running.totals.snapshot_rounds", lambda _: [3])
+
+    assert export_and_take(state, "with a head") is None
+
+    assert not (state / "shared-base").exists()
+    assert (state / LOCAL_MODEL / WEIGHTS).read_text() == "with a head"
+    assert f"local parameters: {state / LOCAL_MODEL}" in describe_saved_model(state, 3, None)
 
 
 def test_older_base_stays_if_no_new_one_was_exported(state: Path) -> None:
