@@ -398,6 +398,8 @@ class ChainSwitch:
 
         async with self.restorer.lock:
             await self._replace_stored_chain(shared, head, staged)
+            if is_rollback:
+                await self._erase_if_retraining(shared.round)
         ctx.replica.move_head(head.pin())
         ctx.begin_round()
 
@@ -424,6 +426,20 @@ class ChainSwitch:
             await store.save_restarts(restarts)
         if head.round not in store.snapshots():
             await store.save_snapshot(head.round, head.vectors)
+
+    async def _erase_if_retraining(self, fork_round: int) -> None:
+        """Delete the abandoned bases if the founders have given them up because they have seen withdrawn data.
+
+        Their records stay, and so does any evidence of faults, which is stored separately.
+        """
+        ctx = self.ctx
+        if not ctx.inbox.restarts or read_restarts(ctx.inbox.restarts, ctx.run).retraining is None:
+            return
+        await ctx.replica.store.remove_abandoned(fork_round)
+        self._note(
+            f"this peer has deleted its checkpoints after round {fork_round}, because of withdrawn data. Exports, "
+            "builds and backups of those rounds remain, and are yours to delete"
+        )
 
     def _report(
         self, shared: ChainPosition, rounds_lost: int, reason: str, *, weight_lost: int = 0, weight_won: int = 0

@@ -103,6 +103,9 @@ class MemoryStore:
     def remove_aside(self) -> None:
         """Do nothing, because this store drops snapshots instead of setting them aside."""
 
+    async def remove_abandoned(self, fork_round: int) -> None:
+        self._results = {key: results for key, results in self._results.items() if key[0] <= fork_round}
+
     def written_at(self, round_number: int) -> Sequence[float]:
         return ()
 

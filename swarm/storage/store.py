@@ -18,7 +18,8 @@ peer with data of its own keeps the bases from before that data counted (swarm.s
 
 No file is overwritten in place. Its new content is written beside it, synced and renamed. Records and snapshots that
 are damaged, or that belong to an abandoned chain, are *set aside*: renamed to NAME.damaged and never read again. All
-such records are kept, but only the newest `KEPT_ASIDE` such snapshots. `memory_store.py` is the `Store` of simulations.
+such records are kept, but only the newest `KEPT_ASIDE` such snapshots, and none after a rollback that undoes withdrawn
+data. `memory_store.py` is the `Store` of simulations.
 """
 
 import asyncio
@@ -163,6 +164,10 @@ class Store(Protocol):
 
     def remove_aside(self) -> None:
         """Delete all snapshots that were set aside."""
+        ...
+
+    async def remove_abandoned(self, fork_round: int) -> None:
+        """Delete all that could rebuild an abandoned chain's bases: set-aside snapshots, and results after the fork."""
         ...
 
     def written_at(self, round_number: int) -> Sequence[float]:
@@ -384,6 +389,18 @@ class DiskStore:
 
     def remove_aside(self) -> None:
         _remove_old_aside(self.folder / "snapshots", 0)
+
+    async def remove_abandoned(self, fork_round: int) -> None:
+        await asyncio.to_thread(self.remove_aside)
+        await asyncio.to_thread(self._remove_results_after, fork_round)
+
+    def _remove_results_after(self, round_number: int) -> None:
+        folder = self.folder / "results"
+        with disk_errors(folder):
+            for path in folder.iterdir():
+                round_name = path.name.partition("-")[0]
+                if round_name.isdecimal() and int(round_name) > round_number:
+                    path.unlink(missing_ok=True)
 
     def written_at(self, round_number: int) -> Sequence[float]:
         times: list[float] = []

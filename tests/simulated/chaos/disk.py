@@ -176,6 +176,11 @@ class Mount:
     def set_aside_snapshot(self, round_number: int) -> None:
         self._write_now(lambda: self._disk.files.set_aside_snapshot(round_number))
 
+    async def remove_abandoned(self, fork_round: int) -> None:
+        await self._begin_write()
+        await self._disk.files.remove_abandoned(fork_round)
+        self._end_write()
+
     def written_at(self, round_number: int) -> Sequence[float]:
         return self._disk.files.written_at(round_number)
 

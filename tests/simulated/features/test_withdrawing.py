@@ -136,8 +136,12 @@ async def test_signed_run_returns_to_the_base_from_before_the_data(run: Consorti
     clean_state = run.sim.decided(1, first_round - 1).value.state_digest
 
     proposed = await run.withdraw_letters()
+    abandoned = run.sim.decided(1, run.sim.committed(1))
+    assert run.sim.peers[1].store.map_results(abandoned.value.round, abandoned.digest) is not None
     signed = await run.sign(proposed)
 
+    assert run.sim.peers[1].store.map_results(abandoned.value.round, abandoned.digest) is None
+    assert has_noted(run.sim, 1, "has deleted its checkpoints")
     assert proposed.fields["round"] == first_round - 1
     assert "m0 has withdrawn a data set" in signed.lines[0]
     assert f"goes back to round {first_round - 1}: that gives up" in signed.lines[1]

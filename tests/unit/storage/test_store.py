@@ -284,6 +284,22 @@ def test_setting_aside_tolerates_existing_names_and_manual_entries(tmp_path: Pat
     assert sorted(os.listdir(tmp_path / "snapshots")) == ["000000001.damaged", "mine.damaged"]
 
 
+def test_removing_an_abandoned_chain_spares_its_records_and_all_before_the_fork(tmp_path: Path) -> None:
+    store = DiskStore(tmp_path, archive=True)
+    for round_number in (1, 2):
+        asyncio.run(store.save_record(round_number, b"record"))
+        asyncio.run(store.save_results(round_number, b"\xab", [b"means"]))
+        asyncio.run(store.save_snapshot(round_number, VECTORS))
+    store.set_aside_record(2)
+    store.set_aside_snapshot(2)
+
+    asyncio.run(store.remove_abandoned(1))
+
+    assert os.listdir(tmp_path / "snapshots") == ["000000001"]
+    assert os.listdir(tmp_path / "results") == ["000000001-ab"]
+    assert sorted(os.listdir(tmp_path / "records")) == ["000000001", "000000002.damaged"]
+
+
 def test_results_of_an_abandoned_chain_are_removed(tmp_path: Path) -> None:
     """The run is rolled back from round 901. Results that are only slightly ahead of the last write stay."""
     store = DiskStore(tmp_path)

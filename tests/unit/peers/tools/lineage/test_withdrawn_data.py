@@ -4,6 +4,7 @@
 that was. The *evidence* is the file of signed records that goes with a model of such a run.
 """
 
+import asyncio
 import json
 import shutil
 import tarfile
@@ -20,6 +21,7 @@ from peers.founding.withdrawn_data import withdrawn_data_warnings
 from peers.provenance.statement import Lineage
 from peers.provenance.subjects import STATEMENT_NAME
 from peers.tools.cli.export import final_model
+from peers.tools.cli.run_withdraw import _give_to_stopped_peers
 from peers.tools.lineage.evidence import EVIDENCE_NAME, EvidenceFile
 from peers.tools.lineage.history import read_run
 from peers.tools.lineage.sign import write_statement
@@ -296,6 +298,14 @@ def test_verify_and_successor_warn_of_a_withdrawal_that_the_run_was_not_told(
     countries = [f"--member={member.name}=DE" for member in read_run(state, None).charter.members]
     successor = json.loads(tapestry("successor", state, tmp_path / "next", *countries, "--json"))
     assert warning in successor["warnings"]
+
+
+def test_export_from_a_stopped_peer_reports_a_statement_made_since(withdrawn_run: WithdrawnRun, tmp_path: Path) -> None:
+    state = Path(shutil.copytree(withdrawn_run.before, tmp_path / "state"))
+
+    asyncio.run(_give_to_stopped_peers(sign_withdrawal(withdrawn_run.run_id, withdrawn_run.withdrawal), [state]))
+
+    assert effects(verify(export(state, tmp_path / "model"))) == ["counted"]
 
 
 def test_acknowledging_answers_only_the_own_members_statements(withdrawn_run: WithdrawnRun, tmp_path: Path) -> None:
