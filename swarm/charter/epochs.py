@@ -464,6 +464,10 @@ def _apply_revocation(rules: Rules, signed: SignedRevocation) -> Rules:
 
     if revocation.ends_with_key and not replaces_keys(rules.charter):
         raise CharterError("a ban that ends with its key, which the older releases that this run admits cannot read")
+    if revocation.epoch > rules.epoch:
+        raise CharterError(f"a revocation of epoch {revocation.epoch}, and epoch {rules.epoch} is the newest here")
+    if revocation.epoch and not replaces_keys(rules.charter):
+        raise CharterError("a revocation with an epoch, which the older releases that this run admits cannot read")
 
     if revocation.data is not None:
         _check_owner(rules, signed, revocation.data)

@@ -3,7 +3,7 @@
 Governance documents are amendments, each of which replaces the charter and begins the next *epoch*, and revocations of
 keys or passports. A revocation applies immediately, and an amendment from its `from_round` onwards. The result depends
 only on the set of documents, so two peers with the same documents follow the same rules, in whatever order they
-arrived.
+arrived. A departure waits for the epoch that it names, because the amendments up to that may need its signer.
 
 Two amendments may claim the same epoch. If a commit record contains one, that one wins. Until then the lower digest
 wins, so that peers which received different ones first still come to agree. The same holds for two key changes that

@@ -22,7 +22,14 @@ from swarm.charter.key_change import SignedKeyChange
 from swarm.charter.manifest import Charter
 from swarm.charter.needs import replaces_keys
 from swarm.charter.restart import SignedRestart
-from swarm.charter.revocation import REVOCATION_DOMAIN, Revocation, SignedRevocation, check_revocation, revocation_bytes
+from swarm.charter.revocation import (
+    LEAVES,
+    REVOCATION_DOMAIN,
+    Revocation,
+    SignedRevocation,
+    check_revocation,
+    revocation_bytes,
+)
 from swarm.compat.charters import with_raised_needs
 from swarm.errors import CharterError
 from swarm.identity.key import Identity
@@ -70,6 +77,13 @@ def new_revocation(
         # Only the first key is the member's in every history, even if a rival key change wins after a rollback.
         return replace(revocation, key=history.member.key)
     return replace(revocation, key=signer, ends_with_key=bool(peer or passport) and replaces_keys(rules.charter))
+
+
+def new_departure(on_record: Rules, key: PeerId) -> Revocation:
+    """Return the revocation with which a member leaves the run, after the amendments that are on record."""
+    # Releases before 0.11, which cannot read a key change, cannot read the epoch either.
+    epoch = on_record.epoch if replaces_keys(on_record.charter) else 0
+    return Revocation(run_id=on_record.run_id, key=key, reason=LEAVES, epoch=epoch)
 
 
 def encode(document: Document) -> bytes:

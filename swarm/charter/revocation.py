@@ -59,6 +59,8 @@ class Revocation(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """If set, the member with this `key` withdraws data, and no passport."""
     ends_with_key: bool = False
     """Whether this is a member's ban of its own peer or passport, which holds only until it replaces `key`."""
+    epoch: int = 0
+    """The epoch before which this does not apply. A departure names it, so that earlier amendments still verify."""
 
     @property
     def is_final(self) -> bool:
@@ -97,6 +99,8 @@ def check_revocation(revocation: Revocation) -> None:
         check_digest("the revocation's passport", revocation.passport)
     if revocation.ends_with_key and not (revocation.peer or revocation.passport):
         raise CharterError("the revocation ends with its key, so it must name a peer or a passport")
+    if revocation.epoch < 0:
+        raise CharterError("the revocation names an epoch that cannot be")
     if revocation.data is not None:
         if revocation.peer or revocation.passport:
             raise CharterError("the revocation names data and passports: it withdraws one or the other")

@@ -85,32 +85,43 @@ def read_withdrawn(state: Path) -> tuple[WithdrawnData, ...]:
     return tuple(withdrawn)
 
 
+def find_unlisted(
+    candidates: Sequence[Withdrawal], withdrawn: Sequence[WithdrawnData], peer: PeerId | None
+) -> list[Withdrawal]:
+    """Return the statements whose ids a peer's list lacks, except those by which that peer never had the data."""
+    listed_ids = {data.id for data in withdrawn}
+    unlisted = [statement for statement in candidates if statement.id not in listed_ids]
+    return [statement for statement in unlisted if peer not in statement.unaffected]
+
+
 def find_unanswered(
     own_statements: Sequence[Withdrawal], withdrawn: Sequence[WithdrawnData], peer: PeerId | None
 ) -> list[Withdrawal]:
     """Return those of a member's statements whose data one of its peers may still have, given that peer's list."""
-    listed_ids = {data.id for data in withdrawn}
-    unanswered = [
-        statement for statement in own_statements if statement.id not in listed_ids and peer not in statement.unaffected
-    ]
+    unlisted = find_unlisted(own_statements, withdrawn, peer)
     # A separate command has drawn an id of its own, so only the numbers show whether a backup has lost its entry.
-    separate_ids = _ids_of_stopped(unanswered, peer)
-    unstated_ids = listed_ids - {statement.id for statement in own_statements}
-    if len(unstated_ids) >= len(separate_ids):
-        return [statement for statement in unanswered if statement.id not in separate_ids]
-    return unanswered
+    separate_ids = _ids_of_stopped(unlisted, peer)
+    if len(_unstated_ids(own_statements, withdrawn)) >= len(separate_ids):
+        return [statement for statement in unlisted if statement.id not in separate_ids]
+    return unlisted
 
 
 def has_unstated(run_statements: Sequence[Withdrawal], withdrawn: Sequence[WithdrawnData], peer: PeerId | None) -> bool:
     """Return whether a peer's list has data that none of the run's statements stands for, under any id."""
-    stated_ids = {statement.id for statement in run_statements}
+    separate_ids = _ids_of_stopped(find_unlisted(run_statements, withdrawn, peer), peer)
+    return len(_unstated_ids(run_statements, withdrawn)) > len(separate_ids)
+
+
+def _unstated_ids(candidates: Sequence[Withdrawal], withdrawn: Sequence[WithdrawnData]) -> set[str]:
+    """Return the ids that a list has gained since its last acknowledgement, and that none of the statements has."""
+    stated_ids = {statement.id for statement in candidates}
     unstated_ids: set[str] = set()
     for data in withdrawn:
         if data.is_acknowledgement:
-            unstated_ids.clear()  # The operator has withdrawn these in answer to that statement.
+            unstated_ids.clear()  # The operator has withdrawn these in answer to the acknowledged statements.
         elif data.id not in stated_ids:
             unstated_ids.add(data.id)
-    return len(unstated_ids) > len(_ids_of_stopped(run_statements, peer))
+    return unstated_ids
 
 
 def _ids_of_stopped(candidates: Iterable[Withdrawal], peer: PeerId | None) -> set[str]:

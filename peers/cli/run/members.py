@@ -134,7 +134,7 @@ async def leave_run(visit: Visit) -> Outcome:
         )
 
     # The command cannot wait for the record, since peers refuse this visit from now on.
-    document = SignedRevocation(revocation=Revocation(run_id=rules.run_id, key=key, reason=LEAVES))
+    document = SignedRevocation(revocation=proposal.new_departure(steering.end.rules, key))
     await steering.deliver([proposal.encode(proposal.add_signature(document, rules, visit.key))])
 
     outcome = Outcome({"run_id": rules.run_id, "left": name, "members": len(rules.member_keys) - 1})

@@ -44,20 +44,28 @@ def acknowledge(
 
 
 def _read_unanswered(state: Path) -> list[Withdrawal]:
-    """Return the statements of the folder's member for which its peer is waiting, one for each withdrawal."""
+    """Return the statements of the folder's member to acknowledge, one for each withdrawal, if its peer waits."""
     from peers.tools.lineage.evidence import collect_evidence
     from peers.tools.lineage.history import read_run
     from swarm.sovereignty.auditing.stored_heads import owner_of
     from swarm.sovereignty.ledger import LEDGER_NAME
     from swarm.sovereignty.sessions import read_sessions
-    from swarm.sovereignty.withdrawn import find_unanswered, read_withdrawn
+    from swarm.sovereignty.withdrawn import find_unanswered, find_unlisted, read_withdrawn
 
     evidence = collect_evidence(read_run(state, None), state)
     sessions = read_sessions(state)
     if evidence is None or not sessions:
         return []
-    by_id = {traced.withdrawal.id: traced.withdrawal for traced in evidence.withdrawals}
+    statements = [traced.withdrawal for traced in evidence.withdrawals]
     # Only data sets name their member. A loop without a policy has none, and so answers every member's statements.
     members = {artefact.owner for artefact in sessions[-1].data}
-    own_statements = [statement for statement in by_id.values() if not members or statement.member in members]
-    return find_unanswered(own_statements, read_withdrawn(state), owner_of(state / LEDGER_NAME))
+    own_statements = [statement for statement in statements if not members or statement.member in members]
+    withdrawn = read_withdrawn(state)
+    peer = owner_of(state / LEDGER_NAME)
+    if not find_unanswered(own_statements, withdrawn, peer):
+        return []
+
+    # After an acknowledgement, earlier entries no longer answer a statement under another id, so it covers those too.
+    unlisted = find_unlisted(own_statements, withdrawn, peer)
+    # A repeated command may have signed a second statement with the same id and other peers, so this step comes last.
+    return list({statement.id: statement for statement in unlisted}.values())

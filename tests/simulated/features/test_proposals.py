@@ -17,13 +17,21 @@ from peers.cli.run.set_ import SetOptions
 from peers.cli.run.visit import Outcome, check_founder
 from swarm import events
 from swarm.charter import restart as restarts
+from swarm.charter.holdings import newest_of
 from swarm.charter.manifest import Charter, Mean, SecureSum
 from swarm.errors import CharterError, StateError, UsageError
 from swarm.node import proposals
 from swarm.versioning import serialization
 from tests.governing import change_charter
 from tests.long import LAB, LONG
-from tests.simulated.features.commands import run_recover, run_set, run_sign_file, run_sign_open, unanimous_founders
+from tests.simulated.features.commands import (
+    run_recover,
+    run_rollback,
+    run_set,
+    run_sign_file,
+    run_sign_open,
+    unanimous_founders,
+)
 from tests.simulated.steering import run_as_member
 from tests.simulated.swarm_helpers import counted_peers, finish_and_check, round_context, run_more_rounds, wait_until
 from tests.simulation import MEMBER_KEYS, Simulation, make_charter, with_timed_rounds
@@ -234,6 +242,42 @@ def test_a_member_that_leaves_does_not_report_the_others_as_missing(leaving: int
         assert not peer.events_of(events.QuorumMissing)
         sim.kill(leaving)
         await run_more_rounds(sim, 1, *remaining)
+
+    run_virtual(main())
+
+
+def test_a_rollback_keeps_an_amendment_whose_signer_has_left() -> None:
+    async def main() -> None:
+        sim = await start_members(make_charter(genesis=4, members=4))
+        await sim.until_round(2)
+        await run_set(sim, SetOptions(days=5))
+        await run_sign_open(sim, member=1)
+        await run_sign_open(sim, member=3)
+        await run_leave(sim, member=3)
+        sim.kill(3)
+        await run_more_rounds(sim, 2, 0, 1, 2)
+        ctx = round_context(sim, 0)
+        rules = ctx.head.rules
+
+        # A server without records has only the documents.
+        assert newest_of(sim.run_info.rules, ctx.replica.rulebook.document_store.held).in_force == rules.in_force
+        assert (await run_rollback(sim, to_round=1, keep_rate=True)).fields["round"] == 1
+        await run_more_rounds(sim, 1, 0, 1, 2)
+        assert round_context(sim, 0).head.rules.in_force == rules.in_force
+        await sim.finish()
+
+    run_virtual(main())
+
+
+def test_a_member_that_is_no_founder_reads_that_only_founders_sign_a_rollback() -> None:
+    async def main() -> None:
+        sim = await start_members(replace(THREE_MEMBERS, founders=unanimous_founders(2)))
+        await sim.until_round(2)
+        await run_rollback(sim, to_round=1, keep_rate=True)
+
+        with pytest.raises(UsageError, match="only the founding members sign a rollback"):
+            await run_sign_open(sim, member=2)
+        await sim.finish()
 
     run_virtual(main())
 

@@ -395,6 +395,27 @@ def test_a_change_with_a_malformed_list_of_revocations_is_refused(listed: tuple[
         apply_document(RULES, edited(change(RULES, OLD, NEW), [OLD, NEW], revocations=listed))
 
 
+def test_an_amendment_outlasts_the_departure_of_a_signer_but_no_later_one_counts_it() -> None:
+    signers = [OLD, *OTHERS[:2]]
+    amendment = make_amendment(RULES, signers, run={"contact": "x"})
+    amended = apply_document(RULES, amendment)
+    departure = signed_by(amended, proposal.new_departure(amended, OLD.peer_id), [OLD])
+    too_late = make_amendment(amended, signers, run={"contact": "y"})
+
+    for order in permutations((amendment, departure, too_late)):
+        assert received(RULES, order).in_force == apply_document(amended, departure).in_force
+
+
+def test_a_departure_names_no_epoch_while_older_releases_may_read_it() -> None:
+    founded = Rules.genesis(charter_of(recovery_key=PeerId(""), needs="0.10"))
+    amended = apply_document(founded, make_amendment(founded, OTHERS, run={"contact": "x"}))
+    departure = proposal.new_departure(amended, OLD.peer_id)
+
+    assert b"epoch" not in signed_by(amended, departure, [OLD])
+    with pytest.raises(CharterError, match="older releases"):
+        apply_document(amended, signed_by(amended, replace(departure, epoch=1), [OLD]))
+
+
 def test_the_recovery_key_undoes_a_departure_but_no_expulsion() -> None:
     left = apply_document(RULES, leave(RULES, OLD))
     expelled = apply_document(RULES, make_revocation(RULES.run_id, OLD.peer_id, OTHERS))

@@ -337,6 +337,20 @@ def test_peer_on_another_machine_continues_only_if_it_still_lists_its_own_withdr
     assert has_unstated([STATEMENT], read_withdrawn(STATE), PEER)
 
 
+def test_answer_to_one_withdrawal_does_not_pass_for_a_later_one_that_a_backup_has_lost() -> None:
+    start_with({"docs/a.txt": "A", "docs/b.txt": "B"})
+    withdraw("docs/b.txt")
+    stop_using(WithdrawnData.acknowledging(STATEMENT, at=0.0), [STATE])
+    later_statement = replace(STATEMENT, id="cd" * 32, stopped=(PEER,))
+
+    _, used = start_with({"docs/a.txt": "A", "docs/c.txt": "C"})
+    assert begin_guard(used, STATEMENT, later_statement).objection()
+
+    withdraw("docs/c.txt")
+    _, used = start_with({"docs/a.txt": "A"})
+    assert not begin_guard(used, STATEMENT, later_statement).objection()
+
+
 def test_empty_files_are_no_copies_of_each_other() -> None:
     start_with({"manuals/m.txt": "M", "manuals/empty.txt": ""})
     start_with({"manuals/m.txt": "M", "manuals/empty.txt": "", "letters/a.txt": "A", "letters/empty.txt": ""})
