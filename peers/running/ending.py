@@ -22,10 +22,12 @@ class Ending(msgspec.Struct, frozen=True, kw_only=True):
     own_round: int
     """The round that this peer has, which is an earlier one if it has missed the finish."""
     advice: str
+    is_missed: bool = False
+    """Whether the run has finished without this peer. After a retraining, that may be in the peer's own round."""
 
     @property
     def has_final_model(self) -> bool:
-        return self.own_round == self.last_round
+        return self.own_round == self.last_round and not self.is_missed
 
 
 def ending_of(ended: events.RunEnded, stay_command: str) -> Ending | None:
@@ -40,7 +42,7 @@ def ending_of(ended: events.RunEnded, stay_command: str) -> Ending | None:
     if not ended.missed_round:
         return None
     advice = describe_missed_finish(ended.missed_round, ended.finished_members, "start this peer again")
-    return Ending(last_round=ended.missed_round, own_round=ended.round, advice=advice)
+    return Ending(last_round=ended.missed_round, own_round=ended.round, advice=advice, is_missed=True)
 
 
 def save_ending(state: Path, ending: Ending) -> None:

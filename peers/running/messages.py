@@ -8,6 +8,7 @@ check of a peer's updates, *electors* are voting peers, and *donors* are the pee
 """
 
 import math
+from itertools import zip_longest
 from pathlib import Path
 
 from peers.running import pausing
@@ -162,12 +163,7 @@ def describe_event(event: events.AnyEvent) -> list[StyledLine]:
             )
             return [(text, "bold")]
         case events.RolledBack():
-            founders = " and ".join(f"founder {short_id(key)}" for key in event.founders)
-            text = (
-                f"the run went back to round {event.round}, on the order of {founders} (term {event.term}): at least "
-                f"{format_count(event.undone, 'later round')} given up"
-            )
-            return [(text, "bold yellow")]
+            return [(_describe_rollback(event), "bold yellow")]
         case events.CheckpointBudget():
             return [_describe_checkpoint_budget(event)]
         case events.CheckpointsGivenUp():
@@ -303,6 +299,18 @@ def _describe_final_loss(event: events.FinalLoss) -> list[StyledLine]:
     if event.better:
         lines.append((warnings.earlier_was_better(*event.better), "bold red"))
     return lines
+
+
+def _describe_rollback(event: events.RolledBack) -> str:
+    names = [name or f"founder {short_id(key)}" for key, name in zip_longest(event.founders, event.members)]
+    founders = " and ".join(sorted(names))
+    text = f"the run went back to round {event.round}, on the order of {founders}: all later rounds are given up"
+    if not event.is_retraining:
+        return text
+    return (
+        f"{text}. It retrains without withdrawn data, which earlier exports have seen. So has a final-model in this "
+        "state folder, until the run finishes again and this peer replaces it"
+    )
 
 
 def _describe_checkpoint_budget(event: events.CheckpointBudget) -> StyledLine:

@@ -82,6 +82,11 @@ class ChainPosition:
         voter_set = VoterSet.after(run.under(rules), decided.roster, decided.voters, value.service, value.absent)
         return cls(value.round, decided.digest, voter_set, value.state_digest, rules, value.step)
 
+    @property
+    def is_finish_postponed(self) -> bool:
+        """Whether the run is retraining, and has yet to reach the round in which its final rounds begin again."""
+        return self.rules.finish_from > self.round
+
     def restarted(self, run: Run, documents: Sequence[bytes]) -> "ChainPosition":
         """Return this position with the voters that the founders' restarts name.
 

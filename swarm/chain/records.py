@@ -12,7 +12,7 @@ of participants, with one bit for each index in the roster.
 """
 
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property, lru_cache
 
 import blake3
@@ -23,7 +23,7 @@ from swarm.chain.absent_voters import AbsentVoter
 from swarm.chain.committee import Service, packed_service, service_after, unpacked_service
 from swarm.chain.lengths import Lengths
 from swarm.chain.quality import tally_of
-from swarm.chain.restarts import check_signers, voters_in_force
+from swarm.chain.restarts import check_signers, postponed_finish, voters_in_force
 from swarm.chain.roster import Roster, packed_bitmaps, read_roster, unpacked_bitmaps
 from swarm.chain.run import Run
 from swarm.chain.voter_set import MAX_PEERS_PER_MEMBER, VoterSet, check_voters_signed
@@ -90,6 +90,8 @@ class Value(wire.Frame, frozen=True):
     """The latest outer learning rate and momentum of an adaptive schedule, so that a replay needs no other record."""
     absent: tuple[AbsentVoter, ...] = ()
     """In a run that tolerates faults, the voters that keep their vote although they are not in the roster."""
+    finish_from: int = 0
+    """In the first record of a retraining, its restart's `finish_from`, so that the rules follow from values alone."""
 
     def __post_init__(self) -> None:
         """Expand the two packed fields, so that no reader meets them. `read_value` refuses any that do not expand."""
@@ -234,7 +236,7 @@ def rules_after(rules: Rules, value: Value) -> Rules:
             f"a value of round {value.round} of epoch {value.epoch}, amended in round {value.amended_in}; it follows "
             f"rules of epoch {after.epoch}, amended in round {rules.since}"
         )
-    return after
+    return replace(after, finish_from=value.finish_from) if value.finish_from else after
 
 
 def read_value(
@@ -273,6 +275,9 @@ def _read_value(
     if roster.round != round_number or value.weights not in ((), roster.weights):
         raise ProtocolError("a value whose weights are not its roster's by the charter's policy")
     _check_closing(run, voter_set, roster)
+    voters_of_term = voter_set.of_term(roster.ballot.term) or voter_set
+    if value.finish_from != postponed_finish(run, voters_of_term, value.documents):
+        raise ProtocolError("a value that finishes the run from another round than the founders have signed")
     if value.absent != voter_set.absent_from(run, roster):
         raise ProtocolError("a value that takes away a member's vote, or lists other absent voters than there are")
 

@@ -95,6 +95,16 @@ def read_restarts(documents: Sequence[bytes], run: Run) -> Restart:
     return restarts[-1]
 
 
+def postponed_finish(run: Run, voter_set: VoterSet, documents: Sequence[bytes]) -> int:
+    """Return the `finish_from` that a value with these documents must state, where `run` has them in force.
+
+    The first record after a rollback carries the undone amendments again, and a finish would count from there.
+    """
+    if not (voter_set.restarts and documents and run.charter.run.final_rounds):
+        return 0
+    return read_restart(voter_set.restarts[-1], run).finish_from
+
+
 def apply_restarts(
     run: Run, voter_set: VoterSet, documents: Sequence[bytes], *, round_number: int, record: bytes
 ) -> VoterSet:

@@ -79,6 +79,9 @@ class Restart(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     """
     retraining: Retraining | None = None
     """This is set in a rollback that undoes withdrawn data."""
+    finish_from: int = 0
+    """If the run has an end, the round in which its final rounds begin again, so that it retrains for as long as it
+    had trained. With 0, a finish that was undone counts from the first new record."""
 
 
 class SignedRestart(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -256,6 +259,8 @@ def check_restart(restart: Restart, charter: Charter) -> None:
         raise CharterError(f"the restart follows round {restart.round}, expected 0 to {MAX_RESTART_ROUND}")
     if not (0 <= restart.undoes <= MAX_RESTART_ROUND and 0 <= restart.epoch <= MAX_EPOCH):
         raise CharterError(f"the restart undoes {restart.undoes} rounds in epoch {restart.epoch}, which cannot be")
+    if not 0 <= restart.finish_from <= MAX_RESTART_ROUND:
+        raise CharterError(f"the restart finishes from round {restart.finish_from}, expected 0 to {MAX_RESTART_ROUND}")
 
     is_digest = HEX_DIGEST.fullmatch(restart.record) is not None
     is_record_valid = is_digest if restart.round > 0 else restart.record == ""

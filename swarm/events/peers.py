@@ -204,6 +204,10 @@ class RolledBack(Event, frozen=True, kw_only=True):
     undone: int
     """The number of later rounds that were discarded, as far as the founders knew of them."""
     founders: tuple[str, ...]
+    members: tuple[str, ...] = ()
+    """For each of `founders`, the name of its member, or "" if that key is no member's."""
+    is_retraining: bool = False
+    """Whether the rollback undoes data that a member has withdrawn."""
 
 
 class RestartRefused(Event, frozen=True, kw_only=True):

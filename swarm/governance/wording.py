@@ -16,6 +16,7 @@ from swarm.charter.restart import Restart, SignedRestart
 from swarm.charter.revocation import SignedRevocation
 from swarm.charter.wording import describe_change, describe_revocation
 from swarm.governance.board import Board, OpenProposal
+from swarm.governance.finish_wording import describe_finish_after
 from swarm.governance.invitations import fingerprint, key_fingerprint
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -78,13 +79,10 @@ def _describe_restart(restart: Restart, rules: Rules) -> list[str]:
     voters = ", ".join((*peers, *restart.witnesses))
     if restart.undoes:
         # A rollback names only a peer that has the old model. The first new record then names the next voters.
-        voting = (
-            f"the vote is with {voters} for round {restart.round + 1:,} only, and the others vote again from the next "
-            "round, once they have caught up"
-        )
+        voting = f"round {restart.round + 1:,} is decided by {voters}, and later rounds by all peers as usual"
     else:
         voting = f"after it, these peers vote: {voters}"
-    return [*purposes, effect, f"this is restart number {restart.term:,}: {voting}"]
+    return [*purposes, effect, *describe_finish_after(restart, rules), f"{voting} (restart number {restart.term:,})"]
 
 
 def _describe_withdrawals(ids: Sequence[str], clean_round: int, rules: Rules) -> list[str]:

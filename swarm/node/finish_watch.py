@@ -94,8 +94,6 @@ class FinishWatch:
     async def _check(self) -> events.RunEnded | None:
         """Return the event that ends this peer if confirmed notices say that it has missed the finish."""
         ctx = self.ctx
-        if handover.is_over(ctx):
-            return None
         await self._fetch_notices()
         finishes = self.notices.finishes(self._newest_rules)
         if not any(map(self._is_ahead, finishes)):
@@ -106,7 +104,7 @@ class FinishWatch:
         missed = [finish for finish in finishes if self._is_ahead(finish) and not self._may_continue(finish, statuses)]
         for finish in missed:
             if is_confirmed(finish, ctx.voter_set, statuses):
-                return _ended_event(ctx.head.round, finish)
+                return _ended_event(ctx, finish)
         if missed and not self._has_warned:
             self._has_warned = True
             ctx.sink(events.Note(text=_describe_unconfirmed(missed[0]), is_warning=True))
@@ -122,8 +120,11 @@ class FinishWatch:
     def _is_ahead(self, finish: Finish) -> bool:
         """Return whether the finish lies beyond this peer's head, and no rollback that it knows has undone it."""
         ctx = self.ctx
-        is_later = (finish.term, finish.round) > (ctx.voter_set.term, ctx.head.round)
-        return is_later and not handover.is_over(ctx)
+        if finish.term < ctx.replica.pending_term:
+            return False
+        if handover.is_over(ctx):  # Only a retraining can have finished the run once more.
+            return finish.term > ctx.voter_set.term
+        return (finish.term, finish.round) > (ctx.voter_set.term, ctx.head.round)
 
     async def _survey_others(self) -> Mapping[PeerId, wire.Status]:
         """Return the statuses of the voters that are online, and of a sample of the other peers."""
@@ -173,11 +174,17 @@ def is_confirmed(finish: Finish, voter_set: VoterSet, statuses: Mapping[PeerId, 
     return voter_set.has_quorum(finish.peers | (at_end & voter_set.witnesses))
 
 
-def _ended_event(own_round: int, finish: Finish) -> events.RunEnded:
+def _ended_event(ctx: Context, finish: Finish) -> events.RunEnded:
+    reason = f"the run has finished with round {finish.round} while this peer was away, so it trains no more"
+    if handover.is_over(ctx):
+        reason = (
+            f"the run was rolled back, and has finished again with round {finish.round}. This peer's final-model is "
+            "the earlier one, which still has any data that was withdrawn"
+        )
     return events.RunEnded(
-        round=own_round,
+        round=ctx.head.round,
         is_final=False,
-        reason=f"the run has finished with round {finish.round} while this peer was away, so it trains no more",
+        reason=reason,
         missed_round=finish.round,
         finished_members=finish.members,
     )

@@ -140,4 +140,15 @@ def report_rollback(run: Run, documents: Sequence[bytes], sink: events.Sink) -> 
     if restart.undoes:
         signed = restart_documents.decode(documents[-1])
         founders = tuple(sorted(restart_documents.valid_signers(signed)))
-        sink(events.RolledBack(term=restart.term, round=restart.round, undone=restart.undoes, founders=founders))
+        histories = map(run.rules.history_with, founders)
+        members = tuple("" if history is None else history.member.name for history in histories)
+        sink(
+            events.RolledBack(
+                term=restart.term,
+                round=restart.round,
+                undone=restart.undoes,
+                founders=founders,
+                members=members if len(run.charter.members) > 1 else (),
+                is_retraining=restart.retraining is not None,
+            )
+        )

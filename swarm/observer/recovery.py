@@ -13,6 +13,8 @@ from collections.abc import Callable, Collection
 from contextlib import closing, suppress
 from dataclasses import dataclass
 
+from msgspec.structs import replace
+
 from swarm.chain.position import ChainPosition
 from swarm.chain.restarts import ballot_term, next_term, read_restart
 from swarm.chain.voter_set import VoterSet, sample_peers
@@ -103,6 +105,9 @@ class Recovery:
             voting_peers=[(self._entrance.member_of(peer), peer) for peer in new_voters],
             witnesses=sorted(voter_set.witnesses.intersection(statuses).difference(new_voters)),
         )
+        interrupted = self._chain.pending_restart
+        if interrupted is not None:  # A retraining that has lost its voters keeps its end.
+            restart = replace(restart, finish_from=interrupted.finish_from)
 
         # An announcement names the round that its peer is working on, which is one after its last committed round.
         claimed_rounds = [status.head for status in statuses.values()]

@@ -149,6 +149,11 @@ class Rollback:
         return self._run.charter.run.final_rounds > 0
 
     @property
+    def finish_from(self) -> int:
+        """The round in which the run's final rounds have begun, or would if the next record set an end."""
+        return self._chain.end.rules.finish_from or self.head + 1
+
+    @property
     def witnesses(self) -> frozenset[PeerId]:
         """The run's witnesses after the last verified round."""
         return self._chain.end.voter_set.witnesses
@@ -292,7 +297,17 @@ class Rollback:
         last_restart_epoch = 0 if chain.restart is None else chain.restart.epoch
         epoch = max(chain.end.rules.epoch, last_restart_epoch)
         retraining = self._retraining_from(state.round)
-        return replace(restart, undoes=chain.end.round - state.round, epoch=epoch, retraining=retraining)
+        undoes = chain.end.round - state.round
+        finish_from = self._finish_from_after(retraining)
+        return replace(restart, undoes=undoes, epoch=epoch, retraining=retraining, finish_from=finish_from)
+
+    def _finish_from_after(self, retraining: Retraining | None) -> int:
+        """Return a rollback's `finish_from`. Only a retraining has one, and keeps it through further rollbacks."""
+        interrupted = self._chain.pending_restart
+        if interrupted is not None and interrupted.finish_from:
+            return interrupted.finish_from
+        is_retraining = retraining is not None or self._chain.end.is_finish_postponed
+        return self.finish_from if is_retraining else 0
 
     def _choose_voters(self, holder: PeerId) -> dict[PeerId, str]:
         """Return the voters of the round after the rollback, each with its member. A holder among them comes first."""

@@ -68,8 +68,8 @@ def _has_waited_for_trainers(ctx: Context) -> bool:
 
 
 def _is_finishing(ctx: Context) -> bool:
-    """Return whether the run's last round has been set."""
-    return ctx.head.rules.last_round > 0
+    """Return whether the run's final rounds have begun. The rounds of a retraining before them wait for trainers."""
+    return ctx.head.rules.last_round > 0 and not ctx.head.position.is_finish_postponed
 
 
 def is_record_needed(ctx: Context, roster: Roster) -> bool:

@@ -29,6 +29,7 @@ import msgspec
 from swarm.chain import records
 from swarm.chain.committee import Service, service_after
 from swarm.chain.joins import read_join
+from swarm.chain.restarts import postponed_finish
 from swarm.chain.roster import Roster, read_roster
 from swarm.chain.voter_set import VoterSet, build_roster
 from swarm.clock import monotonic_s
@@ -296,6 +297,7 @@ class Leader:
             ranges=ctx.aggregator.current_ranges(),  # the clipping ranges of secure sums
             step=ctx.head.step_settings,  # the outer learning rate and momentum, if they adapt
             absent=ctx.voter_set.absent_from(ctx.run, roster),
+            finish_from=postponed_finish(ctx.run, ctx.voter_set, ctx.replica.rulebook.unrecorded),
         )
 
     def _send_roster(self, roster: Roster, signed_roster: wire.Sealed) -> None:

@@ -233,6 +233,9 @@ class Replica:
         self.head.release()
         self.head = head
         self.halting.enter_term(head.voter_set.term)
+        # Records may have put the pending restart in force. If it stayed due, a run that ends here would seem to go on.
+        if self.pending_term <= head.voter_set.term:
+            self.inbox.clear_restarts()
 
     def replace_voters(self, voter_set: VoterSet) -> None:
         """Give the open round the voters that a restart names. The state stays as it is."""
@@ -283,6 +286,13 @@ class Replica:
         """Whether this peer knows of a restart. It is due at once, because this chain may never reach its round."""
         return bool(self.inbox.restarts)
 
+    @property
+    def pending_term(self) -> int:
+        """The term that the restarts in the inbox lead to, or 0 if there are none."""
+        if not self.inbox.restarts:
+            return 0
+        return ballot_term(self.run, read_restarts(self.inbox.restarts, self.run))
+
     def note_claimed_head(self, peer: PeerId, head: int) -> None:
         """Note a peer's claim to have committed round `head`, which is the open round or a later one.
 
@@ -320,10 +330,7 @@ class Replica:
             ProtocolError: They are invalid, rely on a replaced key, or rival a restart that this peer has taken.
         """
         newest = newer_restart(self.run, documents, self.voter_set.term, load_restarts(self.store))
-        pending_term = 0
-        if self.inbox.restarts:
-            pending_term = ballot_term(self.run, read_restarts(self.inbox.restarts, self.run))
-        if newest is None or ballot_term(self.run, newest) <= pending_term:
+        if newest is None or ballot_term(self.run, newest) <= self.pending_term:
             return
         check_signers(documents[-1], self.run, self.run.rules)
 

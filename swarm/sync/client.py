@@ -81,7 +81,10 @@ class ChainClient:
 
     async def _sync_term(self, caller: Caller, term: int, peers: Mapping[PeerId, wire.Status], floor: int) -> None:
         """Extend the chain from the peers of one term, and then consider those that are on a different chain."""
-        await self._extend(caller, peers)
+        # After a rollback, honest peers' records do not continue the stored ones. So faults wait for the verdict.
+        faults: list[str] = []
+        has_switched = False
+        await self._extend(caller, peers, faults.append)
         for peer, status in peers.items():
             if self.has(status) or self.is_rolled_back:
                 continue
@@ -93,7 +96,12 @@ class ChainClient:
 
             may_fork_above_floor = min(status.head, self.stored.position.round) > floor
             if may_fork_above_floor and await self.switch(peer_record_source(caller, peer), status.head, floor):
-                await self._extend(caller, peers)
+                has_switched = True
+                await self._extend(caller, peers, self._log)
+
+        if not (has_switched or self.is_rolled_back):
+            for text in faults:
+                self._log(text)
 
     async def append_from(self, source: RecordSource) -> str:
         """Append the records that a source has after the stored ones. Return the fault that ended them, or ""."""
@@ -110,7 +118,7 @@ class ChainClient:
         """Append one peer's new records, and report it if they are faulty."""
         fault = await self.append_from(peer_record_source(caller, peer))
         if fault:
-            self._blame(peer, fault)
+            self._log(self._describe_fault(peer, fault))
 
     async def follow(self, source: RecordSource) -> str:
         """Like `append_from`, but if the source turns out to be on a different chain, keep the better of the two.
@@ -177,14 +185,20 @@ class ChainClient:
             self._raise_damaged(round_number)
         return decided
 
-    async def _extend(self, caller: Caller, peers: Mapping[PeerId, wire.Status]) -> None:
+    async def _extend(self, caller: Caller, peers: Mapping[PeerId, wire.Status], log: Callable[[str], None]) -> None:
         """Advance `end` through the stored records and beyond them, as far as these peers share the chain."""
+
+        def blame(peer: PeerId, fault: str) -> None:
+            log(self._describe_fault(peer, fault))
+
         our_term = self.stored.position.voter_set.term
         current_peers = {peer: status for peer, status in peers.items() if status.term >= our_term}
-        await OldRecords(self.stored, caller, self._note_growth, self._blame).fetch_from(current_peers)
+        await OldRecords(self.stored, caller, self._note_growth, blame).fetch_from(current_peers)
         for peer, status in peers.items():
             if status.head > self.stored.position.round and peer in current_peers:
-                await self.fetch(caller, peer)
+                fault = await self.append_from(peer_record_source(caller, peer))
+                if fault:
+                    blame(peer, fault)
             elif status.head > self.end.round and self._is_stored(status):
                 self._confirmed_end = self.position(status.head)
 
@@ -199,8 +213,8 @@ class ChainClient:
         if self.end.round < self._claimed_round:
             self._progress(f"verifying the run's records: round {self.end.round} of {self._claimed_round}")
 
-    def _blame(self, peer: PeerId, fault: str) -> None:
-        self._log(f"{peer} gave records up to round {self.stored.position.round}: {fault}")
+    def _describe_fault(self, peer: PeerId, fault: str) -> str:
+        return f"{peer} gave records up to round {self.stored.position.round}: {fault}"
 
     def _raise_damaged(self, round_number: int) -> NoReturn:
         """Cut the chain before a damaged record, so that the next attempt fetches it again, and raise StateError."""

@@ -280,7 +280,8 @@ def _round_rows(facts: Facts, region_of: dict[str, str]) -> Iterable[RoundRow]:
         digests = reported_digests(facts, number)
         if record is not None:
             digests.add(record.state_digest)
-        if known.digests and not digests:  # the round was rolled back, and has not been repeated yet
+        was_committed = known.digests or known.record is not None
+        if was_committed and not digests:  # the round was rolled back, and has not been repeated yet
             continue
 
         reports = known.figures.values()

@@ -163,8 +163,8 @@ class Notices:
 
 
 def _is_finishing(engine: Engine) -> bool:
-    """Return whether `tapestry run finish` has set the run's last round."""
-    return engine.head.rules.last_round > 0
+    """Return whether the final rounds that `tapestry run finish` has set are under way."""
+    return engine.head.rules.last_round > 0 and not engine.head.position.is_finish_postponed
 
 
 def _describe_pause(engine: Engine, unchanged_s: float) -> str:

@@ -68,6 +68,11 @@ async def finish_run(rounds: int | None, visit: Visit) -> Outcome:
     steering = await open_steering(visit)
     if rounds == 0:
         return await _call_off_end(visit, steering)
+    if steering.end.is_finish_postponed and steering.rules.charter.run.final_rounds:
+        raise UsageError(
+            f"the run is retraining, and finishes by itself with round {steering.end.rules.last_round}. For another "
+            "end, type `tapestry run finish --cancel` first"
+        )
     if rounds is None:
         if steering.rules.charter.run.final_rounds:
             raise UsageError("the run is finishing already: give --rounds, --now or --cancel to change that")

@@ -32,6 +32,7 @@ from swarm.charter import restart as restarts
 from swarm.charter.restart import MAX_RESTART_ROUND, SignedRestart
 from swarm.charter.withdrawal import describe_data
 from swarm.errors import TapestryError, UsageError
+from swarm.governance.finish_wording import describe_new_end
 
 if TYPE_CHECKING:
     from swarm.observer.rollback import Rollback
@@ -141,7 +142,8 @@ async def _list_restorable(visit: Visit) -> Outcome:
             loss += f" (of round {figures.held_out_round})"
         age = "-" if state.age_s is None else format_duration(state.age_s)
         lines.append(f"{state.round:>9} {age:>9} {figures.tokens:>19,}  {loss}")
-    lines.append(f"the run stands at round {head}. To go back, type this command again with --round N")
+    lines.append(f"the run stands at round {head}. To go back to one of these, add --round N")
+    lines.append("--before N instead takes the newest one before round N")
     return Outcome(fields, lines)
 
 
@@ -229,11 +231,20 @@ async def deliver_rollback(client: "Rollback", document: bytes) -> Outcome:
     lost_rounds = old_head - restart.round
     lost_tokens = figures[old_head].tokens - figures[restart.round].tokens
     lost = f"{format_count(lost_rounds, 'round')} with {format_count(lost_tokens, 'token')}"
+    if lost_rounds > restart.undoes:
+        lost += f" ({restart.undoes:,} when it was proposed, and {lost_rounds - restart.undoes:,} since)"
     lines = [
         f"the run went back to round {restart.round}, and has committed round {committed} on top of it",
         f"given up: {lost}, and any after round {old_head}",
         "peers that are away follow when they return; bans and other amendments stay in force",
     ]
+    if client.is_finishing and restart.finish_from:
+        lines.append(describe_new_end(restart, client.rules))
+        lines.append("every member whose peer has exited, or runs with --no-trainer, now types its usual `join` line")
+    elif client.is_finishing:
+        lines.append(
+            "so does the finish: the run goes to its end again, unless you type `tapestry run finish --cancel`"
+        )
     for withdrawal, first_round in open_withdrawals.items():
         data = f"{describe_data(withdrawal)} that {withdrawal.member} has withdrawn"
         if first_round > restart.round:
@@ -241,10 +252,6 @@ async def deliver_rollback(client: "Rollback", document: bytes) -> Outcome:
         else:
             command = f"tapestry run rollback --before {first_round}"
             lines.append(f"the model has still seen {data}: `{command}` undoes that too")
-    if client.is_finishing:
-        lines.append(
-            "so does the finish: the run goes to its end again, unless you type `tapestry run finish --cancel`"
-        )
     lines += _rate_warnings(client, restart.round)
     lost_witnesses = sorted(client.witnesses.difference(restart.witnesses, restart.peers))
     if lost_witnesses:

@@ -258,13 +258,15 @@ def final_model(state: Path, ended: events.RunEnded) -> tuple[Path, str]:
     from peers.models.chatting import chat_lines
     from peers.models.files import ADAPTER_NAME
     from peers.models.vision_tower import is_tower_missing
-    from peers.tools.export.write import export_final
+    from peers.tools.export.write import FINAL, export_final
     from peers.tools.lineage.affected import assess_model
     from peers.tools.lineage.evidence import collect_evidence
+    from peers.tools.lineage.final_model import retraining_lines
     from peers.tools.lineage.history import read_run
     from peers.tools.lineage.notices import records_notice, withdrawal_lines
 
     signal.signal(signal.SIGINT, signal.default_int_handler)  # the peer, which handled Ctrl+C until now, has ended
+    earlier = read_card_position(state / FINAL)
     with interrupt_on_signals(), ProgressReporter() as progress:
         folder = export_final(state, progress.report)
 
@@ -279,8 +281,10 @@ def final_model(state: Path, ended: events.RunEnded) -> tuple[Path, str]:
     lines = [message]
     position = read_card_position(folder)
     if position is not None:
-        withdrawals = assess_model(collect_evidence(run, state), position.round, position.state_digest)
+        evidence = collect_evidence(run, state)
+        withdrawals = assess_model(evidence, position.round, position.state_digest)
         lines += [*withdrawal_lines(withdrawals), *records_notice(folder)]
+        lines += retraining_lines(evidence, position, earlier)
     if run.charter.model.config_json:
         lines += chat_lines(folder)
     return folder, "\n".join(lines)

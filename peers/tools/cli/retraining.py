@@ -3,11 +3,16 @@
 from collections.abc import Collection, Sequence
 from typing import cast
 
+from msgspec.structs import replace
+
 from peers.cli.run.restart import deliver_rollback
 from peers.cli.run.visit import AwaitsSignatures, Outcome, Visit, fetch_board, sign_or_propose
+from peers.tools.cli.ended_run import START_ANEW
 from swarm.charter import proposal
+from swarm.charter.needs import carries_withdrawals
 from swarm.charter.restart import Restart, SignedRestart
 from swarm.governance.board import OpenProposal
+from swarm.governance.finish_wording import describe_finish_after
 from swarm.governance.wording import SHORT_ID, describe_cost
 from swarm.identity.peer_id import PeerId
 from swarm.observer.rollback import Rollback
@@ -15,6 +20,10 @@ from swarm.observer.rollback import Rollback
 _IF_REFUSED = (
     "if they do not sign, your peers still never train on the data again, but the model keeps what it has learnt. "
     "Type this command again to renew the proposal, or leave with `tapestry run leave`"
+)
+_CANNOT_POSTPONE = (
+    "nothing is proposed: this run admits releases before 0.11, with which its finish would end the retraining early. "
+    "If it is still finishing, type `tapestry run finish --cancel`, and then this command again"
 )
 
 
@@ -33,13 +42,18 @@ async def propose_retraining(
         outcome.add(
             f"no running peer has round {first_round}, so nothing is proposed. Either a rollback has just undone it, "
             "or the members' peers are stopped. Type this command again once they run. After a finish, they start with "
-            "`tapestry join --stay`"
+            "`tapestry join --no-trainer --stay`"
         )
+        return
+    if client.is_finishing and not carries_withdrawals(client.rules.charter):
+        outcome.add(_CANNOT_POSTPONE, f"if it has finished, {START_ANEW}")
         return
 
     # One rollback serves all members that are waiting for one.
     first_round = min([first_round, *client.open_withdrawals().values()])
     restart = await client.plan(first_round - 1, or_earlier=True)
+    if client.is_finishing and not restart.finish_from:  # The peers hold no statement of the withdrawal, or not yet.
+        restart = replace(restart, finish_from=client.finish_from)
     _describe_plan(client, restart, first_round, outcome)
     if not signs:
         return
@@ -75,7 +89,7 @@ def _describe_plan(client: Rollback, restart: Restart, first_round: int, outcome
     tokens, seconds = client.cost_of(restart.round)
     cost = {"round": restart.round, "rounds": restart.undoes, "tokens": tokens, "seconds": seconds}
     outcome.add(round=restart.round, cost=cost)
-    outcome.add(cost_line(outcome))
+    outcome.add(cost_line(outcome), *describe_finish_after(restart, client.rules))
     if restart.round < first_round - 1:
         outcome.add(
             f"round {first_round - 1} is clean too, but no peer that answers has it. If a stopped peer may have it, "

@@ -83,6 +83,7 @@ def withdraw(
 
     Your peers stop using the data for good, whatever the others decide. The run learns no name or text of it.
     """
+    from peers.tools.cli.ended_run import explain_ended_run
     from peers.tools.lineage.withdrawal import withdraw_locally
 
     check_reason(reason)
@@ -110,6 +111,9 @@ def withdraw(
             sign = partial(sign_after_preview, request, preview)
         outcome = visit_run(invite, identity, check_member, sign)
     except TapestryError as error:
+        explanation = explain_ended_run(folders.run, folders.states, invite)
+        if explanation:
+            error.add_note(explanation)
         error.add_note(_IF_UNFINISHED)
         raise
     except (KeyboardInterrupt, typer.Abort):

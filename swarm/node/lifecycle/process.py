@@ -35,7 +35,7 @@ from swarm.clock import process_began_s, process_s, unix_s
 from swarm.compat.charters import min_release
 from swarm.corpora.uploading import HOSTED_NAME, HostedCorpora
 from swarm.errors import CharterError, ProtocolError
-from swarm.governance.board import BOARD_NAME
+from swarm.governance.board import BOARD_NAME, Board
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -79,6 +79,7 @@ from swarm.node.model_downloads import reset_model_offers
 from swarm.node.reporting.event_log import EventLog, print_event
 from swarm.node.reporting.evidence import EvidenceExchange
 from swarm.node.reporting.observer_service import ObserverService, PeerStatus
+from swarm.node.retraining import wait_for_retraining
 from swarm.node.sinks.services import Services
 from swarm.node.spot_checks.coordinator import SpotCheckCoordinator
 from swarm.node.training.link import NodeEnd
@@ -134,6 +135,8 @@ class Node:
         """The run under the amendments and revocations that were known at the start."""
         self._status: PeerStatus | None = None
         """This peer's published figures, once the run is known."""
+        self._board: Board | None = None
+        """The open proposals, once the engine has started."""
         self._withdrawals = WithdrawalGuard(config, lambda: self._current_run().rules)
         self._services = Services(config, self._ledger, self._note)
         # `dp` holds the settings for differential privacy, if this peer trains with it.
@@ -367,6 +370,7 @@ class Node:
     def _make_member_tasks(self, engine: Engine, admissions: Admissions) -> list[Coroutine[Any, Any, None]]:
         """Return the tasks of a peer that a member has admitted."""
         board = proposals.open_board(engine, self._state / BOARD_NAME)
+        self._board = board
         coroutines: list[Coroutine[Any, Any, None]] = [
             proposals.keep_sharing(engine, board, self._state),
             admissions.keep_delivering(),
@@ -542,11 +546,17 @@ class Node:
 
         # A bootstrap node that is started in a finished run has no other purpose than to serve the model.
         serves_model = self._hosting is not None
+        if not (serves_model or self._config.stays):
+            assert self._board is not None, "the engine has started"
+            await wait_for_retraining(ctx, self._board, self._config.max_rounds)
         while True:
             if serves_model and handover.is_over(ctx):
                 text = f"the run has finished with round {engine.head.round}: this node gives its model until Ctrl+C"
                 self._sink(events.Note(text=text, holds_up="peer"))
                 await engine.wait_for_restart()
+                if self._hosting is None:
+                    text = "the run goes on. To train in it, stop this peer, and start it without --no-trainer"
+                    self._sink(events.Note(text=text, is_warning=True))
             if link is not None and not handover.is_over(ctx):
                 charter = engine.run_info.genesis.charter
                 link.tokens_at = TokensOnRecord(charter, engine.load_record, self._state / TOKENS_NAME).at

@@ -70,6 +70,8 @@ class PeerStatus:
         me = self._identity.peer_id
         facts = apply(self._facts, LoggedEvent(peer=me, at=at, event=event))
         recent = sorted(facts.rounds)[-ROUNDS_KEPT:]
+        if isinstance(event, events.ChainSwitched):  # The abandoned rounds would pass for the newest ones.
+            recent = [number for number in recent if number <= event.fork_round]
         self._facts = msgspec.structs.replace(facts, rounds={number: facts.rounds[number] for number in recent})
 
         if isinstance(event, events.HardwareFault) and event.peer == me:

@@ -59,7 +59,7 @@ class Life:
         folder.mkdir()
         (folder / "letters.txt").write_text("\n".join(letters), "utf-8")
 
-        madrid.screen.read(r"1 file \(letters.txt\). To use")
+        madrid.screen.read(r"1 file \(letters/letters.txt\). To use")
         madrid.screen.interrupt()
         madrid.start_peer()
         # The first of these rounds may count an update from before the restart, but the second has seen the letters.

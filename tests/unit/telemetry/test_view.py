@@ -255,7 +255,7 @@ def test_rounds_of_an_abandoned_chain_are_dropped() -> None:
 
     rounds = make_view([*old_chain, *new_chain]).rounds
 
-    assert [row.round for row in rounds if row.verified] == [1, 2, 3]
+    assert [(row.round, row.verified) for row in rounds] == [(1, True), (2, True), (3, True)]
     assert rounds[2].state_digest == OTHER_DIGEST
     assert not any(row.states_differ for row in rounds)
 
