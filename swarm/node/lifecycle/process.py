@@ -90,6 +90,7 @@ from swarm.node.training.spending import PrivateTraining
 from swarm.round import handover
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.ledger import LEDGER_NAME, Ledger
+from swarm.sovereignty.withdrawn import read_withdrawn
 from swarm.storage.passport_log import PassportLog
 from swarm.storage.store import DiskStore
 from swarm.storage.tokens import TOKENS_NAME, TokensOnRecord
@@ -541,8 +542,11 @@ class Node:
         ctx = engine.ctx
         assert ctx is not None, "the engine has started"
 
+        withdrawals = len(read_withdrawn(self._state))  # before the trainer's first step
+
         def account() -> Account:
-            return replace(Account() if engine.training is None else engine.training.account(), restore=restore)
+            of_rounds = Account() if engine.training is None else engine.training.account()
+            return replace(of_rounds, restore=restore, withdrawals=withdrawals)
 
         # A bootstrap node that is started in a finished run has no other purpose than to serve the model.
         serves_model = self._hosting is not None
