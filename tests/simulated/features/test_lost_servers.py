@@ -32,15 +32,17 @@ OLD_ADDRESS = f"/dns/old.example/tcp/1/p2p/{SERVER.peer_id}"
 NEW_ADDRESS = f"/dns/new.example/tcp/1/p2p/{SERVER.peer_id}"
 
 
-def start_watch(sim: Simulation, typed: str, seen: list[object], *, server_at: str | None) -> asyncio.Task[None]:
+def start_watch(
+    sim: Simulation, typed: str, seen: list[object], *, server_at: str | None, dial_lists: list[list[str]] | None = None
+) -> asyncio.Task[None]:
     """Start peer 1's watch with an empty book, for a server that is connected once `server_at` is dialled.
 
-    `seen` receives the watch's events.
+    `seen` receives the watch's events, and `dial_lists` each list of the addresses to dial.
     """
-    dialled: set[str] = set()
+    dialled = [] if dial_lists is None else dial_lists
 
     async def connected() -> Collection[PeerId]:
-        return [SERVER.peer_id] if server_at in dialled else []
+        return [SERVER.peer_id] if dialled and server_at in dialled[-1] else []
 
     sim.network.releases.update({peer.id: CURRENT_RELEASE for peer in sim.peers.values()})
     engine = sim.peers[1].engine
@@ -51,7 +53,7 @@ def start_watch(sim: Simulation, typed: str, seen: list[object], *, server_at: s
         typed=[typed],
         answered_at_start=[],
         connected=connected,
-        on_addresses=lambda addresses: dialled.update(map(str, addresses)),
+        on_addresses=lambda addresses: dialled.append(list(map(str, addresses))),
         sink=seen.append,
     )
     return asyncio.create_task(watch.run())
@@ -65,12 +67,14 @@ def statement(sim: Simulation, address: str) -> wire.Sealed:
 async def test_peer_behind_nat_learns_the_new_invite_from_a_dialable_peer() -> None:
     sim = await start_timed_run(trainers=2, behind_nat=[1], rounds=1)
     seen: list[object] = []
-    watching = start_watch(sim, OLD_ADDRESS, seen, server_at=NEW_ADDRESS)
+    dial_lists: list[list[str]] = []
+    watching = start_watch(sim, OLD_ADDRESS, seen, server_at=NEW_ADDRESS, dial_lists=dial_lists)
 
     sim.peers[0].engine.server_statement = {SERVER.peer_id: statement(sim, NEW_ADDRESS)}.get
     sim.peers[2].engine.own_statement = statement(sim, NEW_ADDRESS)
     await asyncio.sleep(30.0)
 
+    assert dial_lists[-1] == [NEW_ADDRESS, OLD_ADDRESS]
     (moved,) = seen
     assert isinstance(moved, events.ServerMoved)
     assert decode(moved.invite).addresses == (NEW_ADDRESS,)
