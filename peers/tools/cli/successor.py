@@ -125,10 +125,10 @@ def _refuse_withdrawn_data(base: "VerifiedBase") -> None:
     if not causes:
         return
     first_round, owner = min(causes)
-    round_number = first_round - 1
+    good_round = first_round - 1
     remedy = "give --round 0"
-    if round_number:
-        remedy = f"give --round {round_number} or an earlier one, best with that member's state folder"
+    if good_round:
+        remedy = f"give --round {good_round} or an earlier one, best with that member's state folder"
     raise StateError(f"the model of round {base.position.round} has seen data that {owner} has withdrawn: {remedy}")
 
 
