@@ -137,7 +137,7 @@ class Node:
         self._status: PeerStatus | None = None
         """This peer's published figures, once the run is known."""
         self._board: Board | None = None
-        """The open proposals, once the engine has started."""
+        """The open proposals, once the engine has started. A volunteer sees none."""
         self._withdrawals = WithdrawalGuard(config, lambda: self._current_run().rules)
         self._services = Services(config, self._ledger, self._note)
         # `dp` holds the settings for differential privacy, if this peer trains with it.
@@ -550,8 +550,7 @@ class Node:
 
         # A bootstrap node that is started in a finished run has no other purpose than to serve the model.
         serves_model = self._hosting is not None
-        if not (serves_model or self._config.stays):
-            assert self._board is not None, "the engine has started"
+        if self._board is not None and not (serves_model or self._config.stays):
             await wait_for_retraining(ctx, self._board, self._config.max_rounds)
         while True:
             if serves_model and handover.is_over(ctx):
