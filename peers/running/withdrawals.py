@@ -22,7 +22,7 @@ from peers.data.shards.own import erase
 from peers.training.state.files import remove_saved_state
 from swarm.errors import StateError, disk_errors
 from swarm.sandbox.start import SCRATCH_NAME, TEMPORARY
-from swarm.sovereignty.withdrawn import WithdrawnData, WithdrawnList, read_withdrawn
+from swarm.sovereignty.withdrawn import WithdrawnData, WithdrawnList, count_withdrawals, read_withdrawn
 from swarm.storage.disk import read_file, replace_file
 from swarm.storage.local_folder import erase_local_parameters
 from swarm.storage.store import DiskStore
@@ -67,7 +67,8 @@ def carry_out(state: Path) -> None:
     # The residual is the part of earlier updates that has not been sent, and would go out with the next one.
     DiskStore(state, read_only=True).drop_residual()
     remove_saved_state(state / SCRATCH_NAME)
-    erase_local_parameters(state)  # they would pass what they have learnt on to the shared gradients
+    if not all(data.is_acknowledgement for data in pending):
+        erase_local_parameters(state)  # they would pass what they have learnt on to the shared gradients
     shutil.rmtree(state / TEMPORARY, ignore_errors=True)
 
     done = _Done(tuple((data.id, data.at) for data in withdrawn), tuple(map(str, erased)))
@@ -82,7 +83,7 @@ def _read_done(state: Path) -> _Done:
 
 def refuse_earlier_jobs(state: Path, cluster: Path) -> None:
     """Raise `StateError` if a cluster's folder has a job from before a withdrawal, which may still use the data."""
-    count = sum(not data.is_acknowledgement for data in read_withdrawn(state))
+    count = count_withdrawals(state)
     marker = str(count).encode()
     if not count or read_file(cluster / _CLUSTER_FILE) == marker:
         return

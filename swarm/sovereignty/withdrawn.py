@@ -85,6 +85,11 @@ def read_withdrawn(state: Path) -> tuple[WithdrawnData, ...]:
     return tuple(withdrawn)
 
 
+def count_withdrawals(state: Path) -> int:
+    """Return how often data has been withdrawn in a state folder, without acknowledgements. Raises `StateError`."""
+    return sum(not data.is_acknowledgement for data in read_withdrawn(state))
+
+
 def find_unlisted(
     candidates: Sequence[Withdrawal], withdrawn: Sequence[WithdrawnData], peer: PeerId | None
 ) -> list[Withdrawal]:

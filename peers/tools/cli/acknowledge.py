@@ -27,6 +27,7 @@ def acknowledge(
     """
     from peers.tools.lineage.stopping import stop_using
     from swarm.sovereignty.withdrawn import WithdrawnData
+    from swarm.storage.local_folder import local_folder
 
     arguments.require_existing(state, "--state")
     statements = _read_unanswered(state)
@@ -38,6 +39,9 @@ def acknowledge(
         outcome.add(f"acknowledged: {describe_withdrawal(statement)}")
     if statements:
         outcome.add(f"you have declared that the peer in {state} uses none of this, so it may send updates again")
+        local = local_folder(state)
+        if local.exists():
+            outcome.add(f"its local parameters stay. If they have seen that data, stop your loop and delete {local}")
     else:
         outcome.add(f"{state} has no withdrawal to acknowledge. A new or restored folder learns of them at its start")
     outcome.show(as_json=json)

@@ -76,7 +76,7 @@ def stop_using(data: WithdrawnData, states: Sequence[Path]) -> Stopped:
     stopped.warnings += [
         f"the local parameters in {local_folder(state)} may have seen the data, so they are erased and start afresh"
         for state in with_local_parameters
-        if state in pending
+        if state in pending and not data.is_acknowledgement
     ]
     return stopped
 

@@ -90,7 +90,7 @@ from swarm.node.training.spending import PrivateTraining
 from swarm.round import handover
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.ledger import LEDGER_NAME, Ledger
-from swarm.sovereignty.withdrawn import read_withdrawn
+from swarm.sovereignty.withdrawn import count_withdrawals
 from swarm.storage.passport_log import PassportLog
 from swarm.storage.store import DiskStore
 from swarm.storage.tokens import TOKENS_NAME, TokensOnRecord
@@ -542,7 +542,7 @@ class Node:
         ctx = engine.ctx
         assert ctx is not None, "the engine has started"
 
-        withdrawals = len(read_withdrawn(self._state))  # before the trainer's first step
+        withdrawals = count_withdrawals(self._state)  # before the trainer's first step
 
         def account() -> Account:
             of_rounds = Account() if engine.training is None else engine.training.account()

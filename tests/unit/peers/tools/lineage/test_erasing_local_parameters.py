@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from peers.tools.lineage.stopping import stop_using
-from swarm.sovereignty.withdrawn import WithdrawnData
+from swarm.sovereignty.withdrawn import WithdrawnData, count_withdrawals
 from swarm.storage.local_folder import PARAMETERS_NAME, local_folder
 
 DATA = WithdrawnData(id="ab", salt=b"salt", at=1.0, kind="dataset", name="reports")
@@ -29,3 +29,15 @@ def test_repeating_the_command_spares_those_that_were_trained_since(tmp_path: Pa
 
     assert stop_using(DATA, [tmp_path]).warnings == []
     assert (local_folder(tmp_path) / PARAMETERS_NAME).exists()
+
+
+def test_an_acknowledgement_spares_them_and_counts_as_no_withdrawal(tmp_path: Path) -> None:
+    store_parameters(tmp_path)
+    acknowledgement = WithdrawnData(id="cd", salt=b"", at=1.0, kind="dataset", name="")
+
+    assert stop_using(acknowledgement, [tmp_path]).warnings == []
+    assert (local_folder(tmp_path) / PARAMETERS_NAME).exists()
+    assert count_withdrawals(tmp_path) == 0
+
+    stop_using(DATA, [tmp_path])
+    assert count_withdrawals(tmp_path) == 1
