@@ -179,8 +179,11 @@ class LocalKeeper:
         if is_withdrawn:
             self._warn("data has been withdrawn since the local parameters were stored, so they start afresh")
             stored = {}
-        elif metadata is not None and base_round < metadata.round:
-            self._warn_of_rollback(base_round)
+        elif metadata is not None:
+            # A node that stops before its first round reports no withdrawals, and the file must not fall back to that.
+            self._withdrawals = metadata.withdrawals
+            if base_round < metadata.round:
+                self._warn_of_rollback(base_round)
 
         unused = self._restore(stored)
         self._remember()

@@ -465,6 +465,20 @@ def test_a_head_from_after_a_withdrawal_is_loaded(tmp_path: Path) -> None:
         second.assert_head_is(head)
 
 
+def test_a_start_without_rounds_does_not_make_the_head_look_withdrawn(tmp_path: Path) -> None:
+    with start_site(tmp_path) as first:
+        first.begin(account=Account(withdrawals=1))
+        first.train_last_round()
+    with start_site(tmp_path, labels=3) as stopped:  # the new shape makes it write the file again
+        stopped.node.stop(BASE_VALUE, 1)
+        stopped.wrap()
+
+    with start_site(tmp_path, labels=3) as restarted:
+        restarted.begin(round_number=2, account=Account(withdrawals=1))
+
+        restarted.assert_head_is(stopped.head)
+
+
 def test_a_running_loop_does_not_bring_back_an_erased_head(site: Site, caplog: LogCaptureFixture) -> None:
     site.begin()
     erase_local_parameters(site.run.state)
