@@ -362,7 +362,8 @@ class Peer:
 
         if trainer.returncode == 0:
             assert self._scratch is not None, "there was a trainer"
-            self.exported = take_export(self._scratch.path, Path(self.settings.state))
+            is_script = bool(self._training.command)
+            self.exported = take_export(self._scratch.path, Path(self.settings.state), is_script=is_script)
         if trainer.returncode in (0, NODE_GONE) or (node_failed and self._training.command):
             return ""
 
@@ -389,7 +390,7 @@ class Peer:
                     return
 
 
-def take_export(scratch: Path, state: Path) -> Path | None:
+def take_export(scratch: Path, state: Path, *, is_script: bool) -> Path | None:
     """Move the Shared Base that a trainer wrote into the state folder. Return its new folder, or None if there is none.
 
     An older export in that folder is removed. If it has a signed provenance statement, it is renamed and kept instead.
@@ -402,7 +403,7 @@ def take_export(scratch: Path, state: Path) -> Path | None:
     folder = state / EXPORT
     if not written.is_dir() or written.is_symlink():
         return None
-    if local_folder(state).exists():
+    if is_script and local_folder(state).exists():
         with disk_errors(state / LOCAL_MODEL):
             shutil.rmtree(state / LOCAL_MODEL, ignore_errors=True)
             written.rename(state / LOCAL_MODEL)

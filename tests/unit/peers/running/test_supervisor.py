@@ -41,12 +41,12 @@ def state(tmp_path: Path) -> Path:
     return folder
 
 
-def export_and_take(state: Path, weights: str) -> Path | None:
+def export_and_take(state: Path, weights: str, *, is_script: bool = False) -> Path | None:
     """Write a Shared Base as a trainer would export it, and let the supervisor take it."""
     scratch = state / "trainer"
     (scratch / "shared-base").mkdir(parents=True)
     (scratch / "shared-base" / WEIGHTS).write_text(weights)
-    return take_export(scratch, state)
+    return take_export(scratch, state, is_script=is_script)
 
 
 def test_a_signed_base_is_set_aside_when_the_peer_ends_again(state: Path) -> None:
@@ -78,17 +78,25 @@ def test_a_model_with_local_parameters_does_not_pass_for_the_shared_base(
     local_folder(state).mkdir(parents=True)
     monkeypatch.setattr("peers.running.totals.snapshot_rounds", lambda _: [3])
 
-    assert export_and_take(state, "with a head") is None
+    assert export_and_take(state, "with a head", is_script=True) is None
 
     assert not (state / "shared-base").exists()
     assert (state / LOCAL_MODEL / WEIGHTS).read_text() == "with a head"
     assert f"local parameters: {state / LOCAL_MODEL}" in describe_saved_model(state, 3, None)
 
 
+def test_the_built_in_trainer_exports_the_shared_base_beside_stored_local_parameters(state: Path) -> None:
+    local_folder(state).mkdir(parents=True)
+    export_and_take(state, "with a head", is_script=True)
+
+    assert export_and_take(state, "shared") == state / "shared-base"
+    assert (state / LOCAL_MODEL / WEIGHTS).read_text() == "with a head"
+
+
 def test_older_base_stays_if_no_new_one_was_exported(state: Path) -> None:
     export_and_take(state, "first")
 
-    assert take_export(state / "trainer", state) is None
+    assert take_export(state / "trainer", state, is_script=False) is None
     assert (state / "shared-base" / WEIGHTS).read_text() == "first"
 
 
