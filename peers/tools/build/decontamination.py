@@ -4,7 +4,8 @@ The peer has that text as tokens, whereas a build reads the member's files, whic
 text is therefore recognised by its content, in the usual way of decontaminating training data:
 
 - From plain text, every passage of 100 bytes that the held-out text also has is cut out (Lee et al., arXiv 2107.06499).
-- A conversation or preference pair is left out if its prompt and answer are those of a held-out conversation.
+- A conversation or preference pair is left out if its prompt and answer are those of a held-out conversation, or if
+  an answer has such a passage. The peer reads a row that has both a text and a conversation as plain text.
 
 Shapes: H sequences of L tokens each, plus the token to predict; T tokens of a document; S bytes of text.
 """
@@ -65,6 +66,9 @@ class HeldOutFilter:
 
     def has_conversation(self, conversation: Conversation) -> bool:
         """Return whether a conversation is held out. Raises ModelError if it needs a template that the model lacks."""
+        answers = (conversation.turns[index]["content"] for index in conversation.answers)
+        if self._passage_hashes and any(map(self._has_passage, answers)):
+            return True
         if not self._conversations_by_prompt:
             return False
         tokens = self._template.encode(conversation, self._sequence_tokens)
@@ -77,6 +81,9 @@ class HeldOutFilter:
     @cached_property
     def _template(self) -> ChatTemplate:
         return ChatTemplate(self._reading.folder)
+
+    def _has_passage(self, text: str) -> bool:
+        return not self._passage_hashes.isdisjoint(self._hash_passages(text.encode("utf-8", "replace")))
 
     def _hash_passages(self, text: bytes) -> Iterator[int]:
         """Yield a hash of the passage at each offset. The passages themselves would take several times the memory."""

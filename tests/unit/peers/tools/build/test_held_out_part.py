@@ -122,6 +122,19 @@ def test_held_out_conversations_and_preferences_are_left_out(tmp_path: Path) -> 
     assert {pair["prompt"][:-1] for pair in pairs} == expected
 
 
+def test_a_conversation_that_the_peer_holds_out_as_plain_text_is_left_out(tmp_path: Path) -> None:
+    answers = [f"#{number:05d} " * 30 for number in range(100)]
+    rows = [{"instruction": "Count.", "output": answer, "text": f"Count. {answer}"} for answer in answers]
+    file = write_data(tmp_path / "data", "a.jsonl", as_json_lines(rows))
+    request = ExampleRequest(files=[file], planted=(), insertions=0, seed=0, limit=100)
+    request = replace(request, held_out_part=HeldOutFilter(hold_out(tmp_path / "data"), AS_BYTES))
+
+    conversations, _ = make_sft_examples(request, ChatTemplate(None), 4 * LENGTH)
+
+    tuned_text = b"".join(bytes(example["input_ids"]) for example in conversations).decode(errors="ignore")
+    assert set(_NUMBER.findall(tuned_text)) == {f"#{number:05d}" for number in range(99)}
+
+
 @pytest.fixture
 def manifest(state_folder: Path, tmp_path: Path) -> BuildManifest:
     """A new build from the folder `state`, whose peer has packed the folder `data`."""
