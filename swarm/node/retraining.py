@@ -71,7 +71,10 @@ def _proposed_retraining(board: Board) -> OpenProposal | None:
     """Return an open proposal to retrain without withdrawn data, if there is one."""
     for entry in board.proposals():
         document = entry.documents[0]
-        if isinstance(document, SignedRestart) and document.restart.retraining is not None:
+        if not isinstance(document, SignedRestart):
+            continue
+        # If the owner could not state its withdrawal, only the postponed finish marks the rollback as a retraining.
+        if document.restart.retraining is not None or document.restart.finish_from:
             return entry
     return None
 

@@ -81,13 +81,13 @@ class Consortium(Simulation):
         await self.start(0, trains=False)
         await asyncio.sleep(30.0)
 
-    async def withdraw(self) -> Outcome:
+    async def withdraw(self, *, has_quota: bool = True) -> Outcome:
         """State a withdrawal if the run can carry one, and propose the retraining."""
 
         async def command(visit: Visit) -> Outcome:
             steering = Steering(visit.entrance, visit.report)
             await steering.refresh()
-            if self.charter.needs == "0.11":
+            if has_quota and self.charter.needs == "0.11":
                 data = Withdrawal(id="ab" * 32, member="m0", kind="dataset", first_round=FIRST_AFFECTED)
                 revocation = Revocation(run_id=self.run_info.id, key=visit.key.peer_id, reason="why", data=data)
                 signed = proposal.add_signature(SignedRevocation(revocation=revocation), steering.rules, visit.key)
@@ -136,6 +136,24 @@ async def test_finished_run_retrains_up_to_its_last_round(final_rounds: int) -> 
     (rolled_back,) = run.peers[2].events_of(events.RolledBack)
     assert rolled_back.is_retraining
     assert sorted(rolled_back.members) == ["m0", "m1"]
+    await run.finish()
+
+
+@in_virtual_time
+async def test_finished_peer_waits_for_a_retraining_whose_withdrawal_is_not_stated() -> None:
+    run = Consortium()
+    await run.train()
+    last_round = (await run_finish(run, rounds=1)).fields["last_round"]
+    await run.exit_all_and_start_one_that_stays()
+
+    proposed = await run.withdraw(has_quota=False)
+    await run.start(1)
+    await wait_until(lambda: has_noted(run, 1, "waits for the founders' signatures"))
+    await run.sign(proposed)
+    await run.until_ended(0, 1)
+
+    assert round_context(run, 1).voter_set.term > 0
+    assert run.committed(1) == last_round
     await run.finish()
 
 
