@@ -108,7 +108,9 @@ def _find_same(rivals: Sequence[OpenProposal], restart: Restart) -> OpenProposal
 
     def effect_of(candidate: Restart) -> tuple[object, ...]:
         withdrawals = () if candidate.retraining is None else candidate.retraining.withdrawals
-        return candidate.term, candidate.record, candidate.peers, candidate.epoch, withdrawals
+        # The round itself is not compared, because it moves with the head in a run that has no end yet.
+        postpones_finish = candidate.finish_from > 0
+        return candidate.term, candidate.record, candidate.peers, candidate.epoch, withdrawals, postpones_finish
 
     for rival in rivals:
         document = rival.documents[0]

@@ -5,11 +5,13 @@ Three members have a peer each. The members m0 and m1 must both sign a rollback,
 
 import asyncio
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
 
+from peers.cli.run.restart import _go_back
 from peers.cli.run.visit import Outcome, Visit
 from peers.tools.cli.retraining import propose_retraining
 from swarm import events
@@ -154,6 +156,21 @@ async def test_finished_peer_waits_for_a_retraining_whose_withdrawal_is_not_stat
 
     assert round_context(run, 1).voter_set.term > 0
     assert run.committed(1) == last_round
+    await run.finish()
+
+
+@in_virtual_time
+async def test_open_rollback_that_would_end_at_once_does_not_pass_for_the_retraining() -> None:
+    run = Consortium()
+    await run.train()
+    last_round = (await run_finish(run, rounds=1)).fields["last_round"]
+    await run.exit_all_and_start_one_that_stays()
+    plain = await run_as_member(run, partial(_go_back, FIRST_AFFECTED - 1, or_earlier=True))
+
+    signed = await run.sign(await run.withdraw(has_quota=False))
+
+    assert signed.fields["round"] == plain.fields["round"]
+    assert round_context(run, 0).head.rules.last_round == last_round
     await run.finish()
 
 
