@@ -74,7 +74,8 @@ class Totals:
             case events.RunEnded():
                 self.ended = event
                 self.fields.update(rounds_committed=event.round)
-            case events.RolledBack():
+            case events.RolledBack() | events.ChainSwitched():
+                # A peer that learns of a rollback through a later recovery reports only that it has switched.
                 self.ended = None
             case events.UpdateReady():
                 self._pending_tokens += event.tokens
