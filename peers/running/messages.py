@@ -308,8 +308,8 @@ def _describe_rollback(event: events.RolledBack) -> str:
     if not event.is_retraining:
         return text
     return (
-        f"{text}. It retrains without withdrawn data, which earlier exports have seen. So has a final-model in this "
-        "state folder, until the run finishes again and this peer replaces it"
+        f"{text}. It retrains without the withdrawn data. Earlier exports still depend on that data. If this state "
+        "folder has a final-model, this peer replaces it when the run finishes again"
     )
 
 

@@ -163,7 +163,7 @@ def estimate_lines(
     ]
 
     if _keeps_bases(options):
-        lines.append("up to a third of the free disk keeps older models, in case you withdraw text")
+        lines.append("it keeps older models in up to a third of the free disk, in case you withdraw text")
     if needs.frozen is not None:
         lines.append(describe_frozen(needs.frozen))
     lines += _describe_frozen_download(charter.model, findings, planned)

@@ -243,7 +243,7 @@ async def deliver_rollback(client: "Rollback", document: bytes) -> Outcome:
         lines.append("every member whose peer has exited, or runs with --no-trainer, now types its usual `join` line")
     elif client.is_finishing:
         lines.append(
-            "so does the finish: the run goes to its end again, unless you type `tapestry run finish --cancel`"
+            "the finish stays too: the run goes to its end again, unless you type `tapestry run finish --cancel`"
         )
     for withdrawal, first_round in open_withdrawals.items():
         data = f"{describe_data(withdrawal)} that {withdrawal.member} has withdrawn"

@@ -22,7 +22,7 @@ _IF_REFUSED = (
     "Type this command again to renew the proposal, or leave with `tapestry run leave`"
 )
 _CANNOT_POSTPONE = (
-    "nothing is proposed: this run admits releases before 0.11, with which its finish would end the retraining early. "
+    "nothing is proposed: this run admits releases before 0.11, which cannot put off its finish for a retraining. "
     "If it is still finishing, type `tapestry run finish --cancel`, and then this command again"
 )
 

@@ -83,9 +83,7 @@ def run_findings(charter: Charter, planned: PlannedPeer) -> list[Finding]:
     findings += _resource_findings(needs, resources)
     if resources.disk_bytes is None:
         findings.append(good("disk", f"the run needs {format_size(needs.disk_bytes)} of it"))
-    findings.append(
-        good("older models", "with data of your own, a third of the free disk may keep some for withdrawals")
-    )
+    findings.append(good("older models", "may take a third of the free disk, in case you withdraw data of your own"))
     findings.append(good("round", describe_traffic(needs, resources.link_bps)))
     return findings
 

@@ -19,7 +19,7 @@ def retraining_lines(evidence: Evidence | None, position: CardPosition, earlier:
         ]
     if earlier is not None and has_seen_withdrawn_data(earlier):
         return [
-            "it replaces the earlier final model, which had seen withdrawn data. That is now in a folder "
-            "final-model.before-N beside it: delete it, and any copies and builds of it"
+            "it replaces the earlier final model, which had seen withdrawn data. The earlier one is now in "
+            "the folder final-model.before-N: delete that folder, and any copies and builds made from it"
         ]
     return []
