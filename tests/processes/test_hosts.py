@@ -30,6 +30,12 @@ TAPESTRY_WITH_STAND_IN_DRIVER = (sys.executable, "-c", STAND_IN_DRIVER + RUN_TAP
 STAND_IN_GPU_TRAINER = shlex.join(["python", str(HERE / "trainer.py"), str(Path(__file__).with_name("stand_in.py"))])
 """A trainer that makes the system calls of a GPU's driver, and then sends random updates."""
 CASES = [pytest.param(host, cards, id=f"{host.name}-{cards}") for host in HOSTS for cards in (1, 2)]
+EVERY_HOST_AND_LAB_CASES = [
+    pytest.param(host, cards, id=f"{host.name}-{cards}", marks=LAB if cards == 2 and host != HOSTS[0] else ())
+    for host in HOSTS
+    for cards in (1, 2)
+]
+"""CI tries every host with one card, and the first with two as well."""
 FIRST_CASE_AND_LAB_CASES = [CASES[0], *(pytest.param(*case.values, id=case.id, marks=LAB) for case in CASES[1:])]
 
 
@@ -81,7 +87,7 @@ def assert_sandbox_level(peer: Peer, level: str) -> None:
         assert f'has no network (sandbox level "{level}")' in peer.stdout
 
 
-@pytest.mark.parametrize(("host", "cards"), CASES)
+@pytest.mark.parametrize(("host", "cards"), EVERY_HOST_AND_LAB_CASES)
 def test_open_text_commits_rounds(invite: str, tmp_path: Path, host: Host, cards: int) -> None:
     command = (*imitation_prefix(host.name, tmp_path, CARDS=cards), *TAPESTRY_WITH_STAND_IN_DRIVER)
     data = write_labelled_text(tmp_path / "text", host.name)

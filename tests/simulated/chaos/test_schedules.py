@@ -63,7 +63,7 @@ def test_schedules_with_timed_rounds_keep_one_state_and_recover(offset: int) -> 
     assert play(schedules.TIMED + offset).rounds >= MORE_ROUNDS
 
 
-@pytest.mark.parametrize("offset", long_after(2, [*range(8), 48]))
+@pytest.mark.parametrize("offset", long_after(2, (0, 1, 2, 5, 6, 7, 48)) + lab_after(0, (3, 4)))
 def test_schedules_under_any_rules_end_on_one_chain(offset: int) -> None:
     assert play(schedules.ANY_RULES + offset).rounds >= MORE_ROUNDS
 
@@ -75,14 +75,14 @@ def test_schedules_with_adaptive_momentum_end_on_one_chain(offset: int) -> None:
 
 
 @LONG
-@pytest.mark.parametrize("offset", range(3))
+@pytest.mark.parametrize("offset", lab_after(2, (0, 2, 1)))
 def test_schedules_with_late_threads_end_on_one_chain(offset: int) -> None:
     assert play(schedules.THREADED + offset).rounds >= MORE_ROUNDS
 
 
 @LONG
 @pytest.mark.skipif(not has_history(), reason="the sources of earlier releases come from git")
-@pytest.mark.parametrize("offset", range(4))
+@pytest.mark.parametrize("offset", lab_after(2, range(4)))
 def test_run_that_an_earlier_release_left_mid_vote_resumes(offset: int) -> None:
     assert play(schedules.UPGRADED + offset).rounds >= MORE_ROUNDS
 
