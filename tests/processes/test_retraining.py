@@ -45,7 +45,7 @@ def test_finished_consortium_retrains_and_replaces_its_final_model(cleanup: Exit
     berlin.start_peer().read(r"waits for the founders' signatures")
     for member in (berlin, paris):
         member.machine.run(fill_in(proposed.read(sign_line), member.placeholders))
-    staying.read(r"stop this peer, and start it without --no-trainer")
+    staying.read(r"stop this peer, and start it with your usual `join` line")
     paris.start_peer()
     staying.interrupt()
     madrid.start_peer()

@@ -240,7 +240,7 @@ async def deliver_rollback(client: "Rollback", document: bytes) -> Outcome:
     ]
     if client.is_finishing and restart.finish_from:
         lines.append(describe_new_end(restart, client.rules))
-        lines.append("every member whose peer has exited, or runs with --no-trainer, now types its usual `join` line")
+        lines.append("every member whose peer has exited, or runs without a trainer, now types its usual `join` line")
     elif client.is_finishing:
         lines.append(
             "the finish stays too: the run goes to its end again, unless you type `tapestry run finish --cancel`"

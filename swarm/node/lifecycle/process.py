@@ -558,7 +558,7 @@ class Node:
                 self._sink(events.Note(text=text, holds_up="peer"))
                 await engine.wait_for_restart()
                 if self._hosting is None:
-                    text = "the run goes on. To train in it, stop this peer, and start it without --no-trainer"
+                    text = "the run goes on. To train in it, stop this peer, and start it with your usual `join` line"
                     self._sink(events.Note(text=text, is_warning=True))
             if link is not None and not handover.is_over(ctx):
                 charter = engine.run_info.genesis.charter

@@ -106,7 +106,7 @@ def test_description_of_a_rollback_says_how_much_training_is_lost() -> None:
     description = describe_proposal(entry, RULES)
 
     assert "goes back to round 0, and the training of at least 7 later rounds is given up" in description
-    assert f"…{voter[-8:]} of m1 for round 1 only, and the others vote again from the next round" in description
+    assert f"round 1 is decided by …{voter[-8:]} of m1, and later rounds by all peers as usual" in description
 
 
 def test_a_signature_from_a_file_joins_the_others_and_a_false_one_does_not() -> None:

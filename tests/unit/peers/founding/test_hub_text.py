@@ -80,7 +80,7 @@ def test_only_training_files_are_downloaded_and_none_is_cached(hub: StandInHub, 
     report = pack_corpus(ADDRESS, out, *TINY_VOCABULARY)
 
     assert {file["path"] for file in report["left_out"]} == {"README.md", "dataset_infos.json", "de/test-0.jsonl"}
-    assert "(test-0.jsonl): a test or validation split" in report["stderr"]
+    assert "(de/test-0.jsonl): a test or validation split" in report["stderr"]
     assert set(hub.downloaded) == {"de/train-0.jsonl", "en/train-0.jsonl.gz"}
     assert not (tmp_path / "cache").exists()
 
