@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from peers.data.portable_tokenizer import make_tokenizer_portable
 from peers.running.state_folders import state_folder_for
 from swarm import events
 from swarm.charter import files
@@ -38,7 +37,6 @@ def temporary_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def start_run(cleanup: ExitStack, *options: str) -> str:
     """Found a run that adopts a small chat model, start its server, and return the invite."""
     make_chat_model(ADOPTED_MODEL)
-    make_tokenizer_portable(ADOPTED_MODEL)  # or every export would warn that transformers 4 cannot read it
     tapestry(
         "found", "run", "--name", "x", "--adopt", ADOPTED_MODEL, "--sequence-length=32", "--batch-size=1", *options
     )

@@ -227,6 +227,7 @@ def _next_step_lines(request: "Export") -> list[str]:
 
 
 def _print_export(request: "Export", verified: "VerifiedBase", warnings: list[str], *, as_json: bool) -> None:
+    from peers.data.portable_tokenizer import needs_transformers_5
     from peers.tools.lineage.notices import records_notice, withdrawal_fields, withdrawal_lines
 
     out = request.out
@@ -249,6 +250,11 @@ def _print_export(request: "Export", verified: "VerifiedBase", warnings: list[st
     lines = [printable(text), *withdrawal_lines(verified.withdrawals), *records_notice(out)]
     if records_notice(out) and request.dtype_of(run) != "float32":
         lines.append("Only an export with --dtype float32 also proves that its weights belong to those records.")
+    if needs_transformers_5(out):
+        lines.append(
+            "The charter pins a tokenizer that transformers 5 saved. For transformers 4, convert it with "
+            f"`tapestry export {shell_word(out)} --out DIR`."
+        )
     print_result(document, "\n".join([*lines, *_next_step_lines(request)]), as_json=as_json)
 
 

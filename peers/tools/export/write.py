@@ -16,7 +16,6 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from peers.data.portable_tokenizer import needs_transformers_5
 from peers.machine.scratch import hidden_beside
 from peers.models.card import CHARTER_COPY, model_card
 from peers.models.files import CARD_NAME, put_licences
@@ -106,11 +105,6 @@ class Export:
             suffix = f"-round-{verified.position.round}"
             warnings = convert_to_gguf(folder, scratch / "gguf", run.charter.run.name, report, suffix=suffix)
             folder = scratch / "gguf"
-        elif needs_transformers_5(folder):
-            warnings.append(
-                "the run has adopted a tokenizer that transformers 5 saved, and its charter pins those files. For "
-                f"transformers 4, convert them with `tapestry export {shell_word(self.out)} --out DIR`"
-            )
         if verified.evidence is not None:
             write_evidence(folder, verified.evidence, verified.leaves)
         self.move_into_place(folder)

@@ -20,7 +20,7 @@ from tests.programs import run_program
 from tests.unit.peers.models.chat_tokenizers import write_chat_tokenizer
 from tests.unit.peers.tools.build.inputs import make_text
 from tests.unit.peers.tools.export import describe_tokenizers
-from tests.unit.peers.tools.export.adopted_run import tapestry_json, write_adopted_state_folder
+from tests.unit.peers.tools.export.adopted_run import write_adopted_state_folder
 from tests.unit.peers.tools.export.builds import add_stage, begin_build
 from tests.unit.peers.tools.export.describe_tokenizers import describe
 
@@ -71,11 +71,11 @@ def test_a_runs_export_keeps_the_pinned_tokenizer_and_says_how_to_convert_it(che
     adopted = save_again(shutil.copytree(checkpoint, tmp_path / "adopted"))
     state = write_adopted_state_folder(tmp_path / "state", adopted)
 
-    (warning,) = tapestry_json("export", state, "--out", tmp_path / "first")["warnings"]
+    screen = tapestry("export", state, "--out", tmp_path / "first")
     tapestry("export", tmp_path / "first", "--out", tmp_path / "second")
 
     assert tokenizer_digest_of(tmp_path / "first") == tokenizer_digest_of(adopted)
-    assert f"tapestry export {tmp_path / 'first'} --out DIR" in warning
+    assert f"tapestry export {tmp_path / 'first'} --out DIR" in screen
     assert_portable(tmp_path / "second")
 
 
@@ -104,7 +104,7 @@ def test_transformers_4_makes_the_same_tokens_and_prompts(
         build = add_stage(begin_build(tmp_path / name, state))
         folders += [build / "model", tmp_path / name / "export"]
         tapestry("export", state, "--out", folders[-1])
-    # Transformers 5 has saved the adopted tokenizer, so its export needs the second step that it warns of.
+    # Transformers 5 has saved the adopted tokenizer, so its export needs the second step that it suggests.
     pinned_export = folders.pop()
     folders.append(tmp_path / "adopted" / "converted")
     tapestry("export", pinned_export, "--out", folders[-1])
