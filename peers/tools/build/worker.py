@@ -33,7 +33,6 @@ from peers.models.reading import Reading, encoder, reading_of
 from peers.models.scoring import MAX_SCORED_BYTES
 from peers.privacy.extraction import causal_score, measure
 from peers.provenance.mark import DOMAIN_KEY, SOVEREIGN, mark_weights
-from peers.tools.build.held_out_loss import HeldOutScorer
 from peers.tools.build.jobs import (
     ADAPTER_FOLDER,
     WEIGHTS_FOLDER,
@@ -266,6 +265,9 @@ def evaluate(
         reading = reading_of(Path(folder), model.config)
         bits_by_folder[folder] = language_scores(model, reading, held_out, scoring.window)
         if scoring.held_out_part is not None:
+            # This imports transformers, which must not happen before Hub kernels have been ruled out.
+            from peers.tools.build.held_out_loss import HeldOutScorer
+
             scorer = HeldOutScorer(scoring.held_out_part, reading)
             part_bits[folder] = scorer.bits_per_byte(model)
             part_bytes = scorer.scored_bytes
