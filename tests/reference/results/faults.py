@@ -213,7 +213,7 @@ def consortium_life() -> Rows:
     again. One member has planted two secrets in the text that it later withdraws.
 
     A secret's exposure is 10 bits if the model prefers it to all 1,023 alternatives, and averages 1.4 bits for a model
-    that never saw it. The times include the start of every command, on a machine that runs all hosts.
+    that never saw it. The times include the start of every command, on a busy machine that runs all hosts.
 
     The member that withdraws is the one behind NAT. The others download the clean base that its peer has kept.
     """
