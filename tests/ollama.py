@@ -3,7 +3,6 @@
 import os
 import socket
 import subprocess
-import time
 from collections.abc import Generator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -12,6 +11,7 @@ from typing import Any
 
 import httpx2
 
+from tests.processes.commands import wait_for
 from tests.programs import find_program, run_program
 
 VERSION = "0.24.0"
@@ -65,8 +65,7 @@ def serve(home: Path) -> Generator[Ollama]:
         httpx2.Client(base_url=f"http://{host}", timeout=120, trust_env=False) as client,
     ):
         try:
-            while server.poll() is None and not _is_listening(address):
-                time.sleep(0.05)
+            wait_for("Ollama's server", lambda: server.poll() is not None or _is_listening(address))
             yield Ollama(client, env)
         finally:
             server.terminate()  # unlike a kill, this also ends the processes that hold its models

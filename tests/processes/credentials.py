@@ -45,6 +45,17 @@ licence = "CC0-1.0"
 language = "de"
 uses = ["shared-base"]
 """
+DATASET_TABLE = """
+[[dataset]]
+name = "{name}"
+files = ["{name}.txt"]
+label = "open"
+residency = "DE"
+licence = "CC0-1.0"
+language = "de"
+uses = ["shared-base"]
+"""
+"""A policy's entry for the open text in the file `{name}.txt`."""
 
 
 @dataclass(frozen=True)

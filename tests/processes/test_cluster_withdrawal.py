@@ -12,21 +12,11 @@ from swarm import events
 from tests.long import LAB
 from tests.processes.charters import SHORT_ROUNDS, write_model_config
 from tests.processes.commands import STAND_IN_TRAINER, Peer, RunningCommand, run_json, unwrap, wait_for_bootstrap
-from tests.processes.credentials import write_labelled_text
+from tests.processes.credentials import DATASET_TABLE, write_labelled_text
 from tests.processes.examples import CLUSTER_JOB_EXAMPLE
 from tests.processes.starting import start_bootstrap, start_join, start_script
 
 TORCHRUN = (sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1")
-DATASET_TABLE = """
-[[dataset]]
-name = "{name}"
-files = ["{name}.txt"]
-label = "open"
-residency = "DE"
-licence = "CC0-1.0"
-language = "de"
-uses = ["shared-base"]
-"""
 
 
 class Consortium:

@@ -11,19 +11,8 @@ from swarm import events
 from swarm.sovereignty.sessions import read_sessions
 from tests.processes.charters import new_key, write_model_config, write_open_charter
 from tests.processes.commands import STAND_IN_TRAINER, arguments_of, run_json, unwrap, wait_for_address
-from tests.processes.credentials import write_labelled_text
+from tests.processes.credentials import DATASET_TABLE, write_labelled_text
 from tests.processes.starting import start_bootstrap, start_peer
-
-DATASET_TABLE = """
-[[dataset]]
-name = "{name}"
-files = ["{name}.txt"]
-label = "open"
-residency = "DE"
-licence = "CC0-1.0"
-language = "de"
-uses = ["shared-base"]
-"""
 
 
 def write_policy(data: Path, *data_sets: str) -> None:
