@@ -19,6 +19,8 @@ from peers.demo.text.debian import unpack
 
 _ONE_PAGE_IN = 8
 """One in this many pages is held out."""
+_FOR_TRAINING = 'uses = ["shared-base", "sovereign-build"]\nrequire_held_out = false'
+_FOR_EVALUATION = 'uses = ["evaluation"]'
 _ANSWER_CHARACTERS = range(25, 181)
 _TERM_CHARACTERS = range(2, 41)
 _ENTRY = re.compile(r"^\.TP.*\n([^.\n].*)\n((?:[^.\n].*\n)+)(?=\.(?:TP|PP|IP|SH|SS|RE)\b)", re.MULTILINE)
@@ -80,12 +82,12 @@ def write_conversations(folder: Path) -> dict[str, Texts]:
     """Writes `folder/MEMBER` and `folder/held-out/MEMBER`, each with a policy. Returns the pairs by member."""
     texts = fetch_conversations()
     for member in MEMBERS:
-        for place, pairs, use in (
-            (folder / member.name, texts[member.name].train, "shared-base"),
-            (folder / "held-out" / member.name, texts[member.name].held_out, "evaluation"),
+        for place, pairs, terms in (
+            (folder / member.name, texts[member.name].train, _FOR_TRAINING),
+            (folder / "held-out" / member.name, texts[member.name].held_out, _FOR_EVALUATION),
         ):
             write_rows(place, member, pairs)
-            (place / "policy.toml").write_text(_policy(member, use))
+            (place / "policy.toml").write_text(_policy(member, terms))
     write_rows(folder / LATECOMER.name, LATECOMER, fetch_conversations((LATECOMER,))[LATECOMER.name].train)
     return texts
 
@@ -157,12 +159,12 @@ def _shorten(paragraph: str) -> str:
     return paragraph[: max((end for end in ends if end < _ANSWER_CHARACTERS.stop), default=0)]
 
 
-def _policy(member: Member, use: str) -> str:
+def _policy(member: Member, terms: str) -> str:
     """Return a member's policy. `sovereign` text stays in its country, and only sums of updates cross a border."""
     return (
         f'version = 2\n\n[[dataset]]\nname = "{member.name} conversations"\nfiles = ["*.jsonl"]\nlabel = "sovereign"\n'
         f'residency = "{member.country}"\nlicence = "GPL-3.0-or-later"\nlanguage = "{member.language}"\n'
-        f'uses = ["{use}"]\n'
+        f"{terms}\n"
     )
 
 
