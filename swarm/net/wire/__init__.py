@@ -12,6 +12,7 @@ from swarm.net.wire.codec import *
 from swarm.net.wire.frame import *
 from swarm.net.wire.governance import *
 from swarm.net.wire.requests import *
+from swarm.net.wire.scores import *
 from swarm.net.wire.servers import *
 from swarm.net.wire.spot_checks import *
 from swarm.net.wire.statements import *
