@@ -11,6 +11,7 @@ It exchanges messages with its node, always between two steps. A round goes like
 This file decides when these things happen, and `local_model.py` does the work on the weights. `weight_checks.py` stops
 a loop that has loaded weights instead of training them, and `last_steps.py` plans for a loop that ends before its run.
 Local parameters take no part in rounds, and `local_keeper.py` only needs to hear of each base and of the end.
+`evaluation.py` scores bases on the peer's own data.
 
 In the charter's mode `gradient`, the inner optimizer makes no steps, and the update is the mean of the gradients.
 
@@ -19,8 +20,8 @@ that one round averages. The suffix `_N` marks a vector of the whole model.
 """
 
 import logging
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Collection, Generator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from enum import Enum, auto
 from typing import Any, SupportsFloat, TypeVar
 
@@ -32,6 +33,7 @@ from torch.utils.hooks import RemovableHandle
 from swarm.charter.manifest import RateDecay, Reduce, Training
 from swarm.clock import process_s
 from swarm.diloco.buffers import Buffers
+from swarm.diloco.evaluation import Evaluation, Evaluations, read_metrics
 from swarm.diloco.hyperparameters import apply_outer_step_limits
 from swarm.diloco.last_steps import TOO_SHORT, LastSteps, RoundWait
 from swarm.diloco.local_keeper import LocalKeeper
@@ -136,6 +138,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
         )
         self._weight_checks = WeightChecks(self._model, ranks)
         self._local_keeper = local_keeper
+        self._evaluations = Evaluations(self._holding_base, end, ranks, self._model.fragments.count)
 
         # The current round.
         self._round = 0
@@ -288,16 +291,56 @@ class SwarmOptimizer(torch.optim.Optimizer):
         if self._round > self._evaluated_round and current_pass == evaluated_pass:
             return None
         self._evaluated_round = self._round
-
-        module = self._model.module
-        model_holds_base = self.steps == 0 and fragments == 1 and self._is_update_awaited
-        if model_holds_base:
-            try:
-                return fn(module)
-            finally:
-                drop_gathered_weights(module)
-        with self._model.temporarily_load(self._model.base_N):
+        with self._holding_base() as module:
             return fn(module)
+
+    @contextmanager
+    def _holding_base(self) -> Generator[nn.Module]:
+        """Let the model hold the newest Shared Base for the duration of a `with` block."""
+        is_unchanged = self.steps == 0 and self._model.fragments.count == 1 and self._is_update_awaited
+        is_restored = self.is_finished and not self._has_stepped_alone
+        if is_unchanged or is_restored:
+            try:
+                yield self._model.module
+            finally:
+                drop_gathered_weights(self._model.module)
+        else:
+            with self._model.temporarily_load(self._model.base_N) as module:
+                yield module
+
+    def add_metrics(
+        self,
+        evaluate: Callable[[nn.Module], Mapping[str, Any]],
+        *,
+        higher_is_better: bool | Collection[str] = False,
+        every: int | None = None,
+    ) -> None:
+        """Follow your own metrics of the Shared Base, which `tapestry status` shows at the start and now.
+
+        Args:
+            evaluate: Takes the model, and returns a dict of up to 32 named metrics. Each is a number, or better one
+                number for each example in a fixed order, which gives a confidence interval. It is called now, for
+                later bases, and for the last one, in evaluation mode and without gradients. All ranks call it, and
+                the first one's result counts.
+            higher_is_better: True if that holds for all these metrics, or the names of those for which it does.
+            every: The rounds between two calls. By default, enough to keep them below 2 % of the loop's time.
+
+        Raises:
+            TypeError: `evaluate` returns something else.
+            ValueError: `every` is less than 1.
+        """
+        if every is not None and every < 1:
+            raise ValueError(f"every is a number of rounds and must be at least 1, not {every}")
+        self.add_evaluation(lambda model: read_metrics(evaluate(model), higher_is_better=higher_is_better), every)
+
+    def add_evaluation(self, evaluate: Evaluation, every: int | None = None) -> None:
+        """Like `add_metrics`, for the built-in trainer, which also knows each score's data set and sample."""
+        self._evaluations.add(evaluate, every, self.final_round if self.is_finished else self._round - 1)
+        self._pace.exclude_wait()
+
+    def _evaluate_if_due(self) -> None:
+        if not self.is_finished and self._evaluations.run_due(self._round - 1):
+            self._pace.exclude_wait()
 
     def of_base(self, look: Callable[[nn.Module], T]) -> T | None:
         """The former name of `evaluate_base`."""
@@ -371,6 +414,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
             self._handle_between_steps(message)
         self._hand_over_if_due()
         self._wait_if_ahead_of_budget()
+        self._evaluate_if_due()
 
     def idle(self, seconds: float) -> bool:
         """Wait up to `seconds` for the node while your loop cannot train. Return False once the node has stopped.
@@ -404,6 +448,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
         is_due = message is None or self._request is _UpdateRequest.NOW
         if not self.is_finished and self._is_update_awaited and is_due:
             self._hand_over()
+        self._evaluate_if_due()
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         self.inner.zero_grad(set_to_none)
@@ -543,6 +588,8 @@ class SwarmOptimizer(torch.optim.Optimizer):
                     self._local_keeper.on_stop(message)
                 if self._last_steps is not None:
                     self._last_steps.on_account(message.account)
+                if message.wants_scores:
+                    self._evaluations.answer_stop(message.round)
             case _:
                 pass  # the message is outdated, because it crossed one of ours on the way
 
@@ -558,6 +605,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
         self._begin_round(base)
         if base.is_final:
             self._evaluated_round = base.round
+            self._evaluations.run_for_last_record(base.round - 1)
             self.at_final_base()
 
         if self._last_steps is not None:  # the loop has ended, so `finish` decides about further updates
@@ -646,9 +694,11 @@ class SwarmOptimizer(torch.optim.Optimizer):
             if self._ranks.is_first:
                 last_steps.warn_if_lost(self.final_round)
 
-        # This needs all ranks, so it must not follow an exception that may have reached only one.
+        # The rest needs all ranks, so it must not follow an exception that may have reached only one.
         if self._local_keeper is not None and not has_node_stopped:
             self._local_keeper.on_end()
+        if not has_node_stopped and not self._ranks.any(condition=self.is_interrupted):
+            self._evaluations.run_all(self.final_round)
 
     def _hand_over_last_steps(self, last_steps: LastSteps) -> None:
         """Serve the node until no steps are left to hand over or to wait for, or until a wait has taken too long."""

@@ -7,18 +7,18 @@ base. Significance comes from a one-sided paired t-test over pieces of the data.
 import math
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from statistics import NormalDist, fmean, stdev
+from statistics import fmean
 
 from swarm.chain.quality import MAX_CHANGE_PERCENT
+from swarm.telemetry.paired import paired_interval
 from swarm.vector.grid import Readable
 
 Losses = float | tuple[float, ...]
 """One loss, or the losses of several pieces of the data. The pieces are the same for every base."""
 Score = Callable[[Readable], Awaitable[Losses | None]]
 """Computes the held-out loss of a base (float32 [N]). It is infinite instead of NaN, and None without held-out data."""
-_MIN_PIECES = 4
-_CONFIDENCE = 0.99
-"""The confidence with which a change above the tolerance is distinguished from chance."""
+_CONFIDENCE = 0.98
+"""The confidence of a two-sided interval, which tells a change above the tolerance from chance with 99 %."""
 
 
 @dataclass(frozen=True)
@@ -93,14 +93,8 @@ def _margin_of_error(before: Losses, after: Losses) -> float:
     """Return how far chance may have moved the mean difference, or 0 if there are too few pieces to tell."""
     if not (isinstance(before, tuple) and isinstance(after, tuple)) or len(before) != len(after):
         return 0.0
-    pieces = len(before)
-    if pieces < _MIN_PIECES:
+    interval = paired_interval(before, after, confidence=_CONFIDENCE)
+    if interval is None:
         return 0.0
-    differences = [new - old for old, new in zip(before, after, strict=True)]
-    return _t_quantile(pieces - 1) * stdev(differences) / math.sqrt(pieces)
-
-
-def _t_quantile(degrees: int) -> float:
-    """Approximate the quantile of Student's t by the first terms of its expansion around the normal distribution."""
-    z = NormalDist().inv_cdf(_CONFIDENCE)
-    return z + (z**3 + z) / (4 * degrees) + (5 * z**5 + 16 * z**3 + 3 * z) / (96 * degrees**2)
+    low, high = interval
+    return (high - low) / 2

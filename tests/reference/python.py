@@ -24,6 +24,7 @@ _OPTIMIZER_HOOKS = (
     "score_with",
     "score_pieces_with",
     "handed_over",
+    "add_evaluation",
     "at_final_base",
     "base_N",
     "stored_base_N",

@@ -84,6 +84,7 @@ from swarm.node.sinks.services import Services
 from swarm.node.spot_checks.coordinator import SpotCheckCoordinator
 from swarm.node.training.link import NodeEnd
 from swarm.node.training.messages import Account, Restore
+from swarm.node.training.own_scores import OwnScores
 from swarm.node.training.reports import Reports
 from swarm.node.training.shared_vectors import SharedVectors
 from swarm.node.training.spending import PrivateTraining
@@ -138,11 +139,14 @@ class Node:
         """This peer's published figures, once the run is known."""
         self._board: Board | None = None
         """The open proposals, once the engine has started. A volunteer sees none."""
+        self._scores = OwnScores(config, self._sink)
         self._withdrawals = WithdrawalGuard(config, lambda: self._current_run().rules)
         self._services = Services(config, self._ledger, self._note)
         # `dp` holds the settings for differential privacy, if this peer trains with it.
         self._private = None if config.dp is None else PrivateTraining(config.dp, self._state, self._sink)
-        self._reports = Reports(self._sink, self._ledger, self._startup, self._private, is_gateway=config.is_gateway)
+        self._reports = Reports(
+            self._sink, self._ledger, self._startup, self._private, is_gateway=config.is_gateway, scores=self._scores
+        )
         self._tasks: list[asyncio.Task[None]] = []
         """The tasks that run beside the rounds. The node stops as soon as one of them ends."""
         self.stopping = Stopping(self._state, self._sink)
@@ -587,6 +591,7 @@ class Node:
 
     def _sink(self, event: events.AnyEvent) -> None:
         """Log an event, and pass it to everything that derives figures from events."""
+        self._scores.see(event)
         self._log(event)
         if self._status is not None:
             self._status.see(unix_s(), event)

@@ -105,6 +105,7 @@ class Stopping:
             if link is not None and not listening.done():
                 await cancel_all(rounds)
                 await self._stop_trainer(link.stop(engine.head, reason, TRAINER_STOP_LIMIT_S), listening)
+                await self._wait_for_last_scores(link, listening, stop_request)
 
             is_final = run_ended is not None and run_ended.is_final
             if is_final or handover.ends_as_planned(engine.ctx):
@@ -149,6 +150,16 @@ class Stopping:
             self._sink(events.Note(text=text, holds_up="peer"))
             await asyncio.wait((stopping, listening), return_when=asyncio.FIRST_COMPLETED)
         await cancel_all(stopping)
+
+    async def _wait_for_last_scores(self, link: NodeEnd, *interruptions: asyncio.Task[Any]) -> None:
+        """Wait while the trainer scores the last Shared Base, unless one of the `interruptions` ends first."""
+        scoring = asyncio.create_task(link.has_last_scores.wait())
+        tasks = (scoring, *interruptions)
+        done, _ = await asyncio.wait(tasks, timeout=_SLOW_TRAINER_S, return_when=asyncio.FIRST_COMPLETED)
+        if not done:
+            self._sink(events.Note(text="the trainer scores the last Shared Base", holds_up="peer"))
+            await asyncio.wait(tasks, timeout=TRAINER_STOP_LIMIT_S, return_when=asyncio.FIRST_COMPLETED)
+        await cancel_all(scoring)
 
 
 def _raise_failures(tasks: Sequence[asyncio.Task[Any]], stop_request: asyncio.Task[Any]) -> None:

@@ -79,9 +79,9 @@ class ControlSocket:
             self._unsent += data
             self._flush()
 
-    def grant(self) -> None:
+    def grant(self, size_bytes: int = BUDGET_BYTES_PER_BASE) -> None:
         """Allow the bytes for the trainer's report on a base that it has been given."""
-        self._budget.grant(BUDGET_BYTES_PER_BASE)
+        self._budget.grant(size_bytes)
 
     def _flush(self) -> None:
         """Send as much as the socket takes, and arrange to be called again if anything is left."""

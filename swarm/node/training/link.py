@@ -25,7 +25,7 @@ from swarm.charter.manifest import SecureSum
 from swarm.clock import process_s
 from swarm.errors import ModelError, NetworkError
 from swarm.node.training import messages
-from swarm.node.training.control import ControlSocket
+from swarm.node.training.control import BUDGET_BYTES, ControlSocket
 from swarm.node.training.interface import Update
 from swarm.node.training.shared_vectors import SharedVectors
 from swarm.node.training.spending import PrivacySettings
@@ -124,6 +124,11 @@ class NodeEnd:
         """The answer to the latest `Score` request."""
         self._score_number = 0
         """The number of the latest `Score` request. Answers to earlier ones are ignored."""
+        self._has_measured = False
+        """Whether the trainer scores bases on its own data."""
+        self.has_last_scores = asyncio.Event()
+        """Set except while the trainer scores the base that `stop` has sent it."""
+        self.has_last_scores.set()
 
         self._pinned_bases: list[StoredVector] = []
         """The pinned bases, oldest first. The trainer may need the older ones until it has moved to the newest."""
@@ -207,6 +212,10 @@ class NodeEnd:
                 self._on_released()
             case messages.Scored():
                 self._on_scored(message)
+            case messages.Measured():
+                self._has_measured = True
+            case messages.Evaluated():
+                self.has_last_scores.set()
             case _:
                 pass
 
@@ -346,7 +355,12 @@ class NodeEnd:
         with head.base_N.pin() as base_N, suppress(TimeoutError):
             async with asyncio.timeout(limit_s):
                 await self.release()
-                await self._send_with_base(messages.Stop(head.round, reason), base_N)
+                # A person who stops the peer should not have to wait for scores. Its next start makes them.
+                wants_scores = self._has_measured and reason == messages.LAST_ROUND
+                await self._send_with_base(messages.Stop(head.round, reason, wants_scores=wants_scores), base_N)
+                if wants_scores:
+                    self.has_last_scores.clear()
+                    self.control.grant(BUDGET_BYTES)
 
     def _write(self, message: messages.FromNode) -> None:
         self.control.write(msgspec.json.encode(message) + b"\n")

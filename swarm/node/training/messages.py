@@ -4,6 +4,8 @@ The trainer has the data but no network, so it could try to hide data in its rep
 figures. Under differential privacy, it also removes those that depend on private examples.
 """
 
+from typing import Annotated
+
 import msgspec
 
 from swarm import events
@@ -12,6 +14,7 @@ from swarm.errors import ModelError
 from swarm.net.wire import MAX_ROUND
 from swarm.sovereignty.privacy import Receipt
 from swarm.storage.restores import LostPrivacy
+from swarm.telemetry.scores import MAX_MAGNITUDE, MAX_NAME_CHARACTERS, MAX_PIECES, is_valid_name
 from swarm.vector.outer import OuterStep
 
 MAX_REPORT_BYTES = 4096
@@ -20,6 +23,9 @@ LAST_ROUND = "the last round is done"
 """The reason in a `Stop` that nobody has asked for."""
 _SIGNIFICANT_DIGITS = 4
 """The precision of figures that are only displayed or estimated. A trainer can hide little in so few digits."""
+_Count = Annotated[int, msgspec.Meta(ge=1, le=MAX_ROUND)]
+_Score = Annotated[float, msgspec.Meta(ge=-MAX_MAGNITUDE, le=MAX_MAGNITUDE)]
+_ShortText = Annotated[str, msgspec.Meta(max_length=MAX_NAME_CHARACTERS)]
 
 
 class Message(msgspec.Struct, frozen=True, tag=True, tag_field="t", forbid_unknown_fields=True):
@@ -130,6 +136,29 @@ class HeldOut(Message, frozen=True):
     """The loss in nats per token, or None if it is not finite."""
     is_shared: bool = False
     """Whether the text is the run's held-out text, which all peers score."""
+
+
+class Measured(Message, frozen=True, kw_only=True, omit_defaults=True):
+    """A base's score on one data set, exam or metric. `swarm.storage.scores` explains the fields."""
+
+    round: Annotated[int, msgspec.Meta(ge=0, le=MAX_ROUND)]
+    name: str
+    kind: events.ScoreKind = "metric"
+    language: _ShortText = ""
+    dataset: str = ""
+    higher_is_better: bool = False
+    sample: _ShortText = ""
+    examples: _Count
+    pieces: Annotated[tuple[_Score, ...], msgspec.Meta(min_length=1, max_length=MAX_PIECES)]
+    weights: tuple[_Count, ...]
+
+    def __post_init__(self) -> None:
+        if len(self.pieces) != len(self.weights) or not is_valid_name(self.name):
+            raise ValueError("a score needs a printable name, and a weight for each piece")
+
+
+class Evaluated(Message, frozen=True):
+    """The trainer has sent all the scores that `Stop` has asked for."""
 
 
 class Scored(Message, frozen=True):
@@ -247,6 +276,8 @@ class Stop(Message, frozen=True):
     reason: str
     table: bytes = b""
     account: Account = Account()
+    wants_scores: bool = False
+    """Whether the node waits for the scores of this base, and for `Evaluated`."""
 
 
 FromTrainer = (
@@ -262,6 +293,8 @@ FromTrainer = (
     | UpdateMade
     | HeldBack
     | HeldOut
+    | Measured
+    | Evaluated
     | Scored
     | Released
 )
@@ -298,16 +331,19 @@ def read_report(line: bytes) -> FromTrainer:
     if isinstance(message, Progress | UpdateMade):
         if not 0 <= message.tokens <= MAX_ROUND:
             raise ModelError(f"the trainer says that it has seen {message.tokens} tokens")
-        loss = None if message.loss is None else _round_figure(message.loss)
-        return msgspec.structs.replace(message, loss=loss, tokens_per_s=_round_figure(message.tokens_per_s))
+        loss = None if message.loss is None else round_figure(message.loss)
+        return msgspec.structs.replace(message, loss=loss, tokens_per_s=round_figure(message.tokens_per_s))
     if isinstance(message, Scored | HeldOut) and message.loss is not None:
-        return msgspec.structs.replace(message, loss=_round_figure(message.loss))
+        return msgspec.structs.replace(message, loss=round_figure(message.loss))
+    if isinstance(message, Measured):
+        return msgspec.structs.replace(message, pieces=tuple(map(round_figure, message.pieces)))
     if isinstance(message, Imported):
-        return Imported(_round_figure(message.seconds))
+        return Imported(round_figure(message.seconds))
     return message
 
 
-def _round_figure(value: float) -> float:
+def round_figure(value: float) -> float:
+    """Return a figure with as many digits as the node accepts."""
     return float(f"{value:.{_SIGNIFICANT_DIGITS}g}")
 
 

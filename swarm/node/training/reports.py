@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 from swarm import events
 from swarm.node.lifecycle.startup import Startup
 from swarm.node.training import messages
+from swarm.node.training.own_scores import OwnScores
 from swarm.node.training.spending import PrivateTraining
 from swarm.sandbox.levels import UNCONFINED, cluster_level, format_option
 from swarm.sovereignty.gate import Gate
@@ -27,7 +28,9 @@ class Reports:
         private: PrivateTraining | None,
         *,
         is_gateway: bool = False,
+        scores: OwnScores | None = None,
     ) -> None:
+        self._scores = scores
         self._is_gateway = is_gateway
         self._sink = sink
         self._ledger = ledger
@@ -74,6 +77,8 @@ class Reports:
                 self._on_update(message)
             case messages.HeldOut():
                 self._on_held_out(message)
+            case messages.Measured() if self._scores is not None:
+                self._scores.record(message)
             case _:
                 pass
 

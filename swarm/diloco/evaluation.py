@@ -1,0 +1,162 @@
+"""Decides when a trainer scores the Shared Base on its own data, and runs the functions that do so.
+
+An *evaluation* is a function that returns measurements of a model. It runs for the first base and for the last. In
+between it runs at the user's interval, or else as often as its share of the trainer's time allows. It then prefers
+round numbers that are multiples of a power of two, so that members with different speeds still score the same bases.
+
+A round averages one fragment of the model, and a *pass* is one round for each fragment. Intervals count whole passes.
+"""
+
+import math
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, suppress
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import nn
+
+from swarm.clock import process_s
+from swarm.diloco.ranks import Ranks
+from swarm.errors import NetworkError
+from swarm.node.training.link import TrainerEnd
+from swarm.node.training.measurements import Measurement as Measurement
+from swarm.node.training.measurements import MeasurementSender
+from swarm.node.training.messages import Evaluated, FromTrainer
+
+TIME_SHARE = 0.015
+"""The share of a trainer's time for all evaluations without an interval. This leaves some of 2 % for the last base."""
+
+Evaluation = Callable[[nn.Module], Iterable[Measurement]]
+
+
+@dataclass
+class _Scheduled:
+    """An evaluation, with its last run."""
+
+    evaluate: Evaluation
+    every_passes: int | None
+    round: int = -1
+    duration_s: float = 0.0
+    ended_s: float = 0.0
+
+
+class Evaluations:
+    """A trainer's evaluations. All ranks make the same calls, with the number of the round that produced the base."""
+
+    def __init__(
+        self, load_base: Callable[[], AbstractContextManager[nn.Module]], end: TrainerEnd, ranks: Ranks, fragments: int
+    ) -> None:
+        """`load_base` returns a context in which the model holds the newest Shared Base."""
+        self._load_base = load_base
+        self._end = end
+        self._ranks = ranks
+        self._fragments = fragments
+        self._sender = MeasurementSender(self._send)
+        self._scheduled: list[_Scheduled] = []
+        self._seen_round = -1
+
+    def add(self, evaluate: Evaluation, every_rounds: int | None, round_number: int) -> None:
+        """Add an evaluation, and run it on the current base."""
+        every_passes = None if every_rounds is None else math.ceil(every_rounds / self._fragments)
+        scheduled = _Scheduled(evaluate, every_passes)
+        self._run([scheduled], round_number)
+        self._scheduled.append(scheduled)
+
+    def run_due(self, round_number: int) -> bool:
+        """Run the evaluations that are due if the base is a new one, and return whether there were any."""
+        if round_number == self._seen_round:
+            return False
+        self._sender.on_base()
+        # Clocks differ between ranks, so the first one decides.
+        due = [each for each in self._scheduled if self._ranks.broadcast(self._is_due(each, round_number))]
+        self._seen_round = round_number
+        self._run(due, round_number)
+        return bool(due)
+
+    def run_for_last_record(self, round_number: int) -> None:
+        """Score the final model while the run's last record waits, which leaves time only for the quick evaluations."""
+        self._seen_round = round_number
+        self._run([each for each in self._scheduled if each.every_passes == 1], round_number)
+
+    def run_all(self, round_number: int) -> None:
+        """Run all evaluations that have not scored this base yet."""
+        self._run([each for each in self._scheduled if each.round != round_number], round_number)
+
+    def answer_stop(self, round_number: int) -> None:
+        """Score the last base for a node that waits for that before it ends."""
+        self._sender.on_stop()
+        self.run_all(round_number)
+        self._send(Evaluated())
+
+    def _is_due(self, scheduled: _Scheduled, round_number: int) -> bool:
+        if round_number < scheduled.round:  # the run was rolled back
+            return True
+        current_pass = round_number // self._fragments
+        scored_pass = scheduled.round // self._fragments
+        if current_pass == scored_pass or not self._sender.has_room:
+            return False
+        if scheduled.every_passes is not None:
+            return _reaches_multiple(scored_pass, current_pass, scheduled.every_passes)
+
+        share = TIME_SHARE / sum(each.every_passes is None for each in self._scheduled)
+        if scheduled.duration_s > share * (process_s() - scheduled.ended_s):
+            return False
+        power_of_two = 2 ** math.floor(math.log2(current_pass - scored_pass))
+        return _reaches_multiple(self._seen_round // self._fragments, current_pass, power_of_two)
+
+    def _run(self, evaluations: Sequence[_Scheduled], round_number: int) -> None:
+        for scheduled in evaluations:
+            began_s = process_s()
+            with self._load_base() as model, _evaluation_mode(model):
+                measurements = list(scheduled.evaluate(model))
+            if self._ranks.is_first:
+                for measurement in measurements:
+                    self._sender.send(round_number, measurement)
+            scheduled.round = round_number
+            scheduled.ended_s = process_s()
+            scheduled.duration_s = scheduled.ended_s - began_s
+
+    def _send(self, message: FromTrainer) -> None:
+        # The node may have sent `Stop` and ended meanwhile. If it has ended otherwise, the next read raises.
+        with suppress(NetworkError):
+            self._end.send(message)
+
+
+def _reaches_multiple(earlier: int, current: int, divisor: int) -> bool:
+    """Return whether a multiple lies after `earlier` and up to `current`. A slow trainer does not get every base."""
+    return current // divisor > earlier // divisor
+
+
+@contextmanager
+def _evaluation_mode(model: nn.Module) -> Generator[None]:
+    """Turn off dropout and gradients. Each module then gets its own mode back, since a loop may keep some frozen."""
+    modes = {module: module.training for module in model.modules()}
+    model.eval()
+    try:
+        with torch.no_grad():
+            yield
+    finally:
+        for module, was_training in modes.items():
+            module.training = was_training
+
+
+def read_metrics(metrics: Any, *, higher_is_better: bool | Collection[str]) -> Iterator[Measurement]:
+    """Yield a measurement for each metric that a user's function has returned.
+
+    Raises:
+        TypeError: That is not a mapping from names to numbers.
+    """
+    if not isinstance(metrics, Mapping):
+        raise TypeError(f'the function of add_metrics must return a dict such as {{"loss": 2.5}}, not {type(metrics)}')
+    if isinstance(higher_is_better, str):
+        higher_is_better = [higher_is_better]
+
+    named: dict[object, Any] = {**metrics}
+    for name, value in named.items():
+        try:
+            values_N = torch.as_tensor(value, dtype=torch.float64, device="cpu").flatten()
+        except (TypeError, ValueError, RuntimeError):
+            raise TypeError(f"the metric {name!r} must be a number, or one number for each example") from None
+        is_higher_better = higher_is_better if isinstance(higher_is_better, bool) else name in higher_is_better
+        yield Measurement(name=str(name), values=values_N.numpy().tolist(), higher_is_better=is_higher_better)

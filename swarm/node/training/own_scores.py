@@ -1,0 +1,75 @@
+"""Adds the trainer's scores to the series in the state folder, and reports each as an event. Nothing is sent here."""
+
+from contextlib import suppress
+from pathlib import Path
+
+from swarm import events
+from swarm.errors import StateError
+from swarm.node.lifecycle.config import NodeConfig
+from swarm.node.training.messages import Measured
+from swarm.sovereignty.uses import Privacy
+from swarm.storage.scores import Point, Series, read_scores, write_scores
+from swarm.telemetry.scores import MAX_SERIES, title_of
+
+
+class OwnScores:
+    """This peer's series of scores. Pass every event of its node to `see`."""
+
+    def __init__(self, config: NodeConfig, sink: events.Sink) -> None:
+        self._config = config
+        self._state = Path(config.state)
+        self._sink = sink
+        self._series = {(series.kind, series.name): series for series in read_scores(self._state)}
+
+    def record(self, message: Measured) -> None:
+        """Store and report a score of the trainer."""
+        if not self._is_acceptable(message):
+            return
+        series = Series(
+            name=message.name,
+            kind=message.kind,
+            language=message.language,
+            dataset=message.dataset,
+            higher_is_better=message.higher_is_better,
+            sample=message.sample,
+            examples=message.examples,
+            weights=message.weights,
+            points=(Point(message.round, message.pieces),),
+        )
+        key = (series.kind, series.name)
+        earlier = self._series.get(key)
+        if earlier is not None and series.has_same_sample(earlier):
+            series = series.after(earlier)
+        elif earlier is not None:
+            text = f"{title_of(series.latest)}: the examples have changed, so the comparison starts again from here"
+            self._sink(events.Note(text=text, is_warning=True))
+
+        self._forget_removed_datasets()
+        if key not in self._series and len(self._series) >= MAX_SERIES:
+            stalest = min(self._series, key=lambda other: self._series[other].points[-1].round)
+            del self._series[stalest]
+        self._series[key] = series
+        self._save()
+        self._sink(series.latest)
+
+    def see(self, event: events.AnyEvent) -> None:
+        """Forget the scores of rounds that the run has abandoned."""
+        if isinstance(event, events.ChainSwitched) and self._series:
+            shortened = {key: series.up_to(event.fork_round) for key, series in self._series.items()}
+            self._series = {key: series for key, series in shortened.items() if series is not None}
+            self._save()
+
+    def _is_acceptable(self, message: Measured) -> bool:
+        """Return whether the node may know a score. No privacy budget accounts for one on protected examples."""
+        if self._config.dp is None:
+            return True
+        unprotected = {data.name for data in self._config.held_out_data if data.privacy is not Privacy.DP}
+        return message.dataset in unprotected
+
+    def _forget_removed_datasets(self) -> None:
+        datasets = {"", *(data.name for data in (*self._config.data, *self._config.held_out_data))}
+        self._series = {key: series for key, series in self._series.items() if series.dataset in datasets}
+
+    def _save(self) -> None:
+        with suppress(StateError):  # The rounds report a full disk, and the next score saves all series again.
+            write_scores(self._state, list(self._series.values()))
