@@ -18,7 +18,7 @@ The callback is for runs that average weights (`diloco`). In `gradient` mode no 
 """
 
 import logging
-from collections.abc import Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -108,6 +108,8 @@ class TapestryCallback(TrainerCallback):
         self._run = run
         self._local = read_patterns(local)
         self._optimizer: SwarmOptimizer | None = None
+        self._metrics: list[Callable[[SwarmOptimizer], None]] = []
+        """Each adds some metrics to the optimizer, which exists only once training begins."""
         self._counter: TokenCounter | None = None
         """Counts tokens if the Trainer does not."""
         self._fresh_batches: FreshBatches | None = None
@@ -122,6 +124,18 @@ class TapestryCallback(TrainerCallback):
     def final_round(self) -> int:
         """The number of rounds that the Shared Base in the model has been through, once training has ended."""
         return 0 if self._optimizer is None else self._optimizer.final_round
+
+    def add_metrics(
+        self,
+        evaluate: Callable[[torch.nn.Module], Mapping[str, Any]],
+        *,
+        higher_is_better: bool | Collection[str] = False,
+        every: int | None = None,
+    ) -> None:
+        """Follow your own metrics of the Shared Base, as `SwarmOptimizer.add_metrics` does. Call it before `train`."""
+        self._metrics.append(
+            lambda optimizer: optimizer.add_metrics(evaluate, higher_is_better=higher_is_better, every=every)
+        )
 
     def on_train_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
@@ -155,6 +169,9 @@ class TapestryCallback(TrainerCallback):
                 "trl has copied this peer's own adapter as its reference, before the Shared Base was loaded, so peers "
                 "may train against different references. Give trl the frozen model and peft_config=lora_config(run)"
             )
+
+        for add_to in self._metrics:
+            add_to(optimizer)
 
         self._tokens_seen = int(state.num_input_tokens_seen)
         if args.include_num_input_tokens_seen == "no":

@@ -66,6 +66,7 @@ def take_part(options: PeerOptions, final_model: FinalModel, *, is_detailed: boo
 
     from peers.running.ending import ending_of, save_ending
     from peers.running.metrics import Metrics, parse_endpoint
+    from peers.running.own_scores import read_held_out
     from peers.running.run import run
     from peers.running.totals import describe_saved_model
     from swarm.node.discovery.server_book import ServerBook
@@ -100,6 +101,9 @@ def take_part(options: PeerOptions, final_model: FinalModel, *, is_detailed: boo
         document["final_model"] = str(folder)
     if ending is not None and ending.advice:
         text = f"{text}\n{ending.advice}"
+    held_out = read_held_out(options.folder)
+    document["held_out"] = held_out
+    text = "\n".join([*held_out.lines, text])
     if not is_detailed:
         document["given"] = totals.contribution
         text = f"{totals.contribution.sentence}\n{text}"

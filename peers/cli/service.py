@@ -253,9 +253,10 @@ def status(
     state: StateOption = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Show what this machine's peers do, and what they have given and sent."""
+    """Show what this machine's peers do, how the model scores on their text, and what they have given and sent."""
     from peers.data.new_files import find_new_files
     from peers.running.member_news import read_member_news
+    from peers.running.own_scores import read_held_out
     from peers.running.status import read_awaited_lines
     from peers.running.totals import Totals
     from swarm.charter import files
@@ -292,6 +293,7 @@ def status(
             gaps = read_restores(folder).gaps
         awaited = read_awaited_lines(folder) if is_running else []
 
+        held_out = read_held_out(folder)
         member_news = read_member_news(folder)
         news, news_lines = _read_news(folder)
         peers.append(
@@ -303,6 +305,7 @@ def status(
                 "doing": activity,
                 "awaited": awaited,
                 "given": contribution,
+                "held_out": held_out,
                 "new_files": 0 if new_files is None else len(new_files.paths),
                 "ledger_gaps": len(gaps),
                 "member_news": member_news,
@@ -311,6 +314,7 @@ def status(
         )
         title = f"{run_name} (service)" if is_service else run_name
         lines += [f"{title}: {activity}", *(f"  {line}" for line in awaited if line not in activity)]
+        lines += [f"  {line}" for line in held_out.lines]
         lines += [f"  {contribution.sentence}", f"  state folder: {folder}"]
         if gaps:
             lines.append(f"  restored from an older copy: its ledger lacks {gaps[-1].description}")

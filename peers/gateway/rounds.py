@@ -19,7 +19,7 @@ A job's *work* is its count of steps and tokens since its last update. N is the 
 import math
 from collections import deque
 from collections.abc import Generator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from enum import Enum, auto
 from pathlib import Path
 
@@ -39,6 +39,7 @@ from swarm.charter.signing import run_id
 from swarm.charter.sizes import fragments_of
 from swarm.clock import process_s
 from swarm.diloco.token_estimate import RunTokenEstimate
+from swarm.errors import NetworkError
 from swarm.node.training import messages
 from swarm.node.training.link import TrainerEnd
 from swarm.node.training.shared_vectors import SharedVectors
@@ -147,7 +148,15 @@ class Gateway:
                     else:
                         self._advance_job()
         except _StoppedError as stopped:
-            return self._shared.base(stopped.stop.table), stopped.stop.reason
+            stop = stopped.stop
+
+        base_N = self._shared.base(stop.table)
+        if stop.wants_scores:
+            with suppress(NetworkError), self._recovering():  # the node ends if it has to wait too long
+                if self._weights is not None:
+                    self._scorer.score_last(self._weights, base_N, stop.round)
+            self._reporter.send(messages.Evaluated())
+        return base_N, stop.reason
 
     def _handle_message(self, message: messages.FromNode) -> None:
         match message:

@@ -16,17 +16,20 @@ from peers.gateway.reporter import Reporter, summarise_losses
 from peers.gateway.tensors import CheckpointTensors
 from peers.gateway.weights import JobWeights
 from swarm.clock import process_s
+from swarm.diloco.evaluation import is_aligned
+from swarm.node.lifecycle.config import TRAINER_STOP_LIMIT_S
 from swarm.node.training import messages
+from swarm.node.training.measurements import Measurement, MeasurementSender
 from swarm.vector.grid import Readable
 
-SCORED_EVERY_PASSES = 3
+SCORED_EVERY_PASSES = 4
 """The base is scored once in this many passes over all fragments.
 
-A score sends the whole base to the job, which adds a sixth to the traffic.
+A score sends the whole base to the job, which adds an eighth to the traffic.
 """
 _MAX_SCORING_SHARE = 0.01
 """A large model takes minutes to load, so its job is scored so much less often that it loses this share of its time."""
-_BRIEF_PAUSE_S = 30.0
+_BRIEF_PAUSE_S = 10.0
 """So much of each pause does not count toward that share, which keeps the schedule of small models."""
 
 
@@ -41,26 +44,37 @@ class BaseScorer:
         self._tensors = tensors
         self._fragment_count = fragment_count
         self._reporter = reporter
+        self._sender = MeasurementSender(reporter.send)
         self._round = 0
+        self._previous_round = 0
         self._scored_round = 0
         self._probed_round = 0
         self._probed_job: Job | None = None
+        self._last_pause_s = 0.0
         self._next_score_s = 0.0
         """The earliest time at which the job may be interrupted again."""
 
     def begin_round(self, round_number: int) -> None:
         """Note the current round, which is lower than the last one after a rollback."""
+        self._sender.on_base()
+        self._previous_round = self._round
         self._round = round_number
         self._scored_round = min(self._scored_round, round_number)
         self._probed_round = min(self._probed_round, round_number)
 
     def is_due(self, job: Job) -> bool:
         """Return whether a job that is training should be interrupted for a score."""
-        if self._round < self._scored_round + SCORED_EVERY_PASSES * self._fragment_count:
+        scored_pass = self._pass_before(self._scored_round)
+        current_pass = self._pass_before(self._round)
+        if current_pass < scored_pass + SCORED_EVERY_PASSES or process_s() < self._next_score_s:
             return False
-        if process_s() < self._next_score_s:
+        if not is_aligned(scored_pass, self._pass_before(self._previous_round), current_pass):
             return False
         return job.status.has_held_out or self._is_probe_due(job)
+
+    def _pass_before(self, round_number: int) -> int:
+        """Return the number of whole passes in the base from which a round trains."""
+        return (round_number - 1) // self._fragment_count
 
     @contextmanager
     def timing(self) -> Generator[None]:
@@ -68,7 +82,8 @@ class BaseScorer:
         began_s = process_s()
         yield
         ended_s = process_s()
-        self._next_score_s = ended_s + (ended_s - began_s - _BRIEF_PAUSE_S) / _MAX_SCORING_SHARE
+        self._last_pause_s = ended_s - began_s
+        self._next_score_s = ended_s + (self._last_pause_s - _BRIEF_PAUSE_S) / _MAX_SCORING_SHARE
 
     def score(self, weights: JobWeights, base_N: Readable) -> None:
         """Probe a job that holds `base_N` if that is due, and report its held-out loss. Raises as `JobWeights`."""
@@ -77,9 +92,18 @@ class BaseScorer:
         if self._probe is not None and self._is_probe_due(job):
             self._run_probe(self._probe, weights, base_N)
         if job.status.has_held_out:
-            loss = summarise_losses(0, weights.losses()).loss
             # The current round's base is the result of the round before.
-            self._reporter.send(messages.HeldOut(self._round - 1, loss))
+            self._report(self._round - 1, weights.losses())
+
+    def score_last(self, weights: JobWeights, base_N: Readable, round_number: int) -> None:
+        """Report the held-out loss of the last base, unless the node would not wait that long. Raises as `score`."""
+        if weights.job.status.has_held_out and self._last_pause_s < TRAINER_STOP_LIMIT_S:
+            with weights.temporarily_load(base_N):
+                self._report(round_number, weights.losses())
+
+    def _report(self, round_number: int, losses: list[float]) -> None:
+        self._reporter.send(messages.HeldOut(round_number, summarise_losses(0, losses).loss))
+        self._sender.send(round_number, Measurement(name="the job's text", kind="loss", values=losses))
 
     def _run_probe(self, probe: Probe, weights: JobWeights, base_N: Readable) -> None:
         job = weights.job

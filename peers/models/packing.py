@@ -32,6 +32,7 @@ class PackedText:
     def __init__(self, folder: Path, shards: Sequence[Path] | None = None) -> None:
         """Open all shards of a corpus folder, or only those given. Raises UsageError or DataError if it is none."""
         corpus = read_manifest(folder)
+        self.folder = folder
         self.shards = [folder / shard.name for shard in corpus.shards] if shards is None else list(shards)
         self.tokenizer = folder / TOKENIZER_FOLDER
         self.tokenizer_digest = corpus.tokenizer

@@ -15,6 +15,7 @@ from peers.running import pausing
 from peers.terminal.figures import format_count, format_size
 from swarm import events
 from swarm.telemetry import warnings
+from swarm.telemetry.scores import describe_score
 from swarm.text.names import shorten_peer_ids
 
 _MAX_FRAGILE_VOTERS = 2
@@ -121,8 +122,8 @@ def describe_event(event: events.AnyEvent) -> list[StyledLine]:
         case events.LastSaveBegan():
             text = "this peer saves its checkpoint: a second Ctrl+C cuts that off, and slows the next start"
             return [(text, "yellow")]
-        case events.HeldOutLoss():
-            return [(f"base of round {event.round}: loss {event.loss:.3f} on text that is held out", "dim")]
+        case events.BaseScored():
+            return [(describe_score(event), "")]
         case events.LossJumped():
             return [(warnings.loss_jumped(event.good_round, event.good_loss, event.round, event.loss), "bold red")]
         case events.LossStalled():

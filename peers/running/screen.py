@@ -29,9 +29,11 @@ from swarm import events
 from swarm.net.invite import Invite, encode
 from swarm.sandbox.levels import CONFINED, NONE
 from swarm.telemetry import waiting
+from swarm.telemetry.scores import describe_score
 from swarm.text.escaping import printable, shell_word
 
 _STATUS_EVERY_S = 60.0
+_MAX_LIVE_SCORES = 4
 _FOR_OPERATORS = (events.NodeStarted, events.Reachable, events.PeerLost, events.FrameRefused, events.UpdateLate)
 """A brief screen leaves out even the warnings of these events."""
 _MILESTONES = (events.CharterReady, events.StateReady, events.TrainerReady, events.IslandBegan, events.QuorumMissing)
@@ -39,20 +41,30 @@ _MILESTONES = (events.CharterReady, events.StateReady, events.TrainerReady, even
 
 
 class _Figures:
-    """The line of figures in the live display, and the alarm about the loss above it."""
+    """The line of figures in the live display, with the alarm about the loss and the peer's own scores."""
 
     def __init__(self, *, is_detailed: bool) -> None:
         self._is_detailed = is_detailed
-        names = ("peers", "loss", "pace", "relayed", "refused", "held out", "traffic")
+        names = ("peers", "loss", "pace", "relayed", "refused", "traffic")
         self.texts: dict[str, str] = dict.fromkeys(names, "")
         """Each figure as it is shown, in order. It is empty while it is unknown."""
         self.alarm = ""
-        self._held_out: events.HeldOutLoss | None = None
+        self.scores: dict[tuple[str, str], events.BaseScored] = {}
+        """The newest score of each kind and name."""
         self._refused_frames = 0
 
     @property
     def line(self) -> str:
         return " · ".join(text for text in self.texts.values() if text)
+
+    @property
+    def score_lines(self) -> list[Text]:
+        """A few of the scores, beginning with those that have got worse."""
+        scores = sorted(self.scores.values(), key=lambda score: not score.is_worse)
+        lines = [Text(describe_score(score), "yellow" if score.is_worse else "") for score in scores[:_MAX_LIVE_SCORES]]
+        if len(scores) > len(lines):
+            lines.append(Text(f"`tapestry status` shows all {len(scores)} scores", "dim"))
+        return lines
 
     def update(self, event: events.AnyEvent) -> None:
         texts = self.texts
@@ -66,19 +78,14 @@ class _Figures:
             case events.Traffic():
                 per_day = format_size(event.bytes_per_day)
                 texts["traffic"] = f"traffic both ways: {format_size(event.bytes)}, {per_day} a day"
-            case events.HeldOutLoss():
-                self._held_out = event
-                texts["held out"] = f"held-out loss {event.loss:.3f} after round {event.round}"
+            case events.BaseScored():
+                self.scores[event.kind, event.name] = event
             case events.LossJumped() | events.LossStalled():
                 self.alarm, _ = describe_event(event)[0]
             case events.LossRecovered():
                 self.alarm = ""
             case events.BytesOut():
                 texts["peers"] = f"{event.peers} peers"
-                last = self._held_out
-                if last is not None and event.round - last.round > 1:
-                    age = event.round - last.round
-                    texts["held out"] = f"held-out loss {last.loss:.3f} after round {last.round}, {age} rounds ago"
                 relayed_bytes = event.by_kind.get("relayed")
                 if relayed_bytes:
                     texts["relayed"] = f"{relayed_bytes / 1e6:.2f} MB relayed"
@@ -318,6 +325,8 @@ class Screen:
             self._last_failed_round = event.round
             for text, _ in describe_event(event):
                 yield f"{text}; trying again"
+        elif isinstance(event, events.BaseScored):
+            yield describe_score(event)
         elif isinstance(event, events.BytesOut):
             if self._peers not in (0, event.peers):
                 yield f"peers in the run: {event.peers}, before {self._peers}"
@@ -340,5 +349,6 @@ class Screen:
             lines += [Text(line, "yellow") for line in awaited if line not in self._status_line]
         if self._first_step:
             lines.append(self._first_step)
+        lines += [Text(self._figures.line), *self._figures.score_lines]
 
-        return Group(*lines, Text(self._figures.line), Text(self._totals.contribution.sentence), self._hint)
+        return Group(*lines, Text(self._totals.contribution.sentence), self._hint)

@@ -3,7 +3,7 @@
 `HeldOutText` measures the loss that the peer shows, which takes at most a hundredth of a round's computing, except in
 runs with few and small steps. `make_vote_scorer` serves *quality votes*, in which peers judge a proposed Shared Base.
 
-Shapes: H sequences of L tokens each, plus the token to predict.
+Shapes: H sequences of L tokens each, plus the token to predict, in P pieces of h sequences; b in one pass.
 """
 
 import math
@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 
 import numpy as np
 import torch
+from blake3 import blake3
 from numpy.typing import NDArray
 from torch import Tensor
 
@@ -22,11 +23,15 @@ from peers.models.scoring import MAX_PIECES, MAX_SCORED_BYTES, WINDOWS_AT_ONCE, 
 from peers.training.attempts import attempt, clean_up
 from peers.training.sharding import is_sharded
 from peers.training.step import InnerStep
+from swarm.diloco.evaluation import Measurement
 from swarm.diloco.ranks import Ranks
+from swarm.telemetry.scores import MAX_NAME_CHARACTERS
+from swarm.text.escaping import printable
 
 _SCORED_SHARE = 0.03
 """The share of a round's sequences that is scored. A forward pass costs a third of a step."""
 _MIN_SEQUENCES = 4
+_DIGEST_BYTES = 4
 _MIN_VOTE_PIECES = 4
 """A vote allows for chance only if it has the losses of this many pieces."""
 T = TypeVar("T")
@@ -65,32 +70,54 @@ class _ShrinkingScorer:
 
 
 class HeldOutText:
-    """A fixed set of held-out sequences, on which the loss of every new Shared Base is measured."""
+    """A fixed set of held-out sequences, in a few pieces whose losses can be compared between Shared Bases."""
 
     def __init__(self, tokens_HL: NDArray[Any], step: InnerStep, warn: Warn = lambda text: None) -> None:
         count = max(_MIN_SEQUENCES, int(_SCORED_SHARE * step.training.round_steps * step.training.batch_size))
         stride = max(1, len(tokens_HL) // count)
-        self._tokens_HL = torch.from_numpy(tokens_HL[::stride][:count])
+        tokens_HL = tokens_HL[::stride][:count]
+        self._digest = blake3(tokens_HL.tobytes()).hexdigest(_DIGEST_BYTES)
+
+        pieces = [piece_hL for piece_hL in np.array_split(tokens_HL, MAX_PIECES) if count_targets(piece_hL)]
+        self._pieces = [torch.from_numpy(piece_hL) for piece_hL in pieces]
+        self._targets = [int(count_targets(piece_hL)) for piece_hL in pieces]
         self._step = step
         self._scorer = _ShrinkingScorer("no held-out loss is shown", step.options.ranks, warn)
 
-    def loss_of(self, model: Any) -> Tensor | None:
-        """Return the mean loss in nats per target as a scalar, or None if no text is held out or memory is short."""
-        if not len(self._tokens_HL):
+    def measure(self, model: Any, *, name: str, dataset: str, language: str) -> Measurement | None:
+        """Return the losses as a measurement with these labels, or None if `losses_of` has none."""
+        losses_P = self.losses_of(model)
+        if losses_P is None:
             return None
-        pass_size = min(len(self._tokens_HL), self._step.accumulator.micro_batch)
-        with evaluating(model):
-            return self._scorer(model, lambda size: self._mean_loss(model, size), pass_size)
+        return Measurement(
+            name=printable(name[:MAX_NAME_CHARACTERS]),
+            values=losses_P.cpu().numpy().tolist(),
+            weights=self._targets,
+            kind="loss",
+            language=language,
+            dataset=dataset,
+            sample=self._digest,
+        )
 
-    def _mean_loss(self, model: Any, pass_size: int) -> Tensor:
+    def losses_of(self, model: Any) -> Tensor | None:
+        """Return each piece's loss [P] in nats per target, or None if no text is held out or memory is short."""
+        if not self._pieces:
+            return None
+
+        def score(pass_size: int) -> Tensor:
+            return torch.stack([self._mean_loss(model, piece_hL, pass_size) for piece_hL in self._pieces])
+
+        max_pass_size = min(len(self._pieces[0]), self._step.accumulator.micro_batch)
+        with evaluating(model):
+            return self._scorer(model, score, max_pass_size)
+
+    def _mean_loss(self, model: Any, piece_hL: Tensor, pass_size: int) -> Tensor:
         step = self._step
         total = torch.zeros((), device=step.device.kind)
-        # Each pass's mean loss is weighted by its targets, counted in sequences here and in the divisor alike.
-        for piece_hL in self._tokens_HL.split(pass_size):
-            weight = count_targets(piece_hL) / step.training.sequence_length
+        for batch_bL in piece_hL.split(pass_size):
             with step.accumulator.autocast():
-                total += step.loss_of_text(model, piece_hL.to(step.device.kind)).float() * weight
-        return total / (count_targets(self._tokens_HL) / step.training.sequence_length)
+                total += step.loss_of_text(model, batch_bL.to(step.device.kind)).float() * count_targets(batch_bL)
+        return total / count_targets(piece_hL)
 
 
 def vote_pieces(tokens_HL: NDArray[np.int64], reading: Reading) -> list[Answers]:

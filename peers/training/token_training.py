@@ -6,7 +6,6 @@ text is either the peer's own, or *provided* by the run, in which case its shard
 With several devices, each has its own process (*rank*). Only the first rank reads text, and shares it with the others.
 """
 
-import math
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import cache, partial
@@ -26,8 +25,9 @@ from peers.machine.trainer_memory import inner_state_bytes
 from peers.models.packing import PackedText
 from peers.training.context import TrainerContext
 from peers.training.feed import Feed
-from peers.training.held_out import HeldOutText, make_vote_scorer, vote_pieces
+from peers.training.held_out import make_vote_scorer, vote_pieces
 from peers.training.inner_loop import run_inner_loop
+from peers.training.own_loss import OwnLoss
 from peers.training.parallel import RankedFeed, broadcast_path, rank_and_world_size
 from peers.training.spot_checks import SpotChecker
 from peers.training.state.inner_state import InnerState, setup_digest
@@ -38,7 +38,7 @@ from swarm.charter.manifest import Charter, QualityVotes, SecureSum
 from swarm.diloco.optimizer import SwarmOptimizer
 from swarm.errors import StateError
 from swarm.node.spot_checks.trainer_side import SpotCheckFiles
-from swarm.node.training.messages import Busy, HeldOut
+from swarm.node.training.messages import Busy
 from swarm.storage import write_budget
 from swarm.vector.grid import Readable
 
@@ -53,13 +53,13 @@ def train_on_tokens(context: TrainerContext, packed_folder: Path) -> Readable:
 
     step = _make_step(context, packed)
     keeper = _load_optimizer_state(context, step)
-    held_out = _HeldOutReporter(context, step, sampler)
+    own_loss = OwnLoss(context, step, packed)
     if context.device.kind != "cpu" and step.may_compile:  # this happens while the node fetches the state
         step.report(context.run_when_memory_allows(lambda: _compile(context, step)))
     optimizer = context.join(step.inner, training)
-    optimizer.at_final_base = partial(held_out.report_final, optimizer)
+    own_loss.follow(optimizer)
     if context.data.votes_on_held_out_part:
-        optimizer.score_pieces_with = _make_held_out_scorer(context, held_out.tokens_HL)
+        optimizer.score_pieces_with = _make_held_out_scorer(context, own_loss.tokens_HL)
 
     warn_once = cache(context.warn)
 
@@ -67,7 +67,6 @@ def train_on_tokens(context: TrainerContext, packed_folder: Path) -> Readable:
         for sentence in sampler.warnings:  # the run's shards are opened one by one, in the feed's thread
             warn_once(sentence)
         _compile_if_due(context, step)
-        held_out.report(optimizer)
 
     if context.ranks.is_first:
         if optimizer.restore is not None:
@@ -130,32 +129,6 @@ def _make_spot_checker(context: TrainerContext, step: InnerStep) -> SpotChecker 
     return SpotChecker(Run(context.charter), step, SpotCheckFiles(context.scratch), context.provided.starts)
 
 
-class _HeldOutReporter:
-    """Measures each Shared Base's loss on held-out text, and sends it to the node. All ranks make the same calls."""
-
-    def __init__(self, context: TrainerContext, step: InnerStep, sampler: PackedSampler | Mixture) -> None:
-        self.tokens_HL, self._is_shared = _broadcast_held_out(context, lambda: sampler.held_out().tobytes())
-        self._text = HeldOutText(self.tokens_HL, step, context.warn)
-        self._end = context.end
-        self._final_round = 0
-
-    def report(self, optimizer: SwarmOptimizer) -> None:
-        """Report the loss of the current Shared Base, unless `report_final` has done so."""
-        if optimizer.round != self._final_round:
-            self._measure_and_send(optimizer)
-
-    def report_final(self, optimizer: SwarmOptimizer) -> None:
-        """Report the loss of the run's last Shared Base."""
-        self._final_round = optimizer.round
-        self._measure_and_send(optimizer)
-
-    def _measure_and_send(self, optimizer: SwarmOptimizer) -> None:
-        nats = optimizer.evaluate_base(self._text.loss_of)
-        if nats is not None:
-            loss = float(nats) if math.isfinite(nats) else None
-            self._end.send(HeldOut(optimizer.round - 1, loss, is_shared=self._is_shared))
-
-
 def _make_held_out_scorer(context: TrainerContext, tokens_HL: np.ndarray) -> Callable[[Any], Sequence[float]] | None:
     """Return the scorer for quality votes on the held-out part of the training text, or None if there is no such part.
 
@@ -180,20 +153,6 @@ def save_position(save: Callable[[int], None], sequences: int, charter: Charter)
         if isinstance(charter.aggregation, SecureSum):
             rule = "Under secure sums, no update leaves before the position in the text is saved"
             raise StateError(f"{error}. {rule}: repair the disk or make room, and start again") from error
-
-
-def _broadcast_held_out(context: TrainerContext, read_own: Callable[[], bytes]) -> tuple[np.ndarray, bool]:
-    """Return the held-out tokens [H, L+1] on all ranks, and whether they are those that the whole run shares."""
-
-    def read_shared() -> bytes:
-        return b"" if context.provided is None else context.provided.shared_held_out().tobytes()
-
-    data = context.ranks.broadcast_bytes(read_shared)
-    is_shared = bool(data)
-    if not is_shared:
-        data = context.ranks.broadcast_bytes(read_own)
-    tokens = np.frombuffer(data, np.int64).copy()
-    return tokens.reshape(-1, context.charter.training.sequence_length + 1), is_shared
 
 
 def _compile_if_due(context: TrainerContext, step: InnerStep) -> None:

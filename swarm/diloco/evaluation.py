@@ -102,8 +102,7 @@ class Evaluations:
         share = TIME_SHARE / sum(each.every_passes is None for each in self._scheduled)
         if scheduled.duration_s > share * (process_s() - scheduled.ended_s):
             return False
-        power_of_two = 2 ** math.floor(math.log2(current_pass - scored_pass))
-        return _reaches_multiple(self._seen_round // self._fragments, current_pass, power_of_two)
+        return is_aligned(scored_pass, self._seen_round // self._fragments, current_pass)
 
     def _run(self, evaluations: Sequence[_Scheduled], round_number: int) -> None:
         for scheduled in evaluations:
@@ -121,6 +120,17 @@ class Evaluations:
         # The node may have sent `Stop` and ended meanwhile. If it has ended otherwise, the next read raises.
         with suppress(NetworkError):
             self._end.send(message)
+
+
+def is_aligned(scored_pass: int, previous_pass: int, current_pass: int) -> bool:
+    """Return whether a new base reaches a multiple of the largest power of two within the gap since the last score.
+
+    Args:
+        scored_pass: The pass of the last score, which is before `current_pass`.
+        previous_pass: The pass of the base before the new one.
+    """
+    power_of_two = 2 ** math.floor(math.log2(current_pass - scored_pass))
+    return _reaches_multiple(previous_pass, current_pass, power_of_two)
 
 
 def _reaches_multiple(earlier: int, current: int, divisor: int) -> bool:

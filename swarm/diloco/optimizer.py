@@ -237,6 +237,11 @@ class SwarmOptimizer(torch.optim.Optimizer):
         return self._round
 
     @property
+    def base_round(self) -> int:
+        """The round that has produced the newest Shared Base, or 0 for the initial weights."""
+        return self.final_round if self.is_finished else self._round - 1
+
+    @property
     def training(self) -> Training:
         """The charter's training settings."""
         return self._training
@@ -335,11 +340,11 @@ class SwarmOptimizer(torch.optim.Optimizer):
 
     def add_evaluation(self, evaluate: Evaluation, every: int | None = None) -> None:
         """Like `add_metrics`, for the built-in trainer, which also knows each score's data set and sample."""
-        self._evaluations.add(evaluate, every, self.final_round if self.is_finished else self._round - 1)
+        self._evaluations.add(evaluate, every, self.base_round)
         self._pace.exclude_wait()
 
     def _evaluate_if_due(self) -> None:
-        if not self.is_finished and self._evaluations.run_due(self._round - 1):
+        if not self.is_finished and self._evaluations.run_due(self.base_round):
             self._pace.exclude_wait()
 
     def of_base(self, look: Callable[[nn.Module], T]) -> T | None:

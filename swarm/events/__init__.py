@@ -19,8 +19,8 @@ from swarm.events.base import Event as Event
 from swarm.events.governance import *
 from swarm.events.peers import *
 from swarm.events.rounds import *
-from swarm.events.scores import *
 from swarm.events.scoreboard import *
+from swarm.events.scores import *
 
 if TYPE_CHECKING:
     AnyEvent = Event
