@@ -120,9 +120,9 @@ def take_turns(step: InnerStep, folder: Path, count: int, pause_s: float, notify
         scheduler = _TurnScheduler(step, feed, bare_loop)
 
         def score_base() -> None:
-            nats = optimizer.evaluate_base(held_out.loss_of)
+            nats = optimizer.evaluate_base(held_out.nats_of)
             if nats is not None:
-                float(nats)  # waits for the device
+                float(nats.sum())  # waits for the device
 
         def on_round_start() -> None:
             """End the previous round's pair, begin the next, and score the new base as a real trainer does."""

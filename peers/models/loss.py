@@ -73,14 +73,40 @@ def plain_loss(model: Any, *, router: bool = True) -> Loss:
 def loss_for(model: Any, tokens: int, memory_bytes: int, *, router: bool = True) -> Loss:
     """Return the loss function that suits a model, the number of tokens in one pass, and a device's memory."""
     plain = plain_loss(model, router=router)
-    head = getattr(model, "get_output_embeddings", lambda: None)()
-    if head is None:
-        return plain
-
-    logits_bytes = _BYTES_PER_LOGIT * tokens * head.weight.shape[0]
-    if logits_bytes <= _MAX_LOGITS_SHARE * memory_bytes or not has_plain_head(model):
+    if not _needs_pieces(model, tokens, memory_bytes):
         return plain
     return routed_loss_in_pieces if plain is routed_loss else causal_loss_in_pieces
+
+
+def sequence_nats(model: Any, tokens_BL: Tensor, positions_BL: Tensor | None = None) -> Tensor:
+    """Return each sequence's cross-entropy [B], summed over its targets. The arguments are those of `causal_loss`."""
+    logits_TV = model(**_model_inputs(tokens_BL, positions_BL)).logits.flatten(0, 1).float()
+    losses_T = functional.cross_entropy(logits_TV, _targets(tokens_BL), ignore_index=IGNORED, reduction="none")
+    return losses_T.view(len(tokens_BL), -1).sum(1)
+
+
+def sequence_nats_in_pieces(model: Any, tokens_BL: Tensor, positions_BL: Tensor | None = None) -> Tensor:
+    """Return `sequence_nats`, computed piece by piece of the vocabulary. It needs a model that `has_plain_head`."""
+
+    def finish(_: Any, hidden_BLD: Tensor, head: nn.Linear, transform: LogitTransform) -> Tensor:
+        losses_T = _token_losses_in_pieces(model, hidden_BLD.flatten(0, 1), head, transform, _targets(tokens_BL))
+        return losses_T.view(len(tokens_BL), -1).sum(1)
+
+    return call_without_head(model, _model_inputs(tokens_BL, positions_BL), finish)
+
+
+def sequence_nats_for(model: Any, tokens: int, memory_bytes: int) -> Loss:
+    """Return the form of `sequence_nats` that suits a model, the tokens in one pass, and a device's memory."""
+    return sequence_nats_in_pieces if _needs_pieces(model, tokens, memory_bytes) else sequence_nats
+
+
+def _needs_pieces(model: Any, tokens: int, memory_bytes: int) -> bool:
+    """Return whether all logits of a pass would take too much memory, and the model can do without them."""
+    head = getattr(model, "get_output_embeddings", lambda: None)()
+    if head is None:
+        return False
+    logits_bytes = _BYTES_PER_LOGIT * tokens * head.weight.shape[0]
+    return logits_bytes > _MAX_LOGITS_SHARE * memory_bytes and has_plain_head(model)
 
 
 def single_sequence_loss(model: Any) -> Loss:
@@ -163,12 +189,20 @@ def _mean_in_pieces(
     model: Any, hidden_TD: Tensor, head: nn.Linear, transform: LogitTransform, targets_T: Tensor
 ) -> Tensor:
     """Return the mean loss [] of the targets in nats, or 0 if all are `IGNORED`."""
-    hidden_TD = hidden_TD.to(wide_product_dtype(hidden_TD))
-    losses_T: Any = _PiecewiseLoss.apply(hidden_TD, head.weight, head.bias, targets_T, transform, _compiler_of(model))
+    losses_T = _token_losses_in_pieces(model, hidden_TD, head, transform, targets_T)
     has_target_T = targets_T != IGNORED
     # Without ignored tokens the divisor is exactly 1, so the result has the bits of a plain mean on every device.
     target_share = has_target_T.sum().clamp(min=1) / targets_T.new_full((), len(targets_T))
-    return losses_T.masked_fill(~has_target_T, 0).mean() / target_share
+    return losses_T.mean() / target_share
+
+
+def _token_losses_in_pieces(
+    model: Any, hidden_TD: Tensor, head: nn.Linear, transform: LogitTransform, targets_T: Tensor
+) -> Tensor:
+    """Return each token's loss [T] in nats, which is 0 where its target is `IGNORED`."""
+    hidden_TD = hidden_TD.to(wide_product_dtype(hidden_TD))
+    losses_T: Any = _PiecewiseLoss.apply(hidden_TD, head.weight, head.bias, targets_T, transform, _compiler_of(model))
+    return losses_T.masked_fill(targets_T == IGNORED, 0)
 
 
 class _PiecewiseLoss(torch.autograd.Function):

@@ -3,7 +3,7 @@
 `HeldOutText` measures the loss that the peer shows, which takes at most a hundredth of a round's computing, except in
 runs with few and small steps. `make_vote_scorer` serves *quality votes*, in which peers judge a proposed Shared Base.
 
-Shapes: H sequences of L tokens each, plus the token to predict, in P pieces of h sequences; b in one pass.
+Shapes: H sequences of L tokens each, plus the token to predict.
 """
 
 import math
@@ -16,7 +16,7 @@ from blake3 import blake3
 from numpy.typing import NDArray
 from torch import Tensor
 
-from peers.data.masks import NO_TARGET, begins_document, count_targets, is_target
+from peers.data.masks import NO_TARGET, begins_document, is_target
 from peers.models.chat_scoring import Answers, answer_bytes, bits_per_answer_byte
 from peers.models.reading import Reading
 from peers.models.scoring import MAX_PIECES, MAX_SCORED_BYTES, WINDOWS_AT_ONCE, evaluating
@@ -70,54 +70,49 @@ class _ShrinkingScorer:
 
 
 class HeldOutText:
-    """A fixed set of held-out sequences, in a few pieces whose losses can be compared between Shared Bases."""
+    """A fixed set of held-out sequences, whose losses can be compared between Shared Bases."""
 
     def __init__(self, tokens_HL: NDArray[Any], step: InnerStep, warn: Warn = lambda text: None) -> None:
         count = max(_MIN_SEQUENCES, int(_SCORED_SHARE * step.training.round_steps * step.training.batch_size))
         stride = max(1, len(tokens_HL) // count)
         tokens_HL = tokens_HL[::stride][:count]
+        tokens_HL = tokens_HL[is_target(tokens_HL[:, 1:]).any(1)]
+        self._tokens_HL = torch.from_numpy(tokens_HL)
+        self._targets_H: NDArray[np.int64] = is_target(tokens_HL[:, 1:]).sum(1)
         self._digest = blake3(tokens_HL.tobytes()).hexdigest(_DIGEST_BYTES)
-
-        pieces = [piece_hL for piece_hL in np.array_split(tokens_HL, MAX_PIECES) if count_targets(piece_hL)]
-        self._pieces = [torch.from_numpy(piece_hL) for piece_hL in pieces]
-        self._targets = [int(count_targets(piece_hL)) for piece_hL in pieces]
         self._step = step
         self._scorer = _ShrinkingScorer("no held-out loss is shown", step.options.ranks, warn)
 
     def measure(self, model: Any, *, name: str, dataset: str, language: str) -> Measurement | None:
-        """Return the losses as a measurement with these labels, or None if `losses_of` has none."""
-        losses_P = self.losses_of(model)
-        if losses_P is None:
+        """Return each sequence's loss per target as a measurement with these labels, or None as `nats_of` does."""
+        nats_H = self.nats_of(model)
+        if nats_H is None:
             return None
         return Measurement(
             name=printable(name[:MAX_NAME_CHARACTERS]),
-            values=losses_P.cpu().numpy().tolist(),
-            weights=self._targets,
+            values=(nats_H.cpu().numpy() / self._targets_H).tolist(),
+            weights=self._targets_H.tolist(),
             kind="loss",
             language=language,
             dataset=dataset,
             sample=self._digest,
         )
 
-    def losses_of(self, model: Any) -> Tensor | None:
-        """Return each piece's loss [P] in nats per target, or None if no text is held out or memory is short."""
-        if not self._pieces:
+    def nats_of(self, model: Any) -> Tensor | None:
+        """Return each sequence's summed loss [H] in nats, or None if no text is held out or memory is short."""
+        if not len(self._tokens_HL):
             return None
-
-        def score(pass_size: int) -> Tensor:
-            return torch.stack([self._mean_loss(model, piece_hL, pass_size) for piece_hL in self._pieces])
-
-        max_pass_size = min(len(self._pieces[0]), self._step.accumulator.micro_batch)
+        pass_size = min(len(self._tokens_HL), self._step.accumulator.micro_batch)
         with evaluating(model):
-            return self._scorer(model, score, max_pass_size)
+            return self._scorer(model, lambda size: self._nats_in_passes(model, size), pass_size)
 
-    def _mean_loss(self, model: Any, piece_hL: Tensor, pass_size: int) -> Tensor:
+    def _nats_in_passes(self, model: Any, pass_size: int) -> Tensor:
         step = self._step
-        total = torch.zeros((), device=step.device.kind)
-        for batch_bL in piece_hL.split(pass_size):
+        nats: list[Tensor] = []
+        for piece_hL in self._tokens_HL.split(pass_size):
             with step.accumulator.autocast():
-                total += step.loss_of_text(model, batch_bL.to(step.device.kind)).float() * count_targets(batch_bL)
-        return total / count_targets(piece_hL)
+                nats.append(step.sequence_nats(model, piece_hL.to(step.device.kind)))
+        return torch.cat(nats)
 
 
 def vote_pieces(tokens_HL: NDArray[np.int64], reading: Reading) -> list[Answers]:

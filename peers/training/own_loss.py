@@ -1,7 +1,7 @@
 """Follows the Shared Base's loss on the held-out part of the text that the built-in trainer trains on.
 
 A peer with its own text gets one series of scores for each data set. On the run's text, there is a single series. All
-peers then score the same *shared* sample after every round, because the records carry those scores for the run's alarms.
+peers then score the same *shared* sample after every round, because the run's alarms need those scores.
 
 Only the first rank reads text, and all ranks score. Shapes: H sequences of L tokens each, plus the token to predict.
 """
@@ -9,6 +9,7 @@ Only the first rank reads text, and all ranks score. Shapes: H sequences of L to
 import math
 from collections.abc import Iterator
 from contextlib import suppress
+from pathlib import Path
 from statistics import fmean
 from typing import Any
 
@@ -18,6 +19,8 @@ from numpy.typing import NDArray
 
 from peers.data.shards.held_out import what_is_held_out
 from peers.data.shards.sample import HeldOutSample, held_out_samples
+from peers.data.shards.sampler import held_out_by_position
+from peers.data.shards.text import shard_path
 from peers.models.packing import PackedText
 from peers.training.context import TrainerContext
 from peers.training.held_out import HeldOutText
@@ -87,11 +90,27 @@ def _list_names(samples: list[HeldOutSample]) -> str:
 def _read_samples(context: TrainerContext, packed: PackedText) -> tuple[list[HeldOutSample], bool]:
     """Return the held-out samples, and whether they are the one that the whole run shares."""
     if context.provided is None:
-        return held_out_samples(packed.folder, context.charter.training.sequence_length), False
+        return _read_own_samples(context, packed), False
     shared_HL = context.provided.shared_held_out()
     is_shared = len(shared_HL) > 0
     tokens_HL = shared_HL if is_shared else context.provided.held_out()
     return [HeldOutSample("", "", tokens_HL)], is_shared
+
+
+def _read_own_samples(context: TrainerContext, packed: PackedText) -> list[HeldOutSample]:
+    length = context.charter.training.sequence_length
+    if context.packed is None:  # the trainer has made its own copy
+        return held_out_samples(packed.folder, length)
+
+    # The user has packed this corpus, and its policy may since have renamed data sets or left shards out.
+    shards: dict[str, list[Path]] = {}
+    for file in context.data.trained:
+        shards.setdefault(file.dataset, []).append(shard_path(Path(file.name)))
+    languages = {dataset.name: dataset.language for dataset in context.data.rules.datasets}
+    return [
+        HeldOutSample(name, languages.get(name, ""), held_out_by_position(paths, length))
+        for name, paths in shards.items()
+    ]
 
 
 def _broadcast_samples(context: TrainerContext, packed: PackedText) -> tuple[list[HeldOutSample], bool]:

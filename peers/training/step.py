@@ -24,6 +24,7 @@ import math
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, NoReturn, TypeVar
 
 import torch
@@ -34,7 +35,7 @@ from peers.machine.device import NoMemoryError, keep_within_free
 from peers.machine.trainer_memory import cpu_micro_batch
 from peers.machine.trainer_options import TrainerOptions
 from peers.models.head import Bf16Head
-from peers.models.loss import Loss, loss_for
+from peers.models.loss import Loss, loss_for, sequence_nats_for
 from peers.models.model import build_to_train
 from peers.models.packing import after_bos, within_documents
 from peers.models.weights import weightless
@@ -107,7 +108,7 @@ class InnerStep:
         accumulator: Computes a batch's gradients.
         updater: Applies them to the weights.
         compiler: Decides whether the passes are compiled.
-        loss_of_text: The loss for scoring, which leaves out the load balancing of mixture-of-experts routers.
+        sequence_nats: The loss for scoring: a sum for each sequence, without any load balancing of routers.
     """
 
     def __init__(
@@ -242,7 +243,7 @@ class InnerStep:
             return False
 
     def _check_streamable(self) -> None:
-        loss = self._make_loss(router=self.training.router_loss)
+        loss = self._make_training_loss()
 
         def loss_of(tokens_BL: Tensor) -> Tensor:
             with self.accumulator.autocast():
@@ -319,8 +320,8 @@ class InnerStep:
         if self.options.mode_selector is not None and getattr(model, "is_activation_checkpointing", False):
             model.activation_checkpointing_disable()  # a higher mode needed it
 
-        loss = self._make_loss(router=training.router_loss)
-        self.loss_of_text = self._make_loss(router=False) if training.router_loss else loss
+        loss = self._make_training_loss()
+        self.sequence_nats = self._make_loss(sequence_nats_for)
         if self.memory_mode == "streamed":
             self.accumulator = self._make_streamed_accumulator(loss)
         else:
@@ -375,9 +376,9 @@ class InnerStep:
         if has_spare_memory and micro_batch > 1:
             # Computing all logits at once saves a matrix product over computing them in pieces. When compiled and in 16
             # bits they take a third of their usual memory, so only a third of the sequences is budgeted for.
-            loss = self._make_loss(router=self.training.router_loss, logit_rows=micro_batch / 3)
+            loss = self._make_training_loss(logit_rows=micro_batch / 3)
         else:
-            loss = self._make_loss(router=self.training.router_loss)
+            loss = self._make_training_loss()
 
         is_plain_cpu = self.device.kind == "cpu" and self.memory_mode == "float32" and self.options.frozen is None
         if is_plain_cpu and self.rows <= micro_batch and self.model.num_parameters() < TINY_PARAMETERS:
@@ -399,11 +400,14 @@ class InnerStep:
             if type(module) in (torch.nn.Linear, Bf16Head) and module.weight not in self.compiler.unused_parameters
         ]
 
-    def _make_loss(self, *, router: bool, logit_rows: float | None = None) -> Loss:
+    def _make_training_loss(self, logit_rows: float | None = None) -> Loss:
+        return self._make_loss(partial(loss_for, router=self.training.router_loss), logit_rows)
+
+    def _make_loss(self, choose: Callable[[Any, int, int], Loss], logit_rows: float | None = None) -> Loss:
         """Return the loss function. It computes its logits all at once if they fit, and otherwise in pieces.
 
         Args:
-            router: Whether the loss includes the routers' load balancing.
+            choose: Returns the function for a model, the tokens of a pass and the memory, as `loss_for` does.
             logit_rows: The number of sequences whose logits are budgeted for, by default this rank's whole batch.
         """
         options = self.options
@@ -414,7 +418,7 @@ class InnerStep:
         is_lean_and_tight = self.memory_mode != "float32" and logit_rows is None
         is_memory_short = options.is_sharded or options.frozen is not None or is_lean_and_tight
         memory_bytes = 0 if is_memory_short else self.device.memory_bytes
-        loss = loss_for(self.model, tokens, memory_bytes, router=router)
+        loss = choose(self.model, tokens, memory_bytes)
 
         if options.boundary is not None:
             loss = within_documents(self.model, loss, options.boundary, options.bos)

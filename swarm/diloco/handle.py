@@ -31,6 +31,7 @@ from swarm.node.lifecycle.spawn import NodeProcess
 from swarm.sandbox.start import CONTROL_VARIABLE, FILE_VARIABLE, SCRATCH_NAME, SCRATCH_VARIABLE, SHARED_VARIABLE
 from swarm.storage.disk import read_file
 from swarm.storage.local_folder import PARAMETERS_NAME, local_folder
+from swarm.telemetry.scores import describe_score
 from swarm.telemetry.warnings import evidence_kept, halted
 
 if TYPE_CHECKING:
@@ -111,10 +112,12 @@ def log_note(note: Note) -> None:
 
 
 def log_event(event: AnyEvent) -> None:
-    """Log the events that explain why a loop waits or its steps do not count, since a script has no status screen."""
+    """Log the scores, and why a loop waits or its steps do not count, since a script has no status screen."""
     match event:
         case Note():
             log_note(event)
+        case events.BaseScored():
+            _log.log(logging.WARNING if event.is_worse else logging.INFO, "%s", describe_score(event))
         case events.QuorumMissing() | events.IslandBegan():
             _log.warning("round %d waits for more voters. Missing: %s", event.round, ", ".join(event.missing))
         case events.IslandEnded():

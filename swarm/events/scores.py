@@ -31,4 +31,4 @@ class BaseScored(Event, frozen=True, kw_only=True):
     is_worse: bool = False
     """Whether `value` is clearly worse than `best`."""
     examples: int = 0
-    """The number of questions, values or pieces of text behind the score."""
+    """The number of sequences, questions or values behind the score."""

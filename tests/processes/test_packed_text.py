@@ -58,8 +58,15 @@ def test_two_peers_train_on_packed_text_and_resume(cleanup: ExitStack, tmp_path:
     for peer in (ada, bo):
         assert sequences_drawn(peer) >= 4 * SEQUENCES_PER_ROUND
     held_out_losses = bo.events_of(events.HeldOutLoss)
-    assert {event.round for event in held_out_losses} >= {2, 3}
+    assert {event.round for event in held_out_losses} >= {2, 4}
     assert all(0 < event.loss < 20 for event in held_out_losses)
+
+    # Both still compare with round 0, which they scored in their first start.
+    for peer in (ada, bo):
+        held_out = run_json("status", peer.state)["peers"][0]["held_out"]
+        [score] = held_out["scores"]
+        assert (score["dataset"], score["start_round"], score["round"]) == ("made-up", 0, 4)
+        assert held_out["now"] < held_out["start"]
 
     # The saved model has a tokenizer that transformers loads, and bo's text was packed with the same vocabulary.
     tokenizer = AutoTokenizer.from_pretrained(ada.state / "shared-base")

@@ -21,6 +21,8 @@ _SECTION_BY_MODULE = {
     "swarm.events.rounds": "Training and rounds",
     "swarm.events.peers": "Peers and their state",
     "swarm.events.governance": "Governance",
+    "swarm.events.scores": "A peer's own scores",
+    "swarm.events.scoreboard": "The members' scoreboard",
 }
 _REASON_CODES_BY_TITLE = {
     "Policies and outgoing data": reasons.Reason,

@@ -145,6 +145,14 @@ class PackedSampler:
         return sequence
 
 
+def held_out_by_position(shards: Sequence[Path], length: int) -> NDArray[np.int64]:
+    """Return `PackedSampler.held_out` for some shards, even if they are too short to train on. Raises DataError."""
+    try:
+        return PackedSampler(shards, 1, length, seed=0).held_out()
+    except TooShortError:
+        return np.empty((0, length + 1), np.int64)
+
+
 def _count_text_sequences(tokens: int, sequence_length: int) -> int:
     """Return how many sequences an epoch cuts from this many tokens of plain text."""
     if tokens <= sequence_length:

@@ -110,7 +110,7 @@ def count(case: Case) -> Counts:
             kernels = METER.kernels
             parts = kernels[:second], kernels[second:end], kernels[end:]
             counts = Counts(*parts, dict(METER.waits), peak_bytes - others_bytes)
-            assert HeldOutText(tokens_BL[:1], step).loss_of(step.model) is not None
+            assert HeldOutText(tokens_BL[:1], step).nats_of(step.model) is not None
         assert (accumulator.compiled is not None) == case.is_compiled
     return counts
 

@@ -128,7 +128,7 @@ def memory(target: Device) -> dict[str, Any]:
     tokens_BL = random_documents(model, 2, training.sequence_length)
     reset_peak(target)
     assert step(tokens_BL).isfinite()
-    assert HeldOutText(tokens_BL.numpy(), step).loss_of(model) is not None
+    assert HeldOutText(tokens_BL.numpy(), step).nats_of(model) is not None
     peak = peak_bytes(target)
     assert peak is None or peak < (1 + TOLERANCE) * predicted, f"{peak:,} bytes, and {predicted:,} were predicted"
     return {"parameters": parameters, "peak_bytes": peak, "predicted_bytes": predicted}

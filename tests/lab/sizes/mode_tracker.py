@@ -61,7 +61,7 @@ def track_step(charter: Charter, memory_mode: MemoryMode, card_bytes: int) -> Tr
         host_bytes = _total(tracker, "current") if memory_mode == "streamed" else 0
         with tracker:
             step(torch.from_numpy(tokens_BL))
-            assert HeldOutText(tokens_BL[:1], step).loss_of(model) is not None
+            assert HeldOutText(tokens_BL[:1], step).nats_of(model) is not None
     return Tracked(_total(tracker, "peak") - host_bytes, host_bytes)
 
 

@@ -55,7 +55,7 @@ def tracked_bytes(step: InnerStep) -> int:
     tracker._mod_tracker.register_user_hooks = lambda *hooks: None  # statistics by module allow one pass only
     with tracker:
         step(torch.from_numpy(tokens_BL))
-        assert HeldOutText(tokens_BL[:1], step).loss_of(model) is not None
+        assert HeldOutText(tokens_BL[:1], step).nats_of(model) is not None
     return tracker.get_tracker_snapshot("peak")[torch.device("cpu")]["Total"]
 
 

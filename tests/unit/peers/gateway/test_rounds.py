@@ -34,12 +34,15 @@ from swarm.charter.manifest import Recipe, Training
 from swarm.clock import process_s
 from swarm.errors import UsageError
 from swarm.node.training.messages import (
+    LAST_ROUND,
     Account,
+    Evaluated,
     Finish,
     GoOn,
     HeldBack,
     HeldOut,
     Idle,
+    Measured,
     Release,
     Released,
     Score,
@@ -166,7 +169,7 @@ def test_each_step_is_in_one_update_of_each_fragment(tmp_path: Path, layout: Any
 
     with ScriptedNode(tmp_path, TENSORS, training, chunk_elements) as node, job.running(tmp_path):
         update_sum_N = np.zeros(node.base_N.size)
-        for _ in range(11):
+        for _ in range(14):
             node.begin_round()
             update_sum_N += node.wait_for_update()
 
@@ -179,8 +182,23 @@ def test_each_step_is_in_one_update_of_each_fragment(tmp_path: Path, layout: Any
                 # Other peers move the base, which must not show in this peer's later updates.
                 node.base_N[chunk] += generator.integers(-9, 9, chunk_elements)
 
-    # The held-out loss is scored after every three passes over the three fragments, and that has lost no step either.
-    assert [score.round for score in node.received_of_type(HeldOut)] == [0, 9]
+    # The held-out loss is scored after every four passes over the three fragments, and that has lost no step either.
+    assert [score.round for score in node.received_of_type(HeldOut)] == [0, 12]
+    assert [score.round for score in node.received_of_type(Measured)] == [0, 12]
+
+
+@pytest.mark.parametrize("has_job", [True, False])
+def test_the_gateway_answers_a_node_that_waits_for_the_last_scores(tmp_path: Path, has_job: bool) -> None:
+    with ScriptedNode(tmp_path, TENSORS, Training(inner_steps=STEPS)) as node:
+        node.begin_round()
+        if has_job:
+            node.enter_context(CountingJob().running(tmp_path))
+            node.wait_for_update()
+
+        node.send(Stop(1, LAST_ROUND, node.share_weights(node.base_N + 1), wants_scores=True))
+        node.receive(Evaluated)
+
+    assert [score.round for score in node.received_of_type(Measured)] == ([0, 1] if has_job else [])
 
 
 def test_short_rounds_overlap_with_moves_and_writes_and_lose_no_step(

@@ -251,7 +251,7 @@ def test_a_tiny_model_on_a_cpu_compiles_once_for_all_documents(monkeypatch: pyte
         tokens_BL[:, position] = end_of_document
         with torch.compiler.set_stance(stance):
             actual = loss_and_gradients(compiled, model, tokens_BL)
-        torch.testing.assert_close(actual, loss_and_gradients(step.loss_of_text, model, tokens_BL))
+        torch.testing.assert_close(actual, loss_and_gradients(step._make_training_loss(), model, tokens_BL))
 
 
 @LONG

@@ -28,7 +28,7 @@ from swarm.charter.manifest import Recipe, Training
 from swarm.charter.model import Model
 from swarm.charter.needs import with_needs
 from swarm.errors import DeviceError
-from swarm.node.training.messages import Begin, FromTrainer, HeldOut, Imported, SetUp
+from swarm.node.training.messages import Begin, FromTrainer, HeldOut, Imported, Measured, SetUp
 from swarm.sandbox.start import CONTROL_VARIABLE, SHARED_VARIABLE
 from tests.long import LAB, LONG, lab_after
 from tests.simulation import make_charter
@@ -53,7 +53,7 @@ class ReportCollectingNode(FakeNode):
             message = super().receive()
             if isinstance(message, SetUp):
                 self.set_up_reports.append(message.event.reason)
-            elif not isinstance(message, Imported | HeldOut):
+            elif not isinstance(message, Imported | HeldOut | Measured):
                 return message
 
 

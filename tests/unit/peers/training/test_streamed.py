@@ -89,7 +89,7 @@ def test_backward_pass_reuses_the_dropout_of_the_forward_pass() -> None:
 
 def test_scorers_call_a_streamed_model_like_any_other() -> None:
     def held_out_loss(step: InnerStep) -> float:
-        return float(HeldOutText(TOKENS_BL.numpy(), step).loss_of(step.model))
+        return float(HeldOutText(TOKENS_BL.numpy(), step).nats_of(step.model).sum())
 
     def bits(step: InnerStep) -> float:
         return bits_per_byte(step.model, b"abc" * 9, window=8, limit_bytes=99)

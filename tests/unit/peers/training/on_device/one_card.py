@@ -288,20 +288,20 @@ def test_saved_optimizer_state_is_loaded_without_any_free_memory(tmp_path: Path)
 def test_the_held_out_loss_takes_less_memory_or_is_left_out() -> None:
     step = make_step(CARD, FLOAT32)
     warnings: list[str] = []
-    one_sequence_bytes = measure_peak_bytes(lambda: HeldOutText(TOKENS_BL[:1].numpy(), step).loss_of(step.model))
+    one_sequence_bytes = measure_peak_bytes(lambda: HeldOutText(TOKENS_BL[:1].numpy(), step).nats_of(step.model))
     held_out = HeldOutText(TOKENS_BL.numpy(), step, warnings.append)
-    expected_loss = float(held_out.loss_of(step.model))
+    expected_loss = float(held_out.nats_of(step.model).sum())
 
     # One sequence at a time fits, but only once the last step's gradients are freed.
     step.accumulator.backward(TOKENS_BL)
     start_game(leaving_bytes=one_sequence_bytes - 1000)
-    assert float(held_out.loss_of(step.model)) == pytest.approx(expected_loss)
+    assert float(held_out.nats_of(step.model).sum()) == pytest.approx(expected_loss)
     assert not warnings
 
     # With no memory at all, there is no loss, and only the first time is reported.
     start_game(leaving_bytes=0)
-    assert held_out.loss_of(step.model) is None
-    assert held_out.loss_of(step.model) is None
+    assert held_out.nats_of(step.model) is None
+    assert held_out.nats_of(step.model) is None
     assert len(warnings) == 1
     assert warnings[0].startswith("no held-out loss is shown while")
     assert step.model.training

@@ -207,7 +207,7 @@ def test_pass_that_fails_at_any_allocation_is_retried(lean_gradient: torch.Tenso
 
 
 def held_out_loss(step: InnerStep) -> Any:
-    return HeldOutText(TOKENS_BL.numpy(), step).loss_of(step.model)
+    return HeldOutText(TOKENS_BL.numpy(), step).nats_of(step.model)
 
 
 def test_scores_are_those_of_the_lean_memory_mode() -> None:
@@ -216,7 +216,7 @@ def test_scores_are_those_of_the_lean_memory_mode() -> None:
     reading = Reading(folder=None, tokenizer=None, boundary=10)
     score_for_vote = make_vote_scorer(reading, bytes(range(128)), window=64, ranks=ALONE, warn=pytest.fail)
 
-    assert float(held_out_loss(streamed)) == float(held_out_loss(lean))
+    assert held_out_loss(streamed).cpu().tolist() == held_out_loss(lean).cpu().tolist()
     scores = list(score_for_vote(streamed.model))
     assert scores == list(score_for_vote(lean.model))
     assert len(scores) == 2, "one for each window of the text"

@@ -190,7 +190,7 @@ def test_no_rank_holds_the_whole_model_in_a_pass() -> None:
 
     def forward_pass() -> None:
         with step.accumulator.autocast():
-            step.loss_of_text(step.model, OWN_TOKENS_BL[:1, :3].to("sim"))
+            step.sequence_nats(step.model, OWN_TOKENS_BL[:1, :3].to("sim"))
 
     assert measure_peak_bytes(forward_pass) < fp16_model_bytes / 2
 
@@ -264,8 +264,8 @@ def test_sharded_scoring_uses_less_memory_or_is_skipped() -> None:
     # The held-out loss is computed again after a failure on one rank.
     held_out = HeldOutText(TOKENS_BL.numpy(), on_cards, warnings.append)
     with fail_allocation(only_on_second_rank(allocation_inside_the_model)):
-        loss = held_out.loss_of(on_cards.model)
-    assert float(loss) == pytest.approx(float(HeldOutText(TOKENS_BL.numpy(), on_cpu).loss_of(on_cpu.model)))
+        loss = held_out.nats_of(on_cards.model)
+    assert float(loss.sum()) == pytest.approx(float(HeldOutText(TOKENS_BL.numpy(), on_cpu).nats_of(on_cpu.model).sum()))
     drop_gathered_weights(on_cards.model)
 
     # The scores for a quality vote are skipped by both ranks, and work again the next time.
