@@ -103,7 +103,7 @@ def take_turns(step: InnerStep, folder: Path, count: int, pause_s: float, notify
     profiled_round = count + _EXTRA_ROUNDS
 
     shard = folder / "shard"
-    _write_random_shard(shard, vocabulary_size=len(model.get_input_embeddings().weight))
+    write_random_shard(shard, vocabulary_size=len(model.get_input_embeddings().weight))
     batch_shape = (step.training.batch_size, step.training.sequence_length)
     sampler = PackedSampler([shard], *batch_shape, seed=0)
     bare_loop = _BareLoop(step, PackedSampler([shard], *batch_shape, seed=0))
@@ -115,7 +115,7 @@ def take_turns(step: InnerStep, folder: Path, count: int, pause_s: float, notify
 
     held_out = HeldOutText(sampler.held_out(), step)
     inner_state = InnerState(folder, model, step.inner, digest="", pause_s=pause_s)
-    with _stand_in_node(model, profiled_round) as (link, shared), Feed(sampler.batches(), step.device) as feed:
+    with stand_in_node(model, profiled_round) as (link, shared), Feed(sampler.batches(), step.device) as feed:
         optimizer = SwarmOptimizer(model, step.inner, link, shared, step.training)
         scheduler = _TurnScheduler(step, feed, bare_loop)
 
@@ -147,7 +147,7 @@ def _describe_pair(pair: Pair) -> str:
     return f"{pair.speed_ratio:.1%} of the bare loop, {pair.cpu_speed_ratio:.1%} by CPU time"
 
 
-def _write_random_shard(path: Path, *, vocabulary_size: int) -> None:
+def write_random_shard(path: Path, *, vocabulary_size: int) -> None:
     writer = ShardWriter(path, token_type(vocabulary_size))
     writer.add(np.random.default_rng(0).integers(0, vocabulary_size, _RANDOM_TOKENS), ends_document=True)
     writer.close()
@@ -277,7 +277,7 @@ class _Profiler:
 
 
 @contextmanager
-def _stand_in_node(model: Any, rounds: int) -> Generator[tuple[TrainerEnd, SharedVectors]]:
+def stand_in_node(model: Any, rounds: int) -> Generator[tuple[TrainerEnd, SharedVectors]]:
     """Run a thread that acts as the trainer's node without a swarm, and yield the trainer's side of the connection.
 
     The node answers every update with the model's initial weights as the next base, and stops after `rounds` rounds.

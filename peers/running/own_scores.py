@@ -1,8 +1,6 @@
 """Reports a peer's own scores from its state folder, for `tapestry status` and for the peer's last message."""
 
-import math
 from pathlib import Path
-from statistics import fmean
 
 import msgspec
 
@@ -14,7 +12,7 @@ from swarm.telemetry.scores import describe_score
 class HeldOutReport(msgspec.Struct, frozen=True, kw_only=True):
     """The field `held_out` of `--json`. Its figures are None until the peer has a score.
 
-    They are the mean of the data sets' held-out losses. A peer without such a loss has those of its first score.
+    They are those of the held-out loss that reaches back furthest, or without one, of such an exam or metric.
     """
 
     start: float | None = None
@@ -35,17 +33,9 @@ def read_held_out(state: Path) -> HeldOutReport:
     if not scores:
         return HeldOutReport()
 
-    leading = [score for score in scores if score.kind == "loss"] or [scores[0]]
-    # A data set that was added later would change the mean's start, so it has only its own entry.
-    start_round = min(score.start_round for score in leading)
-    leading = [score for score in leading if score.start_round == start_round]
-    start = fmean(score.start for score in leading)
-    now = fmean(score.value for score in leading)
+    def precedence(score: events.BaseScored) -> tuple[bool, int, bool]:
+        # The total, which names no data set, starts again when one is added. An older series then says more.
+        return score.kind != "loss", score.start_round, bool(score.dataset)
 
-    interval = None
-    intervals = [score.interval for score in leading if score.interval is not None]
-    if len(intervals) == len(leading):
-        # The samples are independent, so their variances add up.
-        margin = math.hypot(*((high - low) / 2 for low, high in intervals)) / len(intervals)
-        interval = (now - start - margin, now - start + margin)
-    return HeldOutReport(start=start, now=now, interval=interval, scores=scores)
+    main = min(scores, key=precedence)
+    return HeldOutReport(start=main.start, now=main.value, interval=main.interval, scores=scores)

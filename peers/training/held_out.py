@@ -69,6 +69,11 @@ class _ShrinkingScorer:
             pass_size = (pass_size + 1) // 2
 
 
+def digest_of_sample(content: bytes) -> str:
+    """Return a digest for `Measurement.sample`. It is short, because it has only to show that the sample changed."""
+    return blake3(content).hexdigest(_DIGEST_BYTES)
+
+
 class HeldOutText:
     """A fixed set of held-out sequences, whose losses can be compared between Shared Bases."""
 
@@ -79,7 +84,7 @@ class HeldOutText:
         tokens_HL = tokens_HL[is_target(tokens_HL[:, 1:]).any(1)]
         self._tokens_HL = torch.from_numpy(tokens_HL)
         self._targets_H: NDArray[np.int64] = is_target(tokens_HL[:, 1:]).sum(1)
-        self._digest = blake3(tokens_HL.tobytes()).hexdigest(_DIGEST_BYTES)
+        self._digest = digest_of_sample(tokens_HL.tobytes())
         self._step = step
         self._scorer = _ShrinkingScorer("no held-out loss is shown", step.options.ranks, warn)
 

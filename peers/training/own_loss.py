@@ -23,7 +23,7 @@ from peers.data.shards.sampler import held_out_by_position
 from peers.data.shards.text import shard_path
 from peers.models.packing import PackedText
 from peers.training.context import TrainerContext
-from peers.training.held_out import HeldOutText
+from peers.training.held_out import HeldOutText, digest_of_sample
 from peers.training.step import InnerStep
 from swarm.diloco.evaluation import Measurement
 from swarm.diloco.optimizer import SwarmOptimizer
@@ -32,8 +32,8 @@ from swarm.node.training.messages import HeldOut
 from swarm.telemetry.scores import MAX_SERIES
 
 _RUN_TEXT = "the run's text"
-_MAX_DATASETS = MAX_SERIES // 2
-"""The other series are left for evaluation data and exams."""
+_MAX_DATASETS = MAX_SERIES // 2 - 1
+"""The other series are left for the total, evaluation data and exams."""
 _MAX_NAMED = 5
 """The most data sets that a warning lists."""
 
@@ -46,6 +46,8 @@ class OwnLoss:
         samples, self._is_shared = _broadcast_samples(context, packed)
         self.tokens_HL: NDArray[np.int64] = np.concatenate([sample.tokens_HL for sample in samples])
         """The sequences of all samples."""
+
+        self._has_several_datasets = len({file.dataset for file in context.data.trained}) > 1
 
         too_small = [sample for sample in samples if sample.dataset and not len(sample.tokens_HL)]
         usable = [sample for sample in samples if len(sample.tokens_HL)]
@@ -65,13 +67,14 @@ class OwnLoss:
 
     def _evaluate(self, model: Any, round_number: int) -> list[Measurement]:
         measurements = list(self._measure(model))
-        if len(measurements) == len(self._texts):  # a mean without some of them would not be comparable
-            losses = [loss for measurement in measurements for loss in measurement.values]
-            targets = [count for measurement in measurements for count in measurement.weights]
-            mean = fmean(losses, targets) if all(map(math.isfinite, losses)) else None
-            with suppress(NetworkError):  # the node may have sent `Stop` and ended
-                self._end.send(HeldOut(round_number, mean, is_shared=self._is_shared))
-        return measurements
+        if len(measurements) < len(self._texts):  # a mean without some of them would not be comparable
+            return measurements
+
+        total = _combine(measurements)
+        mean = fmean(total.values, total.weights) if all(map(math.isfinite, total.values)) else None
+        with suppress(NetworkError):  # the node may have sent `Stop` and ended
+            self._end.send(HeldOut(round_number, mean, is_shared=self._is_shared))
+        return [total, *measurements] if self._has_several_datasets else measurements
 
     def _measure(self, model: Any) -> Iterator[Measurement]:
         for sample, text in self._texts:
@@ -79,6 +82,18 @@ class OwnLoss:
             measurement = text.measure(model, name=name, dataset=sample.dataset, language=sample.language)
             if measurement is not None:
                 yield measurement
+
+
+def _combine(measurements: list[Measurement]) -> Measurement:
+    """Return one measurement of the sequences of all samples."""
+    digests = " ".join(measurement.sample for measurement in measurements)
+    return Measurement(
+        name="all your text",
+        kind="loss",
+        values=[loss for measurement in measurements for loss in measurement.values],
+        weights=[count for measurement in measurements for count in measurement.weights],
+        sample=digest_of_sample(digests.encode()),
+    )
 
 
 def _list_names(samples: list[HeldOutSample]) -> str:

@@ -42,6 +42,10 @@ class Series(msgspec.Struct, frozen=True, kw_only=True):
     higher_is_better: bool = False
     sample: str = ""
     """A digest of the examples, if the trainer knows one."""
+    possible_datasets: frozenset[str] = frozenset()
+    """For a series without a `dataset`, all data sets that the peer had at its last score."""
+    withdrawals: int = 0
+    """How often data had been withdrawn in this state folder by then."""
     examples: int = 1
     weights: tuple[int, ...]
     """The tokens or examples in each piece."""

@@ -61,12 +61,12 @@ def test_two_peers_train_on_packed_text_and_resume(cleanup: ExitStack, tmp_path:
     assert {event.round for event in held_out_losses} >= {2, 4}
     assert all(0 < event.loss < 20 for event in held_out_losses)
 
-    # Both still compare with round 0, which they scored in their first start.
-    for peer in (ada, bo):
-        held_out = run_json("status", peer.state)["peers"][0]["held_out"]
-        [score] = held_out["scores"]
-        assert (score["dataset"], score["start_round"], score["round"]) == ("made-up", 0, 4)
-        assert held_out["now"] < held_out["start"]
+    # Bo still compares with round 0, which he scored in his first start. Ada's corpus has too few tokens for that.
+    held_out = run_json("status", bo.state)["peers"][0]["held_out"]
+    [score] = held_out["scores"]
+    assert (score["dataset"], score["start_round"], score["round"]) == ("made-up", 0, 4)
+    assert held_out["now"] < held_out["start"]
+    assert any("no held-out loss for made-up" in note.text for note in ada.events_of(events.Note))
 
     # The saved model has a tokenizer that transformers loads, and bo's text was packed with the same vocabulary.
     tokenizer = AutoTokenizer.from_pretrained(ada.state / "shared-base")

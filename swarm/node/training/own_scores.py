@@ -8,6 +8,7 @@ from swarm.errors import StateError
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.training.messages import Measured
 from swarm.sovereignty.uses import Privacy
+from swarm.sovereignty.withdrawn import count_withdrawals
 from swarm.storage.scores import Point, Series, read_scores, write_scores
 from swarm.telemetry.scores import MAX_SERIES, title_of
 
@@ -19,7 +20,13 @@ class OwnScores:
         self._config = config
         self._state = Path(config.state)
         self._sink = sink
-        self._series = {(series.kind, series.name): series for series in read_scores(self._state)}
+        self._datasets = frozenset(data.name for data in (*config.data, *config.held_out_data))
+        self._withdrawals = count_withdrawals(self._state)
+
+        stored = read_scores(self._state)
+        self._series = {(series.kind, series.name): series for series in stored if not self._is_of_removed_data(series)}
+        if len(self._series) < len(stored):
+            self._save()
 
     def record(self, message: Measured) -> None:
         """Store and report a score of the trainer."""
@@ -32,6 +39,8 @@ class OwnScores:
             dataset=message.dataset,
             higher_is_better=message.higher_is_better,
             sample=message.sample,
+            possible_datasets=frozenset() if message.dataset else self._datasets,
+            withdrawals=self._withdrawals,
             examples=message.examples,
             weights=message.weights,
             points=(Point(message.round, message.pieces),),
@@ -44,7 +53,6 @@ class OwnScores:
             text = f"{title_of(series.latest)}: the examples have changed, so the comparison starts again from here"
             self._sink(events.Note(text=text, is_warning=True))
 
-        self._forget_removed_datasets()
         if key not in self._series and len(self._series) >= MAX_SERIES:
             stalest = min(self._series, key=lambda other: self._series[other].points[-1].round)
             del self._series[stalest]
@@ -66,9 +74,13 @@ class OwnScores:
         unprotected = {data.name for data in self._config.held_out_data if data.privacy is not Privacy.DP}
         return message.dataset in unprotected
 
-    def _forget_removed_datasets(self) -> None:
-        datasets = {"", *(data.name for data in (*self._config.data, *self._config.held_out_data))}
-        self._series = {key: series for key, series in self._series.items() if series.dataset in datasets}
+    def _is_of_removed_data(self, series: Series) -> bool:
+        """Return whether a series may rest on data that is gone, so that today's policy cannot decide about it."""
+        if not series.dataset and series.withdrawals != self._withdrawals:
+            return True
+        needed = {series.dataset} if series.dataset else series.possible_datasets
+        # A start without a trainer names no data, although its owner has removed none.
+        return self._config.has_trainer and not needed <= self._datasets
 
     def _save(self) -> None:
         with suppress(StateError):  # The rounds report a full disk, and the next score saves all series again.

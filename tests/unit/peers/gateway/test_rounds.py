@@ -282,7 +282,7 @@ def test_a_job_that_takes_minutes_to_load_is_scored_less_often(monkeypatch: pyte
     now_s = 0.0
     monkeypatch.setattr(scoring, "process_s", lambda: now_s)
     job: Any = SimpleNamespace(status=SimpleNamespace(has_held_out=True))
-    reporter: Any = None
+    reporter: Any = SimpleNamespace(send=lambda message: None)
     scorer = scoring.BaseScorer(None, TENSORS, fragment_count=1, reporter=reporter)
     with scorer.timing():
         now_s += 300.0
@@ -290,7 +290,7 @@ def test_a_job_that_takes_minutes_to_load_is_scored_less_often(monkeypatch: pyte
 
     now_s += 3600.0
     assert not scorer.is_due(job)
-    now_s += 7 * 3600.0
+    now_s += 7.5 * 3600.0
     assert scorer.is_due(job)
 
 

@@ -125,11 +125,16 @@ def test_the_stalest_series_makes_room_for_a_new_one(tmp_path: Path) -> None:
     assert [series.name for series in read_scores(tmp_path)] == [str(index + 1) for index in range(MAX_SERIES)]
 
 
-def test_a_removed_dataset_loses_its_series(tmp_path: Path) -> None:
-    ScoringNode(tmp_path, data=(dataset("old"),)).record(0, PIECES, name="old", dataset="old")
-    ScoringNode(tmp_path, data=(dataset("new"),)).record(5, PIECES, name="new", dataset="new")
+def test_removing_a_dataset_ends_each_series_that_may_rest_on_it(tmp_path: Path) -> None:
+    node = ScoringNode(tmp_path, data=(dataset("old"), dataset("kept")))
+    for name in ("old", "kept", ""):
+        node.record(0, PIECES, name=name or "all", dataset=name)
 
-    assert [series.name for series in read_scores(tmp_path)] == ["new"]
+    ScoringNode(tmp_path, has_trainer=False)
+    assert len(read_scores(tmp_path)) == 3
+
+    ScoringNode(tmp_path, data=(dataset("kept"),))
+    assert [series.name for series in read_scores(tmp_path)] == ["kept"]
 
 
 def test_under_differential_privacy_only_unprotected_evaluation_data_is_scored(tmp_path: Path) -> None:
@@ -171,12 +176,11 @@ def test_a_file_that_is_damaged_anywhere_raises_nothing(tmp_path: Path) -> None:
             assert len(read_held_out(tmp_path).lines) <= 1
 
 
-def test_the_summary_is_the_mean_of_the_losses_that_began_together(tmp_path: Path) -> None:
+def test_the_summary_is_the_loss_on_all_text(tmp_path: Path) -> None:
     node = ScoringNode(tmp_path)
-    for name, gain in (("de", 1.0), ("fr", 0.5)):
-        node.record(0, PIECES, name=name)
-        node.record(8, PIECES - gain, name=name)
-    node.record(8, PIECES, name="added later")
+    for name, gain in (("de", 1.0), ("", 0.75), ("fr", 0.5)):
+        node.record(0, PIECES, name=name or "all", dataset=name)
+        node.record(8, PIECES - gain, name=name or "all", dataset=name)
     node.record(0, [0.25], name="law", kind="exam")
 
     report = read_held_out(tmp_path)
