@@ -97,6 +97,16 @@ def remember_files(state: Path, selection: DataSelection, policy: Path | None) -
     replace_file(state / _LIST_NAME, [msgspec.json.encode(known)], mode=_OWNER_ONLY)
 
 
+def find_data_folder(state: Path) -> tuple[Path, Path | None] | None:
+    """Return the data folder and any separate policy file of a peer's last start, or None if they are not known."""
+    try:
+        known = msgspec.json.decode((state / _LIST_NAME).read_bytes(), type=_KnownFiles)
+    except (OSError, msgspec.DecodeError, UnicodeDecodeError):
+        return None
+    policy = Path(os.fsdecode(known.policy)) if known.policy else None
+    return Path(os.fsdecode(known.folder)), policy
+
+
 def find_new_files(state: Path) -> NewFiles | None:
     """Return the new data files of the peer with this state folder, or None if it has none or no data folder."""
     try:

@@ -1,12 +1,13 @@
 """Runs the commands of docs/start/consortium.md on one machine, with the helpers in tests/lab/consortium.
 
-The page has five steps:
+The page has six steps:
 
 1. It writes labelled conversations for berlin (in German), paris and madrid to text/.
 2. `tapestry found --secure` drafts the charter of an adapter run, and `tapestry bootstrap` prints the invitations.
 3. Each member runs `tapestry join INVITATION`, compares the charter's fingerprint, signs and trains.
 4. Berlin runs `tapestry export`, `eval`, `sample` with a German question, and `audit verify`.
-5. The members admit rome as a fourth member, which later leaves again.
+5. Berlin builds a model of its own with `tapestry build auto`.
+6. The members admit rome as a fourth member, which later leaves again.
 """
 
 import re
@@ -52,6 +53,13 @@ def follow_tutorial(cleanup: ExitStack, changed_options: dict[str, object], roun
         for event in peer.events_of(events.RoundCommitted):
             assert len(event.trained) == 3
             assert event.crossed == "masked"
+
+    # The build finds Berlin's text, country and steps in the state folder.
+    build = run_json(*tutorial.build_arguments("berlin"))
+    assert (build["member"], build["jurisdiction"]) == ("berlin", "DE")
+    assert build["auto"]["run_steps"] >= 10 * exported["round"]
+    loss = build["auto"]["texts"][0]["loss"]
+    assert loss["build"] < loss["base"] < loss["start"]
 
     add_a_fourth_member(tutorial, terminals, round_limit_s)
     return reports

@@ -16,11 +16,13 @@ from peers.tools.build.held_out_part import find_held_out_part
 from peers.tools.build.manifest import Base, BuildManifest, write_manifest
 from peers.tools.build.quality_check import missing_held_out
 from peers.tools.build.scoring_plan import held_out_files, own_languages, requires_held_out
-from peers.tools.build.sources import LabelledFolder, decide, read_labelled_folder
+from peers.tools.build.sources import LabelledFolder, decide, denial_error, read_labelled_folder
 from peers.tools.lineage.base import VerifiedBase, verify_base, write_base
 from swarm.clock import unix_s
 from swarm.errors import StateError
+from swarm.sovereignty.permit import Decision
 from swarm.sovereignty.reasons import Reason
+from swarm.sovereignty.uses import Use
 from swarm.storage.policies import keep_policy
 from swarm.version import running_version
 
@@ -49,6 +51,24 @@ def begin_build(
         UsageError: `build` already exists, or another path does not.
         TapestryError: the base, the policy or the build's location is refused.
     """
+    data_folder, draft = draft_manifest(source, data, policy, member, jurisdiction)
+    verified = verify_base(source, round_number)
+    manifest = create_build(build, data_folder, draft, verified)
+
+    for warning in _data_warnings(data_folder, manifest):
+        warn(warning)
+    if loads_without_tower(verified.run.charter.model.config_json):
+        warn(
+            "a build trains and writes only the language model, so its result will lack the original's vision tower, "
+            "and have other tensor names"
+        )
+    return manifest
+
+
+def draft_manifest(
+    source: Path, data: Path, policy: Path, member: str, jurisdiction: str
+) -> tuple[LabelledFolder, BuildManifest]:
+    """Return the labelled data, and a manifest that still lacks its base. Raises as `begin_build`."""
     data_folder = read_labelled_folder(data, policy, str(source))
     manifest = BuildManifest(
         code=running_version(),
@@ -62,21 +82,31 @@ def begin_build(
         state=str(source.absolute()),
     )
     require_held_out(data_folder, manifest)
+    return data_folder, manifest
 
-    verified = verify_base(source, round_number)
-    with new_folder(build, data):
-        keep_policy(build, data_folder.policy)
-        manifest = replace(manifest, base=write_build_base(verified, build), withdrawals=verified.withdrawals)
+
+def create_build(build: Path, data: LabelledFolder, draft: BuildManifest, verified: VerifiedBase) -> BuildManifest:
+    """Create the folder with its base, and return the completed manifest. Raises as `begin_build`."""
+    with new_folder(build, data.folder):
+        keep_policy(build, data.policy)
+        manifest = replace(draft, base=write_build_base(verified, build), withdrawals=verified.withdrawals)
         write_manifest(build, manifest)
-
-    for warning in _data_warnings(data_folder, manifest):
-        warn(warning)
-    if loads_without_tower(verified.run.charter.model.config_json):
-        warn(
-            "a build trains and writes only the language model, so its result will lack the original's vision tower, "
-            "and have other tensor names"
-        )
     return manifest
+
+
+def require_trainable(data: LabelledFolder, manifest: BuildManifest) -> list[str]:
+    """Return the names of the data sets that a stage may train on. Raises PolicyError if there is none."""
+    names = _trainable_datasets(data, manifest)
+    if not names:
+        raise denial_error(_closest_denial(data, manifest))
+    return names
+
+
+def _closest_denial(data: LabelledFolder, manifest: BuildManifest) -> Decision:
+    # A data set that is meant for builds has the most useful reason, and one for evaluation the least.
+    for_training = sorted({file.dataset.name for file in data.labelled if set(file.dataset.uses) != {Use.EVALUATION}})
+    denials = [decide(data, [name], manifest) for name in for_training or data.names]
+    return min(denials, key=lambda denial: denial.code is Reason.PURPOSE_MISMATCH)
 
 
 def _trainable_datasets(data: LabelledFolder, manifest: BuildManifest) -> list[str]:
@@ -87,10 +117,7 @@ def _data_warnings(data: LabelledFolder, manifest: BuildManifest) -> list[str]:
     """Return a warning if no stage could train on the data, or if the quality check could not measure forgetting."""
     trainable = _trainable_datasets(data, manifest)
     if not trainable:
-        denials = [decide(data, [name], manifest) for name in data.names]
-        # A data set that is meant for builds has the more useful reason.
-        closest = min(denials, key=lambda denial: denial.code is Reason.PURPOSE_MISMATCH)
-        return [f"no stage can train on this data yet: {closest.reason}"]
+        return [f"no stage can train on this data yet: {_closest_denial(data, manifest).reason}"]
 
     for name in trainable:
         if set(held_out_files(data, [name], manifest)) - own_languages(data, [name], manifest):

@@ -6,16 +6,21 @@ The worker reads and writes only the paths that its job names, and leaves its ou
 parent process to collect. Each message is one line of JSON.
 """
 
+from pathlib import Path
 from typing import Literal
 
 import blake3
 import msgspec
 
 from peers.data.gather import DataFile
+from peers.data.handover import TrainerData
 from peers.machine.accelerator import Kind, Precision
 from peers.privacy.extraction import Canary
+from peers.tools.build.auto.peer import PeerFacts
+from peers.tools.build.auto.report import Report
 from peers.tools.build.scores import Evaluation
 from peers.tools.build.settings import Method, Settings, StageName, TaskLimits
+from swarm.charter.manifest import Charter
 from swarm.sovereignty.policy import Quoting
 
 STOP = b"stop\n"
@@ -128,7 +133,45 @@ class Rebase(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     device: Kind = "cpu"
 
 
-Job = TrainStage | Score | Rebase
+class AutoJob(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+    """The common part of the jobs of `build auto`, which train the run's own vector with the peer's step."""
+
+    charter: Charter
+    peer: PeerFacts
+    settings: Settings
+    data: TrainerData
+    scoring: Scoring
+    base_folder: str
+    """The model folder of the Shared Base."""
+    files: str
+    """The folder with the run's tokenizer and other model files, if it has any."""
+    frozen: str
+    """The folder with the frozen weights of an adapter run."""
+    start: str
+    """The file with the vector of round 0, if it is needed and was found."""
+    out: str
+    device: Kind
+    memory_bytes: int
+    """The host memory that the job may take."""
+
+    @property
+    def files_folder(self) -> Path | None:
+        return Path(self.files) if self.files else None
+
+
+class AutoBuild(AutoJob, frozen=True, kw_only=True):
+    """A job that continues the Shared Base, whose vector is in the file `base`, and scores the result."""
+
+    base: str
+
+
+class TrainAlone(AutoJob, frozen=True, kw_only=True):
+    """A job that trains the starting model on the member's text only, and adds its scores to a build's report."""
+
+    report: Report
+
+
+Job = TrainStage | Score | Rebase | AutoBuild | TrainAlone
 
 
 class Confined(msgspec.Struct, frozen=True, tag=True, tag_field="t"):
@@ -161,7 +204,7 @@ class PhaseStarted(msgspec.Struct, frozen=True, kw_only=True, tag="Doing", tag_f
 
 
 class TaskProgress(msgspec.Struct, frozen=True, kw_only=True, tag="Answered", tag_field="t"):
-    """Reports the progress of an evaluation task, or a remark on its examples."""
+    """Reports the progress of an evaluation task or an automatic build, or a remark on its data."""
 
     text: str
 
@@ -177,6 +220,8 @@ class Done(msgspec.Struct, frozen=True, kw_only=True, tag=True, tag_field="t"):
 
     evaluation: Evaluation
     final_loss: float | None = None
+    report: Report | None = None
+    """Only the jobs of `build auto` have one."""
 
 
 FromWorker = Confined | Step | PhaseStarted | TaskProgress | Stopped | Done

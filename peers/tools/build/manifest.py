@@ -4,6 +4,7 @@ A build is a folder in which a member fine-tunes the Shared Base, stage by stage
 
     BUILD/build.json          the manifest, replaced atomically after each change has reached the disk
     BUILD/decisions.jsonl     what the policy allowed and refused, one decision a line
+    BUILD/auto.json           the scores of `build auto`, if that made the first stage
     BUILD/policies/           a copy of every policy that decided something, named by its digest
     BUILD/base/               the verified Shared Base, as `transformers` loads it
     BUILD/<n>-<name>/         the output of stage n: adapter_model.safetensors, or model.safetensors (`full`)

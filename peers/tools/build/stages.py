@@ -37,13 +37,14 @@ from peers.tools.build.manifest import WORK_FOLDER, BuildManifest, Stage, write_
 from peers.tools.build.plan import Plan, begin_or_resume, plan_of
 from peers.tools.build.quality_check import refusal_reasons
 from peers.tools.build.recipe import StageRequest
-from peers.tools.build.sandboxed import run_sandboxed
+from peers.tools.build.sandboxed import WorkerOutcome, run_sandboxed
 from peers.tools.build.scoring_plan import CANARIES_NAME, plan_scoring, scoring_files
 from peers.tools.lineage.base import read_context_length
 from swarm.clock import unix_s
 from swarm.errors import DataError
 from swarm.sovereignty.artefacts import DataUsed
 from swarm.sovereignty.files.labelling import LabelledFile
+from swarm.sovereignty.permit import Decision
 from swarm.storage.disk import disk_errors
 
 _OWNER_ONLY = 0o600
@@ -119,28 +120,41 @@ def run_stage(
         )
 
         # Check the quality, and install the stage if it passes.
-        reasons = refusal_reasons(outcome.done.evaluation, scoring.held_out, len(scoring.canaries), request.limits)
-        stage = Stage(
-            number=number,
-            name=request.name,
-            method=request.method,
-            data=datasets,
-            settings=request.settings,
-            canaries=request.canaries,
-            parent=plan.parent,
-            result="",  # known once the stage is installed
-            folder=folder,
-            evaluation=outcome.done.evaluation,
-            limits=request.limits,
-            verdict="refused" if reasons else "accepted",
-            reasons=reasons,
-            decision=decision.line,
-            isolation=outcome.isolation,
-            final_loss=outcome.done.final_loss,
-            started=plan.started,
-            finished=unix_s(),
-        )
-        return _save_stage(build, manifest, stage, out, plan)
+        stage = check_stage(number, request, datasets, plan, scoring, decision, outcome)
+        return save_stage(build, manifest, stage, out, plan)
+
+
+def check_stage(
+    number: int,
+    request: StageRequest,
+    datasets: tuple[DataUsed, ...],
+    plan: Plan,
+    scoring: Scoring,
+    decision: Decision,
+    outcome: WorkerOutcome,
+) -> Stage:
+    """Apply the quality check to a worker's scores, and return the accepted or refused stage."""
+    reasons = refusal_reasons(outcome.done.evaluation, scoring.held_out, len(scoring.canaries), request.limits)
+    return Stage(
+        number=number,
+        name=request.name,
+        method=request.method,
+        data=datasets,
+        settings=request.settings,
+        canaries=request.canaries,
+        parent=plan.parent,
+        result="",  # known once the stage is installed
+        folder=f"{number}-{request.name}",
+        evaluation=outcome.done.evaluation,
+        limits=request.limits,
+        verdict="refused" if reasons else "accepted",
+        reasons=reasons,
+        decision=decision.line,
+        isolation=outcome.isolation,
+        final_loss=outcome.done.final_loss,
+        started=plan.started,
+        finished=unix_s(),
+    )
 
 
 def _make_job(
@@ -202,7 +216,7 @@ def _check_sequence_length(build: Path, sequence_length: int) -> None:
         raise DataError(f"sequence_length is {sequence_length}, and the model takes {context_length} tokens")
 
 
-def _save_stage(build: Path, manifest: BuildManifest, stage: Stage, out: Path, plan: Plan) -> StageOutcome:
+def save_stage(build: Path, manifest: BuildManifest, stage: Stage, out: Path, plan: Plan) -> StageOutcome:
     """Add a stage to the manifest. If it was accepted, also install its output as the build's model."""
     if stage.verdict == "refused":
         manifest = with_stage(manifest, stage)

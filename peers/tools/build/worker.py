@@ -4,7 +4,7 @@
 network, only the files of its job, a scratch folder, and a socket on which it reports progress. It ends with its
 parent.
 
-A *stage* is one step in fine-tuning the Shared Base (see `manifest.py`), and `jobs.py` defines the three kinds of job.
+A *stage* is one step in fine-tuning the Shared Base (see `manifest.py`), and `jobs.py` defines the kinds of job.
 With several GPUs, one worker, or *rank*, runs for each. Only the first rank reports, saves the model and scores it.
 """
 
@@ -28,6 +28,7 @@ from peers.data.digests import matches_digest, weights_digest
 from peers.data.formats.remarks import Remarks
 from peers.data.gather import as_text_files
 from peers.data.portable_tokenizer import make_tokenizer_portable
+from peers.machine.drivers import allocator_settings
 from peers.models.files import put_licences, put_stop_tokens
 from peers.models.reading import Reading, encoder, reading_of
 from peers.models.scoring import MAX_SCORED_BYTES
@@ -36,6 +37,7 @@ from peers.provenance.mark import DOMAIN_KEY, SOVEREIGN, mark_weights
 from peers.tools.build.jobs import (
     ADAPTER_FOLDER,
     WEIGHTS_FOLDER,
+    AutoBuild,
     Done,
     FromWorker,
     Job,
@@ -44,6 +46,7 @@ from peers.tools.build.jobs import (
     Score,
     Scoring,
     Stopped,
+    TrainAlone,
     TrainStage,
 )
 from peers.tools.build.scores import CanaryScore, Evaluation, HeldOutScore, LanguageScore
@@ -81,6 +84,7 @@ def main() -> None:
     """Run the job in the file that the command line names, and exit."""
     forbid_hub_kernels()
     os.environ.update(dict.fromkeys(OFFLINE, "1"))
+    os.environ.update(allocator_settings(Path("/")) | os.environ)
     ignore_stop_signals()  # Ctrl+C reaches every process of the terminal, but the parent decides what happens
     job: Job = msgspec.json.decode(Path(sys.argv[1]).read_bytes(), type=Job)
 
@@ -125,6 +129,12 @@ def run_job(job: Job, send: Callable[[FromWorker], None], is_asked_to_stop: Call
     """Produce the job's model and score it, and return the last message for the parent. Raises TapestryError."""
     send(PhaseStarted(what="loading"))
     _import_libraries(job)
+    if isinstance(job, AutoBuild | TrainAlone):
+        from peers.tools.build.auto.work import run_alone, run_build
+
+        if isinstance(job, AutoBuild):
+            return run_build(job, send, is_asked_to_stop)
+        return run_alone(job, send, is_asked_to_stop)
     tasks = _load_tasks(job, send)  # first, so that a broken task does not waste a stage's training
 
     new_model = str(Path(job.out, WEIGHTS_FOLDER))
@@ -156,7 +166,7 @@ def run_job(job: Job, send: Callable[[FromWorker], None], is_asked_to_stop: Call
     return Done(evaluation=evaluation, final_loss=final_loss)
 
 
-def _load_tasks(job: Job, send: Callable[[FromWorker], None]) -> "TaskScorer | None":
+def _load_tasks(job: TrainStage | Score | Rebase, send: Callable[[FromWorker], None]) -> "TaskScorer | None":
     if not job.scoring.tasks:
         return None
     with importing():

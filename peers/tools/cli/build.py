@@ -3,6 +3,7 @@
 This module only defines the commands. Each imports `peers.tools.build` when it runs, so that `--help` stays fast.
 """
 
+import math
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
@@ -14,11 +15,11 @@ import typer
 
 from peers.cli import arguments
 from peers.cli.output import JsonFlag, print_message, print_result
-from peers.running.options import SANDBOX_HELP
+from peers.running.options import SANDBOX_HELP, memory_limit_bytes
 from peers.terminal.option_names import name_options_in_errors
 from swarm.charter import countries
 from swarm.clock import unix_s
-from swarm.errors import TapestryError
+from swarm.errors import TapestryError, UsageError
 from swarm.identity.key import Identity
 from swarm.sovereignty.policy import find_policy, read_policy
 from swarm.text.escaping import shell_word
@@ -45,6 +46,58 @@ _OPTIONS = {
     for key in ("batch_size", "learning_rate", "sequence_length", "retention_factor", "max_exposure_bits")
 }
 """The option for each recipe key that an error about a single stage can name. Typer itself checks the other options."""
+
+
+@app.command("auto")
+def auto(
+    build: Build,
+    base: Base,
+    alone: Annotated[
+        bool, typer.Option("--alone", help="Also train the starting model alone for as many own steps, to compare.")
+    ] = False,
+    data: Annotated[Path | None, typer.Option(help="Folder of the member's data; the peer's if left out.")] = None,
+    policy: Annotated[Path | None, typer.Option(help="Policy file; that of the data if left out.")] = None,
+    round_number: Round = None,
+    jurisdiction: Annotated[
+        str, typer.Option(metavar="COUNTRY", help="Where this machine is; where the peer is if left out.")
+    ] = "",
+    steps: Annotated[
+        int | None, _training(min=2, max=10**6, help="The most steps; if left out, half of yours in the run.")
+    ] = None,
+    learning_rate: Annotated[float | None, _training(help="Peak learning rate; follows the run's if left out.")] = None,
+    retention_factor: Annotated[
+        float, _checks(help="Refuse a build whose loss in other languages exceeds this multiple of the base's.")
+    ] = 1.25,
+    initial_weights: Annotated[
+        str | None, _checks(metavar="PATH", help="The run's starting model, if it is not found.")
+    ] = None,
+    device: Device = "auto",
+    memory_gb: Annotated[float | None, _machine(metavar="GB", help="Memory to plan with, as for `join`.")] = None,
+    sandbox: Sandbox = None,
+    as_json: JsonFlag = False,
+) -> None:
+    """Tune the Shared Base on your peer's own text, without a recipe, and show what you have gained."""
+    from peers.tools.cli.build_auto import AutoOptions, build_automatically
+
+    for option, value in (("--learning-rate", learning_rate), ("--retention-factor", retention_factor)):
+        if value is not None and not 0 < value < math.inf:
+            raise UsageError(f"{option} is {value}, expected a number above 0")
+    options = AutoOptions(
+        base=arguments.require_existing(base, "--base"),
+        alone=alone,
+        data=data,
+        policy=policy,
+        round=round_number,
+        jurisdiction=jurisdiction,
+        initial_weights=initial_weights,
+        steps=steps,
+        learning_rate=learning_rate,
+        retention_factor=retention_factor,
+        device=device,
+        memory_bytes=memory_limit_bytes(memory_gb),
+        sandbox=sandbox,
+    )
+    build_automatically(build, options, as_json=as_json)
 
 
 @app.command("new")

@@ -18,12 +18,12 @@ from peers.data.tokenizer import TOKENIZER_NAME, read_json_object
 from peers.models.card import CHARTER_COPY
 from peers.models.files import ADAPTER_CONFIG_NAME, ADAPTER_NAME, CARD_NAME, put_files, put_stop_tokens
 from peers.models.hub import CONFIG_NAME, INDEX_NAME, weight_names
+from peers.models.lora.joining import join_adapters
 from peers.models.lora.merge import save_merged
 from peers.models.pretrained import load_config
 from peers.models.weights import make_config_portable
 from peers.provenance.mark import mark_weights
 from peers.tools.build.manifest import BuildManifest
-from peers.tools.export.build_adapter import join_adapters
 from peers.tools.export.gguf_model import read_config
 from peers.tools.export.loading import find_frozen_weights, read_run_adapter
 from peers.tools.export.local_card import local_model_card

@@ -75,18 +75,24 @@ def find_round_zero_loader(
     """
     if run.charter.model.is_adapter:
         return _find_frozen_loader(loaded, run, location, fetcher)
+    initial_N = find_initial_weights(run, loaded.source, location, fetcher)
+    return initial_N if isinstance(initial_N, Unavailable) else partial(_load_base, loaded, initial_N)
+
+
+def find_initial_weights(
+    run: Run, source: Path | Invite | None, location: str | None, fetcher: BaseFetcher
+) -> Readable | Unavailable:
+    """Return the vector of round 0 in a run that trains all weights. Raises as `find_round_zero_loader`."""
     if location is not None:
-        return partial(_load_base, loaded, _read_initial_weights(run, location, fetcher))
+        return _read_initial_weights(run, location, fetcher)
 
     # Take the first candidate that works, and collect the errors of the others.
     failures: list[str] = []
-    initial_N = resolver.find(
-        _candidates(run, loaded.source, fetcher), partial(_try_candidate, run, fetcher), failures.append
-    )
+    initial_N = resolver.find(_candidates(run, source, fetcher), partial(_try_candidate, run, fetcher), failures.append)
     if initial_N is None:
         cause = "; ".join(failures) or "the run began with a model that is neither kept here nor on the hub"
         return Unavailable(f"round 0 is not scored ({cause}): {REMEDY}")
-    return partial(_load_base, loaded, initial_N)
+    return initial_N
 
 
 def _load_base(loaded: LoadedModel, base_N: Readable) -> None:

@@ -10,7 +10,12 @@ import msgspec
 from tests.processes.commands import command_line, descendants
 
 _EVERY_S = 0.1
-_PARTS = {"swarm.node": "node", "peers.training.trainer": "trainer", "p2pd": "p2pd"}
+_PARTS = {
+    "swarm.node": "node",
+    "peers.training.trainer": "trainer",
+    "p2pd": "p2pd",
+    "peers.tools.build.worker": "worker",
+}
 _BLOCK_BYTES = 512
 
 

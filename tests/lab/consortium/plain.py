@@ -32,6 +32,22 @@ def score_saved_model(name: str, held_out: Mapping[str, Sequence[Pair]]) -> dict
     return _scores(*_load(name), held_out)
 
 
+@torch.no_grad()
+def score_each_answer(name: str, held_out: Mapping[str, Sequence[Pair]]) -> dict[str, Any]:
+    """Return a saved model's loss on each answer in nats per token, and each answer's tokens, by member."""
+    model, tokenizer = _load(name)
+    losses: dict[str, list[float]] = {member: [] for member in held_out}
+    counts: dict[str, list[int]] = {member: [] for member in held_out}
+    for member, pairs in held_out.items():
+        for pair in pairs:
+            ids, labels = _example(tokenizer, pair)
+            count = len(labels) - labels.count(_IGNORED)
+            logits = model(input_ids=torch.tensor([ids[:-1]]), logits_to_keep=count, use_cache=False).logits[0]
+            losses[member].append(torch.nn.functional.cross_entropy(logits.float(), torch.tensor(ids[-count:])).item())
+            counts[member].append(count)
+    return {"losses": losses, "tokens": counts}
+
+
 def tune_and_score(
     name: str, charter: Charter, pairs: Sequence[Pair], tokens: int, batch: int, held_out: Mapping[str, Sequence[Pair]]
 ) -> dict[str, Any]:

@@ -23,7 +23,7 @@ Start = Callable[[str, str, Sequence[str]], Peer]
 
 
 class Tutorial:
-    """The page's lines in four parts. `changed` gives options other values, such as another model to `--adopt`."""
+    """The page's lines in five parts. `changed` gives options other values, such as another model to `--adopt`."""
 
     def __init__(self, changed: Mapping[str, object]) -> None:
         text = "\n".join(runnable_commands(PAGE))
@@ -38,10 +38,12 @@ class Tutorial:
         node = line_of("bootstrap")
         export = line_of("export")
         audit = line_of("audit")
+        build = line_of("build")
         self._before = lines[:node]
         self._training = lines[node:export]
         self._after = lines[export : audit + 1]
-        self.fourth_member = [shlex.split(line)[1:] for line in lines[audit + 1 :]]
+        self.fourth_member = [shlex.split(line)[1:] for line in lines[build + 1 :]]
+        self._build = lines[build]
         self.invitations: dict[str, str] = {}
 
     @property
@@ -81,6 +83,10 @@ class Tutorial:
     def use(self) -> dict[str, Any]:
         """Run the page's commands from the export to the audit, and return their JSON documents by command name."""
         return _type(self._after)
+
+    def build_arguments(self, member: str) -> list[str]:
+        """Return the arguments with which a member builds its own model. The page shows Berlin's."""
+        return shlex.split(self._build.replace("berlin", member))[1:]
 
 
 def value_of(option: str, argv: Sequence[str]) -> str:

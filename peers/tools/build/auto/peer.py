@@ -1,0 +1,90 @@
+"""Reads from a peer's state folder whose peer it is, how it has held the model, and how much its member has trained."""
+
+import math
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+from peers.data.shards.own import find_copy
+from swarm import events
+from swarm.chain.run import Run
+from swarm.charter import passport as passports
+from swarm.errors import TapestryError
+from swarm.events.tail import LOG_NAME, Tail
+from swarm.identity.key import Identity
+from swarm.node.lifecycle.paths import IDENTITY_NAME
+from swarm.sovereignty.artefacts import DataUsed
+from swarm.sovereignty.sessions import read_sessions
+from swarm.storage.passport_log import read_passports
+from swarm.sync.folder import verify_folder
+
+
+class PeerFacts(msgspec.Struct, frozen=True, kw_only=True):
+    """What a build takes over from the peer. A field is empty if the state folder does not tell."""
+
+    peer: str = ""
+    member: str = ""
+    jurisdiction: str = ""
+    run_steps: int = 0
+    """The steps that have counted in the Shared Base: the member's, or among volunteers this peer's."""
+    trainer: events.TrainerSetUp | None = None
+
+
+def read_peer_facts(run: Run, state: Path, last_round: int) -> PeerFacts:
+    """Return the facts about a state folder's peer up to a round. Raises LineageError or StateError."""
+    peer = ""
+    trainer = None
+    with suppress(TapestryError):  # a peer may have its key elsewhere
+        peer = Identity.load(state / IDENTITY_NAME).peer_id
+    for event in _read_starts(state):
+        if isinstance(event, events.NodeStarted):
+            peer = event.peer
+        elif isinstance(event, events.TrainerSetUp):
+            trainer = event
+
+    rounds = [verified.decided for verified in verify_folder(run, state, last_round)]
+    known = [entry.passport for decided in rounds for entry in decided.roster.participants if entry.passport]
+    for line in read_passports(state):
+        with suppress(TapestryError):
+            known.append(passports.decode(line))
+    own = [signed.payload for signed in known if signed.payload.peer_id == peer]
+    if not own:
+        return PeerFacts(peer=peer, trainer=trainer)
+
+    passport = own[-1]
+    counted = (decided.roster.participants[index] for decided in rounds for index in decided.counted)
+    if run.charter.admits_volunteers:
+        tokens = sum(entry.tokens for entry in counted if entry.peer == peer)
+    else:
+        tokens = sum(entry.tokens for entry in counted if entry.member == passport.member)
+    training = run.charter.training
+    steps = math.ceil(tokens / (training.batch_size * training.sequence_length))
+    return PeerFacts(
+        peer=peer, member=passport.member, jurisdiction=passport.jurisdiction, run_steps=steps, trainer=trainer
+    )
+
+
+def _read_starts(state: Path) -> list[events.AnyEvent]:
+    """Return the logged events with which the node and the trainer have started."""
+    starts: list[events.AnyEvent] = []
+    log = Tail(state / LOG_NAME)
+    with suppress(OSError):
+        while True:
+            for line in log.lines():
+                if b"NodeStarted" in line or b"TrainerSetUp" in line:
+                    with suppress(msgspec.DecodeError, UnicodeDecodeError):  # a killed node leaves half a line
+                        starts.append(events.decode_line(line).event)
+            if not log.has_more:
+                break
+    return starts
+
+
+def may_have_trained_on_held_out(state: Path, datasets: Sequence[DataUsed]) -> bool:
+    """Return whether the peer has trained on these data sets without holding out the same part as a build does now."""
+    digests = {dataset.name: dataset.digest for dataset in datasets}
+    trained = [used for session in read_sessions(state) for used in session.data if used.source in digests]
+    if trained and find_copy(state) is None:
+        return True
+    return any(used.version != digests[used.source] for used in trained)

@@ -1,0 +1,182 @@
+"""Gives an automatic build's jobs to the sandboxed worker, and installs their results in the build's folder.
+
+The training becomes the build's first stage, under the same policy and quality check as any other (`..stages`).
+"""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from msgspec.structs import asdict, replace
+
+from peers.data.fingerprint import data_used, digest_of
+from peers.data.gather import DataFile
+from peers.data.handover import TrainerData
+from peers.data.shards.chat_files import has_conversations
+from peers.machine.accelerator import Device, cpu
+from peers.machine.resources import measure_resources
+from peers.machine.sandbox_level import SandboxChoice
+from peers.models.files import files_of
+from peers.models.lora.frozen_sources import frozen_of
+from peers.provenance.mark import BASE_FOLDER
+from peers.tools.build import sources
+from peers.tools.build.auto.inputs import Inputs
+from peers.tools.build.auto.peer import PeerFacts, may_have_trained_on_held_out
+from peers.tools.build.auto.report import CHANGED_TEXT, Report, write_report
+from peers.tools.build.auto.schedule import build_schedule, plan_settings
+from peers.tools.build.begin import require_trainable
+from peers.tools.build.folder import BuildError, remove_folder, work_folder
+from peers.tools.build.jobs import ADAPTER_FOLDER, AutoBuild, AutoJob, FromWorker, TrainAlone
+from peers.tools.build.manifest import WORK_FOLDER, BuildManifest
+from peers.tools.build.plan import begin_or_resume, plan_of
+from peers.tools.build.recipe import StageRequest
+from peers.tools.build.sandboxed import WorkerOutcome, run_sandboxed
+from peers.tools.build.scoring_plan import plan_scoring, scoring_files
+from peers.tools.build.settings import Canaries, Limits, Settings
+from peers.tools.build.stages import check_stage, save_stage
+from peers.tools.lineage.history import read_run
+from swarm.sovereignty.artefacts import DataUsed
+from swarm.storage.disk import disk_errors
+
+ALONE_ADAPTER = Path(WORK_FOLDER, "alone-adapter")
+"""The adapter that was trained alone, below BUILD. It has passed no quality check, so no export or bundle has it."""
+NO_START = (
+    "the starting model was not found: give --initial-weights the adopted model, or the founder's "
+    "charter.state0.safetensors"
+)
+_SEEN_NOTE = (
+    "your files have changed during the run, or your peer held nothing out, so the Shared Base may have trained on "
+    "this held-out text, which would flatter it and the build"
+)
+
+
+@dataclass(frozen=True)
+class _Data:
+    """The data that the policy allows a job to train on."""
+
+    folder: sources.LabelledFolder
+    names: tuple[str, ...]
+    files: tuple[DataFile, ...]
+    datasets: tuple[DataUsed, ...]
+
+
+class AutoStage:
+    """Runs jobs on a build that the caller has locked. Its methods raise as `run_stage` does."""
+
+    def __init__(
+        self,
+        build: Path,
+        manifest: BuildManifest,
+        peer: PeerFacts,
+        machine: tuple[SandboxChoice, Device],
+        granted_bytes: int | None,
+    ) -> None:
+        self.manifest = manifest
+        self._build = build
+        self._peer = peer
+        self._sandbox, self._device = machine
+        self._memory_bytes = measure_resources(build, self._device, granted_bytes).planned_bytes or cpu().memory_bytes
+        self._inputs = Inputs(build)
+        self._state = Path(manifest.state)
+        self._charter = read_run(self._state, manifest.base.run_id).charter
+
+    @property
+    def has_start(self) -> bool:
+        """Whether the run's starting model is at hand."""
+        return self._charter.model.is_adapter or self._inputs.start.is_file()
+
+    def train(
+        self, steps: int | None, learning_rate: float | None, limits: Limits, show: Callable[[FromWorker], None]
+    ) -> Report:
+        """Train the stage on every data set that is for builds, and add it to `manifest` as accepted or refused."""
+        data = self._select_data(())
+        settings = plan_settings(self._charter, self._peer.run_steps, steps, learning_rate)
+        name = "sft" if any(map(has_conversations, data.files)) else "cpt"
+        method = "lora" if self._charter.model.is_adapter else "full"
+        request = StageRequest(name, data.names, method, settings, Canaries(), limits)
+        decision = sources.require_allowed(self._build, data.folder, data.names, self.manifest, name)
+
+        work = self._build / WORK_FOLDER / f"1-{name}"
+        plan = begin_or_resume(work, plan_of(request, data.datasets, self.manifest.base.weights))
+        common = self._make_job(data, settings, work)
+        scoring = replace(common.scoring, canaries=plan.planted, alternatives=request.canaries.alternatives)
+        job = AutoBuild(**asdict(replace(common, scoring=scoring)), base=str(self._inputs.base))
+        outcome, report = self._run(job, work, show)
+
+        if may_have_trained_on_held_out(self._state, data.datasets):
+            report = replace(report, notes=(*report.notes, _SEEN_NOTE))
+        stage = check_stage(1, request, data.datasets, plan, scoring, decision, outcome)
+        schedule = build_schedule(report.build.planned_steps, settings.learning_rate)
+        kept = replace(
+            settings,
+            steps=report.build.best_step,
+            warmup_steps=schedule.warmup_steps,
+            checkpoint_steps=schedule.check_steps,
+        )
+        stage = replace(stage, settings=kept)
+        report = replace(report, started=stage.started)
+        write_report(self._build, report)
+        self.manifest = save_stage(self._build, self.manifest, stage, Path(job.out), plan).manifest
+        return report
+
+    def train_alone(self, report: Report, show: Callable[[FromWorker], None]) -> Report:
+        """Train the starting model on the stage's data, and return the report with its scores."""
+        stage = self.manifest.accepted_stages[0]
+        data = self._select_data([dataset.name for dataset in stage.data])
+        sources.require_allowed(self._build, data.folder, data.names, self.manifest, stage.name)
+        if digest_of(data.datasets) != digest_of(stage.data):
+            raise BuildError(CHANGED_TEXT)
+        work = self._build / WORK_FOLDER / "alone"
+        job = TrainAlone(**asdict(self._make_job(data, report.settings, work)), report=report)
+        _, report = self._run(job, work, show)
+
+        if self._charter.model.is_adapter:
+            remove_folder(self._build / ALONE_ADAPTER)
+            with disk_errors(self._build / ALONE_ADAPTER):
+                Path(job.out, ADAPTER_FOLDER).rename(self._build / ALONE_ADAPTER)
+        write_report(self._build, report)
+        remove_folder(work)
+        return report
+
+    def _select_data(self, names: Sequence[str]) -> _Data:
+        """Return the named data sets, or without names all that a build may train on."""
+        manifest = self.manifest
+        folder = sources.read_labelled_folder(Path(manifest.data_folder), Path(manifest.policy), manifest.state)
+        names = names or require_trainable(folder, manifest)
+        files = [file for file in folder.labelled if file.dataset.name in names]
+        datasets = data_used(folder.folder, files, self._build / WORK_FOLDER)
+        return _Data(folder, tuple(names), tuple(map(DataFile.of, files)), datasets)
+
+    def _make_job(self, data: _Data, settings: Settings, work: Path) -> AutoJob:
+        model = self._charter.model
+        scoring = plan_scoring(self._build, self.manifest, data.folder, (), data.names)
+        trainer_data = TrainerData(
+            trained=data.files, held_out=tuple(scoring.files), rules=data.folder.policy, digest=digest_of(data.datasets)
+        )
+        return AutoJob(
+            charter=self._charter,
+            peer=self._peer,
+            settings=settings,
+            data=trainer_data,
+            scoring=replace(scoring, held_out_part=None),
+            base_folder=str(self._build.absolute() / BASE_FOLDER),
+            files=str(files_of(self._state, model) or ""),
+            frozen=str(frozen_of(self._state, model)) if model.is_adapter else "",
+            start=str(self._inputs.start) if self._inputs.start.is_file() else "",
+            out=str(work_folder(work).absolute()),
+            device=self._device.kind,
+            memory_bytes=self._memory_bytes,
+        )
+
+    def _run(
+        self, job: AutoBuild | TrainAlone, work: Path, show: Callable[[FromWorker], None]
+    ) -> tuple[WorkerOutcome, Report]:
+        folders = [Path(folder) for folder in (job.base_folder, job.files, job.frozen) if folder]
+        # The files in the Hub's cache are links to another folder.
+        linked = [path.resolve() for folder in folders for path in folder.iterdir() if path.is_symlink()]
+        texts = [*(Path(file.name) for file in job.data.trained), *scoring_files(job.scoring)]
+        read = [self._inputs.folder, *folders, *linked, *texts]
+        required = job.data.rules.isolation
+        outcome = run_sandboxed(job, work, read=read, required=required, show=show, sandbox=self._sandbox)
+        assert outcome.done.report is not None
+        return outcome, outcome.done.report
