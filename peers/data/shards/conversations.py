@@ -7,7 +7,8 @@ stays in memory, which takes 16 bytes per conversation and 8 per sequence.
 
 A *span* locates a conversation: its offset among the tokens of all shards, and its number of tokens.
 
-Every twentieth conversation of a shard is held out, whatever the peer and the context (`held_out.py`).
+Every twentieth conversation of a shard is held out, whatever the peer and the context (`held_out.py`), unless the
+peer has pinned others (`pinned.py`).
 
 Shapes: C conversations; D conversations of one shard; R sequences of L tokens each, plus the token to predict.
 """
@@ -27,6 +28,7 @@ from peers.data.shards.held_out import held_out_conversations
 from peers.data.shards.layout import CHAT_TOKEN_TYPE, Shard, files_of
 from peers.data.shards.manifest import read_manifest
 from peers.data.shards.order import permute
+from peers.data.shards.pinned import NO_PINS, Pins
 from peers.data.text import OpenFile, open_file
 
 _MIN_GAP_QUANTILE = 0.1
@@ -36,13 +38,21 @@ _MIN_GAP_QUANTILE = 0.1
 class Conversations:
     """The conversations of some shards, as sequences to train on and sequences that are held out."""
 
-    def __init__(self, shards: Sequence[Path], length: int, seed: int, open_tokens: Callable[[Path], OpenFile]) -> None:
+    def __init__(
+        self,
+        shards: Sequence[Path],
+        length: int,
+        seed: int,
+        open_tokens: Callable[[Path], OpenFile],
+        pins: Pins = NO_PINS,
+    ) -> None:
         """Read the shards' indices, and assign every conversation to a sequence.
 
         Args:
             length: L.
             seed: decides which conversations share a sequence.
             open_tokens: opens a file of tokens.
+            pins: the pins of the shards' folder.
 
         Raises:
             DataError: a shard is missing or damaged.
@@ -62,7 +72,12 @@ class Conversations:
             shard = Shard(path)
             spans_D2 = self._add_shard(shard)
             is_held_D = held_out_conversations(len(spans_D2))
-            is_usable_D = spans_D2[:, 1] > 0
+            if pins.replaces_split(path):
+                is_held_D[:] = False
+            is_pinned_D = np.zeros_like(is_held_D)
+            pinned_starts = [start for start, _ in pins.skipped.get(path.name, ())]
+            is_pinned_D[np.searchsorted(shard.ends_D, pinned_starts, side="right")] = True
+            is_usable_D = (spans_D2[:, 1] > 0) & ~is_pinned_D
             training_spans.append(spans_D2[is_usable_D & ~is_held_D])
             held_out_spans.append(spans_D2[is_usable_D & is_held_D & ~shard.has_duplicate_D])
         self.trained = _Sequences(np.concatenate(training_spans), length, seed, self._read)

@@ -113,6 +113,10 @@ class TokenizerEncoding:
         lost = estimate_lost_bytes(tokenizer, [piece.text for piece in pieces])
         return Encoded(tokens_T, lengths_P, unknown_tokens, lost)
 
+    def decode(self, tokens_T: NDArray[np.integer]) -> str:
+        """Return the text of some tokens, including special ones."""
+        return self.tokenizer.tokenizer.decode(tokens_T.tolist(), skip_special_tokens=False)
+
 
 @dataclass(frozen=True)
 class ByteEncoding:
@@ -129,6 +133,10 @@ class ByteEncoding:
         texts = [piece.text for piece in pieces]
         tokens_T = np.frombuffer(b"".join(texts), np.uint8).astype(np.int32)
         return Encoded(tokens_T, np.fromiter(map(len, texts), np.int64, len(texts)))
+
+    def decode(self, tokens_T: NDArray[np.integer]) -> str:
+        """Return the text of some tokens."""
+        return tokens_T.astype(np.uint8).tobytes().decode(errors="replace")
 
 
 Encoding = TokenizerEncoding | ByteEncoding

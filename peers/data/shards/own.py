@@ -3,14 +3,19 @@
 *Packing* tokenizes the text, and writes the tokens into files called *shards*. The same data policy applies to the copy
 as to the text, and only its owner can read it. If the text, its policy or the run's tokenizer changes, the peer erases
 the copy and packs it again.
+
+Only the held-out samples (`pinned.py`) pass from one copy to the next. While there is no copy, their file waits in the
+folder above, so an interruption loses nothing.
 """
 
 import os
 import shutil
 from collections.abc import Callable, Container
+from contextlib import suppress
 from pathlib import Path
 
 import blake3
+import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
@@ -19,14 +24,17 @@ from peers.data.shards.batching import Packing
 from peers.data.shards.chat_files import local_file
 from peers.data.shards.encoding import Encoding
 from peers.data.shards.layout import Shard
-from peers.data.shards.manifest import Corpus, read_manifest
+from peers.data.shards.manifest import MANIFEST_NAME, Corpus, read_manifest
 from peers.data.shards.pieces import OnProgress
+from peers.data.shards.pinned import NO_PINS, PINS_NAME, Pins, read_pins, write_pins
+from peers.data.shards.pinning import describe_changes, pin_samples
 from peers.data.shards.position import PackPosition
 from peers.data.shards.sampler import PackedSampler
 from peers.data.shards.writing import sort_by_dataset, write_manifest_and_policy, write_shards
-from peers.machine.scratch import empty_folder, hidden_beside
+from peers.machine.scratch import hidden_beside
 from peers.terminal.figures import format_size
 from swarm.errors import DataError, StateError, UsageError
+from swarm.storage.disk import sync_folder
 
 _SUFFIX = ".packed"
 _FORMAT_VERSION = 3
@@ -52,7 +60,7 @@ def create_copy_folder(state: Path, data: Path) -> Path:
         except OSError:
             continue
         # Anybody can create this name in /var/tmp first, so make sure that the folder is really ours.
-        if location.stat().st_uid == os.getuid() and os.access(location, os.W_OK) and not location.is_symlink():
+        if _is_own_folder(location) and os.access(location, os.W_OK):
             location.chmod(0o700)
             return location
     raise StateError(f"no folder for the packed copy of the text can be made: {locations[0]} has to be writable")
@@ -74,6 +82,8 @@ def packed_text(
     warn: Callable[[str], None],
     tokenizer_folder: Path | None = None,
     tell_owner: Callable[[list[str]], None] = lambda _: None,
+    *,
+    sequence_length: int | None = None,
 ) -> Path:
     """Return the folder with the packed copy of the training files. Pack them first if it is missing or outdated.
 
@@ -84,26 +94,42 @@ def packed_text(
         warn: called after packing, with a sentence for each way in which the tokens differ from the text.
         tokenizer_folder: the folder with the chat template for conversations; None if tokens are bytes.
         tell_owner: receives the sentences that name files and fields, which must not pass through the node.
+        sequence_length: the run's, for which the held-out samples are pinned. By default it is that of earlier pins.
 
     Raises:
         DataError: a file cannot be read, there is no text, or the copy cannot be written.
         ModelError: conversations need a chat template, and the tokenizer has none.
+        StateError: the manifest or the pins cannot be written.
     """
     folder = location / _FOLDER_NAME
     name = _copy_name(data, encoding, tokenizer)
-    if _is_complete(folder, name):
+    length = sequence_length or _read_usable_pins(location).length or _read_usable_pins(folder).length
+    blank = Pins(encoding=_encoding_id(encoding, tokenizer), length=length)
+    _pin_existing_copy(folder, blank, encoding, tokenizer)
+    was_interrupted = (location / PINS_NAME).exists()
+    if _is_complete(folder, name) and not was_interrupted:
         return folder
 
     try:
-        empty_folder(location)
+        earlier = _erase_all_but_pins(location)
+        if (earlier.encoding, earlier.length) != (blank.encoding, blank.length):
+            earlier = blank
         with hidden_beside(folder, "tapestry join") as scratch:
             files = sort_by_dataset([local_file(file) for file in data.trained])
             packing = Packing(files, encoding, tokenizer=tokenizer_folder, held_out=data.held_out)
             end = write_shards(scratch, packing, PackPosition(), progress)
-            write_manifest_and_policy(scratch, packing, end, data.rules, name=name, tokenizer=tokenizer)
+            if not end.shards:
+                (location / PINS_NAME).unlink(missing_ok=True)  # their text is gone with all the rest
+            corpus = write_manifest_and_policy(scratch, packing, end, data.rules, name=name, tokenizer=tokenizer)
+            pins = blank
+            if length:
+                pins = pin_samples(scratch, earlier, encoding, progress)
+                write_pins(scratch, pins)
             for path in scratch.iterdir():
                 path.chmod(0o600)
             scratch.rename(folder)
+        sync_folder(location)
+        (location / PINS_NAME).unlink(missing_ok=True)
     except OSError as error:
         size = format_size(sum(Path(file.name).stat().st_size for file in data.trained))
         raise DataError(
@@ -111,11 +137,14 @@ def packed_text(
             "put --state on a larger disk"
         ) from None
 
+    tally = end.tally
+    if all(pins.replaces_split(folder / shard.name) for shard in corpus.shards):
+        tally = msgspec.structs.replace(tally, unscored=0)  # it counts documents that are held out by position
     remedy = "mend or remove those rows, which `tapestry data show --tokenizer MODEL` finds"
     chat_warnings = [f"{line}; {remedy}" for line in packing.chat_tally.anonymous_lines]
-    for sentence in (*packing.remarks.anonymous_lines, *chat_warnings, *end.tally.warnings(encoding.separator)):
+    for sentence in (*packing.remarks.anonymous_lines, *chat_warnings, *tally.warnings(encoding.separator)):
         warn(sentence)
-    tell_owner([*packing.remarks.lines, *packing.chat_tally.lines])
+    tell_owner([*packing.remarks.lines, *packing.chat_tally.lines, *describe_changes(earlier, pins)])
     return folder
 
 
@@ -152,36 +181,109 @@ def is_packed(state: Path, dataset: str) -> bool:
 
 
 def erase(state: Path, dataset: str) -> tuple[Path, ...]:
-    """Delete the copies that may contain a data set, and return their locations. Raises StateError."""
+    """Delete the copies that may contain a data set, and return their locations. Raises StateError.
+
+    The held-out samples of other data sets stay for the next copy.
+    """
     erased: list[Path] = []
     for location in copy_locations(state):
         corpus = _read_corpus(location / _FOLDER_NAME)
         # Shards without a manifest, as after interrupted packing, may be of any data set.
         may_have_dataset = any(location.rglob("shard-*")) if corpus is None else _has_dataset(corpus, dataset)
-        if not may_have_dataset:
+        if not may_have_dataset and not _may_have_waiting_sample(location, dataset):
             continue
         try:
-            shutil.rmtree(location)
+            _erase_copy(location, dataset)
         except OSError as error:
             raise StateError(f"{location} cannot be removed: {error.strerror}") from None
         erased.append(location)
     return tuple(erased)
 
 
+def _may_have_waiting_sample(location: Path, dataset: str) -> bool:
+    """Return whether pins that belong to no finished copy may have text of a data set."""
+    folders = [location]
+    if _read_corpus(location / _FOLDER_NAME) is None:
+        folders.append(location / _FOLDER_NAME)
+    if not _is_own_folder(location):
+        return False
+    try:
+        return any(sample.dataset == dataset for folder in folders for sample in read_pins(folder).samples)
+    except DataError:
+        return True
+
+
+def _erase_copy(location: Path, dataset: str) -> None:
+    """Delete everything in a location but the samples of other data sets. Raises OSError."""
+    # If those cannot be saved, as on a full disk, erasing matters more.
+    with suppress(OSError, StateError):
+        pins = _erase_all_but_pins(location) if _is_own_folder(location) else NO_PINS
+        others = tuple(sample for sample in pins.samples if sample.dataset != dataset)
+        if others:
+            write_pins(location, Pins(encoding=pins.encoding, length=pins.length, samples=others))
+            return
+    shutil.rmtree(location)
+
+
+def _erase_all_but_pins(location: Path) -> Pins:
+    """Move the pins out of a copy, delete everything else, and return them. Raises OSError or StateError."""
+    folder = location / _FOLDER_NAME
+    if _is_own_folder(folder):
+        # The manifest goes first, so that nobody takes the shards without their pins for a finished copy.
+        (folder / MANIFEST_NAME).unlink(missing_ok=True)
+        with suppress(FileNotFoundError):
+            (folder / PINS_NAME).replace(location / PINS_NAME)
+        sync_folder(location)
+
+    for path in location.iterdir():
+        if path.is_dir() and not path.is_symlink():
+            shutil.rmtree(path)
+        elif path.name != PINS_NAME or path.is_symlink():
+            path.unlink()
+    return _read_usable_pins(location)
+
+
+def _pin_existing_copy(folder: Path, blank: Pins, encoding: Encoding, tokenizer: str) -> None:
+    """Pin what a copy holds out, if an earlier release or a run with another sequence length has made it."""
+    corpus = _read_corpus(folder)
+    if corpus is None or corpus.tokenizer != tokenizer or not blank.length:
+        return
+    # A damaged copy is packed again, and one on a full disk holds out the same text without pins.
+    with suppress(DataError, StateError):
+        if read_pins(folder).length != blank.length:
+            write_pins(folder, pin_samples(folder, blank, encoding, lambda _: None))
+
+
+def _read_usable_pins(folder: Path) -> Pins:
+    try:
+        return read_pins(folder)
+    except DataError:
+        return NO_PINS
+
+
+def _is_own_folder(path: Path) -> bool:
+    return path.is_dir() and not path.is_symlink() and path.stat().st_uid == os.getuid()
+
+
+def _encoding_id(encoding: Encoding, tokenizer: str) -> str:
+    return tokenizer if encoding.bos is None else f"{tokenizer} {encoding.bos}"
+
+
 def _copy_name(data: TrainerData, encoding: Encoding, tokenizer: str) -> str:
     """Return a digest of everything that the copy depends on. It is stored as the name of the corpus."""
-    encoding_id = tokenizer if encoding.bos is None else f"{tokenizer} {encoding.bos}"
+    encoding_id = _encoding_id(encoding, tokenizer)
     evaluation_files = [(file.path, local_file(file).stamp) for file in data.held_out]
     inputs = f"{_FORMAT_VERSION} {data.digest} {data.rules.digest} {encoding_id} {evaluation_files}"
     return blake3.blake3(inputs.encode()).hexdigest()
 
 
 def _is_complete(folder: Path, name: str) -> bool:
-    """Return whether the folder holds a copy with this name and all its shards."""
+    """Return whether the folder holds a copy with this name, all its shards, and no damaged pins."""
     corpus = _read_corpus(folder)
     if corpus is None or corpus.name != name:
         return False
     try:
+        read_pins(folder)
         return all(len(Shard(folder / shard.name).tokens_T) == shard.tokens for shard in corpus.shards)
     except DataError:
         return False

@@ -1,5 +1,7 @@
 """Reads the held-out sample of each data set in a packed folder: the text on which a peer measures its own score.
 
+The samples of a peer's own copy stay the same when text is added (`pinned.py`).
+
 Shapes: H sequences of L tokens each, plus the one to predict.
 """
 
@@ -10,6 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from peers.data.shards.manifest import read_manifest
+from peers.data.shards.pinned import chat_sequences, read_pins, text_sequences
 from peers.data.shards.sampler import PackedSampler, TooShortError
 
 
@@ -35,12 +38,24 @@ def held_out_samples(corpus_folder: Path, length: int) -> list[HeldOutSample]:
         DataError: it is damaged.
     """
     corpus = read_manifest(corpus_folder)
+    pins = read_pins(corpus_folder)
+    pinned = {sample.dataset: sample.passages for sample in pins.samples}
+
     samples: list[HeldOutSample] = []
     for index, source in enumerate(corpus.sources):
-        shards = [corpus_folder / shard.name for shard in corpus.shards if shard.source == index]
-        try:
-            tokens_HL = PackedSampler(shards, 1, length, seed=0).held_out()
-        except TooShortError:
-            tokens_HL = np.empty((0, length + 1), np.int64)
+        if pins.length == length:
+            passages = pinned.get(source.name, ())
+            sequences = text_sequences(passages, length) + chat_sequences(passages, length)
+        else:
+            shards = [corpus_folder / shard.name for shard in corpus.shards if shard.source == index]
+            sequences = _held_out_by_position(shards, length)
+        tokens_HL = np.array(sequences, np.int64).reshape(-1, length + 1)
         samples.append(HeldOutSample(source.name, source.language, tokens_HL))
     return samples
+
+
+def _held_out_by_position(shards: list[Path], length: int) -> list[NDArray[np.int64]]:
+    try:
+        return list(PackedSampler(shards, 1, length, seed=0).held_out())
+    except TooShortError:
+        return []

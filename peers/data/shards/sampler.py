@@ -9,7 +9,8 @@ A *shard* is a file of tokens with an index of its documents. The sequences of a
 These sequences are numbered in that order, and each epoch shuffles their numbers. Different seeds thus give different
 sequences, and a restart needs only the number of sequences that were drawn before.
 
-Both sources also *hold out* a few sequences, on which no peer trains, for measuring the loss.
+Both sources also *hold out* a few sequences, on which no peer trains, for measuring the loss. If the shards' folder
+has pinned those (`pinned.py`), the sampler follows the pins, so that no caller can train on them by mistake.
 
 Shapes: B sequences of L tokens each plus the one to predict; H held-out sequences.
 """
@@ -26,6 +27,7 @@ from numpy.typing import NDArray
 from peers.data.shards.conversations import Conversations, open_tokens_file
 from peers.data.shards.held_out import HELD_OUT_SEQUENCES
 from peers.data.shards.order import permute
+from peers.data.shards.pinned import NO_PINS, chat_sequences, read_pins, text_sequences
 from peers.data.shards.text_stream import TextStream, TokenAddress
 from swarm.errors import DataError
 
@@ -64,12 +66,18 @@ class PackedSampler:
         self._length = sequence_length
         self._seed = seed
 
+        pins = read_pins(shards[0].parent) if shards else NO_PINS
+        if pins.length != sequence_length:
+            pins = NO_PINS
+        names = {path.name for path in shards}
+        self._pinned = [sample.passages for sample in pins.samples if names.intersection(sample.shards)]
+
         # Files are read, not mapped, so that one which is cut short gives an error with its name instead of a signal.
         open_tokens = lru_cache(_MAX_OPEN_FILES)(open_tokens_file)
-        self._text = TextStream(shards, sequence_length, open_tokens)
+        self._text = TextStream(shards, sequence_length, open_tokens, pins)
         text_paths = set(self._text.paths)
         chat_paths = [path for path in shards if path not in text_paths]
-        self._conversations = Conversations(chat_paths, sequence_length, seed, open_tokens)
+        self._conversations = Conversations(chat_paths, sequence_length, seed, open_tokens, pins)
 
         self._text_sequences = _count_text_sequences(self._text.tokens, sequence_length)
         self.count = self._text_sequences + len(self._conversations.trained)
@@ -100,21 +108,37 @@ class PackedSampler:
 
     def held_out(self) -> NDArray[np.int64]:
         """Return [H, L+1] tokens that are in no batch. H is 0 if there is little text. Raises DataError."""
-        read_held_out = lru_cache(1)(self._text.read_held_out)
-        text_windows: list[tuple[int, int]] = []  # the shard and the offset of each held-out sequence of plain text
-        for shard_index in range(len(self._text.paths)):
-            last_start = len(read_held_out(shard_index)) - self._length
-            text_windows += [(shard_index, start) for start in range(0, last_start, self._length)]
-        chat_sequences = self._conversations.held_out
-
-        sequences: list[NDArray[np.int64]] = []
-        for number in _select_held_out(len(text_windows), len(chat_sequences)):
-            if number < len(text_windows):
-                shard_index, start = text_windows[number]
-                sequences.append(read_held_out(shard_index)[start : start + self._length + 1])
-            else:
-                sequences.append(chat_sequences[number - len(text_windows)])
+        if self._pinned:
+            text = [sequence for passages in self._pinned for sequence in text_sequences(passages, self._length)]
+            chat = [sequence for passages in self._pinned for sequence in chat_sequences(passages, self._length)]
+            candidates = text + chat
+            sequences = [candidates[number] for number in _select_held_out(len(text), len(chat))]
+        else:
+            text_places, chat = self.choose_held_out()
+            sequences = [self._text.read_at(path, offsets_L) for path, offsets_L in text_places] + chat
         return np.stack(sequences) if sequences else np.empty((0, self._length + 1), np.int64)
+
+    def choose_held_out(self) -> tuple[list[tuple[Path, NDArray[np.int64]]], list[NDArray[np.int64]]]:
+        """Choose among the sequences that the shards hold out by position. Raises DataError.
+
+        Returns:
+            The shard and the tokens' offsets for each sequence of plain text, and the sequences of conversations.
+        """
+        held_out_offsets = lru_cache(1)(self._text.held_out_offsets)
+        text_windows: list[tuple[Path, int]] = []  # the shard, and where the sequence begins in its held-out tokens
+        for path in self._text.paths:
+            last_start = len(held_out_offsets(path)) - self._length
+            text_windows += [(path, start) for start in range(0, last_start, self._length)]
+
+        text_places: list[tuple[Path, NDArray[np.int64]]] = []
+        chat: list[NDArray[np.int64]] = []
+        for number in _select_held_out(len(text_windows), len(self._conversations.held_out)):
+            if number < len(text_windows):
+                path, start = text_windows[number]
+                text_places.append((path, held_out_offsets(path)[start : start + self._length + 1].copy()))
+            else:
+                chat.append(self._conversations.held_out[number - len(text_windows)])
+        return text_places, chat
 
     def _shuffle(self, numbers_B: NDArray[np.int64]) -> Iterator[tuple[int, int]]:
         """Yield the index of the sequence, and the epoch's first cut, for each of some consecutive draws.
