@@ -182,7 +182,15 @@ def _pack_text(context: TrainerContext, folder: Path) -> PackedText:
         reading = context.reading
         on_remarks = partial(leave_remarks, context.scratch)
         return packed_text(
-            context.data, folder, reading.encoding, tokenizer_digest, on_read, context.warn, reading.folder, on_remarks
+            context.data,
+            folder,
+            reading.encoding,
+            tokenizer_digest,
+            on_read,
+            context.warn,
+            reading.folder,
+            on_remarks,
+            sequence_length=context.charter.training.sequence_length,
         )
 
     return PackedText(broadcast_path(context.ranks, pack))

@@ -84,6 +84,7 @@ def packed_text(
     tell_owner: Callable[[list[str]], None] = lambda _: None,
     *,
     sequence_length: int | None = None,
+    inherited: Pins = NO_PINS,
 ) -> Path:
     """Return the folder with the packed copy of the training files. Pack them first if it is missing or outdated.
 
@@ -95,6 +96,7 @@ def packed_text(
         tokenizer_folder: the folder with the chat template for conversations; None if tokens are bytes.
         tell_owner: receives the sentences that name files and fields, which must not pass through the node.
         sequence_length: the run's, for which the held-out samples are pinned. By default it is that of earlier pins.
+        inherited: another copy's samples from `export_samples`, which this one then holds out too.
 
     Raises:
         DataError: a file cannot be read, there is no text, or the copy cannot be written.
@@ -102,7 +104,7 @@ def packed_text(
         StateError: the manifest or the pins cannot be written.
     """
     folder = location / _FOLDER_NAME
-    name = _copy_name(data, encoding, tokenizer)
+    name = _copy_name(data, encoding, tokenizer, inherited)
     length = sequence_length or _read_usable_pins(location).length or _read_usable_pins(folder).length
     blank = Pins(encoding=_encoding_id(encoding, tokenizer), length=length)
     _pin_existing_copy(folder, blank, encoding, tokenizer)
@@ -112,6 +114,8 @@ def packed_text(
 
     try:
         earlier = _erase_all_but_pins(location)
+        if inherited.samples:
+            earlier = inherited
         if (earlier.encoding, earlier.length) != (blank.encoding, blank.length):
             earlier = blank
         with hidden_beside(folder, "tapestry join") as scratch:
@@ -169,6 +173,13 @@ def read_held_out_sequences(copy: Path, length: int, datasets: Container[str] | 
     corpus = read_manifest(copy)
     shards = [shard for shard in corpus.shards if datasets is None or corpus.sources[shard.source].name in datasets]
     return PackedSampler([copy / shard.name for shard in shards], 1, length, seed=0).held_out()
+
+
+def export_samples(copy: Path, datasets: Container[str]) -> Pins:
+    """Return the pinned samples of some of a copy's data sets, for another copy to inherit. Raises DataError."""
+    pins = read_pins(copy)
+    samples = tuple(sample for sample in pins.samples if sample.dataset in datasets)
+    return Pins(encoding=pins.encoding, length=pins.length, samples=samples)
 
 
 def is_packed(state: Path, dataset: str) -> bool:
@@ -269,12 +280,16 @@ def _encoding_id(encoding: Encoding, tokenizer: str) -> str:
     return tokenizer if encoding.bos is None else f"{tokenizer} {encoding.bos}"
 
 
-def _copy_name(data: TrainerData, encoding: Encoding, tokenizer: str) -> str:
+def _copy_name(data: TrainerData, encoding: Encoding, tokenizer: str, inherited: Pins) -> str:
     """Return a digest of everything that the copy depends on. It is stored as the name of the corpus."""
     encoding_id = _encoding_id(encoding, tokenizer)
     evaluation_files = [(file.path, local_file(file).stamp) for file in data.held_out]
     inputs = f"{_FORMAT_VERSION} {data.digest} {data.rules.digest} {encoding_id} {evaluation_files}"
-    return blake3.blake3(inputs.encode()).hexdigest()
+    hasher = blake3.blake3(inputs.encode())
+    for sample in inherited.samples:
+        for passage in sample.passages:
+            hasher.update(passage.scored)
+    return hasher.hexdigest()
 
 
 def _is_complete(folder: Path, name: str) -> bool:

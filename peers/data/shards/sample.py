@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from peers.data.shards.manifest import read_manifest
 from peers.data.shards.pinned import chat_sequences, read_pins, text_sequences
-from peers.data.shards.sampler import PackedSampler, TooShortError
+from peers.data.shards.sampler import held_out_by_position
 
 
 @dataclass(frozen=True)
@@ -46,16 +46,9 @@ def held_out_samples(corpus_folder: Path, length: int) -> list[HeldOutSample]:
         if pins.length == length:
             passages = pinned.get(source.name, ())
             sequences = text_sequences(passages, length) + chat_sequences(passages, length)
+            tokens_HL = np.array(sequences, np.int64).reshape(-1, length + 1)
         else:
             shards = [corpus_folder / shard.name for shard in corpus.shards if shard.source == index]
-            sequences = _held_out_by_position(shards, length)
-        tokens_HL = np.array(sequences, np.int64).reshape(-1, length + 1)
+            tokens_HL = held_out_by_position(shards, length)
         samples.append(HeldOutSample(source.name, source.language, tokens_HL))
     return samples
-
-
-def _held_out_by_position(shards: list[Path], length: int) -> list[NDArray[np.int64]]:
-    try:
-        return list(PackedSampler(shards, 1, length, seed=0).held_out())
-    except TooShortError:
-        return []

@@ -19,7 +19,7 @@ from peers.data.masks import ids_of
 from peers.data.shards import own, pieces, writing
 from peers.data.shards.encoding import ByteEncoding, Encoding, TokenizerEncoding
 from peers.data.shards.manifest import read_manifest
-from peers.data.shards.pinned import PINS_NAME, decode_tokens, read_pins
+from peers.data.shards.pinned import NO_PINS, PINS_NAME, Pins, decode_tokens, read_pins
 from peers.data.shards.sample import held_out_samples
 from peers.data.shards.sampler import PackedSampler
 from peers.data.shards.vocabulary import read_vocabulary
@@ -83,7 +83,7 @@ class Member:
             target, text = self.random.choice([(path, old + new), (path, new + old), (other, new), (other, old + new)])
             target.write_text(text)
 
-    def pack(self) -> int:
+    def pack(self, inherited: Pins = NO_PINS) -> int:
         """Pack as a starting peer does, and return the number of bytes read."""
         sizes: list[int] = []
         own.packed_text(
@@ -95,6 +95,7 @@ class Member:
             warn=lambda _: None,
             tell_owner=self.remarks.extend,
             sequence_length=LENGTH,
+            inherited=inherited,
         )
         return sum(sizes)
 
@@ -220,6 +221,21 @@ def test_an_outdated_copy_without_pins_passes_its_sample_on(member: Member) -> N
 
     assert member.samples() == samples
     assert not member.leaked_words()
+
+
+def test_another_copy_can_inherit_samples(member: Member, tmp_path: Path) -> None:
+    build = Member(tmp_path / "build")
+    build.grow()
+    build.pack()
+    inherited = own.export_samples(member.copy, {"book", "chat"})
+
+    build.pack(inherited)
+
+    assert [sample.dataset for sample in inherited.samples] == ["book", "chat"]
+    assert build.samples()["book"] == member.samples()["book"]
+    assert build.samples()["chat"] == member.samples()["chat"]
+    assert not build.leaked_words()
+    assert build.pack(inherited) == 0
 
 
 def test_a_sample_follows_its_text_to_another_name(member: Member) -> None:
