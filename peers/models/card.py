@@ -1,10 +1,11 @@
 """Writes the model card of an export, and reads the run and the round back from it.
 
-Names and licences in a charter are untrusted text, so they appear only as quoted values and in code spans.
+Names and licences in a charter or a score are untrusted text, so they appear only as quoted values and in code spans.
 """
 
 import json
 import re
+from collections.abc import Sequence
 from pathlib import Path
 
 import msgspec
@@ -15,10 +16,14 @@ from swarm.chain.position import ChainPosition
 from swarm.chain.run import Run
 from swarm.charter.manifest import Charter, Predecessor
 from swarm.charter.model import IMAGE_TEXT_TYPES, Model
+from swarm.events.scoreboard import PeerScores, SharedScore
+from swarm.storage.disk import read_file
 from swarm.text.escaping import printable
 
 CHARTER_COPY = "tapestry-charter.toml"
 """The file with the signed charter in an export. Under its usual name, it would make the export a state folder."""
+_SCORES_HEADING = "## Members' scores"
+_LOSS_NAME = re.compile(r"[a-z-]+ loss")
 _REPOSITORY = re.compile(r"\w[\w.-]*(/\w[\w.-]*)?", re.ASCII)
 _HUB_LICENCE = re.compile(r"[a-z0-9][a-z0-9.+_-]*")
 
@@ -56,15 +61,20 @@ def origin_line(origin: str, licence: str, frozen: str = "") -> str:
     return f"- The run continues the model {as_code(origin)}, {terms}."
 
 
-def model_card(run: Run, position: ChainPosition, dtype: str, *, is_adapter: bool = False) -> str:
+def model_card(
+    run: Run, position: ChainPosition, dtype: str, scoreboard: Sequence[PeerScores] = (), *, is_adapter: bool = False
+) -> str:
     """Return an export's model card, as Markdown with the front matter that the hub reads.
 
     Args:
+        scoreboard: The scores that the members have shared. A card leaves the machine, so it has no others.
         is_adapter: Whether the folder holds an adapter alone, without the frozen weights.
     """
     charter = run.under(position.rules).charter
     model = charter.model
     record = position.digest.hex() or "the charter itself"
+    scores_section = _scores_section(scoreboard, position.round)
+    untested = "Nothing else" if scores_section else "Nothing"
 
     lines = [
         *_front_matter_lines(run, position, model, is_adapter=is_adapter),
@@ -84,9 +94,11 @@ def model_card(run: Run, position: ChainPosition, dtype: str, *, is_adapter: boo
         f"- State digest `{position.state_digest.hex()}`. The float32 weights were verified from the charter on.",
         "",
         *_data_section(charter),
+        *scores_section,
         "## Limits",
         "",
-        "Nothing was tested of quality, truth, safety or bias. Names and licences are the word of the run's founders.",
+        f"{untested} was tested of quality, truth, safety or bias. "
+        "Names and licences are the word of the run's founders.",
         "",
     ]
     return "\n".join(lines)
@@ -100,6 +112,13 @@ def read_card_position(folder: Path) -> CardPosition | None:
     except (OSError, msgspec.ValidationError):
         return None
     return position if position.round >= 0 else None
+
+
+def scores_notice(folder: Path) -> list[str]:
+    """Return a line that says what the scores in a folder's card disclose, or no line if it has none."""
+    if f"\n{_SCORES_HEADING}\n".encode() not in (read_file(folder / CARD_NAME) or b""):
+        return []
+    return [f"Its {CARD_NAME} has the scores that the members have shared with each other: ask before you publish it."]
 
 
 def _front_matter_lines(run: Run, position: ChainPosition, model: Model, *, is_adapter: bool) -> list[str]:
@@ -140,6 +159,60 @@ def _data_section(charter: Charter) -> list[str]:
     verb = "may also train" if charter.data.corpora else "train"
     material = "text" if charter.model.config_json else "data"
     return [*lines, f"- Peers {verb} on {material} of their own, which this card cannot name.", ""]
+
+
+def _scores_section(scoreboard: Sequence[PeerScores], round_number: int) -> list[str]:
+    """Return the table of the scores up to a round, or no lines if there are none."""
+    rows = [
+        _score_row(entry.member, score, round_number)
+        for entry in scoreboard
+        for score in entry.scores
+        if score.start_round <= round_number
+    ]
+    if not rows:
+        return []
+    return [
+        _SCORES_HEADING,
+        "",
+        "Each member measured these scores of the Shared Base on its own data, and nobody else has checked them.",
+        "They were shared among the members, so ask those before publishing this table.",
+        "Where this round was not scored, the table names the nearest earlier one that was.",
+        "The interval is paired, and members share it only for their newest score.",
+        "",
+        "| Member | Score | Language | Better | Start | This model | Change | 95% interval |",
+        "| --- | --- | --- | --- | --- | --- | --- | --- |",
+        *sorted(rows),
+        "",
+    ]
+
+
+def _score_row(member: str, score: SharedScore, round_number: int) -> str:
+    scored_round, value = max(point for point in score.curve if point[0] <= round_number)
+    number_format = {"loss": ".3f", "exam": ".1%"}.get(score.kind, ".4g")
+    title = score.name if _LOSS_NAME.fullmatch(score.name) else _as_cell(score.name)
+
+    start = format(score.start, number_format)
+    if score.start_round > 0:
+        start += f" (round {score.start_round})"
+    current = format(value, number_format)
+    if scored_round < round_number:
+        current += f" (round {scored_round})"
+    change = format(value - score.start, f"+{number_format}") if scored_round > score.start_round else ""
+    interval = ""
+    if score.interval is not None and scored_round == score.round:
+        interval = " to ".join(format(bound, f"+{number_format}") for bound in score.interval)
+
+    names = [_as_cell(member), title, _as_cell(score.language)]
+    direction = "higher" if score.higher_is_better else "lower"
+    return "| " + " | ".join([*names, direction, start, current, change, interval]) + " |"
+
+
+def _as_cell(text: str) -> str:
+    """Return untrusted text for a table's cell, which a vertical bar would end even inside a code span."""
+    if not text:
+        return ""
+    # Other commands search a card for certain sentences, such as that on withdrawn data, which no name may imitate.
+    return as_code(text).translate(str.maketrans("| ", "/\N{NO-BREAK SPACE}"))
 
 
 def _describe_content(model: Model, dtype: str, is_adapter: bool) -> str:

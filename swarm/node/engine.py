@@ -57,6 +57,7 @@ from swarm.round.replica import Replica
 from swarm.round.service import serve_round
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.ledger import Ledger
+from swarm.storage.best_base import BestBase
 from swarm.storage.checkpoints import Checkpoints
 from swarm.storage.documents import DocumentStore, Rulebook
 from swarm.storage.head import Head
@@ -101,6 +102,7 @@ class Engine:
         ends: relay.Forwarder | None = None,
         history: History | None = None,
         kept_bases: KeptBases | None = None,
+        best_base: BestBase | None = None,
     ) -> None:
         """Assemble the peer's components. Nothing is sent before `start`.
 
@@ -114,6 +116,7 @@ class Engine:
             ends: Opens and answers streams for peers behind a proxy. Without it, none are forwarded.
             history: Keeps an auxiliary peer's older checkpoints. Without it, only the newest ones are kept.
             kept_bases: Keeps the bases from before this peer's data counted, for a withdrawal of that data.
+            best_base: Keeps the base with the best scores.
         """
         self.run_info = run
         """The run as it was when this engine was created. `run_now` also reflects later amendments."""
@@ -180,6 +183,7 @@ class Engine:
         self.checkpoints = Checkpoints(run, identity.peer_id, store, sink)
         self.history = history
         self._kept_bases = kept_bases
+        self._best_base = best_base
         self.restorer = Restorer(run, store, wall_clock, self._note)
         self._chain_sync = ChainSync(
             run, identity.peer_id, store, self.caller, self._presence, self._partials, self._sink
@@ -250,6 +254,7 @@ class Engine:
             self._state_server,
             self.history,
             self._kept_bases,
+            self._best_base,
         )
         self.membership.ctx = ctx
         self._state_server.on_damage = ctx.inbox.suspect_state

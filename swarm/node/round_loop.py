@@ -28,6 +28,7 @@ from swarm.round.halting import HALTED, REVIEW_EVERY_S
 from swarm.round.outcome import NoTrainer, Offer, TrainerLink
 from swarm.round.polling import read_documents
 from swarm.round.round import Behind, run_round
+from swarm.storage.best_base import BestBase
 from swarm.storage.checkpoints import Checkpoints
 from swarm.storage.history import History
 from swarm.storage.kept_bases import KeptBases
@@ -49,6 +50,8 @@ class RoundLoop:
     """Keeps older checkpoints on an auxiliary peer, or is None if only the newest ones are kept."""
     kept_bases: KeptBases | None = None
     """Keeps the bases from before the peer's own data counted, if it has any."""
+    best_base: BestBase | None = None
+    """Keeps the base with the best scores, unless the peer trains on the run's shared text."""
     training: TrainerRounds | None = None
     _reported_voters: frozenset[PeerId] = frozenset()
     _reported_standings: dict[PeerId, Standing] = field(default_factory=dict[PeerId, Standing])
@@ -65,6 +68,8 @@ class RoundLoop:
             await self._wait_while_halted()
             read_documents(ctx)
             self.presence.set_phase("auxiliary")
+            if self.best_base is not None:
+                await self.best_base.update(ctx.head.round)
             await self.checkpoints.queue_head_if_due(ctx.head)
             if self.history is not None and self.history.is_due(ctx.head.round):
                 self.checkpoints.queue_head(ctx.head)
@@ -83,6 +88,8 @@ class RoundLoop:
         while self._has_rounds_left:
             await self._wait_while_halted()
             read_documents(ctx)
+            if self.best_base is not None:
+                await self.best_base.update(ctx.head.round)
             if self.kept_bases is not None:
                 await self.kept_bases.update(ctx.head)
             await training.begin()

@@ -31,6 +31,8 @@ from swarm.versioning import serialization
 
 KEPT_BASES_NAME = "kept-bases.json"
 MAX_KEPT_BASES = 8
+FOR_WITHDRAWAL = "withdrawal"
+"""The key of these bases in `Store.pinned`."""
 _OWNER_ONLY = 0o600
 
 
@@ -61,8 +63,24 @@ def read_kept_bases(state: Path) -> list[KeptBase]:
 
 
 def pinned_rounds(bases: Sequence[KeptBase]) -> tuple[range, ...]:
-    """Return the value of `Store.pinned` that protects these bases."""
+    """Return the ranges for `Store.pinned` that protect these bases."""
     return tuple(base.rounds for base in bases if base.rounds)
+
+
+def pinned_bytes(run: Run, ranges: Collection[range]) -> int:
+    """Return the size of the files that these ranges of `Store.pinned` keep."""
+    snapshots = {rounds.start for rounds in ranges}
+    replayed_rounds = {number for rounds in ranges for number in rounds[1:]}
+    results_bytes = run.of_round(1).encoded_bytes_total
+    return len(snapshots) * run.state_bytes + len(replayed_rounds) * results_bytes
+
+
+async def remove_unpinned(store: Store, snapshot: int) -> None:
+    """Delete a given-up checkpoint now unless it is still needed, because a full disk takes no next checkpoint."""
+    is_old = snapshot in store.snapshots()[store.kept_snapshots :]
+    # The store decides about round 0, which it may keep as the initial state.
+    if snapshot > 0 and is_old and not is_pinned(store, snapshot):
+        await store.remove_snapshot(snapshot)
 
 
 def _without_files(base: KeptBase) -> KeptBase:
@@ -102,7 +120,7 @@ class KeptBases:
         self._sink = sink
         self._bases = [] if state is None else read_kept_bases(state)
         self._saved_bases = self._bases
-        store.pinned = pinned_rounds(self._bases)
+        store.pinned[FOR_WITHDRAWAL] = pinned_rounds(self._bases)
 
     async def update(self, head: Head) -> None:
         """Keep the head if the open round may be the first to count some of the data, and stay within the limits."""
@@ -116,10 +134,10 @@ class KeptBases:
             bases.append(KeptBase(versions=tuple(sorted(new_versions)), round=head.round, snapshot=snapshot))
 
         self._bases = bases
-        self._store.pinned = pinned_rounds(bases)
+        self._store.pinned[FOR_WITHDRAWAL] = pinned_rounds(bases)
         with suppress(StateError):  # The rounds report a full disk, and the next one saves the list again.
             for base in given_up:
-                await self._remove_checkpoint(base)
+                await remove_unpinned(self._store, base.rounds.start)
             if self._state is not None and bases != self._saved_bases:
                 await write_file(self._state / KEPT_BASES_NAME, [serialization.to_json(bases)], mode=_OWNER_ONLY)
                 self._saved_bases = bases
@@ -157,10 +175,10 @@ class KeptBases:
         kept = [base for base in bases if base.rounds]
         if not kept:
             return []
-        budget_bytes = DISK_SHARE * (self._free_bytes() + self._size_bytes(kept))
+        budget_bytes = DISK_SHARE * (self._free_bytes() + pinned_bytes(self._run, pinned_rounds(kept)))
 
         given_up: list[KeptBase] = []
-        while len(kept) > MAX_KEPT_BASES or self._size_bytes(kept) > budget_bytes:
+        while len(kept) > MAX_KEPT_BASES or pinned_bytes(self._run, pinned_rounds(kept)) > budget_bytes:
             base = self._least_useful(kept, bases)
             kept.remove(base)
             bases[bases.index(base)] = _without_files(base)
@@ -185,17 +203,3 @@ class KeptBases:
         rounds = [0, *(base.round for base in kept)]
         saved_rounds = [later - earlier for earlier, later in pairwise(rounds)]
         return kept[saved_rounds.index(min(saved_rounds))]
-
-    def _size_bytes(self, bases: Sequence[KeptBase]) -> int:
-        snapshots = {base.snapshot for base in bases}
-        replayed_rounds = {number for base in bases for number in base.rounds[1:]}
-        results_bytes = self._run.of_round(1).encoded_bytes_total
-        return len(snapshots) * self._run.state_bytes + len(replayed_rounds) * results_bytes
-
-    async def _remove_checkpoint(self, base: KeptBase) -> None:
-        """Delete a given-up checkpoint now unless it is still needed, because a full disk takes no next checkpoint."""
-        store = self._store
-        is_old = base.snapshot in store.snapshots()[store.kept_snapshots :]
-        # The store decides about round 0, which it may keep as the initial state.
-        if base.snapshot and is_old and not is_pinned(store, base.snapshot):
-            await store.remove_snapshot(base.snapshot)

@@ -7,7 +7,7 @@ import numpy as np
 from swarm.chain.run import KEPT_ROUNDS
 from swarm.storage.chunk_stores import ChunkStores
 from swarm.storage.evidence_folder import check_evidence_name, evidence_to_evict
-from swarm.storage.store import KEPT_SNAPSHOTS, is_pinned, oldest_kept
+from swarm.storage.store import KEPT_SNAPSHOTS, is_pinned, oldest_kept, pinned_ranges
 from swarm.vector.grid import Buffer, Readable
 
 
@@ -16,12 +16,12 @@ class MemoryStore:
 
     keeps_residual = True
     keeps_initial_state = False
-    pinned: tuple[range, ...] = ()
 
     def __init__(self) -> None:
         self.chunks = ChunkStores()
         self.kept_rounds = KEPT_ROUNDS
         self.kept_snapshots = KEPT_SNAPSHOTS
+        self.pinned: dict[str, tuple[range, ...]] = {}
         self._residual: bytes | None = None
         self._spent = 0
         self._acceptor: bytes | None = None
@@ -68,7 +68,7 @@ class MemoryStore:
         self._results[round_number, digest] = b"".join(results)
         oldest = oldest_kept(round_number, self.kept_rounds, self.snapshots())
         for saved_round, saved_digest in list(self._results):
-            if saved_round < oldest and not any(saved_round in rounds[1:] for rounds in self.pinned):
+            if saved_round < oldest and not any(saved_round in rounds[1:] for rounds in pinned_ranges(self)):
                 del self._results[saved_round, saved_digest]
 
     def load_result(self, round_number: int, digest: bytes, offset: int, length: int) -> bytes | None:

@@ -95,27 +95,31 @@ def find_restorable(states: Sequence[Path], until: int) -> tuple[int, Path] | No
     """Return the latest round up to `until` that any of these folders can restore, with that folder, or else None."""
     best: tuple[int, Path] | None = None
     for state in states:
-        last_round = _last_restorable_round(state, until)
+        last_round = max((number for number in restorable_rounds(state) if number <= until), default=None)
         if last_round is not None and (best is None or last_round > best[0]):
             best = last_round, state
     return best
 
 
-def _last_restorable_round(state: Path, until: int) -> int | None:
-    """Return how far a folder gets by replaying rounds on its newest snapshot up to `until`, if it has one."""
-    last_round = max((number for number in snapshot_rounds(state) if number <= until), default=None)
-    if last_round is None:
-        return None
-
-    rounds_with_results = result_rounds(state)
+def restorable_rounds(state: Path) -> dict[int, int]:
+    """Return each round that a folder's files lead to, with the round of the snapshot from which it is replayed."""
+    snapshots = snapshot_rounds(state)
+    rounds_with_results = set(result_rounds(state))
     load_record = record_reader(state)
-    with suppress(ProtocolError):  # a missing or damaged record
-        for number in range(last_round + 1, until + 1):
+
+    def can_replay(number: int) -> bool:
+        with suppress(ProtocolError):  # a missing or damaged record
             # A round that left the base unchanged has no results, and needs none.
-            if number not in rounds_with_results and not value_in(load_record(number) or b"").keeps_base:
-                break
-            last_round = number
-    return last_round
+            return number in rounds_with_results or value_in(load_record(number) or b"").keeps_base
+        return False
+
+    restorable = {snapshot: snapshot for snapshot in snapshots}
+    for snapshot in snapshots:
+        number = snapshot + 1
+        while number not in restorable and can_replay(number):
+            restorable[number] = snapshot
+            number += 1
+    return restorable
 
 
 def derived_files(state: Path, since: int) -> tuple[Path, ...]:

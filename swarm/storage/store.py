@@ -14,7 +14,8 @@
 Results are kept for the last `kept_rounds` rounds and for all rounds since the newest snapshot, or for ever with
 `tapestry join --archive`. The last two snapshots are kept, or as many as `--checkpoints` says, plus the initial state
 if the model came from a folder. An auxiliary peer keeps older ones as well (swarm.storage.history), and a
-peer with data of its own keeps the bases from before that data counted (swarm.storage.kept_bases).
+peer with data of its own keeps the bases from before that data counted (swarm.storage.kept_bases). Both also keep the
+base with the best scores (swarm.storage.best_base).
 
 No file is overwritten in place. Its new content is written beside it, synced and renamed. Records and snapshots that
 are damaged, or that belong to an abandoned chain, are *set aside*: renamed to NAME.damaged and never read again. All
@@ -76,8 +77,8 @@ class Store(Protocol):
     """The number of recent snapshots that remain when a new one is saved."""
     keeps_initial_state: bool
     """Whether the snapshot of round 0 remains in addition to those."""
-    pinned: tuple[range, ...]
-    """Rounds that stay restorable: the snapshot of each range's first round remains, and the results of the others."""
+    pinned: dict[str, tuple[range, ...]]
+    """Rounds that stay restorable, by purpose. A range keeps its first round's snapshot and the others' results."""
 
     def load_acceptor(self) -> bytes | None:
         """Return the encoded promises and votes of the open round."""
@@ -235,7 +236,6 @@ class DiskStore:
 
     keeps_residual = True
     keeps_initial_state = False
-    pinned: tuple[range, ...] = ()
 
     def __init__(
         self,
@@ -251,6 +251,7 @@ class DiskStore:
         self.chunks = ChunkStores() if chunks is None else chunks
         self.kept_rounds = KEPT_ROUNDS
         self.kept_snapshots = kept_snapshots
+        self.pinned: dict[str, tuple[range, ...]] = {}
         self._archive = archive
         self._evidence = EvidenceFolder(folder)
         self._records_lock = threading.Lock()
@@ -328,7 +329,7 @@ class DiskStore:
         oldest_name = _round_name(oldest_kept(round_number, self.kept_rounds, self.snapshots()))
         # Results far in the future belong to a chain that this peer has abandoned.
         abandoned_name = _round_name(round_number + self.kept_rounds + 1)
-        pinned_names = {_round_name(number) for rounds in self.pinned for number in rounds[1:]}
+        pinned_names = {_round_name(number) for rounds in pinned_ranges(self) for number in rounds[1:]}
         with disk_errors(self.folder / "results"):
             for path in (self.folder / "results").iterdir():
                 is_too_old = path.name < oldest_name and path.name.partition("-")[0] not in pinned_names
@@ -460,9 +461,15 @@ class DiskStore:
         return self.folder / "snapshots" / _round_name(round_number)
 
 
+def pinned_ranges(store: Store) -> list[range]:
+    """Return the ranges of `Store.pinned`, whatever their purpose."""
+    by_purpose = store.pinned.copy()  # old files are removed in a thread, while the pins may change
+    return [rounds for ranges in by_purpose.values() for rounds in ranges]
+
+
 def is_pinned(store: Store, snapshot_round: int) -> bool:
     """Return whether a snapshot has to remain because of `Store.pinned`."""
-    return any(rounds.start == snapshot_round for rounds in store.pinned)
+    return any(rounds.start == snapshot_round for rounds in pinned_ranges(store))
 
 
 def open_snapshot(path: Path) -> tuple[Readable, ...] | None:

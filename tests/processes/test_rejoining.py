@@ -13,7 +13,9 @@ import msgspec
 
 from swarm import events
 from swarm.net import wire
+from swarm.storage.best_round import read_best_round
 from swarm.storage.kept_bases import read_kept_bases
+from swarm.storage.past_rounds import restorable_rounds
 from swarm.storage.store import KEPT_SNAPSHOTS
 from swarm.telemetry.view import View
 from tests.lab.screens.swarm import Dashboard, observer_credentials
@@ -116,7 +118,9 @@ def test_killed_peer_rejoins_through_known_peers_when_the_bootstrap_node_is_dead
     kill_supervisor(cy)
     snapshots = files_by_round(cy.state / "snapshots")
     kept_for_withdrawal = {base.snapshot for base in read_kept_bases(cy.state)}
-    others = [path for path in snapshots if int(path.name) not in kept_for_withdrawal]
+    best = read_best_round(cy.state)
+    kept_for_best = None if best is None else restorable_rounds(cy.state).get(best.round)
+    others = [path for path in snapshots if int(path.name) not in {*kept_for_withdrawal, kept_for_best}]
     assert len(snapshots) >= KEPT_SNAPSHOTS
     assert len(others) <= KEPT_SNAPSHOTS + 1, "one more exists until the oldest is removed"
     last_committed_round = int(files_by_round(cy.state / "records")[-1].name)

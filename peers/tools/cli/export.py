@@ -8,7 +8,7 @@ import secrets
 import signal
 import sys
 from collections.abc import Generator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -25,10 +25,21 @@ from swarm.errors import StateError, UsageError
 from swarm.text.escaping import printable, shell_word
 
 if TYPE_CHECKING:
+    from peers.tools.export.best_round import BestChoice, RoundChoice
     from peers.tools.export.local_model import LocalModel
     from peers.tools.export.write import Export
     from peers.tools.lineage.base import VerifiedBase
     from swarm.net.invite import Invite
+
+
+def _parse_round(text: str) -> "RoundChoice":
+    if text == "best":
+        return "best"
+    with suppress(ValueError):
+        if int(text) >= 0:
+            return int(text)
+    raise typer.BadParameter(f"{text!r} is neither a round's number nor 'best'")
+
 
 SourceOrModel = Annotated[
     str,
@@ -37,7 +48,13 @@ SourceOrModel = Annotated[
     ),
 ]
 Round = Annotated[
-    int | None, typer.Option("--round", min=0, metavar="N", help="The model after this round; the newest if left out.")
+    Any,  # This is a `RoundChoice`, but Typer takes no unions.
+    typer.Option(
+        "--round",
+        parser=_parse_round,
+        metavar="N",
+        help="The model after this round, or 'best' for the one with the best scores; the newest if left out.",
+    ),
 ]
 MemberKey = Annotated[
     Path | None, typer.Option(metavar="KEY", help="A member's key file, such as the founder's, for a members' run.")
@@ -129,10 +146,16 @@ def _writing(request: "Export") -> Generator[tuple[Path, ProgressReporter]]:
 
 
 def _export_run(
-    origin: "Path | Invite", round_number: int | None, identity: Path | None, request: "Export", *, as_json: bool
+    origin: "Path | Invite", round_number: "RoundChoice", identity: Path | None, request: "Export", *, as_json: bool
 ) -> None:
     from peers.models.vision_tower import is_tower_missing
+    from peers.tools.export.best_round import better_round_hint, choose_best
     from peers.tools.export.source import BaseFetcher
+
+    best = None
+    if round_number == "best":
+        best = choose_best(origin)
+        round_number = best.round
 
     warn = Warnings()
     with _writing(request) as (scratch, progress):
@@ -148,7 +171,10 @@ def _export_run(
 
     if is_tower_missing(verified.run.charter.model.config_json, request.out):
         warn(_NO_TOWER)
-    _print_export(request, verified, warn.messages, as_json=as_json)
+    if round_number is None and isinstance(origin, Path):
+        for line in better_round_hint(origin, verified.position.round):
+            warn(line)
+    _print_export(request, verified, best, warn.messages, as_json=as_json)
 
 
 def _export_folder(source: Path, request: "Export", *, as_json: bool) -> None:
@@ -226,8 +252,11 @@ def _next_step_lines(request: "Export") -> list[str]:
     return chat_lines(request.out) if (request.out / CONFIG_NAME).exists() else []
 
 
-def _print_export(request: "Export", verified: "VerifiedBase", warnings: list[str], *, as_json: bool) -> None:
+def _print_export(
+    request: "Export", verified: "VerifiedBase", best: "BestChoice | None", warnings: list[str], *, as_json: bool
+) -> None:
     from peers.data.portable_tokenizer import needs_transformers_5
+    from peers.models.card import scores_notice
     from peers.tools.lineage.notices import records_notice, withdrawal_fields, withdrawal_lines
 
     out = request.out
@@ -237,6 +266,7 @@ def _print_export(request: "Export", verified: "VerifiedBase", warnings: list[st
     document |= {
         "run_id": run.id,
         "round": position.round,
+        "best": None if best is None else asdict(best),
         "state_digest": position.state_digest.hex(),
         "origin": run.charter.model.origin,
         "licence": run.charter.model.licence,
@@ -247,7 +277,10 @@ def _print_export(request: "Export", verified: "VerifiedBase", warnings: list[st
     }
 
     text = f"round {position.round} of run {run.charter.run.name} is verified and written to {destination}"
-    lines = [printable(text), *withdrawal_lines(verified.withdrawals), *records_notice(out)]
+    lines = [printable(text)]
+    if best is not None:
+        lines.append(best.reason)
+    lines += [*scores_notice(out), *withdrawal_lines(verified.withdrawals), *records_notice(out)]
     if records_notice(out) and request.dtype_of(run) != "float32":
         lines.append("Only an export with --dtype float32 also proves that its weights belong to those records.")
     if needs_transformers_5(out):
@@ -260,10 +293,11 @@ def _print_export(request: "Export", verified: "VerifiedBase", warnings: list[st
 
 def final_model(state: Path, ended: events.RunEnded) -> tuple[Path, str]:
     """Export the model of a peer whose run has ended, and return its folder and a message. Raises StateError."""
-    from peers.models.card import read_card_position
+    from peers.models.card import read_card_position, scores_notice
     from peers.models.chatting import chat_lines
     from peers.models.files import ADAPTER_NAME
     from peers.models.vision_tower import is_tower_missing
+    from peers.tools.export.best_round import better_round_hint
     from peers.tools.export.write import FINAL, export_final
     from peers.tools.lineage.affected import assess_model
     from peers.tools.lineage.evidence import collect_evidence
@@ -291,6 +325,7 @@ def final_model(state: Path, ended: events.RunEnded) -> tuple[Path, str]:
         withdrawals = assess_model(evidence, position.round, position.state_digest)
         lines += [*withdrawal_lines(withdrawals), *records_notice(folder)]
         lines += retraining_lines(evidence, position, earlier)
+        lines += [*better_round_hint(state, position.round), *scores_notice(folder)]
     if run.charter.model.config_json:
         lines += chat_lines(folder)
     return folder, "\n".join(lines)

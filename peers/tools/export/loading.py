@@ -32,6 +32,7 @@ from peers.models.weights import (
 )
 from peers.provenance.mark import BUILD_MANIFEST_NAME, MODEL_FOLDER
 from peers.provenance.withdrawn import is_affected
+from peers.tools.export.best_round import RoundChoice, choose_best
 from peers.tools.export.source import BaseFetcher, read_source
 from peers.tools.lineage.history import read_run, read_run_from_charter
 from peers.tools.lineage.notices import withdrawal_lines
@@ -62,7 +63,7 @@ class LoadedModel:
         return context_of(self.model.config.get_text_config().to_dict())
 
 
-def open_model(argument: str, round_number: int | None, fetcher: BaseFetcher) -> LoadedModel:
+def open_model(argument: str, round_number: RoundChoice, fetcher: BaseFetcher) -> LoadedModel:
     """Load the model that a SOURCE_OR_MODEL argument names. Raises a TapestryError that names the remedy."""
     transformers_logging.set_verbosity_error()
     transformers_logging.disable_progress_bar()
@@ -85,7 +86,11 @@ def open_model(argument: str, round_number: int | None, fetcher: BaseFetcher) ->
     return loaded
 
 
-def _open_from_run(source: Path | Invite, round_number: int | None, fetcher: BaseFetcher) -> LoadedModel:
+def _open_from_run(source: Path | Invite, round_number: RoundChoice, fetcher: BaseFetcher) -> LoadedModel:
+    if round_number == "best":
+        best = choose_best(source)
+        fetcher.warn(best.reason)
+        round_number = best.round
     verified = replace(fetcher, check=_require_config).get_base(source, round_number)
     if is_affected(verified.withdrawals):
         for line in withdrawal_lines(verified.withdrawals):

@@ -29,6 +29,7 @@ from swarm.charter.model import Dtype
 from swarm.errors import ModelError, StateError, TapestryError
 from swarm.node.lifecycle.paths import CHARTER_NAME
 from swarm.storage.disk import free_bytes, read_file, sync_folder
+from swarm.storage.scoreboard import read_scoreboard
 from swarm.storage.shared_base import set_aside
 from swarm.text.escaping import shell_word
 
@@ -96,7 +97,8 @@ class Export:
             put_byte_tokenizer(run, folder)
         else:
             write_loadable(verified, folder, self.dtype_of(run), report)
-        card = model_card(run, verified.position, self.dtype_of(run), is_adapter=self.form == "peft")
+        scoreboard = read_scoreboard(verified.state)
+        card = model_card(run, verified.position, self.dtype_of(run), scoreboard, is_adapter=self.form == "peft")
         (folder / CARD_NAME).write_text(with_withdrawals(card, verified.withdrawals), encoding="utf-8")
         shutil.copyfile(verified.state / CHARTER_NAME, folder / CHARTER_COPY)
 

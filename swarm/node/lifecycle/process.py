@@ -466,6 +466,7 @@ class Node:
             is_part_time=self._config.is_part_time,
             ends=transport,
             history=session.make_history(self._config, self._current_run(), store, self._sink),
+            best_base=session.make_best_base(self._config, run, store, self._sink),
             kept_bases=session.make_kept_bases(self._config, run, self._identity.peer_id, store, self._sink),
         )
         engine.server.on_admitted = PassportLog(self._state).keep

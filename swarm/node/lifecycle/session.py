@@ -22,10 +22,11 @@ from swarm.sovereignty.gate import ActivePolicy, Gate
 from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.privacy import Budget
 from swarm.sovereignty.withdrawn import read_withdrawn
+from swarm.storage.best_base import BestBase
 from swarm.storage.chunk_stores import ChunkStores
 from swarm.storage.disk import disk_errors
 from swarm.storage.history import History
-from swarm.storage.kept_bases import KeptBases, pinned_rounds, read_kept_bases
+from swarm.storage.kept_bases import FOR_WITHDRAWAL, KeptBases, pinned_rounds, read_kept_bases
 from swarm.storage.placement import IN_MEMORY, choose_placement, footprint
 from swarm.storage.store import DiskStore
 from swarm.vector.chunk_store import ChunkStore
@@ -53,7 +54,7 @@ def open_store(config: NodeConfig, bases: ChunkStore | None = None) -> DiskStore
     """Open the state folder, or raise `StateError`. `bases` is the chunk store that a trainer shares, if any."""
     chunks = ChunkStores(config.placement, Path(config.state), bases, config.spare_bytes)
     store = DiskStore(Path(config.state), kept_snapshots=config.checkpoints, archive=config.archive, chunks=chunks)
-    store.pinned = pinned_rounds(read_kept_bases(store.folder))
+    store.pinned[FOR_WITHDRAWAL] = pinned_rounds(read_kept_bases(store.folder))
     return store
 
 
@@ -75,6 +76,13 @@ def make_kept_bases(config: NodeConfig, run: Run, me: PeerId, store: DiskStore, 
         withdrawn_versions.update(withdrawn.versions, withdrawn.unlisted_versions, [withdrawn.name])
     free_bytes = partial(_free_bytes, store)
     return KeptBases(run, me, store, store.folder, versions, free_bytes, sink, withdrawn_versions=withdrawn_versions)
+
+
+def make_best_base(config: NodeConfig, run: Run, store: DiskStore, sink: events.Sink) -> BestBase | None:
+    """Return the keeper of the base with the best scores, or None for a peer that trains on the run's shared text."""
+    if config.has_trainer and config.corpora_bytes:
+        return None
+    return BestBase(run, store, partial(_free_bytes, store), sink)
 
 
 def _free_bytes(store: DiskStore) -> int:

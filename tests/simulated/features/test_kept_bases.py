@@ -8,7 +8,7 @@ import pytest
 from swarm.errors import StateError
 from swarm.storage import kept_bases
 from swarm.storage.disk import replace_file
-from swarm.storage.kept_bases import KEPT_BASES_NAME, KeptBases, read_kept_bases
+from swarm.storage.kept_bases import FOR_WITHDRAWAL, KEPT_BASES_NAME, KeptBases, read_kept_bases
 from tests.simulated.steering import roll_back
 from tests.simulated.swarm_helpers import id_of, in_virtual_time, round_context, start_swarm
 from tests.simulation import Simulation, make_charter
@@ -103,10 +103,10 @@ async def test_base_whose_checkpoint_is_gone_pins_nothing(tmp_path: Path) -> Non
     await keep_head(sim, bases)
     store = sim.peers[0].store
 
-    store.set_aside_snapshot(store.pinned[0].start)
+    store.set_aside_snapshot(store.pinned[FOR_WITHDRAWAL][0].start)
     await bases.update(round_context(sim, 0).head)
 
-    assert store.pinned == ()
+    assert store.pinned[FOR_WITHDRAWAL] == ()
     await sim.finish()
 
 

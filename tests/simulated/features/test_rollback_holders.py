@@ -20,6 +20,7 @@ from swarm.net.nat.relay import MAX_JOINED_PER_PEER
 from swarm.node import rollbacks
 from swarm.observer.entrance import Entrance
 from swarm.observer.rollback import GoneError, Rollback
+from swarm.storage.kept_bases import FOR_WITHDRAWAL
 from tests.simulated.chaos import invariants
 from tests.simulated.chaos.interrupt import say_goodbye
 from tests.simulated.relayed import RelayedSimulation
@@ -63,7 +64,7 @@ async def start_run(charter: Charter, *, rounds: int = _LAST_ROUND) -> Simulatio
     sim = RelayedSimulation(charter)
     await sim.start(HOLDER, dialable=False)
     await start_peers(sim, range(1, len(charter.genesis.peers)))
-    sim.peers[HOLDER].store.pinned = (range(OLD_ROUND, OLD_ROUND + 1),)
+    sim.peers[HOLDER].store.pinned[FOR_WITHDRAWAL] = (range(OLD_ROUND, OLD_ROUND + 1),)
     sim.peers[1].store.keeps_initial_state = True
     await sim.until_round(rounds)
     return sim

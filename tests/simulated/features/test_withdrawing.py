@@ -25,7 +25,7 @@ from swarm.sovereignty.gate import ActivePolicy
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import Restrictions
 from swarm.sovereignty.ledger import LEDGER_NAME, Ledger
-from swarm.storage.kept_bases import MAX_KEPT_BASES, KeptBases, pinned_rounds
+from swarm.storage.kept_bases import FOR_WITHDRAWAL, MAX_KEPT_BASES, KeptBases, pinned_rounds
 from tests.simulated.features.commands import run_rollback, run_sign_file, unanimous_founders
 from tests.simulated.relayed import RelayedSimulation
 from tests.simulated.steering import run_as_member
@@ -87,7 +87,7 @@ class Consortium:
         kept = KeptBases(sim.run_info, id_of(0), machine.store, None, names, lambda: free_bytes, machine.log_event)
         if earlier is not None:  # A real peer reads them from its folder.
             kept._bases = self._kept._bases
-            machine.store.pinned = pinned_rounds(kept._bases)
+            machine.store.pinned[FOR_WITHDRAWAL] = pinned_rounds(kept._bases)
         self._kept = kept
 
         first_round = sim.committed(1) + 1
@@ -277,7 +277,7 @@ async def test_number_of_kept_bases_is_limited(run: Consortium) -> None:
     for number in range(MAX_KEPT_BASES + 1):
         await run.train_on(f"version {number}", rounds=2)
 
-    assert len(run.sim.peers[0].store.pinned) == MAX_KEPT_BASES
+    assert len(run.sim.peers[0].store.pinned[FOR_WITHDRAWAL]) == MAX_KEPT_BASES
     await run.sim.finish()
 
 
