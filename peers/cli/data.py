@@ -96,14 +96,14 @@ def _read_report(selection: "DataSelection", census: "Census", *, with_text: boo
 
     trained: list[dict[str, Any]] = []
     held_out: list[dict[str, Any]] = []
-    total_bytes = selection.size_bytes + sum(file.size_bytes for file in selection.held_out)
+    total_bytes = selection.size_bytes + sum(file.size_bytes for file in selection.evaluation_text)
     with show_progress(Console(stderr=True), "reading the data", total_bytes) as progress:
         for file in selection.trained:
             trained.append(census.describe(file, with_text=with_text))
             progress(file.size_bytes)
 
         held_out_census = replace(census, duplicates=None)  # Only training text is searched for duplicates.
-        for file in selection.held_out:
+        for file in selection.evaluation_text:
             held_out.append(held_out_census.describe(file, with_text=with_text))
             progress(file.size_bytes)
 

@@ -353,7 +353,7 @@ def _select_text(options: PeerOptions) -> DataSelection | None:
         return None
     script_sees_folder = options.trainer is not None
     require_state_outside(options.folder, options.data, options.policy, script_sees_folder=script_sees_folder)
-    return select_data(options.data, options.policy, script_sees_folder=script_sees_folder)
+    return select_data(options.data, options.policy, script_sees_folder=script_sees_folder, exams=options.exam or ())
 
 
 def _text_restrictions(options: PeerOptions, selection: DataSelection | None, invitation: Invitation) -> Restrictions:

@@ -11,6 +11,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from peers.data.accounting import Accounting, accounting_of
+from peers.data.evaluation import find_exams, may_be_scored
+from peers.data.gather import DataFile
+from peers.data.questions import holds_questions
 from peers.data.shards.layout import INDEX_SUFFIX
 from peers.data.shards.manifest import MANIFEST_NAME, TOKENIZER_FOLDER
 from peers.terminal.figures import format_size
@@ -23,6 +26,7 @@ from swarm.sovereignty.uses import Use
 from swarm.text.escaping import printable
 
 _SPLIT_NAME = re.compile(r"(?<![a-z])(train|test|validation|valid|dev)(?![a-z])")
+_UNNAMED_EXAM = "it is an exam, which a peer runs only if --exam names it"
 
 
 @dataclass(frozen=True)
@@ -34,13 +38,27 @@ class DataSelection:
     """The files that the Shared Base is trained on."""
     held_out: tuple[labelling.LabelledFile, ...]
     """The files on which a proposed model is scored, if members vote on its quality."""
-    unscored_datasets: tuple[str, ...]
-    """The names of the evaluation data sets that are not scored, because their policy forbids a vote based on them."""
+    datasets_without_votes: tuple[str, ...]
+    """The names of the evaluation data sets whose policy forbids a vote based on them."""
     left_out: tuple[LeftOut, ...]
     """The files that are neither trained on nor scored on."""
     hints: tuple[str, ...]
     """Sentences about likely mistakes in the policy, such as a pattern that matches nothing."""
     folder: Path = Path()
+    scored_without_votes: tuple[labelling.LabelledFile, ...] = ()
+    """The evaluation text that gives the member a score, although it allows no vote."""
+    exams: tuple[labelling.LabelledFile, ...] = ()
+    """The files of questions that the member has named. They are never read as text."""
+
+    @property
+    def evaluation_text(self) -> tuple[labelling.LabelledFile, ...]:
+        """The files on which the peer measures a loss, whether or not they allow votes."""
+        return (*self.held_out, *self.scored_without_votes)
+
+    @property
+    def evaluated(self) -> tuple[labelling.LabelledFile, ...]:
+        """All files that the peer reads without training on them."""
+        return (*self.evaluation_text, *self.exams)
 
     @property
     def size_bytes(self) -> int:
@@ -73,16 +91,19 @@ class DataSelection:
 
     def for_corpus(self) -> Accounting:
         """Return the accounting for a command that reads only the training files."""
-        scored = (LeftOut(file.path, f"its data set {file.dataset.name} is for evaluation") for file in self.held_out)
+        scored = (LeftOut(file.path, f"its data set {file.dataset.name} is for evaluation") for file in self.evaluated)
         return replace(self.for_peer(), left_out=(*self.left_out, *scored))
 
 
-def select_data(folder: Path, policy: Path | None, *, script_sees_folder: bool = False) -> DataSelection:
+def select_data(
+    folder: Path, policy: Path | None, *, script_sees_folder: bool = False, exams: Sequence[Path] = ()
+) -> DataSelection:
     """Read a data folder's policy, and find the files of each data set.
 
     Args:
         policy: the policy file, if it is not the folder's own.
         script_sees_folder: whether the user's own script trains, so that the whole folder must be for training.
+        exams: the files that `--exam` names. See `find_exams` for their errors.
 
     Raises:
         UsageError: the folder or the policy file does not exist.
@@ -92,18 +113,28 @@ def select_data(folder: Path, policy: Path | None, *, script_sees_folder: bool =
     """
     if not folder.exists():
         raise UsageError(f"data folder {folder} does not exist")
-    return select_by_policy(folder, read_policy(find_policy(folder, policy)), script_sees_folder=script_sees_folder)
+    rules = read_policy(find_policy(folder, policy))
+    return select_by_policy(folder, rules, script_sees_folder=script_sees_folder, exams=exams)
 
 
-def select_by_policy(folder: Path, rules: Policy, *, script_sees_folder: bool = False) -> DataSelection:
+def select_by_policy(
+    folder: Path, rules: Policy, *, script_sees_folder: bool = False, exams: Sequence[Path] = ()
+) -> DataSelection:
     """Select files as `select_data` does, but under a policy that need not be stored in a file."""
     survey = labelling.survey(folder, rules, script_sees_folder=script_sees_folder)
     if script_sees_folder:
         _require_nothing_hidden(survey.left_out)
 
     trained = labelling.files_for(survey.labelled, Use.SHARED_BASE, require_all=script_sees_folder)
-    held_out = tuple(file for file in survey.labelled if labelling.is_held_out(file.dataset))
-    left_out = accounting_of(folder, survey, (*trained, *held_out)).left_out
+    named_exams = find_exams(exams, folder, survey)
+    scorable = [file for file in survey.labelled if may_be_scored(file.dataset) and file not in named_exams]
+    left_out = list(accounting_of(folder, survey, (*trained, *named_exams, *scorable)).left_out)
+    evaluation_text: list[labelling.LabelledFile] = []
+    for file in scorable:
+        if holds_questions(DataFile.of(file)):
+            left_out.append(LeftOut(file.path, _UNNAMED_EXAM))
+        else:
+            evaluation_text.append(file)
     without_votes = {file.dataset.name for file in survey.labelled if labelling.is_held_out_without_votes(file.dataset)}
 
     hints = [*survey.hints, *_split_hints(folder, trained)]
@@ -115,8 +146,10 @@ def select_by_policy(folder: Path, rules: Policy, *, script_sees_folder: bool = 
     return DataSelection(
         rules=rules,
         trained=trained,
-        held_out=held_out,
-        unscored_datasets=tuple(sorted(without_votes)),
+        held_out=tuple(file for file in evaluation_text if labelling.is_held_out(file.dataset)),
+        scored_without_votes=tuple(file for file in evaluation_text if not labelling.is_held_out(file.dataset)),
+        exams=named_exams,
+        datasets_without_votes=tuple(sorted(without_votes)),
         left_out=tuple(file for file in left_out if not is_corpus_metadata(file.path)),
         hints=tuple(hints),
         folder=folder,

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import msgspec
 
+from peers.data.evaluation import EvaluationPlan
 from peers.data.gather import DataFile
 from swarm.clock import process_s
 from swarm.errors import DataError, disk_errors
@@ -33,6 +34,8 @@ class TrainerData(msgspec.Struct, frozen=True, kw_only=True):
     """The files on which a proposed model is scored, if members vote on its quality."""
     votes_on_held_out_part: bool = False
     """Whether it is scored on the held-out part of the training text instead."""
+    evaluation: EvaluationPlan = EvaluationPlan()
+    """The evaluation data sets and exams that give the member scores."""
     rules: Policy = OPEN_ONLY
     """The policy that labels the files."""
     digest: str = ""

@@ -78,7 +78,7 @@ class NewFiles:
     def _withdrawn_files(self, selection: DataSelection) -> list[LeftOut]:
         """Return those of the new files that the policy covers, but that a withdrawal keeps from being used."""
         new_paths = set(self.paths)
-        covered = [file for file in (*selection.trained, *selection.held_out) if file.path in new_paths]
+        covered = [file for file in (*selection.trained, *selection.evaluated) if file.path in new_paths]
         with suppress(TapestryError):  # The peer's next start reports a file that cannot be read.
             withdrawn = read_withdrawn(self.state)
             if withdrawn:
@@ -88,7 +88,7 @@ class NewFiles:
 
 def remember_files(state: Path, selection: DataSelection, policy: Path | None) -> None:
     """Save which files the data folder had when the peer selected its data. Raises StateError."""
-    files = (*selection.trained, *selection.held_out, *selection.left_out)
+    files = (*selection.trained, *selection.evaluated, *selection.left_out)
     known = _KnownFiles(
         folder=os.fsencode(selection.folder.absolute()),
         policy=b"" if policy is None else os.fsencode(policy.absolute()),

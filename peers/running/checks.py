@@ -55,6 +55,7 @@ def check_ready(options: PeerOptions) -> list[str]:
         TapestryError: It has the type of the first cause, and all causes in its message. Its notes hold text to paste.
     """
     _check_role(options)
+    _check_exam_options(options)
     # These parsers are called only for their errors.
     parse_display_name(options.name)
     memory_limit_bytes(options.memory_gb)
@@ -120,6 +121,23 @@ def _check_role(options: PeerOptions) -> None:
         flags = _changed_flags(options, ("trainer", "cluster", "no_trainer"))
         if flags:
             raise UsageError(f"--machine shared is for the built-in trainer: leave it out, or {flags[0]}")
+
+
+def _check_exam_options(options: PeerOptions) -> None:
+    """Refuse `--exam` for a peer that cannot run exams, and say how it gets such a score."""
+    if not options.exam:
+        if options.exam_every is not None:
+            raise UsageError("--exam-every says how often exams run: name one with --exam FILE")
+        return
+
+    remedy = "run `tapestry eval STATE --tasks FILE` on the peer's state folder"
+    if options.trainer:
+        remedy = f"report the score from your script with `optimizer.add_metrics`, or {remedy}"
+    flags = _changed_flags(options, ("trainer", "cluster", "no_trainer"))
+    if flags:
+        raise UsageError(f"--exam needs the built-in trainer. With {flags[0]}, leave it out and {remedy}")
+    if options.data is None:
+        raise UsageError(f"--exam is for a file that the policy in --data labels. Without text of your own, {remedy}")
 
 
 def _check_memory_mode(options: PeerOptions) -> None:

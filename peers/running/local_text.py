@@ -17,6 +17,7 @@ import msgspec
 
 from peers.data.choice import DataSelection, require_state_outside, select_data
 from peers.data.contents import keep_contents
+from peers.data.evaluation import name_exams
 from peers.data.fingerprint import describe_datasets, digest_of, list_contents
 from peers.data.gather import DataFile
 from peers.data.handover import TrainerData
@@ -26,6 +27,7 @@ from peers.data.shards.own import create_copy_folder
 from peers.data.withdrawn import sort_out_withdrawn
 from peers.machine.sandbox_level import AllowedLevels
 from peers.running import cluster, withdrawals
+from peers.running.evaluation_plan import NO_SCORE_UNDER_DP, plan_evaluation, without_foreign_data
 from peers.running.options import PeerOptions
 from peers.running.screen import Screen
 from peers.running.sinks import parse_sink
@@ -122,7 +124,9 @@ class OwnText:
         # A user's own script sees the whole folder, so all of it must be for training.
         has_own_script = options.trainer is not None
         require_state_outside(self._state, data, options.policy, script_sees_folder=has_own_script)
-        self.selection = select_data(data, options.policy, script_sees_folder=has_own_script)
+        self.selection = select_data(data, options.policy, script_sees_folder=has_own_script, exams=options.exam or ())
+        self._exams = name_exams(self.selection.exams)
+        self._exam_every = options.exam_every
 
         policy = self.selection.rules
         self._services = tuple(parse_sink(text, policy.figures_to) for text in options.sink or ())
@@ -141,14 +145,18 @@ class OwnText:
         policy = self.selection.rules
         keep_policy(self._state, policy)
         remember_files(self._state, self.selection, self._policy_file)
-        selection, used, held_out_data = self._hash_remaining_files(screen)
+        usable = without_foreign_data(self.selection, node)
+        selection, used, held_out_data = self._hash_remaining_files(usable, screen)
         screen.show_data_selection(selection)
         obstacle = self._obstacle_to_training(selection, has_own_script=bool(training.command))
         if obstacle:
             screen.warn([obstacle])
             return self._without_trainer(node), training
-        for name in selection.unscored_datasets:
+        for name in selection.datasets_without_votes:
             screen.print(f"no quality votes rest on {name}: it is private or under a privacy tier")
+        evaluation = plan_evaluation(selection, self._exams, self._exam_every, screen)
+        if self.dp is not None and not selection.evaluated:
+            screen.print(NO_SCORE_UNDER_DP)
 
         held_out = [restrictions_of(file.dataset, policy.isolation) for file in selection.held_out]
         votes_on_held_out_part = selection.votes_on_held_out_part and not training.command
@@ -171,6 +179,7 @@ class OwnText:
             trained=tuple(map(DataFile.of, selection.trained)),
             held_out=tuple(map(DataFile.of, selection.held_out)),
             votes_on_held_out_part=votes_on_held_out_part,
+            evaluation=evaluation,
             rules=policy,
             digest=digest_of(used),
         )
@@ -178,14 +187,15 @@ class OwnText:
         packed = create_copy_folder(self._state, self._data) if needs_packed_copy else None
         return node, replace(training, data_files=trainer_data, packed=packed, required=policy.isolation)
 
-    def _hash_remaining_files(self, screen: Screen) -> tuple[DataSelection, tuple[DataUsed, ...], tuple[DataUsed, ...]]:
+    def _hash_remaining_files(
+        self, selection: DataSelection, screen: Screen
+    ) -> tuple[DataSelection, tuple[DataUsed, ...], tuple[DataUsed, ...]]:
         """Return the selection without the withdrawn files, its trained data sets, and its held-out ones.
 
         The lists of their files are saved, so that they can be withdrawn by name.
         """
-        selection = self.selection
         withdrawn = read_withdrawn(self._state)
-        files = [*selection.trained, *selection.held_out]
+        files = [*selection.trained, *selection.evaluated]
         if withdrawn:  # Their owner may have deleted files while the peer was running.
             files = [file for file in files if file.path.exists()]
         else:
@@ -198,9 +208,15 @@ class OwnText:
         keep_contents(self._state, list_contents(self._data, fingerprints))
 
         trained = {file: fingerprints[file] for file in selection.trained if file in fingerprints}
-        held_out = {file: fingerprints[file] for file in selection.held_out if file in fingerprints}
-        left_out = (*selection.left_out, *remaining.left_out)
-        selection = replace(selection, trained=tuple(trained), held_out=tuple(held_out), left_out=left_out)
+        held_out = {file: fingerprints[file] for file in selection.evaluated if file in fingerprints}
+        selection = replace(
+            selection,
+            trained=tuple(trained),
+            held_out=tuple(file for file in selection.held_out if file in held_out),
+            scored_without_votes=tuple(file for file in selection.scored_without_votes if file in held_out),
+            exams=tuple(file for file in selection.exams if file in held_out),
+            left_out=(*selection.left_out, *remaining.left_out),
+        )
         return selection, describe_datasets(self._data, trained), describe_datasets(self._data, held_out)
 
     def _obstacle_to_training(self, remaining: DataSelection, *, has_own_script: bool) -> str:

@@ -35,6 +35,9 @@ FORWARD_HELP = "Ask the router to forward the port to this machine while it runs
 _CLUSTER_HELP = "Be the gateway of a cluster's job that shares this folder. States that the job has no internet."
 _MACHINE_HELP = "shared: low priority, and pauses for games and on battery; auto: shared without --data or a passport."
 _HOOK_HELP = "Gets alarms, a moved server's invite and the finish: a command on its input, a URL as a JSON POST."
+_EXAM_HELP = "Multiple-choice questions in --data, labelled for evaluation, to score the Shared Base on. Repeatable."
+_EXAM_EVERY_HELP = "Rounds between exams; as few as 2 % of the trainer's time allows if left out."
+_MAX_EXAM_ROUNDS = 1_000_000
 HOOK_VARIABLE = "TAPESTRY_PEER_HOOK"
 _LEVELS = ", ".join(map(levels.format_option, levels.LADDER))
 SANDBOX_HELP = f"Level of the trainer's sandbox: {_LEVELS}. The highest that works if left out."
@@ -97,6 +100,8 @@ class _FirstOptions:
     jurisdiction: Annotated[
         str | None, _data("The country whose law applies here: a name or an ISO 3166 code.", metavar="COUNTRY")
     ] = None
+    exam: Annotated[list[Path] | None, _data(_EXAM_HELP, metavar="FILE")] = None
+    exam_every: Annotated[int | None, _data(_EXAM_EVERY_HELP, metavar="ROUNDS", min=1, max=_MAX_EXAM_ROUNDS)] = None
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -2,7 +2,7 @@
 
 import difflib
 import json
-from collections.abc import Callable, Generator, Mapping, Sequence
+from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -19,11 +19,12 @@ from lm_eval.tasks import TaskManager
 from lm_eval.tasks._yaml_loader import load_yaml
 
 from peers.data.formats.cells import json_types, parse_structure
+from peers.data.formats.fields import Row
 from peers.data.formats.remarks import Remarks
+from peers.data.questions import read_questions, task_rows
 from peers.models.hub_download import HTTP_ERROR
 from peers.tools.eval_tasks.confined import CodeError, confined
 from peers.tools.eval_tasks.hub_metrics import refuse_late_metrics
-from peers.tools.eval_tasks.questions import read_questions, task_rows
 from peers.tools.eval_tasks.task_files import OwnTask
 from swarm.errors import DataError, UsageError
 
@@ -66,7 +67,7 @@ def load_own(task: OwnTask, scratch: Path, *, allows_code: bool = False) -> Load
     remarks = Remarks()
     with confined(str(task.path), allows_code=allows_code, is_private=True):
         if not task.yaml_files:  # it has no YAML file, so it is a plain file of questions
-            data = {"test": datasets.Dataset.from_list(read_questions(task, remarks))}
+            data = {"test": datasets.Dataset.from_list(_read_examples(task, remarks))}
             config = {**_QUESTIONS_CONFIG, "task": task.name, "custom_dataset": _dataset_factory(data)}
         else:
             config = load_yaml(task.path, resolve_func=allows_code)
@@ -129,6 +130,17 @@ def _dataset_factory(data: Any) -> Callable[..., Any]:
     return dataset
 
 
+def _read_examples(task: OwnTask, remarks: Remarks) -> list[dict[str, Any]]:
+    """Return a file's questions with the fields that `_QUESTIONS_CONFIG` names."""
+    questions = read_questions(task.data_file(task.path), remarks)
+    return [{"question": item.prompt, "choices": item.choices, "answer": item.answer} for item in questions]
+
+
+def _rows_of(task: OwnTask, path: Path, wanted: Collection[str], remarks: Remarks) -> Iterator[tuple[str, Row]]:
+    """Yield the rows of one data file of a YAML task."""
+    return task_rows(task.data_file(path), wanted, remarks, f"name the columns as {task.path.name} does")
+
+
 def _load_local_data(task: OwnTask, config: dict[str, Any], scratch: Path, remarks: Remarks) -> Any:
     """Load the data files of a YAML task, by split."""
     used_splits = [config.get(f"{kind}_split") for kind in ("test", "validation", "training", "fewshot")]
@@ -151,7 +163,7 @@ def _load_local_data(task: OwnTask, config: dict[str, Any], scratch: Path, remar
         if config["dataset_path"] == "json":
             # Read the files with our own reader, whose error names the faulty line without quoting it.
             for path in task.files:
-                for _ in task_rows(task, path, (), remarks):
+                for _ in _rows_of(task, path, (), remarks):
                     pass
         remedy = "give each field one type in all rows, and check `dataset_kwargs`, such as a table's `delimiter`"
         raise DataError(f"{task.path}: its data cannot be read; {remedy}") from None
@@ -165,7 +177,7 @@ def _read_csv(task: OwnTask, paths: Sequence[Path], config: dict[str, Any], rema
     prompt_columns = _columns_in(text_spec) | _columns_in(target_spec)
     choice_columns = _columns_in(choice_spec)
     needed_columns = (prompt_columns | choice_columns) - {""}
-    rows = [row for path in paths for _, row in task_rows(task, path, needed_columns, remarks)]
+    rows = [row for path in paths for _, row in _rows_of(task, path, needed_columns, remarks)]
     if not rows:
         raise DataError(f"{paths[0]} has no rows")
 

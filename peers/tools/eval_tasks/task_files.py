@@ -1,10 +1,11 @@
 """Finds a user's own evaluation tasks and their data files, without reading the data or running a task's code.
 
-A task is either a YAML file in the format of lm-evaluation-harness, or a file of questions (see `questions.py`).
+A task is either a YAML file in the format of lm-evaluation-harness, or a file of questions (`peers.data.questions`).
 Knowing the files in advance lets callers ask the data policy before the harness is even imported.
 """
 
 import glob
+import os
 from dataclasses import dataclass
 from importlib.util import find_spec
 from pathlib import Path
@@ -12,6 +13,8 @@ from typing import Any
 
 import yaml
 
+from peers.data.gather import DataFile
+from peers.data.questions import exam_name, has_rows
 from swarm.errors import DataError, UsageError
 from swarm.runtime.install_commands import install_extra
 from swarm.sovereignty.files.formats import format_of
@@ -46,6 +49,10 @@ class OwnTask:
     def files(self) -> tuple[Path, ...]:
         """The data files of all splits, each once."""
         return tuple(dict.fromkeys(path for paths in self.splits.values() for path in paths))
+
+    def data_file(self, path: Path) -> DataFile:
+        """Return one of its data files, with the settings for reading it."""
+        return DataFile(path=os.fsencode(path), encoding=self.encoding, quoting=self.quoting)
 
 
 def require_harness() -> None:
@@ -93,11 +100,9 @@ def _visible_files(folder: Path) -> list[Path]:
 
 def _questions_task(path: Path) -> OwnTask | None:
     """Return the task for a file of questions, which is named after the file, or None if the file has no rows."""
-    file_format = format_of(path.name)
-    if not file_format or not file_format.has_rows:
+    if not has_rows(path):
         return None
-    uncompressed = Path(path.stem) if file_format.packed else path
-    return OwnTask(path, uncompressed.stem, {"test": (path,)})
+    return OwnTask(path, exam_name(path), {"test": (path,)})
 
 
 def _yaml_task(path: Path) -> OwnTask | None:

@@ -217,15 +217,15 @@ def _require_one_label_each(files: Sequence[DataFile], labelled: Sequence[Labell
 def is_held_out(dataset: Dataset) -> bool:
     """Return whether this peer may score a round's proposed model on a data set, in order to vote on its quality.
 
-    The data set must be for evaluation and not for training. Data that allows no vote is never read. The data policy's
-    gate decides how much a vote may reveal (`Gate.check_verdict`).
+    The data set must be for evaluation and not for training. The data policy's gate decides how much a vote may reveal
+    (`Gate.check_verdict`).
     """
-    return _is_for_evaluation_alone(dataset) and restrictions_of(dataset, NONE).votes
+    return is_for_evaluation_alone(dataset) and restrictions_of(dataset, NONE).votes
 
 
 def is_held_out_without_votes(dataset: Dataset) -> bool:
     """Return whether a data set is for evaluation and not training, but allows no quality vote."""
-    return _is_for_evaluation_alone(dataset) and not restrictions_of(dataset, NONE).votes
+    return is_for_evaluation_alone(dataset) and not restrictions_of(dataset, NONE).votes
 
 
 def allows_held_out_votes(dataset: Dataset) -> bool:
@@ -233,7 +233,8 @@ def allows_held_out_votes(dataset: Dataset) -> bool:
     return dataset.held_out_votes and restrictions_of(dataset, NONE).votes
 
 
-def _is_for_evaluation_alone(dataset: Dataset) -> bool:
+def is_for_evaluation_alone(dataset: Dataset) -> bool:
+    """Return whether a data set is for evaluation, and the Shared Base is never trained on it."""
     return Use.EVALUATION in dataset.uses and Use.SHARED_BASE not in dataset.uses
 
 

@@ -13,7 +13,7 @@ import pandas as pd
 import pytest
 
 from peers.data.formats.remarks import Remarks
-from peers.tools.eval_tasks.questions import read_questions
+from peers.data.questions import read_questions
 from peers.tools.eval_tasks.task_files import tasks_at
 from swarm.errors import DataError
 
@@ -29,8 +29,9 @@ LAYOUTS = ("index", "text", "letter columns", "option columns", "options by lett
 def read_exam(path: Path) -> tuple[list[dict[str, Any]], list[str]]:
     """Return the questions in a file, and the remarks on it."""
     remarks = Remarks()
-    questions = read_questions(tasks_at(path)[0], remarks)
-    return questions, remarks.lines
+    questions = read_questions(tasks_at(path)[0].data_file(path), remarks)
+    examples = [{"question": item.prompt, "choices": item.choices, "answer": item.answer} for item in questions]
+    return examples, remarks.lines
 
 
 def make_row(layout: str, question: str, choices: list[str], answer: int) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""Reads a file of multiple-choice questions, in any format that has rows, as an evaluation task.
+"""Reads an exam, which is a file of multiple-choice questions in any format that has rows.
 
 The reader accepts the field names and layouts of common benchmarks. An answer may be a choice's text, its letter or its
 number. Error messages never quote the file's text, which may be private.
@@ -16,8 +16,10 @@ from peers.data.formats.fields import Row, is_null, unread_field_remarks
 from peers.data.formats.remarks import Remark, Remarks
 from peers.data.formats.rows import rows
 from peers.data.formats.tables import NO_HEADER
-from peers.tools.eval_tasks.task_files import OwnTask
+from peers.data.gather import DataFile
+from peers.data.text import read_errors
 from swarm.errors import DataError
+from swarm.sovereignty.files.formats import format_of
 
 MAX_QUESTIONS = 100_000
 _QUESTION_FIELDS = ("question", "query", "prompt")
@@ -34,7 +36,18 @@ _AMBIGUOUS = Remark("answers that may be a choice's text, letter or number, and 
 
 
 @dataclass(frozen=True)
-class _Question:
+class Question:
+    """A multiple-choice question."""
+
+    prompt: str
+    """The question, after its passage if it has one."""
+    choices: list[str]
+    answer: int
+    """The index of the right choice."""
+
+
+@dataclass(frozen=True)
+class _ParsedRow:
     """A question whose answer has not been settled yet."""
 
     prompt: str
@@ -43,35 +56,59 @@ class _Question:
     """The index of the right choice for each possible reading of the answer: as "text", "letter" or "number"."""
 
 
-def task_rows(task: OwnTask, path: Path, wanted: Collection[str], remarks: Remarks) -> Iterator[tuple[str, Row]]:
-    """Yield each row of one of a task's files, with its location for messages. Raises DataError or OSError."""
+def has_rows(path: Path) -> bool:
+    """Return whether a file's name is that of a format in which an exam can be written."""
+    file_format = format_of(path.name)
+    return file_format is not None and file_format.has_rows
+
+
+def exam_name(path: Path) -> str:
+    """Return the name of a file without the endings of its format and its compression."""
+    file_format = format_of(path.name)
+    uncompressed = Path(path.stem) if file_format is not None and file_format.packed else path
+    return uncompressed.stem
+
+
+def task_rows(
+    file: DataFile, wanted: Collection[str], remarks: Remarks, header_remedy: str = _FIELDS_REMEDY
+) -> Iterator[tuple[str, Row]]:
+    """Yield each row of an exam or of another task's file, with its location for messages. Raises DataError."""
     try:
-        with path.open("rb") as file:
-            yield from rows(file, str(path), wanted, encoding=task.encoding, quoting=task.quoting, remarks=remarks)
+        with read_errors(file.name), Path(file.name).open("rb") as source:
+            yield from rows(source, file.name, wanted, encoding=file.encoding, quoting=file.quoting, remarks=remarks)
     except DataError as error:
         if NO_HEADER not in str(error):
             raise
         # The reader's own remedy is meant for training text.
-        problem = getattr(error, "problem", f"{path}: {NO_HEADER}")
-        remedy = f"name the columns as {task.path.name} does" if task.yaml_files else _FIELDS_REMEDY
-        raise DataError(f"{problem}: {remedy}") from None
+        problem = getattr(error, "problem", f"{file.name}: {NO_HEADER}")
+        raise DataError(f"{problem}: {header_remedy}") from None
 
 
-def read_questions(task: OwnTask, remarks: Remarks) -> list[dict[str, Any]]:
-    """Return the questions in a file as examples for the harness. Raises DataError or OSError.
+def holds_questions(file: DataFile) -> bool:
+    """Return whether a file's first row is a multiple-choice question, and lacks the field for its data set's text."""
+    if not has_rows(Path(file.name)):
+        return False
+    try:
+        for where, row in task_rows(file, (*_ALL_FIELDS, file.field), Remarks()):
+            _pop_question(_filled_fields(row), where)
+            return file.field not in row
+    except DataError:
+        pass  # If it is no text either, reading it as text reports why.
+    return False
 
-    Each has the keys "question" (after its passage, if any), "choices", and "answer" (an index from 0).
-    """
-    count_remarks = remarks.counter(str(task.path))
-    questions: list[_Question] = []
-    for where, row in task_rows(task, task.path, _ALL_FIELDS, remarks):
-        if len(questions) == MAX_QUESTIONS:
-            raise DataError(f"{task.path} has more than {MAX_QUESTIONS:,} questions: split it")
-        fields = {name: value for name, value in row.items() if not is_null(value) and value != ""}
+
+def read_questions(file: DataFile, remarks: Remarks, max_questions: int = MAX_QUESTIONS) -> list[Question]:
+    """Return the questions in a file. Raises DataError."""
+    count_remarks = remarks.counter(file.name)
+    questions: list[_ParsedRow] = []
+    for where, row in task_rows(file, _ALL_FIELDS, remarks):
+        if len(questions) == max_questions:
+            raise DataError(f"{file.name} has more than {max_questions:,} questions: split it")
+        fields = _filled_fields(row)
         questions.append(_pop_question(fields, where))
         count_remarks(unread_field_remarks(fields))
     if not questions:
-        raise DataError(f"{task.path} has no questions")
+        raise DataError(f"{file.name} has no questions")
 
     # A table has no types, so "2" may be a choice or its number. Prefer the readings that work for every row.
     common_readings = [
@@ -79,29 +116,33 @@ def read_questions(task: OwnTask, remarks: Remarks) -> list[dict[str, Any]]:
         for reading in questions[0].answer_by_reading
         if all(reading in question.answer_by_reading for question in questions)
     ]
-    examples: list[dict[str, Any]] = []
+    settled: list[Question] = []
     for question in questions:
         readings = common_readings or list(question.answer_by_reading)
         answers = [question.answer_by_reading[reading] for reading in readings]
-        examples.append({"question": question.prompt, "choices": question.choices, "answer": answers[0]})
+        settled.append(Question(question.prompt, question.choices, answers[0]))
         count_remarks([_AMBIGUOUS] if len(set(answers)) > 1 else [])
-    return examples
+    return settled
 
 
-def _pop_question(fields: dict[str, Any], where: str) -> _Question:
+def _filled_fields(row: Row) -> dict[str, Any]:
+    return {name: value for name, value in row.items() if not is_null(value) and value != ""}
+
+
+def _pop_question(fields: dict[str, Any], where: str) -> _ParsedRow:
     """Parse one row, and remove the fields that were used from it."""
     text = _pop_first(fields, _QUESTION_FIELDS)
     raw_choices = _pop_first(fields, _CHOICES_FIELDS)
     answer = _pop_first(fields, _ANSWER_FIELDS)
     if not isinstance(text, str) or not text.strip():
-        raise DataError(f'{where}: no text in "question": {_FIELDS_REMEDY}; or give a YAML task')
+        raise DataError(f'{where}: no text in "question": {_FIELDS_REMEDY}; or give a YAML task to `tapestry eval`')
     passages = [fields.pop(name) for name in _PASSAGE_FIELDS if isinstance(fields.get(name), str)]
     if not raw_choices:
         raw_choices = {letter: fields.pop(name) for name, letter in _LETTER_FIELDS.items() if name in fields}
 
     choices, labels = _parse_choices(parse_structure(raw_choices, where), where)
     answer_by_reading = _read_answer(answer, choices, labels, where)
-    return _Question("\n\n".join([*passages, text]), [str(choice) for choice in choices], answer_by_reading)
+    return _ParsedRow("\n\n".join([*passages, text]), [str(choice) for choice in choices], answer_by_reading)
 
 
 def _pop_first(fields: dict[str, Any], names: Sequence[str]) -> Any:
