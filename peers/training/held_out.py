@@ -38,7 +38,7 @@ T = TypeVar("T")
 Warn = Callable[[str], None]
 
 
-class _ShrinkingScorer:
+class ShrinkingScorer:
     """Runs a scoring function with ever fewer sequences a pass until it fits into memory.
 
     If not even one sequence fits, it warns once, and again only after scoring has worked in between.
@@ -86,7 +86,7 @@ class HeldOutText:
         self._targets_H: NDArray[np.int64] = is_target(tokens_HL[:, 1:]).sum(1)
         self._digest = digest_of_sample(tokens_HL.tobytes())
         self._step = step
-        self._scorer = _ShrinkingScorer("no held-out loss is shown", step.options.ranks, warn)
+        self._scorer = ShrinkingScorer("no held-out loss is shown", step.options.ranks, warn)
 
     def measure(self, model: Any, *, name: str, dataset: str, language: str) -> Measurement | None:
         """Return each sequence's loss per target as a measurement with these labels, or None as `nats_of` does."""
@@ -155,7 +155,7 @@ def make_vote_scorer(
 
     It returns the bits per byte of each piece of `text` and of each of `answers`, or nothing if memory is too short.
     """
-    scorer = _ShrinkingScorer("this peer casts no quality votes", ranks, warn)
+    scorer = ShrinkingScorer("this peer casts no quality votes", ranks, warn)
 
     def score_pieces(model: Any, pass_size: int) -> list[float]:
         text_scores = reading.piecewise_scorer(text, window, pass_size)(model) if text else ()

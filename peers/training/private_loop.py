@@ -6,8 +6,8 @@
 The *budget* is the policy's limit on epsilon. The *account* is a file that counts every private step that this peer has
 made, from which the epsilon spent so far is computed.
 
-No loss is reported, and the report of a step contains only the charter's numbers, which are the same for every step.
-The duration of a step does depend on the drawn examples, and is not hidden.
+No loss on the examples is reported, and the report of a step contains only the charter's numbers, which are the same
+for every step. The duration of a step does depend on the drawn examples, and is not hidden.
 
 The charter's optimizer sees only noisy gradients, so AdamW and Muon have the same guarantee. Its state is not kept for
 a restart. Whole gradients are not clipped, since most of their norm is noise.
@@ -37,8 +37,10 @@ from peers.privacy.keystream import Keystream
 from peers.training.accumulation import enable_activation_checkpointing, return_freed_between_layers
 from peers.training.attempts import MemoryWaiter, attempt, clean_up, require
 from peers.training.context import TrainerContext
+from peers.training.evaluation_data import EvaluationData
 from peers.training.inner_optimizer import inner_optimizer
 from peers.training.learning_rate import set_rate
+from peers.training.sequence_scoring import Passes
 from peers.training.state.files import remove_saved_state
 from peers.training.updater import Updater
 from swarm.charter.manifest import Training
@@ -264,6 +266,7 @@ def train_on_examples(context: TrainerContext, rules: DpRules) -> Readable:
     context.end.send(Busy("the trainer reads your examples"))
     reader = _make_reader(context)
     examples = reader.read(context.data.trained, rules.unit, context.data.held_out)
+    evaluation_data = EvaluationData(context)
     remove_saved_state(context.scratch)  # the states of plain training may reveal examples that are private now
     training, description = private_hyperparameters(context.charter.training, rules.batch_size)
     precision = "fp32" if context.frozen is None else context.frozen.precision
@@ -292,9 +295,20 @@ def train_on_examples(context: TrainerContext, rules: DpRules) -> Readable:
     lost_steps = 0 if optimizer.restore is None else steps.charge_lost(optimizer.restore.privacy)
     if lost_steps:
         context.warn(f"after the restore, {lost_steps:,} lost steps are charged to the privacy budget again")
+    evaluation_data.add_to(optimizer, _scoring_passes(context, in_bf16=precision == "bf16"))
     waiter = MemoryWaiter(device, context.ranks, context.warn_of_wait)
     train_privately(optimizer, steps, updater, waiter, context.charter.training)
     return optimizer.stored_base_N
+
+
+def _scoring_passes(context: TrainerContext, *, in_bf16: bool) -> Passes:
+    """Return the passes for evaluation data. They are as small as a private step's, whatever the examples are."""
+    return Passes(
+        sequence_length=context.charter.training.sequence_length,
+        micro_batch=lambda: 1,
+        autocast=lambda: torch.autocast(context.device.kind, torch.bfloat16, enabled=in_bf16, cache_enabled=False),
+        ranks=context.ranks,
+    )
 
 
 def _make_reader(context: TrainerContext) -> ExampleReader:

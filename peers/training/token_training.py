@@ -24,11 +24,13 @@ from peers.machine.device import NoMemoryError
 from peers.machine.trainer_memory import inner_state_bytes
 from peers.models.packing import PackedText
 from peers.training.context import TrainerContext
+from peers.training.evaluation_data import EvaluationData
 from peers.training.feed import Feed
 from peers.training.held_out import make_vote_scorer, vote_pieces
 from peers.training.inner_loop import run_inner_loop
 from peers.training.own_loss import OwnLoss
 from peers.training.parallel import RankedFeed, broadcast_path, rank_and_world_size
+from peers.training.sequence_scoring import Passes
 from peers.training.spot_checks import SpotChecker
 from peers.training.state.inner_state import InnerState, setup_digest
 from peers.training.state.whole import StateKeeper
@@ -51,6 +53,7 @@ def train_on_tokens(context: TrainerContext, packed_folder: Path) -> Readable:
         packed = _pack_text(context, packed_folder)
     sampler, position = _open_sampler(context, packed)
 
+    evaluation_data = EvaluationData(context)
     step = _make_step(context, packed)
     keeper = _load_optimizer_state(context, step)
     own_loss = OwnLoss(context, step, packed)
@@ -60,6 +63,7 @@ def train_on_tokens(context: TrainerContext, packed_folder: Path) -> Readable:
     own_loss.follow(optimizer)
     if context.data.votes_on_held_out_part:
         optimizer.score_pieces_with = _make_held_out_scorer(context, own_loss.tokens_HL)
+    evaluation_data.add_to(optimizer, Passes.of(step))
 
     warn_once = cache(context.warn)
 

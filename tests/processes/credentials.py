@@ -56,6 +56,17 @@ language = "de"
 uses = ["shared-base"]
 """
 """A policy's entry for the open text in the file `{name}.txt`."""
+EVALUATION_TABLE = """
+[[dataset]]
+name = "law"
+files = ["held/*.jsonl"]
+label = "private"
+residency = "DE"
+licence = "none"
+language = "de"
+uses = ["evaluation"]
+"""
+"""A policy's entry for private rows that are only scored."""
 
 
 @dataclass(frozen=True)

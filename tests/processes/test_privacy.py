@@ -30,7 +30,8 @@ from swarm.sovereignty.ledger import read_totals
 from swarm.vector.grid import Grid
 from tests.processes.commands import LIMIT_S, RunningCommand, assert_same_states, digests_by_round, wait_for
 from tests.processes.conftest import Bootstrap, Fleet
-from tests.processes.credentials import TRAINING, Credentials
+from tests.processes.credentials import EVALUATION_TABLE, TRAINING, Credentials
+from tests.unit.peers.training.scored_data import make_questions, write_json_lines
 
 AFFORDED_STEPS = 3 * TRAINING.inner_steps
 NOISE_MULTIPLIER = 1.0
@@ -88,11 +89,15 @@ def fleet(
     """The four peers, two rounds after ada's budget was spent."""
     budget = budget_for(AFFORDED_STEPS, sampling_rate, credentials.charter.privacy.delta)
     dp_table = f"[dp]\nepsilon = {budget}\nnoise_multiplier = {NOISE_MULTIPLIER}\nmax_grad_norm = 1.0\n"
-    append_to_policy(credentials, "ada", f'privacy = "dp"\n{dp_table}')
+    append_to_policy(credentials, "ada", f'privacy = "dp"\n{dp_table}{EVALUATION_TABLE}')
+    held = credentials.of("ada").data / "held"
+    write_json_lines(held / "notes.jsonl", [{"text": f"note {number}"} for number in range(4)])
+    exam = write_json_lines(held / "exam.jsonl", make_questions(4))
     append_to_policy(credentials, "bo", 'privacy = "secagg"\n')
 
     fleet = Fleet(credentials, bootstrap, tmp_path_factory.mktemp("fleet"), stand_ins=("bo", "cy", "dee"))
     try:
+        fleet.start("ada", "--exam", exam)
         fleet.start_all()
         budget_spent = fleet["ada"].wait_for(events.PrivacyBudgetSpent)
         for peer in fleet.peers.values():
@@ -100,6 +105,12 @@ def fleet(
         yield fleet
     finally:
         fleet.end()
+
+
+def test_private_trainer_scores_only_its_evaluation_data(fleet: Fleet) -> None:
+    scores = fleet["ada"].events_of(events.BaseScored)
+
+    assert {(score.kind, score.dataset) for score in scores} == {("loss", "law"), ("exam", "law")}
 
 
 def test_epsilon_matches_dp_accounting_for_the_steps_taken(fleet: Fleet, sampling_rate: float) -> None:

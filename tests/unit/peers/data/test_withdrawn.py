@@ -41,6 +41,7 @@ from swarm.sovereignty.sessions import begin_session, read_sessions
 from swarm.sovereignty.withdrawn import WithdrawnData, has_unstated, read_withdrawn
 from swarm.vector.grid import Grid
 from tests.simulation import MEMBER_KEYS, make_charter, peer_identity
+from tests.unit.peers.data.policies import write_policy
 
 DATA = Path("data")
 STATE = Path("state")
@@ -274,6 +275,30 @@ def test_data_set_for_evaluation_is_withdrawn_by_name() -> None:
     restarted_node, restarted_training = text.add_to(*settings, screen)
     assert restarted_node.data == node.data
     assert not restarted_training.data_files.held_out
+
+
+@pytest.mark.parametrize("withdrawn_file", ["exam/notes.txt", "exam/first.jsonl"])
+def test_private_evaluation_text_and_exams_are_withdrawn(withdrawn_file: str) -> None:
+    question = '{"question": "%s?", "choices": ["a", "b"], "answer": 0}'
+    exams = {"exam/first.jsonl": question % "Who", "exam/second.jsonl": question % "Why"}
+    write_files({"docs/a.txt": "A", "exam/notes.txt": "N", **exams})
+    write_policy(DATA, ("docs", "open", "shared-base", ["docs/*"]), ("exam", "private", "evaluation", ["exam/*"]))
+    text = OwnText(PeerOptions(state=STATE, exam=[DATA / name for name in exams]), DATA)
+    config = NodeConfig(join=(), state=str(STATE), jurisdiction="DE")
+    settings = (config, TrainerLaunch(data_files=TrainerData(trained=()), data=DATA))
+    screen = Mock(Screen, console=Console(quiet=True))
+    node, training = text.add_to(*settings, screen)
+    record_session(node.data)
+    guard = WithdrawalGuard(node, lambda: RULES)
+    before = training.data_files.evaluation
+
+    withdraw(withdrawn_file)
+    (DATA / withdrawn_file).unlink()
+
+    assert guard.objection()
+    after = text.add_to(*settings, screen)[1].data_files.evaluation
+    (removed,) = {*before.sets, *before.exams} - {*after.sets, *after.exams}
+    assert removed.files[0].name.endswith(withdrawn_file)
 
 
 @pytest.mark.parametrize(("kind", "argument"), [("dataset", "docs"), ("file", "FILE"), ("folder", "FOLDER")])

@@ -21,12 +21,16 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from peers.models import hub
 from peers.models.lora.options import Lora
+from peers.models.reading import reading_of
+from peers.training.exams import exam_context
+from swarm.charter import files
 from swarm.errors import DataError
 from tests.command_line import tapestry
 from tests.long import LAB, LONG
 from tests.unit.peers.tools.build.inputs import MemberData
 from tests.unit.peers.tools.export.adopted_run import ORIGIN, tapestry_json, write_adopted_state_folder
 from tests.unit.peers.tools.export.quiz import EXAM_ROWS, SECRET, write_quiz_task
+from tests.unit.peers.training.scored_data import make_questions, run_exam
 
 pytestmark = LONG  # The harness takes seconds to import.
 WRONG_USAGE = 2
@@ -119,6 +123,29 @@ def test_questions_and_yaml_get_the_scores_of_plain_transformers(
     # No copy of the questions is left anywhere.
     assert not datasets_cache.exists()
     assert sorted(path.name for path in exam.parent.iterdir()) == ["exam.jsonl", "quiz.yaml"]
+
+
+@pytest.mark.parametrize("run", ["adopted_state", pytest.param("byte_model_state", marks=LAB)])
+def test_a_peer_gives_an_exam_the_accuracy_of_eval(run: str, exam: Path, request: pytest.FixtureRequest) -> None:
+    state = request.getfixturevalue(run)
+    folder = Path(tapestry_json("export", state, "--out", exam.with_name("model"))["folder"])
+    model: Any = AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)
+    reading = reading_of(folder, model.config)
+    context = exam_context(files.read(state / "charter.toml").charter)
+    questions = make_questions(30)
+    questions[0]["passage"] = "the loom " * context
+
+    def accuracy_of_eval() -> float:
+        report = tapestry_json("eval", state, "--tasks", exam)
+        return next(score["value"] for score in report["tasks"] if score["metric"] == "acc")
+
+    values = run_exam(write_rows(exam, questions), model, reading, context).values
+
+    assert 0 < sum(values) < len(questions)
+    assert accuracy_of_eval() == pytest.approx(sum(values) / len(questions))
+    # Equal counts could be chance, so both must also have answered the same questions correctly.
+    write_rows(exam, [question for question, is_right in zip(questions, values, strict=True) if is_right])
+    assert accuracy_of_eval() == 1
 
 
 def test_an_adapter_gets_the_scores_of_its_merge_beside_the_frozen_model(

@@ -57,6 +57,7 @@ from tests.unit.peers.training.on_device.two_ranks import (
     only_on_second_rank,
     own_rows,
 )
+from tests.unit.peers.training.scored_data import make_scorer
 
 REPLICATED = StepOptions(ranks=RANKS, precision="fp32")
 SHARDED = replace(REPLICATED, is_sharded=True)
@@ -253,6 +254,16 @@ def test_all_ranks_wait_for_one_full_card_and_grow_again() -> None:
     assert step.accumulator.micro_batch == len(OWN_TOKENS_BL)
     assert "other programs hold" in warnings[0]
     assert "continues" in warnings[1]
+
+
+def test_sharded_exam_is_repeated_after_one_rank_runs_out_of_memory() -> None:
+    on_cards = make_step(CARDS, SHARDED)
+    on_cpu = make_step(cpu())
+
+    with fail_allocation(only_on_second_rank(50)):
+        nats_S = make_scorer(on_cards).nats_of(on_cards.model)
+
+    assert nats_S == pytest.approx(make_scorer(on_cpu).nats_of(on_cpu.model), rel=1e-4)
 
 
 def test_sharded_scoring_uses_less_memory_or_is_skipped() -> None:
