@@ -15,6 +15,7 @@ from peers.running import pausing
 from peers.terminal.figures import format_count, format_size
 from swarm import events
 from swarm.telemetry import warnings
+from swarm.telemetry.scoreboard import describe_alarm
 from swarm.telemetry.scores import describe_score
 from swarm.text.names import shorten_peer_ids
 
@@ -132,6 +133,12 @@ def describe_event(event: events.AnyEvent) -> list[StyledLine]:
             return _describe_final_loss(event)
         case events.LossRecovered():
             return [(f"the alarm is over: at round {event.round} the held-out loss is usual again", "yellow")]
+        case events.MemberScoreWorsened():
+            return [(describe_alarm(event), "bold red")]
+        case events.MemberScoreRecovered():
+            return [(f"the alarm about the scores of {event.member} is over", "yellow")]
+        case events.ScoreWithheld():
+            return [(f"the score {event.name!r} stays on this machine: {event.reason}", "yellow")]
         case events.TokensLimited():
             text = (
                 f"rounds keep claiming far more tokens than planned: round {event.round} claimed "

@@ -29,6 +29,7 @@ from swarm import events
 from swarm.net.invite import Invite, encode
 from swarm.sandbox.levels import CONFINED, NONE
 from swarm.telemetry import waiting
+from swarm.telemetry.scoreboard import GETTING_WORSE
 from swarm.telemetry.scores import describe_score
 from swarm.text.escaping import printable, shell_word
 
@@ -49,6 +50,7 @@ class _Figures:
         self.texts: dict[str, str] = dict.fromkeys(names, "")
         """Each figure as it is shown, in order. It is empty while it is unknown."""
         self.alarm = ""
+        self.losing_members: set[str] = set()
         self.scores: dict[tuple[str, str], events.BaseScored] = {}
         """The newest score of each kind and name."""
         self._refused_frames = 0
@@ -84,6 +86,12 @@ class _Figures:
                 self.alarm, _ = describe_event(event)[0]
             case events.LossRecovered():
                 self.alarm = ""
+            case events.MemberScoreWorsened():
+                self.losing_members.add(event.member)
+            case events.MemberScoreRecovered():
+                self.losing_members.discard(event.member)
+            case events.NodeStarted():  # A new node repeats the alarms that still hold.
+                self.losing_members.clear()
             case events.BytesOut():
                 texts["peers"] = f"{event.peers} peers"
                 relayed_bytes = event.by_kind.get("relayed")
@@ -343,6 +351,9 @@ class Screen:
         lines: list[Text | Progress] = []
         if self._figures.alarm:
             lines.append(Text(self._figures.alarm, style="bold red"))
+        if self._figures.losing_members:
+            members = ", ".join(sorted(self._figures.losing_members))
+            lines.append(Text(printable(f"{GETTING_WORSE} {members}: see `tapestry watch`"), style="bold red"))
         lines.append(Text(printable(self._status_line), style="bold"))
         if self._awaited is not None:
             awaited = waiting.describe_awaited(self._awaited)

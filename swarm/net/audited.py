@@ -147,10 +147,12 @@ class AuditedStream:
 
 
 def _kind_of(frame: wire.Frame, permit: Permit) -> Kind:
-    """Return the kind of data in a frame. Text and a model's files use the same frames, so there the permit decides."""
+    """Return the kind of data in a frame. Where two kinds use the same frames, the permit decides."""
     kind = FRAME_KINDS[type(frame)]
     if kind is Kind.CORPUS and Kind.MODEL_FILES in permit.kinds:
         return Kind.MODEL_FILES
+    if kind is Kind.SCORES and Kind.PASSED_SCORES in permit.kinds:
+        return Kind.PASSED_SCORES
     return kind
 
 

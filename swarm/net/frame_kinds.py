@@ -50,6 +50,7 @@ FRAME_KINDS: dict[type[wire.Frame], Kind] = {
     # Data for observers, and the encrypted streams of other peers
     wire.Observed: Kind.OBSERVED,
     wire.ObservedRecord: Kind.OBSERVED,
+    wire.ScoresAre: Kind.SCORES,
     wire.RelayData: Kind.RELAYED,
     # Introductions and requests
     wire.Hello: Kind.HELLO,
@@ -71,6 +72,7 @@ FRAME_KINDS: dict[type[wire.Frame], Kind] = {
     wire.GetRestarts: Kind.REQUEST,
     wire.GetRestorable: Kind.REQUEST,
     wire.Observe: Kind.REQUEST,
+    wire.GetScores: Kind.REQUEST,
     wire.GetNames: Kind.REQUEST,
     wire.GetAddresses: Kind.REQUEST,
     wire.GetFinish: Kind.REQUEST,

@@ -5,7 +5,7 @@ hello, which certifies that the run has admitted it:
 
 - A stranger, who has no valid passport, may ask for the charter, its amendments and the time. It may also measure its
   link, answer an invitation, ask for or deliver a passport, and send `Observe`.
-- An observer may additionally ask a relay for a peer, which then checks the observer's passport itself.
+- An observer may additionally fetch the scoreboard, and ask a relay for a peer, which then checks its passport itself.
 - A member's recovery key may read the records and deliver documents, which is what replacing a key takes.
 - All other requests are for admitted peers, and are passed to the node's `dispatch` function.
 
@@ -42,6 +42,7 @@ HELLO_LIMIT_S = 10.0
 MAX_STREAMS_PER_PEER = 128
 """The most open streams of one peer, so that a flood from a stranger uses up only that stranger's share."""
 _RELAY_REQUESTS = (wire.RelayTo, wire.ForwardTo)
+_OBSERVER_REQUESTS = (*_RELAY_REQUESTS, wire.GetScores)
 _RECOVERY_REQUESTS = (*_RELAY_REQUESTS, wire.GetStatus, wire.GetRecords, wire.GetRestarts, wire.PushDocuments)
 
 Dispatch = Callable[[AuditedStream, wire.Request, Passport], Awaitable[None]]
@@ -209,7 +210,7 @@ class Server:
         if isinstance(passport, str):
             await _refuse(stream, passport)
             raise ProtocolError(f"not admitted: {passport}")
-        if passport.role == "observer" and not isinstance(request, _RELAY_REQUESTS):
+        if passport.role == "observer" and not isinstance(request, _OBSERVER_REQUESTS):
             await _refuse(stream, "an observer takes no part")
             raise ProtocolError(f"an observer asked for {type(request).__name__}")
         if passport.role == "recovery" and not isinstance(request, _RECOVERY_REQUESTS):

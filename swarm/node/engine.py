@@ -40,6 +40,7 @@ from swarm.node.discovery.reachability import Reach
 from swarm.node.membership import Membership
 from swarm.node.reporting.evidence import EvidenceExchange
 from swarm.node.reporting.observer_service import ObserverService
+from swarm.node.reporting.score_sharing import ScoreSharing
 from swarm.node.reporting.traffic import TrafficReporter
 from swarm.node.restore_recovery import RestoreRecovery
 from swarm.node.rollbacks import report_rollback, serve_rollback
@@ -128,6 +129,8 @@ class Engine:
         store.kept_rounds = run.kept_rounds
         self._upload = Upload(lambda: self._transport.rates_bps[0], run)
 
+        self.score_sharing: ScoreSharing | None = None
+        """Keeps the members' scoreboard. A volunteer has none."""
         self.restore_recovery = None if evidence is None else RestoreRecovery(evidence, store)
 
         # The upload schedule gives priority to rounds, so it has to see their events.
@@ -135,6 +138,8 @@ class Engine:
             self._upload.on_event(event)
             if self.restore_recovery is not None:
                 self.restore_recovery.see(event)
+            if self.score_sharing is not None:
+                self.score_sharing.see(event)
             sink(event)
 
         self._sink = emit
@@ -452,6 +457,11 @@ class Engine:
                     await stream.send(wire.Missing())
                 else:
                     await self.naming.answer(stream, request, passport)
+            case wire.GetScores():
+                if self.score_sharing is None:
+                    await stream.send(wire.Missing())
+                else:
+                    await self.score_sharing.answer(stream, request, passport)
             case wire.GetAddresses(server):
                 signed = self.own_statement if server == self._identity.peer_id else self.server_statement(server)
                 await stream.send(wire.Missing() if signed is None else wire.AddressesAre(signed))

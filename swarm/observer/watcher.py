@@ -8,8 +8,8 @@ Peers publish signed *announcements* in the DHT. A peer's *summary* has its own 
 The *chain* is the sequence of the rounds' commit records.
 
 The watcher announces and stores nothing for other peers. It only sends `Observe`, and requests for amendments and
-revocations (*documents*), which are as public as the charter. For a member it also exchanges the open proposals. So no
-update, mean or state can reach it.
+revocations (*documents*), which are as public as the charter. With a passport it also fetches the scoreboard, and for a
+member it exchanges the open proposals. So no update, mean or state can reach it.
 """
 
 import asyncio
@@ -32,12 +32,14 @@ from swarm.clock import WallClock
 from swarm.errors import ProtocolError
 from swarm.governance.awaited import NOTHING_AWAITED, find_absent_members, with_open_matters
 from swarm.governance.board import Board
+from swarm.governance.scoreboard import MAX_FRAME_BYTES, Scoreboard, Serials, find_score_holders
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.calls import Caller
 from swarm.net.transport import DHT, StreamLostError
 from swarm.node.discovery.announcements import read_announcement
-from swarm.node.reporting.observer_service import MAX_RECORDS, MAX_SUMMARY_BYTES, MIN_INTERVAL_S, TOO_OFTEN
+from swarm.node.reporting.observer_service import MAX_RECORDS, MAX_SUMMARY_BYTES
+from swarm.node.reporting.rate_limit import MIN_INTERVAL_S, TOO_OFTEN
 from swarm.observer.observed_chain import ObservedChain
 from swarm.observer.peer_claims import announcement_to_seen, safe_text, summary_to_seen
 from swarm.observer.reporting import make_remarker, run_seen
@@ -66,6 +68,8 @@ _FOLLOW_LIMIT_S = 30.0
 _NO_RECORDS = 0
 """As the first round in an `Observe` request, this asks for the peer's figures alone."""
 _MAX_BARRED = 8
+_WITHOUT_SCORES = serialization.RELEASES[: serialization.RELEASES.index(serialization.release_of(wire.GetScores))]
+"""The releases from before the scoreboard."""
 _WITHOUT_PASSPORT = "give --identity with a member's key, or with an observer's key and its --passport"
 NO_PASSPORT = "admission"
 """The subject of the remark that peers report little to an observer without a passport."""
@@ -103,6 +107,8 @@ class Watcher:
         self._online: list[wire.Announcement] | None = None
         """The announcements that the DHT had in the last poll, or None if it did not answer."""
         self._board = Board(self._rules_and_next_term, self.wall_clock)
+        self._scoreboard = Scoreboard(lambda: self._rules, self._may_be_on_chain)
+        self._shown_reports: Serials = ()
         self._dialled: dict[PeerId, tuple[str, ...]] = {}
         """The addresses at which each peer was last dialled."""
         self._remark = make_remarker(self.on_observation, self.wall_clock)
@@ -145,6 +151,8 @@ class Watcher:
         self._report_chain_warnings()
         self._report_halts()
         self._report_releases()
+        if self.caller.has_passport:
+            await self._fetch_scores(number)
         if self.is_member and number % _PROPOSALS_EVERY == 0:
             await self._fetch_proposals(number // _PROPOSALS_EVERY)
         self._report_awaited()
@@ -229,6 +237,31 @@ class Watcher:
             if not isinstance(run.rules.admit(passport, peer, passport.payload.not_before), Admitted):
                 del self.announced[peer]
                 self._heads.pop(peer, None)
+
+    # --- the scoreboard -----------------------------------------------------------------------------------------------
+
+    async def _fetch_scores(self, turn: int) -> None:
+        """Ask the member's peer whose turn it is for new score reports, and pass the scoreboard on if it changed."""
+        # Peers that have not answered, or whose release has no scoreboard, would only waste a turn.
+        answering = [entry for entry in self._online or () if entry.peer in self._heads]
+        holders = find_score_holders(entry for entry in answering if self._releases[entry.peer] not in _WITHOUT_SCORES)
+        if holders:
+            peer = holders[turn % len(holders)]
+            request = wire.GetScores(self._scoreboard.serials)
+            answer = await self.caller.try_ask(peer, request, wire.ScoresAre, MAX_FRAME_BYTES, _ASK_LIMIT_S)
+            fault = self._scoreboard.merge(answer.reports if answer else ())
+            if fault:
+                self._report_fault(peer, fault)
+
+        self._scoreboard.drop_revoked()
+        if self._scoreboard.serials != self._shown_reports:
+            self._shown_reports = self._scoreboard.serials
+            self.on_observation(seen.ScoreboardSeen(at=self.wall_clock(), peers=self._scoreboard.scores()))
+
+    def _may_be_on_chain(self, round_number: int, state_digest: bytes) -> bool:
+        """Return whether no record contradicts this state. An observer holds only some of the records."""
+        position = self._chain.saved_at(round_number)
+        return position is None or position.state_digest == state_digest
 
     # --- the DHT ------------------------------------------------------------------------------------------------------
 
@@ -322,6 +355,7 @@ class Watcher:
         if isinstance(observation, seen.ChainSwitch):
             text = f"the swarm went over to another chain after round {observation.round}: watched from there"
             self._remark("chain", text)
+            self._scoreboard.drop_after(observation.round)
         self.on_observation(observation)
 
     def _report_chain_warnings(self) -> None:

@@ -5,8 +5,8 @@ nothing. Three invariants make its decisions binding:
 
   - Only the gate can construct a `Permit`, and the audited transport (`swarm.net.audited`) sends no frame without a
     permit that covers the frame's kind and recipient.
-  - A decision on an update, a vote or a metrics service is recorded before its permit is returned. If recording fails,
-    the exception propagates, and the caller never gets the permit.
+  - A decision on an update, a vote, scores or a metrics service is recorded before its permit is returned. If recording
+    fails, the exception propagates, and the caller never gets the permit.
   - The gate fails closed. The trainer counts as not isolated, and no protection as active, until it is told otherwise.
 
 A data set's *label* says how confidential it is, and a *protection* is secure aggregation or differential privacy. Data
@@ -29,15 +29,17 @@ The rules, in order:
      for evaluation, requires a protection, or is `private` and its owner allows no votes. A vote is one bit. Only for
      `open` data does it also report the change in loss, in per cent.
   6. Observers get commit records and published figures, and need a passport in members' runs. The figures omit the loss
-     if the data is `private` or is trained on with differential privacy.
+     if the data is `private` or is trained on with differential privacy, and the held-out loss if it allows no scores.
   7. A metrics service outside the run gets this peer's own figures if the policy lists its address. They include the
      loss only for `open` data that requires no protection.
   8. The only raw data that leaves is the text of a corpus that the charter names. It goes to the run's participants.
+  9. Scores go to members' peers and observers. None leaves if rule 6 withholds the loss, if data has been withdrawn, or
+     if the trainer is less isolated than the policy demands. Each also needs its data sets' consent (`score_rules.py`).
 """
 
 import math
-from collections.abc import Callable, Collection, Mapping
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from functools import partial
 
 from swarm.charter.rules import SECURE_MEMBERS
@@ -49,6 +51,7 @@ from swarm.sovereignty.lattice import Restrictions, unaccepted_licences
 from swarm.sovereignty.permit import PROTOCOL_KINDS, Decision, Denied, Kind, Permit
 from swarm.sovereignty.privacy import Budget, Receipt, check_receipt
 from swarm.sovereignty.reasons import Reason
+from swarm.sovereignty.score_rules import ScoreRules, ScoreSource, ScoreTitle
 from swarm.sovereignty.uses import Privacy, Use
 from swarm.vector.grid import Grid, Readable, is_encodable
 from swarm.vector.passes import largest_rms, largest_rms_async
@@ -64,6 +67,8 @@ class ActivePolicy:
     """The combined restrictions of all the training data."""
     figures_to: frozenset[str] = frozenset()
     """The addresses of the metrics services outside the run that may receive this peer's figures."""
+    score_rules: ScoreRules | None = field(default_factory=ScoreRules)
+    """What the policy says about scores, or None if that is unknown, in which case none may leave."""
 
 
 @dataclass(frozen=True)
@@ -120,6 +125,10 @@ class Gate:
         """The update that `measure_update` has just measured, and the largest root mean square of its chunks."""
         self._last_denied_aggregate: Decision | None = None
         """Remembered so that a denied aggregate is recorded once a round, and not once for every chunk."""
+        self._denied_scores: set[Denied] = set()
+        """Remembered so that each reason for withholding scores is recorded once, and not in every round."""
+        self._scores_round: int | None = None
+        """The round of the last decision on scores, if that allowed any."""
         self.protocol_permit = self._make_permit("protocol", PROTOCOL_KINDS, peers=None)
         """The permanent permit for frames that carry neither an update nor a fresh aggregate."""
 
@@ -492,6 +501,58 @@ class Gate:
         The loss is derived from the data, and the privacy budget does not account for it.
         """
         return self._label is not Label.PRIVATE and self._budget is None
+
+    @property
+    def may_publish_held_out_loss(self) -> bool:
+        """Whether the figures for observers may include the held-out loss, which the owner can forbid as a score."""
+        rules = self._policy.score_rules
+        if rules is None or rules.forbids_held_out_loss:
+            return False
+        return self.may_publish_loss and not self.has_withdrawn_data
+
+    @property
+    def has_withdrawn_data(self) -> bool:
+        """Whether any of the data in use has been withdrawn."""
+        return self._check_withdrawals() is not None
+
+    def check_scores(self, sources: Sequence[ScoreSource], *, round_number: int) -> list[ScoreTitle | Denied]:
+        """Decide for each score whether it may go to the other members, and record the decisions (rule 9)."""
+        self._scores_round = None
+        answers = [self._check_score(source) for source in sources]
+        for answer in answers:
+            if isinstance(answer, Denied) and answer not in self._denied_scores:
+                self._record("scores", round_number, answer)
+                self._denied_scores.add(answer)
+        if any(isinstance(answer, ScoreTitle) for answer in answers):
+            self._record("scores", round_number, denied=None)
+            self._scores_round = round_number
+        return answers
+
+    def _check_score(self, source: ScoreSource) -> ScoreTitle | Denied:
+        restrictions = self._policy.restrictions
+        # These two hold even for a score of other data, because only the trainer says what it has measured.
+        if self._label is Label.PRIVATE:
+            return self._deny(Reason.PRIVATE_DATA, "this peer trains on private data")
+        if self._budget is not None or Privacy.DP in restrictions.privacy:
+            return self._deny(Reason.PRIVACY_MISSING, "this peer's differential privacy budget covers no score")
+
+        denied = self._check_withdrawals() or self._check_isolation(restrictions)
+        if denied is not None:
+            return denied
+        if self._policy.score_rules is None:
+            advice = "the policy's copy in STATE/policies is damaged: delete it, and restart the peer"
+            return self._deny(Reason.UNREADABLE, advice)
+        answer = self._policy.score_rules.check(source)
+        return self._deny(answer.code, answer.reason) if isinstance(answer, Denied) else answer
+
+    def permit_own_scores(self, recipient: PeerId) -> Permit:
+        """Return a permit to send the scores that `check_scores` has last allowed to a member's peer or observer."""
+        assert self._scores_round is not None, "the gate has allowed no scores"
+        return self._make_permit(f"scores/{self._scores_round}", frozenset({Kind.SCORES}), frozenset({recipient}))
+
+    def permit_passed_scores(self, recipient: PeerId) -> Permit:
+        """Return a permit to pass on other peers' scores, which their own gates have released to all members."""
+        return self._make_permit("passed-scores", frozenset({Kind.PASSED_SCORES}), frozenset({recipient}))
 
     def _deny(self, code: Reason, reason: str) -> Denied:
         return Denied(code, reason, self._policy.digest)

@@ -43,6 +43,10 @@ class Kind(StrEnum):
     """Records and this peer's own figures, for an observer."""
     FIGURES = "figures"
     """This peer's own figures, for a metrics service outside the run that its policy names."""
+    SCORES = "scores"
+    """Signed scores for the members' scoreboard, this peer's own among them."""
+    PASSED_SCORES = "passed-scores"
+    """The same without any score of this peer: it only passes on what other peers have shared."""
     CORPUS = "corpus"
     """Open text of a corpus that the charter names: the only data that travels."""
     MODEL_FILES = "model-files"
@@ -72,6 +76,8 @@ PROTOCOL_KINDS = frozenset(Kind) - {
     Kind.VERDICT,
     Kind.OBSERVED,
     Kind.FIGURES,
+    Kind.SCORES,
+    Kind.PASSED_SCORES,
     Kind.CORPUS,
     Kind.MODEL_FILES,
     Kind.DECISION,
@@ -117,6 +123,7 @@ class Decision:
         denied/update/7/purpose_mismatch/<policy>/<basis>
         permit/verdict/7/verdict_only/<policy>/-          a quality vote of one bit, without the loss
         permit/figures/0/allowed/<policy>/-               figures for an outside metrics service, once per start
+        permit/scores/7/allowed/<policy>/-                scores up to round 7, for the members' scoreboard
         policy/<policy>                                   this policy applies from here onwards (`sessions.py`)
         sandbox/system-call-filter                        the trainer has this isolation level from here onwards
         gap/<numbers>                                     earlier entries are lost, as after a restore (`gaps.py`)
@@ -124,7 +131,7 @@ class Decision:
 
     verdict: Literal["permit", "denied"]
     subject: str
-    """What the decision is about: `update`, `aggregate`, `verdict` or `figures`."""
+    """What the decision is about: `update`, `aggregate`, `verdict`, `figures` or `scores`."""
     round: int
     code: Reason
     policy: str

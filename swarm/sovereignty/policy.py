@@ -37,6 +37,8 @@ MAX_POLICY_BYTES = 1_048_576
 MAX_DATASETS = 128
 MAX_TEXT_CHARACTERS = 200
 MAX_SERVICES = 16
+MAX_SCORE_NAMES = 32
+MAX_SCORE_NAME_CHARACTERS = 64
 MAX_DP_BATCH = 65_536
 _SERVICE_ADDRESS = re.compile(r"https?://[A-Za-z0-9.:\[\]-]+")
 _CONTROL_CATEGORIES = frozenset(("Cc", "Cs", "Zl", "Zp"))
@@ -89,6 +91,11 @@ class Dataset(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     """Whether the peer may score candidate bases on the part of this training text that it holds out, and vote."""
     require_held_out: bool = True
     """Whether a build that trains on this data needs text for evaluation, in its language and in another."""
+    scores: bool | None = None
+    """Whether the other members may see the loss on this data set. If false, they see no score that depends on it. If
+    left out, they see only the held-out loss over all training data. Private and `dp` data never shares scores."""
+    score_names: tuple[str, ...] = ()
+    """The names of the exams and metrics on this data set that the other members may see."""
 
 
 class DpRules(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -291,6 +298,7 @@ def _check_policy(policy: Policy, path: Path) -> None:
             raise PolicyError(f"{path}: two data sets are called {dataset.name}")
         names.add(dataset.name)
         _check_dataset(dataset, policy, path)
+        _check_score_names(dataset, path)
 
 
 def _check_dp_rules(rules: DpRules, path: Path) -> None:
@@ -312,6 +320,15 @@ def _check_text_fields(dataset: Dataset, path: Path) -> None:
             raise PolicyError(f"{path}: dataset.{key} has control characters")
         if len(text) > MAX_TEXT_CHARACTERS:
             raise PolicyError(f"{path}: dataset.{key} is longer than {MAX_TEXT_CHARACTERS} characters")
+
+
+def _check_score_names(dataset: Dataset, path: Path) -> None:
+    key = f"{path}: dataset.score_names of {dataset.name}"
+    if len(dataset.score_names) > MAX_SCORE_NAMES:
+        raise PolicyError(f"{key} has {len(dataset.score_names)} names, at most {MAX_SCORE_NAMES}")
+    for name in dataset.score_names:
+        if not (0 < len(name) <= MAX_SCORE_NAME_CHARACTERS and name.isprintable()):
+            raise PolicyError(f"{key}: each name must have 1 to {MAX_SCORE_NAME_CHARACTERS} printable characters")
 
 
 def _check_dataset(dataset: Dataset, policy: Policy, path: Path) -> None:

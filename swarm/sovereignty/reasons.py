@@ -60,7 +60,7 @@ class Reason(StrEnum):
 
     # Other answers of the gate.
     PRIVATE_DATA = "private_data"
-    """The data is private, and the policy does not let this update or vote leave."""
+    """The data is private, and the policy does not let this update, vote or score leave."""
     OUT_OF_RANGE = "out_of_range"
     """The update holds a NaN, an infinity or an absurdly large number."""
     NORM_BOUND = "norm_bound"
@@ -77,6 +77,8 @@ class Reason(StrEnum):
     """The peer may accept or reject a candidate base, but may not report by how much the loss has changed."""
     SERVICE_NOT_NAMED = "service_not_named"
     """The policy's `figures_to` does not list this metrics service."""
+    SCORE_NOT_ALLOWED = "score_not_allowed"
+    """The policy's `scores` or `score_names` keeps this score off the members' scoreboard."""
     NOT_ADMITTED = "not_admitted"
     """An observer without a passport asked for the records or figures of a members' run."""
     NOT_SHARED = "not_shared"

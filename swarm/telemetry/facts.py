@@ -28,6 +28,7 @@ from swarm.telemetry.seen import (
     Remark,
     RoundFigures,
     RunSeen,
+    ScoreboardSeen,
     Seen,
 )
 
@@ -106,6 +107,7 @@ class Facts(msgspec.Struct, frozen=True):
     """For each fork that the observer has switched to, by its number, the last round shared with the previous chain."""
     rollbacks: dict[int, RollbackReport] = {}
     """The first report of each rollback, by its serial number (term)."""
+    scoreboard: ScoreboardSeen | None = None
 
 
 def apply(facts: Facts, seen: Seen) -> Facts:
@@ -125,6 +127,9 @@ def apply(facts: Facts, seen: Seen) -> Facts:
             return replace(facts, fork_rounds=facts.fork_rounds | {seen.chain: seen.round})
         case PeerSummary():
             return _apply_summary(facts, seen)
+        case ScoreboardSeen():
+            newest_board = max(facts.scoreboard or seen, seen, key=lambda board: (board.at, _content_key(board)))
+            return replace(facts, scoreboard=newest_board)
         case Remark():
             previous = facts.remarks.get(seen.subject, seen)
             newest_remark = max(previous, seen, key=lambda remark: (remark.at, remark.text))

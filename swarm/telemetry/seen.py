@@ -140,6 +140,13 @@ class PeerSummary(_Seen, frozen=True, kw_only=True):
     links: tuple[Recipient, ...]
 
 
+class ScoreboardSeen(_Seen, frozen=True, kw_only=True):
+    """The whole of the members' scoreboard, which replaces an older one."""
+
+    at: float
+    peers: tuple[events.PeerScores, ...]
+
+
 class Remark(_Seen, frozen=True, kw_only=True):
     """A sentence about what the observer sees or cannot see. It replaces an older one on the same subject."""
 
@@ -149,5 +156,5 @@ class Remark(_Seen, frozen=True, kw_only=True):
     """One sentence on each line, or "" to withdraw the previous remark."""
 
 
-Seen = RunSeen | LoggedEvent | Announced | RecordSeen | ChainSwitch | PeerSummary | Remark
+Seen = RunSeen | LoggedEvent | Announced | RecordSeen | ChainSwitch | PeerSummary | ScoreboardSeen | Remark
 """Any observation."""

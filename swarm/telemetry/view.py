@@ -11,6 +11,7 @@ from typing import NamedTuple
 import msgspec
 
 from swarm.telemetry.facts import Facts, PeerFacts, RoundFacts, record_of, reported_digests, value_of
+from swarm.telemetry.scoreboard import ScoreRow, describe_alarms, find_alarms, score_rows
 from swarm.telemetry.seen import RecordSeen, RoundFigures, RunSeen
 
 SHOWN_ROUNDS = 120
@@ -164,6 +165,8 @@ class View(msgspec.Struct, frozen=True, kw_only=True):
     """The recent rounds, oldest first."""
     links: Links
     remarks: tuple[str, ...]
+    scores: tuple[ScoreRow, ...] = ()
+    """The members' scoreboard."""
 
 
 class _Traffic(NamedTuple):
@@ -181,6 +184,10 @@ def view(facts: Facts, now_s: float) -> View:
     rounds = tuple(_round_rows(facts, {row.peer: row.region for row in peers}))
     committed = [row for row in rounds if row.committed]
     traffic = _latest_traffic(facts)
+    scoreboard = () if facts.scoreboard is None else facts.scoreboard.peers
+    remarks = describe_alarms(list(find_alarms(scoreboard).values()))
+    for _, remark in sorted(facts.remarks.items()):
+        remarks += remark.text.splitlines()
     return View(
         at=now_s,
         run=facts.run,
@@ -191,7 +198,8 @@ def view(facts: Facts, now_s: float) -> View:
         peers=peers,
         rounds=rounds,
         links=_links(facts, peers),
-        remarks=tuple(line for _, remark in sorted(facts.remarks.items()) for line in remark.text.splitlines()),
+        remarks=tuple(remarks),
+        scores=score_rows(scoreboard),
     )
 
 

@@ -12,7 +12,13 @@ from swarm.sovereignty.reasons import Reason
 from swarm.sovereignty.sessions import POLICY_ENTRY, read_sessions_with_digests
 
 _FILES_AND_BYTES = re.compile(r"(\d{1,20}) files, (\d{1,20}) bytes")
-_HELD_BACK = {"update": "an update", "aggregate": "a sum", "verdict": "a vote", "figures": "statistics"}
+_HELD_BACK = {
+    "update": "an update",
+    "aggregate": "a sum",
+    "verdict": "a vote",
+    "figures": "statistics",
+    "scores": "a score",
+}
 _REASONS = {
     Reason.PURPOSE_MISMATCH: "the data may not be used for this purpose",
     Reason.LICENCE_NOT_ACCEPTED: "the run does not accept the data's licence",
@@ -30,6 +36,7 @@ _REASONS = {
     Reason.LABEL_FORBIDS_CROSSING: "the data's label does not let it leave its region",
     Reason.AGGREGATE_TOO_SMALL: "it combined too few members to leave its region",
     Reason.NOT_MASKED: "too few members were present to hide it in a sum",
+    Reason.SCORE_NOT_ALLOWED: "the policy does not release it to the other members",
     Reason.SERVICE_NOT_NAMED: "the policy does not name that service",
 }
 

@@ -61,6 +61,11 @@ _LEARNT = {
 _STATISTICS = {
     Kind.VERDICT: ("quality votes", "Whether a new model does worse on text that this machine keeps out of training."),
     Kind.OBSERVED: ("status reports", "Records of rounds, speed and traffic, and the loss if the policy allows that."),
+    Kind.SCORES: (
+        "scores",
+        "How well the shared model does on text that this machine keeps out of training, with the text's language, as "
+        "far as the policy allows. The recipients pass them on to all members.",
+    ),
     Kind.FIGURES: ("metrics", "This machine's speed and progress, for a service that its data policy names."),
 }
 _OTHER = {
@@ -74,6 +79,7 @@ _OTHER = {
         "Who takes part in a round, with amounts of text, speeds and any scores that the policy allows. Zeros that "
         "test a connection count here too, unless they are listed as filler.",
     ),
+    Kind.PASSED_SCORES: ("other machines' scores", "Scores that other machines have shared, and none of this one's."),
     Kind.MASK: ("mask keys", "Keys that unmask a completed sum of at least three members, but no single update."),
     Kind.HELLO: ("introductions", "This machine's passport, which names its member and country."),
     Kind.REQUEST: ("requests", "Questions to other machines, such as for the time or the newest round."),

@@ -5,6 +5,7 @@ import sys
 from pathlib import Path
 from typing import Annotated
 
+import msgspec
 import typer
 
 from peers.cli.output import JsonFlag, print_result
@@ -32,8 +33,9 @@ def watch(
     once: Annotated[
         bool, typer.Option("--once", help="Print the present state as text and end, as without a terminal.")
     ] = False,
+    as_json: JsonFlag = False,
 ) -> None:
-    """See a swarm in this terminal: held-out loss, progress, alarms, peers, rounds, what crosses borders.
+    """See a swarm in this terminal: members' scores, progress, alarms, peers, rounds, what crosses borders.
 
     It takes no part and can see no update. Without --identity a members' run shows its charter and DHT entries only.
     """
@@ -42,9 +44,11 @@ def watch(
 
     source = Source(address, log, run_id=run_id, passport=passport, identity=identity)
     is_terminal = sys.stdin.isatty() and sys.stdout.isatty()
-    if once or not is_terminal:
+    if once or as_json or not is_terminal:
         asyncio.run(source.take_snapshot())
-        print(as_text(source.scene.view, source.name), flush=True)
+        view = source.scene.view
+        text = msgspec.json.encode(view).decode() if as_json else as_text(view, source.name)
+        print(text, flush=True)
         return
     app = WatchApp(source)
     asyncio.run(app.run_async())

@@ -1,4 +1,4 @@
-"""The terminal interface of `tapestry watch`, a Textual app with a swarm's figures, peers, regions, links and rounds.
+"""The terminal interface of `tapestry watch`, a Textual app with a swarm's scores, peers, regions, links and rounds.
 
 It redraws whenever the *scene* changes, which is all that is known about the swarm (`source.py`). `as_text` renders the
 same view for logs and pipes, without the links and the older rounds.
@@ -20,6 +20,7 @@ from textual.widgets import DataTable, Footer, Sparkline, Static
 
 from peers.terminal.figures import format_duration, format_size
 from peers.tools.watch.overview import Overview
+from peers.tools.watch.scores import SCORE_COLUMNS, score_table
 from peers.tools.watch.source import Source
 from swarm.charter import countries
 from swarm.errors import TapestryError
@@ -88,7 +89,7 @@ class WatchApp(App[None]):
             yield Static("seconds per round", classes="title")
             yield Sparkline([], id="seconds")
         with VerticalScroll():
-            for name in ("peers", "regions", "links", "rounds"):
+            for name in ("scores", "peers", "regions", "links", "rounds"):
                 yield Static(name, classes=f"title {name}")
                 yield DataTable[Text](id=name, classes=name, cursor_type="none", zebra_stripes=True)
         yield Footer()
@@ -149,6 +150,7 @@ def tables(view: Overview) -> dict[str, tuple[list[str], list[list[Text]]]]:
     region_rows = [] if "regions" in view.unused else [region_cells(row) for row in view.regions]
     round_rows = [round_cells(row) for row in reversed(view.rounds)]
     return {
+        "scores": (list(SCORE_COLUMNS), score_table(view.scores)),
         "peers": drop_unused(PEER_COLUMNS, peer_rows),
         "regions": drop_unused(REGION_COLUMNS, region_rows),
         "links": (["from \\ to", *view.links.names], link_cells(view.links)),

@@ -24,9 +24,10 @@ from swarm.events.tail import LOG_NAME, Tail
 from swarm.observer.observed_chain import ObservedChain
 from swarm.observer.reporting import PeerEvents, make_remarker, run_seen
 from swarm.storage.name_registry import load_names
+from swarm.storage.scoreboard import SCOREBOARD_NAME, read_scoreboard
 from swarm.sync.client import ChainClient
 from swarm.sync.folder import folder_source
-from swarm.telemetry.seen import Seen
+from swarm.telemetry.seen import ScoreboardSeen, Seen
 
 _RECORDS_PER_READ = 64
 """The number of records that are read from one folder before the logs get their turn again."""
@@ -49,12 +50,14 @@ class Logs:
         """Verifies the records. It is None until a folder with records and a valid charter has been found."""
         self._record_folders: list[Path] = []
         self._bad_lines = 0
+        self._scoreboard_written_s = 0.0
         self._remark = make_remarker(on_seen, unix_s)
 
     async def read(self) -> bool:
         """Pass on what is new since the last call, and return whether there is more. Raises StateError."""
         self._discover_logs()
         has_more = await self._read_records()
+        self._read_scoreboard()
         for path, (tail, peer_events) in self._logs.items():
             with disk_errors(path, "read"):
                 lines = tail.lines()
@@ -76,6 +79,18 @@ class Logs:
             return len(load_names(folder)), len(list(folder.glob("records/*[0-9]"))), folder
 
         return FolderSource(self._client.stored.run, max(self._record_folders, key=rank))
+
+    def _read_scoreboard(self) -> None:
+        """Pass on the scoreboard that was written last, if it is new. Each peer's has the scores of all members."""
+        for log in self._logs:
+            folder = log.parent
+            try:
+                written_s = (folder / SCOREBOARD_NAME).stat().st_mtime
+            except OSError:
+                continue
+            if written_s > self._scoreboard_written_s:
+                self._scoreboard_written_s = written_s
+                self._on_seen(ScoreboardSeen(at=written_s, peers=tuple(read_scoreboard(folder))))
 
     def _discover_logs(self) -> None:
         if self._path.is_file():

@@ -8,6 +8,7 @@ Each request's docstring lists its answers, which `answers.py` defines. A *stran
 from swarm.identity.peer_id import PeerId
 from swarm.net.wire.frame import Frame, Sealed
 from swarm.net.wire.governance import AnswerInvitation, ShareProposals
+from swarm.net.wire.scores import GetScores
 from swarm.net.wire.servers import GetAddresses, GetFinish, TellFinish
 from swarm.net.wire.spot_checks import GetClaim, GetCosines, OpenAudit
 from swarm.net.wire.statements import Ballot
@@ -399,6 +400,7 @@ Request = (
     | GivePassport
     | AnswerInvitation
     | ShareProposals
+    | GetScores
     | GetClaim
     | OpenAudit
     | GetCosines

@@ -20,7 +20,7 @@ class ScoreReport(Frame, frozen=True, forbid_unknown_fields=False):
 
 
 class GetScores(Frame, frozen=True):
-    """Asks for the reports that the sender lacks. The answer is `ScoresAre` or `Refusal`.
+    """Asks for the reports that the sender lacks. The answer is `ScoresAre`, `Refusal`, or `Missing` if both agree.
 
     A member's peer may then send a `ScoresAre` of its own, whose arrival `Missing` confirms.
     """

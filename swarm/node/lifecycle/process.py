@@ -79,6 +79,8 @@ from swarm.node.model_downloads import reset_model_offers
 from swarm.node.reporting.event_log import EventLog, print_event
 from swarm.node.reporting.evidence import EvidenceExchange
 from swarm.node.reporting.observer_service import ObserverService, PeerStatus
+from swarm.node.reporting.score_release import ScoreRelease
+from swarm.node.reporting.score_sharing import ScoreSharing
 from swarm.node.retraining import wait_for_retraining
 from swarm.node.sinks.services import Services
 from swarm.node.spot_checks.coordinator import SpotCheckCoordinator
@@ -140,6 +142,8 @@ class Node:
         self._board: Board | None = None
         """The open proposals, once the engine has started. A volunteer sees none."""
         self._scores = OwnScores(config, self._sink)
+        # The loss on the run's shared text is the same for all members, and is in the records already.
+        self._score_release = None if config.corpora_bytes else ScoreRelease(self._state, self._sink)
         self._withdrawals = WithdrawalGuard(config, lambda: self._current_run().rules)
         self._services = Services(config, self._ledger, self._note)
         # `dp` holds the settings for differential privacy, if this peer trains with it.
@@ -376,9 +380,12 @@ class Node:
         """Return the tasks of a peer that a member has admitted."""
         board = proposals.open_board(engine, self._state / BOARD_NAME)
         self._board = board
+        assert engine.ctx is not None, "the engine has started"
+        engine.score_sharing = ScoreSharing(engine.ctx, engine.load_record, self._state, self._score_release)
         coroutines: list[Coroutine[Any, Any, None]] = [
             proposals.keep_sharing(engine, board, self._state),
             admissions.keep_delivering(),
+            engine.score_sharing.keep_sharing(),
         ]
         if not self._config.has_trainer:
             coroutines += self._make_server_tasks(engine)
@@ -594,6 +601,8 @@ class Node:
         """Log an event, and pass it to everything that derives figures from events."""
         self._scores.see(event)
         self._log(event)
+        if self._score_release is not None:
+            self._score_release.see(event)
         if self._status is not None:
             self._status.see(unix_s(), event)
         self._services.see(event)

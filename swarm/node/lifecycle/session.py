@@ -14,13 +14,16 @@ from swarm import events
 from swarm.chain.run import Run
 from swarm.charter.manifest import Charter
 from swarm.clock import unix_s
+from swarm.errors import PolicyError, UsageError
 from swarm.identity.peer_id import PeerId
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.sovereignty import sessions
 from swarm.sovereignty.dispatch import protections_of
 from swarm.sovereignty.gate import ActivePolicy, Gate
 from swarm.sovereignty.ledger import Ledger
+from swarm.sovereignty.policy import OPEN_ONLY, read_policy
 from swarm.sovereignty.privacy import Budget
+from swarm.sovereignty.score_rules import ScoreRules
 from swarm.sovereignty.withdrawn import read_withdrawn
 from swarm.storage.best_base import BestBase
 from swarm.storage.chunk_stores import ChunkStores
@@ -28,6 +31,7 @@ from swarm.storage.disk import disk_errors
 from swarm.storage.history import History
 from swarm.storage.kept_bases import FOR_WITHDRAWAL, KeptBases, pinned_rounds, read_kept_bases
 from swarm.storage.placement import IN_MEMORY, choose_placement, footprint
+from swarm.storage.policies import policy_path
 from swarm.storage.store import DiskStore
 from swarm.vector.chunk_store import ChunkStore
 
@@ -92,7 +96,26 @@ def _free_bytes(store: DiskStore) -> int:
 
 def policy_of(config: NodeConfig) -> ActivePolicy:
     """Return the part of the config that the gate enforces."""
-    return ActivePolicy(config.policy, config.restrictions, frozenset(config.figures_to))
+    return ActivePolicy(config.policy, config.restrictions, frozenset(config.figures_to), _score_rules(config))
+
+
+def _score_rules(config: NodeConfig) -> ScoreRules | None:
+    """Read the rules on scores from the state folder's copy of the policy, or return None if that is damaged."""
+    if config.policy == OPEN_ONLY.digest:
+        return ScoreRules()
+    try:
+        policy = read_policy(policy_path(Path(config.state), config.policy))
+    except (PolicyError, UsageError):
+        return None
+    if policy.digest != config.policy:
+        return None
+
+    trained = {dataset.name for dataset in config.data}
+    evaluated = {dataset.name for dataset in config.held_out_data} - trained
+    return ScoreRules(
+        trained=tuple(dataset for dataset in policy.datasets if dataset.name in trained),
+        evaluated=tuple(dataset for dataset in policy.datasets if dataset.name in evaluated),
+    )
 
 
 def make_gate(config: NodeConfig, run: Run, region: str, ledger: Ledger, budget: Budget | None) -> Gate:

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from swarm import events
 from swarm.clock import process_s
 from swarm.errors import StateError
-from swarm.net.tasks import cancel_all
+from swarm.net.tasks import all_of, cancel_all
 from swarm.node.engine import Engine
 from swarm.node.lifecycle.config import TRAINER_STOP_LIMIT_S
 from swarm.node.lifecycle.spawn import CUT_OFF
@@ -30,6 +30,10 @@ _SLOW_TRAINER_S = 1.5
 _NO_HAND_OVER_S = 0.01
 """A peer that has no vote to hand over finishes its hand-over within this time."""
 LEAVE_LIMIT_S = 1.0
+_SCORES_AT_FINISH_S = 30.0
+"""How long a peer waits for the other members' scores of the run's final model."""
+_SCORES_AT_MAX_ROUNDS_S = 5.0
+"""The same at `--max-rounds`. It is shorter, because the others may continue without scoring that round."""
 
 T = TypeVar("T")
 
@@ -107,9 +111,12 @@ class Stopping:
                 await self._stop_trainer(link.stop(engine.head, reason, TRAINER_STOP_LIMIT_S), listening)
                 await self._wait_for_last_scores(link, listening, stop_request)
 
+            await _deliver_last_scores(engine)
             is_final = run_ended is not None and run_ended.is_final
             if is_final or handover.ends_as_planned(engine.ctx):
-                await self.unless_stopped(handover.stay_for_stragglers(engine.ctx), daemon_watch)
+                await self.unless_stopped(_stay_after_finish(engine), daemon_watch)
+            elif reason == LAST_ROUND:
+                await self.unless_stopped(_collect_last_scores(engine, _SCORES_AT_MAX_ROUNDS_S), daemon_watch)
         finally:
             await cancel_all(*own_tasks)
             last = engine.head.round
@@ -160,6 +167,21 @@ class Stopping:
             self._sink(events.Note(text="the trainer scores the last Shared Base", holds_up="peer"))
             await asyncio.wait(tasks, timeout=TRAINER_STOP_LIMIT_S, return_when=asyncio.FIRST_COMPLETED)
         await cancel_all(scoring)
+
+
+async def _deliver_last_scores(engine: Engine) -> None:
+    if engine.score_sharing is not None:
+        await engine.score_sharing.deliver_last_scores()
+
+
+async def _collect_last_scores(engine: Engine, limit_s: float) -> None:
+    if engine.score_sharing is not None:
+        await engine.score_sharing.collect_last_scores(limit_s)
+
+
+async def _stay_after_finish(engine: Engine) -> None:
+    assert engine.ctx is not None, "the engine has started"
+    await all_of(handover.stay_for_stragglers(engine.ctx), _collect_last_scores(engine, _SCORES_AT_FINISH_S))
 
 
 def _raise_failures(tasks: Sequence[asyncio.Task[Any]], stop_request: asyncio.Task[Any]) -> None:

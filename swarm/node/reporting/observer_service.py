@@ -9,7 +9,6 @@ priority, so the size and rate of answers are limited, both for each observer an
 itself a peer has no figures, so it answers without a summary.
 """
 
-from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
@@ -18,27 +17,23 @@ import msgspec
 from swarm import events
 from swarm.chain.records import LoadRecord
 from swarm.chain.run import Run
-from swarm.clock import WallClock, monotonic_s
+from swarm.clock import WallClock
 from swarm.errors import ProtocolError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
+from swarm.node.reporting.rate_limit import ASK_LATER, RateLimit
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.permit import Denied, Permit
 from swarm.telemetry.facts import Facts, PeerFacts, apply, value_of
 from swarm.telemetry.seen import LoggedEvent, Recipient
 from swarm.versioning import serialization
 
-MIN_INTERVAL_S = 0.5
-"""An observer that asks more often than this is told to wait."""
-MAX_ANSWERS_PER_S = 32
 MAX_RECORDS = 64
 MAX_RECORDS_BYTES = 4 * wire.KIB * wire.KIB
 """The limit on the total size of the records in one answer. A single longer record is still sent."""
 MAX_SUMMARY_BYTES = 64 * wire.KIB
-TOO_OFTEN = "too_often"
-_MAX_TRACKED_OBSERVERS = 1024
 _HELD_OUT_RELEASE = "0.4"
 """The first release whose observers can read held-out losses."""
 ROUNDS_PUBLISHED = 12
@@ -81,13 +76,14 @@ class PeerStatus:
         elif isinstance(event, events.RoundCommitted) and me in event.trained:
             self._too_slow_s = None
 
-    def sealed(self, now_s: float, *, may_publish_loss: bool, with_links: bool) -> wire.Sealed:
+    def sealed(self, now_s: float, *, gate: Gate, with_links: bool) -> wire.Sealed:
         """Return the current figures as a signed `wire.Summary`, whose definition explains the fields.
 
         Args:
-            may_publish_loss: Whether to include figures that depend on the training data.
+            gate: Decides whether to include figures that depend on the training data.
             with_links: Whether to include the bytes sent to each recipient.
         """
+        may_publish_loss = gate.may_publish_loss
         mine = self._facts.peers.get(self._identity.peer_id, PeerFacts())
         links: tuple[Recipient, ...] = value_of(mine, "links", tuple, ()) if with_links else ()
         by_kind: dict[str, int] = value_of(mine, "bytes_by_kind", dict, {})
@@ -109,13 +105,14 @@ class PeerStatus:
             fault=self._fault,
             # The duration of a step depends on the examples in it, so it is withheld together with the loss.
             too_slow_s=self._too_slow_s if may_publish_loss else None,
-            rounds=tuple(self._recent_rounds(may_publish_loss=may_publish_loss)),
+            rounds=tuple(self._recent_rounds(gate)),
             links=tuple(wire.SentTo(PeerId(link.peer), link.region, link.bytes) for link in links),
         )
         return wire.seal(self._identity, summary)
 
-    def _recent_rounds(self, *, may_publish_loss: bool) -> Iterator[wire.RoundTold]:
+    def _recent_rounds(self, gate: Gate) -> Iterator[wire.RoundTold]:
         """Yield the figures of the recent rounds that this peer has committed, oldest first."""
+        includes_held_out = gate.may_publish_held_out_loss and self._can_include_held_out
         for number in sorted(self._facts.rounds)[-ROUNDS_PUBLISHED:]:
             part = self._facts.rounds[number].figures.get(self._identity.peer_id)
             if part is None or not part.committed:
@@ -128,9 +125,9 @@ class PeerStatus:
                 reduce_s=part.reduce_s,
                 inside_bytes=part.inside_bytes,
                 across_bytes=part.across_bytes,
-                loss=part.loss if may_publish_loss else None,
+                loss=part.loss if gate.may_publish_loss else None,
                 tokens=part.tokens,
-                held_out=part.held_out if may_publish_loss and self._can_include_held_out else None,
+                held_out=part.held_out if includes_held_out else None,
             )
 
 
@@ -148,9 +145,7 @@ class ObserverService:
     wall_clock: WallClock
 
     def __post_init__(self) -> None:
-        self._last_answered_s: OrderedDict[PeerId, float] = OrderedDict()
-        self._current_second = 0
-        self._answers_this_second = 0
+        self._rate_limit = RateLimit()
 
     async def answer(self, stream: AuditedStream, request: wire.Observe, is_admitted: bool) -> None:
         """Answer one request. `is_admitted` tells whether the observer has a valid passport.
@@ -167,16 +162,14 @@ class ObserverService:
         if isinstance(permit, Denied):
             await stream.send(wire.Refusal(permit.code, permit.reason))
             return
-        if not self._take_turn(stream.remote):
-            await stream.send(wire.Refusal(TOO_OFTEN, f"at most once in {MIN_INTERVAL_S:g} s"))
+        if not self._rate_limit.take_turn(stream.remote):
+            await stream.send(ASK_LATER)
             return
 
         head = self.head()
         summary = None
         if self.status is not None:
-            summary = self.status.sealed(
-                self.wall_clock(), may_publish_loss=self.gate.may_publish_loss, with_links=is_admitted
-            )
+            summary = self.status.sealed(self.wall_clock(), gate=self.gate, with_links=is_admitted)
         await stream.send(wire.Observed(summary, head, serialization.CURRENT_RELEASE), permit)
         if request.first:
             await self._send_records(stream, permit, request.first, head)
@@ -194,22 +187,3 @@ class ObserverService:
                 return
             await stream.send(wire.ObservedRecord(record), permit)
             sent_bytes += len(record)
-
-    def _take_turn(self, peer: PeerId) -> bool:
-        """Count an answer against the rate limits, or return False if this observer or all together ask too often."""
-        now_s = monotonic_s()
-        if int(now_s) != self._current_second:
-            self._current_second = int(now_s)
-            self._answers_this_second = 0
-        if self._answers_this_second >= MAX_ANSWERS_PER_S:
-            return False
-        last_s = self._last_answered_s.get(peer)
-        if last_s is not None and now_s - last_s < MIN_INTERVAL_S:
-            return False
-
-        self._answers_this_second += 1
-        self._last_answered_s[peer] = now_s
-        self._last_answered_s.move_to_end(peer)
-        if len(self._last_answered_s) > _MAX_TRACKED_OBSERVERS:
-            self._last_answered_s.popitem(last=False)
-        return True

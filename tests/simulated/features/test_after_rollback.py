@@ -50,7 +50,7 @@ async def test_peer_publishes_no_figures_of_abandoned_rounds() -> None:
     status = PeerStatus(sim.run_info, peer_identity(0))
 
     def published_rounds() -> list[int]:
-        return [figures.round for figures in status._recent_rounds(may_publish_loss=True)]
+        return [figures.round for figures in status._recent_rounds(sim.peers[0].engine.ctx.peer.gate)]
 
     for event in sim.peers[0].event_log:
         if isinstance(event, events.ChainSwitched):

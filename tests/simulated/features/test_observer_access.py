@@ -24,7 +24,7 @@ from swarm.errors import ProtocolError
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.node.discovery.announcements import read_announcement
-from swarm.node.reporting.observer_service import MIN_INTERVAL_S, TOO_OFTEN
+from swarm.node.reporting.rate_limit import MIN_INTERVAL_S, TOO_OFTEN
 from swarm.observer.peer_claims import summary_to_seen
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label

@@ -1,11 +1,13 @@
 // Draws the view that the server streams. The only state is the last view; everything on the page follows from it.
 
 import { bars, lines } from "./charts.js";
-import { ago, bytes, clock, countries, fixed, number, seconds } from "./words.js";
+import { ago, bytes, clock, countries, fixed, number, seconds, shortened, signed } from "./words.js";
 
 const $ = (id) => document.getElementById(id);
 const COLOURS = 6;
 const TABLE_ROUNDS = 40;
+const SCORE_CHARTS = 12;
+const SCORE_ROWS = 256;
 let last = null;
 let told = -1;
 
@@ -111,6 +113,71 @@ function losses(view, colour) {
   const rounds = [...new Set(series.flatMap((each) => each.points.map(([round]) => round)))].sort((a, b) => b - a);
   const rows = rounds.slice(0, TABLE_ROUNDS).map((round) => [round, ...series.map((each) => fixed(new Map(each.points).get(round)))]);
   fill($("loss-table"), table("Loss by round", [{ name: "Round" }, ...series.map(({ name }) => ({ name, n: 1 }))], rows));
+}
+
+const TRENDS = { better: "good", worse: "bad", "past its best": "warn", unclear: "" };
+
+/** Groups the scores for the charts: those of one name together, but no more than there are colours. */
+function scoreGroups(scores) {
+  const groups = [];
+  const open = new Map();
+  for (const row of scores) {
+    const title = `${row.higher_is_better} ${row.name}`;
+    if (!open.has(title) || open.get(title).length === COLOURS) {
+      open.set(title, []);
+      groups.push(open.get(title));
+    }
+    open.get(title).push(row);
+  }
+  // If there are too many to draw, those with an alarm matter most, and then those that compare the most members.
+  const hasAlarm = (rows) => rows.some((row) => row.is_worse);
+  return groups.sort((a, b) => hasAlarm(b) - hasAlarm(a) || b.length - a.length);
+}
+
+/** The curves show changes, because the scores of different texts have different levels. */
+function scoreCharts(scores, colourOf) {
+  const groups = scoreGroups(scores);
+  const charts = groups.slice(0, SCORE_CHARTS).map((rows) => ({ rows, box: h("div", { class: "chart" }) }));
+  const figures = charts.map(({ rows: [first], box }) => {
+    const hint = ` change since the start, by round; ${first.higher_is_better ? "higher" : "lower"} is better`;
+    return h("figure", {}, h("figcaption", {}, h("b", {}, h("bdi", {}, first.name)), h("span", { class: "quiet" }, hint)), box);
+  });
+  // A chart takes its width from its box, so all the boxes must be on the page first.
+  $("score-charts").replaceChildren(...figures);
+  for (const { rows, box } of charts) {
+    const series = rows.map((row) => ({
+      name: `${shortened(row.member, 10)} ${shortened(row.language, 5)}`,
+      css: `${colourOf(row)} ${row.is_worse ? "worse" : ""}`,
+      points: row.curve.map(([round, value]) => [round, value - row.start]),
+    }));
+    const ends = rows.map((row) => `${row.label} ${row.language} ${signed(row.now - row.start)}`).join(", ");
+    lines(box, `Change of ${rows[0].name}: ${ends}`, series, (value) => String(+value.toFixed(4)));
+  }
+  if (groups.length > SCORE_CHARTS || scores.length > SCORE_ROWS) {
+    $("score-charts").append(h("p", { class: "quiet" }, `Not all of the ${scores.length} scores fit here. "tapestry watch --json" prints them all.`));
+  }
+}
+
+function scoreboard(view) {
+  if (!card("scores", view.scores.length)) return;
+  const labels = [...new Set(view.scores.map((row) => row.label))];
+  const colourOf = (row) => `s${labels.indexOf(row.label) % COLOURS}`;
+  scoreCharts(view.scores, colourOf);
+
+  const figures = ["Rounds", "Start", "Now", "Change", "95 % interval", "Best"].map((name) => ({ name, n: 1 }));
+  const columns = [{ name: "Reported by" }, { name: "Score" }, { name: "Trend" }, ...figures];
+  const rows = view.scores.slice(0, SCORE_ROWS).map((row) => [
+    named(colourOf(row), row.label),
+    h("bdi", {}, row.language ? `${row.name} (${row.language})` : row.name),
+    h("span", { class: `tag ${TRENDS[row.trend]}` }, row.trend),
+    `${row.start_round} to ${row.round}`,
+    fixed(row.start),
+    fixed(row.now),
+    signed(row.now - row.start),
+    row.interval ? row.interval.map(signed).join(" to ") : "–",
+    `${fixed(row.best)} in round ${row.best_round}`,
+  ]);
+  fill($("scores"), table("Scores by member and language", columns, rows, true));
 }
 
 const newest = (view) => view.rounds.slice(-TABLE_ROUNDS).reverse();
@@ -258,6 +325,7 @@ function draw(view) {
   const colour = colours(view);
   masthead(view);
   tiles(view);
+  scoreboard(view);
   losses(view, colour);
   timeline(view);
   traffic(view);

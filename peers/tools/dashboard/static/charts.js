@@ -18,7 +18,8 @@ function words(parent, x, y, text, css, anchor = "start") {
 
 /** Two to five round figures that span the values. */
 export function ticks(low, high, most = 4) {
-  const span = high - low || Math.abs(high) || 1;
+  // A step below the precision of the values would never reach `high`.
+  const span = Math.max(high - low || Math.abs(high) || 1, Math.abs(high) * 1e-9, 1e-12);
   let step = 10 ** Math.floor(Math.log10(span / most));
   for (const factor of [1, 2, 2.5, 5, 10]) {
     if (span / (step * factor) <= most) {
@@ -74,6 +75,8 @@ export function lines(box, title, series, label) {
   // Names stand beside the lines' ends, pushed apart where they would cover each other.
   ends.sort((a, b) => a.at - b.at);
   for (let i = 1; i < ends.length; i += 1) ends[i].at = Math.max(ends[i].at, ends[i - 1].at + 14);
+  // That may push the lowest names out of the chart, so they move back up.
+  ends.forEach((end, i) => (end.at = Math.min(end.at, y(low - pad) - 14 * (ends.length - 1 - i))));
   for (const { at, each } of ends) words(svg, width - right + 9, at + 4, each.name, `name ${each.css}`);
   box.replaceChildren(svg);
 }

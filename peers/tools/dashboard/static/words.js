@@ -36,6 +36,17 @@ export function fixed(value, digits = 3) {
   return value === null || value === undefined ? "–" : value.toFixed(digits);
 }
 
+/** A change, always with its sign. */
+export function signed(value) {
+  return `${value < 0 ? "−" : "+"}${fixed(Math.abs(value))}`;
+}
+
+/** Text that is cut to a number of characters. */
+export function shortened(text, most) {
+  const characters = [...text];
+  return characters.length > most ? `${characters.slice(0, most - 1).join("")}…` : text;
+}
+
 export function seconds(value) {
   if (value === null || value === undefined) return "–";
   return value < 9.95 ? `${value.toFixed(2)} s` : `${value.toFixed(value < 99.5 ? 1 : 0)} s`;

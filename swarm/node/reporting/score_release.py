@@ -1,0 +1,101 @@
+"""Passes a peer's stored scores through the gate, and tells the owner which of them stay at home."""
+
+from collections import Counter
+from pathlib import Path
+
+from swarm import events
+from swarm.governance.scoreboard import find_score_fault
+from swarm.sovereignty.gate import Gate
+from swarm.sovereignty.permit import Denied
+from swarm.sovereignty.reasons import Reason
+from swarm.sovereignty.score_rules import ScoreSource, ScoreTitle
+from swarm.sovereignty.withdrawn import count_withdrawals
+from swarm.storage.scores import Series, read_scores
+
+
+class ScoreRelease:
+    """The source of one peer's score reports. Pass every event of its node to `see`."""
+
+    def __init__(self, state: Path, sink: events.Sink) -> None:
+        self._state = state
+        self._sink = sink
+        self._has_withdrawals = count_withdrawals(state) > 0
+        self._measured: set[ScoreSource] = set()
+        """The scores that the trainer has measured since this node started."""
+        self._withheld: set[events.ScoreWithheld] = set()
+        self._is_trainer_ready = False
+        self.has_changed = self._has_withdrawals
+        """Whether `release` may have a new result."""
+
+    def see(self, event: events.AnyEvent) -> None:
+        match event:
+            # The gate knows the trainer's isolation only from here on, and would deny everything before.
+            case events.TrainerReady():
+                self._is_trainer_ready = True
+                self.has_changed = True
+            case events.BaseScored():
+                self._measured.add(_source_of(event))
+                self.has_changed = True
+            case events.ChainSwitched():
+                self.review()
+            case _:
+                pass
+
+    def review(self) -> None:
+        """Have the scores released anew, unless that must wait for the trainer."""
+        if self._is_trainer_ready or self._has_withdrawals:
+            self.has_changed = True
+
+    def release(self, gate: Gate) -> tuple[events.SharedScore, ...]:
+        """Return the scores that may leave, once the gate has recorded its decision. Raises `StateError`."""
+        self.has_changed = False
+        stored = [series for series in read_scores(self._state) if self._is_on_present_data(series)]
+        newest_round = max((series.latest.round for series in stored), default=0)
+        answers = gate.check_scores([_source_of(series.latest) for series in stored], round_number=newest_round)
+
+        released: list[events.SharedScore] = []
+        titles = Counter[ScoreTitle]()
+        for series, answer in zip(stored, answers, strict=True):
+            if isinstance(answer, Denied):
+                self._report_withheld(series.latest, answer)
+                continue
+            titles[answer] += 1
+            score = _to_shared(series, answer, titles[answer])
+            fault = find_score_fault(score)
+            if fault:  # The other peers would refuse the whole report.
+                self._report_withheld(series.latest, Denied(Reason.OUT_OF_RANGE, fault))
+            else:
+                released.append(score)
+        return tuple(released)
+
+    def _is_on_present_data(self, series: Series) -> bool:
+        """Return False for a score from an earlier start that may rest on data which is now withdrawn or removed."""
+        if _source_of(series.latest) in self._measured:
+            return True
+        return bool(series.dataset) and not self._has_withdrawals
+
+    def _report_withheld(self, score: events.BaseScored, denied: Denied) -> None:
+        event = events.ScoreWithheld(name=score.name, dataset=score.dataset, code=denied.code, reason=denied.reason)
+        if event not in self._withheld:
+            self._withheld.add(event)
+            self._sink(event)
+
+
+def _source_of(score: events.BaseScored) -> ScoreSource:
+    return ScoreSource(score.name, score.kind, score.dataset)
+
+
+def _to_shared(series: Series, title: ScoreTitle, number: int) -> events.SharedScore:
+    """Combine a score's numbers with the gate's texts. `number` tells apart the scores that have the same title."""
+    latest = series.latest
+    return events.SharedScore(
+        name=title.name if number == 1 else f"{title.name} {number}",
+        kind=title.kind,
+        language=title.language,
+        higher_is_better=latest.higher_is_better,
+        curve=series.curve,
+        interval=latest.interval,
+        best=latest.best,
+        best_round=latest.best_round,
+        is_worse=latest.is_worse,
+    )
