@@ -18,6 +18,7 @@ from swarm.charter.checks import MAX_NAME_CHARACTERS
 from swarm.sovereignty.files.data_folder import DataFile, list_folder, metadata_keyword
 from swarm.sovereignty.files.formats import pattern_for
 from swarm.sovereignty.files.patterns import normalise_name
+from swarm.sovereignty.labels import Label
 from swarm.sovereignty.policy import POLICY_VERSION, Dataset
 from swarm.sovereignty.uses import Use
 from swarm.text.escaping import is_printable
@@ -31,6 +32,7 @@ _COMMENTS = {
     "language": "such as de",
     "uses": "shared-base | sovereign-build | evaluation",
     "held_out_votes": "the peer may vote on a new model by its loss on the text that it holds out",
+    "scores": "the other members may see the held-out loss and the language, but not the name",
     "require_held_out": "builds may run without separate text for evaluation",
 }
 
@@ -51,6 +53,8 @@ def datasets_for_peer(folder: Path, labels: Dataset, *, script_sees_folder: bool
     if script_sees_folder:
         return [whole]
     whole = replace(whole, held_out_votes=True)
+    if whole.label is not Label.PRIVATE:
+        whole = replace(whole, scores=True)
 
     subfolders = _files_by_subfolder(folder)
     datasets: list[Dataset] = []

@@ -77,7 +77,7 @@ class Notices:
         is_held_up = isinstance(event, events.Note) and event.is_warning and event.holds_up
         is_alarm = is_held_up or any("red" in style for _, style in lines)
         # A broken peer may cause the same alarm in every round, so each subject is repeated only rarely.
-        subject = event.peer if isinstance(event, events.AuditVerdict) else type(event)
+        subject = _subject_of(event)
         if is_alarm and monotonic_s() - self._last_alarm_s.get(subject, -math.inf) >= _REPEAT_ALARM_AFTER_S:
             self._last_alarm_s[subject] = monotonic_s()
             self._notify("alarm", text)
@@ -160,6 +160,16 @@ class Notices:
 
     def _notify(self, kind: Kind, text: str) -> None:
         self._send(Notice(self.run_name, kind, printable(f"run {self.run_name}: {text}")))
+
+
+def _subject_of(event: events.AnyEvent) -> object:
+    match event:
+        case events.AuditVerdict():
+            return event.peer
+        case events.MemberScoreWorsened():
+            return event.member
+        case _:
+            return type(event)
 
 
 def _is_finishing(engine: Engine) -> bool:

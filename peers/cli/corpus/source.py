@@ -234,7 +234,8 @@ def _describe_uses(dataset: Dataset) -> str:
     if dataset.label is Label.PRIVATE:
         return "it allows your own builds. For updates to reach the shared model, add a protection with `privacy` to it"
     votes = ", and votes on the model's quality if the run asks for them" if dataset.held_out_votes else ""
-    return f"it allows training the shared model and your own builds{votes}"
+    scores = ". The other members may see your held-out loss" if dataset.scores else ""
+    return f"it allows training the shared model and your own builds{votes}{scores}"
 
 
 def has_terminal() -> bool:

@@ -49,7 +49,12 @@ class ScoreRelease:
     def release(self, gate: Gate) -> tuple[events.SharedScore, ...]:
         """Return the scores that may leave, once the gate has recorded its decision. Raises `StateError`."""
         self.has_changed = False
-        stored = [series for series in read_scores(self._state) if self._is_on_present_data(series)]
+        stored = read_scores(self._state)
+        if self._has_withdrawals:
+            # A score from an earlier start may rest on a file that has been withdrawn since.
+            stored = [series for series in stored if _source_of(series.latest) in self._measured]
+        # The loss over all data sets comes first, so that it gets the title without a number.
+        stored.sort(key=lambda series: bool(series.dataset))
         newest_round = max((series.latest.round for series in stored), default=0)
         answers = gate.check_scores([_source_of(series.latest) for series in stored], round_number=newest_round)
 
@@ -67,12 +72,6 @@ class ScoreRelease:
             else:
                 released.append(score)
         return tuple(released)
-
-    def _is_on_present_data(self, series: Series) -> bool:
-        """Return False for a score from an earlier start that may rest on data which is now withdrawn or removed."""
-        if _source_of(series.latest) in self._measured:
-            return True
-        return bool(series.dataset) and not self._has_withdrawals
 
     def _report_withheld(self, score: events.BaseScored, denied: Denied) -> None:
         event = events.ScoreWithheld(name=score.name, dataset=score.dataset, code=denied.code, reason=denied.reason)

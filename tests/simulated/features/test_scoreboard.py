@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from peers.cli.run.members import leave_run
 from swarm import events
 from swarm.charter import passport as passports
 from swarm.clock import monotonic_s
@@ -28,7 +29,8 @@ from swarm.sovereignty.permit import Kind
 from swarm.storage.scoreboard import read_scoreboard
 from swarm.telemetry.seen import ScoreboardSeen, Seen
 from swarm.versioning.serialization import CURRENT_RELEASE
-from tests.simulated.features.commands import run_ban, run_rollback, unanimous_founders
+from tests.simulated.features.commands import run_rollback, unanimous_founders
+from tests.simulated.steering import run_as_member
 from tests.simulated.swarm_helpers import finish_and_check, id_of, in_virtual_time, swarm_events, wait_until
 from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation, make_charter
 
@@ -127,7 +129,7 @@ async def test_peer_that_shares_nothing_still_passes_scores_on() -> None:
 
 
 @in_virtual_time
-async def test_withdrawal_and_ban_remove_scores() -> None:
+async def test_withdrawal_and_departure_remove_scores() -> None:
     sim, (hub, second, _) = await start_members()
     await asyncio.sleep(SPREAD_S)
     sent_bytes = second.ledger.totals[Kind.SCORES]
@@ -137,7 +139,7 @@ async def test_withdrawal_and_ban_remove_scores() -> None:
     assert list(hub.curves()) == [NAMES[0], NAMES[2]]
     assert second.ledger.totals[Kind.SCORES] == sent_bytes
 
-    await run_ban(sim, [id_of(2)])
+    await run_as_member(sim, leave_run, member=2)
     await wait_until(lambda: list(hub.curves()) == NAMES[:1], every_s=5)
     await sim.finish()
 

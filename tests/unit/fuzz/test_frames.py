@@ -113,7 +113,8 @@ def test_extra_field_is_refused_except_in_informational_frames(frame: msgspec.St
     unknown_name = f"{text}?"  # No real field has a question mark in its name.
     encoded = encode(to_fields(frame) | {unknown_name: 1})
 
-    if isinstance(frame, wire.Announcement | wire.Observed | wire.Status | wire.Summary):
+    statements = wire.Announcement | wire.Summary | wire.ScoreReport | wire.ServerAddresses | wire.FinishNotice
+    if isinstance(frame, statements | wire.Observed | wire.Status):
         assert wire.decode(encoded, type(frame)) == frame
     else:
         with pytest.raises(ProtocolError):

@@ -117,12 +117,15 @@ function losses(view, colour) {
 
 const TRENDS = { better: "good", worse: "bad", "past its best": "warn", unclear: "" };
 
+/** A member's losses on several data sets of one language are numbered, but belong in one chart. */
+const chartName = (row) => (row.kind === "loss" ? row.name.replace(/ \d+$/, "") : row.name);
+
 /** Groups the scores for the charts: those of one name together, but no more than there are colours. */
 function scoreGroups(scores) {
   const groups = [];
   const open = new Map();
   for (const row of scores) {
-    const title = `${row.higher_is_better} ${row.name}`;
+    const title = `${row.higher_is_better} ${chartName(row)}`;
     if (!open.has(title) || open.get(title).length === COLOURS) {
       open.set(title, []);
       groups.push(open.get(title));
@@ -140,13 +143,13 @@ function scoreCharts(scores, colourOf) {
   const charts = groups.slice(0, SCORE_CHARTS).map((rows) => ({ rows, box: h("div", { class: "chart" }) }));
   const figures = charts.map(({ rows: [first], box }) => {
     const hint = ` change since the start, by round; ${first.higher_is_better ? "higher" : "lower"} is better`;
-    return h("figure", {}, h("figcaption", {}, h("b", {}, h("bdi", {}, first.name)), h("span", { class: "quiet" }, hint)), box);
+    return h("figure", {}, h("figcaption", {}, h("b", {}, h("bdi", {}, chartName(first))), h("span", { class: "quiet" }, hint)), box);
   });
   // A chart takes its width from its box, so all the boxes must be on the page first.
   $("score-charts").replaceChildren(...figures);
   for (const { rows, box } of charts) {
     const series = rows.map((row) => ({
-      name: `${shortened(row.member, 10)} ${shortened(row.language, 5)}`,
+      name: `${shortened(row.member, 10)} ${shortened(row.language + row.name.slice(chartName(row).length), 6)}`,
       css: `${colourOf(row)} ${row.is_worse ? "worse" : ""}`,
       points: row.curve.map(([round, value]) => [round, value - row.start]),
     }));
