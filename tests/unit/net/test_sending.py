@@ -147,7 +147,7 @@ async def test_with_a_ledger_that_cannot_be_written_nothing_leaves() -> None:
 def test_every_frame_that_travels_has_a_kind_in_the_ledger() -> None:
     # These types never travel alone, but only inside another frame or a DHT entry.
     nested_types = {"Vote", "Join", "Promise", "Roster", "Proposal", "Announcement", "RelayKey", "Value", "Record"}
-    nested_types |= {"Name", "MeanMade", "QualityVote", "PartsKept", "AllKept", "SelfMask", "Summary"}
+    nested_types |= {"Name", "MeanMade", "QualityVote", "PartsKept", "AllKept", "SelfMask", "Summary", "ScoreReport"}
     nested_types |= {"Proposed", "Endorsed", "Invited", "Reply"}
     nested_types |= {"ServerAddresses", "FinishNotice"}
     nested_types |= {"Endorsement", "PartSent", "InputList", "OwnerStatements", "SelfMasks"}
@@ -158,7 +158,7 @@ def test_every_frame_that_travels_has_a_kind_in_the_ledger() -> None:
 
 
 def test_every_kind_in_the_ledger_is_used() -> None:
-    other_kinds = {Kind.ANNOUNCE, Kind.FIGURES, Kind.DECISION, Kind.MODEL_FILES}
+    other_kinds = {Kind.ANNOUNCE, Kind.FIGURES, Kind.DECISION, Kind.MODEL_FILES, Kind.PASSED_SCORES}
 
     assert set(FRAME_KINDS.values()) | other_kinds == set(Kind)
 
