@@ -115,7 +115,8 @@ def take_turns(step: InnerStep, folder: Path, count: int, pause_s: float, notify
 
     held_out = HeldOutText(sampler.held_out(), step)
     inner_state = InnerState(folder, model, step.inner, digest="", pause_s=pause_s)
-    with stand_in_node(model, profiled_round) as (link, shared), Feed(sampler.batches(), step.device) as feed:
+    parameters = shared_parameters(model)
+    with stand_in_node(parameters, profiled_round) as (link, shared), Feed(sampler.batches(), step.device) as feed:
         optimizer = SwarmOptimizer(model, step.inner, link, shared, step.training)
         scheduler = _TurnScheduler(step, feed, bare_loop)
 
@@ -277,12 +278,11 @@ class _Profiler:
 
 
 @contextmanager
-def stand_in_node(model: Any, rounds: int) -> Generator[tuple[TrainerEnd, SharedVectors]]:
+def stand_in_node(parameters: dict[str, Tensor], rounds: int) -> Generator[tuple[TrainerEnd, SharedVectors]]:
     """Run a thread that acts as the trainer's node without a swarm, and yield the trainer's side of the connection.
 
     The node answers every update with the model's initial weights as the next base, and stops after `rounds` rounds.
     """
-    parameters = shared_parameters(model)
     descriptor = make_shared_fd()
     weights_N = np.empty(elements(schema(parameters.items())), np.float32)
     gather(parameters, weights_N)

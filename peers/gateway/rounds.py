@@ -153,7 +153,7 @@ class Gateway:
         base_N = self._shared.base(stop.table)
         if stop.wants_scores:
             with suppress(NetworkError), self._recovering():  # the node ends if it has to wait too long
-                if self._weights is not None:
+                if self._weights is not None and not self._is_reported_idle:  # an idle job hangs, or is gone
                     self._scorer.score_last(self._weights, base_N, stop.round)
             self._reporter.send(messages.Evaluated())
         return base_N, stop.reason

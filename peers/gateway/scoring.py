@@ -96,8 +96,8 @@ class BaseScorer:
             self._report(self._round - 1, weights.losses())
 
     def score_last(self, weights: JobWeights, base_N: Readable, round_number: int) -> None:
-        """Report the held-out loss of the last base, unless the node would not wait that long. Raises as `score`."""
-        if weights.job.status.has_held_out and self._last_pause_s < TRAINER_STOP_LIMIT_S:
+        """Report the held-out loss of the last base, unless the node might not wait that long. Raises as `score`."""
+        if weights.job.status.has_held_out and self._last_pause_s < TRAINER_STOP_LIMIT_S / 2:
             with weights.temporarily_load(base_N):
                 self._report(round_number, weights.losses())
 

@@ -35,8 +35,9 @@ class _Scheduled:
     """An evaluation, with its last run."""
 
     evaluate: Evaluation
-    every_passes: int | None
-    round: int = -1
+    every_rounds: int | None
+    round: int | None = None
+    """The round of the base that it has last scored, or None if the run has gone back since."""
     duration_s: float = 0.0
     ended_s: float = 0.0
 
@@ -58,10 +59,15 @@ class Evaluations:
 
     def add(self, evaluate: Evaluation, every_rounds: int | None, round_number: int) -> None:
         """Add an evaluation, and run it on the current base."""
-        every_passes = None if every_rounds is None else math.ceil(every_rounds / self._fragments)
-        scheduled = _Scheduled(evaluate, every_passes)
+        scheduled = _Scheduled(evaluate, every_rounds)
         self._run([scheduled], round_number)
         self._scheduled.append(scheduled)
+
+    def on_rollback(self) -> None:
+        """Make all evaluations due, because their last scores may be of a base that the run has abandoned."""
+        self._seen_round = -1
+        for scheduled in self._scheduled:
+            scheduled.round = None
 
     def run_due(self, round_number: int) -> bool:
         """Run the evaluations that are due if the base is a new one, and return whether there were any."""
@@ -75,9 +81,9 @@ class Evaluations:
         return bool(due)
 
     def run_for_last_record(self, round_number: int) -> None:
-        """Score the final model while the run's last record waits, which leaves time only for the quick evaluations."""
+        """Score the final model while the run's last record waits, with the evaluations that run in every round."""
         self._seen_round = round_number
-        self._run([each for each in self._scheduled if each.every_passes == 1], round_number)
+        self._run([each for each in self._scheduled if each.every_rounds == 1], round_number)
 
     def run_all(self, round_number: int) -> None:
         """Run all evaluations that have not scored this base yet."""
@@ -90,16 +96,17 @@ class Evaluations:
         self._send(Evaluated())
 
     def _is_due(self, scheduled: _Scheduled, round_number: int) -> bool:
-        if round_number < scheduled.round:  # the run was rolled back
+        if scheduled.round is None:
             return True
         current_pass = round_number // self._fragments
         scored_pass = scheduled.round // self._fragments
         if current_pass == scored_pass or not self._sender.has_room:
             return False
-        if scheduled.every_passes is not None:
-            return _reaches_multiple(scored_pass, current_pass, scheduled.every_passes)
+        if scheduled.every_rounds is not None:
+            every_passes = math.ceil(scheduled.every_rounds / self._fragments)
+            return _reaches_multiple(scored_pass, current_pass, every_passes)
 
-        share = TIME_SHARE / sum(each.every_passes is None for each in self._scheduled)
+        share = TIME_SHARE / sum(each.every_rounds is None for each in self._scheduled)
         if scheduled.duration_s > share * (process_s() - scheduled.ended_s):
             return False
         return is_aligned(scored_pass, self._seen_round // self._fragments, current_pass)
@@ -144,7 +151,8 @@ def _evaluation_mode(model: nn.Module) -> Generator[None]:
     modes = {module: module.training for module in model.modules()}
     model.eval()
     try:
-        with torch.no_grad():
+        # A data loader draws random numbers, and the loop's own must not depend on when scoring is due.
+        with torch.no_grad(), torch.random.fork_rng(devices=[]):
             yield
     finally:
         for module, was_training in modes.items():
@@ -155,7 +163,7 @@ def read_metrics(metrics: Any, *, higher_is_better: bool | Collection[str]) -> I
     """Yield a measurement for each metric that a user's function has returned.
 
     Raises:
-        TypeError: That is not a mapping from names to numbers.
+        TypeError: That is not a mapping.
     """
     if not isinstance(metrics, Mapping):
         raise TypeError(f'the function of add_metrics must return a dict such as {{"loss": 2.5}}, not {type(metrics)}')
@@ -167,6 +175,6 @@ def read_metrics(metrics: Any, *, higher_is_better: bool | Collection[str]) -> I
         try:
             values_N = torch.as_tensor(value, dtype=torch.float64, device="cpu").flatten()
         except (TypeError, ValueError, RuntimeError):
-            raise TypeError(f"the metric {name!r} must be a number, or one number for each example") from None
+            values_N = torch.tensor([math.nan])  # such as None for an undefined metric, which must not end the training
         is_higher_better = higher_is_better if isinstance(higher_is_better, bool) else name in higher_is_better
         yield Measurement(name=str(name), values=values_N.numpy().tolist(), higher_is_better=is_higher_better)

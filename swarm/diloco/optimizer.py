@@ -20,7 +20,7 @@ that one round averages. The suffix `_N` marks a vector of the whole model.
 """
 
 import logging
-from collections.abc import Callable, Collection, Generator, Mapping, Sequence
+from collections.abc import Callable, Collection, Generator, Iterable, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from enum import Enum, auto
 from typing import Any, SupportsFloat, TypeVar
@@ -33,7 +33,7 @@ from torch.utils.hooks import RemovableHandle
 from swarm.charter.manifest import RateDecay, Reduce, Training
 from swarm.clock import process_s
 from swarm.diloco.buffers import Buffers
-from swarm.diloco.evaluation import Evaluation, Evaluations, read_metrics
+from swarm.diloco.evaluation import Evaluation, Evaluations, Measurement, read_metrics
 from swarm.diloco.hyperparameters import apply_outer_step_limits
 from swarm.diloco.last_steps import TOO_SHORT, LastSteps, RoundWait
 from swarm.diloco.local_keeper import LocalKeeper
@@ -331,17 +331,23 @@ class SwarmOptimizer(torch.optim.Optimizer):
             every: The rounds between two calls. By default, enough to keep them below 2 % of the loop's time.
 
         Raises:
-            TypeError: `evaluate` returns something else.
+            TypeError: `evaluate` returns no dict.
             ValueError: `every` is less than 1.
         """
         if every is not None and every < 1:
             raise ValueError(f"every is a number of rounds and must be at least 1, not {every}")
-        self.add_evaluation(lambda model: read_metrics(evaluate(model), higher_is_better=higher_is_better), every)
+
+        def measure(model: nn.Module) -> Iterable[Measurement]:
+            metrics = evaluate(model)
+            return read_metrics(metrics, higher_is_better=higher_is_better) if self._ranks.is_first else ()
+
+        self.add_evaluation(measure, every)
 
     def add_evaluation(self, evaluate: Evaluation, every: int | None = None) -> None:
         """Like `add_metrics`, for the built-in trainer, which also knows each score's data set and sample."""
-        self._evaluations.add(evaluate, every, self.base_round)
-        self._pace.exclude_wait()
+        if not self.is_finished:  # otherwise no node would take the scores
+            self._evaluations.add(evaluate, every, self.base_round)
+            self._pace.exclude_wait()
 
     def _evaluate_if_due(self) -> None:
         if not self.is_finished and self._evaluations.run_due(self.base_round):
@@ -606,6 +612,8 @@ class SwarmOptimizer(torch.optim.Optimizer):
             self._sent_s = None
 
         self._load_base(base)
+        if base.round < self._round:
+            self._evaluations.on_rollback()
         is_first_base = self._round == 0
         self._begin_round(base)
         if base.is_final:

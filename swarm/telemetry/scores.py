@@ -45,7 +45,10 @@ def _describe_round(round_number: int) -> str:
 
 
 def _format_value(score: events.BaseScored, value: float) -> str:
-    return format(value, {"loss": ".3f", "exam": ".1%", "metric": ".4g"}[score.kind])
+    if score.kind == "exam":
+        return f"{value:.1%}"
+    is_of_usual_size = 0.1 <= max(abs(score.start), abs(score.value)) < 100
+    return f"{value:.3f}" if is_of_usual_size else f"{value:.4g}"
 
 
 def _format_change(score: events.BaseScored, change: float) -> str:

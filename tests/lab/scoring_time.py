@@ -19,34 +19,45 @@ from benchmarks.harness import fingerprint
 from benchmarks.train.loops import stand_in_node, write_random_shard
 from peers.data.shards.sampler import PackedSampler
 from peers.machine.accelerator import cpu
+from peers.models.lora.adapter import add_adapter, targets_in
 from peers.training.feed import Feed
 from peers.training.held_out import HeldOutText
 from peers.training.inner_loop import run_inner_loop
 from peers.training.state.inner_state import InnerState
 from peers.training.step import InnerStep
 from swarm.charter.manifest import Training
+from swarm.charter.model import Adapter
 from swarm.clock import process_cpu_s
 from swarm.diloco.evaluation import Measurement
 from swarm.diloco.optimizer import SwarmOptimizer
+from swarm.diloco.parameters import shared_parameters
 from tests.summary import write_summary
 
-MODEL = "EleutherAI/pythia-14m"
 SEQUENCE_LENGTH = 64
 
 
 @dataclass(frozen=True)
 class Case:
+    model: str
     rounds: int
     inner_steps: int
     batch_size: int
+    lora_rank: int = 0
 
 
-CASES = (Case(rounds=8, inner_steps=10, batch_size=1), Case(rounds=36, inner_steps=10, batch_size=2))
-"""The first has as few sequences as the consortium's tutorial."""
+CASES = (
+    Case("HuggingFaceTB/SmolLM2-135M-Instruct", rounds=8, inner_steps=10, batch_size=1, lora_rank=16),  # the tutorial
+    Case("EleutherAI/pythia-14m", rounds=8, inner_steps=10, batch_size=1),
+    Case("EleutherAI/pythia-14m", rounds=36, inner_steps=10, batch_size=2),
+)
 
 
 def measure(case: Case, folder: Path) -> dict[str, object]:
-    model = AutoModelForCausalLM.from_pretrained(MODEL, dtype=torch.float32)
+    model = AutoModelForCausalLM.from_pretrained(case.model, dtype=torch.float32)
+    if case.lora_rank:
+        frozen = model.num_parameters()
+        add_adapter(model, Adapter(rank=case.lora_rank, alpha=32, targets=targets_in(model), frozen_parameters=frozen))
+    trained = {name: parameter for name, parameter in shared_parameters(model).items() if parameter.requires_grad}
     training = Training(
         inner_steps=case.inner_steps, batch_size=case.batch_size, sequence_length=SEQUENCE_LENGTH, waits=False
     )
@@ -58,8 +69,8 @@ def measure(case: Case, folder: Path) -> dict[str, object]:
     scored_rounds: list[int] = []
     durations_s: list[float] = []
 
-    with stand_in_node(model, case.rounds) as (link, shared), Feed(sampler.batches(), step.device) as feed:
-        optimizer = SwarmOptimizer(model, step.inner, link, shared, training)
+    with stand_in_node(trained, case.rounds) as (link, shared), Feed(sampler.batches(), step.device) as feed:
+        optimizer = SwarmOptimizer(model, step.inner, link, shared, training, named=trained)
         evaluations = optimizer._evaluations
         run = evaluations._run
 
@@ -94,7 +105,7 @@ def main() -> None:
         with tempfile.TemporaryDirectory() as folder:
             rows.append(measure(case, Path(folder)))
         print(rows[-1], flush=True)
-    summary = {"model": MODEL, "sequence_length": SEQUENCE_LENGTH, "rows": rows}
+    summary = {"sequence_length": SEQUENCE_LENGTH, "rows": rows}
     write_summary(options.out, machine, "make lab NAME=scoring_time", summary)
 
 

@@ -110,7 +110,7 @@ def _find_problem(values: Sequence[float]) -> str:
     if not values:
         return "it has no examples"
     if not all(abs(value) <= MAX_MAGNITUDE for value in values):  # NaN fails every comparison
-        return "it is NaN or infinite"
+        return "it is NaN, infinite or not a number"
     return ""
 
 

@@ -13,6 +13,10 @@ from swarm.storage.scores import Point, Series, read_scores, write_scores
 from swarm.telemetry.scores import MAX_SERIES, title_of
 
 
+def _key_of(series: Series) -> tuple[str, str, str]:
+    return series.kind, series.name, series.dataset
+
+
 class OwnScores:
     """This peer's series of scores. Pass every event of its node to `see`."""
 
@@ -22,15 +26,17 @@ class OwnScores:
         self._sink = sink
         self._datasets = frozenset(data.name for data in (*config.data, *config.held_out_data))
         self._withdrawals = count_withdrawals(self._state)
+        self._skipped_rounds = range(0)
+        """Rounds that the last switch of chains has jumped over. A late score of one is of the abandoned chain."""
 
         stored = read_scores(self._state)
-        self._series = {(series.kind, series.name): series for series in stored if not self._is_of_removed_data(series)}
+        self._series = {_key_of(series): series for series in stored if not self._is_of_removed_data(series)}
         if len(self._series) < len(stored):
             self._save()
 
     def record(self, message: Measured) -> None:
         """Store and report a score of the trainer."""
-        if not self._is_acceptable(message):
+        if message.round in self._skipped_rounds or not self._is_acceptable(message):
             return
         series = Series(
             name=message.name,
@@ -45,7 +51,7 @@ class OwnScores:
             weights=message.weights,
             points=(Point(message.round, message.pieces),),
         )
-        key = (series.kind, series.name)
+        key = _key_of(series)
         earlier = self._series.get(key)
         if earlier is not None and series.has_same_sample(earlier):
             series = series.after(earlier)
@@ -62,7 +68,10 @@ class OwnScores:
 
     def see(self, event: events.AnyEvent) -> None:
         """Forget the scores of rounds that the run has abandoned."""
-        if isinstance(event, events.ChainSwitched) and self._series:
+        if not isinstance(event, events.ChainSwitched):
+            return
+        self._skipped_rounds = range(event.fork_round + 1, event.to_round)
+        if self._series:
             shortened = {key: series.up_to(event.fork_round) for key, series in self._series.items()}
             self._series = {key: series for key, series in shortened.items() if series is not None}
             self._save()

@@ -77,8 +77,10 @@ class Reports:
                 self._on_update(message)
             case messages.HeldOut():
                 self._on_held_out(message)
-            case messages.Measured() if self._scores is not None:
-                self._scores.record(message)
+            case messages.Measured() if self._scores is not None and self.engine is not None:
+                # After a rollback, the trainer may still finish a score of a base that is now beyond the head.
+                if message.round <= self.engine.head.round:
+                    self._scores.record(message)
             case _:
                 pass
 

@@ -248,9 +248,10 @@ def files_for(labelled: Sequence[LabelledFile], use: Use, *, require_all: bool =
     refused = [file for file in labelled if use not in file.dataset.uses]
     if not allowed or (require_all and refused):
         file = refused[0]
+        remedy = ". This trainer sees the whole folder, so move the file out or allow that use" if allowed else ""
         raise PolicyError(
             f"{file.path}: its data set {file.dataset.name} may be used for "
-            f"{', '.join(file.dataset.uses)}, not for {use}",
+            f"{', '.join(file.dataset.uses)}, not for {use}{remedy}",
             Reason.PURPOSE_MISMATCH,
         )
     return allowed

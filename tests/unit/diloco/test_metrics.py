@@ -99,6 +99,7 @@ def test_a_given_interval_is_rounded_up_to_whole_passes(monkeypatch: pytest.Monk
 def test_the_base_after_a_rollback_is_scored_at_once(trainer: VirtualTrainer) -> None:
     trainer.add(lambda: {"loss": 1.0}, cost_s=100.0, at=20)
 
+    trainer.evaluations.on_rollback()
     trainer.train(range(7, 10))
 
     assert trainer.scored_rounds == [20, 7]
@@ -119,13 +120,14 @@ def test_a_thousand_metrics_are_cut_to_the_limit_and_never_end_the_trainer(train
 @pytest.mark.parametrize(
     ("name", "value", "expected"),
     [
-        ("f1", math.nan, '"f1" of round 0 is left out: it is NaN or infinite'),
-        ("f1", [1.0, 1e300], "it is NaN or infinite"),
+        ("f1", math.nan, '"f1" of round 0 is left out: it is NaN, infinite or not a number'),
+        ("f1", [1.0, 1e300], "it is NaN, infinite or not a number"),
+        ("f1", None, "not a number"),
         ("f1", [], "it has no examples"),
         ("\x1b[2J", 1.0, '"?[2J" is left out: names must have'),
         ("\ud800" * 5000, 1.0, "names must have 1 to 64 printable characters"),
     ],
-    ids=["nan", "huge", "empty", "escape", "long"],
+    ids=["nan", "huge", "none", "empty", "escape", "long"],
 )
 def test_a_bad_metric_is_named_once_and_the_others_continue(
     trainer: VirtualTrainer, name: str, value: object, expected: str
@@ -147,10 +149,9 @@ def test_values_may_be_lists_arrays_or_tensors(values: object) -> None:
     assert (loss.values, loss.higher_is_better) == ([2.0], False)
 
 
-@pytest.mark.parametrize(("returned", "expected"), [(2.5, "must return a dict"), ({"f1": "high"}, "'f1' must be")])
-def test_a_function_that_returns_no_metrics_is_refused(returned: object, expected: str) -> None:
-    with pytest.raises(TypeError, match=expected):
-        list(read_metrics(returned, higher_is_better=False))
+def test_a_function_that_returns_no_dict_is_refused() -> None:
+    with pytest.raises(TypeError, match="must return a dict"):
+        list(read_metrics(2.5, higher_is_better=False))
 
 
 @pytest.mark.parametrize("fragments", [1, 2])

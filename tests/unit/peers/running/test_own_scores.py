@@ -94,14 +94,15 @@ def test_a_single_number_is_worse_only_the_second_time(tmp_path: Path) -> None:
     assert [score.is_worse for score in node.emitted] == [False, False, False, True, False]
 
 
-def test_a_rollback_removes_the_scores_of_abandoned_rounds(tmp_path: Path) -> None:
+def test_a_switch_of_chains_removes_the_scores_of_abandoned_rounds(tmp_path: Path) -> None:
     node = ScoringNode(tmp_path)
     for round_number in (0, 4, 8):
         node.record(round_number, PIECES - round_number / 8)
     node.record(8, PIECES, name="added later")
 
-    rounds = {"fork_round": 5, "from_round": 9, "to_round": 5, "rounds_lost": 4}
-    node.scores.see(events.ChainSwitched(**rounds, weight_lost=0, weight_won=0, reason="rollback"))
+    rounds = {"fork_round": 5, "from_round": 9, "to_round": 12, "rounds_lost": 4}
+    node.scores.see(events.ChainSwitched(**rounds, weight_lost=0, weight_won=0, reason="longer"))
+    node.record(9, PIECES)  # the trainer was still scoring this one
 
     [series] = read_scores(tmp_path)
     assert series.curve == ((0, 4.0), (4, 3.5))
@@ -200,6 +201,6 @@ def test_the_live_display_shows_a_decline_first_and_markup_as_text(tmp_path: Pat
         screen.see(event)
 
     lines = [str(line) for line in screen.live_display]
-    assert lines[2].startswith("[/red]5: 4 at the start, 5 after round 1")
-    assert lines[2].endswith("worse than 4 at the start")
+    assert lines[2].startswith("[/red]5: 4.000 at the start, 5.000 after round 1")
+    assert lines[2].endswith("worse than 4.000 at the start")
     assert "`tapestry status` shows all 6 scores" in lines
