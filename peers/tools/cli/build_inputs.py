@@ -52,7 +52,7 @@ def prepare_in_process_of_its_own(preparation: Preparation) -> None:
     """Run `prepare`, and pass its progress on to stderr. Raises BuildError, or KeyboardInterrupt after a clean-up."""
     command = [sys.executable, "-P", "-m", __name__, msgspec.json.encode(preparation).decode()]
     with tempfile.TemporaryFile() as errors:
-        # In a process group of its own, it gets no second signal from the terminal while it cleans up.
+        # Detached from the terminal, it gets no second signal while it cleans up.
         with subprocess.Popen(
             command,
             stdin=subprocess.DEVNULL,

@@ -54,6 +54,51 @@ def consortium() -> Rows:
     yield Source(name)
 
 
+@table("A member's own model", "Measured")
+def own_models() -> Rows:
+    """After another run of the consortium tutorial, each member runs `tapestry build auto` with its defaults, and then
+    with `--alone`. That trains the open model on the member's text, for its steps in the run and in the build together,
+    with the same peak rate and decay. Plain `transformers` scores both on answers that have chosen neither a setting
+    nor a step. Losses are in nats per token.
+
+    The target on a member's own text is a loss no higher than alone, and on the others' text an interval below zero.
+    The intervals are paired over answers, and leave out the luck of training, since there is one seed.
+    """
+    name = "adapters/builds.json"
+    document = read(name)
+
+    yield "member", "own steps", "text", "answers", "alone", "build", "difference (95 % interval)", "target"
+    for member, result in document["members"].items():
+        steps = f"{result['report']['run_steps']} + {result['report']['build']['steps']}"
+        for text in ("own", "others"):
+            scores = result[text]
+            low, high = scores["interval"]
+            losses = (f"{scores['alone']:.3f}", f"{scores['build']:.3f}")
+            difference = f"{scores['build'] - scores['alone']:+.3f} ({low:+.3f} to {high:+.3f})"
+            verdict = format_verdict(document["bars"][member][text])
+            yield member, steps, text, scores["answers"], *losses, difference, verdict
+    yield Source(name)
+
+
+@table("Memory of a member's build", "Measured")
+def memory_of_builds() -> Rows:
+    """These are the peaks of anonymous and shared memory in the same run, over all processes of a command. The process
+    that trains is given in brackets. The target is that a build needs no more than the peer did.
+    """
+    name = "adapters/builds.json"
+    document = read(name)
+
+    def format_peak(used: dict[str, Any], process: str) -> str:
+        return f"{format_gb(used['peak_bytes'], 2)} ({format_gb(used['anonymous_by_process'][process], 2)})"
+
+    yield "member", "peer", "`build auto`", "`--alone`", "target"
+    for member, result in document["members"].items():
+        peer = format_peak(document["run"]["peers"][member]["used"], "trainer")
+        builds = [format_peak(result["used"][job], "worker") for job in ("build", "alone")]
+        yield member, peer, *builds, format_verdict(document["bars"][member]["memory"])
+    yield Source(name)
+
+
 @table("Factors or products", "Simulated")
 def factors_or_products() -> Rows:
     """A LoRA adapter is the product of two factors, and Tapestry averages the factors, which is not the same as
