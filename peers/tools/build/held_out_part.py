@@ -29,7 +29,7 @@ def find_held_out_part(data: LabelledFolder, manifest: BuildManifest) -> HeldOut
     if part is None:
         return None
 
-    # The peer chooses again whenever its files change, and an earlier stage may have trained on the new choice.
+    # Removing held-out text or adding a data set changes the part, and an earlier stage may have trained on it.
     earlier_scores = [stage.evaluation.held_out for stage in manifest.accepted_stages]
     was_always_held_out = all(score is not None and score.digest == part.digest for score in earlier_scores)
     return part if was_always_held_out else None

@@ -14,6 +14,7 @@ import msgspec
 
 from peers.data.gather import DataFile
 from peers.data.handover import TrainerData
+from peers.data.shards.pinned import Pins
 from peers.machine.accelerator import Kind, Precision
 from peers.privacy.extraction import Canary
 from peers.tools.build.auto.peer import PeerFacts
@@ -140,6 +141,8 @@ class AutoJob(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     peer: PeerFacts
     settings: Settings
     data: TrainerData
+    inherited: Pins
+    """The held-out samples that the job takes over from the peer."""
     scoring: Scoring
     base_folder: str
     """The model folder of the Shared Base."""

@@ -7,7 +7,8 @@ from pathlib import Path
 
 import msgspec
 
-from peers.data.shards.own import find_copy
+from peers.data.shards.own import export_samples, find_copy
+from peers.data.shards.pinned import NO_PINS, Pins
 from swarm import events
 from swarm.chain.run import Run
 from swarm.charter import passport as passports
@@ -81,10 +82,24 @@ def _read_starts(state: Path) -> list[events.AnyEvent]:
     return starts
 
 
+def samples_to_inherit(state: Path, datasets: Sequence[DataUsed]) -> Pins:
+    """Return the peer's held-out samples of the data sets that have changed. The others give the same ones again."""
+    copy = find_copy(state)
+    changed = _changed_datasets(state, datasets)
+    return export_samples(copy, changed) if copy is not None and changed else NO_PINS
+
+
 def may_have_trained_on_held_out(state: Path, datasets: Sequence[DataUsed]) -> bool:
     """Return whether the peer has trained on these data sets without holding out the same part as a build does now."""
+    if find_copy(state) is None:
+        trained = {used.source for session in read_sessions(state) for used in session.data}
+        return any(dataset.name in trained for dataset in datasets)
+    inherited = {sample.dataset for sample in samples_to_inherit(state, datasets).samples}
+    return not _changed_datasets(state, datasets) <= inherited
+
+
+def _changed_datasets(state: Path, datasets: Sequence[DataUsed]) -> set[str]:
+    """Return the data sets of which the peer has trained on another version."""
+    trained = {(used.source, used.version) for session in read_sessions(state) for used in session.data}
     digests = {dataset.name: dataset.digest for dataset in datasets}
-    trained = [used for session in read_sessions(state) for used in session.data if used.source in digests]
-    if trained and find_copy(state) is None:
-        return True
-    return any(used.version != digests[used.source] for used in trained)
+    return {name for name, version in trained if name in digests and version != digests[name]}

@@ -21,7 +21,7 @@ from peers.models.lora.frozen_sources import frozen_of
 from peers.provenance.mark import BASE_FOLDER
 from peers.tools.build import sources
 from peers.tools.build.auto.inputs import Inputs
-from peers.tools.build.auto.peer import PeerFacts, may_have_trained_on_held_out
+from peers.tools.build.auto.peer import PeerFacts, may_have_trained_on_held_out, samples_to_inherit
 from peers.tools.build.auto.report import CHANGED_TEXT, Report, write_report
 from peers.tools.build.auto.schedule import build_schedule, plan_settings
 from peers.tools.build.begin import require_trainable
@@ -158,6 +158,7 @@ class AutoStage:
             peer=self._peer,
             settings=settings,
             data=trainer_data,
+            inherited=samples_to_inherit(self._state, data.datasets),
             scoring=replace(scoring, held_out_part=None),
             base_folder=str(self._build.absolute() / BASE_FOLDER),
             files=str(files_of(self._state, model) or ""),

@@ -8,6 +8,7 @@ Shapes: H held-out sequences, or B of a batch, of L tokens each, plus the token 
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 
 import blake3
@@ -68,8 +69,6 @@ class BuildText:
         self._reading = reading
         folder = _pack(job, reading, tell)
         self.packed = PackedText(folder)
-        shard_digests = " ".join(shard.digest for shard in read_manifest(folder).shards)
-        self.digest = blake3.blake3(shard_digests.encode()).hexdigest()
         sampler = self._sampler(0)
         for warning in sampler.warnings:
             tell(warning)
@@ -78,6 +77,9 @@ class BuildText:
         held_out = list(sampler.held_out())
         part = HeldOutPart(sequences=[row.tolist() for row in held_out], has_bos=job.charter.training.bos)
         self.held_out_digest = part.digest
+        digests = [part.digest, *(shard.digest for shard in read_manifest(folder).shards)]
+        self.digest = blake3.blake3(" ".join(digests).encode()).hexdigest()
+
         settings = job.settings
         size = max(_MIN_VALIDATION_SEQUENCES, int(_VALIDATION_SHARE * settings.steps * settings.batch_size))
         self.validation: Sample | None = None
@@ -155,7 +157,24 @@ def _pack(job: AutoJob, reading: Reading, tell: Callable[[str], None]) -> Path:
             told_s = process_s()
             tell(f"packing your text into tokens: {format_size(read_bytes)}")
 
+    tell_once = cache(tell)  # a remark may come both as a warning and for the owner
+
+    def tell_owner(lines: list[str]) -> None:
+        for line in lines:
+            tell_once(line)
+
     location = Path(job.out, "packed")
     location.mkdir(exist_ok=True)
     digest = job.charter.model.tokenizer_digest
-    return packed_text(job.data, location, reading.encoding, digest, on_read, tell, reading.folder)
+    return packed_text(
+        job.data,
+        location,
+        reading.encoding,
+        digest,
+        on_read,
+        tell_once,
+        reading.folder,
+        tell_owner,
+        sequence_length=job.settings.sequence_length,
+        inherited=job.inherited,
+    )

@@ -1,9 +1,11 @@
 """Tests `tapestry build auto` with its jobs in this process. The tutorial's test runs them in the sandbox."""
 
 import random
+import shutil
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -11,19 +13,22 @@ import pytest
 import torch
 from peft import PeftModel
 
+from peers.data.shards.encoding import ByteEncoding
+from peers.data.shards.own import create_copy_folder, packed_text, read_held_out_sequences
 from peers.machine.trainer_memory import TrainerSetup
 from peers.models.lora.options import Lora
 from peers.privacy.extraction import new_canaries
 from peers.provenance.mark import is_sovereign
 from peers.tools.build import plan, worker
 from peers.tools.build.auto import learner, stage
-from peers.tools.build.jobs import FromWorker, Job, Step, Stopped
+from peers.tools.build.jobs import FromWorker, HeldOutPart, Job, Step, Stopped
 from peers.tools.build.sandboxed import WorkerOutcome
 from peers.tools.cli import build_auto, build_inputs
 from swarm import events
 from tests.command_line import tapestry
 from tests.long import LAB
 from tests.processes.commands import run_in_process
+from tests.unit.peers.data.own_text import make_trainer_data
 from tests.unit.peers.tools.build.command_line import WRONG_USAGE
 from tests.unit.peers.tools.build.inputs import PRIVATE_NOTES, MemberData, make_text
 from tests.unit.peers.tools.export.adopted_run import make_chat_model, tapestry_json, write_adopted_state_folder
@@ -157,6 +162,26 @@ def test_refused_build_of_little_text_is_not_trained_again(
     assert not (tmp_path / "build/model").exists()
     assert "too little held-out text to choose the best step" in tapestry(*command)
     assert local_worker.steps == [1, 2]
+
+
+def test_peers_sample_stays_held_out_after_text_is_added(
+    state_folder: Path, data: MemberData, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    state = shutil.copytree(state_folder, tmp_path / "state")
+    data.change(PRIVATE_NOTES, label="open", uses=["shared-base", "sovereign-build"])
+    location = create_copy_folder(state, data.folder)
+    text = make_trainer_data(data.folder, state)
+    copy = packed_text(text, location, ByteEncoding(), "", lambda _: None, print, sequence_length=256)
+    sample = HeldOutPart(sequences=read_held_out_sequences(copy, 256).tolist(), has_bos=False)
+    session = SimpleNamespace(data=[SimpleNamespace(source=PRIVATE_NOTES, version="the shorter text")])
+    monkeypatch.setattr("peers.tools.build.auto.peer.read_sessions", lambda state: [session])
+    with (data.folder / "notes.txt").open("a") as file:
+        file.write(make_text("de", seed=7))
+
+    document = tapestry_json(*auto(tmp_path / "build", state, data, steps=2))
+
+    assert document["stages"][0]["evaluation"]["held_out"]["digest"] == sample.digest
+    assert document["auto"]["notes"] == []
 
 
 def test_text_that_is_not_for_builds_is_refused(state_folder: Path, member_data: MemberData, tmp_path: Path) -> None:
