@@ -77,7 +77,7 @@ def show_data(
         check = ModelCheck(resolve(tokenizer, weights=False).folder)
         accounting.remarks.check = check
         template = check.template
-    duplicates = Duplicates(accounting.remarks, [DataFile.of(file) for file in selection.held_out])
+    duplicates = Duplicates(accounting.remarks, [DataFile.of(file) for file in selection.evaluated])
     census = Census(accounting, template, sequence_length, duplicates)
 
     if text and not as_json:

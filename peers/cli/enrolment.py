@@ -32,6 +32,7 @@ from peers.data.choice import DataSelection, require_state_outside, select_data
 from peers.privacy.demanded import write_policy
 from peers.running import cluster, state_folders
 from peers.running.checks import check_ready
+from peers.running.evaluation_plan import split_withdrawn_exams
 from peers.running.options import PeerOptions
 from peers.running.text_terms import casts_votes, describe_votes, warn_of_repetition
 from swarm.charter import files
@@ -353,7 +354,8 @@ def _select_text(options: PeerOptions) -> DataSelection | None:
         return None
     script_sees_folder = options.trainer is not None
     require_state_outside(options.folder, options.data, options.policy, script_sees_folder=script_sees_folder)
-    return select_data(options.data, options.policy, script_sees_folder=script_sees_folder, exams=options.exam or ())
+    exams, _ = split_withdrawn_exams(options)
+    return select_data(options.data, options.policy, script_sees_folder=script_sees_folder, exams=exams)
 
 
 def _text_restrictions(options: PeerOptions, selection: DataSelection | None, invitation: Invitation) -> Restrictions:

@@ -26,7 +26,7 @@ from swarm.sovereignty.uses import Use
 from swarm.text.escaping import printable
 
 _SPLIT_NAME = re.compile(r"(?<![a-z])(train|test|validation|valid|dev)(?![a-z])")
-_UNNAMED_EXAM = "it is an exam, which a peer runs only if --exam names it"
+_UNNAMED_EXAM = "it is an exam, which carries no votes and runs only if --exam names it"
 
 
 @dataclass(frozen=True)
@@ -48,7 +48,9 @@ class DataSelection:
     scored_without_votes: tuple[labelling.LabelledFile, ...] = ()
     """The evaluation text that gives the member a score, although it allows no vote."""
     exams: tuple[labelling.LabelledFile, ...] = ()
-    """The files of questions that the member has named. They are never read as text."""
+    """The files of questions that the member has named. They are never scored as text."""
+    unnamed_exams: tuple[labelling.LabelledFile, ...] = ()
+    """The other files of questions. They are in `left_out`, and read only to keep their rows out of training."""
 
     @property
     def evaluation_text(self) -> tuple[labelling.LabelledFile, ...]:
@@ -58,7 +60,7 @@ class DataSelection:
     @property
     def evaluated(self) -> tuple[labelling.LabelledFile, ...]:
         """All files that the peer reads without training on them."""
-        return (*self.evaluation_text, *self.exams)
+        return (*self.evaluation_text, *self.exams, *self.unnamed_exams)
 
     @property
     def size_bytes(self) -> int:
@@ -91,7 +93,9 @@ class DataSelection:
 
     def for_corpus(self) -> Accounting:
         """Return the accounting for a command that reads only the training files."""
-        scored = (LeftOut(file.path, f"its data set {file.dataset.name} is for evaluation") for file in self.evaluated)
+        scored = (
+            LeftOut(file.path, f"its data set {file.dataset.name} is for evaluation") for file in self.evaluation_text
+        )
         return replace(self.for_peer(), left_out=(*self.left_out, *scored))
 
 
@@ -130,8 +134,10 @@ def select_by_policy(
     scorable = [file for file in survey.labelled if may_be_scored(file.dataset) and file not in named_exams]
     left_out = list(accounting_of(folder, survey, (*trained, *named_exams, *scorable)).left_out)
     evaluation_text: list[labelling.LabelledFile] = []
+    unnamed_exams: list[labelling.LabelledFile] = []
     for file in scorable:
         if holds_questions(DataFile.of(file)):
+            unnamed_exams.append(file)
             left_out.append(LeftOut(file.path, _UNNAMED_EXAM))
         else:
             evaluation_text.append(file)
@@ -149,6 +155,7 @@ def select_by_policy(
         held_out=tuple(file for file in evaluation_text if labelling.is_held_out(file.dataset)),
         scored_without_votes=tuple(file for file in evaluation_text if not labelling.is_held_out(file.dataset)),
         exams=named_exams,
+        unnamed_exams=tuple(unnamed_exams),
         datasets_without_votes=tuple(sorted(without_votes)),
         left_out=tuple(file for file in left_out if not is_corpus_metadata(file.path)),
         hints=tuple(hints),

@@ -5,9 +5,11 @@ so it is a file's name only if the data is open.
 """
 
 import os
+from collections import Counter
 from collections.abc import Collection, Sequence
 from pathlib import Path
 
+import blake3
 import msgspec
 
 from peers.data.formats.remarks import Remarks
@@ -29,7 +31,8 @@ MAX_EXAM_QUESTIONS = 5000
 MAX_EXAM_CHARACTERS = 10_000_000
 """The limit for the text that the model reads in one exam, where a question counts once for each of its choices."""
 _MAX_NAME_CHARACTERS = 56
-"""This leaves room for a number within the limit for a score's name."""
+"""This leaves room for a tag within the limit for a score's name."""
+_TAG_BYTES = 2
 _OWN_DATASET = 'a data set with uses = ["evaluation"]'
 
 
@@ -132,25 +135,37 @@ def group_sets(files: Sequence[LabelledFile], datasets: Sequence[Dataset]) -> li
     for dataset in datasets:
         own_files = tuple(DataFile.of(file) for file in files if file.dataset.name == dataset.name)
         if own_files:
-            name = _unused_name(dataset.name, [scored.name for scored in sets])
+            name = _unused_name(_shorten(dataset.name), [scored.name for scored in sets])
             sets.append(ScoredData(name=name, dataset=dataset.name, language=dataset.language, files=own_files))
     return sets
 
 
-def name_exams(files: Sequence[LabelledFile]) -> dict[LabelledFile, ScoredData]:
-    """Name each exam after its file if that is open, and otherwise after its data set."""
+def name_exams(files: Sequence[LabelledFile], folder: Path) -> dict[LabelledFile, ScoredData]:
+    """Name each exam in a data folder after its file if that is open, and otherwise after its data set.
+
+    A policy releases scores by name, so a name must not pass to another exam when the options change. Names that
+    could mean several files therefore get a tag, which is a short hash of the path.
+    """
+    stems = {file: _shorten(exam_name(file.path)) for file in files if file.dataset.label is Label.OPEN}
+    stem_counts = Counter(stems.values())
     exams: dict[LabelledFile, ScoredData] = {}
-    for file in files:
+    for file in sorted(files, key=lambda file: file.path):
         dataset = file.dataset
-        wanted_name = exam_name(file.path) if dataset.label is Label.OPEN else dataset.name
-        name = _unused_name(wanted_name, [exam.name for exam in exams.values()])
+        name = stems.get(file, _shorten(dataset.name))
+        if file not in stems or stem_counts[name] > 1:
+            tag = blake3.blake3(os.fsencode(file.path.relative_to(folder))).hexdigest(_TAG_BYTES)
+            name = f"{name} {tag}"
+        name = _unused_name(name, [exam.name for exam in exams.values()])
         exams[file] = ScoredData(name=name, dataset=dataset.name, language=dataset.language, files=(DataFile.of(file),))
     return exams
 
 
-def _unused_name(wanted: str, taken: Collection[str]) -> str:
-    """Return a short printable form of a name, with a number if that form is taken."""
-    stem = printable(wanted)[:_MAX_NAME_CHARACTERS]
+def _shorten(name: str) -> str:
+    return printable(name)[:_MAX_NAME_CHARACTERS]
+
+
+def _unused_name(stem: str, taken: Collection[str]) -> str:
+    """Return `stem`, with a number if it is taken."""
     name = stem
     number = 1
     while name in taken:

@@ -34,12 +34,19 @@ class TrainerData(msgspec.Struct, frozen=True, kw_only=True):
     """The files on which a proposed model is scored, if members vote on its quality."""
     votes_on_held_out_part: bool = False
     """Whether it is scored on the held-out part of the training text instead."""
+    evaluated: tuple[DataFile, ...] = ()
+    """All files for evaluation, including exams and those that allow no votes."""
     evaluation: EvaluationPlan = EvaluationPlan()
     """The evaluation data sets and exams that give the member scores."""
     rules: Policy = OPEN_ONLY
     """The policy that labels the files."""
     digest: str = ""
     """A digest that changes whenever the name or the content of a training file changes."""
+
+    @property
+    def never_trained(self) -> tuple[DataFile, ...]:
+        """The files whose documents are dropped from the training text, each once."""
+        return tuple(dict.fromkeys((*self.held_out, *self.evaluated)))
 
 
 def hand_over(data: TrainerData, scratch: Path) -> Path:

@@ -7,6 +7,8 @@ from pathlib import Path
 
 from peers.data.choice import DataSelection
 from peers.data.evaluation import MAX_SETS, EvaluationPlan, ScoredData, group_sets, is_usable_in
+from peers.data.fingerprint import path_text
+from peers.running.options import PeerOptions
 from peers.running.screen import Screen
 from swarm.charter import passport as passports
 from swarm.charter.countries import code_of
@@ -15,6 +17,7 @@ from swarm.node.lifecycle.config import NodeConfig
 from swarm.sovereignty.files.data_folder import LeftOut
 from swarm.sovereignty.files.labelling import LabelledFile
 from swarm.sovereignty.reasons import Reason
+from swarm.sovereignty.withdrawn import read_withdrawn
 from swarm.text.escaping import printable
 
 NO_SCORE_UNDER_DP = (
@@ -23,13 +26,22 @@ NO_SCORE_UNDER_DP = (
 )
 
 
+def split_withdrawn_exams(options: PeerOptions) -> tuple[list[Path], list[Path]]:
+    """Return the paths of `--exam` that remain, and the withdrawn ones. A service must start without those files."""
+    if not options.exam:
+        return [], []
+    withdrawn_paths = {path for data in read_withdrawn(options.folder) for path in data.paths}
+    withdrawn = [path for path in options.exam if path_text(path.parent.resolve() / path.name) in withdrawn_paths]
+    return [path for path in options.exam if path not in withdrawn], withdrawn
+
+
 def without_foreign_data(selection: DataSelection, node: NodeConfig) -> DataSelection:
     """Leave out the evaluation data that must stay in another country. The node itself checks all other data.
 
     Raises:
         PolicyError: An exam must stay in another country.
     """
-    if not selection.exams and not selection.scored_without_votes:
+    if selection.evaluated == selection.held_out:
         return selection
     country = _country_of(node, selection)
     location = f"this peer is in {country}" if country else "no --jurisdiction says where this peer is"
@@ -48,7 +60,8 @@ def without_foreign_data(selection: DataSelection, node: NodeConfig) -> DataSele
             usable.append(file)
         else:
             left_out.append(LeftOut(file.path, explain(file)))
-    return replace(selection, scored_without_votes=tuple(usable), left_out=tuple(left_out))
+    unnamed = tuple(file for file in selection.unnamed_exams if is_usable_in(file.dataset, country))
+    return replace(selection, scored_without_votes=tuple(usable), unnamed_exams=unnamed, left_out=tuple(left_out))
 
 
 def _country_of(node: NodeConfig, selection: DataSelection) -> str:
@@ -68,7 +81,7 @@ def plan_evaluation(
 
     Args:
         selection: The files that remain after withdrawals.
-        exams: All exams that the member named, so that the withdrawal of one renames no other.
+        exams: All exams in the data folder, so that the withdrawal of one renames no other.
     """
     sets = group_sets(selection.evaluation_text, selection.rules.datasets)
     if len(sets) > MAX_SETS:

@@ -27,7 +27,12 @@ from peers.data.shards.own import create_copy_folder
 from peers.data.withdrawn import sort_out_withdrawn
 from peers.machine.sandbox_level import AllowedLevels
 from peers.running import cluster, withdrawals
-from peers.running.evaluation_plan import NO_SCORE_UNDER_DP, plan_evaluation, without_foreign_data
+from peers.running.evaluation_plan import (
+    NO_SCORE_UNDER_DP,
+    plan_evaluation,
+    split_withdrawn_exams,
+    without_foreign_data,
+)
 from peers.running.options import PeerOptions
 from peers.running.screen import Screen
 from peers.running.sinks import parse_sink
@@ -124,8 +129,9 @@ class OwnText:
         # A user's own script sees the whole folder, so all of it must be for training.
         has_own_script = options.trainer is not None
         require_state_outside(self._state, data, options.policy, script_sees_folder=has_own_script)
-        self.selection = select_data(data, options.policy, script_sees_folder=has_own_script, exams=options.exam or ())
-        self._exams = name_exams(self.selection.exams)
+        exams, self._withdrawn_exams = split_withdrawn_exams(options)
+        self.selection = select_data(data, options.policy, script_sees_folder=has_own_script, exams=exams)
+        self._exams = name_exams((*self.selection.exams, *self.selection.unnamed_exams), data)
         self._exam_every = options.exam_every
 
         policy = self.selection.rules
@@ -154,8 +160,10 @@ class OwnText:
             return self._without_trainer(node), training
         for name in selection.datasets_without_votes:
             screen.print(f"no quality votes rest on {name}: it is private or under a privacy tier")
+        for path in self._withdrawn_exams:
+            screen.warn([f"--exam {path} has no effect, because the file was withdrawn"])
         evaluation = plan_evaluation(selection, self._exams, self._exam_every, screen)
-        if self.dp is not None and not selection.evaluated:
+        if self.dp is not None and not evaluation.sets and not evaluation.exams:
             screen.print(NO_SCORE_UNDER_DP)
 
         held_out = [restrictions_of(file.dataset, policy.isolation) for file in selection.held_out]
@@ -179,6 +187,7 @@ class OwnText:
             trained=tuple(map(DataFile.of, selection.trained)),
             held_out=tuple(map(DataFile.of, selection.held_out)),
             votes_on_held_out_part=votes_on_held_out_part,
+            evaluated=tuple(map(DataFile.of, selection.evaluated)),
             evaluation=evaluation,
             rules=policy,
             digest=digest_of(used),
@@ -208,16 +217,17 @@ class OwnText:
         keep_contents(self._state, list_contents(self._data, fingerprints))
 
         trained = {file: fingerprints[file] for file in selection.trained if file in fingerprints}
-        held_out = {file: fingerprints[file] for file in selection.evaluated if file in fingerprints}
+        evaluated = {file: fingerprints[file] for file in selection.evaluated if file in fingerprints}
         selection = replace(
             selection,
             trained=tuple(trained),
-            held_out=tuple(file for file in selection.held_out if file in held_out),
-            scored_without_votes=tuple(file for file in selection.scored_without_votes if file in held_out),
-            exams=tuple(file for file in selection.exams if file in held_out),
+            held_out=tuple(file for file in selection.held_out if file in evaluated),
+            scored_without_votes=tuple(file for file in selection.scored_without_votes if file in evaluated),
+            exams=tuple(file for file in selection.exams if file in evaluated),
+            unnamed_exams=tuple(file for file in selection.unnamed_exams if file in evaluated),
             left_out=(*selection.left_out, *remaining.left_out),
         )
-        return selection, describe_datasets(self._data, trained), describe_datasets(self._data, held_out)
+        return selection, describe_datasets(self._data, trained), describe_datasets(self._data, evaluated)
 
     def _obstacle_to_training(self, remaining: DataSelection, *, has_own_script: bool) -> str:
         """Return why withdrawals keep this peer from training at all, and how to change that, or "" if they do not."""

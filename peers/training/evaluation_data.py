@@ -16,7 +16,7 @@ from peers.training.exams import Exam, exam_context, load_exam
 from peers.training.sequence_scoring import Passes, SequenceScorer, sample_digest
 from swarm.diloco.evaluation import Evaluation, Measurement
 from swarm.diloco.optimizer import SwarmOptimizer
-from swarm.errors import DataError, ModelError
+from swarm.errors import TapestryError
 from swarm.node.training.messages import Busy
 
 _Scorable = EvaluationSample | Exam
@@ -62,7 +62,7 @@ class EvaluationData:
             cause = "its files changed while they were read"
             try:
                 loaded = load(data)
-            except (DataError, ModelError) as error:
+            except TapestryError as error:
                 cause = str(error)
 
             # Ranks with different sequences would make different passes, and wait for each other forever.

@@ -265,7 +265,7 @@ def train_on_examples(context: TrainerContext, rules: DpRules) -> Readable:
     """
     context.end.send(Busy("the trainer reads your examples"))
     reader = _make_reader(context)
-    examples = reader.read(context.data.trained, rules.unit, context.data.held_out)
+    examples = reader.read(context.data.trained, rules.unit, context.data.never_trained)
     evaluation_data = EvaluationData(context)
     remove_saved_state(context.scratch)  # the states of plain training may reveal examples that are private now
     training, description = private_hyperparameters(context.charter.training, rules.batch_size)

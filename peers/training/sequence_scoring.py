@@ -23,6 +23,7 @@ from swarm.diloco.ranks import Ranks
 from swarm.node.training.messages import Busy, FromTrainer, Warned
 
 _PROGRESS_INTERVAL_S = 10.0
+_LONG_PAUSE_S = 60.0
 _DIGEST_BYTES = 8
 Tokens = NDArray[np.uint32]
 
@@ -58,6 +59,7 @@ class SequenceScorer:
         self._sequences = sequences
         self._passes = passes
         self._send = send
+        self._has_warned_of_pause = False
         self._within_memory = ShrinkingScorer(f"{subject} gets no score", passes.ranks, lambda text: send(Warned(text)))
 
     def nats_of(self, model: Any) -> NDArray[np.float64] | None:
@@ -72,7 +74,8 @@ class SequenceScorer:
         nats_S = np.empty(len(self._sequences))
         total_tokens = sum(map(len, self._sequences))
         scored_tokens = 0
-        reported_s = process_s()
+        began_s = process_s()
+        reported_s = began_s
         for indices in self._batches(max_tokens):
             batch = [self._sequences[index] for index in indices]
             with self._passes.autocast():
@@ -83,7 +86,14 @@ class SequenceScorer:
                 done = round(scored_tokens / total_tokens, 2)
                 self._send(Busy(f"the trainer scores {self._subject}: {done:.0%}", done))
                 reported_s = process_s()
+        self._warn_of_long_pause(process_s() - began_s)
         return nats_S
+
+    def _warn_of_long_pause(self, duration_s: float) -> None:
+        if duration_s >= _LONG_PAUSE_S and not self._has_warned_of_pause:
+            self._has_warned_of_pause = True
+            text = f"scoring {self._subject} pauses training for {duration_s:,.0f} s: shorten it if you miss rounds"
+            self._send(Warned(text))
 
     def _batches(self, max_tokens: int) -> Iterator[list[int]]:
         """Yield the indices for each pass. The longest sequences come first, so a shortage of memory shows early."""

@@ -94,7 +94,7 @@ def _folder_source(folder: Path, policy: Path | None, licence: str | None, field
         selection = replace(selection, trained=tuple(trained))
 
     files = files_to_pack(selection)
-    held_out = tuple(map(DataFile.of, selection.held_out))
+    held_out = tuple(map(DataFile.of, selection.evaluated))
     return TextSource(folder.absolute().name, files, selection.rules, selection.for_corpus(), held_out=held_out)
 
 

@@ -120,7 +120,7 @@ def packed_text(
             earlier = blank
         with hidden_beside(folder, "tapestry join") as scratch:
             files = sort_by_dataset([local_file(file) for file in data.trained])
-            packing = Packing(files, encoding, tokenizer=tokenizer_folder, held_out=data.held_out)
+            packing = Packing(files, encoding, tokenizer=tokenizer_folder, held_out=data.never_trained)
             end = write_shards(scratch, packing, PackPosition(), progress)
             if not end.shards:
                 (location / PINS_NAME).unlink(missing_ok=True)  # their text is gone with all the rest
@@ -283,7 +283,7 @@ def _encoding_id(encoding: Encoding, tokenizer: str) -> str:
 def _copy_name(data: TrainerData, encoding: Encoding, tokenizer: str, inherited: Pins) -> str:
     """Return a digest of everything that the copy depends on. It is stored as the name of the corpus."""
     encoding_id = _encoding_id(encoding, tokenizer)
-    evaluation_files = [(file.path, local_file(file).stamp) for file in data.held_out]
+    evaluation_files = [(file.path, local_file(file).stamp) for file in data.never_trained]
     inputs = f"{_FORMAT_VERSION} {data.digest} {data.rules.digest} {encoding_id} {evaluation_files}"
     hasher = blake3.blake3(inputs.encode())
     for sample in inherited.samples:

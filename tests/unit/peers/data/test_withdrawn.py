@@ -283,7 +283,8 @@ def test_private_evaluation_text_and_exams_are_withdrawn(withdrawn_file: str) ->
     exams = {"exam/first.jsonl": question % "Who", "exam/second.jsonl": question % "Why"}
     write_files({"docs/a.txt": "A", "exam/notes.txt": "N", **exams})
     write_policy(DATA, ("docs", "open", "shared-base", ["docs/*"]), ("exam", "private", "evaluation", ["exam/*"]))
-    text = OwnText(PeerOptions(state=STATE, exam=[DATA / name for name in exams]), DATA)
+    options = PeerOptions(state=STATE, exam=[DATA / name for name in exams])
+    text = OwnText(options, DATA)
     config = NodeConfig(join=(), state=str(STATE), jurisdiction="DE")
     settings = (config, TrainerLaunch(data_files=TrainerData(trained=()), data=DATA))
     screen = Mock(Screen, console=Console(quiet=True))
@@ -299,6 +300,8 @@ def test_private_evaluation_text_and_exams_are_withdrawn(withdrawn_file: str) ->
     after = text.add_to(*settings, screen)[1].data_files.evaluation
     (removed,) = {*before.sets, *before.exams} - {*after.sets, *after.exams}
     assert removed.files[0].name.endswith(withdrawn_file)
+    _, restarted = OwnText(options, DATA).add_to(*settings, screen)
+    assert restarted.data_files.evaluation == after
 
 
 @pytest.mark.parametrize(("kind", "argument"), [("dataset", "docs"), ("file", "FILE"), ("folder", "FOLDER")])

@@ -1,5 +1,6 @@
 """Tests which exams and evaluation data sets a peer accepts, and what its node and its trainer are told of them."""
 
+import re
 from pathlib import Path
 from typing import Any, NamedTuple
 from unittest.mock import Mock
@@ -10,6 +11,9 @@ from rich.console import Console
 from peers.cli.service import _service_arguments
 from peers.data.evaluation import MAX_EXAM_QUESTIONS, MAX_EXAMS, MAX_SETS
 from peers.data.handover import TrainerData
+from peers.data.shards.encoding import ByteEncoding
+from peers.data.shards.manifest import read_manifest
+from peers.data.shards.own import create_copy_folder, packed_text
 from peers.running.checks import check_ready
 from peers.running.evaluation_plan import NO_SCORE_UNDER_DP
 from peers.running.local_text import OwnText
@@ -63,7 +67,9 @@ def test_private_data_is_scored_without_votes_or_file_names() -> None:
 
     node, data, _ = start(EXAM, second_exam, EXAM.absolute())
 
-    assert [exam.name for exam in data.evaluation.exams] == ["law", "law 2"]
+    _, second = data.evaluation.exams
+    assert re.fullmatch("law [0-9a-f]{4}", second.name)
+    assert start(second_exam).data.evaluation.exams == (second,)
     assert [Path(file.name).name for file in data.evaluation.sets[0].files] == ["notes.txt"]
     assert not data.held_out
     assert node.held_out is None
@@ -80,12 +86,22 @@ def test_open_exam_has_its_files_name_and_is_no_text_for_votes() -> None:
     assert [Path(file.name).name for file in data.held_out] == ["notes.txt"]
 
 
+def test_copies_of_private_text_and_of_an_unnamed_exam_are_not_trained_on() -> None:
+    (DATA / "copy.txt").write_text("for scores")
+    (DATA / "copy.csv").write_text(HEADER + ROW)
+    write_policy(DATA, TRAINED._replace(patterns=["*.txt", "*.csv"]), ("law", "private", "evaluation", ["held/*"]))
+
+    folder = packed_text(start().data, create_copy_folder(Path("state"), DATA), ByteEncoding(), "", print, print)
+
+    assert read_manifest(folder).documents == 1
+
+
 def test_unnamed_exam_is_left_out_with_a_hint() -> None:
     label_held_data("open")
 
     _, data, shown = start()
 
-    assert "merger" not in repr(data)
+    assert "merger" not in repr((data.held_out, data.evaluation))
     assert "only if --exam names it" in shown
 
 

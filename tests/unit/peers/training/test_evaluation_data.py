@@ -111,7 +111,9 @@ def test_slow_scoring_reports_progress(monkeypatch: pytest.MonkeyPatch) -> None:
 
     make_scorer(step, send).nats_of(step.model)
 
-    assert send.call_args.args[0].text == "the trainer scores the exam law: 100%"
+    *_, progress, warning = (call.args[0].text for call in send.call_args_list)
+    assert progress == "the trainer scores the exam law: 100%"
+    assert "pauses training for" in warning
 
 
 def test_broken_model_gets_no_accuracy(tmp_path: Path) -> None:
