@@ -1,0 +1,1 @@
+"""Three sites tune a reranker alone, together and on pooled data: `make lab NAME=rerankers`."""
