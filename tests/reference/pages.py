@@ -17,6 +17,7 @@ from tests.reference.results import (
     memory,
     race,
     recipe,
+    rerankers,
     speed,
     worth,
 )
@@ -67,6 +68,7 @@ def generated() -> dict[Path, str]:
         "results/faults": _generate_results_page("faults", faults),
         "results/hardware": _generate_results_page("hardware", memory, speed),
         "results/adapters": _generate_results_page("adapters", adapters),
+        "results/rerankers": _generate_results_page("rerankers", rerankers),
         "results/clusters": _generate_results_page("clusters", clusters),
         "results/data": _generate_results_page("data", data),
     }
