@@ -4,9 +4,9 @@ The queries of a group share their passages, so the groups are the independent o
 """
 
 from collections.abc import Sequence
-from math import sqrt
-from statistics import fmean, stdev
+from statistics import fmean
 
+from swarm.telemetry.paired import paired_interval
 from tests.lab.rerankers.sites import SITES
 
 Scores = dict[str, dict[str, dict[str, list[float]]]]
@@ -22,15 +22,12 @@ COMPARISONS = (
     ("shared with local head", "shared"),
     ("shared with local head", "pooled"),
 )
-_STANDARD_ERRORS = 2.0
-"""Student's t for 95 % is just below this from 62 groups on."""
 
 
 def paired_difference(values: Sequence[float], baseline: Sequence[float]) -> dict[str, float]:
     """Return the mean difference, and half the width of its 95 % interval."""
-    differences = [value - other for value, other in zip(values, baseline, strict=True)]
-    standard_error = stdev(differences) / sqrt(len(differences))
-    return {"difference": fmean(differences), "margin": _STANDARD_ERRORS * standard_error}
+    low, high = paired_interval(baseline, values)
+    return {"difference": (low + high) / 2, "margin": (high - low) / 2}
 
 
 def summarise(scores: Scores, metric: str) -> dict:

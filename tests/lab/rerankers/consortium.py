@@ -65,4 +65,7 @@ def _describe_peer(peer: Peer) -> dict:
     # The baselines are comparable only if every round had a full update of every site.
     assert contributors == [len(SITES)] * ROUNDS, contributors
     assert contribution["tokens"] == ROUNDS * INNER_STEPS * BATCH_SIZE, contribution
-    return {"queries": contribution["tokens"], "sent_bytes": contribution["bytes"]}
+
+    scores = peer.events_of(events.BaseScored)
+    validation_mrr = {score.round: score.value for score in scores if score.name == "validation MRR"}
+    return {"queries": contribution["tokens"], "sent_bytes": contribution["bytes"], "validation_mrr": validation_mrr}

@@ -37,14 +37,16 @@ def test_every_passage_of_a_group_is_wrong_for_all_its_other_queries() -> None:
 
 
 def test_an_interval_depends_only_on_the_paired_differences() -> None:
-    assert paired_difference([11, 503], [10, 500]) == pytest.approx({"difference": 2, "margin": 2})
+    result = paired_difference([12, 502, 5, 92], [10, 500, 3, 90])
+
+    assert result == {"difference": 2, "margin": 0}
 
 
 def test_each_site_is_compared_with_its_own_local_model() -> None:
-    scores = {model: {site: {"mrr": [0.5, 0.5]} for site in SITES} for model in ("pretrained", "shared", "pooled")}
+    scores = {model: {site: {"mrr": [0.5] * 4} for site in SITES} for model in ("pretrained", "shared", "pooled")}
     for owner in SITES:
         for kind in ("local", "shared with local head"):
-            scores[f"{kind} ({owner})"] = {site: {"mrr": [float(site == owner)] * 2} for site in SITES}
+            scores[f"{kind} ({owner})"] = {site: {"mrr": [float(site == owner)] * 4} for site in SITES}
 
     local_against_pretrained = summarise(scores, "mrr")["comparisons"][0]
 
