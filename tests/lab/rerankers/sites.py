@@ -29,17 +29,18 @@ SPLIT_QUERIES = {"test": 280, "validation": 40, "train": 480}
 PACKAGES_FILE = "packages.json"
 _PACKAGES = ("manpages-dev", "dict-foldoc", "wordnet-base")
 _MIN_DEFINITION_WORDS = 8
-_USES = {"train": "shared-base", "validation": "evaluation"}
-_DATASET = """
+# A script can read its whole data folder, so the policy must allow training even on the validation queries.
+_POLICY = """version = 2
+
 [[dataset]]
-name = "{split}"
-files = ["{split}.jsonl"]
+name = "{site}"
+files = ["train.jsonl", "validation.jsonl"]
 field = "positive"
 label = "open"
 residency = "DE"
 licence = "{licence}"
 language = "en"
-uses = ["{use}"]
+uses = ["shared-base"]
 """
 
 
@@ -138,11 +139,9 @@ def write_sites(folder: Path) -> None:
         for site, read_pairs in _READERS.items():
             splits = make_splits(read_pairs(Path(scratch, "unpacked/usr/share")))
             _write_rows(folder / "test" / f"{site}.jsonl", splits["test"])
-            policy = "version = 2\n"
-            for split, use in _USES.items():
-                _write_rows(folder / site / f"{split}.jsonl", splits[split])
-                policy += _DATASET.format(split=split, use=use, licence=_LICENCES[site])
-            (folder / site / "policy.toml").write_text(policy)
+            _write_rows(folder / site / "train.jsonl", splits["train"])
+            _write_rows(folder / site / "validation.jsonl", splits["validation"])
+            (folder / site / "policy.toml").write_text(_POLICY.format(site=site, licence=_LICENCES[site]))
     (folder / PACKAGES_FILE).write_text(json.dumps([path.name for path in packages]))
 
 
