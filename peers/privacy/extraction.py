@@ -172,7 +172,9 @@ def causal_score(model: Any, encode: Callable[[str], Sequence[int]]) -> Score:
     from torch.nn import functional
     from torch.nn.utils.rnn import pad_sequence
 
-    device = next(model.parameters()).device
+    from peers.machine.device import compute_device
+
+    device = compute_device(model)
 
     def nats(rows: Sequence[Sequence[int]]) -> list[float]:
         ids_BL = pad_sequence([torch.tensor(ids, dtype=torch.int64) for ids in rows], batch_first=True).to(device)

@@ -33,6 +33,8 @@ ADAPTER_FOLDER = "stage"
 WEIGHTS_FOLDER = "model"
 """The whole model after the stage."""
 CHECKPOINTS_FOLDER = "checkpoints"
+PACKED_FOLDER = "packed"
+"""The tokenized text of an automatic build."""
 
 KNOWN_TO_TRAINER = ("cpu", "cuda", "xpu", "mps")
 """The kinds of device on which the Trainer of `transformers` supports mixed precision and several ranks."""

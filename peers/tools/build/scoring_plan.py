@@ -9,6 +9,7 @@ from collections.abc import Collection, Sequence
 from pathlib import Path
 
 from peers.data.gather import DataFile
+from peers.data.questions import holds_questions
 from peers.privacy.extraction import Canary, read_canaries
 from peers.provenance.mark import BASE_FOLDER
 from peers.tools.build.folder import BuildError
@@ -37,12 +38,12 @@ def held_out_files(
 
     Args:
         names: the data sets that the next stage trains on.
-        task_paths: files that contain the questions of tasks, and are left out too.
+        task_paths: files that contain the questions of tasks, and are left out too, as are all exams.
     """
     by_language: dict[str, list[DataFile]] = {}
     for file in data.labelled:
         is_allowed = scoring_violation(file.dataset, data, names, manifest) is None
-        if is_allowed and file.path.resolve() not in task_paths:
+        if is_allowed and file.path.resolve() not in task_paths and not holds_questions(DataFile.of(file)):
             by_language.setdefault(file.dataset.language, []).append(DataFile.of(file))
     return {language: tuple(files) for language, files in sorted(by_language.items())}
 

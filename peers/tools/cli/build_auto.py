@@ -19,6 +19,7 @@ from peers.tools.build.auto.stage import NO_START, AutoStage
 from peers.tools.build.display import manifest_fields
 from peers.tools.build.folder import BuildError, lock_build, recover_manifest, remove_folder
 from peers.tools.build.manifest import BuildManifest, read_manifest
+from peers.tools.build.quality_check import worst_retention
 from peers.tools.build.settings import Limits
 from peers.tools.build.withdrawals import build_withdrawal_lines, with_current_withdrawals
 from peers.tools.cli.build_inputs import NewBuild, Preparation, prepare_in_process_of_its_own
@@ -161,14 +162,15 @@ def _show(build: Path, report: Report, *, as_json: bool) -> None:
     if report.texts:
         Console(stderr=as_json).print(comparison_table(report))
     document = manifest_fields(manifest) | {"auto": report_fields(report)}
-    reasons = manifest.stages[0].reasons
+    stage = manifest.stages[0]
+    reasons = stage.reasons
     if reasons:
         if as_json:
             print_result(document, "", as_json=True)
-        raise BuildError(
-            f"the quality check refuses the build: {'; '.join(reasons)}. Repeat the command with a --learning-rate "
-            f"below {report.settings.learning_rate:.2g}, or accept more forgetting with --retention-factor"
-        )
+        remedy = f"Repeat the command with a --learning-rate below {report.settings.learning_rate:.2g}"
+        if (worst_retention(stage.evaluation) or 0.0) > stage.limits.retention_factor:
+            remedy += ", or accept more forgetting with --retention-factor"
+        raise BuildError(f"the quality check refuses the build: {'; '.join(reasons)}. {remedy}")
     lines = [
         *report_lines(report),
         *build_withdrawal_lines(manifest),

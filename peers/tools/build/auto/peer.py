@@ -16,8 +16,6 @@ from swarm.errors import TapestryError
 from swarm.events.tail import LOG_NAME, Tail
 from swarm.identity.key import Identity
 from swarm.node.lifecycle.paths import IDENTITY_NAME
-from swarm.sovereignty.artefacts import DataUsed
-from swarm.sovereignty.sessions import read_sessions
 from swarm.storage.passport_log import read_passports
 from swarm.sync.folder import verify_folder
 
@@ -30,6 +28,8 @@ class PeerFacts(msgspec.Struct, frozen=True, kw_only=True):
     jurisdiction: str = ""
     run_steps: int = 0
     """The steps that have counted in the Shared Base: the member's, or among volunteers this peer's."""
+    has_other_peers: bool = False
+    """Whether some of those steps were made by other peers of the member."""
     trainer: events.TrainerSetUp | None = None
 
 
@@ -57,13 +57,19 @@ def read_peer_facts(run: Run, state: Path, last_round: int) -> PeerFacts:
     passport = own[-1]
     counted = (decided.roster.participants[index] for decided in rounds for index in decided.counted)
     if run.charter.admits_volunteers:
-        tokens = sum(entry.tokens for entry in counted if entry.peer == peer)
+        updates = [entry for entry in counted if entry.peer == peer]
     else:
-        tokens = sum(entry.tokens for entry in counted if entry.member == passport.member)
+        updates = [entry for entry in counted if entry.member == passport.member]
+    tokens = sum(entry.tokens for entry in updates)
     training = run.charter.training
     steps = math.ceil(tokens / (training.batch_size * training.sequence_length))
     return PeerFacts(
-        peer=peer, member=passport.member, jurisdiction=passport.jurisdiction, run_steps=steps, trainer=trainer
+        peer=peer,
+        member=passport.member,
+        jurisdiction=passport.jurisdiction,
+        run_steps=steps,
+        has_other_peers=any(entry.peer != peer for entry in updates),
+        trainer=trainer,
     )
 
 
@@ -82,24 +88,7 @@ def _read_starts(state: Path) -> list[events.AnyEvent]:
     return starts
 
 
-def samples_to_inherit(state: Path, datasets: Sequence[DataUsed]) -> Pins:
-    """Return the peer's held-out samples of the data sets that have changed. The others give the same ones again."""
+def samples_to_inherit(state: Path, datasets: Sequence[str]) -> Pins:
+    """Return the peer's held-out samples of these data sets, which a build must hold out too. Raises DataError."""
     copy = find_copy(state)
-    changed = _changed_datasets(state, datasets)
-    return export_samples(copy, changed) if copy is not None and changed else NO_PINS
-
-
-def may_have_trained_on_held_out(state: Path, datasets: Sequence[DataUsed]) -> bool:
-    """Return whether the peer has trained on these data sets without holding out the same part as a build does now."""
-    if find_copy(state) is None:
-        trained = {used.source for session in read_sessions(state) for used in session.data}
-        return any(dataset.name in trained for dataset in datasets)
-    inherited = {sample.dataset for sample in samples_to_inherit(state, datasets).samples}
-    return not _changed_datasets(state, datasets) <= inherited
-
-
-def _changed_datasets(state: Path, datasets: Sequence[DataUsed]) -> set[str]:
-    """Return the data sets of which the peer has trained on another version."""
-    trained = {(used.source, used.version) for session in read_sessions(state) for used in session.data}
-    digests = {dataset.name: dataset.digest for dataset in datasets}
-    return {name for name, version in trained if name in digests and version != digests[name]}
+    return NO_PINS if copy is None else export_samples(copy, datasets)

@@ -97,14 +97,17 @@ def build_schedule(steps: int, peak_rate: float) -> Schedule:
     )
 
 
-def alone_schedule(training: Training, run_steps: int, build: Course) -> Schedule:
-    """Return the run's schedule for all of a member's steps, with as long a decay and as many checks as its build."""
+def alone_schedule(training: Training, run_steps: int, build: Course, sequences: int) -> Schedule:
+    """Return the run's schedule for all of a member's steps, with a decay at least as long as its build."""
     steps = run_steps + build.steps
+    checks = max(1, len(build.checks) - 1)
+    # Overfitting sets in once the text repeats, so a check in every epoch finds the best step.
+    epoch_steps = max(_MIN_CHECK_STEPS, sequences // training.batch_size)
     return Schedule(
         steps=steps,
         peak_rate=training.inner_lr,
         warmup_steps=min(training.recipe.warmup_steps, int(WARM_UP_SHARE * steps)),
         decay_steps=max(build.steps, int(DECAY_SHARE * steps)),
-        check_steps=math.ceil(steps / max(1, len(build.checks) - 1)),
+        check_steps=min(math.ceil(steps / checks), epoch_steps),
         patience=math.inf,
     )

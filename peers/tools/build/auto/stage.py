@@ -13,6 +13,9 @@ from peers.data.fingerprint import data_used, digest_of
 from peers.data.gather import DataFile
 from peers.data.handover import TrainerData
 from peers.data.shards.chat_files import has_conversations
+from peers.data.shards.layout import files_of as shard_files
+from peers.data.shards.manifest import MANIFEST_NAME, TOKENIZER_FOLDER
+from peers.data.shards.text import shard_path
 from peers.machine.accelerator import Device, cpu
 from peers.machine.resources import measure_resources
 from peers.machine.sandbox_level import SandboxChoice
@@ -21,12 +24,12 @@ from peers.models.lora.frozen_sources import frozen_of
 from peers.provenance.mark import BASE_FOLDER
 from peers.tools.build import sources
 from peers.tools.build.auto.inputs import Inputs
-from peers.tools.build.auto.peer import PeerFacts, may_have_trained_on_held_out, samples_to_inherit
+from peers.tools.build.auto.peer import PeerFacts, samples_to_inherit
 from peers.tools.build.auto.report import CHANGED_TEXT, Report, write_report
 from peers.tools.build.auto.schedule import build_schedule, plan_settings
 from peers.tools.build.begin import require_trainable
 from peers.tools.build.folder import BuildError, remove_folder, work_folder
-from peers.tools.build.jobs import ADAPTER_FOLDER, AutoBuild, AutoJob, FromWorker, TrainAlone
+from peers.tools.build.jobs import ADAPTER_FOLDER, PACKED_FOLDER, AutoBuild, AutoJob, FromWorker, TrainAlone
 from peers.tools.build.manifest import WORK_FOLDER, BuildManifest
 from peers.tools.build.plan import begin_or_resume, plan_of
 from peers.tools.build.recipe import StageRequest
@@ -35,7 +38,9 @@ from peers.tools.build.scoring_plan import plan_scoring, scoring_files
 from peers.tools.build.settings import Canaries, Limits, Settings
 from peers.tools.build.stages import check_stage, save_stage
 from peers.tools.lineage.history import read_run
+from swarm.errors import TapestryError
 from swarm.sovereignty.artefacts import DataUsed
+from swarm.sovereignty.files.formats import TOKENS_SUFFIX
 from swarm.storage.disk import disk_errors
 
 ALONE_ADAPTER = Path(WORK_FOLDER, "alone-adapter")
@@ -43,10 +48,6 @@ ALONE_ADAPTER = Path(WORK_FOLDER, "alone-adapter")
 NO_START = (
     "the starting model was not found: give --initial-weights the adopted model, or the founder's "
     "charter.state0.safetensors"
-)
-_SEEN_NOTE = (
-    "your files have changed during the run, or your peer held nothing out, so the Shared Base may have trained on "
-    "this held-out text, which would flatter it and the build"
 )
 
 
@@ -97,14 +98,14 @@ class AutoStage:
         decision = sources.require_allowed(self._build, data.folder, data.names, self.manifest, name)
 
         work = self._build / WORK_FOLDER / f"1-{name}"
+        # An earlier try on other data would otherwise keep its packed copy for ever.
+        remove_folder(work.with_name("1-cpt" if name == "sft" else "1-sft"))
         plan = begin_or_resume(work, plan_of(request, data.datasets, self.manifest.base.weights))
         common = self._make_job(data, settings, work)
         scoring = replace(common.scoring, canaries=plan.planted, alternatives=request.canaries.alternatives)
         job = AutoBuild(**asdict(replace(common, scoring=scoring)), base=str(self._inputs.base))
         outcome, report = self._run(job, work, show)
 
-        if may_have_trained_on_held_out(self._state, data.datasets):
-            report = replace(report, notes=(*report.notes, _SEEN_NOTE))
         stage = check_stage(1, request, data.datasets, plan, scoring, decision, outcome)
         schedule = build_schedule(report.build.planned_steps, settings.learning_rate)
         kept = replace(
@@ -122,11 +123,16 @@ class AutoStage:
     def train_alone(self, report: Report, show: Callable[[FromWorker], None]) -> Report:
         """Train the starting model on the stage's data, and return the report with its scores."""
         stage = self.manifest.accepted_stages[0]
-        data = self._select_data([dataset.name for dataset in stage.data])
-        sources.require_allowed(self._build, data.folder, data.names, self.manifest, stage.name)
-        if digest_of(data.datasets) != digest_of(stage.data):
-            raise BuildError(CHANGED_TEXT)
         work = self._build / WORK_FOLDER / "alone"
+        try:
+            data = self._select_data([dataset.name for dataset in stage.data])
+            sources.require_allowed(self._build, data.folder, data.names, self.manifest, stage.name)
+            if digest_of(data.datasets) != digest_of(stage.data):
+                raise BuildError(CHANGED_TEXT)
+        except TapestryError:
+            for copy in work.glob(f"*/{PACKED_FOLDER}"):  # an earlier try may have packed text that is now withdrawn
+                remove_folder(copy)
+            raise
         job = TrainAlone(**asdict(self._make_job(data, report.settings, work)), report=report)
         _, report = self._run(job, work, show)
 
@@ -158,7 +164,7 @@ class AutoStage:
             peer=self._peer,
             settings=settings,
             data=trainer_data,
-            inherited=samples_to_inherit(self._state, data.datasets),
+            inherited=samples_to_inherit(self._state, data.names),
             scoring=replace(scoring, held_out_part=None),
             base_folder=str(self._build.absolute() / BASE_FOLDER),
             files=str(files_of(self._state, model) or ""),
@@ -176,8 +182,18 @@ class AutoStage:
         # The files in the Hub's cache are links to another folder.
         linked = [path.resolve() for folder in folders for path in folder.iterdir() if path.is_symlink()]
         texts = [*(Path(file.name) for file in job.data.trained), *scoring_files(job.scoring)]
-        read = [self._inputs.folder, *folders, *linked, *texts]
+        read = [self._inputs.folder, *folders, *linked, *texts, *_corpus_metadata(texts)]
         required = job.data.rules.isolation
         outcome = run_sandboxed(job, work, read=read, required=required, show=show, sandbox=self._sandbox)
         assert outcome.done.report is not None
         return outcome, outcome.done.report
+
+
+def _corpus_metadata(files: Sequence[Path]) -> list[Path]:
+    """Return what else it takes to read those of the files that are shards from `tapestry corpus pack`."""
+    paths: set[Path] = set()
+    for file in files:
+        if file.name.endswith(TOKENS_SUFFIX):
+            paths.update(shard_files(shard_path(file)))
+            paths.update((file.with_name(MANIFEST_NAME), file.with_name(TOKENIZER_FOLDER)))
+    return sorted(path for path in paths.difference(files) if path.exists())

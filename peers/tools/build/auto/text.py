@@ -22,15 +22,18 @@ from peers.data.shards.chat_files import has_conversations
 from peers.data.shards.held_out import what_is_held_out
 from peers.data.shards.manifest import read_manifest
 from peers.data.shards.own import packed_text
+from peers.data.shards.pinned import read_pins
 from peers.data.shards.sampler import PackedSampler
 from peers.models.chat_scoring import answer_bytes, first_answers
-from peers.models.packing import PackedText
+from peers.models.packing import PackedText, packed_among
 from peers.models.reading import Reading, encoder
 from peers.models.scoring import MAX_SCORED_BYTES
 from peers.terminal.figures import format_size
-from peers.tools.build.jobs import AutoJob, HeldOutPart
+from peers.tools.build.jobs import PACKED_FOLDER, AutoJob, HeldOutPart
 from swarm.clock import process_s
 from swarm.errors import DataError
+from swarm.sovereignty.uses import Use
+from swarm.text.escaping import printable
 
 Tokens = NDArray[np.int64]
 
@@ -67,8 +70,11 @@ class BuildText:
         """Pack the text, unless an earlier try has. Raises DataError or ModelError."""
         self._job = job
         self._reading = reading
-        folder = _pack(job, reading, tell)
-        self.packed = PackedText(folder)
+        packed = packed_among(job.data.trained)
+        if packed is None or packed.tokenizer_digest != job.charter.model.tokenizer_digest:
+            packed = PackedText(_pack(job, reading, tell))
+        self.packed = packed
+        folder = packed.shards[0].parent
         sampler = self._sampler(0)
         for warning in sampler.warnings:
             tell(warning)
@@ -83,8 +89,9 @@ class BuildText:
         settings = job.settings
         size = max(_MIN_VALIDATION_SEQUENCES, int(_VALIDATION_SHARE * settings.steps * settings.batch_size))
         self.validation: Sample | None = None
-        self.notes: list[str] = []
+        self.notes: list[str] = _notes_on_trained_samples(job, folder)
         if len(held_out) >= _MIN_HELD_OUT:
+            # Alternating between the two samples gives each a share of every data set.
             self.validation = self._sample(held_out[1::2], size)
             held_out = held_out[::2]
         else:
@@ -97,6 +104,8 @@ class BuildText:
         texts: dict[str | None, list[Tokens]] = {None: held_out}
         for language, files in job.scoring.held_out.items():
             texts[language] = self._read_evaluation_text(files)
+            if not texts[language]:
+                raise DataError(f"the evaluation data in {language!r} has no text to score: mend it, or remove it")
         self.tests = {language: self._sample(rows, 2 * size) for language, rows in texts.items() if rows}
 
     def batches(self, steps_before: int) -> Iterator[Tokens]:
@@ -145,6 +154,20 @@ class BuildText:
         return sequences
 
 
+def _notes_on_trained_samples(job: AutoJob, folder: Path) -> list[str]:
+    """Name the scored data sets whose text the Shared Base may have seen."""
+    shared = [dataset for dataset in job.data.rules.datasets if Use.SHARED_BASE in dataset.uses]
+    chosen_anew = {sample.dataset for sample in read_pins(folder).samples if not sample.is_inherited}
+    for_evaluation = {
+        dataset.name for dataset in shared if Use.EVALUATION in dataset.uses and Use.SOVEREIGN_BUILD not in dataset.uses
+    }
+    names = [dataset.name for dataset in shared if dataset.name in chosen_anew | for_evaluation]
+    if not names:
+        return []
+    listed = printable(", ".join(names))
+    return [f"the Shared Base may have trained on the scored text of {listed}, which would flatter it and the build"]
+
+
 def _pack(job: AutoJob, reading: Reading, tell: Callable[[str], None]) -> Path:
     """Make a packed copy for this build. The peer's may be outdated, and lacks data sets that are only for builds."""
     read_bytes = 0
@@ -163,7 +186,7 @@ def _pack(job: AutoJob, reading: Reading, tell: Callable[[str], None]) -> Path:
         for line in lines:
             tell_once(line)
 
-    location = Path(job.out, "packed")
+    location = Path(job.out, PACKED_FOLDER)
     location.mkdir(exist_ok=True)
     digest = job.charter.model.tokenizer_digest
     return packed_text(

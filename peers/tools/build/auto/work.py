@@ -94,7 +94,10 @@ class _Session:
         if sample is None or sample.digest != scores.digest:
             return scores
         bits = self.learner.score(sample)
-        return replace(scores, bits=scores.bits | {model: bits}) if math.isfinite(sum(bits)) else scores
+        if not math.isfinite(sum(bits)):
+            self.tell(f"{MODEL_TITLES[model]}: a loss is not finite, so the table leaves it out")
+            return scores
+        return replace(scores, bits=scores.bits | {model: bits})
 
 
 def run_build(
@@ -147,7 +150,7 @@ def run_alone(
     if session.text.digest != report.text_digest:
         raise DataError(CHANGED_TEXT)
     assert session.start is not None, "the parent has checked that"
-    schedule = alone_schedule(job.charter.training, report.run_steps, report.build)
+    schedule = alone_schedule(job.charter.training, report.run_steps, report.build, session.text.sequences)
     outcome = session.train(schedule, session.start, session.text.batches)
     if isinstance(outcome, Stopped):
         return outcome
@@ -158,8 +161,19 @@ def run_alone(
         folder = Path(job.out, ADAPTER_FOLDER)
         save_adapter(job.charter.model, open_vector(outcome.best), job.files_folder, folder)
         mark_weights(folder)
-    report = replace(report, alone=outcome.course, texts=texts)
+    report = replace(
+        report, alone=outcome.course, texts=texts, notes=(*report.notes, *_notes_on_fairness(job, session.text))
+    )
     return Done(evaluation=Evaluation(languages=(), canaries=()), report=report)
+
+
+def _notes_on_fairness(job: TrainAlone, text: BuildText) -> Iterator[str]:
+    if not job.report.run_steps:
+        yield "the run's records show no step of this peer, so training alone has only the build's steps"
+    if job.peer.has_other_peers:
+        yield "training alone has the steps of all of your peers, but only this one's text"
+    if text.validation is None:
+        yield "without held-out text, training alone keeps its last step, and may have overfitted"
 
 
 def _batches_with_canaries(job: AutoBuild, text: BuildText, schedule: Schedule, steps_made: int) -> Iterator[Tokens]:

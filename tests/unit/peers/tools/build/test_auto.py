@@ -5,7 +5,6 @@ import shutil
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -27,7 +26,7 @@ from peers.tools.cli import build_auto, build_inputs
 from swarm import events
 from tests.command_line import tapestry
 from tests.long import LAB
-from tests.processes.commands import run_in_process
+from tests.processes.commands import run_as_process, run_in_process
 from tests.unit.peers.data.own_text import make_trainer_data
 from tests.unit.peers.tools.build.command_line import WRONG_USAGE
 from tests.unit.peers.tools.build.inputs import PRIVATE_NOTES, MemberData, make_text
@@ -156,25 +155,24 @@ def test_refused_build_of_little_text_is_not_trained_again(
     state_folder: Path, data: MemberData, tmp_path: Path, local_worker: LocalWorker
 ) -> None:
     data.add(PRIVATE_NOTES, "notes.txt", make_text("de", seed=1, words=300))
+    exam = [{"question": "Dove?", "choices": ["qui", "là"], "answer": 0}]
+    data.add_rows("exam", "exam.jsonl", exam, uses=["evaluation"], language="it")
     command = auto(tmp_path / "build", state_folder, data)
 
     assert "the quality check refuses" in tapestry(*command, "--retention-factor", 0.1, code=1)
     assert not (tmp_path / "build/model").exists()
     assert "too little held-out text to choose the best step" in tapestry(*command)
     assert local_worker.steps == [1, 2]
+    assert [text["language"] for text in tapestry_json(*command)["auto"]["texts"]] == ["de", "fr"], "an exam is no text"
 
 
-def test_peers_sample_stays_held_out_after_text_is_added(
-    state_folder: Path, data: MemberData, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_peers_sample_stays_held_out_after_text_is_added(state_folder: Path, data: MemberData, tmp_path: Path) -> None:
     state = shutil.copytree(state_folder, tmp_path / "state")
     data.change(PRIVATE_NOTES, label="open", uses=["shared-base", "sovereign-build"])
     location = create_copy_folder(state, data.folder)
     text = make_trainer_data(data.folder, state)
     copy = packed_text(text, location, ByteEncoding(), "", lambda _: None, print, sequence_length=256)
     sample = HeldOutPart(sequences=read_held_out_sequences(copy, 256).tolist(), has_bos=False)
-    session = SimpleNamespace(data=[SimpleNamespace(source=PRIVATE_NOTES, version="the shorter text")])
-    monkeypatch.setattr("peers.tools.build.auto.peer.read_sessions", lambda state: [session])
     with (data.folder / "notes.txt").open("a") as file:
         file.write(make_text("de", seed=7))
 
@@ -201,6 +199,17 @@ def test_wrong_folders_are_named(state_folder: Path, tmp_path: Path) -> None:
     assert "no peer's state folder" in command(tmp_path / "build", "--base", tmp_path)
     assert "is no build" in command(tmp_path, "--base", state_folder)
     assert "stages from another command" in command(by_recipe, "--base", state_folder, code=1)
+
+
+@LAB
+def test_packed_corpus_is_read_in_the_sandbox(adapter_state: Path, data: MemberData, tmp_path: Path) -> None:
+    data.change(PRIVATE_NOTES, label="open", uses=["shared-base", "sovereign-build"], require_held_out=False)
+    corpus = tmp_path / "corpus"
+    tapestry("corpus", "pack", data.folder, "--out", corpus, "--tokenizer", adapter_state.with_name("checkpoint"))
+
+    result = run_as_process("build", "auto", tmp_path / "build", "--base", adapter_state, "--data", corpus, "--steps=2")
+
+    assert result.returncode == 0, result.stderr
 
 
 @LAB
