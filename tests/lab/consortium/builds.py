@@ -21,7 +21,7 @@ from peers.tools.build.auto.stage import ALONE_ADAPTER
 from swarm.telemetry.paired import paired_interval
 from tests.lab.billion.watch import Watch
 from tests.lab.consortium import plain, watched_run
-from tests.lab.consortium.conversations import Pair, fetch_conversations
+from tests.lab.consortium.conversations import MEMBERS, Pair, fetch_conversations
 from tests.lab.consortium.parts import load_or_compute
 from tests.lab.consortium.tutorial import MODEL, Tutorial
 from tests.processes.commands import COMMAND, ENVIRONMENT
@@ -91,6 +91,8 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
     parser.add_argument("--folder", type=Path, default=Path("out/builds"), help="keeps the run and its parts")
     parser.add_argument("--out", type=Path, help="a file for the result")
+    names = [member.name for member in MEMBERS]
+    parser.add_argument("--members", nargs="+", choices=names, default=names, help="those who build")
     options = parser.parse_args()
     folder = options.folder.absolute()
     out = options.out and options.out.absolute()
@@ -101,10 +103,11 @@ def main() -> int:
     run = load_or_compute(folder / "run.json", watched_run.train, tutorial)
     os.chdir(folder / tutorial.folder)
     fresh = {name: texts.held_out[_USED_ANSWERS:] for name, texts in fetch_conversations().items()}
-    members = {name: measure_member(folder, tutorial, name, fresh) for name in fresh}
+    members = {name: measure_member(folder, tutorial, name, fresh) for name in options.members}
     met = {name: bars(member, run["peers"][name]) for name, member in members.items()}
 
-    result = {"command": "python -m tests.lab.consortium.builds", "machine": fingerprint(), "model": MODEL}
+    command = f"python -m tests.lab.consortium.builds --members {' '.join(options.members)}"
+    result = {"command": command, "machine": fingerprint(), "model": MODEL}
     text = to_json(result | {"run": run, "members": members, "bars": met})
     print(text)
     if out:

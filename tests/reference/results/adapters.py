@@ -56,7 +56,7 @@ def consortium() -> Rows:
 
 @table("A member's own model", "Measured")
 def own_models() -> Rows:
-    """After another run of the consortium tutorial, each member runs `tapestry build auto` with its defaults, and then
+    """After another run of the consortium tutorial, a member runs `tapestry build auto` with its defaults, and then
     with `--alone`. That trains the open model on the member's text, for its steps in the run and in the build together,
     with the same peak rate and decay. Plain `transformers` scores both on answers that have chosen neither a setting
     nor a step. Losses are in nats per token.
@@ -77,6 +77,9 @@ def own_models() -> Rows:
             difference = f"{scores['build'] - scores['alone']:+.3f} ({low:+.3f} to {high:+.3f})"
             verdict = format_verdict(document["bars"][member][text])
             yield member, steps, text, scores["answers"], *losses, difference, verdict
+    for member in document["run"]["peers"]:
+        if member not in document["members"]:
+            yield f"The build of {member} has not been measured."
     yield Source(name)
 
 
