@@ -231,7 +231,7 @@ def _erase_copy(location: Path, dataset: str) -> None:
         pins = _erase_all_but_pins(location) if _is_own_folder(location) else NO_PINS
         others = tuple(sample for sample in pins.samples if sample.dataset != dataset)
         if others:
-            write_pins(location, Pins(encoding=pins.encoding, length=pins.length, samples=others))
+            write_pins(location, msgspec.structs.replace(pins, samples=others, skipped={}))
             return
     shutil.rmtree(location)
 

@@ -52,6 +52,8 @@ class PinnedSample(msgspec.Struct, frozen=True, kw_only=True):
     passages: tuple[Passage, ...]
     is_inherited: bool = False
     """Whether it comes from an earlier copy, in which case these shards hold out nothing by position."""
+    may_be_trained_on: bool = False
+    """Whether it was chosen after the peer had already trained on this data set."""
 
 
 class Pins(msgspec.Struct, frozen=True, kw_only=True):
@@ -64,6 +66,8 @@ class Pins(msgspec.Struct, frozen=True, kw_only=True):
     samples: tuple[PinnedSample, ...] = ()
     skipped: dict[str, tuple[Span, ...]] = msgspec.field(default_factory=dict[str, tuple[Span, ...]])
     """Where inherited passages are, by the shard's name. The spans are sorted, and may overlap."""
+    datasets: tuple[str, ...] = ()
+    """The names of all data sets that this copy or an earlier one has had, also of those without a sample."""
 
     def replaces_split(self, shard: Path) -> bool:
         """Return whether an inherited sample takes the place of what this shard would hold out by position."""

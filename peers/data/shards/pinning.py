@@ -57,8 +57,18 @@ def pin_samples(folder: Path, earlier: Pins, encoding: Encoding, progress: OnPro
         inherited = _inherit(source.name, sum(shard.tokens for shard in entries), places_by_dataset, earlier)
         inherited_contents.update(passage.content for passage in inherited)
         passages = inherited or tuple(_choose([folder / name for name in names], earlier.length, encoding))
+        if inherited:
+            may_be_trained_on = any(old.may_be_trained_on and inherited[0] in old.passages for old in earlier.samples)
+        else:
+            may_be_trained_on = source.name in earlier.datasets
         if passages:
-            sample = PinnedSample(dataset=source.name, shards=names, passages=passages, is_inherited=bool(inherited))
+            sample = PinnedSample(
+                dataset=source.name,
+                shards=names,
+                passages=passages,
+                is_inherited=bool(inherited),
+                may_be_trained_on=may_be_trained_on,
+            )
             samples.append(sample)
 
     # Training skips a passage in all data sets, because a copy of it may have been added to any of them.
@@ -68,13 +78,16 @@ def pin_samples(folder: Path, earlier: Pins, encoding: Encoding, progress: OnPro
             for name, span in places[content]:
                 spans_by_shard[name].add(span)
     skipped = {name: tuple(sorted(spans)) for name, spans in sorted(spans_by_shard.items())}
-    return msgspec.structs.replace(earlier, samples=tuple(samples), skipped=skipped)
+    datasets = tuple(sorted({*earlier.datasets, *(source.name for source in corpus.sources)}))
+    return msgspec.structs.replace(earlier, samples=tuple(samples), skipped=skipped, datasets=datasets)
 
 
 def describe_changes(earlier: Pins, pins: Pins) -> Iterator[str]:
     """Yield a sentence for each data set whose sample has changed."""
     passages_before = {sample.dataset: sample.passages for sample in earlier.samples}
     for sample in pins.samples:
+        if sample.may_be_trained_on and sample.dataset not in passages_before:
+            yield f"data set {sample.dataset} has a new held-out sample, which earlier rounds may have trained on"
         if passages_before.get(sample.dataset, sample.passages) == sample.passages:
             continue
         basis = "the rest of it" if sample.is_inherited else "other text, which earlier rounds may have trained on"

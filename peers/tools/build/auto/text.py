@@ -97,7 +97,7 @@ class BuildText:
         else:
             self.notes.append(
                 f"too little held-out text to choose the best step ({len(held_out)} of {_MIN_HELD_OUT} sequences), so "
-                "the build reads your text once at most and keeps its last step. Add text to have some held out: "
+                "the build reads your text once at most and keeps its last step. Add a data set to hold more out: "
                 f"{what_is_held_out(settings.sequence_length)}"
             )
 
@@ -157,7 +157,8 @@ class BuildText:
 def _notes_on_trained_samples(job: AutoJob, folder: Path) -> list[str]:
     """Name the scored data sets whose text the Shared Base may have seen."""
     shared = [dataset for dataset in job.data.rules.datasets if Use.SHARED_BASE in dataset.uses]
-    chosen_anew = {sample.dataset for sample in read_pins(folder).samples if not sample.is_inherited}
+    samples = read_pins(folder).samples
+    chosen_anew = {sample.dataset for sample in samples if sample.may_be_trained_on or not sample.is_inherited}
     for_evaluation = {
         dataset.name for dataset in shared if Use.EVALUATION in dataset.uses and Use.SOVEREIGN_BUILD not in dataset.uses
     }

@@ -367,6 +367,11 @@ def test_a_short_data_set_has_no_sample_until_it_has_grown(member: Member) -> No
     member.pack()
 
     assert member.samples()["book"]
+    assert "earlier rounds may have trained on" in member.remarks[-1]
+
+    member.grow()
+    member.pack()
+    assert [sample.dataset for sample in read_pins(member.copy).samples if sample.may_be_trained_on] == ["book"]
 
 
 def test_a_packed_corpus_has_samples_and_is_only_read(tmp_path: Path) -> None:
