@@ -266,6 +266,19 @@ race: setup #: four peers on shaped links race hivemind.Optimizer to a held-out 
 consortium: setup #: the tutorial's run in a container, on Slurm and behind a proxy, beside plain peft (two hours of one core)
 	$(BIN)/python -m tests.lab.consortium --pooled-batches 1 3 --out benchmarks/results/adapters/consortium.json
 
+builds: setup #: each member's `build auto` after the tutorial's run, beside training alone (an hour and a half of one core)
+	$(BIN)/python -m tests.lab.consortium.builds --out benchmarks/results/adapters/builds.json
+
+rerankers: setup #: three sites tune a reranker alone, together, with local heads and on pooled data (twenty CPU minutes)
+	$(BIN)/python -m tests.lab.rerankers --out benchmarks/results/adapters/rerankers.json
+
+scoreboard: setup #: three real members, one of whom trains on shuffled text, and their dashboard in headless Chromium
+	rm -rf out/scoreboard
+	$(BIN)/python -m tests.lab.scoreboard --out benchmarks/results/consortium/scoreboard.json
+
+scoring_time: setup #: the share of a trainer's time that held-out scores take (seven CPU minutes)
+	$(BIN)/python -m tests.lab.scoring_time --out benchmarks/results/consortium/scoring-time.json
+
 disk: setup #: real peers' growth on disk, writes and traffic, beside what `join` states and `bench home` simulates
 	$(BIN)/python -m tests.lab.disk --out benchmarks/results/home/disk.json
 

@@ -45,8 +45,11 @@ nav:
       - guides/corpora.md
       - guides/models.md
       - guides/frameworks.md
+      - guides/rerankers.md
       - guides/steering.md
       - guides/members.md
+      - guides/scores.md
+      - guides/scoreboard.md
       - guides/audit.md
       - guides/networks.md
       - guides/clusters.md
@@ -72,6 +75,8 @@ nav:
           - Faults: reference/results/faults.md
           - Hardware: reference/results/hardware.md
           - Adapters: reference/results/adapters.md
+          - Rerankers: reference/results/rerankers.md
+          - Scores: reference/results/scores.md
           - Clusters: reference/results/clusters.md
           - Data: reference/results/data.md
       - special-cases.md

@@ -18,6 +18,7 @@ from tests.reference.results import (
     race,
     recipe,
     rerankers,
+    scores,
     speed,
     worth,
 )
@@ -69,6 +70,7 @@ def generated() -> dict[Path, str]:
         "results/hardware": _generate_results_page("hardware", memory, speed),
         "results/adapters": _generate_results_page("adapters", adapters),
         "results/rerankers": _generate_results_page("rerankers", rerankers),
+        "results/scores": _generate_results_page("scores", scores),
         "results/clusters": _generate_results_page("clusters", clusters),
         "results/data": _generate_results_page("data", data),
     }
