@@ -86,7 +86,9 @@ class Scoreboard:
     def merge(self, reports: Sequence[wire.Sealed]) -> str:
         """Add the reports that are valid and new. Return what is wrong with a malformed one, or "" if there is none."""
         fault = ""
-        for sealed in reports[:MAX_REPORTS]:
+        # Verifying takes time, so a sender cannot have it repeated for one author.
+        by_author = {sealed.author: sealed for sealed in reports[:MAX_REPORTS]}
+        for sealed in by_author.values():
             try:
                 self._add(_read_report(sealed))
             except (ProtocolError, PassportError) as error:

@@ -73,11 +73,12 @@ def _trend_of(score: SharedScore) -> Trend:
 
 
 def find_alarms(scoreboard: Iterable[PeerScores]) -> dict[str, MemberScoreWorsened]:
-    """Return the first score of each member that is significantly worse than its best, by the member's name."""
+    """Return the newest score of each member that is significantly worse than its best, by the member's name."""
     alarms: dict[str, MemberScoreWorsened] = {}
     for entry in scoreboard:
         for score in entry.scores:
-            if score.is_worse and entry.member not in alarms:
+            known = alarms.get(entry.member)
+            if score.is_worse and (known is None or score.round > known.round):
                 alarms[entry.member] = MemberScoreWorsened(
                     member=entry.member,
                     peer=entry.peer,

@@ -6,6 +6,7 @@ Bytes are payload bytes since the sender's node started.
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
+from statistics import fmean
 from typing import NamedTuple
 
 import msgspec
@@ -112,7 +113,7 @@ class RoundRow(msgspec.Struct, frozen=True, kw_only=True):
     loss: dict[str, float]
     """The mean loss in each region."""
     held_out: float | None = None
-    """The mean of the losses that peers report for the round's Shared Base on text that they never train on."""
+    """The mean of the peers' latest losses on text that they never train on, if any of them has scored this round."""
     state_digest: str
     accepting: float | None
     rejecting: float | None
@@ -281,6 +282,7 @@ def _peer_row(peer: str, facts: PeerFacts, now_s: float) -> PeerRow:
 def _round_rows(facts: Facts, region_of: dict[str, str]) -> Iterable[RoundRow]:
     """Yield the recent rounds. A row is made from the peers' reports, and then corrected by the record, if any."""
     traffic_meter = _TrafficMeter()
+    held_out_means = _held_out_means(facts)
     for number in sorted(facts.rounds)[-SHOWN_ROUNDS:]:
         known = facts.rounds[number]
         inside_bytes, across_bytes = traffic_meter.measure(number, known)
@@ -293,7 +295,6 @@ def _round_rows(facts: Facts, region_of: dict[str, str]) -> Iterable[RoundRow]:
             continue
 
         reports = known.figures.values()
-        held_out_losses = [figures.held_out for figures in reports if figures.held_out is not None]
         row = RoundRow(
             round=number,
             committed=bool(digests) or any(figures.committed for figures in reports),
@@ -312,13 +313,30 @@ def _round_rows(facts: Facts, region_of: dict[str, str]) -> Iterable[RoundRow]:
             inside_bytes=inside_bytes,
             across_bytes=across_bytes,
             loss=_losses_by_region(known.figures, region_of),
-            held_out=sum(held_out_losses) / len(held_out_losses) if held_out_losses else None,
+            held_out=held_out_means.get(number),
             state_digest=min(digests, default=""),
             is_empty=known.is_empty,
             accepting=known.accepting,
             rejecting=known.rejecting,
         )
         yield row if record is None else _with_record(row, record)
+
+
+def _held_out_means(facts: Facts) -> dict[int, float]:
+    """Return the mean held-out loss of each round that a peer has scored.
+
+    Members score different rounds on different texts, so the mean of one round's own scores would jump between their
+    levels. Each peer of a round therefore counts with its latest score.
+    """
+    latest: dict[str, float] = {}
+    means: dict[int, float] = {}
+    for number in sorted(facts.rounds):
+        reports = facts.rounds[number].figures
+        new_losses = {peer: figures.held_out for peer, figures in reports.items() if figures.held_out is not None}
+        latest |= new_losses
+        if new_losses:
+            means[number] = fmean(latest[peer] for peer in reports if peer in latest)
+    return means
 
 
 def _with_record(row: RoundRow, record: RecordSeen) -> RoundRow:

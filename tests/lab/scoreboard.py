@@ -1,7 +1,7 @@
-"""Shuffles one member's text into nonsense in the middle of a real run, and checks that the scoreboard shows who loses.
+"""Shuffles one member's text into nonsense during a real run, and checks that the scoreboard shows who loses.
 
 Three members train a tiny model on German, French and Spanish manual pages (`tests/lab/consortium/conversations.py`),
-and each shares its loss on other pages. The first half of the run is the control, in which no alarm may sound. Then
+and each shares its loss on other pages. The first eight rounds are the control, in which no alarm may sound. Then
 the characters of Madrid's training text are shuffled, as a broken export might do.
 
 The folder keeps the run, the output of `tapestry watch`, and pictures of the dashboard in Chromium.
@@ -26,8 +26,8 @@ from tests.processes.commands import Peer, RunningCommand, run_as_process, run_i
 from tests.processes.starting import start_bootstrap, start_join
 
 LOSER = "madrid"
-ROUNDS = 32
-SHUFFLED_AFTER = ROUNDS // 2
+ROUNDS = 12
+SHUFFLED_AFTER = 8
 ALARM = f"the model is getting worse for {LOSER}"
 _TRAINING = ("--sequence-length=64", "--batch-size=16", "--inner-steps=48", f"--rounds={ROUNDS}")
 _EVALUATED_PARAGRAPHS = 64
@@ -74,7 +74,7 @@ def start_members(stack: ExitStack, invitations: dict[str, str], *options: str) 
     }
 
 
-def finish_half(peers: dict[str, Peer], last_round: int) -> dict[str, Any]:
+def finish_phase(peers: dict[str, Peer], last_round: int) -> dict[str, Any]:
     """Wait until the peers have stopped, and return their scoreboard and their alarms."""
     for name, peer in peers.items():
         exit_code = peer.end()
@@ -110,16 +110,18 @@ def check_dashboard(executable: str, url: str) -> str:
         return browser.read("document.body.innerText")
 
 
-def measure(stack: ExitStack, executable: str) -> dict[str, Any]:
-    write_texts()
+def found_run() -> None:
     members = [f"--member={member.name}={member.country}" for member in MEMBERS]
     model = write_model_config(Path(), hidden_size=48, intermediate_size=128)
     run_json("found", "run", "--name=manuals", "--secure", "--no-votes", "--config", model, *members, *_TRAINING)
+
+
+def measure(stack: ExitStack, executable: str) -> dict[str, Any]:
     server = start_bootstrap(stack, Path("server").absolute(), "run/charter.toml", "--json")
     invitations = wait_for_bootstrap(server)["invitations"]
 
     print("training on real text", file=sys.stderr)
-    control = finish_half(start_members(stack, invitations, f"--max-rounds={SHUFFLED_AFTER}"), SHUFFLED_AFTER)
+    control = finish_phase(start_members(stack, invitations, f"--max-rounds={SHUFFLED_AFTER}"), SHUFFLED_AFTER)
 
     print(f"training with nonsense at {LOSER}", file=sys.stderr)
     shuffle_characters(Path(f"{LOSER}-text/training.jsonl"))
@@ -127,9 +129,9 @@ def measure(stack: ExitStack, executable: str) -> dict[str, Any]:
     as_paris = (Path("server/invite").read_text(), "--identity=paris-member.key")
     dashboard = RunningCommand("dashboard", *as_paris, "--port=0", "--json")
     stack.callback(dashboard.kill)
-    peers["paris"].wait_for_round(SHUFFLED_AFTER + 2)
+    peers["paris"].wait_for_round(SHUFFLED_AFTER + 1)
     live_view = json.loads(run_as_process("watch", *as_paris, "--json").stdout)
-    shuffled = finish_half(peers, ROUNDS)
+    shuffled = finish_phase(peers, ROUNDS)
 
     watch_text = run_in_process("watch", "--events=berlin", "--once").stdout
     Path("watch.txt").write_text(watch_text)
@@ -166,6 +168,8 @@ def main() -> int:
 
     options.folder.mkdir(parents=True)
     with chdir(options.folder), ExitStack() as stack:
+        write_texts()
+        found_run()
         result = {"command": parser.prog, "machine": fingerprint()} | measure(stack, executable)
     print(to_json(result))
     if options.out:

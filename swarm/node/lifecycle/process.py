@@ -143,7 +143,7 @@ class Node:
         """The open proposals, once the engine has started. A volunteer sees none."""
         self._scores = OwnScores(config, self._sink)
         # The loss on the run's shared text is the same for all members, and is in the records already.
-        self._score_release = None if config.corpora_bytes else ScoreRelease(self._state, self._sink)
+        self._score_release = None if config.corpora_bytes else ScoreRelease(config, self._sink)
         self._withdrawals = WithdrawalGuard(config, lambda: self._current_run().rules)
         self._services = Services(config, self._ledger, self._note)
         # `dp` holds the settings for differential privacy, if this peer trains with it.

@@ -5,10 +5,12 @@ from pathlib import Path
 
 from swarm import events
 from swarm.governance.scoreboard import find_score_fault
+from swarm.node.lifecycle.config import NodeConfig
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.permit import Denied
 from swarm.sovereignty.reasons import Reason
 from swarm.sovereignty.score_rules import ScoreSource, ScoreTitle
+from swarm.sovereignty.sessions import read_sessions
 from swarm.sovereignty.withdrawn import count_withdrawals
 from swarm.storage.scores import Series, read_scores
 
@@ -16,16 +18,25 @@ from swarm.storage.scores import Series, read_scores
 class ScoreRelease:
     """The source of one peer's score reports. Pass every event of its node to `see`."""
 
-    def __init__(self, state: Path, sink: events.Sink) -> None:
-        self._state = state
+    def __init__(self, config: NodeConfig, sink: events.Sink) -> None:
+        """Read the state folder, before the node has recorded its new session there."""
+        self._state = Path(config.state)
         self._sink = sink
-        self._has_withdrawals = count_withdrawals(state) > 0
+        self._withdrawals = count_withdrawals(self._state)
         self._measured: set[ScoreSource] = set()
         """The scores that the trainer has measured since this node started."""
+        self._first_round: int | None = None
+        self._has_measured_all = False
         self._withheld: set[events.ScoreWithheld] = set()
         self._is_trainer_ready = False
-        self.has_changed = self._has_withdrawals
+        self.has_changed = False
         """Whether `release` may have a new result."""
+
+        sessions = read_sessions(self._state)
+        has_new_policy = config.has_trainer and bool(sessions) and sessions[-1].policy != config.policy
+        has_new_withdrawal = self._withdrawals > 0 and not self._current_series()
+        self.is_earlier_report_void = has_new_policy or has_new_withdrawal
+        """Whether the last start's scores must be taken back at once, even if the trainer never gets ready."""
 
     def see(self, event: events.AnyEvent) -> None:
         match event:
@@ -35,6 +46,10 @@ class ScoreRelease:
                 self.has_changed = True
             case events.BaseScored():
                 self._measured.add(_source_of(event))
+                if self._first_round is None:
+                    self._first_round = event.round
+                # A trainer makes all its scores for its first base, before any for a second one.
+                self._has_measured_all |= event.round != self._first_round
                 self.has_changed = True
             case events.ChainSwitched():
                 self.review()
@@ -43,16 +58,13 @@ class ScoreRelease:
 
     def review(self) -> None:
         """Have the scores released anew, unless that must wait for the trainer."""
-        if self._is_trainer_ready or self._has_withdrawals:
+        if self._is_trainer_ready:
             self.has_changed = True
 
     def release(self, gate: Gate) -> tuple[events.SharedScore, ...]:
         """Return the scores that may leave, once the gate has recorded its decision. Raises `StateError`."""
         self.has_changed = False
-        stored = read_scores(self._state)
-        if self._has_withdrawals:
-            # A score from an earlier start may rest on a file that has been withdrawn since.
-            stored = [series for series in stored if _source_of(series.latest) in self._measured]
+        stored = self._current_series()
         # The loss over all data sets comes first, so that it gets the title without a number.
         stored.sort(key=lambda series: bool(series.dataset))
         newest_round = max((series.latest.round for series in stored), default=0)
@@ -72,6 +84,13 @@ class ScoreRelease:
             else:
                 released.append(score)
         return tuple(released)
+
+    def _current_series(self) -> list[Series]:
+        """Return the stored series, except those that end before a withdrawal or that are no longer measured."""
+        stored = [series for series in read_scores(self._state) if series.withdrawals == self._withdrawals]
+        if self._has_measured_all:
+            return [series for series in stored if _source_of(series.latest) in self._measured]
+        return stored
 
     def _report_withheld(self, score: events.BaseScored, denied: Denied) -> None:
         event = events.ScoreWithheld(name=score.name, dataset=score.dataset, code=denied.code, reason=denied.reason)

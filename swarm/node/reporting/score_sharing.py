@@ -33,6 +33,8 @@ from swarm.telemetry.scoreboard import find_alarms
 from swarm.text.escaping import printable
 
 MIN_PAUSE_S = 5.0
+_QUIET_TURNS = 20
+"""After this many turns without news, only one in this many has an exchange, because each lengthens two ledgers."""
 _EXCHANGE_LIMIT_S = 10.0
 _LAST_EXCHANGE_LIMIT_S = 2.0
 _LAST_EXCHANGE_PEERS = 4
@@ -61,6 +63,8 @@ class ScoreSharing:
         with suppress(StateError):  # Other peers supply the reports again.
             self._saved = read_reports(state)
         self.board.merge(self._saved)
+        if own is None or own.is_earlier_report_void:
+            self._publish(())
         self._save()
 
     def see(self, event: events.AnyEvent) -> None:
@@ -70,9 +74,15 @@ class ScoreSharing:
 
     async def keep_sharing(self) -> NoReturn:
         """Periodically exchange reports with one other peer."""
+        serials = self.board.serials
+        quiet_turns = 0
         while True:
             await asyncio.sleep(max(MIN_PAUSE_S, self._ctx.due.pause_s))
-            await self._exchange_with_some(1, _EXCHANGE_LIMIT_S)
+            self._update_own_report()
+            quiet_turns = quiet_turns + 1 if self.board.serials == serials else 0
+            serials = self.board.serials
+            if quiet_turns < _QUIET_TURNS or quiet_turns % _QUIET_TURNS == 0:
+                await self._exchange_with_some(1, _EXCHANGE_LIMIT_S)
             self._save_and_report()
 
     # --- stopping -----------------------------------------------------------------------------------------------------
@@ -119,7 +129,6 @@ class ScoreSharing:
 
     async def _exchange_with_some(self, peers: int, limit_s: float) -> None:
         ctx = self._ctx
-        self._update_own_report()
         holders = find_score_holders(entry for entry in ctx.peer.announced().values() if entry.peer != ctx.me)
         chosen = sample_peers(holders, peers, f"{ctx.me}/{next(self._turns)}")
         await asyncio.gather(*(self._try_exchange(peer, limit_s) for peer in chosen))
@@ -183,11 +192,12 @@ class ScoreSharing:
         await stream.send(wire.ScoresAre(self.board.serials, tuple(held.sealed for held in reports)), permit)
 
     def _merge(self, sender: PeerId, frame: wire.ScoresAre) -> None:
+        own_report = self.board.reports.get(self._ctx.me)
         fault = self.board.merge(frame.reports)
         if fault:
             self._report_fault(sender, fault)
         # After a restore from a backup, the others may hold a report of this peer that it has to replace.
-        if self._own is not None and any(sealed.author == self._ctx.me for sealed in frame.reports):
+        if self._own is not None and self.board.reports.get(self._ctx.me) != own_report:
             self._own.review()
 
     def _report_fault(self, sender: PeerId, fault: str) -> None:
@@ -199,16 +209,19 @@ class ScoreSharing:
     # --- this peer's own report, file and alarms ----------------------------------------------------------------------
 
     def _update_own_report(self) -> None:
-        """Sign a new report if the scores that may leave differ from those in the last one."""
+        """Pass this peer's scores through the gate again, if they have changed or their data has been withdrawn."""
+        gate = self._ctx.peer.gate
+        held = self.board.reports.get(self._ctx.me)
+        must_retract = held is not None and bool(held.report.scores) and gate.has_withdrawn_data
+        if self._own is not None and (self._own.has_changed or must_retract):
+            self._released = None
+            self._publish(self._own.release(gate))
+
+    def _publish(self, scores: tuple[events.SharedScore, ...]) -> None:
+        """Sign a new report, unless the last one has the same scores."""
         peer = self._ctx.peer
         held = self.board.reports.get(self._ctx.me)
         shared = () if held is None else held.report.scores
-        must_retract = bool(shared) and peer.gate.has_withdrawn_data
-        if self._own is None or not (self._own.has_changed or must_retract):
-            return
-
-        self._released = None
-        scores = self._own.release(peer.gate)
         if scores == shared:
             self._released = None if held is None else held.sealed
             return

@@ -155,6 +155,8 @@ class Services:
         """Add an event to the current round's figures, and send them once they are complete."""
         if self._gate is None or self.process is None:
             return
+        if isinstance(event, events.HeldOutLoss) and not self._gate.may_publish_held_out_loss:
+            return
         figures = self._collector.see(unix_s(), event, with_loss=self._gate.may_export_loss)
         if figures is not None:
             self.process.send_figures(figures)

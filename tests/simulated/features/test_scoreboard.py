@@ -26,6 +26,7 @@ from swarm.sovereignty.gate import ActivePolicy
 from swarm.sovereignty.lattice import Restrictions
 from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.permit import Kind
+from swarm.sovereignty.sessions import begin_session
 from swarm.storage.scoreboard import read_scoreboard
 from swarm.telemetry.seen import ScoreboardSeen, Seen
 from swarm.versioning.serialization import CURRENT_RELEASE
@@ -53,8 +54,9 @@ class Member:
         self.state.mkdir(exist_ok=True)
         engine = self.peer.engine
         self.gate = engine.ctx.peer.gate
-        self._scores = OwnScores(NodeConfig(join=(), state=str(self.state)), self.peer.log_event)
-        self._release = ScoreRelease(self.state, self.peer.log_event)
+        config = NodeConfig(join=(), state=str(self.state))
+        self._scores = OwnScores(config, self.peer.log_event)
+        self._release = ScoreRelease(config, self.peer.log_event)
         self.peer.on_event = self._see
         self.sharing = ScoreSharing(engine.ctx, engine.load_record, self.state, self._release)
         engine.score_sharing = self.sharing
@@ -161,6 +163,20 @@ async def test_stored_report_does_not_leave_under_a_stricter_policy() -> None:
     await asyncio.sleep(SPREAD_S)
     assert list(restarted.curves()) == NAMES[1:]
     assert hub.ledger.totals[Kind.SCORES] == 0
+    await sim.finish()
+
+
+@in_virtual_time
+async def test_new_policy_takes_scores_back_even_if_no_trainer_starts() -> None:
+    sim, (hub, second, _) = await start_members()
+    begin_session(second.state, second.ledger, policy="earlier", data=(), isolation="none", owner=NAMES[1], at=0.0)
+    await asyncio.sleep(SPREAD_S)
+    second.task.cancel()
+
+    Member(sim, 1, second.ledger)
+    await asyncio.sleep(SPREAD_S)
+
+    assert list(hub.curves()) == [NAMES[0], NAMES[2]]
     await sim.finish()
 
 

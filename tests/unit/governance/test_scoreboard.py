@@ -79,7 +79,8 @@ def test_report_that_does_not_belong_here_is_ignored(report: wire.Sealed) -> Non
 
 def test_replayed_report_cannot_undo_a_retraction() -> None:
     board = make_board()
-    board.merge([sign(LOSS), sign(serial=2, round=0), sign(LOSS)])
+    for report in (sign(LOSS), sign(serial=2, round=0), sign(LOSS)):
+        board.merge([report])
 
     assert not board.scores()
 

@@ -388,3 +388,15 @@ def test_old_rounds_are_forgotten_by_number_and_not_by_arrival() -> None:
 
     facts = apply(facts, replace(make_record(1), votes=()))
     assert sorted(facts.rounds) == round_numbers[-KEPT_ROUNDS:]
+
+
+def test_mean_held_out_loss_does_not_jump_when_members_score_different_rounds() -> None:
+    logged = [
+        (ADA, events.HeldOutLoss(round=1, loss=2.0)),
+        (BOB, events.HeldOutLoss(round=1, loss=6.0)),
+        (ADA, events.HeldOutLoss(round=2, loss=1.0)),
+        (BOB, events.UpdateReady(round=2, tokens=1, loss=6.0, steps=1)),
+    ]
+    facts = reduce(apply, (LoggedEvent(peer=peer, at=NOW_S, event=event) for peer, event in logged), Facts())
+
+    assert [row.held_out for row in view(facts, NOW_S).rounds] == [4.0, 3.5]
