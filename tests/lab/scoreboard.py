@@ -99,13 +99,14 @@ def check_dashboard(executable: str, url: str) -> str:
     """Check the page in a wide and a narrow window, keep its pictures, and return its text."""
     with chromium.Browser(executable) as browser:
         for width, is_dark in ((WIDE, False), (PHONE, True)):
-            browser.open(url, width, 800, dark=is_dark)
+            browser.open(url, width, 900, dark=is_dark)
             browser.wait_for("document.body.dataset.round")
             chromium.save(browser.picture(), Path(f"dashboard-{width}.png"))
             chromium.save(browser.picture(whole=True), Path(f"dashboard-{width}-whole.png"))
             assert browser.read("document.documentElement.scrollWidth") <= width
             assert not browser.read(checks.cut_off("#scores"))
-            assert not browser.read(checks.CONTRAST)
+            faint_texts = browser.read(checks.CONTRAST)
+            assert not faint_texts, faint_texts
             assert not browser.problems, browser.problems
         return browser.read("document.body.innerText")
 

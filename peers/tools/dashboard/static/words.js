@@ -41,10 +41,10 @@ export function signed(value) {
   return `${value < 0 ? "−" : "+"}${fixed(Math.abs(value))}`;
 }
 
-/** Text that is cut to a number of characters. */
+/** Text that is cut to a number of characters. It keeps its end, since names often differ only there. */
 export function shortened(text, most) {
   const characters = [...text];
-  return characters.length > most ? `${characters.slice(0, most - 1).join("")}…` : text;
+  return characters.length > most ? `${characters.slice(0, most - 4).join("")}…${characters.slice(-3).join("")}` : text;
 }
 
 export function seconds(value) {
