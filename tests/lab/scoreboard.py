@@ -26,10 +26,10 @@ from tests.processes.commands import Peer, RunningCommand, run_as_process, run_i
 from tests.processes.starting import start_bootstrap, start_join
 
 LOSER = "madrid"
-ROUNDS = 12
+ROUNDS = 36
 SHUFFLED_AFTER = 8
 ALARM = f"the model is getting worse for {LOSER}"
-_TRAINING = ("--sequence-length=64", "--batch-size=16", "--inner-steps=48", f"--rounds={ROUNDS}")
+_TRAINING = ("--sequence-length=64", "--batch-size=16", "--inner-steps=48", "--rounds=12")
 _EVALUATED_PARAGRAPHS = 64
 _DATASET = """
 [[dataset]]
@@ -126,7 +126,7 @@ def measure(stack: ExitStack, executable: str) -> dict[str, Any]:
 
     print(f"training with nonsense at {LOSER}", file=sys.stderr)
     shuffle_characters(Path(f"{LOSER}-text/training.jsonl"))
-    peers = start_members(stack, invitations)
+    peers = start_members(stack, invitations, f"--max-rounds={ROUNDS}")
     as_paris = (Path("server/invite").read_text(), "--identity=paris-member.key")
     dashboard = RunningCommand("dashboard", *as_paris, "--port=0", "--json")
     stack.callback(dashboard.kill)
