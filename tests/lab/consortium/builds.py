@@ -108,6 +108,7 @@ def main() -> int:
 
     command = f"python -m tests.lab.consortium.builds --members {' '.join(options.members)}"
     result = {"command": command, "machine": fingerprint(), "model": MODEL}
+    result["commit"] = members[options.members[0]]["commit"]  # a resumed lab may be at a later one
     text = to_json(result | {"run": run, "members": members, "bars": met})
     print(text)
     if out:
