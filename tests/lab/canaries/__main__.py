@@ -1,4 +1,4 @@
-"""Checks that no training text leaks from a real swarm: `make lab NAME=canaries`.
+"""Checks that no text, local parameter or forbidden score leaks from a real swarm: `make lab NAME=canaries`.
 
 A *canary* is a sentence with a random secret in it. Three peers in network namespaces train on text in which each
 canary appears once. Then no secret may be in the nodes' messages before encryption, or in the packets on the wires.
@@ -6,24 +6,33 @@ None may be in any file of a state folder (logs, metrics, ledger, events, checkp
 exported for any tier. The Shared Base must pass the extraction test. Afterwards one node leaks on purpose, and the
 model is trained on the canaries alone: each detector has to notice.
 
-The extraction test is statistical, and fails a clean model in up to 1.8 % of runs. The lab takes about two minutes, and
-needs Linux with root or user namespaces.
+The members also have a local parameter, scores and names that their policies keep at home (`local_secrets.py`). These
+must be in their owner's state folder, and nowhere in what leaves it. The same search has to find the permitted scores.
+
+The extraction test is statistical, and fails a clean model in up to 1.8 % of runs. The lab takes about three minutes,
+and needs Linux with root or user namespaces.
 """
 
+import re
 import sys
 import tempfile
+from collections.abc import Iterator
 from pathlib import Path
 
 from benchmarks.wan.privilege import become_root_of_a_user_namespace
+from peers.models.files import CARD_NAME
 from peers.privacy.extraction import Canary, new_canaries, write_canaries
 from swarm import events
+from swarm.storage.scoreboard import SCOREBOARD_NAME, read_scoreboard
 from tests.lab.canaries.overfit import overfit
 from tests.lab.canaries.search import search
 from tests.lab.canaries.tapped import NAMES, TappedFleet, export_all, read_all_files, start_tapped_fleet
-from tests.processes.commands import run_as_process
+from tests.processes.commands import run_as_process, wait_for
 
 _CANARIES = 9
 _ROUNDS = 5
+_SHARING_MEMBERS = ("ada", "cy")
+_FORBIDDEN_SERIES = {"ada": 2, "bo": 1, "cy": 1}
 
 
 def main() -> None:
@@ -39,12 +48,22 @@ def main() -> None:
                 fleet.start(peer)
             for peer in fleet.peers.values():
                 peer.wait_for(events.RoundCommitted, lambda event: event.round >= _ROUNDS)
+            wait_for("the permitted scores", lambda: all(_has_all_reports(folder / peer) for peer in NAMES))
+            (folder / "exports/watch.txt").write_text(fleet.watch())
             fleet.stop_peers()
             for peer in NAMES:
                 export_all(folder / peer, folder / "exports")
+            # The rounds have gone on meanwhile, but the extraction test is about text that was seen once.
+            model = folder / "exports/model"
+            exported = run_as_process("export", folder / NAMES[0], "--round", _ROUNDS, "--out", model)
+            assert exported.returncode == 0, exported.stderr
+
             check_nothing_leaked(fleet, canaries)
+            for member in NAMES:
+                check_local_secrets_stayed(fleet, member)
+            check_permitted_scores_are_found(fleet, model)
             check_leak_is_noticed(fleet, canaries[-1])
-        check_extraction(folder / NAMES[0] / "shared-base", file, canaries)
+        check_extraction(model, file, canaries)
     print("canaries: all is as it should be")
 
 
@@ -68,6 +87,62 @@ def check_nothing_leaked(fleet: TappedFleet, canaries: tuple[Canary, ...]) -> No
         assert len(data) > 100_000, (host, len(data), findings)
         assert not findings, (host, len(data), findings)
         _report(f"wire of host {host}: nothing in {len(data):,} bytes")
+
+
+def check_local_secrets_stayed(fleet: TappedFleet, member: str) -> None:
+    """Checks that a member has its local parameter, forbidden scores and secret names, and that none has left."""
+    state = fleet.folder / member
+    texts = fleet.local_secrets.names_and_parameters(member)
+    numbers = fleet.local_secrets.forbidden_numbers(state)
+    assert len(fleet.local_secrets.forbidden_series(state)) == _FORBIDDEN_SERIES[member], member
+
+    secrets = [*texts, *numbers]
+    at_home = {finding.secret for _, data in read_all_files(state) for finding in search(data, secrets)}
+    assert at_home == set(secrets), f"the search misses {set(secrets) - at_home} in the folder of {member}"
+
+    searched_bytes = 0
+    for name, data in _read_outside(fleet, member):
+        findings = search(data, secrets)
+        assert not findings, f"a secret of {member} is in {name}: {findings}"
+        searched_bytes += len(data)
+    _report(
+        f"{member}: {len(numbers)} forbidden scores and {len(texts)} secret names or local parameters are at home, "
+        f"and not in {searched_bytes:,} bytes outside"
+    )
+
+
+def _read_outside(fleet: TappedFleet, member: str) -> Iterator[tuple[str, bytes]]:
+    """Yield all that a member has sent or exported for others, all that the others have, and all packets."""
+    yield f"{member}/tap.bin", (fleet.folder / member / "tap.bin").read_bytes()
+    others = [name for name in NAMES if name != member]
+    for place in (*others, "bootstrap", "exports"):
+        for name, data in read_all_files(fleet.folder / place):
+            if not name.startswith(f"{member}-private"):  # that tier is for the owner, and names its data sets
+                yield f"{place}/{name}", data
+    for host in range(1 + len(NAMES)):
+        yield f"the wire of host {host}", fleet.wire(host).read_bytes()
+
+
+def check_permitted_scores_are_found(fleet: TappedFleet, model: Path) -> None:
+    """The positive control: a permitted score is in its node's messages, at every member, and in the model card."""
+    for member in _SHARING_MEMBERS:
+        (series,) = fleet.local_secrets.permitted_series(fleet.folder / member)
+        _, first_score = series.curve[0]
+        for path in (f"{member}/tap.bin", *(f"{name}/{SCOREBOARD_NAME}" for name in NAMES)):
+            assert search((fleet.folder / path).read_bytes(), [first_score]), f"{member}'s score is not in {path}"
+        _report(f"{member}: its permitted score is found in what it sent, and on all scoreboards")
+
+    # A card rounds its scores, so the search cannot see them there.
+    members_in_card = re.findall(r"^\| `(\w+)`", (model / CARD_NAME).read_text(), flags=re.MULTILINE)
+    scoreboard = read_scoreboard(fleet.folder / NAMES[0])
+    assert [entry.member for entry in scoreboard] == list(_SHARING_MEMBERS), scoreboard
+    started_in_time = [entry.member for entry in scoreboard if entry.scores[0].start_round <= _ROUNDS]
+    assert members_in_card == started_in_time, members_in_card
+    _report(f"the model card has one score each of {members_in_card}")
+
+
+def _has_all_reports(state: Path) -> bool:
+    return {entry.member for entry in read_scoreboard(state)}.issuperset(_SHARING_MEMBERS)
 
 
 def check_leak_is_noticed(fleet: TappedFleet, canary: Canary) -> None:

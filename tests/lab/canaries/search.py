@@ -4,6 +4,9 @@ Looked for: the secret itself, UTF-16 in both byte orders, hex, base64 in its th
 and its bytes as token ids in int16, int32 and int64 of both byte orders. The same again inside every zlib, gzip and
 zstd stream that begins anywhere, and inside every base64 run, nested up to three deep. Not found: secrets that were
 encrypted, permuted, cut into pieces, or compressed without a header.
+
+A secret number is looked for as a float64 in both byte orders, as a msgpack float32, and by its first ten digits. A
+number that was rounded further cannot be told from chance.
 """
 
 import base64
@@ -17,6 +20,7 @@ from dataclasses import dataclass
 import pyarrow
 
 _DEPTH = 3
+_DECIMAL_CHARACTERS = 11
 _MAX_PLAIN_BYTES = 64 * 1024 * 1024
 _PIECE_BYTES = 4096
 _STREAMS = re.compile(rb"\x1f\x8b\x08|\x78[\x01\x5e\x9c\xda]|\x28\xb5\x2f\xfd", re.DOTALL)
@@ -28,15 +32,17 @@ _ZSTD = b"\x28\xb5\x2f\xfd"
 class Finding:
     """A secret in the open."""
 
-    secret: str
+    secret: str | float
     encoding: str
     """Outermost container first, such as "gzip > base64"."""
     offset: int
     """Where the secret, or its outermost container, begins."""
 
 
-def encodings(secret: str) -> Mapping[str, bytes]:
+def encodings(secret: str | float) -> Mapping[str, bytes]:
     """The secret's bytes in each encoding, by its name."""
+    if not isinstance(secret, str):
+        return _number_encodings(secret)
     plain = secret.encode()
     encoded = {
         "raw": plain,
@@ -55,13 +61,25 @@ def encodings(secret: str) -> Mapping[str, bytes]:
     return encoded
 
 
-def search(data: bytes, secrets: Sequence[str]) -> list[Finding]:
+def _number_encodings(number: float) -> Mapping[str, bytes]:
+    encoded = {
+        "float64 BE": struct.pack(">d", number),
+        "float64 LE": struct.pack("<d", number),
+        "msgpack float32": b"\xca" + struct.pack(">f", number),
+    }
+    decimal = repr(number).encode()
+    if len(decimal) >= _DECIMAL_CHARACTERS:
+        encoded["decimal"] = decimal[:_DECIMAL_CHARACTERS]
+    return encoded
+
+
+def search(data: bytes, secrets: Sequence[str | float]) -> list[Finding]:
     """Every secret in `data`, once for each encoding and place of its outermost container."""
     needles = [(secret, name, needle) for secret in secrets for name, needle in encodings(secret).items()]
     return list(dict.fromkeys(_search(data, needles, _DEPTH)))
 
 
-def _search(data: bytes, needles: Sequence[tuple[str, str, bytes]], depth: int) -> Iterator[Finding]:
+def _search(data: bytes, needles: Sequence[tuple[str | float, str, bytes]], depth: int) -> Iterator[Finding]:
     for secret, name, needle in needles:
         at = data.find(needle)
         if at >= 0:

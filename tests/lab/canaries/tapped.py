@@ -17,6 +17,7 @@ from peers.privacy.extraction import Canary, new_canaries
 from swarm.charter.manifest import Training
 from swarm.identity.key import Identity
 from tests.lab.canaries import sniff, tap
+from tests.lab.canaries.local_secrets import LocalSecrets
 from tests.processes.commands import Peer, RunningCommand, run_as_process, wait_for
 from tests.processes.credentials import TINY_MODEL, Credentials
 
@@ -26,6 +27,8 @@ NAMES = ("ada", "bo", "cy")
 """Hosts 1 to 3; the bootstrap node is host 0."""
 _WITH_ROWS = "bo"
 """The peer with its text in JSON lines, which its trainer turns into text."""
+_WITH_OWN_LOOP = "cy"
+_MODEL = {**TINY_MODEL, "hidden_size": 64, "max_position_embeddings": 128}
 TOPOLOGY = Topology(hosts=tuple(Host(rate_bps=200_000_000) for _ in range(4)), round_trip_s=0.01)
 TRAINING = Training(inner_steps=20, batch_size=4, sequence_length=96)
 _DECOYS = 700
@@ -37,10 +40,11 @@ class TappedFleet:
 
     def __init__(self, network: Lab, folder: Path, canaries: tuple[Canary, ...]) -> None:
         self.folder = folder
+        self.local_secrets = LocalSecrets()
         self._lab = network
         self._credentials = Credentials(
             folder / "credentials",
-            model={**TINY_MODEL, "hidden_size": 64, "max_position_embeddings": 128},
+            model=_MODEL,
             training=TRAINING,
         )
         self._site = folder / "site-packages"  # the node's sandbox lets it read a folder of that name
@@ -51,6 +55,7 @@ class TappedFleet:
             self._plant(data / "text.txt", [canary.text for canary in canaries[number :: len(NAMES)]])
             if name == _WITH_ROWS:
                 _as_rows(data)
+            self.local_secrets.plant(name, data)
         self.listeners = [self._listen(host) for host in range(len(TOPOLOGY.hosts))]
         node = Identity.load(self._credentials.bootstrap_key).peer_id
         self._join = f"/ip4/{host_outer(0)}/tcp/{_PORT}/p2p/{node}"
@@ -76,9 +81,21 @@ class TappedFleet:
         if leak:
             variables += [f"TAPESTRY_TEST_LEAK={leak}", f"TAPESTRY_TEST_LEAK_TO={host_network(host)[1]}"]
         command = self._command(host, "env", *variables, sys.executable, "-m", "peers")
-        argv = [*self._credentials.of(name).options(), "--join", self._join, "--listen", _LISTEN]
+        credentials = self._credentials.of(name)
+        argv = [*credentials.options(), "--join", self._join, "--listen", _LISTEN, "--archive"]
+        if name == _WITH_OWN_LOOP:
+            argv += ["--trainer", self.local_secrets.prepare_own_loop(credentials.data, _MODEL, TRAINING)]
         self.peers[name] = Peer(self.folder / name, *argv, command=command)
         return self.peers[name]
+
+    def watch(self) -> str:
+        """Look at the run as a member's observer, so that the peers also send their summaries, and return the text."""
+        key = self._credentials.folder / "observer.key"
+        self._credentials.members[NAMES[0]].save(key)
+        command = self._command(0, sys.executable, "-m", "peers")
+        observer = RunningCommand("watch", self._join, "--identity", key, "--once", command=command)
+        assert observer.end() == 0, observer.stderr
+        return observer.stdout
 
     def wire(self, host: int) -> Path:
         """Every packet that this host saw."""

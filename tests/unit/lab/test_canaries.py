@@ -8,6 +8,7 @@ import gzip
 import random
 import zlib
 
+import msgspec
 import pyarrow
 import pytest
 
@@ -51,6 +52,14 @@ def test_base64_is_found_at_every_alignment(offset: int) -> None:
 @pytest.mark.parametrize("compression", COMPRESSED_TEXTS)
 def test_a_secret_inside_compressed_data_is_found(compression: str) -> None:
     assert search(NOISE + COMPRESSED_TEXTS[compression] + NOISE, [SECRET])
+
+
+def test_a_score_is_found_in_msgpack_and_json_but_a_similar_one_is_not() -> None:
+    score = 22 / 7
+
+    assert search(NOISE + msgspec.msgpack.encode([score]), [score])
+    assert search(NOISE + msgspec.json.encode([score]), [score])
+    assert search(msgspec.json.encode([score + 1e-6]), [score]) == []
 
 
 def test_nothing_is_found_in_noise() -> None:
