@@ -23,7 +23,7 @@ from swarm.text.escaping import printable
 CHARTER_COPY = "tapestry-charter.toml"
 """The file with the signed charter in an export. Under its usual name, it would make the export a state folder."""
 _SCORES_HEADING = "## Members' scores"
-_LOSS_NAME = re.compile(r"[a-z-]+ loss")
+_LOSS_NAME = re.compile(r"[a-z-]+ loss( [0-9]+)?")
 _REPOSITORY = re.compile(r"\w[\w.-]*(/\w[\w.-]*)?", re.ASCII)
 _HUB_LICENCE = re.compile(r"[a-z0-9][a-z0-9.+_-]*")
 
