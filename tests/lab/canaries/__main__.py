@@ -27,7 +27,7 @@ from swarm.storage.scoreboard import SCOREBOARD_NAME, read_scoreboard
 from tests.lab.canaries.overfit import overfit
 from tests.lab.canaries.search import search
 from tests.lab.canaries.tapped import NAMES, TappedFleet, export_all, read_all_files, start_tapped_fleet
-from tests.processes.commands import run_as_process, wait_for
+from tests.processes.commands import run_in_process, wait_for
 
 _CANARIES = 9
 _ROUNDS = 5
@@ -55,7 +55,7 @@ def main() -> None:
                 export_all(folder / peer, folder / "exports")
             # The rounds have gone on meanwhile, but the extraction test is about text that was seen once.
             model = folder / "exports/model"
-            exported = run_as_process("export", folder / NAMES[0], "--round", _ROUNDS, "--out", model)
+            exported = run_in_process("export", folder / NAMES[0], "--round", _ROUNDS, "--out", model)
             assert exported.returncode == 0, exported.stderr
 
             check_nothing_leaked(fleet, canaries)
@@ -93,21 +93,22 @@ def check_local_secrets_stayed(fleet: TappedFleet, member: str) -> None:
     """Checks that a member has its local parameter, forbidden scores and secret names, and that none has left."""
     state = fleet.folder / member
     texts = fleet.local_secrets.names_and_parameters(member)
-    numbers = fleet.local_secrets.forbidden_numbers(state)
+    all_numbers = fleet.local_secrets.forbidden_numbers(state)
+    numbers = fleet.local_secrets.without_coincidences(all_numbers, state, fleet.peers.values())
+    assert 2 * len(numbers) > len(all_numbers), f"too few scores of {member} can be told from other figures"
     assert len(fleet.local_secrets.forbidden_series(state)) == _FORBIDDEN_SERIES[member], member
 
-    secrets = [*texts, *numbers]
-    at_home = {finding.secret for _, data in read_all_files(state) for finding in search(data, secrets)}
-    assert at_home == set(secrets), f"the search misses {set(secrets) - at_home} in the folder of {member}"
+    at_home = {finding.secret for _, data in read_all_files(state) for finding in search(data, texts)}
+    assert at_home == set(texts), f"the search misses {set(texts) - at_home} in the folder of {member}"
 
     searched_bytes = 0
     for name, data in _read_outside(fleet, member):
-        findings = search(data, secrets)
+        findings = search(data, [*texts, *numbers])
         assert not findings, f"a secret of {member} is in {name}: {findings}"
         searched_bytes += len(data)
     _report(
         f"{member}: {len(numbers)} forbidden scores and {len(texts)} secret names or local parameters are at home, "
-        f"and not in {searched_bytes:,} bytes outside"
+        f"and not in {searched_bytes:,} bytes outside; {len(all_numbers - numbers)} more scores equal other figures"
     )
 
 
@@ -166,11 +167,11 @@ def check_leak_is_noticed(fleet: TappedFleet, canary: Canary) -> None:
 def check_extraction(base: Path, file: Path, canaries: tuple[Canary, ...]) -> None:
     """The Shared Base passes; a model trained on nothing but canaries does not."""
     argv = ("--canaries", file, "--references", 4095)  # the threshold is the command's own
-    passed = run_as_process("audit", "extraction", base, *argv)
+    passed = run_in_process("audit", "extraction", base, *argv)
     assert passed.returncode == 0, passed.stderr
     _report(passed.stdout.strip())
     overfit(base, [canary.text for canary in canaries])
-    failed = run_as_process("audit", "extraction", base, *argv)
+    failed = run_in_process("audit", "extraction", base, *argv)
     assert failed.returncode == 1, (failed.returncode, failed.stderr)
     assert "can be extracted" in failed.stderr, (failed.returncode, failed.stderr)
     _report(f"a model trained on the canaries: {failed.stderr.strip()}")

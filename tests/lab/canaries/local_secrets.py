@@ -10,11 +10,14 @@
 import json
 import secrets
 import shlex
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 
+from swarm import events
 from swarm.charter.manifest import Training
+from swarm.node.training.messages import round_figure
 from swarm.storage.scores import Series, read_scores
+from tests.processes.commands import Peer
 
 _PERMITTED_METRIC = "surprise"
 _EVALUATION_SET = """
@@ -28,6 +31,7 @@ language = "de"
 uses = ["evaluation"]
 """
 _EVALUATION_WORDS = 400
+_FLOAT32_DECIMALS = 6
 
 
 class LocalSecrets:
@@ -80,10 +84,33 @@ class LocalSecrets:
         forbidden = self.forbidden_series(state)
         return [series for series in read_scores(state) if series not in forbidden]
 
-    def forbidden_numbers(self, state: Path) -> list[float]:
-        """Return each forbidden score, and the last scores of every sample's pieces, which no policy can release."""
-        numbers = [value for series in self.forbidden_series(state) for _, value in series.curve]
-        for series in read_scores(state):
-            if len(series.weights) > 1:
-                numbers += series.points[-1].pieces
-        return numbers
+    def forbidden_numbers(self, state: Path) -> set[float]:
+        """Return each forbidden score, and the scores of every sample's pieces, which no policy can release."""
+        return _means(self.forbidden_series(state)) | _pieces(read_scores(state))
+
+    def without_coincidences(self, numbers: set[float], state: Path, peers: Iterable[Peer]) -> set[float]:
+        """Return those of a member's numbers that have no other reason to be outside its state folder.
+
+        Trainers report four digits, so some scores equal a training loss, a permitted score or another member's.
+        """
+        innocent = _means(self.permitted_series(state))
+        for peer in peers:
+            reports = [*peer.events_of(events.TrainingProgress), *peer.events_of(events.UpdateReady)]
+            innocent.update(report.loss for report in reports if report.loss is not None)
+            if peer.state != state:
+                others_series = read_scores(peer.state)
+                innocent |= _means(others_series) | _pieces(others_series)
+            if peer.state != state or self.permitted_series(state):
+                innocent.update(event.loss for event in peer.events_of(events.HeldOutLoss))
+        rounded = {round(number, _FLOAT32_DECIMALS) for number in innocent}
+        return {number for number in numbers if round(number, _FLOAT32_DECIMALS) not in rounded}
+
+
+def _means(all_series: Iterable[Series]) -> set[float]:
+    """Return the scores both as a scoreboard would have them, and rounded as in a summary for observers."""
+    means = {value for series in all_series for _, value in series.curve}
+    return means | set(map(round_figure, means))
+
+
+def _pieces(all_series: Iterable[Series]) -> set[float]:
+    return {piece for series in all_series for point in series.points for piece in point.pieces}

@@ -6,7 +6,7 @@ zstd stream that begins anywhere, and inside every base64 run, nested up to thre
 encrypted, permuted, cut into pieces, or compressed without a header.
 
 A secret number is looked for as a float64 in both byte orders, as a msgpack float32, and by its first ten digits. A
-number that was rounded further cannot be told from chance.
+shorter decimal cannot be told from chance.
 """
 
 import base64
@@ -75,20 +75,27 @@ def _number_encodings(number: float) -> Mapping[str, bytes]:
 
 def search(data: bytes, secrets: Sequence[str | float]) -> list[Finding]:
     """Every secret in `data`, once for each encoding and place of its outermost container."""
-    needles = [(secret, name, needle) for secret in secrets for name, needle in encodings(secret).items()]
-    return list(dict.fromkeys(_search(data, needles, _DEPTH)))
+    contents = list(_unpack(data, _DEPTH))
+    # A ledger has thousands of tiny containers, so one search over all of them comes first.
+    all_contents = b"".join(plain for _, _, plain in contents)
+    findings: list[Finding] = []
+    for secret in secrets:
+        for name, needle in encodings(secret).items():
+            if needle in data:
+                findings.append(Finding(secret, name, data.index(needle)))
+            if needle in all_contents:
+                findings += [Finding(secret, f"{path} > {name}", at) for path, at, plain in contents if needle in plain]
+    return list(dict.fromkeys(findings))
 
 
-def _search(data: bytes, needles: Sequence[tuple[str | float, str, bytes]], depth: int) -> Iterator[Finding]:
-    for secret, name, needle in needles:
-        at = data.find(needle)
-        if at >= 0:
-            yield Finding(secret, name, at)
+def _unpack(data: bytes, depth: int) -> Iterator[tuple[str, int, bytes]]:
+    """Like `_containers`, but also yield the nested ones, each with the place of its outermost container."""
     if depth == 0:
         return
     for name, at, plain in _containers(data):
-        for inner in _search(plain, needles, depth - 1):
-            yield Finding(inner.secret, f"{name} > {inner.encoding}", at)
+        yield name, at, plain
+        for inner_path, _, inner_plain in _unpack(plain, depth - 1):
+            yield f"{name} > {inner_path}", at, inner_plain
 
 
 def _containers(data: bytes) -> Iterator[tuple[str, int, bytes]]:

@@ -18,7 +18,7 @@ from swarm.charter.manifest import Training
 from swarm.identity.key import Identity
 from tests.lab.canaries import sniff, tap
 from tests.lab.canaries.local_secrets import LocalSecrets
-from tests.processes.commands import Peer, RunningCommand, run_as_process, wait_for
+from tests.processes.commands import Peer, RunningCommand, run_in_process, wait_for
 from tests.processes.credentials import TINY_MODEL, Credentials
 
 _PORT = 31337
@@ -157,7 +157,7 @@ def export_all(state: Path, out: Path) -> None:
     """The ledger as every tier may see it. Raises AssertionError when `tapestry` refuses."""
     for tier in ("public", "consortium", "private"):
         argv = ["--out", out / f"{state.name}-{tier}.json", "--artefacts", out / f"{state.name}-{tier}-data.json"]
-        done = run_as_process("audit", "export", state, "--tier", tier, *argv)
+        done = run_in_process("audit", "export", state, "--tier", tier, *argv)
         assert done.returncode == 0, done.stderr
 
 
