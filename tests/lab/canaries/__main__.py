@@ -108,7 +108,7 @@ def check_local_secrets_stayed(fleet: TappedFleet, member: str) -> None:
         searched_bytes += len(data)
     _report(
         f"{member}: {len(numbers)} forbidden scores and {len(texts)} secret names or local parameters are at home, "
-        f"and not in {searched_bytes:,} bytes outside; {len(all_numbers - numbers)} more scores equal other figures"
+        f"and not in {searched_bytes:,} bytes outside; {len(all_numbers - numbers)} more could match by chance"
     )
 
 

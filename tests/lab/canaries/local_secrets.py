@@ -103,7 +103,9 @@ class LocalSecrets:
             if peer.state != state or self.permitted_series(state):
                 innocent.update(event.loss for event in peer.events_of(events.HeldOutLoss))
         rounded = {round(number, _FLOAT32_DECIMALS) for number in innocent}
-        return {number for number in numbers if round(number, _FLOAT32_DECIMALS) not in rounded}
+        # The float 5.5 is two bytes followed by zeros, which turn up in packet headers by chance.
+        distinctive = {number for number in numbers if not (256 * number).is_integer()}
+        return {number for number in distinctive if round(number, _FLOAT32_DECIMALS) not in rounded}
 
 
 def _means(all_series: Iterable[Series]) -> set[float]:
