@@ -24,6 +24,7 @@ CHARTER_COPY = "tapestry-charter.toml"
 """The file with the signed charter in an export. Under its usual name, it would make the export a state folder."""
 _SCORES_HEADING = "## Members' scores"
 _LOSS_NAME = re.compile(r"[a-z-]+ loss( [0-9]+)?")
+"""Matches the names that nodes give to losses, which need no escaping."""
 _REPOSITORY = re.compile(r"\w[\w.-]*(/\w[\w.-]*)?", re.ASCII)
 _HUB_LICENCE = re.compile(r"[a-z0-9][a-z0-9.+_-]*")
 
@@ -164,7 +165,7 @@ def _data_section(charter: Charter) -> list[str]:
 def _scores_section(scoreboard: Sequence[PeerScores], round_number: int) -> list[str]:
     """Return the table of the scores up to a round, or no lines if there are none."""
     rows = [
-        _score_row(entry.member, score, round_number)
+        _score_row(_label_of(entry, scoreboard), score, round_number)
         for entry in scoreboard
         for score in entry.scores
         if score.start_round <= round_number
@@ -184,6 +185,12 @@ def _scores_section(scoreboard: Sequence[PeerScores], round_number: int) -> list
         *sorted(rows),
         "",
     ]
+
+
+def _label_of(entry: PeerScores, scoreboard: Sequence[PeerScores]) -> str:
+    """Return a member's name, with the end of the peer's id if the member has several peers."""
+    has_other_peers = any(other.member == entry.member and other.peer != entry.peer for other in scoreboard)
+    return f"{entry.member}/{entry.peer[-6:]}" if has_other_peers else entry.member
 
 
 def _score_row(member: str, score: SharedScore, round_number: int) -> str:

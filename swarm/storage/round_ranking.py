@@ -5,89 +5,101 @@ A member's *gain* is the mean of those changes, and a round replaces the best on
 Scores are self-reported. With the median, fewer than half of the members cannot overrule the others, however large or
 numerous their scores are.
 
-A round is *complete* once all members have scored it, and only complete rounds are compared.
+Members also score different rounds, so curves are interpolated. A round is compared once all curves have reached it.
 """
 
-from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from bisect import bisect_left
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import pairwise
 from statistics import fmean, median
 
-MAX_MISSED_ROUNDS = 8
-"""A member is no longer waited for once it has missed more of the others' scored rounds in a row."""
+MIN_SILENT_ROUNDS = 64
+"""A member is waited for this long, or for `_SILENT_INTERVALS` of its own intervals between scores if that is more."""
+_SILENT_INTERVALS = 4
+_MAX_INTERVAL_RATIO = 16
+"""A member's interval counts as at most this many times the median one, so that no member can delay the choice long."""
 
-ScoresByMember = dict[str, dict[str, float]]
-"""One round's scores by member, and then by a key that names the series and its sample. Lower is always better."""
-ScoreTable = Mapping[int, ScoresByMember]
-"""The scores of each round."""
+Curve = Sequence[tuple[int, float]]
+"""Rounds in rising order with their scores, of which the lowest is the best."""
+CurvesByMember = Mapping[str, Sequence[Curve]]
 
 
-def complete_rounds(table: ScoreTable) -> list[int]:
-    """Return the rounds that all members have scored, oldest first.
+def scored_rounds(curves: CurvesByMember) -> list[int]:
+    """Return the rounds that anybody has scored, oldest first."""
+    return sorted({number for of_member in curves.values() for curve in of_member for number, _ in curve})
 
-    A member counts from its first score on. So that no minority can block the choice by leaving or by keeping silent,
-    half of the members suffice once the others have missed more than `MAX_MISSED_ROUNDS` of their rounds.
+
+def last_common_round(curves: CurvesByMember, now: int) -> int | None:
+    """Return the last round that all members have reached, except those who are silent by round `now`.
+
+    Return None if all are silent.
     """
-    members: set[str] = set()
-    missed_rounds: dict[str, int] = defaultdict(int)
-    complete: list[int] = []
-    for number in sorted(table):
-        scorers = table[number].keys()
-        members.update(scorers)
-        if 2 * len(scorers) < len(members):
-            continue
-        for member in members:
-            missed_rounds[member] = 0 if member in scorers else missed_rounds[member] + 1
-        if all(missed_rounds[member] > MAX_MISSED_ROUNDS for member in members - scorers):
-            complete.append(number)
-    return complete
+    if not curves:
+        return None
+    newest = [max(of_member, key=lambda curve: curve[-1][0]) for of_member in curves.values()]
+    max_interval = _MAX_INTERVAL_RATIO * median(map(_interval_of, newest))
+
+    reached: list[int] = []
+    for curve in newest:
+        last_round, _ = curve[-1]
+        interval = min(_interval_of(curve), max_interval)
+        if now - last_round <= max(MIN_SILENT_ROUNDS, _SILENT_INTERVALS * interval):
+            reached.append(last_round)
+    return min(reached, default=None)
 
 
-def awaited_rounds(table: ScoreTable) -> list[int]:
-    """Return the scored rounds that late scores may still complete, oldest first."""
-    last_complete = max(complete_rounds(table), default=-1)
-    later_scorers: set[str] = set()
-    awaited: list[int] = []
-    for number in sorted(table, reverse=True):
-        # A member that has gone on to a later round never returns to one that it has skipped.
-        if number > last_complete and later_scorers.issubset(table[number]):
-            awaited.append(number)
-        later_scorers.update(table[number])
-    return sorted(awaited)
-
-
-def gains_by_member(table: ScoreTable, round_number: int, *, over: int) -> dict[str, float]:
+def gains_by_member(curves: CurvesByMember, round_number: int, *, over: int) -> dict[str, float]:
     """Return how much better a round is than another one, as a share, for each member that can compare them."""
     gains: dict[str, float] = {}
-    for member, scores in table[round_number].items():
-        changes = _relative_gains(scores, table[over].get(member, {}))
-        if changes:
-            gains[member] = fmean(changes)
+    for member, of_member in curves.items():
+        spanning = [curve for curve in of_member if _spans(curve, round_number) and _spans(curve, over)]
+        if spanning:
+            gains[member] = fmean(_relative_gain(curve, round_number, over) for curve in spanning)
     return gains
 
 
-def median_gain(table: ScoreTable, round_number: int, *, over: int) -> float | None:
+def median_gain(curves: CurvesByMember, round_number: int, *, over: int) -> float | None:
     """Return the members' median gain, or None if fewer than half of the later round's members can compare both."""
-    gains = gains_by_member(table, round_number, over=over)
-    later_scorers = table[max(round_number, over)]
-    if not gains or 2 * len(gains) < len(later_scorers):
+    gains = gains_by_member(curves, round_number, over=over)
+    later = max(round_number, over)
+    later_members = sum(any(_spans(curve, later) for curve in of_member) for of_member in curves.values())
+    if not gains or 2 * len(gains) < later_members:
         return None
     return median(gains.values())
 
 
-def choose_round(table: ScoreTable, rounds: Iterable[int]) -> int | None:
-    """Return the best of some scored rounds. Of two that are equal or cannot be compared, the later one wins."""
+def choose_round(curves: CurvesByMember, rounds: Iterable[int]) -> int | None:
+    """Return the best of some rounds. Of two that are equal or cannot be compared, the later one wins."""
     best = None
     for number in sorted(rounds):
-        gain = None if best is None else median_gain(table, number, over=best)
+        gain = None if best is None else median_gain(curves, number, over=best)
         if gain is None or gain >= 0:
             best = number
     return best
 
 
-def _relative_gains(scores: Mapping[str, float], other_scores: Mapping[str, float]) -> list[float]:
-    """Return the gain in each series that both have. It lies between -2 and 2, even for scores near zero."""
-    gains: list[float] = []
-    for key in sorted(scores.keys() & other_scores.keys()):
-        magnitude = max(abs(scores[key]), abs(other_scores[key]))
-        gains.append((other_scores[key] - scores[key]) / magnitude if magnitude else 0.0)
-    return gains
+def _interval_of(curve: Curve) -> int:
+    """Return the longest of the last intervals between two scores, since a restart adds a score out of turn."""
+    rounds = [number for number, _ in curve[-4:]]
+    return max((later - earlier for earlier, later in pairwise(rounds)), default=0)
+
+
+def _spans(curve: Curve, round_number: int) -> bool:
+    return curve[0][0] <= round_number <= curve[-1][0]
+
+
+def _interpolate(curve: Curve, round_number: int) -> float:
+    index = bisect_left(curve, round_number, key=lambda point: point[0])
+    later_round, later = curve[index]
+    if later_round == round_number:
+        return later
+    earlier_round, earlier = curve[index - 1]
+    return earlier + (later - earlier) * (round_number - earlier_round) / (later_round - earlier_round)
+
+
+def _relative_gain(curve: Curve, round_number: int, other_round: int) -> float:
+    """Return a round's gain over another. It lies between -2 and 2, even for scores near zero."""
+    score = _interpolate(curve, round_number)
+    other_score = _interpolate(curve, other_round)
+    magnitude = max(abs(score), abs(other_score))
+    return (other_score - score) / magnitude if magnitude else 0.0

@@ -197,6 +197,7 @@ def _export_folder(source: Path, request: "Export", *, as_json: bool) -> None:
 def _print_folder_export(
     request: "Export", model: "LocalModel", dtype: str, warnings: list[str], *, as_json: bool
 ) -> None:
+    from peers.models.card import scores_notice
     from peers.models.files import CARD_NAME, licence_in
     from peers.provenance.withdrawn import AFFECTED_NOTICE, is_affected
     from peers.tools.lineage.notices import records_notice, withdrawal_fields
@@ -224,7 +225,7 @@ def _print_folder_export(
     lines += model.notices
     if document["affected"] and model.manifest is None and not is_affected(model.withdrawals):
         lines.append(f"Its card says that it {AFFECTED_NOTICE}.")
-    lines += records_notice(out)
+    lines += [*scores_notice(out), *records_notice(out)]
     print_result(document, "\n".join([*map(printable, lines), *_next_step_lines(request)]), as_json=as_json)
 
 

@@ -27,9 +27,14 @@ from peers.tools.lineage.weights import holds_base, write_model
 from swarm.chain.run import Run
 from swarm.charter.model import Dtype
 from swarm.errors import ModelError, StateError, TapestryError
+from swarm.events import PeerScores
 from swarm.node.lifecycle.paths import CHARTER_NAME
+from swarm.sovereignty.auditing.stored_heads import owner_of
+from swarm.sovereignty.ledger import LEDGER_NAME
+from swarm.sovereignty.withdrawn import count_withdrawals
+from swarm.storage.best_round import read_best_round, read_scoreboard_with
 from swarm.storage.disk import free_bytes, read_file, sync_folder
-from swarm.storage.scoreboard import read_scoreboard
+from swarm.storage.scores import read_scores
 from swarm.storage.shared_base import set_aside
 from swarm.text.escaping import shell_word
 
@@ -97,7 +102,7 @@ class Export:
             put_byte_tokenizer(run, folder)
         else:
             write_loadable(verified, folder, self.dtype_of(run), report)
-        scoreboard = read_scoreboard(verified.state)
+        scoreboard = _scores_for_card(verified)
         card = model_card(run, verified.position, self.dtype_of(run), scoreboard, is_adapter=self.form == "peft")
         (folder / CARD_NAME).write_text(with_withdrawals(card, verified.withdrawals), encoding="utf-8")
         shutil.copyfile(verified.state / CHARTER_NAME, folder / CHARTER_COPY)
@@ -135,6 +140,23 @@ class Export:
 
     def _disk_full_error(self, cause: str) -> StateError:
         return StateError(f"cannot write {self.out} ({cause}): make room, or give an --out on another disk")
+
+
+def _scores_for_card(verified: VerifiedBase) -> list[PeerScores]:
+    """Return the scoreboard without reports from before a withdrawal, which a stopped peer has not taken back yet."""
+    state = verified.state
+    entries = read_scoreboard_with(state, read_best_round(state))
+    withdrawals_when_scored = max((series.withdrawals for series in read_scores(state)), default=0)
+    if entries and withdrawals_when_scored < count_withdrawals(state):
+        own_peer = owner_of(state / LEDGER_NAME)
+        entries = [entry for entry in entries if entry.peer != own_peer]
+
+    def is_outdated(entry: PeerScores) -> bool:
+        newest_round = max(score.round for score in entry.scores)
+        of_member = [assessed for assessed in verified.withdrawals if assessed.withdrawal.member == entry.member]
+        return any(not assessed.stated_in or newest_round < assessed.stated_in for assessed in of_member)
+
+    return [entry for entry in entries if not is_outdated(entry)]
 
 
 def convert_to_gguf(

@@ -10,7 +10,7 @@ import pytest
 from benchmarks.memory_network import run_virtual
 from swarm import events
 from swarm.chain.run import Run
-from swarm.storage.best_base import MAX_AWAITED_CHECKPOINTS, BestBase
+from swarm.storage.best_base import BestBase
 from swarm.storage.best_round import BEST_ROUND_NAME, read_ranking
 from swarm.storage.checkpoints import default_interval_rounds
 from swarm.storage.kept_bases import FOR_WITHDRAWAL
@@ -82,7 +82,8 @@ def records() -> list[bytes]:
 
 
 @pytest.fixture
-def peer(tmp_path: Path, records: list[bytes]) -> StoringPeer:
+def peer(tmp_path: Path, records: list[bytes], monkeypatch: pytest.MonkeyPatch) -> StoringPeer:
+    monkeypatch.setattr("swarm.storage.best_base._MAX_RANKING_WAIT_S", None)
     return StoringPeer(tmp_path, records)
 
 
@@ -91,7 +92,7 @@ def test_best_round_outlasts_pruning_although_scores_are_late(peer: StoringPeer,
     peer.train(ROUNDS, lambda: peer.share(delay_rounds))
 
     assert peer.best_round == BEST_ROUND
-    assert len(peer.store.snapshots()) <= KEPT_SNAPSHOTS + 1 + MAX_AWAITED_CHECKPOINTS
+    assert len(peer.store.snapshots()) <= KEPT_SNAPSHOTS + 3
 
 
 def test_own_scores_decide_without_a_scoreboard(peer: StoringPeer) -> None:
@@ -118,6 +119,7 @@ def test_best_round_outlasts_a_restart_with_a_long_catch_up_and_no_scoreboard(pe
     peer.restart()
     while peer.round < ROUNDS:
         asyncio.run(peer.commit())
+    peer.share()
 
     assert peer.best_round == BEST_ROUND
 
@@ -129,6 +131,25 @@ def test_best_round_stays_when_the_curves_have_lost_it(peer: StoringPeer) -> Non
     write_scoreboard(peer.state, {"ada": thinned, "bo": thinned})
 
     assert peer.best_round == BEST_ROUND
+
+
+def test_member_that_vanishes_briefly_does_not_cost_the_best_round(peer: StoringPeer) -> None:
+    peer.train(15, peer.share)
+
+    peer.train(35, lambda: write_scoreboard(peer.state, {"ada": [shared_loss({0: 9.0, peer.round: 1.0})]}))
+    peer.share()
+
+    assert peer.best_round == BEST_ROUND
+
+
+def test_retracted_scores_are_forgotten(peer: StoringPeer, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("swarm.storage.best_base.GRACE_ROUNDS", 2)
+    peer.train(15, peer.share)
+
+    write_scoreboard(peer.state, {})
+    peer.train(20)
+
+    assert "ada" not in (peer.state / BEST_ROUND_NAME).read_text()
 
 
 def test_damaged_file_is_made_again_from_the_scores(peer: StoringPeer) -> None:

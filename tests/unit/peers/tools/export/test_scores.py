@@ -12,6 +12,7 @@ from tests.command_line import tapestry
 from tests.scoreboards import shared_loss, write_scoreboard
 from tests.unit.peers.tools.export.adopted_run import tapestry_json
 from tests.unit.peers.tools.lineage.state_folders import OWN_IDENTITY
+from tests.unit.peers.tools.lineage.withdrawn_run import LAST_ROUND, OWNER, ROUND_BEFORE_WITHDRAWAL, WithdrawnRun
 
 WRONG_USAGE = 2
 
@@ -116,3 +117,16 @@ def test_signed_final_model_keeps_its_table_when_later_scores_arrive(state: Path
 
     assert len(score_rows(final)) == 3
     assert tapestry_json("lineage", "verify", final, "--state", state)["coverage"]["weights"]
+
+
+@pytest.mark.parametrize(("scored_round", "row_count"), [(ROUND_BEFORE_WITHDRAWAL, 1), (LAST_ROUND, 2)])
+def test_card_omits_a_report_from_before_a_withdrawal(
+    withdrawn_run: WithdrawnRun, scored_round: int, row_count: int
+) -> None:
+    state = shutil.copytree(withdrawn_run.refused, Path("state"))
+    scores = [shared_loss({0: 3.0, scored_round: 2.0})]
+    write_scoreboard(state, {OWNER: scores, "other": scores})
+
+    tapestry("export", state, "--out", "model")
+
+    assert len(score_rows(Path("model"))) == row_count
