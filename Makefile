@@ -245,7 +245,7 @@ packing: setup #: `corpus pack` beside the tokenizer's own batch speed, and its 
 	$(BIN)/python -m tests.lab.packing.conversations --out benchmarks/results/adapters/conversations.json
 	$(BIN)/python -m tests.lab.packing.growth --out benchmarks/results/packing-growth.json
 
-canaries: setup #: secrets planted in the text are looked for in all that leaves and all that is kept, and in the model
+canaries: setup #: planted text, a local parameter and forbidden scores are looked for in all that leaves, and the text in the model
 	$(BIN)/python -m tests.lab.canaries
 
 ecosystem: setup #: a Trainer, an Accelerate loop, an adopted checkpoint and metrics services, with real peers (about ten minutes)

@@ -68,7 +68,9 @@ class ScoreRules:
             return _check_name(source, datasets)
         # Observers get the loss over all the training data (rule 6), so only that loss needs no key in the policy.
         if not source.dataset or tuple(datasets) == self.trained:
-            return ScoreTitle(HELD_OUT_LOSS, "loss", _common_language(self.trained))
+            # They do not get its language, which therefore does need one.
+            may_name_language = all(dataset.scores for dataset in self.trained)
+            return ScoreTitle(HELD_OUT_LOSS, "loss", _common_language(self.trained) if may_name_language else "")
 
         (dataset,) = datasets
         if not dataset.scores:

@@ -40,6 +40,7 @@ residency = "{member.country}"
 licence = "GPL-3.0-or-later"
 language = "{member.language}"
 uses = ["{use}"]
+scores = true
 """
 
 
@@ -48,7 +49,7 @@ def write_paragraphs(path: Path, pairs: list[Pair]) -> None:
 
 
 def write_texts() -> None:
-    """Write each member's data folder. Only its evaluation data needs a key in the policy to share its score."""
+    """Write each member's data folder, with a policy that shares both scores."""
     texts = fetch_conversations()
     for member in MEMBERS:
         folder = Path(f"{member.name}-text")
@@ -57,7 +58,7 @@ def write_texts() -> None:
         write_paragraphs(folder / "evaluation.jsonl", texts[member.name].held_out[:_EVALUATED_PARAGRAPHS])
         training = _DATASET.format(name="training", member=member, use="shared-base")
         evaluation = _DATASET.format(name="evaluation", member=member, use="evaluation")
-        (folder / "policy.toml").write_text(f"version = 2\n{training}{evaluation}scores = true\n")
+        (folder / "policy.toml").write_text(f"version = 2\n{training}{evaluation}")
 
 
 def shuffle_characters(path: Path) -> None:

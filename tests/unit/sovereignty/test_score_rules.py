@@ -72,7 +72,8 @@ def load_policy(folder: Path, extra: str = "") -> Policy:
     ("trained", "evaluated", "source", "expected"),
     [
         # Without the keys, only the figure that observers get may leave.
-        ((LETTERS,), (NEWS,), LETTERS_LOSS, ScoreTitle("held-out loss", "loss", "de")),
+        ((LETTERS,), (NEWS,), LETTERS_LOSS, ScoreTitle("held-out loss", "loss", "")),
+        ((SHARED_NEWS,), (), NEWS_LOSS, ScoreTitle("held-out loss", "loss", "fr")),
         ((LETTERS, NEWS), (), TOTAL_LOSS, ScoreTitle("held-out loss", "loss", "")),
         ((LETTERS, NEWS), (), NEWS_LOSS, Reason.SCORE_NOT_ALLOWED),
         ((LETTERS,), (NEWS,), NEWS_LOSS, Reason.SCORE_NOT_ALLOWED),
