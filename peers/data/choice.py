@@ -143,7 +143,9 @@ def select_by_policy(
             evaluation_text.append(file)
     without_votes = {file.dataset.name for file in survey.labelled if labelling.is_held_out_without_votes(file.dataset)}
 
-    hints = [*survey.hints, *_split_hints(folder, trained)]
+    hints = list(survey.hints)
+    if not script_sees_folder:  # a script makes its own splits, and its folder may have no evaluation data
+        hints += _split_hints(folder, trained)
     documents = [file.path for file in trained if _is_document(file.path)]
     if documents and not script_sees_folder:  # releases before 0.10 left them out, even if a pattern named them
         files = format_file_count(documents, folder)

@@ -15,7 +15,8 @@ from pathlib import Path
 from typing import NoReturn
 
 from swarm import events
-from swarm.chain.records import LoadRecord, value_in
+from swarm.chain.position import stored_state_digest
+from swarm.chain.records import LoadRecord
 from swarm.chain.voter_set import sample_peers
 from swarm.charter.passport import Passport
 from swarm.charter.rules import OPEN_MEMBER
@@ -240,14 +241,9 @@ class ScoreSharing:
 
     def _state_digest(self, round_number: int) -> bytes | None:
         """Return the digest of the state after a round of this peer's chain, or None if it has no such round."""
-        if round_number == 0:
-            return bytes.fromhex(self._ctx.run.charter.model.state_digest)
         if round_number > self._ctx.head.round:
             return None
-        record = self._load_record(round_number)
-        with suppress(ProtocolError):  # A damaged record counts as missing.
-            return None if record is None else value_in(record).state_digest
-        return None
+        return stored_state_digest(self._ctx.run, self._load_record, round_number)
 
     def _save(self) -> None:
         reports = tuple(held.sealed for held in self.board.reports.values())

@@ -355,7 +355,7 @@ class NodeEnd:
         with head.base_N.pin() as base_N, suppress(TimeoutError):
             async with asyncio.timeout(limit_s):
                 await self.release()
-                # A person who stops the peer should not have to wait for scores. Its next start makes them.
+                # A person who stops the peer should not have to wait for scores.
                 wants_scores = self._has_measured and reason == messages.LAST_ROUND
                 await self._send_with_base(messages.Stop(head.round, reason, wants_scores=wants_scores), base_N)
                 if wants_scores:
