@@ -314,8 +314,7 @@ def status(
         )
         title = f"{run_name} (service)" if is_service else run_name
         lines += [f"{title}: {activity}", *(f"  {line}" for line in awaited if line not in activity)]
-        lines += [f"  {line}" for line in held_out.lines]
-        lines += [f"  {contribution.sentence}", f"  state folder: {folder}"]
+        lines += [f"  {line}" for line in (contribution.sentence, *held_out.lines, f"state folder: {folder}")]
         if gaps:
             lines.append(f"  restored from an older copy: its ledger lacks {gaps[-1].description}")
         if new_files is not None:
