@@ -26,7 +26,7 @@ from swarm.sovereignty.uses import Use
 from swarm.text.escaping import printable
 
 _SPLIT_NAME = re.compile(r"(?<![a-z])(train|test|validation|valid|dev)(?![a-z])")
-_UNNAMED_EXAM = "it is an exam, which carries no votes and runs only if --exam names it"
+_UNNAMED_EXAM = "it is an exam, which carries no votes and runs only if `join --exam` names it"
 
 
 @dataclass(frozen=True)

@@ -86,7 +86,7 @@ class FrozenWeights:
             if self.form != "nf4" or is_out_of_memory(error):
                 raise
             raise DeviceError(
-                f"bitsandbytes' NF4 does not work on {self._device.name} ({cause_of(error)}): give --frozen bf16 if "
-                "that fits, or take another --device"
+                f"bitsandbytes' NF4 does not work on {self._device.name} ({cause_of(error)}): take another --device, "
+                "or train with `tapestry join --frozen bf16` if that fits"
             ) from None
         del spare

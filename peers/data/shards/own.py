@@ -138,7 +138,7 @@ def packed_text(
         size = format_size(sum(Path(file.name).stat().st_size for file in data.trained))
         raise DataError(
             f"the packed copy of {size} of text cannot be kept in {location}: {error.strerror}; make room there, or "
-            "put --state on a larger disk"
+            "use a larger disk"
         ) from None
 
     tally = end.tally

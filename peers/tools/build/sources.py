@@ -212,7 +212,8 @@ def _machine_violation(
         return Reason.PRIVACY_MISSING, f"{subject} may be used in an attested enclave only; there is none here"
     restrictions = restrictions_of(dataset, data.policy.isolation)
     if restrictions.residency is not None and not restrictions.may_be_used_in(manifest.jurisdiction):
-        here = manifest.jurisdiction or "unknown: say it with --jurisdiction when you begin a build"
+        remedy = "say it with `tapestry build auto --jurisdiction` or `tapestry build new --jurisdiction`"
+        here = manifest.jurisdiction or f"unknown: {remedy}"
         return (
             Reason.OUTSIDE_RESIDENCY,
             f"{subject} is {dataset.label} data of {dataset.residency}; the jurisdiction of this machine is {here}",

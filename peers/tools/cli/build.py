@@ -71,6 +71,7 @@ def auto(
     initial_weights: Annotated[
         str | None, _checks(metavar="PATH", help="The run's starting model, if it is not found.")
     ] = None,
+    identity: Annotated[Path | None, _checks(help="A member's key, to fetch that model from the run.")] = None,
     device: Device = "auto",
     memory_gb: Annotated[float | None, _machine(metavar="GB", help="Memory to plan with, as for `join`.")] = None,
     sandbox: Sandbox = None,
@@ -90,6 +91,7 @@ def auto(
         round=round_number,
         jurisdiction=jurisdiction,
         initial_weights=initial_weights,
+        identity=identity,
         steps=steps,
         learning_rate=learning_rate,
         retention_factor=retention_factor,

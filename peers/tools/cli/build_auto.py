@@ -40,6 +40,7 @@ class AutoOptions:
     round: int | None
     jurisdiction: str
     initial_weights: str | None
+    identity: Path | None
     steps: int | None
     learning_rate: float | None
     retention_factor: float
@@ -104,13 +105,15 @@ def _jurisdiction(options: AutoOptions, policy: Path) -> str:
 
 
 def _prepare(build: Path, options: AutoOptions) -> None:
-    if build.exists() and Inputs(build).read_facts() is not None and options.initial_weights is None:
+    may_find_start = options.initial_weights is not None or options.identity is not None
+    if build.exists() and Inputs(build).read_facts() is not None and not may_find_start:
         return
     preparation = Preparation(
         build=os.fsencode(build),
         state=os.fsencode(options.base),
         new=None if build.exists() else _describe_new_build(options),
         initial_weights=options.initial_weights,
+        identity=None if options.identity is None else os.fsencode(options.identity),
     )
     prepare_in_process_of_its_own(preparation)
 

@@ -46,6 +46,7 @@ class Preparation(msgspec.Struct, frozen=True, kw_only=True):
     new: NewBuild | None
     """None if the folder exists."""
     initial_weights: str | None
+    identity: bytes | None = None
 
 
 def prepare_in_process_of_its_own(preparation: Preparation) -> None:
@@ -92,7 +93,7 @@ def prepare(preparation: Preparation) -> None:
                 raise BuildError(f"the run has rolled back the Shared Base of {build}: build into another folder")
             write_vector(inputs.base, verified.base_N)
         if not run.charter.model.is_adapter and not inputs.start.is_file():
-            _write_start(run, state, inputs, preparation.initial_weights)
+            _write_start(run, state, inputs, preparation)
         inputs.write_facts(read_peer_facts(run, state, manifest.base.round))
 
 
@@ -108,13 +109,14 @@ def _create(build: Path, state: Path, new: NewBuild) -> VerifiedBase:
     return verified
 
 
-def _write_start(run: Run, state: Path, inputs: Inputs, location: str | None) -> None:
+def _write_start(run: Run, state: Path, inputs: Inputs, preparation: Preparation) -> None:
     from peers.tools.export.round_zero import Unavailable, find_initial_weights
     from peers.tools.export.source import BaseFetcher
 
+    identity = None if preparation.identity is None else _path(preparation.identity)
     with tempfile.TemporaryDirectory(dir=inputs.folder) as scratch:
-        fetcher = BaseFetcher(scratch=Path(scratch), report=_report, warn=_report)
-        start_N = find_initial_weights(run, state, location, fetcher)
+        fetcher = BaseFetcher(scratch=Path(scratch), report=_report, warn=_report, identity=identity)
+        start_N = find_initial_weights(run, state, preparation.initial_weights, fetcher)
         if isinstance(start_N, Unavailable):
             _report(start_N.warning)
         else:

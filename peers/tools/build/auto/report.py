@@ -12,7 +12,7 @@ from swarm.telemetry.paired import paired_interval
 from swarm.versioning import serialization
 
 REPORT_NAME = "auto.json"
-CHANGED_TEXT = "your text has changed since the build, so --alone would not compare: build into another folder"
+CHANGED_TEXT = "your text has changed since the build, so training alone would not compare: build into another folder"
 ModelName = Literal["start", "base", "alone", "build"]
 MODEL_TITLES: dict[ModelName, str] = {
     "start": "starting model",

@@ -17,24 +17,29 @@ import pytest
 from tests.unit.peers.cli.commands import COMMANDS
 from tests.unit.peers.cli.reachable import strings_from
 
-_READERS = ("export", "sample", "eval")
+_READERS = ("export", "sample", "eval", "build auto")
+_BUILDING = ("build auto", "build run", "build cpt", "build sft", "build dpo", "build evaluate", "build rebase")
+_WITHOUT_EXAMS = ("demo", "status", "corpus pack", "data show")
 _AMENDING = ("run set", "run trust", "run ban", "run finish", "run sign", "run invite", "run leave", "run rekey")
 _PEERS = ("join", "peer", "bootstrap")
 _PLANNING = ("found", "charter new", "bench home")
 NEVER_PRINTED: dict[str, tuple[str, ...]] = {
     "peers.founding.charter._draft_model": ("found", "bench home"),  # they share all the corpora that they are given
     "peers.founding.charter._draft_corpora": ("found", "bench home"),
-    # It is caught, or these commands pack only plain text, or nothing.
-    "peers.data.shards.chat_files.ConversationsError": ("join", "peer", "demo", "service install"),
-    "peers.data.shards.own.packed_text": ("demo",),  # it leaves the remedy out
+    # It is caught, or these commands pack only plain text, or nothing, or with the run's tokenizer.
+    "peers.data.shards.chat_files.ConversationsError": ("join", "peer", "demo", "service install", *_BUILDING),
+    "peers.data.evaluation.find_exams": _WITHOUT_EXAMS,  # they name no exam
+    "peers.data.evaluation._require_scorable": _WITHOUT_EXAMS,
+    "peers.models.lora.joining._require_joinable": _BUILDING,  # they join only two forms of the run's adapter
     "peers.founding.charter._refuse_contradictions": ("found", "bench home"),  # they offer none of those choices
     # It plans three or more members with the usual faults and no corpus, and prints no summary.
     "peers.founding.members.with_members": ("bench home",),
     "peers.founding.faults.with_faults": ("bench home",),
     "peers.founding.corpora.with_shares": ("bench home",),
     "peers.founding.quality_votes._reason_against": ("bench home",),
-    "peers.machine.accelerator.devices_to_use": ("build evaluate", "build rebase"),  # they ask for one rank
-    "peers.machine.sandbox_level._adapt_to_ranks": ("build evaluate", "build rebase"),
+    # They ask for one rank.
+    "peers.machine.accelerator.devices_to_use": ("build auto", "build evaluate", "build rebase"),
+    "peers.machine.sandbox_level._adapt_to_ranks": ("build auto", "build evaluate", "build rebase"),
     "peers.machine.device.NoMemoryError": ("demo", "bench curves"),  # they compute on the CPU
     "benchmarks.home.charters.charter_of_release_0_8": ("bench scaling",),  # it asks for a billion parameters
     "peers.machine.comparison.compare": (*_PLANNING, "bootstrap"),  # they use the verdicts only
@@ -52,6 +57,7 @@ NEVER_PRINTED: dict[str, tuple[str, ...]] = {
     "peers.tools.exit.guide.format_guide": ("exit write",),  # the end of a `tapestry peer` line in the bundle's guide
     # `bench device` reports on that option of a peer, and the others never ask for 8 bits.
     "peers.training.inner_optimizer._adamw_8bit": (
+        *_BUILDING,
         "demo",
         "bench train",
         "bench device",

@@ -204,7 +204,7 @@ def test_a_device_without_nf4_gets_a_remedy(tmp_path: Path, monkeypatch: pytest.
     monkeypatch.setattr("peers.models.lora.nf4._OPERATORS", failing_operators)
     model = load_frozen(write_llama_checkpoint(tmp_path))
 
-    with pytest.raises(DeviceError, match=r"\(no kernel\): give --frozen bf16"):
+    with pytest.raises(DeviceError, match=r"\(no kernel\): take another --device, .*join --frozen bf16"):
         FrozenWeights(model, NF4_LAYOUT, cpu()).place()
 
 

@@ -102,7 +102,7 @@ def test_unnamed_exam_is_left_out_with_a_hint() -> None:
     _, data, shown = start()
 
     assert "merger" not in repr((data.held_out, data.evaluation))
-    assert "only if --exam names it" in shown
+    assert "only if `join --exam` names it" in shown
 
 
 @pytest.mark.parametrize(
