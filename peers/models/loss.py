@@ -78,26 +78,26 @@ def loss_for(model: Any, tokens: int, memory_bytes: int, *, router: bool = True)
     return routed_loss_in_pieces if plain is routed_loss else causal_loss_in_pieces
 
 
-def sequence_nats(model: Any, tokens_BL: Tensor, positions_BL: Tensor | None = None) -> Tensor:
-    """Return each sequence's cross-entropy [B], summed over its targets. The arguments are those of `causal_loss`."""
+def token_nats(model: Any, tokens_BL: Tensor, positions_BL: Tensor | None = None) -> Tensor:
+    """Return each token's cross-entropy [B, L], or 0 if it is no target. The arguments are those of `causal_loss`."""
     logits_TV = model(**_model_inputs(tokens_BL, positions_BL)).logits.flatten(0, 1).float()
     losses_T = functional.cross_entropy(logits_TV, _targets(tokens_BL), ignore_index=IGNORED, reduction="none")
-    return losses_T.view(len(tokens_BL), -1).sum(1)
+    return losses_T.view(len(tokens_BL), -1)
 
 
-def sequence_nats_in_pieces(model: Any, tokens_BL: Tensor, positions_BL: Tensor | None = None) -> Tensor:
-    """Return `sequence_nats`, computed piece by piece of the vocabulary. It needs a model that `has_plain_head`."""
+def token_nats_in_pieces(model: Any, tokens_BL: Tensor, positions_BL: Tensor | None = None) -> Tensor:
+    """Return `token_nats`, computed piece by piece of the vocabulary. It needs a model that `has_plain_head`."""
 
     def finish(_: Any, hidden_BLD: Tensor, head: nn.Linear, transform: LogitTransform) -> Tensor:
         losses_T = _token_losses_in_pieces(model, hidden_BLD.flatten(0, 1), head, transform, _targets(tokens_BL))
-        return losses_T.view(len(tokens_BL), -1).sum(1)
+        return losses_T.view(len(tokens_BL), -1)
 
     return call_without_head(model, _model_inputs(tokens_BL, positions_BL), finish)
 
 
-def sequence_nats_for(model: Any, tokens: int, memory_bytes: int) -> Loss:
-    """Return the form of `sequence_nats` that suits a model, the tokens in one pass, and a device's memory."""
-    return sequence_nats_in_pieces if _needs_pieces(model, tokens, memory_bytes) else sequence_nats
+def token_nats_for(model: Any, tokens: int, memory_bytes: int) -> Loss:
+    """Return the form of `token_nats` that suits a model, the tokens in one pass, and a device's memory."""
+    return token_nats_in_pieces if _needs_pieces(model, tokens, memory_bytes) else token_nats
 
 
 def _needs_pieces(model: Any, tokens: int, memory_bytes: int) -> bool:

@@ -3,7 +3,7 @@
 `HeldOutText` measures the loss that the peer shows, which takes at most a hundredth of a round's computing, except in
 runs with few and small steps. `make_vote_scorer` serves *quality votes*, in which peers judge a proposed Shared Base.
 
-Shapes: H sequences of L tokens each, plus the token to predict.
+Shapes: H sequences of L tokens each, plus the token to predict; T targets in them; E examples.
 """
 
 import math
@@ -25,12 +25,14 @@ from peers.training.sharding import is_sharded
 from peers.training.step import InnerStep
 from swarm.diloco.evaluation import Measurement
 from swarm.diloco.ranks import Ranks
+from swarm.telemetry.paired import MIN_PAIRS
 from swarm.telemetry.scores import MAX_NAME_CHARACTERS
 from swarm.text.escaping import printable
 
 _SCORED_SHARE = 0.03
 """The share of a round's sequences that is scored. A forward pass costs a third of a step."""
-_MIN_SEQUENCES = 4
+_MIN_SEQUENCES = 2
+"""Even if one sequence has enough examples, they may all come from one place in the text."""
 _DIGEST_BYTES = 4
 _MIN_VOTE_PIECES = 4
 """A vote allows for chance only if it has the losses of this many pieces."""
@@ -75,28 +77,33 @@ def digest_of_sample(content: bytes) -> str:
 
 
 class HeldOutText:
-    """A fixed set of held-out sequences, whose losses can be compared between Shared Bases."""
+    """A fixed set of held-out sequences, whose losses can be compared between Shared Bases.
+
+    The comparison pairs *examples*. Each conversation is one, and so is each sequence of plain text.
+    """
 
     def __init__(self, tokens_HL: NDArray[Any], step: InnerStep, warn: Warn = lambda text: None) -> None:
-        count = max(_MIN_SEQUENCES, int(_SCORED_SHARE * step.training.round_steps * step.training.batch_size))
-        stride = max(1, len(tokens_HL) // count)
-        tokens_HL = tokens_HL[::stride][:count]
-        tokens_HL = tokens_HL[is_target(tokens_HL[:, 1:]).any(1)]
-        self._tokens_HL = torch.from_numpy(tokens_HL)
-        self._targets_H: NDArray[np.int64] = is_target(tokens_HL[:, 1:]).sum(1)
+        round_sequences = step.training.round_steps * step.training.batch_size
+        tokens_HL = _choose_sequences(tokens_HL, int(_SCORED_SHARE * round_sequences))
+        self._tokens_HL = tokens_HL
+        self._is_target_HL: NDArray[np.bool_] = is_target(tokens_HL[:, 1:])
+        self._example_T = _example_of_each_target(tokens_HL)
         self._digest = digest_of_sample(tokens_HL.tobytes())
         self._step = step
         self._scorer = ShrinkingScorer("no held-out loss is shown", step.options.ranks, warn)
 
     def measure(self, model: Any, *, name: str, dataset: str, language: str) -> Measurement | None:
-        """Return each sequence's loss per target as a measurement with these labels, or None as `nats_of` does."""
-        nats_H = self.nats_of(model)
-        if nats_H is None:
+        """Return each example's loss per target as a measurement with these labels, or None as `nats_of` does."""
+        nats_HL = self.nats_of(model)
+        if nats_HL is None:
             return None
+        nats_T = nats_HL.cpu().numpy()[self._is_target_HL]
+        nats_E = np.bincount(self._example_T, weights=nats_T)
+        targets_E = np.bincount(self._example_T)
         return Measurement(
             name=printable(name[:MAX_NAME_CHARACTERS]),
-            values=(nats_H.cpu().numpy() / self._targets_H).tolist(),
-            weights=self._targets_H.tolist(),
+            values=(nats_E / targets_E).tolist(),
+            weights=targets_E.tolist(),
             kind="loss",
             language=language,
             dataset=dataset,
@@ -104,7 +111,7 @@ class HeldOutText:
         )
 
     def nats_of(self, model: Any) -> Tensor | None:
-        """Return each sequence's summed loss [H] in nats, or None if no text is held out or memory is short."""
+        """Return each token's loss [H, L] in nats, or None if no text is held out or memory is short."""
         if not len(self._tokens_HL):
             return None
         pass_size = min(len(self._tokens_HL), self._step.accumulator.micro_batch)
@@ -113,11 +120,38 @@ class HeldOutText:
 
     def _nats_in_passes(self, model: Any, pass_size: int) -> Tensor:
         step = self._step
-        nats: list[Tensor] = []
-        for piece_hL in self._tokens_HL.split(pass_size):
+        sequences, length = self._is_target_HL.shape
+        nats_HL = torch.zeros(sequences, length, device=step.device.kind)
+        for first in range(0, sequences, pass_size):
+            rows = slice(first, first + pass_size)
+            # The padding after the last target needs no computing.
+            used_length = int(np.flatnonzero(self._is_target_HL[rows].any(0))[-1]) + 1
+            tokens = torch.from_numpy(self._tokens_HL[rows, : used_length + 1].copy())
             with step.accumulator.autocast():
-                nats.append(step.sequence_nats(model, piece_hL.to(step.device.kind)))
-        return torch.cat(nats)
+                nats_HL[rows, :used_length] = step.token_nats(model, tokens.to(step.device.kind))
+        return nats_HL
+
+
+def _choose_sequences(tokens_HL: NDArray[Any], wanted: int) -> NDArray[Any]:
+    """Return `wanted` evenly spaced sequences that have targets, or more if a paired interval needs more examples."""
+    count = max(wanted, _MIN_SEQUENCES)
+    while True:
+        stride = max(1, len(tokens_HL) // count)
+        chosen_HL = tokens_HL[::stride][:count]
+        chosen_HL = chosen_HL[is_target(chosen_HL[:, 1:]).any(1)]
+        examples = len(np.unique(_example_of_each_target(chosen_HL)))
+        if examples >= MIN_PAIRS or count >= len(tokens_HL):
+            return chosen_HL
+        count += 1
+
+
+def _example_of_each_target(tokens_HL: NDArray[Any]) -> NDArray[np.intp]:
+    """Return for each target [T] the number of its example. Examples without targets get no number."""
+    begins_example_HL = begins_document(tokens_HL)
+    begins_example_HL[:, 0] = True
+    example_HL = begins_example_HL.cumsum().reshape(tokens_HL.shape)
+    example_T = example_HL[:, 1:][is_target(tokens_HL[:, 1:])]
+    return np.unique(example_T, return_inverse=True)[1]
 
 
 def vote_pieces(tokens_HL: NDArray[np.int64], reading: Reading) -> list[Answers]:

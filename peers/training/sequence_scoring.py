@@ -14,7 +14,7 @@ import torch
 from numpy.typing import NDArray
 
 from peers.data.masks import NO_TARGET
-from peers.models.loss import sequence_nats_for
+from peers.models.loss import token_nats_for
 from peers.models.scoring import evaluating
 from peers.training.held_out import ShrinkingScorer
 from peers.training.step import InnerStep
@@ -70,7 +70,7 @@ class SequenceScorer:
     def _score(self, model: Any, device: Any, micro_batch: int) -> NDArray[np.float64]:
         max_tokens = micro_batch * self._passes.sequence_length
         # One question may be longer than a whole pass of training, so no memory is planned for all of its logits.
-        loss = sequence_nats_for(model, max_tokens, memory_bytes=0)
+        loss = token_nats_for(model, max_tokens, memory_bytes=0)
         nats_S = np.empty(len(self._sequences))
         total_tokens = sum(map(len, self._sequences))
         scored_tokens = 0
@@ -79,7 +79,8 @@ class SequenceScorer:
         for indices in self._batches(max_tokens):
             batch = [self._sequences[index] for index in indices]
             with self._passes.autocast():
-                nats_S[indices] = loss(model, _pad(batch).to(device)).cpu().numpy()
+                nats_BL = loss(model, _pad(batch).to(device))
+            nats_S[indices] = nats_BL.sum(1).cpu().numpy()
 
             scored_tokens += sum(map(len, batch))
             if process_s() - reported_s >= _PROGRESS_INTERVAL_S:

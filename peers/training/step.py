@@ -35,7 +35,7 @@ from peers.machine.device import NoMemoryError, keep_within_free
 from peers.machine.trainer_memory import cpu_micro_batch
 from peers.machine.trainer_options import TrainerOptions
 from peers.models.head import Bf16Head
-from peers.models.loss import Loss, loss_for, sequence_nats_for
+from peers.models.loss import Loss, loss_for, token_nats_for
 from peers.models.model import build_to_train
 from peers.models.packing import after_bos, within_documents
 from peers.models.weights import weightless
@@ -108,7 +108,7 @@ class InnerStep:
         accumulator: Computes a batch's gradients.
         updater: Applies them to the weights.
         compiler: Decides whether the passes are compiled.
-        sequence_nats: The loss for scoring: a sum for each sequence, without any load balancing of routers.
+        token_nats: The loss for scoring: one for each token, without any load balancing of routers.
     """
 
     def __init__(
@@ -321,7 +321,7 @@ class InnerStep:
             model.activation_checkpointing_disable()  # a higher mode needed it
 
         loss = self._make_training_loss()
-        self.sequence_nats = self._make_loss(sequence_nats_for)
+        self.token_nats = self._make_loss(token_nats_for)
         if self.memory_mode == "streamed":
             self.accumulator = self._make_streamed_accumulator(loss)
         else:

@@ -1,18 +1,22 @@
 """Measures the share of the built-in trainer's time that scoring takes, from its first score to its last.
 
-The trainer's real loop, step and schedule run on random tokens, beside a thread that stands in for the node. No round
-makes the trainer wait, which is the least favourable case. Times are CPU times, also for the schedule, so that other
-programs on the machine do not disturb the result.
+The trainer's real loop, step and schedule run beside a thread that stands in for the node, on random tokens or on
+Berlin's conversations of the consortium tutorial. No round makes the trainer wait, which is the least favourable case.
+Times are CPU times, also for the schedule, so that other programs on the machine do not disturb the result.
 """
 
 import argparse
 import tempfile
+from collections.abc import Iterator
 from dataclasses import asdict, dataclass
+from itertools import count, islice
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
+import numpy as np
 import torch
+from numpy.typing import NDArray
 from transformers import AutoModelForCausalLM
 
 from benchmarks.harness import fingerprint
@@ -31,9 +35,13 @@ from swarm.clock import process_cpu_s
 from swarm.diloco.evaluation import Measurement
 from swarm.diloco.optimizer import SwarmOptimizer
 from swarm.diloco.parameters import shared_parameters
+from tests.lab.consortium import plain
+from tests.lab.consortium.conversations import MEMBERS, fetch_conversations
+from tests.lab.consortium.tutorial import MODEL
 from tests.summary import write_summary
 
-SEQUENCE_LENGTH = 64
+Tokens = NDArray[np.int64]
+_HELD_OUT_SEQUENCES = 32
 
 
 @dataclass(frozen=True)
@@ -43,13 +51,31 @@ class Case:
     inner_steps: int
     batch_size: int
     lora_rank: int = 0
+    sequence_length: int = 64
+    has_conversations: bool = False
 
 
 CASES = (
-    Case("HuggingFaceTB/SmolLM2-135M-Instruct", rounds=8, inner_steps=10, batch_size=1, lora_rank=16),  # the tutorial
+    Case(MODEL, rounds=8, inner_steps=10, batch_size=1, lora_rank=16, sequence_length=256, has_conversations=True),
+    Case(MODEL, rounds=8, inner_steps=10, batch_size=1, lora_rank=16),
     Case("EleutherAI/pythia-14m", rounds=8, inner_steps=10, batch_size=1),
     Case("EleutherAI/pythia-14m", rounds=36, inner_steps=10, batch_size=2),
 )
+
+
+def open_text(case: Case, vocabulary_size: int, folder: Path) -> tuple[Iterator[Tokens], Tokens]:
+    """Return a case's batches, and its held-out sequences."""
+    if not case.has_conversations:
+        write_random_shard(folder / "shard", vocabulary_size=vocabulary_size)
+        sampler = PackedSampler([folder / "shard"], case.batch_size, case.sequence_length, seed=0)
+        return sampler.batches(), sampler.held_out()
+
+    berlin = MEMBERS[0]
+    pairs = fetch_conversations((berlin,))[berlin.name].train
+    sequences = plain.packed_sequences(case.model, pairs, case.sequence_length)
+    held_out_HL = np.stack(list(islice(sequences, _HELD_OUT_SEQUENCES)))
+    batches = (np.stack(list(islice(sequences, case.batch_size))) for _ in count())
+    return batches, held_out_HL
 
 
 def measure(case: Case, folder: Path) -> dict[str, object]:
@@ -59,17 +85,16 @@ def measure(case: Case, folder: Path) -> dict[str, object]:
         add_adapter(model, Adapter(rank=case.lora_rank, alpha=32, targets=targets_in(model), frozen_parameters=frozen))
     trained = {name: parameter for name, parameter in shared_parameters(model).items() if parameter.requires_grad}
     training = Training(
-        inner_steps=case.inner_steps, batch_size=case.batch_size, sequence_length=SEQUENCE_LENGTH, waits=False
+        inner_steps=case.inner_steps, batch_size=case.batch_size, sequence_length=case.sequence_length, waits=False
     )
     step = InnerStep(model, training, cpu())
-    write_random_shard(folder / "shard", vocabulary_size=model.config.vocab_size)
-    sampler = PackedSampler([folder / "shard"], case.batch_size, SEQUENCE_LENGTH, seed=0)
-    text = HeldOutText(sampler.held_out(), step)
+    batches, held_out_HL = open_text(case, model.config.vocab_size, folder)
+    text = HeldOutText(held_out_HL, step)
     keeper = InnerState(folder, model, step.inner, digest="", pause_s=3600.0)
     scored_rounds: list[int] = []
     durations_s: list[float] = []
 
-    with stand_in_node(trained, case.rounds) as (link, shared), Feed(sampler.batches(), step.device) as feed:
+    with stand_in_node(trained, case.rounds) as (link, shared), Feed(batches, step.device) as feed:
         optimizer = SwarmOptimizer(model, step.inner, link, shared, training, named=trained)
         evaluations = optimizer._evaluations
         run = evaluations._run
@@ -105,8 +130,7 @@ def main() -> None:
         with tempfile.TemporaryDirectory() as folder:
             rows.append(measure(case, Path(folder)))
         print(rows[-1], flush=True)
-    summary = {"sequence_length": SEQUENCE_LENGTH, "rows": rows}
-    write_summary(options.out, machine, "make lab NAME=scoring_time", summary)
+    write_summary(options.out, machine, "make lab NAME=scoring_time", {"rows": rows})
 
 
 if __name__ == "__main__":

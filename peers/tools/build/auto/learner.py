@@ -98,6 +98,6 @@ class Learner:
         bits: list[float] = []
         with evaluating(self.model), self.step.accumulator.autocast():
             for row_1L in torch.from_numpy(sample.tokens_HL).split(1):
-                nats = float(self.step.sequence_nats(self.model, row_1L.to(self.step.device.kind)))
-                bits.append(nats / math.log(2))
+                nats_1L = self.step.token_nats(self.model, row_1L.to(self.step.device.kind))
+                bits.append(float(nats_1L.sum()) / math.log(2))
         return tuple(bits)

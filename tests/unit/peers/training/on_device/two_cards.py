@@ -191,7 +191,7 @@ def test_no_rank_holds_the_whole_model_in_a_pass() -> None:
 
     def forward_pass() -> None:
         with step.accumulator.autocast():
-            step.sequence_nats(step.model, OWN_TOKENS_BL[:1, :3].to("sim"))
+            step.token_nats(step.model, OWN_TOKENS_BL[:1, :3].to("sim"))
 
     assert measure_peak_bytes(forward_pass) < fp16_model_bytes / 2
 
