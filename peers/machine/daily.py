@@ -167,4 +167,7 @@ class PeerInRun(PeerRole):
         inner_bytes = inner_state_bytes(charter, self.setup, memory_mode) * parameters
         inner_interval_s = max(write_budget.save_interval_s(charter, inner_bytes), inner_bytes / _INNER_BYTES_PER_S)
         inner_interval_rounds = max(1, math.ceil(inner_interval_s / round_s))
-        return result_bytes + checkpoint_bytes + residual_bytes + inner_bytes / inner_interval_rounds
+        trainer_bytes = inner_bytes / inner_interval_rounds
+        if not charter.data.corpora and not self.setup.is_gateway:
+            trainer_bytes += write_budget.recent_steps_bytes(charter)
+        return result_bytes + checkpoint_bytes + residual_bytes + trainer_bytes

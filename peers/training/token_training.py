@@ -32,15 +32,18 @@ from peers.training.own_loss import OwnLoss
 from peers.training.parallel import RankedFeed, broadcast_path, rank_and_world_size
 from peers.training.sequence_scoring import Passes
 from peers.training.spot_checks import SpotChecker
-from peers.training.state.inner_state import InnerState, setup_digest
+from peers.training.state.inner_state import InnerState, usable_digests
+from peers.training.state.recent_steps import RecentStepsWriter
 from peers.training.state.whole import StateKeeper
 from peers.training.step import InnerStep, StepOptions
 from swarm.chain.run import Run
 from swarm.charter.manifest import Charter, QualityVotes, SecureSum
+from swarm.charter.sizes import fragments_of
 from swarm.diloco.optimizer import SwarmOptimizer
 from swarm.errors import StateError
 from swarm.node.spot_checks.trainer_side import SpotCheckFiles
 from swarm.node.training.messages import Busy
+from swarm.sovereignty.uses import Use
 from swarm.storage import write_budget
 from swarm.vector.grid import Readable
 
@@ -118,6 +121,7 @@ def _run_first_rank(
                 checker.claim(optimizer.round, feed.taken)
 
         optimizer.before_update = before_update
+        _keep_recent_steps(context, optimizer)
         tokens = feed if context.ranks.count == 1 else RankedFeed(feed, context.ranks, context.charter.training)
         between_steps = checker.advance if checker else lambda: None
         run_inner_loop(optimizer, step, tokens, context.end, keeper, at_base, between_steps)
@@ -246,16 +250,35 @@ def _make_step(context: TrainerContext, packed: PackedText) -> InnerStep:
     )
 
 
+def _usable_digests(context: TrainerContext) -> tuple[str, str]:
+    files = [file.path for file in context.data.trained]
+    return usable_digests(context.charter, files, context.options.inner_state)
+
+
+def _keep_recent_steps(context: TrainerContext, optimizer: SwarmOptimizer) -> None:
+    """Keep the mean of the recent steps if a build could use it, which needs all of their data to be for builds too."""
+    trained = {file.dataset for file in context.data.trained}
+    for_builds = {dataset.name for dataset in context.data.rules.datasets if Use.SOVEREIGN_BUILD in dataset.uses}
+    is_for_builds = context.provided is None and trained <= for_builds
+    if not is_for_builds or not write_budget.recent_steps_bytes(context.charter):
+        return
+    writer = RecentStepsWriter(context.scratch, fragments_of(context.charter), _usable_digests(context))
+    warn_once = cache(context.warn)
+
+    def add(round_number: int, update_F: Readable, steps: int) -> None:
+        try:
+            writer.add(round_number, update_F, steps)
+        except StateError:
+            warn_once("the recent steps could not be saved, so a build may gain a little less: check the disk's space")
+
+    optimizer.on_update = add
+
+
 def _load_optimizer_state(context: TrainerContext, step: InnerStep) -> StateKeeper:
     """Allocate the inner optimizer's state, load what an earlier trainer saved into it, and return its keeper."""
     context.run_when_memory_allows(step.make_states)
 
-    files = [file.path for file in context.data.trained]
-    # A state that was saved under the other value of `--inner-state` is usable too, after a conversion.
-    states = context.options.inner_state
-    other_states = "8bit" if states == "full" else "full"
-    digest = setup_digest(context.charter, files, states)
-    convertible = [setup_digest(context.charter, files, other_states)]
+    digest, *convertible = _usable_digests(context)
 
     bytes_per_parameter = inner_state_bytes(context.charter, context.options, step.memory_mode)
     pause_s = write_budget.save_interval_s(context.charter, bytes_per_parameter * context.charter.model.parameters)

@@ -165,6 +165,8 @@ class SwarmOptimizer(torch.optim.Optimizer):
         """
         self.before_update: Callable[[], None] | None = None
         """Called before an update leaves. Save the data loader's position here, so that no restart repeats it."""
+        self.on_update: Callable[[int, Readable, int], None] | None = None
+        """Called with an update's round, values and steps before it leaves. The values are valid only meanwhile."""
         self.handed_over: Callable[[], None] | None = None
         """Called after an update is handed over and before any wait for the next base, between two inner steps."""
         self.at_final_base: Callable[[], None] = lambda: None
@@ -548,6 +550,8 @@ class SwarmOptimizer(torch.optim.Optimizer):
         self._ranks.wait()
         if self.before_update is not None:
             self.before_update()
+        if self.on_update is not None:
+            self.on_update(self._round, self._shared.update_F, fragment_steps)
         self._link.send(message)
         self._sent_s = process_s()
 

@@ -13,6 +13,8 @@ from swarm.storage.disk import disk_errors
 STATE_FILE = "inner-optimizer.safetensors"
 SHARDS_FOLDER = "inner-optimizer"
 """The folder with the states of ranks that each had a part of the model."""
+RECENT_STEPS_FILE = "recent-steps.safetensors"
+"""The mean of the recent steps (`recent_steps.py`), which is removed together with the state."""
 LEAN_SUFFIX = "+lean"
 """Appended to `made_with` for an 8-bit lean state, so that a release without that form starts afresh."""
 MIN_FREE = 2.0
@@ -50,5 +52,6 @@ def remove_saved_state(folder: Path) -> None:
     parts = folder / SHARDS_FOLDER
     with disk_errors(path):
         path.unlink(missing_ok=True)
+        (folder / RECENT_STEPS_FILE).unlink(missing_ok=True)
         if parts.exists():
             shutil.rmtree(parts)

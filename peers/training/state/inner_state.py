@@ -97,3 +97,9 @@ def setup_digest(charter: Charter, files: Sequence[bytes], states: States) -> st
     model = charter.model
     parts = (model.schema_digest.encode(), model.state_digest.encode(), hyperparameters, states.encode())
     return sha256(b"\0".join((*parts, *sorted(files)))).hexdigest()
+
+
+def usable_digests(charter: Charter, files: Sequence[bytes], states: States) -> tuple[str, str]:
+    """Return the `setup_digest`, and that with the other precision, whose state is usable after a conversion."""
+    other_states: States = "8bit" if states == "full" else "full"
+    return setup_digest(charter, files, states), setup_digest(charter, files, other_states)
