@@ -128,6 +128,8 @@ class Rebase(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """A job that applies adapters to another base, in order, and scores the result."""
 
     base: str
+    trainer_state: str
+    """The folder with what the peer's trainer has saved, which may be missing."""
     before: str
     """The model that was built on the older base."""
     adapters: tuple[str, ...]
@@ -168,6 +170,8 @@ class AutoBuild(AutoJob, frozen=True, kw_only=True):
     """A job that continues the Shared Base, whose vector is in the file `base`, and scores the result."""
 
     base: str
+    trainer_state: str
+    """The folder with what the peer's trainer has saved, which may be missing."""
 
 
 class TrainAlone(AutoJob, frozen=True, kw_only=True):

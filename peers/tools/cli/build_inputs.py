@@ -13,7 +13,7 @@ import msgspec
 
 from peers.cli.long_work import interrupt_on_signals
 from peers.tools.build.auto.inputs import Inputs
-from peers.tools.build.auto.peer import read_peer_facts
+from peers.tools.build.auto.peer import copy_trainer_state, read_peer_facts
 from peers.tools.build.auto.vectors import write_vector
 from peers.tools.build.begin import create_build, draft_manifest, require_trainable
 from peers.tools.build.folder import BuildError, lock_build
@@ -87,6 +87,9 @@ def prepare(preparation: Preparation) -> None:
         with disk_errors(inputs.folder):
             inputs.folder.mkdir(parents=True, exist_ok=True)
 
+        # What the trainer has saved suits only the newest Shared Base.
+        if preparation.new is not None and preparation.new.round is None:
+            copy_trainer_state(state, inputs.trainer_state)
         if not manifest.accepted_stages and not inputs.base.is_file():
             verified = verified or verify_base(state, manifest.base.round)
             if verified.position.state_digest.hex() != manifest.base.state:

@@ -89,4 +89,5 @@ def report_fields(report: Report) -> dict[str, Any]:
         for scores in report.texts
     ]
     courses = {"run_steps": report.run_steps, "build": report.build, "alone": report.alone}
-    return msgspec.to_builtins({**courses, "texts": texts, "notes": report.notes})
+    warm_start = {"is_warm": report.is_warm, "repeated_steps": report.repeated_steps}
+    return msgspec.to_builtins({**courses, **warm_start, "texts": texts, "notes": report.notes})

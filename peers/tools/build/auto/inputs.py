@@ -33,6 +33,11 @@ class Inputs:
         """The vector of round 0, if it was found. An adapter run needs none, since a new adapter changes nothing."""
         return self.folder / "start.safetensors"
 
+    @property
+    def trainer_state(self) -> Path:
+        """The folder with the optimizer's state and the recent steps of the peer's trainer, if it had saved them."""
+        return self.folder / "trainer"
+
     def write_facts(self, facts: PeerFacts) -> None:
         """Save the facts about the peer, which marks the inputs as complete. Raises StateError."""
         replace_file(self.folder / "peer.json", [msgspec.json.encode(facts)])

@@ -29,6 +29,16 @@ _CHECKPOINT_INTERVAL_S = 600.0
 
 
 @dataclass(frozen=True)
+class Start:
+    """The files with the weights from which a training begins."""
+
+    baseline: Path
+    """The weights of step 0, which are kept if no step beats them."""
+    weights: Path
+    """The weights from which the first step is made."""
+
+
+@dataclass(frozen=True)
 class Finished:
     """A training that has ended, with the file of its best weights."""
 
@@ -47,12 +57,12 @@ class TrainingLoop:
     send: Callable[[FromWorker], None]
     is_asked_to_stop: Callable[[], bool]
 
-    def run(self, first_weights: Path, batches_after: Callable[[int], Iterator[Tokens]]) -> Finished | Stopped:
+    def run(self, start: Start, batches_after: Callable[[int], Iterator[Tokens]]) -> Finished | Stopped:
         """Train to the end, or until the parent process asks to stop."""
         resume = checkpoints.find_resume_point(self.folder)
         checkpoints.start_index(self.folder, resume)
         if resume.checkpoint is None:
-            self.learner.load(first_weights)
+            self.learner.load(start.baseline)
             course = self._check(Course(planned_steps=self.schedule.steps))
             checkpoint = self._save(course, None)
         else:
@@ -61,6 +71,8 @@ class TrainingLoop:
             self._open_optimizer_state(checkpoint)
             course = msgspec.json.decode((checkpoint / _COURSE_NAME).read_bytes(), type=Course)
         self.send(PhaseStarted(what="training", resumed_step=resume.step, is_damaged=resume.is_damaged))
+        if not course.steps and start.weights != start.baseline:
+            self.learner.load(start.weights)
 
         batches = batches_after(course.steps)
         saved_s = process_s()

@@ -1,14 +1,18 @@
-"""Reads from a peer's state folder whose peer it is, how it has held the model, and how much its member has trained."""
+"""Reads what a build takes over from a peer's state folder: who the peer is, and how and how much it has trained."""
 
 import math
+import os
+import stat
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 import msgspec
 
 from peers.data.shards.own import export_samples, find_copy
 from peers.data.shards.pinned import NO_PINS, Pins
+from peers.training.state.files import RECENT_STEPS_FILE, STATE_FILE
 from swarm import events
 from swarm.chain.run import Run
 from swarm.charter import passport as passports
@@ -16,8 +20,12 @@ from swarm.errors import TapestryError
 from swarm.events.tail import LOG_NAME, Tail
 from swarm.identity.key import Identity
 from swarm.node.lifecycle.paths import IDENTITY_NAME
+from swarm.sandbox.start import SCRATCH_NAME
+from swarm.storage.disk import disk_errors, replace_file
 from swarm.storage.passport_log import read_passports
 from swarm.sync.folder import verify_folder
+
+_PIECE_BYTES = 2**24
 
 
 class PeerFacts(msgspec.Struct, frozen=True, kw_only=True):
@@ -92,3 +100,21 @@ def samples_to_inherit(state: Path, datasets: Sequence[str]) -> Pins:
     """Return the peer's held-out samples of these data sets, which a build must hold out too. Raises DataError."""
     copy = find_copy(state)
     return NO_PINS if copy is None else export_samples(copy, datasets)
+
+
+def copy_trainer_state(state: Path, folder: Path) -> None:
+    """Copy the optimizer's state and the recent steps of the peer's trainer, if it has any. Raises StateError."""
+    with disk_errors(folder):
+        folder.mkdir(exist_ok=True)
+    for name in (STATE_FILE, RECENT_STEPS_FILE):
+        # The sandboxed trainer writes that folder, so a link or a pipe may stand in a file's place.
+        try:
+            descriptor = os.open(state / SCRATCH_NAME / name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
+        except OSError:
+            continue
+        try:
+            if stat.S_ISREG(os.fstat(descriptor).st_mode):
+                pieces = iter(partial(os.read, descriptor, _PIECE_BYTES), b"")
+                replace_file(folder / name, pieces, mode=0o600)
+        finally:
+            os.close(descriptor)

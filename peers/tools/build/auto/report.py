@@ -81,6 +81,10 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     """The digest of the training text's tokens."""
     run_steps: int
     """The steps that the member has contributed to the Shared Base."""
+    is_warm: bool = False
+    """Whether the build began with the state of the peer's optimizer."""
+    repeated_steps: int = 0
+    """How often the peer's mean recent step was added to the Shared Base before the build's first step."""
     build: Course
     alone: Course | None = None
     texts: tuple[TextScores, ...]

@@ -19,6 +19,10 @@ _MIN_CHECK_STEPS = 10
 _PATIENCE = 3
 _ALL_WEIGHTS_RATE_SHARE = 0.25
 """At the run's peak rate, training all weights on one member's text would soon undo what the others have taught."""
+_REPEATED_SHARE = 0.6
+"""Among three members an update has a weight of almost a half in the Shared Base, so this about makes up the rest."""
+_MAX_REPEATS = 35
+"""Going further has not been measured, and a long run's build has enough steps of its own."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -82,11 +86,20 @@ def limit_steps(settings: Settings, sequences: int, *, has_validation: bool) -> 
     return max(_FEWEST_STEPS, min(settings.steps, epochs * sequences // settings.batch_size))
 
 
-def build_schedule(steps: int, peak_rate: float) -> Schedule:
-    """Return the schedule of a build, whose rate falls as soon as it has warmed up."""
+def count_repeats(recent_steps: float, build_steps: int, rate_share: float) -> int:
+    """Return how often a build repeats the mean of the peer's recent steps before it trains.
+
+    Repeating overshoots wherever the loss is sharply curved, and the build's own steps have to correct that. So it goes
+    no further than they could, at `rate_share` times the run's learning rate.
+    """
+    return int(min(_REPEATED_SHARE * recent_steps, _MAX_REPEATS, build_steps * min(1.0, rate_share)))
+
+
+def build_schedule(steps: int, peak_rate: float, *, is_warm: bool = False) -> Schedule:
+    """Return the schedule of a build, whose rate falls at once if its optimizer is warm, or else after a warm-up."""
     check_steps = max(_MIN_CHECK_STEPS, math.ceil(steps / _CHECKS))
     # The canaries follow the warm-up, and must precede the first step that may be kept.
-    warmup_steps = min(int(WARM_UP_SHARE * steps), check_steps // 2)
+    warmup_steps = 0 if is_warm else min(int(WARM_UP_SHARE * steps), check_steps // 2)
     return Schedule(
         steps=steps,
         peak_rate=peak_rate,

@@ -103,11 +103,15 @@ class AutoStage:
         plan = begin_or_resume(work, plan_of(request, data.datasets, self.manifest.base.weights))
         common = self._make_job(data, settings, work)
         scoring = replace(common.scoring, canaries=plan.planted, alternatives=request.canaries.alternatives)
-        job = AutoBuild(**asdict(replace(common, scoring=scoring)), base=str(self._inputs.base))
+        job = AutoBuild(
+            **asdict(replace(common, scoring=scoring)),
+            base=str(self._inputs.base),
+            trainer_state=str(self._inputs.trainer_state),
+        )
         outcome, report = self._run(job, work, show)
 
         stage = check_stage(1, request, data.datasets, plan, scoring, decision, outcome)
-        schedule = build_schedule(report.build.planned_steps, settings.learning_rate)
+        schedule = build_schedule(report.build.planned_steps, settings.learning_rate, is_warm=report.is_warm)
         kept = replace(
             settings,
             steps=report.build.best_step,

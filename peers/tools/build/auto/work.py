@@ -18,12 +18,13 @@ from peers.models.reading import encoder, read_as
 from peers.privacy.extraction import Canary, Score, causal_score, measure
 from peers.provenance.mark import mark_weights
 from peers.tools.build.auto.learner import Learner
-from peers.tools.build.auto.loop import Finished, TrainingLoop
+from peers.tools.build.auto.loop import Finished, Start, TrainingLoop
 from peers.tools.build.auto.output import write_stage
 from peers.tools.build.auto.report import CHANGED_TEXT, MODEL_TITLES, ModelName, Report, TextScores
 from peers.tools.build.auto.schedule import Schedule, alone_schedule, build_schedule, limit_steps
 from peers.tools.build.auto.text import BuildText, Tokens
 from peers.tools.build.auto.vectors import open_vector
+from peers.tools.build.auto.warm_start import load_optimizer_state, repeat_recent_steps
 from peers.tools.build.jobs import (
     ADAPTER_FOLDER,
     AutoBuild,
@@ -65,7 +66,7 @@ class _Session:
         self._send(TaskProgress(text=text))
 
     def train(
-        self, schedule: Schedule, first_weights: Path, batches_after: Callable[[int], Iterator[Tokens]]
+        self, schedule: Schedule, start: Start, batches_after: Callable[[int], Iterator[Tokens]]
     ) -> Finished | Stopped:
         settings = self._job.settings
         self.tell(
@@ -81,7 +82,7 @@ class _Session:
             send=self._send,
             is_asked_to_stop=self._is_asked_to_stop,
         )
-        return loop.run(first_weights, batches_after)
+        return loop.run(start, batches_after)
 
     def with_scores(self, texts: Sequence[TextScores], model: ModelName, weights: Path) -> tuple[TextScores, ...]:
         """Load a model, and add its scores on each text that is still the same."""
@@ -109,8 +110,18 @@ def run_build(
     for note in text.notes:
         session.tell(note)
     steps = limit_steps(job.settings, text.sequences, has_validation=text.validation is not None)
-    schedule = build_schedule(steps, job.settings.learning_rate)
-    outcome = session.train(schedule, Path(job.base), partial(_batches_with_canaries, job, text, schedule))
+    is_warm = load_optimizer_state(job, session.learner)
+    if is_warm:
+        session.tell("continuing with the state of your peer's optimizer")
+    base = Path(job.base)
+    moved = Path(job.out, "moved-base.safetensors")
+    repeats = repeat_recent_steps(job, steps, moved)
+    if repeats:
+        session.tell(f"giving your text more weight: the mean of your peer's recent steps is repeated {repeats} times")
+
+    schedule = build_schedule(steps, job.settings.learning_rate, is_warm=is_warm)
+    start = Start(baseline=base, weights=moved if repeats else base)
+    outcome = session.train(schedule, start, partial(_batches_with_canaries, job, text, schedule))
     if isinstance(outcome, Stopped):
         return outcome
 
@@ -121,7 +132,7 @@ def run_build(
     )
     if session.start is not None:
         texts = session.with_scores(texts, "start", session.start)
-    texts = session.with_scores(texts, "base", Path(job.base))
+    texts = session.with_scores(texts, "base", base)
     texts = session.with_scores(texts, "build", outcome.best)
     canaries = _score_canaries(job, session)
 
@@ -134,6 +145,8 @@ def run_build(
         settings=job.settings,
         text_digest=text.digest,
         run_steps=job.peer.run_steps,
+        is_warm=is_warm,
+        repeated_steps=repeats,
         build=outcome.course,
         texts=texts,
         notes=tuple(text.notes),
@@ -151,7 +164,7 @@ def run_alone(
         raise DataError(CHANGED_TEXT)
     assert session.start is not None, "the parent has checked that"
     schedule = alone_schedule(job.charter.training, report.run_steps, report.build, session.text.sequences)
-    outcome = session.train(schedule, session.start, session.text.batches)
+    outcome = session.train(schedule, Start(session.start, session.start), session.text.batches)
     if isinstance(outcome, Stopped):
         return outcome
 

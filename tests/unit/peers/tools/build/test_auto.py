@@ -1,5 +1,6 @@
 """Tests `tapestry build auto` with its jobs in this process. The tutorial's test runs them in the sandbox."""
 
+import os
 import random
 import shutil
 from collections.abc import Callable
@@ -8,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+import numpy as np
 import pytest
 import torch
 from peft import PeftModel
@@ -15,15 +17,25 @@ from peft import PeftModel
 from peers.data.shards.encoding import ByteEncoding
 from peers.data.shards.own import create_copy_folder, packed_text, read_held_out_sequences
 from peers.machine.trainer_memory import TrainerSetup
+from peers.models.lora.frozen import load_adapted
+from peers.models.lora.frozen_sources import frozen_of
 from peers.models.lora.options import Lora
 from peers.privacy.extraction import new_canaries
 from peers.provenance.mark import is_sovereign
 from peers.tools.build import plan, worker
 from peers.tools.build.auto import learner, stage
+from peers.tools.build.auto.peer import copy_trainer_state
 from peers.tools.build.jobs import FromWorker, HeldOutPart, Job, Step, Stopped
 from peers.tools.build.sandboxed import WorkerOutcome
 from peers.tools.cli import build_auto, build_inputs
+from peers.training.inner_optimizer import inner_optimizer, make_states
+from peers.training.state.files import RECENT_STEPS_FILE, STATE_FILE, remove_saved_state
+from peers.training.state.inner_state import InnerState, usable_digests
+from peers.training.state.recent_steps import RecentStepsWriter
 from swarm import events
+from swarm.charter.files import read as read_charter
+from swarm.charter.sizes import fragments_of
+from swarm.sandbox.start import Scratch
 from tests.command_line import tapestry
 from tests.long import LAB
 from tests.processes.commands import run_as_process, run_in_process
@@ -140,6 +152,74 @@ def test_interrupted_build_gives_the_same_model(
     assert tapestry_json(*command)["result"] == whole["result"]
     assert tapestry_json(*command)["auto"] == whole["auto"]
     assert local_worker.steps == [1, 2, 3, 4] * 2
+
+
+def copy_with_trainer_state(adapter_state: Path, data: MemberData, state: Path, *, mean_step: float) -> Path:
+    """Copy a state folder, and add what a trainer saves after training on the member's notes."""
+    shutil.copytree(adapter_state, state)
+    data.change(PRIVATE_NOTES, label="open", uses=["shared-base", "sovereign-build"])
+    charter = read_charter(state / "charter.toml").charter
+    digests = usable_digests(charter, [file.path for file in make_trainer_data(data.folder, state).trained], "full")
+    scratch = Scratch(state).path
+
+    model = load_adapted(frozen_of(state, charter.model), charter.model.adapter)
+    optimizer = inner_optimizer(model, charter.training)
+    make_states(optimizer)
+    InnerState(scratch, model, optimizer, digests[0]).save_if_due(1, 10)
+    update_N = np.full(charter.model.parameters, 10 * mean_step, np.float32)
+    RecentStepsWriter(scratch, fragments_of(charter), digests).add(1, update_N, steps=10)
+    return state
+
+
+def test_build_starts_from_the_trainers_state_also_after_an_interruption(
+    adapter_state: Path, data: MemberData, tmp_path: Path, local_worker: LocalWorker
+) -> None:
+    state = copy_with_trainer_state(adapter_state, data, tmp_path / "state", mean_step=1e-5)
+    whole = tapestry_json(*auto(tmp_path / "whole", state, data))
+    local_worker.stop_at = 1
+    tapestry(*auto(tmp_path / "resumed", state, data), code=1)
+    remove_saved_state(state / "trainer")
+
+    resumed = tapestry_json(*auto(tmp_path / "resumed", state, data))
+
+    assert (whole["auto"]["is_warm"], whole["auto"]["repeated_steps"]) == (True, 4)
+    assert whole["auto"]["build"]["best_step"] == 4
+    assert resumed["result"] == whole["result"]
+    assert not list((tmp_path / "resumed").rglob(RECENT_STEPS_FILE))
+
+
+def test_harmful_recent_steps_leave_the_shared_base(adapter_state: Path, data: MemberData, tmp_path: Path) -> None:
+    state = copy_with_trainer_state(adapter_state, data, tmp_path / "state", mean_step=0.0)
+    path = state / "trainer" / RECENT_STEPS_FILE
+    path.write_bytes(path.read_bytes()[:-400] + np.full(100, np.nan, np.float32).tobytes())
+
+    report = tapestry_json(*auto(tmp_path / "build", state, data))["auto"]
+
+    loss = report["texts"][0]["loss"]
+    assert report["build"]["best_step"] == 0
+    assert loss["build"] == loss["base"]
+
+
+def test_trainers_state_is_not_used_if_some_of_its_data_is_not_for_builds(
+    adapter_state: Path, data: MemberData, tmp_path: Path
+) -> None:
+    data.add("letters", "letters.txt", make_text("de", seed=5), label="open", uses=["shared-base"])
+    state = copy_with_trainer_state(adapter_state, data, tmp_path / "state", mean_step=1e-5)
+
+    report = tapestry_json(*auto(tmp_path / "build", state, data, steps=2))["auto"]
+
+    assert (report["is_warm"], report["repeated_steps"]) == (False, 0)
+
+
+def test_links_and_pipes_of_the_trainer_are_not_copied(tmp_path: Path) -> None:
+    scratch = Scratch(tmp_path).path
+    (tmp_path / "identity.key").write_text("secret")
+    (scratch / STATE_FILE).symlink_to(tmp_path / "identity.key")
+    os.mkfifo(scratch / RECENT_STEPS_FILE)
+
+    copy_trainer_state(tmp_path, tmp_path / "copy")
+
+    assert not list((tmp_path / "copy").iterdir())
 
 
 @LAB

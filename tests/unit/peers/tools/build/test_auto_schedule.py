@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from peers.privacy.extraction import measure, new_canaries
 from peers.tools.build.auto.report import Course
-from peers.tools.build.auto.schedule import build_schedule, limit_steps, with_check
+from peers.tools.build.auto.schedule import build_schedule, count_repeats, limit_steps, with_check
 from peers.tools.build.auto.work import rank_canary
 from peers.tools.build.settings import Canaries, Settings
 
@@ -36,6 +36,21 @@ def test_canaries_come_before_any_step_that_can_be_kept() -> None:
     for steps in range(2, 300):
         schedule = build_schedule(steps, 1.0)
         assert schedule.warmup_steps + Canaries().count <= min(steps, schedule.check_steps)
+
+
+def test_warm_optimizer_begins_at_the_peak_rate() -> None:
+    assert build_schedule(40, 1.0, is_warm=True).rate_at(1) == 1.0
+    assert build_schedule(40, 1.0).rate_at(1) < 1.0
+
+
+@pytest.mark.parametrize(
+    ("recent_steps", "build_steps", "rate_share", "repeats"),
+    [(50, 40, 1.0, 30), (500, 2000, 1.0, 35), (50, 4, 3.0, 4), (50, 40, 0.25, 10), (0, 40, 1.0, 0)],
+)
+def test_repeated_steps_go_no_further_than_the_build_can_correct(
+    recent_steps: float, build_steps: int, rate_share: float, repeats: int
+) -> None:
+    assert count_repeats(recent_steps, build_steps, rate_share) == repeats
 
 
 def test_short_text_is_read_three_times_or_without_validation_once() -> None:
