@@ -23,7 +23,7 @@ from peers.training.state.files import remove_saved_state
 from swarm.errors import StateError, disk_errors
 from swarm.sandbox.start import SCRATCH_NAME, TEMPORARY
 from swarm.sovereignty.withdrawn import WithdrawnData, WithdrawnList, count_withdrawals, read_withdrawn
-from swarm.storage.disk import read_file, replace_file
+from swarm.storage.disk import read_file, remove_half_written, replace_file
 from swarm.storage.local_folder import erase_local_parameters
 from swarm.storage.store import DiskStore
 from swarm.versioning import serialization
@@ -67,6 +67,8 @@ def carry_out(state: Path) -> None:
     # The residual is the part of earlier updates that has not been sent, and would go out with the next one.
     DiskStore(state, read_only=True).drop_residual()
     remove_saved_state(state / SCRATCH_NAME)
+    with disk_errors(state / SCRATCH_NAME):
+        remove_half_written(state / SCRATCH_NAME)  # the trainer may have been killed while it saved its state
     if not all(data.is_acknowledgement for data in pending):
         erase_local_parameters(state)  # they would pass what they have learnt on to the shared gradients
     shutil.rmtree(state / TEMPORARY, ignore_errors=True)

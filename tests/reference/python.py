@@ -21,6 +21,7 @@ _INTERNAL_PREFIXES = ("_", "on_", "where", "wait_until", "has_own_node", "watch_
 """Prefixes of methods that only Tapestry or transformers calls."""
 _OPTIMIZER_HOOKS = (
     "receipt",
+    "on_update",
     "score_with",
     "score_pieces_with",
     "handed_over",

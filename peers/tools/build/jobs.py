@@ -128,8 +128,6 @@ class Rebase(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """A job that applies adapters to another base, in order, and scores the result."""
 
     base: str
-    trainer_state: str
-    """The folder with what the peer's trainer has saved, which may be missing."""
     before: str
     """The model that was built on the older base."""
     adapters: tuple[str, ...]

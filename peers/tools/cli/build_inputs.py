@@ -21,7 +21,7 @@ from peers.tools.build.manifest import read_manifest
 from peers.tools.lineage.base import VerifiedBase, verify_base
 from peers.tools.lineage.history import read_run
 from swarm.chain.run import Run
-from swarm.errors import TapestryError
+from swarm.errors import StateError, TapestryError
 from swarm.net.lifeline import tie_to_parent
 from swarm.node.lifecycle.spawn import describe_exit, read_cause, write_cause
 from swarm.runtime.hub_code import forbid_hub_kernels
@@ -89,7 +89,10 @@ def prepare(preparation: Preparation) -> None:
 
         # What the trainer has saved suits only the newest Shared Base.
         if preparation.new is not None and preparation.new.round is None:
-            copy_trainer_state(state, inputs.trainer_state)
+            try:
+                copy_trainer_state(state, inputs.trainer_state)
+            except StateError as error:
+                _report(f"continuing without the state of your peer's trainer: {error}")
         if not manifest.accepted_stages and not inputs.base.is_file():
             verified = verified or verify_base(state, manifest.base.round)
             if verified.position.state_digest.hex() != manifest.base.state:

@@ -70,6 +70,7 @@ class RecentStepsWriter:
         self._path = folder / RECENT_STEPS_FILE
         self._fragments = fragments
         self._digests = digests
+        self._last_round = 0
         for half_written in folder.glob(f"{RECENT_STEPS_FILE}.*.new"):
             half_written.unlink()
 
@@ -77,8 +78,10 @@ class RecentStepsWriter:
         """Add a round's update, which has so many steps. Raises StateError."""
         if not steps:
             return
-        # The file is read anew each time, because a rollback removes it while the trainer runs.
-        earlier = read_recent_steps(self._path, self._fragments, self._digests)
+        # A rollback removes the file while the trainer runs, but a write that was under way may have put it back.
+        has_gone_back = round_number < self._last_round
+        self._last_round = round_number
+        earlier = None if has_gone_back else read_recent_steps(self._path, self._fragments, self._digests)
         fragment = self._fragments.of_round(round_number)
         all_steps = [0.0] * self._fragments.count if earlier is None else list(earlier.steps)
         remembered_steps = all_steps[fragment] * math.exp(-steps / _MEMORY_STEPS)

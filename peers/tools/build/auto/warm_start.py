@@ -1,11 +1,12 @@
 """Starts an automatic build from what the peer's trainer has saved: its optimizer's state and its recent steps.
 
 Both derive from the files that the peer has trained on. They are used only if the build trains on all of those files
-too, so that its policy check and its lineage cover them.
+too, so that no data set which is only for the run enters a build in this way.
 
 Shapes: N elements of the run's flat vector, n of a chunk.
 """
 
+from collections.abc import Sequence
 from pathlib import Path
 
 import numpy as np
@@ -62,8 +63,9 @@ def repeat_recent_steps(job: AutoBuild, build_steps: int, out: Path) -> int:
     return repeats
 
 
-def _digests_of_peer(job: AutoBuild) -> tuple[str, str]:
+def _digests_of_peer(job: AutoBuild) -> Sequence[str]:
     """Return the digests of a trainer that has had exactly those of the build's files that are for the run too."""
     shared = {dataset.name for dataset in job.data.rules.datasets if Use.SHARED_BASE in dataset.uses}
     files = [file.path for file in job.data.trained if file.dataset in shared]
-    return usable_digests(job.charter, files, "full")
+    # A trainer without files of its own has trained on the run's text.
+    return usable_digests(job.charter, files, "full") if files else ()

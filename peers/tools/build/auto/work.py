@@ -113,9 +113,12 @@ def run_build(
     is_warm = load_optimizer_state(job, session.learner)
     if is_warm:
         session.tell("continuing with the state of your peer's optimizer")
+    else:
+        session.tell("starting with a new optimizer, since your peer has saved no state for this round and these files")
     base = Path(job.base)
     moved = Path(job.out, "moved-base.safetensors")
-    repeats = repeat_recent_steps(job, steps, moved)
+    # Without validation, nothing would notice if the repeats did harm.
+    repeats = 0 if text.validation is None else repeat_recent_steps(job, steps, moved)
     if repeats:
         session.tell(f"giving your text more weight: the mean of your peer's recent steps is repeated {repeats} times")
 

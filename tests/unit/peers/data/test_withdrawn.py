@@ -23,7 +23,7 @@ from peers.running.withdrawals import refuse_earlier_jobs
 from peers.tools.build.sources import read_labelled_folder
 from peers.tools.lineage.stopping import stop_using
 from peers.tools.lineage.withdrawn_data import identify
-from peers.training.state.files import STATE_FILE
+from peers.training.state.files import RECENT_STEPS_FILE, STATE_FILE
 from swarm import events
 from swarm.charter.epochs import Rules
 from swarm.charter.revocation import Retractions, Revocation
@@ -229,7 +229,8 @@ def test_build_leaves_withdrawn_files_out() -> None:
 
 def test_optimizer_state_and_residual_are_erased() -> None:
     start_with({"docs/a.txt": "A"})
-    derived = [STATE / "residual", STATE / SCRATCH_NAME / STATE_FILE]
+    saved_by_trainer = (STATE_FILE, RECENT_STEPS_FILE, f"{RECENT_STEPS_FILE}.3.new")
+    derived = [STATE / "residual", *(STATE / SCRATCH_NAME / name for name in saved_by_trainer)]
     for path in derived:
         path.parent.mkdir(exist_ok=True)
         path.write_bytes(b"made from the text")

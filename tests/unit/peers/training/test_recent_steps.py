@@ -64,6 +64,17 @@ def test_mean_begins_anew(cause: str, tmp_path: Path) -> None:
     assert recent.mean_N[:].tolist() == UPDATE_N.tolist()
 
 
+def test_steps_of_abandoned_rounds_are_forgotten_even_if_the_file_remains(tmp_path: Path) -> None:
+    writer = RecentStepsWriter(tmp_path, WHOLE, DIGESTS)
+    writer.add(9, -UPDATE_N, steps=1)
+
+    writer.add(3, UPDATE_N, steps=1)
+
+    recent = read(tmp_path)
+    assert recent is not None
+    assert recent.mean_N[:].tolist() == UPDATE_N.tolist()
+
+
 def test_diverged_update_leaves_a_finite_mean(tmp_path: Path) -> None:
     update_N = np.array([math.nan, math.inf] * 5, np.float32)
 
