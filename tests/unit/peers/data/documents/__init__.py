@@ -1,0 +1,1 @@
+"""Tests of the readers of PDF, DOCX, HTML, EPUB and mail."""
