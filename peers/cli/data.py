@@ -3,17 +3,19 @@
 import os
 import sys
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Generator, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from peers.cli.output import JsonFlag, print_result
+from peers.cli.output import JsonFlag, print_message, print_result
 from peers.terminal.figures import format_count, format_size
 from swarm.charter.countries import CODE_ALIASES, all_codes
 from swarm.errors import DataError, PolicyError, UsageError
+from swarm.sovereignty.files.formats import format_of
 from swarm.sovereignty.lattice import join_all, restrictions_of
 from swarm.sovereignty.policy import POLICY_NAME
 from swarm.sovereignty.reasons import Reason
@@ -23,6 +25,9 @@ from swarm.text.escaping import printable
 if TYPE_CHECKING:
     from peers.data.chat_census import Census
     from peers.data.choice import DataSelection
+    from peers.data.gather import DataFile
+    from peers.data.preview import Preview
+    from peers.data.unreadable import UnreadableFiles
     from swarm.sovereignty.files.labelling import LabelledFile
 
 app = typer.Typer(help="See what a peer would train on, before it does.")
@@ -38,11 +43,15 @@ _MAX_FILES_PER_REASON = 20
 
 @app.command("show")
 def show_data(
-    folder: Annotated[Path, typer.Argument(help="Data folder, as for `tapestry join --data`.")],
+    folder: Annotated[Path, typer.Argument(help="Data folder, as for `tapestry join --data`, or a file to print.")],
     policy: Annotated[
         Path | None, typer.Option(help="Policy file that labels the data, instead of the folder's.")
     ] = None,
     text: Annotated[bool, typer.Option("--text", help="Print the text itself, as a trainer gets it.")] = False,
+    file: Annotated[
+        Path | None,
+        typer.Option(metavar="PATH", help="Print the text of only this file of the folder, even if it is left out."),
+    ] = None,
     tokenizer: Annotated[
         Path | None,
         typer.Option(metavar="MODEL", help="Try conversations with this model's chat template: a folder or an id."),
@@ -54,60 +63,107 @@ def show_data(
 ) -> None:
     """Show file by file what a peer would train on, and what is left out and why. Reads every file to its end.
 
-    Exit 1 with the cause if a peer would refuse the folder.
+    Exit 1 with the cause if a peer would refuse the folder. All unreadable documents are named at once.
     """
-    from peers.data.chat import ModelCheck
     from peers.data.chat_census import Census
     from peers.data.choice import select_data
     from peers.data.duplicates import Duplicates
     from peers.data.gather import DataFile
     from peers.data.policy_help import unlabelled_error
-    from peers.models.locate import resolve
+    from peers.data.preview import find_preview
+    from peers.data.unreadable import UnreadableFiles
 
     if sequence_length is not None and tokenizer is None:
         raise UsageError("--sequence-length counts tokens: name the run's model with --tokenizer")
+    if file is not None or folder.is_file():
+        preview = find_preview(folder, file, policy)
+        census = _with_model(Census(preview.accounting), tokenizer, sequence_length)
+        _show_preview(preview, census, as_json=as_json)
+        return
+
     if policy is None and folder.is_dir() and not (folder / POLICY_NAME).exists():
         raise unlabelled_error(folder, None)
     selection = select_data(folder, policy)
     _require_usable_somewhere(selection)
 
     accounting = selection.for_peer()
-    template = None
-    if tokenizer is not None:
-        check = ModelCheck(resolve(tokenizer, weights=False).folder)
-        accounting.remarks.check = check
-        template = check.template
+    unreadable = UnreadableFiles(selection)
+    accounting.remarks.on_unreadable = unreadable.add
+    census = _with_model(Census(accounting), tokenizer, sequence_length)
     duplicates = Duplicates(accounting.remarks, [DataFile.of(file) for file in selection.evaluated])
-    census = Census(accounting, template, sequence_length, duplicates)
+    census = replace(census, duplicates=duplicates)
 
     if text and not as_json:
-        _print_text(selection.trained, census)
-        accounting.print_notes()
-        return
-    report = _read_report(selection, census, with_text=text)
-    print_result(report, _format_report(report), as_json=as_json)
+        _print_texts(selection, census, unreadable)
+    else:
+        report = _read_report(selection, census, unreadable, with_text=text)
+        print_result(report, _format_report(report), as_json=as_json)
+    unreadable.raise_if_any()
 
 
-def _read_report(selection: "DataSelection", census: "Census", *, with_text: bool) -> dict[str, Any]:
+def _with_model(census: "Census", tokenizer: Path | None, sequence_length: int | None) -> "Census":
+    """Return a census that tries conversations with the chat template of a model, if one is named."""
+    from peers.data.chat import ModelCheck
+    from peers.models.locate import resolve
+
+    if tokenizer is None:
+        return census
+    check = ModelCheck(resolve(tokenizer, weights=False).folder)
+    census.accounting.remarks.check = check
+    return replace(census, template=check.template, sequence_length=sequence_length)
+
+
+def _show_preview(preview: "Preview", census: "Census", *, as_json: bool) -> None:
+    """Print the text of one file, and on stderr what a peer does with it and what it lacks."""
+    from peers.data.formats.remarks import Unreadable, UnreadableError
+
+    unreadable: list[Unreadable] = []
+    remarks = census.accounting.remarks
+    remarks.on_unreadable = unreadable.append  # the other mails of a mailbox are still printed
+    if as_json:
+        counts = census.count(preview.file, with_text=True)
+        warnings = [*census.accounting.json_fields["warnings"], *map(printable, map(str, unreadable))]
+        print_result({"path": preview.path, "use": preview.use, **counts, "warnings": warnings}, "", as_json=True)
+    else:
+        with _until_reader_stops():
+            _print_text(preview.file, census)
+        print_message(f"{preview.path}: {preview.use}")
+        census.accounting.print_notes()
+
+    if unreadable:
+        error = UnreadableError(unreadable[-1])
+        for document in unreadable[:-1]:
+            error.add_note(printable(str(document)))
+        raise error
+
+
+def _read_report(
+    selection: "DataSelection", census: "Census", unreadable: "UnreadableFiles", *, with_text: bool
+) -> dict[str, Any]:
     """Read every file, and return what was found as fields for `--json`."""
     from rich.console import Console
 
     from peers.data.progress import show_progress
 
-    trained: list[dict[str, Any]] = []
-    held_out: list[dict[str, Any]] = []
     total_bytes = selection.size_bytes + sum(file.size_bytes for file in selection.evaluation_text)
     with show_progress(Console(stderr=True), "reading the data", total_bytes) as progress:
-        for file in selection.trained:
-            trained.append(census.describe(file, with_text=with_text))
-            progress(file.size_bytes)
 
-        held_out_census = replace(census, duplicates=None)  # Only training text is searched for duplicates.
-        for file in selection.evaluation_text:
-            held_out.append(held_out_census.describe(file, with_text=with_text))
-            progress(file.size_bytes)
+        def describe_readable(files: "Sequence[LabelledFile]", census: "Census") -> list[dict[str, Any]]:
+            entries: list[dict[str, Any]] = []
+            for file in files:
+                with unreadable.noting_errors(file):
+                    entry = census.describe(file, with_text=with_text)
+                    if not unreadable.has(file):
+                        entries.append(entry)
+                progress(file.size_bytes)
+            return entries
 
-    if not any(file["text_bytes"] or file.get("conversations") for file in trained):
+        trained = describe_readable(selection.trained, census)
+        # Only training text is searched for duplicates.
+        held_out = describe_readable(selection.evaluation_text, replace(census, duplicates=None))
+
+    has_text = any(file["text_bytes"] or file.get("conversations") for file in trained)
+    if not has_text and not unreadable.entries:
         raise _no_text_error(selection.trained, census)
 
     accounting = census.accounting
@@ -117,11 +173,13 @@ def _read_report(selection: "DataSelection", census: "Census", *, with_text: boo
         "held_out": held_out,
         **common_fields,
         "left_out": [accounting.entry(file) for file in selection.left_out],  # all of them, unlike other commands
+        "unreadable": unreadable.entries,
+        "exclude": unreadable.exclusions,
         "hints": [*common_fields["warnings"], *_policy_warnings(selection)],
         "conversations_by_cause": dict(accounting.tally.counts),
         "total": {
             "files": len(trained),
-            "bytes": selection.size_bytes,
+            "bytes": sum(file["bytes"] for file in trained),
             "documents": sum(file["documents"] for file in trained),
             "conversations": sum(file.get("conversations", 0) for file in trained),
             "text_bytes": sum(file["text_bytes"] for file in trained),
@@ -183,6 +241,10 @@ def _format_report(report: dict[str, Any]) -> str:
         for file in files:
             size = f"{format_size(file['bytes'])}, {_format_counts(file)}"
             lines.append(f"  {file['path']}: {file['dataset']}, {file['label']}, {file['format']}, {size}")
+            # The summary of a remark names only the first files, but the owner has to check each document.
+            file_format = format_of(file["path"])
+            if file_format is not None and file_format.is_document:
+                lines += [f"    {remark['what']}: {remark['count']:,}" for remark in file["remarks"]]
 
     if report["left_out"]:
         lines.append("it leaves out")
@@ -217,25 +279,48 @@ def _format_counts(counts: dict[str, Any]) -> str:
     return ", ".join(parts)
 
 
-def _print_text(files: "Sequence[LabelledFile]", census: "Census") -> None:
-    """Print the exact bytes that a trainer reads, or the turns. On a terminal, control characters become symbols."""
+def _print_texts(selection: "DataSelection", census: "Census", unreadable: "UnreadableFiles") -> None:
+    """Print the text of all training files. On a terminal, each file's name comes before it, on stderr."""
+    from peers.data.accounting import relative_name
     from peers.data.gather import DataFile
+
+    has_text = False
+    with _until_reader_stops():
+        for file in selection.trained:
+            if sys.stdout.isatty():
+                print_message(f"==> {relative_name(selection.folder, file.path)} <==")
+            with unreadable.noting_errors(file):
+                has_text |= _print_text(DataFile.of(file), census)
+        if not has_text and not unreadable.entries:
+            raise _no_text_error(selection.trained, census)
+    census.accounting.print_notes()
+
+
+def _print_text(file: "DataFile", census: "Census") -> bool:
+    """Print the exact bytes that a trainer reads, or the turns, and return whether there are any.
+
+    On a terminal, control characters become symbols.
+    """
     from peers.data.shards.chat_files import has_conversations
 
+    if has_conversations(file):
+        parts = (text.encode("utf-8", "replace") for text in census.texts(file))
+    else:
+        parts = (part for part, _ in census.parts(file))
+
     is_terminal = sys.stdout.isatty()
-    is_empty = True
+    has_text = False
+    for part in parts:
+        has_text |= bool(part)
+        sys.stdout.buffer.write(part.decode().translate(_CONTROL_SYMBOLS).encode() if is_terminal else part)
+    sys.stdout.buffer.flush()
+    return has_text
+
+
+@contextmanager
+def _until_reader_stops() -> Generator[None]:
+    """End the block quietly if the reader of stdout has seen enough, as `head` does."""
     try:
-        for file in map(DataFile.of, files):
-            if has_conversations(file):
-                parts = (text.encode("utf-8", "replace") for text in census.texts(file))
-            else:
-                parts = (part for part, _ in census.parts(file))
-            for part in parts:
-                if part:
-                    is_empty = False
-                sys.stdout.buffer.write(part.decode().translate(_CONTROL_SYMBOLS).encode() if is_terminal else part)
-        sys.stdout.buffer.flush()
-    except BrokenPipeError:  # the reader has seen enough, as `head` does
+        yield
+    except BrokenPipeError:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
-    if is_empty:
-        raise _no_text_error(files, census)

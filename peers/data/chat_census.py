@@ -36,7 +36,7 @@ class Census:
     def describe(self, labelled: LabelledFile, *, with_text: bool) -> dict[str, Any]:
         """Read a file, and return its entry in the output of `--json`."""
         file = DataFile.of(labelled)
-        counts = self._count(file, with_text=with_text)
+        counts = self.count(file, with_text=with_text)
         with labelled.path.open("rb") as source:
             file_format = describe_format(source, file.name, file.encoding)
         return {
@@ -45,6 +45,11 @@ class Census:
             "label": labelled.dataset.label.value,
             "format": file_format,
             "bytes": labelled.size_bytes,
+            "remarks": [
+                {"what": remark.what, "count": count, "remedy": remark.remedy}
+                for remark, count in self.accounting.remarks.counts_in(file.name).items()
+                if not remark.field
+            ],
         } | counts
 
     def parts(self, file: DataFile) -> Parts:
@@ -57,7 +62,8 @@ class Census:
         """Yield each conversation of a file as text, with the role before each turn."""
         return (_format_conversation(conversation) for conversation, _ in self._usable_conversations(file))
 
-    def _count(self, file: DataFile, *, with_text: bool) -> dict[str, Any]:
+    def count(self, file: DataFile, *, with_text: bool) -> dict[str, Any]:
+        """Read a file, and return its numbers of documents and bytes, and perhaps its text."""
         if file.name.endswith(TOKENS_SUFFIX):
             counts = _count_conversation_shard(Path(file.name))
             if counts is not None:

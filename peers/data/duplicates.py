@@ -9,7 +9,6 @@ import json
 import sqlite3
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import TypeVar
@@ -17,7 +16,7 @@ from typing import TypeVar
 from blake3 import blake3
 
 from peers.data.chat import Conversation
-from peers.data.formats.remarks import Remark, Remarks
+from peers.data.formats.remarks import Remark, Remarks, UnreadableError
 from peers.data.gather import DataFile, Parts, parts_of
 from peers.data.shards.chat_files import has_conversations, rows_of
 from swarm.errors import DataError
@@ -48,6 +47,7 @@ class Duplicates:
             first_file: the number of the file at which packing resumes. Digests from that file on are forgotten.
         """
         self._remarks = Remarks()  # remarks on the evaluation files are discarded
+        self._remarks.on_unreadable = remarks.on_unreadable
         self._counts = Counter[tuple[str, Remark]]()
         self._database = sqlite3.connect("", check_same_thread=False)
         self._execute("ATTACH ? AS kept", bytes(path) if isinstance(path, Path) else path)
@@ -58,9 +58,13 @@ class Duplicates:
         """The number of the file that is being read. A caller that wants to resume later must keep it current."""
         self._has_held_out = False
         for file in held_out:
-            # The file may hold a task's questions instead of text. A command that scores on it reports any fault.
-            with suppress(DataError):
+            try:
                 self._remember_file(file)
+            except DataError as error:
+                # The file may hold a task's questions instead of text. A command that scores on it reports any fault.
+                # But which copies are dropped from training must not depend on the machine's speed or memory.
+                if isinstance(error, UnreadableError) and error.document.may_differ:
+                    raise
 
         self._remarks = remarks
         self.file_number = first_file

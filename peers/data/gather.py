@@ -12,7 +12,7 @@ import os
 import re
 import tempfile
 from array import array
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import BinaryIO, TypeVar
@@ -22,9 +22,9 @@ import msgspec
 import numpy as np
 
 from peers.data.documents.embedded import cut_outside_base64, without_base64
-from peers.data.documents.extract import extracted
+from peers.data.documents.reading import EXTRACTION_VERSION, extracted
 from peers.data.formats.lines import text_parts
-from peers.data.formats.remarks import Remarks
+from peers.data.formats.remarks import Remarks, UnreadableError
 from peers.data.formats.rows import documents
 from peers.data.text import OpenFile, Text, open_file, read_errors
 from swarm.errors import DataError
@@ -41,6 +41,7 @@ _MAX_IN_PLACE = 256
 _MAX_SCORED = 256
 """The maximum number of held-out files that are scored."""
 _COPY_NAME = re.compile(r"[0-9a-f]{64}\.(txt|part)")
+_SEE_ALL_UNREADABLE = "`tapestry data show` names all such documents, and says how to continue without them"
 T = TypeVar("T")
 Parts = Iterator[tuple[bytes, bool]]
 """A file's text as successive pieces of UTF-8, each with whether it ends a document."""
@@ -56,11 +57,14 @@ class DataFile(msgspec.Struct, frozen=True, kw_only=True):
     dataset: str = ""
     quoting: Quoting = "auto"
     drop_duplicates: bool = False
+    excluded_mails: tuple[int, ...] = ()
+    """The numbers of the mails that the policy excludes, if the file is a mailbox."""
 
     @classmethod
     def of(cls, file: LabelledFile) -> "DataFile":
         """Describe a labelled file."""
-        return cls.at(file.path.absolute(), file.dataset)
+        whole_file = cls.at(file.path.absolute(), file.dataset)
+        return msgspec.structs.replace(whole_file, excluded_mails=file.excluded_mails)
 
     @classmethod
     def at(cls, path: Path | str, dataset: Dataset) -> "DataFile":
@@ -78,6 +82,17 @@ class DataFile(msgspec.Struct, frozen=True, kw_only=True):
     def name(self) -> str:
         """The path as a string."""
         return os.fsdecode(self.path)
+
+    @property
+    def is_document(self) -> bool:
+        """Whether the text has to be extracted, as from a PDF."""
+        file_format = format_of(self.name)
+        return file_format is not None and file_format.is_document
+
+
+def extraction_version(files: Iterable[DataFile]) -> int:
+    """Return the version of the extraction that the files' text depends on, or 0 if none of them is a document."""
+    return EXTRACTION_VERSION if any(file.is_document for file in files) else 0
 
 
 def gather(
@@ -174,6 +189,8 @@ def read_from(
                         reported_bytes = offset
             if progress is not None:
                 progress(max(0, os.fstat(descriptor).st_size - reported_bytes))
+        except UnreadableError as error:
+            raise UnreadableError(error.document, _SEE_ALL_UNREADABLE) from None
         finally:
             os.close(descriptor)
 
@@ -198,7 +215,7 @@ def documents_in(source: BinaryIO, file: DataFile, remarks: Remarks | None) -> I
         remarks = Remarks()
 
     if file_format is not None and file_format.is_document:
-        texts = extracted(source, name, file_format, file.encoding, remarks)
+        texts = extracted(source, name, file_format, file.encoding, remarks, file.excluded_mails)
     else:
         texts = documents(source, name, field=file.field, encoding=file.encoding, quoting=file.quoting, remarks=remarks)
     if file_format is not None and file_format.kind is FileKind.TEXT:
@@ -306,6 +323,8 @@ def _copy_name(file: DataFile) -> str:
     with read_errors(file.name):
         status = Path(file.name).stat()
     identity = [RELEASE, file.name, status.st_size, status.st_mtime_ns, file.field, file.encoding, file.quoting]
+    if file.is_document:
+        identity += [EXTRACTION_VERSION, *file.excluded_mails]
     return blake3.blake3(msgspec.json.encode(identity)).hexdigest() + ".txt"
 
 

@@ -326,6 +326,11 @@ def _read_call(call: dict[str, Any], where: str, notes: list[Remark]) -> Row:
     raw_arguments = pop_first(call, "arguments", "args", "parameters", "params", "input") or "{}"
     cleaned_arguments = _without_nulls(raw_arguments)
     arguments = parse_structure(cleaned_arguments, where)
+    if _is_encoded_twice(arguments):
+        raise DataError(
+            f"{where}: the arguments of a tool call were encoded as JSON twice, so they are a string within a string: "
+            "encode them once, or store them as an object"
+        )
     if not name or not isinstance(arguments, dict):
         raise DataError(f"{where}: a tool call is an object with a name, and with an object as its arguments")
 
@@ -335,6 +340,17 @@ def _read_call(call: dict[str, Any], where: str, notes: list[Remark]) -> Row:
         notes.append(_NULL_ARGUMENTS)
     id_field = {"id": call_id} if call_id else {}
     return {**id_field, "type": "function", "function": {"name": name, "arguments": arguments}}
+
+
+def _is_encoded_twice(arguments: object) -> bool:
+    """Return whether a value is JSON for a string, which in turn holds an object or is encoded yet again."""
+    if not isinstance(arguments, str) or not arguments.lstrip().startswith('"'):
+        return False
+    try:
+        decoded = json.loads(arguments)
+    except ValueError:
+        return False
+    return decoded.lstrip().startswith("{") or _is_encoded_twice(decoded)
 
 
 def _without_nulls(value: Any) -> Any:

@@ -1,1 +1,5 @@
-"""Extracts the text of PDF, DOCX, HTML, EPUB and mail. Begin with `extract.py`."""
+"""Extracts the text that a reader sees in PDF, DOCX, HTML, EPUB and mail.
+
+Begin with `reading.py`. It hands each file to a process of its own (`process.py`, `worker.py`), in which `extract.py`
+chooses the format's parser, and `garbage.py` checks the result.
+"""

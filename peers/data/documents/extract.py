@@ -1,66 +1,85 @@
-"""Reads a file of documents in the calling process. Nothing is fetched, run, or written to the disk.
+"""Finds the documents in a file, and chooses the parser of their format. This runs in the parser process (`worker.py`).
 
-A refusal names the file and the cause. It never repeats a library's message, which may quote the content.
+Nothing is fetched, run, or written to the disk. Each parser is imported only when it is needed, since they load slowly.
 """
 
 import io
 from collections import Counter
-from collections.abc import Iterator
-from typing import BinaryIO
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import BinaryIO, NamedTuple
 
 from peers.data.documents.limits import Budget, RefusedError
-from peers.data.formats.compressed import DecompressionError, chunks
-from peers.data.formats.remarks import Remark, Remarks
-from swarm.errors import DataError, TapestryError
-from swarm.sovereignty.files.formats import FileKind, Format
+from peers.data.formats.compressed import chunks
+from peers.data.formats.remarks import MailPlace, Remark
+from swarm.sovereignty.files.formats import FileKind, Format, Packed
 from swarm.text.decoding import LFS_POINTER, lfs_pointer_size
 
-_NO_TEXT = Remark("documents without text are skipped", "a scan needs OCR first, such as by ocrmypdf")
+_LFS_POINTER_BYTES = 200
 
 
-def extracted(file: BinaryIO, name: str, form: Format, encoding: str, remarks: Remarks) -> Iterator[str]:
-    """The text of a document, or of each mail in a mailbox. Raises DataError."""
-    counts = Counter[Remark]()
-    try:
-        for text in _texts(file, form, encoding, counts):
-            counts[_NO_TEXT] += not text
-            for remark, count in counts.items():
-                remarks.count(name, remark, count)
-            if text:
-                yield text
-    except (RefusedError, DecompressionError) as error:
-        raise DataError(f"{name}: {error}") from None
-    except RecursionError:
-        raise DataError(f"{name}: its parts are nested hundreds of levels deep, which is too deep") from None
-    except TapestryError:
-        raise  # of a download
-    except Exception:  # noqa: BLE001 - parsers raise errors of any type for damaged files
-        remedy = "save or copy it again, or move it out of the folder"
-        raise DataError(f"{name}: it is damaged, or not {form.kind}: {remedy}") from None
+class Document(NamedTuple):
+    """A file or a mail that has not been parsed yet."""
+
+    size_bytes: int
+    parse: Callable[[Counter[Remark]], str]
+    """Returns the text, and counts the remarks on it."""
+    mail: MailPlace | None = None
 
 
-def _texts(file: BinaryIO, form: Format, encoding: str, counts: Counter[Remark]) -> Iterator[str]:
-    from peers.data.documents import mail, markup, pdf  # pypdf and lxml load slowly
-
-    if lfs_pointer_size(file.read(200)) is not None:
+def documents_of(file: BinaryIO, file_format: Format, encoding: str) -> Iterator[Document]:
+    """Yield the file as a document, or each mail of a mailbox. Raises RefusedError or DecompressionError."""
+    if lfs_pointer_size(file.read(_LFS_POINTER_BYTES)) is not None:
         raise RefusedError(f"no text, but {LFS_POINTER}")
     file.seek(0)
-    if form.kind is FileKind.MAILBOX:
-        yield from (mail.mail_text(each, encoding, counts) for each in mail.mails(chunks(file, form.packed)))
+    if file_format.kind is FileKind.MAILBOX:
+        yield from _mails_of(chunks(file, file_format.packed), encoding)
         return
-    if form.packed or form.kind in (FileKind.HTML, FileKind.MAIL):  # the others are read in place
-        packed, budget, file = file, Budget(file), io.BytesIO()
-        for chunk in chunks(packed, form.packed):
-            budget.spend(file.write(chunk))
-        file.seek(0)
-    match form.kind:
+
+    if file_format.packed or file_format.kind in (FileKind.HTML, FileKind.MAIL):  # the others are read in place
+        file = _load(file, file_format.packed)
+    size_bytes = file.seek(0, io.SEEK_END)
+    file.seek(0)
+    yield Document(size_bytes, partial(_text_of, file, file_format.kind, encoding))
+
+
+def _load(file: BinaryIO, packed: Packed) -> BinaryIO:
+    """Return the decompressed content of a file in memory. Reading all of the result does not copy it."""
+    budget = Budget(file)
+    content = io.BytesIO()
+    for chunk in chunks(file, packed):
+        budget.spend(content.write(chunk))
+    return io.BytesIO(content.getvalue())
+
+
+def _mails_of(content: Iterator[bytes], encoding: str) -> Iterator[Document]:
+    from peers.data.documents import mail
+
+    offset = 0
+    for number, data in enumerate(mail.mails(content), 1):
+        yield Document(len(data), partial(mail.mail_text, data, encoding), MailPlace(number, offset))
+        offset += len(data)
+
+
+def _text_of(file: BinaryIO, kind: FileKind, encoding: str, counts: Counter[Remark]) -> str:
+    match kind:
         case FileKind.PDF:
-            yield pdf.pdf_text(file, counts)
+            from peers.data.documents.pdf import pdf_text
+
+            return pdf_text(file, counts)
         case FileKind.DOCX:
-            yield markup.docx_text(file, counts)
+            from peers.data.documents.markup import docx_text
+
+            return docx_text(file, counts)
         case FileKind.EPUB:
-            yield markup.epub_text(file, counts)
+            from peers.data.documents.markup import epub_text
+
+            return epub_text(file, counts)
         case FileKind.HTML:
-            yield markup.page_text(file.read(), encoding, counts)
+            from peers.data.documents.markup import page_text
+
+            return page_text(file.read(), encoding, counts)
         case _:
-            yield mail.mail_text(file.read(), encoding, counts)
+            from peers.data.documents.mail import mail_text
+
+            return mail_text(file.read(), encoding, counts)

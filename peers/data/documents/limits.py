@@ -1,27 +1,62 @@
 """Limits the work on one document by the size of its file, so that a small file cannot take hours or gigabytes."""
 
 import io
+from dataclasses import dataclass
 from typing import BinaryIO
+
+from swarm.sovereignty.files.formats import FileKind
 
 MAX_BYTES = 2**27
 """Of one document's markup, and of one mail."""
 ENCRYPTED = "it is encrypted: save a copy without protection, or move it out of the folder"
-_ALWAYS_BYTES, _MAX_TIMES = 2**23, 100
+SAVE_AS_TEXT = "if you trust it, save its text as .txt"
+_MIB = 2**20
+_ALWAYS_BYTES = 8 * _MIB
+_MAX_TIMES = 100
+_COMPRESSED_KINDS = (FileKind.PDF, FileKind.DOCX, FileKind.EPUB)
 
 
 class RefusedError(Exception):
     """A document cannot be read. The message is the cause, and holds nothing from the file."""
 
 
+@dataclass(frozen=True)
+class ParserLimits:
+    """What the parser process may use for one document. Times are processor times, except for `blocked_s`."""
+
+    memory_bytes: int = 1024 * _MIB
+    base_s: float = 15
+    markup_s_per_mib: float = 10
+    """The further time for each MiB of HTML or mail."""
+    compressed_s_per_mib: float = 60
+    """The same for PDF, DOCX and EPUB, which hold much more text in each MiB."""
+    max_s: float = 1800
+    blocked_s: float = 60
+    """How long the process may use no processor time, while its parent waits for it."""
+
+    def seconds_for(self, kind: FileKind, size_bytes: int) -> float:
+        """Return the processor time for a document of this size."""
+        s_per_mib = self.compressed_s_per_mib if kind in _COMPRESSED_KINDS else self.markup_s_per_mib
+        return min(self.max_s, self.base_s + int(s_per_mib * size_bytes / _MIB))
+
+
+def out_of_memory(limits: ParserLimits) -> str:
+    """Return the cause for a document that exceeds the limit on memory."""
+    limit = f"{limits.memory_bytes // _MIB:,} MiB of memory"
+    return f"reading it takes more than {limit}, the limit for a document: {SAVE_AS_TEXT}"
+
+
 class Budget:
     """Counts the bytes that a file unpacks to. Pictures are never unpacked."""
 
     def __init__(self, file: BinaryIO) -> None:
-        self.limit = self._left = min(MAX_BYTES, max(_ALWAYS_BYTES, _MAX_TIMES * file.seek(0, io.SEEK_END)))
+        size_bytes = file.seek(0, io.SEEK_END)
         file.seek(0)
+        self.limit = min(MAX_BYTES, max(_ALWAYS_BYTES, _MAX_TIMES * size_bytes))
+        self._left = self.limit
 
     def spend(self, size_bytes: int) -> None:
         self._left -= size_bytes
         if self._left < 0:
             cause = f"it unpacks to more than {self.limit:,} bytes, the limit for a file of its size"
-            raise RefusedError(f"{cause}: if you trust it, save its text as .txt")
+            raise RefusedError(f"{cause}: {SAVE_AS_TEXT}")

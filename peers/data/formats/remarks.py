@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable
 from pathlib import PurePath
 from typing import Any, NamedTuple
 
+from swarm.errors import DataError
 from swarm.sovereignty.files.data_folder import format_file_count
 from swarm.text.escaping import printable
 
@@ -28,6 +29,45 @@ class Remark(NamedTuple):
     remedy: str = ""
     field: str = ""
     """The field concerned, if any. Such a remark gets a sentence for each file, which only the data's owner sees."""
+
+
+class MailPlace(NamedTuple):
+    """Where a mail is in its mailbox."""
+
+    number: int
+    """The first mail has the number 1. Deleted mail counts too."""
+    offset: int
+    """The number of bytes before it, after any decompression."""
+
+    def __str__(self) -> str:
+        return f"mail {self.number} at byte {self.offset}"
+
+
+class Unreadable(NamedTuple):
+    """A file, or one mail of a mailbox, that cannot be read."""
+
+    name: str
+    """The file's name."""
+    cause: str
+    mail: MailPlace | None = None
+    may_differ: bool = False
+    """Whether another attempt might succeed, as after a limit on time."""
+
+    def __str__(self) -> str:
+        place = self.name if self.mail is None else f"{self.name}, {self.mail}"
+        return f"{place}: {self.cause}"
+
+
+class UnreadableError(DataError):
+    """A document cannot be read."""
+
+    def __init__(self, document: Unreadable, advice: str = "") -> None:
+        super().__init__(f"{document}. {advice}" if advice else str(document))
+        self.document = document
+
+
+def _refuse(document: Unreadable) -> None:
+    raise UnreadableError(document)
 
 
 def format_counts_by_file(counts: Counter[str]) -> str:
@@ -56,6 +96,8 @@ class Remarks:
     def __init__(self, check: Callable[[Any], Iterable[Remark]] = lambda _: ()) -> None:
         self.check = check
         """Returns remarks on the parts of a row that the model would not learn. See `peers.data.chat.ModelCheck`."""
+        self.on_unreadable: Callable[[Unreadable], None] = _refuse
+        """Called for a document that cannot be read. Only a command that trains on nothing may let reading continue."""
         self._skipped_rows: dict[str, int] = {}
         self._guesses: dict[str, str] = {}
         self.counts: dict[Remark, dict[str, int]] = {}
@@ -95,6 +137,10 @@ class Remarks:
     def skipped_in(self, name: str) -> int:
         """Return the number of rows without text in one file."""
         return self._skipped_rows.get(name, 0)
+
+    def counts_in(self, name: str) -> dict[Remark, int]:
+        """Return how often each remark applies to one file."""
+        return {remark: files[name] for remark, files in self.counts.items() if name in files}
 
     @property
     def skipped_rows(self) -> int:

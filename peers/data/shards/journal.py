@@ -21,6 +21,7 @@ from pathlib import Path
 import blake3
 import msgspec
 
+from peers.data.documents.reading import EXTRACTION_VERSION
 from peers.data.shards.layout import can_resume, files_of, unmark_duplicated
 from peers.data.shards.manifest import TOKENIZER_FOLDER, shard_digest
 from peers.data.shards.pieces import TextFile
@@ -163,7 +164,12 @@ def journal_beside(out: Path, files: Sequence[TextFile], settings: object) -> Ge
 
 def file_identity(text: TextFile) -> tuple[object, ...]:
     """Return everything about a file that its tokens depend on."""
-    return text.file, text.size_bytes, text.stamp
+    settings = msgspec.to_builtins(text.file)
+    if text.file.is_document:
+        settings["extraction"] = EXTRACTION_VERSION
+    else:
+        del settings["excluded_mails"]  # so that the journals of earlier releases stay valid
+    return settings, text.size_bytes, text.stamp
 
 
 def _digest(content: object) -> str:

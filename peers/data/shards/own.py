@@ -1,8 +1,8 @@
 """Packs a member's own text into shards once, and keeps this copy outside the state folder, where the node cannot read.
 
 *Packing* tokenizes the text, and writes the tokens into files called *shards*. The same data policy applies to the copy
-as to the text, and only its owner can read it. If the text, its policy or the run's tokenizer changes, the peer erases
-the copy and packs it again.
+as to the text, and only its owner can read it. If the text, its policy, the run's tokenizer or the extraction of its
+documents changes, the peer erases the copy and packs it again.
 
 Only the held-out samples (`pinned.py`) pass from one copy to the next. While there is no copy, their file waits in the
 folder above, so an interruption loses nothing.
@@ -19,6 +19,7 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
+from peers.data.gather import extraction_version
 from peers.data.handover import TrainerData
 from peers.data.shards.batching import Packing
 from peers.data.shards.chat_files import local_file
@@ -285,6 +286,9 @@ def _copy_name(data: TrainerData, encoding: Encoding, tokenizer: str, inherited:
     encoding_id = _encoding_id(encoding, tokenizer)
     evaluation_files = [(file.path, local_file(file).stamp) for file in data.never_trained]
     inputs = f"{_FORMAT_VERSION} {data.digest} {data.rules.digest} {encoding_id} {evaluation_files}"
+    extraction = extraction_version((*data.trained, *data.never_trained))
+    if extraction:  # a copy without documents keeps the name that earlier releases have given it
+        inputs += f" extraction {extraction}"
     hasher = blake3.blake3(inputs.encode())
     for sample in inherited.samples:
         for passage in sample.passages:

@@ -40,6 +40,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     """The digest of the model that the stage starts from."""
     held_out: str = ""
     """The digest of the peer's held-out text that the stage leaves out of its data, if any."""
+    extraction: int = 0
+    """The version of the extraction, if the data has documents. Checkpoints from their earlier text are discarded."""
     planted: tuple[Canary, ...] = ()
     """The secrets that were drawn according to the settings in `canaries`."""
     started: float = 0.0

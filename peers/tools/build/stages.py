@@ -16,7 +16,7 @@ import msgspec
 
 from peers.data.digests import require_digest
 from peers.data.fingerprint import data_used
-from peers.data.gather import DataFile
+from peers.data.gather import DataFile, extraction_version
 from peers.machine.accelerator import Device, cpu, devices_for
 from peers.machine.sandbox_level import HIGHEST, SandboxChoice
 from peers.privacy.extraction import write_canaries
@@ -103,6 +103,7 @@ def run_stage(
         folder = f"{number}-{request.name}"
         work = build / WORK_FOLDER / folder
         wanted_plan = plan_of(request, datasets, manifest.latest_digest)
+        wanted_plan = msgspec.structs.replace(wanted_plan, extraction=extraction_version(map(DataFile.of, files)))
         if scoring.held_out_part is not None:
             wanted_plan = msgspec.structs.replace(wanted_plan, held_out=scoring.held_out_part.digest)
         plan = begin_or_resume(work, wanted_plan)

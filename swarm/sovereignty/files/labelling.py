@@ -12,10 +12,13 @@ is a file name's extension, and a *card* is a file that describes a data set. Th
    mail, because someone who wrote `*` for an earlier release did not mean to label those.
 6. Cards and metadata, such as `README.md`, are left out unless a pattern spells out their name.
 7. For a user's own script, files of any format are data if a pattern names their ending, such as `**/*.png`.
+8. An exclusion such as `a.mbox#7` leaves the mailbox in its data set, without its seventh mail.
 """
 
+import re
+from collections import defaultdict
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from swarm.errors import DataError, PolicyError, UnlabelledDataError
@@ -28,7 +31,7 @@ from swarm.sovereignty.files.data_folder import (
     list_folder,
     metadata_keyword,
 )
-from swarm.sovereignty.files.formats import DATA_SUFFIXES, pattern_for
+from swarm.sovereignty.files.formats import DATA_SUFFIXES, FileKind, pattern_for
 from swarm.sovereignty.files.patterns import DatasetPattern, Patterns, normalise_name
 from swarm.sovereignty.lattice import restrictions_of
 from swarm.sovereignty.policy import POLICY_NAME, Dataset, Policy
@@ -41,6 +44,7 @@ ALWAYS_DATA = (".txt", ".jsonl", ".parquet")
 Other unlabelled files are only left out, because folders that were prepared for older releases contain some.
 """
 _OFTEN_METADATA = (".md", ".json")
+_MAIL_EXCLUSION = re.compile(r"(?s)(?P<pattern>.+)#(?P<number>[0-9]{1,15})")
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,6 +54,8 @@ class LabelledFile:
     path: Path
     dataset: Dataset
     size_bytes: int = 0
+    excluded_mails: tuple[int, ...] = ()
+    """The numbers of the mails that the data set excludes, if the file is a mailbox."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,6 +91,7 @@ def survey(folder: Path, policy: Policy, *, script_sees_folder: bool = False) ->
     matches = patterns.assign(file.name for file in listing.files)
     hints = matches.hints()
     exclusions = Patterns([dataset.exclude for dataset in policy.datasets]).assign(file.name for file in listing.files)
+    excluded_mails = _find_excluded_mails(policy, listing.files)
 
     labelled: list[LabelledFile] = []
     policy_path = folder / POLICY_NAME
@@ -96,7 +103,10 @@ def survey(folder: Path, policy: Policy, *, script_sees_folder: bool = False) ->
         if outcome is None:
             outcome = _label_file(file, matching, policy, hints)
         if isinstance(outcome, LabelledFile):
-            labelled.append(outcome)
+            mails = excluded_mails.get((outcome.dataset.name, file.name))
+            labelled.append(replace(outcome, excluded_mails=tuple(sorted(mails))) if mails else outcome)
+        elif matches.matching[file.name] and not matching:
+            left_out.append(replace(outcome, why="the policy excludes it"))
         else:
             left_out.append(outcome)
 
@@ -105,6 +115,25 @@ def survey(folder: Path, policy: Policy, *, script_sees_folder: bool = False) ->
     if not labelled:
         raise DataError(_explain_no_data(folder, left_out, hints, script_sees_folder))
     return Survey(tuple(labelled), tuple(left_out), tuple(hints))
+
+
+def _find_excluded_mails(policy: Policy, files: Sequence[DataFile]) -> dict[tuple[str, str], set[int]]:
+    """Return the numbers of the excluded mails (rule 8), by the names of the data set and of the mailbox."""
+    numbers_by_pattern = defaultdict[DatasetPattern, set[int]](set)
+    patterns: list[set[str]] = [set() for _ in policy.datasets]
+    for index, dataset in enumerate(policy.datasets):
+        for match in filter(None, map(_MAIL_EXCLUSION.fullmatch, dataset.exclude)):
+            numbers_by_pattern[DatasetPattern(index, match["pattern"])].add(int(match["number"]))
+            patterns[index].add(match["pattern"])
+
+    mailboxes = [file.name for file in files if file.format is not None and file.format.kind is FileKind.MAILBOX]
+    matches = Patterns([sorted(texts) for texts in patterns]).assign(mailboxes)
+    excluded = defaultdict[tuple[str, str], set[int]](set)
+    for mailbox in mailboxes:
+        for pattern in matches.matching[mailbox]:
+            if _names_ending([pattern.text], pattern_for(mailbox).removeprefix("**/*")):  # and not a folder
+                excluded[policy.datasets[pattern.dataset].name, mailbox] |= numbers_by_pattern[pattern]
+    return excluded
 
 
 def _named_endings(policy: Policy) -> set[str]:

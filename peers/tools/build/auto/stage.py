@@ -10,7 +10,7 @@ from pathlib import Path
 from msgspec.structs import asdict, replace
 
 from peers.data.fingerprint import data_used, digest_of
-from peers.data.gather import DataFile
+from peers.data.gather import DataFile, extraction_version
 from peers.data.handover import TrainerData
 from peers.data.shards.chat_files import has_conversations
 from peers.data.shards.layout import files_of as shard_files
@@ -100,7 +100,8 @@ class AutoStage:
         work = self._build / WORK_FOLDER / f"1-{name}"
         # An earlier try on other data would otherwise keep its packed copy for ever.
         remove_folder(work.with_name("1-cpt" if name == "sft" else "1-sft"))
-        plan = begin_or_resume(work, plan_of(request, data.datasets, self.manifest.base.weights))
+        wanted_plan = plan_of(request, data.datasets, self.manifest.base.weights)
+        plan = begin_or_resume(work, replace(wanted_plan, extraction=extraction_version(data.files)))
         common = self._make_job(data, settings, work)
         scoring = replace(common.scoring, canaries=plan.planted, alternatives=request.canaries.alternatives)
         job = AutoBuild(**asdict(replace(common, scoring=scoring)), base=str(self._inputs.base))
