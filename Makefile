@@ -245,6 +245,9 @@ packing: setup #: `corpus pack` beside the tokenizer's own batch speed, and its 
 	$(BIN)/python -m tests.lab.packing.conversations --out benchmarks/results/adapters/conversations.json
 	$(BIN)/python -m tests.lab.packing.growth --out benchmarks/results/packing-growth.json
 
+documents: setup #: the words and hidden secrets that are read from PDF, DOCX, HTML and mail (needs LibreOffice, Chromium and Noto fonts)
+	$(BIN)/python -m tests.lab.documents --out benchmarks/results/documents.json
+
 canaries: setup #: planted text, a local parameter and forbidden scores are looked for in all that leaves, and the text in the model
 	$(BIN)/python -m tests.lab.canaries
 

@@ -1,0 +1,73 @@
+"""Measures how time and memory grow with a document's size, and the memory for mail just below the limit."""
+
+import base64
+import json
+import random
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+from typing import Any
+
+from tests.lab.documents.content import draw_document
+from tests.lab.documents.languages import LANGUAGES
+from tests.paths import ROOT
+
+MAX_GROWTH = {"cpu_s": 11, "peak_bytes": 1.25}
+"""The most that a document of ten times the size may take, as multiples."""
+MAX_MAIL_MEMORY = 3
+"""The memory that a large mail must stay below, as a multiple of its size."""
+ENDINGS = {"PDF": "pdf", "DOCX": "docx", "HTML": "html", "mail": "eml"}
+_LARGE_MAIL_BYTES = 120 * 2**20
+_HEADERS = b"From: clerk@example.org\nSubject: Report\nMIME-Version: 1.0\n"
+
+
+def measure_growth(folder: Path, file_format: str, reader: str) -> dict[str, Any]:
+    """Return the costs of the usual and the tenfold document of one format in a set's folder."""
+    ending = ENDINGS[file_format]
+    small_file = folder / "files" / f"english-libreoffice-clean.{ending}"
+    usual = _measure(reader, folder / "sizes" / f"usual.{ending}", small_file)
+    tenfold = _measure(reader, folder / "sizes" / f"tenfold.{ending}", small_file)
+    return {"format": file_format, "reader": reader, "usual": usual, "tenfold": tenfold}
+
+
+def grows_within_bar(row: dict[str, Any], figure: str) -> bool:
+    is_read = row["tenfold"]["text_bytes"] > 9 * row["usual"]["text_bytes"] > 0
+    return is_read and row["tenfold"][figure] <= MAX_GROWTH[figure] * row["usual"][figure]
+
+
+def measure_large_mail(seed: int) -> list[dict[str, Any]]:
+    """Return the costs of mail whose size comes from an attachment, from plain text, or from HTML."""
+    generator = random.Random(seed)
+    # The English words have a curly apostrophe, so Python needs two bytes for each character of this text.
+    lines = draw_document(LANGUAGES[0], generator, sections=20, columns=1).visible_text().splitlines()
+    attachment_start = (
+        b"Content-Type: multipart/mixed; boundary=part\n\n--part\n\nThe scans are attached.\n--part\n"
+        b"Content-Type: application/zip; name=scans.zip\nContent-Transfer-Encoding: base64\n\n"
+    )
+    contents = {
+        "an attachment": (attachment_start, base64.encodebytes(generator.randbytes(57_000)), b"--part--\n"),
+        "plain text": (_text_start("plain"), "".join(f"{line}\n" for line in lines).encode(), b""),
+        "HTML": (_text_start("html"), "".join(f"<p>{line}</p>\n" for line in lines).encode(), b""),
+    }
+
+    rows = []
+    with tempfile.TemporaryDirectory() as scratch:
+        path = Path(scratch, "large.eml")
+        for content, (start, repeated, end) in contents.items():
+            with path.open("wb") as file:
+                file.write(_HEADERS + start)
+                file.writelines([repeated] * (_LARGE_MAIL_BYTES // len(repeated)))
+                file.write(end)
+            rows.append({"content": content, **_measure("tapestry", path)})
+    return rows
+
+
+def _text_start(subtype: str) -> bytes:
+    return f"Content-Type: text/{subtype}; charset=utf-8\nContent-Transfer-Encoding: 8bit\n\n".encode()
+
+
+def _measure(reader: str, path: Path, *small_files: Path) -> dict[str, Any]:
+    command = [sys.executable, "-m", "tests.lab.documents.meter", reader, path, *small_files]
+    output = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, check=True).stdout
+    return {"file_bytes": path.stat().st_size, **json.loads(output)}
