@@ -68,7 +68,7 @@ def _text_of(file: BinaryIO, kind: FileKind, encoding: str, counts: Counter[Rema
 
             return pdf_text(file, counts)
         case FileKind.DOCX:
-            from peers.data.documents.markup import docx_text
+            from peers.data.documents.docx import docx_text
 
             return docx_text(file, counts)
         case FileKind.EPUB:

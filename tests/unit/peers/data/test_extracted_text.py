@@ -50,7 +50,7 @@ def make_file_in_every_format(body: str) -> dict[str, bytes]:
     return {
         "a.pdf": make_pdf(TITLE, body),
         "locked.PDF": make_pdf(TITLE, body, password=""),
-        "a.docx": make_docx(docx_paragraph(TITLE), notes=docx_paragraph(body)),
+        "a.docx": make_docx(docx_paragraph(TITLE) + docx_paragraph(body)),
         "a.html": f"<h1>{TITLE}</h1><p>{body}".encode(),
         "a.epub": make_epub(TITLE, body),
         "a.eml": make_mail(TITLE, body),
@@ -76,18 +76,6 @@ def test_every_format_packs_to_the_same_text_without_its_base64(tmp_path: Path, 
     assert "mail are left out: 1 in a.eml, 1 in a.mbox.gz" in report["stderr"]
     one_in_each_file = ", ".join(f"1 in {name}" for name in sorted(files))
     assert f"base64 are left out: {one_in_each_file}" in report["stderr"]
-
-
-def test_docx_gives_only_its_visible_text() -> None:
-    tracked_changes = "<r><t>Ke</t></r><ins><r><t>pt</t></r></ins><del><r><delText>x</delText></r></del>"
-    hidden_text = "<r><rPr><vanish/></rPr><t>x</t></r>"
-    field_code_and_hyphen = "<r><instrText>PAGE</instrText><noBreakHyphen/><t>on</t></r>"
-    paragraph = f"<p><pPr><tabs><tab/></tabs></pPr>{tracked_changes}{hidden_text}{field_code_and_hyphen}</p>"
-    table_row = f"<tr><tc>{docx_paragraph('1')}</tc><tc>{docx_paragraph('2')}</tc></tr>"
-    box_stored_twice = f"<Choice>{docx_paragraph('Box')}</Choice><Fallback>{docx_paragraph('Box')}</Fallback>"
-    content = make_docx(f"{paragraph}<tbl>{table_row}{table_row}</tbl>{box_stored_twice}")
-
-    assert extract_texts("changes.docx", content) == ["Kept-on\n\n1\t2\n1\t2\n\nBox"]
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,33 @@
+"""The remarks on a DOCX. Text that is certainly hidden or deleted is left out without one."""
+
+from peers.data.formats.remarks import Remark
+
+INVISIBLE = Remark(
+    "passages of a DOCX that seem invisible by their colour, size, place or style are left out",
+    "if readers do see them, save the document as PDF",
+)
+STRUCK_OUT = Remark("passages of a DOCX that are struck through are left out", "remove the line to keep them")
+PLACEHOLDER = Remark("prompts of a DOCX's form fields that were not filled in are left out")
+LEGACY_FONT = Remark(
+    "passages of a DOCX in a font that draws other letters than it stores are left out",
+    "convert them to Unicode",
+)
+UNKNOWN_SYMBOL = Remark(
+    "symbols of a DOCX that have no known Unicode character are left out",
+    "check with `data show --text` that the meaning survives",
+)
+UNKNOWN_NUMBER_FORMAT = Remark("automatic numbers of a DOCX in an unusual format are written as digits")
+OBJECT = Remark(
+    "charts, diagrams, old equations and other objects in a DOCX are left out",
+    "to keep their text, save the document as PDF",
+)
+INSERTED_FILE = Remark("files that are embedded in a DOCX are left out", "save it again with Word")
+UNCLOSED_FIELD = Remark("text after a field of a DOCX that never ends is left out", "save it again with Word")
+COVERED = Remark(
+    "paragraphs of a DOCX with a black or blank shape over them are left out, but other text that it covers is learnt",
+    "delete any covered text, or save the document as PDF",
+)
+PERHAPS_COVERED = Remark(
+    "pictures or shapes lie in front of the text of a DOCX, and any text that they cover is learnt",
+    "delete any covered text, or save the document as PDF",
+)
