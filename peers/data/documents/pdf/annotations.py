@@ -1,0 +1,103 @@
+"""Finds the annotations that hide text without being drawn, and those that show text of their own."""
+
+import ctypes
+from dataclasses import dataclass, field
+
+import pypdfium2 as pdfium
+import pypdfium2.raw as pdfium_c
+
+from peers.data.documents.limits import RefusedError
+from peers.data.documents.pdf.geometry import Box
+from peers.data.documents.pdf.objects import Handle
+
+MAX_PAGE_ANNOTATIONS = 10_000
+_EMPTY_STRING_BYTES = 2
+_NOT_SHOWN = pdfium_c.FPDF_ANNOT_FLAG_HIDDEN | pdfium_c.FPDF_ANNOT_FLAG_NOVIEW
+_ICONS = (pdfium_c.FPDF_ANNOT_TEXT, pdfium_c.FPDF_ANNOT_POPUP, pdfium_c.FPDF_ANNOT_FILEATTACHMENT)
+_NEED_APPEARANCE = (
+    pdfium_c.FPDF_ANNOT_FREETEXT,
+    pdfium_c.FPDF_ANNOT_LINE,
+    pdfium_c.FPDF_ANNOT_POLYGON,
+    pdfium_c.FPDF_ANNOT_POLYLINE,
+    pdfium_c.FPDF_ANNOT_STAMP,
+    pdfium_c.FPDF_ANNOT_WIDGET,
+)
+"""PDFium draws these only from an appearance stream, while other viewers also draw them from their properties."""
+
+
+@dataclass
+class Annotations:
+    covers: list[Box] = field(default_factory=list[Box])
+    """Areas that are marked for redaction, or that a viewer fills although PDFium does not."""
+    possible_covers: list[Box] = field(default_factory=list[Box])
+    """Areas in which a viewer may draw something that PDFium does not."""
+    drawn: list[Box] = field(default_factory=list[Box])
+    with_text: int = 0
+
+
+def read_annotations(page: pdfium.PdfPage) -> Annotations:
+    """Return what matters about a page's annotations, and keep the icons of notes from being rendered."""
+    count = pdfium_c.FPDFPage_GetAnnotCount(page.raw)
+    if count > MAX_PAGE_ANNOTATIONS:
+        cause = f"one of its pages has more than {MAX_PAGE_ANNOTATIONS:,} annotations"
+        raise RefusedError(f"{cause}: print it to a new PDF")
+    annotations = Annotations()
+    for index in range(count):
+        handle = pdfium_c.FPDFPage_GetAnnot(page.raw, index)
+        if handle:
+            _add(handle, annotations)
+            pdfium_c.FPDFPage_CloseAnnot(handle)
+    return annotations
+
+
+def _add(handle: Handle, annotations: Annotations) -> None:
+    subtype = pdfium_c.FPDFAnnot_GetSubtype(handle)
+    if subtype == pdfium_c.FPDF_ANNOT_REDACT:
+        annotations.covers += _quadrilaterals(handle) or [_rectangle(handle)]
+        return
+    if subtype == pdfium_c.FPDF_ANNOT_LINK or pdfium_c.FPDFAnnot_GetFlags(handle) & _NOT_SHOWN:
+        return
+    if subtype in _ICONS:
+        pdfium_c.FPDFAnnot_SetFlags(handle, pdfium_c.FPDF_ANNOT_FLAG_HIDDEN)
+        return
+
+    rectangle = _rectangle(handle)
+    annotations.drawn.append(rectangle)
+    if subtype in _NEED_APPEARANCE and not pdfium_c.FPDFAnnot_HasKey(handle, b"AP"):
+        has_interior = subtype == pdfium_c.FPDF_ANNOT_POLYGON and pdfium_c.FPDFAnnot_HasKey(handle, b"IC")
+        has_background = subtype == pdfium_c.FPDF_ANNOT_FREETEXT and pdfium_c.FPDFAnnot_HasKey(handle, b"C")
+        if has_interior or has_background:
+            annotations.covers.append(rectangle)
+        elif subtype != pdfium_c.FPDF_ANNOT_WIDGET or pdfium_c.FPDFAnnot_HasKey(handle, b"MK"):
+            annotations.possible_covers.append(rectangle)
+
+    if subtype == pdfium_c.FPDF_ANNOT_FREETEXT:
+        annotations.with_text += _has_string(handle, b"Contents")
+    elif subtype == pdfium_c.FPDF_ANNOT_WIDGET:
+        annotations.with_text += _has_string(handle, b"V")
+
+
+def _has_string(handle: Handle, key: bytes) -> bool:
+    if pdfium_c.FPDFAnnot_GetValueType(handle, key) != pdfium_c.FPDF_OBJECT_STRING:
+        return False
+    return pdfium_c.FPDFAnnot_GetStringValue(handle, key, None, 0) > _EMPTY_STRING_BYTES
+
+
+def _rectangle(handle: Handle) -> Box:
+    rectangle = pdfium_c.FS_RECTF()
+    pdfium_c.FPDFAnnot_GetRect(handle, rectangle)
+    left, right = sorted((rectangle.left, rectangle.right))
+    bottom, top = sorted((rectangle.bottom, rectangle.top))
+    return Box(left, bottom, right, top)
+
+
+def _quadrilaterals(handle: Handle) -> list[Box]:
+    """Return a box for each line of text that an annotation marks."""
+    boxes: list[Box] = []
+    corners = pdfium_c.FS_QUADPOINTSF()
+    # PDFium does not count the quadrilaterals of every kind of annotation, so read until there are no more.
+    while pdfium_c.FPDFAnnot_GetAttachmentPoints(handle, len(boxes), ctypes.byref(corners)):
+        xs = (corners.x1, corners.x2, corners.x3, corners.x4)
+        ys = (corners.y1, corners.y2, corners.y3, corners.y4)
+        boxes.append(Box(min(xs), min(ys), max(xs), max(ys)))
+    return boxes

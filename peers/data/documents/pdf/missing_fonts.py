@@ -1,0 +1,96 @@
+"""Decides whether text is visible when its font is not in the file.
+
+A viewer takes such a font from its machine. If this machine has none for the script, rendering shows no ink, although
+the reader sees the text. So such a glyph counts as visible if nothing on the page could hide it.
+"""
+
+import ctypes
+from collections.abc import Iterator
+
+import numpy as np
+import pypdfium2.raw as pdfium_c
+
+from peers.data.documents.colours import Colour, is_visible_on
+from peers.data.documents.pdf.geometry import Box
+from peers.data.documents.pdf.glyphs import Glyph
+from peers.data.documents.pdf.objects import PageObject, PageObjects
+from peers.data.documents.pdf.rendering import BATCH_BOXES, SAMPLES, Image, Renderer
+
+_STANDARD_FONTS = ("Helvetica", "Arial", "Times", "Courier")
+"""PDFium has the Latin letters of these built in."""
+_MAX_COVERED_SHARE = 0.4
+_MAX_CLIP_POINTS = 64
+
+
+def may_lack_font(glyph: Glyph) -> bool:
+    font = glyph.style.font
+    return not font.is_embedded and not (glyph.text.isascii() and font.name.startswith(_STANDARD_FONTS))
+
+
+def find_unobstructed(
+    renderer: Renderer, background: Image, objects: PageObjects, annotations: list[Box], glyphs: list[Glyph]
+) -> Iterator[Glyph]:
+    """Yield the glyphs that are opaque, unclipped, in no layer, under nothing, and on a contrasting background."""
+    if not glyphs:
+        return
+    topmost = _topmost_objects(renderer, objects, annotations)
+    clips = {owner: _clip_boxes(owner) for owner in {glyph.owner for glyph in glyphs}}
+    for start in range(0, len(glyphs), BATCH_BOXES):
+        batch = glyphs[start : start + BATCH_BOXES]
+        cells = [_body_box(glyph) for glyph in batch]
+        behind = renderer.sample(background, renderer.pixel_edges(cells))[:, SAMPLES // 2, SAMPLES // 2].tolist()
+        for glyph, cell, area, colour in zip(batch, cells, renderer.pixel_areas(cells), behind, strict=True):
+            owner = glyph.owner
+            if owner.marks.is_optional or pdfium_c.FPDFPageObj_HasTransparency(owner.handle):
+                continue
+            if not all(clip.holds_centre_of(cell) for clip in clips[owner]):
+                continue
+            is_covered = topmost[area] > owner.index
+            if not is_covered.size or is_covered.mean() > _MAX_COVERED_SHARE:
+                continue
+            if is_visible_on(Colour.from_bytes(*owner.fill_colour()), Colour.from_bytes(*colour)):
+                yield glyph
+
+
+def _body_box(glyph: Glyph) -> Box:
+    """Return the glyph's cell, with some extent even if its font gives it none."""
+    reach = glyph.style.size / 4
+    return Box.around([glyph.cell, Box(glyph.x, glyph.y, glyph.x + reach, glyph.y + reach)])
+
+
+def _topmost_objects(
+    renderer: Renderer, objects: PageObjects, annotations: list[Box]
+) -> np.ndarray[tuple[int, ...], np.dtype[np.uint32]]:
+    """Return for each pixel the index of the last picture or filled shape whose bounds include it."""
+    covers = sorted([*objects.pictures, *filter(_is_solid, objects.shapes)], key=lambda item: item.index)
+    topmost = renderer.new_mask().astype(np.uint32)
+    for item, area in zip(covers, renderer.pixel_areas([item.bounds() for item in covers]), strict=True):
+        topmost[area] = item.index
+    for area in renderer.pixel_areas(annotations):
+        topmost[area] = np.iinfo(np.uint32).max
+    return topmost
+
+
+def _is_solid(shape: PageObject) -> bool:
+    """Return whether a shape is more than a thin outline, such as the frame of a table."""
+    fill_mode, is_stroked = ctypes.c_int(), ctypes.c_int()
+    if not pdfium_c.FPDFPath_GetDrawMode(shape.handle, fill_mode, is_stroked) or fill_mode.value:
+        return True
+    width = ctypes.c_float()
+    pdfium_c.FPDFPageObj_GetStrokeWidth(shape.handle, width)
+    return width.value * abs(shape.matrix().a) > 3
+
+
+def _clip_boxes(owner: PageObject) -> list[Box]:
+    """Return the bounds of each path that clips an object."""
+    clip = pdfium_c.FPDFPageObj_GetClipPath(owner.handle)
+    x, y = ctypes.c_float(), ctypes.c_float()
+    boxes: list[Box] = []
+    for path in range(pdfium_c.FPDFClipPath_CountPaths(clip)):
+        points: list[Box] = []
+        for index in range(min(pdfium_c.FPDFClipPath_CountPathSegments(clip, path), _MAX_CLIP_POINTS)):
+            pdfium_c.FPDFPathSegment_GetPoint(pdfium_c.FPDFClipPath_GetPathSegment(clip, path, index), x, y)
+            points.append(Box(x.value, y.value, x.value, y.value))
+        if points:
+            boxes.append(Box.around(points))
+    return boxes

@@ -1,0 +1,87 @@
+"""Extracts the text of a PDF with PDFium, one page at a time.
+
+A PDF says where to paint each glyph, and little else. The text is rebuilt in these steps, each with its own module:
+
+1. `streams` refuses a file that unpacks too far.
+2. `objects` and `glyphs` list what a page paints, and `fonts` finds the characters.
+3. `visibility` renders the page to see which glyphs its reader sees.
+4. `clusters`, `rows` and `lines` put those together in reading order.
+5. `margins` removes running heads, and `paragraphs` joins the lines.
+
+PDFium is native code and not thread-safe, so call this from one thread of a process that may crash.
+"""
+
+import io
+from collections import Counter
+from collections.abc import Iterator
+from typing import BinaryIO
+
+import pypdfium2 as pdfium
+import pypdfium2.raw as pdfium_c
+
+from peers.data.documents.limits import ENCRYPTED, Budget, RefusedError
+from peers.data.documents.pdf import remarks
+from peers.data.documents.pdf.geometry import Box
+from peers.data.documents.pdf.line_ends import settle_line_ends
+from peers.data.documents.pdf.margins import Page, without_margins
+from peers.data.documents.pdf.pages import read_page
+from peers.data.documents.pdf.paragraphs import join_paragraphs
+from peers.data.documents.pdf.streams import find_damaged_pages
+from peers.data.formats.remarks import Remark
+
+MAX_PAGES = 50_000
+_BYTES_PER_OPENING = 2**23
+"""PDFium keeps all that it has read of a file, so the file is opened anew after about this much."""
+_DAMAGED = "it is damaged, or not PDF: save or copy it again, or move it out of the folder"
+
+
+def pdf_text(file: BinaryIO, counts: Counter[Remark]) -> str:
+    """Return the text that a reader sees, and count what is left out or uncertain.
+
+    Raises:
+        RefusedError: The file is encrypted, damaged, or above a limit.
+    """
+    budget = Budget(file)
+    with _open(file) as document:
+        page_count = len(document)
+        attachments = document.count_attachments()
+    if page_count > MAX_PAGES:
+        raise RefusedError(f"it has more than {MAX_PAGES:,} pages: split it, such as with `qpdf --split-pages=1000`")
+    if attachments:
+        counts[remarks.ATTACHMENTS] += attachments
+    damaged_pages = find_damaged_pages(file, budget)
+
+    pages = _read_pages(file, page_count, damaged_pages, budget, counts)
+    text = "".join(join_paragraphs(without_margins(pages)))
+    if damaged_pages:
+        counts[remarks.DAMAGED] += len(damaged_pages)
+    return settle_line_ends(text, counts)
+
+
+def _open(file: BinaryIO) -> pdfium.PdfDocument:
+    """Open a PDF. One that is only protected against changes needs no password."""
+    try:
+        return pdfium.PdfDocument(file)
+    except pdfium.PdfiumError as error:
+        is_encrypted = error.err_code in (pdfium_c.FPDF_ERR_PASSWORD, pdfium_c.FPDF_ERR_SECURITY)
+        raise RefusedError(ENCRYPTED if is_encrypted else _DAMAGED) from None
+
+
+def _read_pages(
+    file: BinaryIO, page_count: int, damaged_pages: set[int], budget: Budget, counts: Counter[Remark]
+) -> Iterator[Page]:
+    """Yield the pages, and add those that cannot be loaded to `damaged_pages`."""
+    size_bytes = file.seek(0, io.SEEK_END)
+    pages_per_opening = max(page_count * _BYTES_PER_OPENING // size_bytes, 8)
+    for first in range(0, page_count, pages_per_opening):
+        with _open(file) as document:
+            for index in range(first, min(first + pages_per_opening, page_count)):
+                try:
+                    page = document[index]
+                except pdfium.PdfiumError:
+                    damaged_pages.add(index)
+                    continue
+                lines = read_page(page, budget, counts)
+                bounds = Box(*page.get_bbox())
+                page.close()
+                yield Page(index, bounds, lines)

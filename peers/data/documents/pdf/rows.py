@@ -1,0 +1,191 @@
+"""Gathers clusters into *rows*: the clusters of one line of one column, without East Asian readings (ruby).
+
+The order of painting is trusted only for neighbours. Browsers paint positioned words last, and some programs paint
+two columns line by line.
+"""
+
+import bisect
+import itertools
+import re
+from collections import defaultdict
+from dataclasses import dataclass
+
+from peers.data.documents.pdf.clusters import Cluster
+from peers.data.documents.pdf.scripts import HAN, KANA_AND_BOPOMOFO, is_chinese_or_japanese
+
+_WORD_GAP_EM = 0.9
+"""A wider gap may be the one between two columns."""
+_INSERT_GAP_EM = 0.5
+_MAX_RAISE_EM, _MAX_DROP_EM = 0.62, 0.42
+_MAX_SIZE_RATIO = 2.3
+_NEARBY_ROWS = 48
+"""The number of rows at a similar height with which each row is compared, so that the time stays linear."""
+_MIN_COLUMN_LINES = 3
+_MIN_COLUMN_EM = 10
+_MAX_RUBY_RATIO = 0.67
+_KANA_READING = re.compile(f"[{KANA_AND_BOPOMOFO}\u02c7\u02ca\u02cb\u02d9 ]+")
+_LATIN_READING = re.compile("[a-z\u00e0-\u01dc ]+")
+_HAS_HAN = re.compile(f"[{HAN}]")
+
+
+@dataclass(eq=False, slots=True)
+class Row:
+    clusters: list[Cluster]
+    index: int
+    """The position in the order of painting."""
+    direction: int
+    start: float
+    end: float
+    baseline: float
+    size: float
+
+    @property
+    def text(self) -> str:
+        """The text in the order of painting."""
+        return "".join(cluster.text for cluster in self.clusters)
+
+    def is_level_with(self, other: "Row | Cluster") -> bool:
+        """Return whether both are on one line, where the smaller may be a superscript or a subscript."""
+        large, small = (self, other) if self.size >= other.size else (other, self)
+        if self.direction != other.direction:
+            return False
+        offset = small.baseline - large.baseline
+        if large.size > _MAX_SIZE_RATIO * small.size:
+            return abs(offset) < _MAX_DROP_EM * small.size
+        return -_MAX_DROP_EM * large.size < offset < _MAX_RAISE_EM * large.size
+
+    def gap_to(self, other: "Row | Cluster") -> float:
+        """Return the distance along the line in ems, which is negative if they overlap."""
+        return max(other.start - self.end, self.start - other.end) / max(self.size, other.size)
+
+    def extend(self, clusters: list[Cluster], extent: "Row | Cluster") -> None:
+        if extent.size > 1.1 * self.size and 4 * len(clusters) >= len(self.clusters):
+            self.size = extent.size
+            self.baseline = extent.baseline
+        self.clusters += clusters
+        self.start = min(self.start, extent.start)
+        self.end = max(self.end, extent.end)
+
+
+def make_rows(clusters: list[Cluster]) -> list[Row]:
+    """Return the rows of a page in the order of painting."""
+    _lift_drop_caps(clusters)
+    runs = _without_ruby(_split_into_runs(clusters))
+    return _join_cells(_join_adjacent(runs))
+
+
+def _lift_drop_caps(clusters: list[Cluster]) -> None:
+    """Move an initial that spans several lines into the first of them."""
+    for initial, following in itertools.pairwise(clusters):
+        if initial.size < 1.8 * following.size or not initial.text.isalpha():
+            continue
+        is_lower = 0.8 * following.size < following.baseline - initial.baseline < initial.size
+        if is_lower and abs(following.start - initial.end) < following.size:
+            initial.baseline = following.baseline
+            initial.size = following.size
+            initial.end = following.start
+            following.follows_gap = False
+
+
+def _split_into_runs(clusters: list[Cluster]) -> list[Row]:
+    """Return the sequences of clusters that are painted one after the other, and side by side."""
+    runs: list[Row] = []
+    for cluster in clusters:
+        if runs and runs[-1].is_level_with(cluster) and runs[-1].gap_to(cluster) < _WORD_GAP_EM:
+            runs[-1].extend([cluster], cluster)
+        elif not cluster.text.isspace():
+            runs.append(
+                Row([cluster], len(runs), cluster.direction, cluster.start, cluster.end, cluster.baseline, cluster.size)
+            )
+    return runs
+
+
+def _without_ruby(runs: list[Row]) -> list[Row]:
+    bases = sorted((run for run in runs if _HAS_HAN.search(run.text)), key=lambda run: run.baseline)
+    baselines = [base.baseline for base in bases]
+
+    def is_ruby(run: Row) -> bool:
+        if _KANA_READING.fullmatch(run.text):
+            max_height_em = 1.5
+        elif _LATIN_READING.fullmatch(run.text):
+            max_height_em = 1.3
+        else:
+            return False
+        below = bisect.bisect_left(baselines, run.baseline)
+        return any(
+            base.direction == run.direction
+            and run.size <= _MAX_RUBY_RATIO * base.size
+            and run.baseline - base.baseline < max_height_em * base.size
+            and base.gap_to(run) < 0
+            for base in bases[max(below - _NEARBY_ROWS, 0) : below]
+        )
+
+    return [run for run in runs if not is_ruby(run)] if bases else runs
+
+
+def _join_adjacent(runs: list[Row]) -> list[Row]:
+    """Join the runs that touch on one line, whenever they were painted."""
+    rows: list[Row] = []
+    open_rows: dict[tuple[int, int], list[Row]] = defaultdict(list)
+    band_height = 2 * max(sorted(run.size for run in runs)[len(runs) // 2], 1.0) if runs else 1.0
+    for run in sorted(runs, key=lambda run: run.start):
+        band = round(run.baseline / band_height)
+        candidates = [
+            row for near in (band - 1, band, band + 1) for row in open_rows[run.direction, near][-_NEARBY_ROWS:]
+        ]
+        touching = [row for row in candidates if row.is_level_with(run) and _touches(row, run)]
+        if touching:
+            row = min(touching, key=lambda row: abs(row.baseline - run.baseline))
+            # A word that was painted late must not take its line along.
+            if len(run.clusters) > len(row.clusters):
+                row.index = run.index
+            row.extend(run.clusters, run)
+        else:
+            rows.append(run)
+            open_rows[run.direction, band].append(run)
+    return sorted(rows, key=lambda row: row.index)
+
+
+def _touches(row: Row, run: Row) -> bool:
+    gap = row.gap_to(run)
+    is_short = min(row.end - row.start, run.end - run.start) < _MIN_COLUMN_EM * run.size
+    is_inserted = is_short or gap > -0.2 or abs(row.baseline - run.baseline) < 0.2 * run.size
+    return gap < _INSERT_GAP_EM and is_inserted
+
+
+def _join_cells(rows: list[Row]) -> list[Row]:
+    """Join the rows that are painted in turn on one line, as the cells of a table are, unless they form columns."""
+    lines: list[list[Row]] = []
+    for row in rows:
+        if lines and lines[-1][-1].is_level_with(row) and lines[-1][-1].gap_to(row) > -0.2:
+            lines[-1].append(row)
+        else:
+            lines.append([row])
+
+    joined: list[Row] = []
+    for _, members in itertools.groupby(lines, key=len):
+        section = list(members)
+        columns = [list(column) for column in zip(*section, strict=True)]
+        if len(columns) > 1 and all(map(_is_running_text, columns)):
+            joined += itertools.chain.from_iterable(columns)
+            continue
+        for first, *others in section:
+            for other in others:
+                first.extend(other.clusters, other)
+            joined.append(first)
+    return joined
+
+
+def _is_running_text(column: list[Row]) -> bool:
+    """Return whether rows fill a column and continue one another, which the cells of a table do not."""
+    if len(column) < _MIN_COLUMN_LINES:
+        return False
+    width = max(row.end for row in column) - min(row.start for row in column)
+    if width < _MIN_COLUMN_EM * column[0].size:
+        return False
+    full_rows = sum(row.end - row.start > 0.7 * width for row in column)
+    first_characters = [row.clusters[0].text for row in column]
+    continuing_rows = sum(
+        (text.isalpha() and not text.isupper()) or is_chinese_or_japanese(text) for text in first_characters
+    )
+    return 3 * full_rows >= 2 * len(column) and 3 * continuing_rows >= len(column)
