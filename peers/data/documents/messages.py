@@ -36,6 +36,8 @@ class _Message(msgspec.Struct, frozen=True, tag=True):
 class Open(_Message, frozen=True):
     """Asks for the first document of a file."""
 
+    path: bytes
+    """The file's path, which may show that its mail is discarded."""
     file_format: Format
     encoding: str
     size_bytes: int

@@ -58,7 +58,7 @@ class ParserProcess:
             env=os.environ | _ENVIRONMENT,
         )
         try:
-            self._process = cast("subprocess.Popen[bytes]", self._starter.submit(start).result())
+            self._process = self._starter.submit(start).result()
         except OSError as error:
             self._starter.shutdown()
             raise TapestryError(f"the process that reads documents cannot be started: {error.strerror}") from None
@@ -95,7 +95,10 @@ class ParserProcess:
             OSError: `file` cannot be read.
         """
         try:
-            while not isinstance(reply := self._next_result(file), messages.Finished):
+            while True:
+                reply = self._next_result(file)
+                if isinstance(reply, messages.Finished):
+                    break
                 try:
                     yield reply
                 except GeneratorExit:
@@ -125,7 +128,8 @@ class ParserProcess:
     def _next_result(self, file: BinaryIO) -> Outcome | messages.Finished:
         """Serve the process until it has a result."""
         while True:
-            match reply := self._receive():
+            reply = self._receive()
+            match reply:
                 case messages.Started():
                     self._started = reply
                 case messages.ReadBlock():

@@ -5,6 +5,7 @@ would otherwise train on other text after each start.
 """
 
 import io
+import os
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import closing
@@ -36,9 +37,15 @@ def extracted(
     first_mail: int | None = 1
     while first_mail is not None:
         file.seek(0)
-        first_block = file.read(messages.BLOCK_BYTES)
         request = messages.Open(
-            file_format, encoding, size_bytes, first_block, LIMITS, first_mail, tuple(excluded_mails)
+            path=os.fsencode(name),
+            file_format=file_format,
+            encoding=encoding,
+            size_bytes=size_bytes,
+            first_block=file.read(messages.BLOCK_BYTES),
+            limits=LIMITS,
+            first_mail=first_mail,
+            excluded_mails=tuple(excluded_mails),
         )
         first_mail = None
         with closing(parse_file(file, request)) as outcomes:

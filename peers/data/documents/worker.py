@@ -157,7 +157,7 @@ def _outcomes(parent: _Parent, request: messages.Open) -> Iterator[Outcome]:
 
     start_timer(request.size_bytes)
     try:
-        for document in documents_of(file, request.file_format, request.encoding):
+        for document in documents_of(file, request.file_format, request.encoding, os.fsdecode(request.path)):
             mail = document.mail
             if mail is not None and mail.number < request.first_mail:
                 pass
@@ -166,7 +166,6 @@ def _outcomes(parent: _Parent, request: messages.Open) -> Iterator[Outcome]:
             else:
                 start_timer(document.size_bytes, mail)
                 yield _parse(document, request)
-            del document  # before the next mail is read
             if mail is not None:
                 start_timer(request.size_bytes)  # for the search for the next mail
     except Exception as error:  # noqa: BLE001 - parsers raise errors of any type for damaged files
