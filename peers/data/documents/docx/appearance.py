@@ -54,6 +54,8 @@ class Appearance(NamedTuple):
 
     is_hidden: bool
     """Whether the run is certainly not shown, so that it is left out without a remark."""
+    may_be_hidden: bool
+    """Whether some program hides the run. Unlike a colour or a size, this affects its drawings too."""
     omission: Remark | None
     """If the run is left out for another reason, the remark that says why."""
     leaves_gap: bool
@@ -87,22 +89,26 @@ def run_appearance(
     size_pt = run.size_pt or _DEFAULT_SIZE_PT
     complex_size_pt = run.complex_size_pt or size_pt
 
-    is_toggled_hidden = _toggled(direct.is_hidden, defaults.is_hidden, [style.is_hidden for style in styles])
+    hidden_by_styles = [style.is_hidden for style in styles]
+    # Word follows the rule for toggles, LibreOffice writes as if the nearest style decided, and an author who hid
+    # text twice did not mean to show it. So text is left out if either rule hides it, with a remark if they differ.
+    is_toggled_hidden = _toggled(direct.is_hidden, defaults.is_hidden, hidden_by_styles)
+    may_be_hidden = bool(is_toggled_hidden or run.is_hidden or run.is_always_hidden)
     is_struck = _toggled(direct.is_struck, defaults.is_struck, [style.is_struck for style in styles])
     has_contrast = _has_contrast(run, surroundings)
     is_legible = _is_legible(run, min(size_pt, complex_size_pt) if run.is_complex else size_pt)
 
     omission = surroundings.omission
-    if is_toggled_hidden or run.is_always_hidden or not has_contrast or not is_legible:
+    if may_be_hidden or not has_contrast or not is_legible:
         omission = omission or remarks.INVISIBLE
     elif is_struck or run.is_struck_twice:
         omission = omission or remarks.STRUCK_OUT
 
     return Appearance(
-        # Programs disagree on whether a style can switch off what another hides, so that case gets a remark.
         is_hidden=bool(direct.is_deleted or (is_toggled_hidden and run.is_hidden)),
+        may_be_hidden=may_be_hidden,
         omission=omission,
-        leaves_gap=not has_contrast and is_legible and not is_toggled_hidden,
+        leaves_gap=not has_contrast and is_legible and not may_be_hidden,
         hides_complex_scripts=not is_legible_size(complex_size_pt),
         script=_script(run, size_pt),
         size_pt=size_pt,

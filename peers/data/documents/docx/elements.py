@@ -67,7 +67,8 @@ class Element:
         while self.children or not self.is_closed:
             if not self.children:
                 self._parser.advance()
-            parsed, self.children = self.children, []
+            parsed = self.children
+            self.children = []
             for child in parsed:
                 yield child
                 if not child.is_closed:

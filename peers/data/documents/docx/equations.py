@@ -11,9 +11,12 @@ _OPEN_ENDED = frozenset(("m:sSup", "m:sSub", "m:sSubSup", "m:rad", "m:func", "m:
 """Structures whose end is not marked, so that a letter after them would seem to be part of them."""
 _NAMED = frozenset(("m:func", "m:sPre"))
 _ROOT_SIGNS = {"": "√", "2": "√", "3": "∛", "4": "∜"}
-_CIRCUMFLEX, _OVERLINE, _UNDERLINE = "\u0302", "\u0305", "\u0332"
+_CIRCUMFLEX = "\u0302"
+_OVERLINE = "\u0305"
+_UNDERLINE = "\u0332"
 
-_INVISIBLE_OPERATORS = dict.fromkeys((0x200B, 0x2061, 0x2062, 0x2063, 0x2064))
+_INVISIBLE_OPERATORS = str.maketrans("\u2061", " ", "\u200b\u2062\u2063\u2064")
+"""The first of them stands between a function's name and its argument."""
 _RING = "\u2218"
 """A raised ring is how equations write degrees."""
 
@@ -96,7 +99,8 @@ class EquationWriter:
         return subscript(lower) + ("°" if upper == _RING else superscript(upper))
 
     def _fraction(self, element: Element) -> str:
-        numerator, denominator = self._argument(element, "m:num"), self._argument(element, "m:den")
+        numerator = self._argument(element, "m:num")
+        denominator = self._argument(element, "m:den")
         if not numerator and not denominator:
             return ""
         if element.value("m:fPr", "m:type") == "noBar":  # as in a binomial coefficient
@@ -117,14 +121,16 @@ class EquationWriter:
         return _unless_blank(f"{sign}{self._scripts(element)} {self._argument(element, 'm:e')}", f"{sign} ")
 
     def _function(self, element: Element) -> str:
-        name, argument = self._argument(element, "m:fName"), self._argument(element, "m:e")
+        name = self._argument(element, "m:fName")
+        argument = self._argument(element, "m:e")
         if not argument:
             return name
         argument = operand(argument)
         return name + argument if argument.startswith("(") and name.isalpha() else f"{name} {argument}"
 
     def _delimited(self, element: Element) -> str:
-        opening, closing = _character(element, "m:begChr", "("), _character(element, "m:endChr", ")")
+        opening = _character(element, "m:begChr", "(")
+        closing = _character(element, "m:endChr", ")")
         arguments = self._arguments(element)
         if not any(arguments):
             return ""

@@ -140,8 +140,8 @@ class Numbering:
     def _read_level(self, element: Element) -> _Level:
         number_format = element.attributes_of("numFmt")
         pattern = (element.value("lvlText") or "")[:_MAX_PATTERN_CHARACTERS]
-        # Without a space, a number that ends the label would run into the paragraph's first word.
-        needs_space = element.value("suff") != "nothing" or _PLACEHOLDER.fullmatch(pattern[-2:])
+        # Only East Asian labels may touch their text. Otherwise "1." and "5 days" would become "1.5 days".
+        needs_space = element.value("suff") != "nothing" or pattern[-1:].isascii()
         return _Level(
             pattern=pattern,
             number_format=number_format.get("format") or number_format.get("val", "decimal"),

@@ -85,6 +85,8 @@ class Story:
                     paragraph = Paragraph()
                     self._read_inline(element, surroundings, paragraph)
                     blocks.extend_paragraph("", self._finish(paragraph) + " ", paragraph.text_boxes)
+                case _:
+                    pass
         return blocks.text()
 
     def _read_table(self, element: Element, surroundings: Surroundings) -> str:
@@ -187,6 +189,8 @@ class Story:
                 paragraph.text_boxes.append(self._read_blocks(iter([(element, surroundings)])))
             case "subDoc" | "altChunk":
                 self._counts[remarks.INSERTED_FILE] += 1
+            case _:
+                pass
 
     def _read_inlines(self, parent: Element, surroundings: Surroundings, paragraph: Paragraph) -> None:
         for child, around in contents(parent, surroundings):
@@ -247,9 +251,13 @@ class Story:
                     if part.name == "rubyBase":
                         self._read_inlines(part, surroundings, paragraph)
             case "drawing" | "pict":
+                if appearance.may_be_hidden:
+                    surroundings = surroundings.omitting(remarks.INVISIBLE)
                 self._read_drawing(read_drawing(element.load(), self._theme), surroundings, paragraph)
             case "object" | "contentPart":
                 self._counts[remarks.OBJECT] += 1
+            case _:
+                pass
 
     def _appearance(self, direct: RunProperties, surroundings: Surroundings) -> Appearance:
         key = (direct, surroundings)
@@ -292,6 +300,8 @@ class Story:
                 self._fields.separate()
             case "end":
                 self._end_field(appearance, paragraph)
+            case _:
+                pass
 
     def _end_field(self, appearance: Appearance, paragraph: Paragraph) -> None:
         self._add_drawn(self._fields.end(appearance.ascii_font), appearance, paragraph)

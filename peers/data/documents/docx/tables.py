@@ -17,8 +17,14 @@ from peers.data.documents.docx.theme import Theme
 
 Contents = Iterator[tuple[Element, Surroundings]]
 
-_LOOK_BITS = {"firstRow": 0x20, "lastRow": 0x40, "firstColumn": 0x80, "lastColumn": 0x100}
-_LOOK_BITS |= {"noHBand": 0x200, "noVBand": 0x400}
+_LOOK_BITS = {
+    "firstRow": 0x20,
+    "lastRow": 0x40,
+    "firstColumn": 0x80,
+    "lastColumn": 0x100,
+    "noHBand": 0x200,
+    "noVBand": 0x400,
+}
 _DEFAULT_LOOK = 0x4A0
 _CORNERS = {
     "nwCell": {"firstRow", "firstCol"},

@@ -78,7 +78,8 @@ class Theme:
         pattern = attributes.get("val", "clear")
         if pattern == "nil":
             return TRANSPARENT
-        tint, shade = attributes.get("themeFillTint"), attributes.get("themeFillShade")
+        tint = attributes.get("themeFillTint")
+        shade = attributes.get("themeFillShade")
         fill = self._themed(attributes.get("themeFill"), tint, shade) or plain_colour(attributes.get("fill"))
         if pattern == "clear":
             return fill or TRANSPARENT
@@ -97,9 +98,7 @@ class Theme:
                 return self.drawing_colour(child)
             if kind == "gradFill":
                 stops = child.find(f"{prefix}{colon}gsLst")
-                colours = [
-                    colour for stop in (stops.children if stops else ()) if (colour := self.drawing_colour(stop))
-                ]
+                colours = list(filter(None, map(self.drawing_colour, stops.children if stops else ())))
                 return _mean(colours) if colours else None
         return None
 

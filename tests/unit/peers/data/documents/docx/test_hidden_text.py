@@ -110,6 +110,7 @@ INVISIBLE_RUNS = (
 SEEMINGLY_INVISIBLE = {
     **{properties: paragraph(run("secret", properties)) for properties in INVISIBLE_RUNS},
     "tiny Hebrew": paragraph(run("סוד", '<szCs val="2"/>')),
+    "toggled twice": paragraph(run("secret", '<rStyle val="HiddenWords"/>'), '<pStyle val="Hidden"/>'),
     "styles that disagree": paragraph(run("secret", '<rStyle val="Shown"/>'), '<pStyle val="Hidden"/>'),
     "shaded paragraph": paragraph(run("secret", '<color val="000080"/>'), NAVY_SHADING),
     "shaded cell": table(row(cell(paragraph(run("secret", '<color val="000080"/>')), NAVY_SHADING))),
@@ -139,7 +140,6 @@ def test_text_that_seems_invisible_is_left_out_with_a_remark(case: str) -> None:
 VISIBLE = {
     "switched on directly": paragraph(run("Seen", '<vanish val="0"/>'), '<pStyle val="Hidden"/>'),
     "switched on by a derived style": paragraph(run("Seen", '<rStyle val="Shown"/>')),
-    "toggled twice": paragraph(run("Seen", '<rStyle val="HiddenWords"/>'), '<pStyle val="Hidden"/>'),
     "formerly hidden": paragraph(run("Seen", f"<rPrChange>{HIDDEN}</rPrChange>")),
     "hidden mark": paragraph("Seen", HIDDEN),
     "hidden on the web only": paragraph(run("Seen", "<webHidden/>")),
