@@ -42,14 +42,14 @@ class Archive:
             raise ValueError("zipfile unpacks other methods without a limit")
         # The stated size may be a lie, but zipfile never returns more than it.
         self.budget.spend(entry.file_size)
-        surcharge_bytes = 0
-        charged_bytes = 0
+        # Unpacking is far quicker than parsing, so a first pass refuses a flood of tags before any is parsed.
+        tag_count = sum(chunk.count(b"<") for chunk in self._unpack(entry))
+        self.budget.spend(max(0, _MIN_TAG_BYTES * tag_count - entry.file_size))
+        yield from self._unpack(entry)
+
+    def _unpack(self, entry: zipfile.ZipInfo) -> Iterator[bytes]:
         with self._zip.open(entry) as part:
             while chunk := part.read(_CHUNK_BYTES):
-                surcharge_bytes += _MIN_TAG_BYTES * chunk.count(b"<") - len(chunk)
-                if surcharge_bytes > charged_bytes:
-                    self.budget.spend(surcharge_bytes - charged_bytes)
-                    charged_bytes = surcharge_bytes
                 yield chunk
 
     def read(self, name: str) -> bytes:

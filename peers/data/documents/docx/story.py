@@ -161,7 +161,7 @@ class Story:
         if paragraph.is_covered:
             self._counts[remarks.COVERED if text.strip() else remarks.PERHAPS_COVERED] += 1
             return ""
-        if paragraph.has_drawing_in_front and text.strip():
+        if paragraph.has_drawing_in_front:
             self._counts[remarks.PERHAPS_COVERED] += 1
         for notes, note_id, mark in paragraph.references:
             notes.marks.setdefault(note_id, mark)

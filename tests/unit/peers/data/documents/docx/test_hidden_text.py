@@ -216,7 +216,7 @@ def test_a_paragraph_with_a_box_over_it_is_left_out(fill: str, behind: int) -> N
 def test_a_caption_in_front_of_text_names_the_file() -> None:
     caption = shape(paragraph("Caption"), fill="FFFFFF", wrap="wrapNone")
 
-    assert read(paragraph(caption + run("Text"))) == ("Text\n\nCaption", {remarks.PERHAPS_COVERED})
+    assert read(paragraph("Text") + paragraph(caption)) == ("Text\n\nCaption", {remarks.PERHAPS_COVERED})
 
 
 def test_rules_and_shapes_beside_the_text_cover_nothing() -> None:
