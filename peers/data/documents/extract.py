@@ -27,16 +27,16 @@ class Document(NamedTuple):
     mail: MailPlace | None = None
 
 
-def documents_of(file: BinaryIO, file_format: Format, encoding: str) -> Iterator[Document]:
+def documents_of(file: BinaryIO, file_format: Format, encoding: str, name: str) -> Iterator[Document]:
     """Yield the file as a document, or each mail of a mailbox. Raises RefusedError or DecompressionError."""
     if lfs_pointer_size(file.read(_LFS_POINTER_BYTES)) is not None:
         raise RefusedError(f"no text, but {LFS_POINTER}")
     file.seek(0)
-    if file_format.kind is FileKind.MAILBOX:
-        yield from _mails_of(chunks(file, file_format.packed), encoding)
+    if file_format.kind in (FileKind.MAIL, FileKind.MAILBOX):
+        yield from _mails_of(file, file_format, encoding, name)
         return
 
-    if file_format.packed or file_format.kind in (FileKind.HTML, FileKind.MAIL):  # the others are read in place
+    if file_format.packed or file_format.kind is FileKind.HTML:  # the others are read in place
         file = _load(file, file_format.packed)
     size_bytes = file.seek(0, io.SEEK_END)
     file.seek(0)
@@ -52,13 +52,31 @@ def _load(file: BinaryIO, packed: Packed) -> BinaryIO:
     return io.BytesIO(content.getvalue())
 
 
-def _mails_of(content: Iterator[bytes], encoding: str) -> Iterator[Document]:
-    from peers.data.documents import mail
+def _mails_of(file: BinaryIO, file_format: Format, encoding: str, name: str) -> Iterator[Document]:
+    """Yield each mail of a file. A mail with millions of characters is several documents with the same place."""
+    from peers.data.documents.mail import MailReader, StoredMail, mails, single_mail
 
-    offset = 0
-    for number, data in enumerate(mail.mails(content), 1):
-        yield Document(len(data), partial(mail.mail_text, data, encoding), MailPlace(number, offset))
-        offset += len(data)
+    def documents(mail: StoredMail, place: MailPlace | None) -> Iterator[Document]:
+        reader = MailReader(mail, name, encoding)
+        yield Document(len(mail.data), reader.read, place)
+        while reader.has_more:
+            yield Document(len(mail.data), reader.read, place)
+        mail.data = bytearray()  # frees this mail before the next one is read
+
+    if file_format.kind is FileKind.MAIL:
+        yield from documents(single_mail(_mail_chunks(file, file_format.packed)), None)
+        return
+    for number, mail in enumerate(mails(chunks(file, file_format.packed)), 1):
+        yield from documents(mail, MailPlace(number, mail.offset))
+
+
+def _mail_chunks(file: BinaryIO, packed: Packed) -> Iterator[bytes]:
+    """Yield the content of a file with one mail, which may unpack only as far as any other document."""
+    budget = Budget(file)
+    for chunk in chunks(file, packed):
+        if packed:
+            budget.spend(len(chunk))
+        yield chunk
 
 
 def _text_of(file: BinaryIO, kind: FileKind, encoding: str, counts: Counter[Remark]) -> str:
@@ -72,14 +90,10 @@ def _text_of(file: BinaryIO, kind: FileKind, encoding: str, counts: Counter[Rema
 
             return docx_text(file, counts)
         case FileKind.EPUB:
-            from peers.data.documents.markup import epub_text
+            from peers.data.documents.epub import epub_text
 
             return epub_text(file, counts)
-        case FileKind.HTML:
-            from peers.data.documents.markup import page_text
+        case _:
+            from peers.data.documents.html import page_text
 
             return page_text(file.read(), encoding, counts)
-        case _:
-            from peers.data.documents.mail import mail_text
-
-            return mail_text(file.read(), encoding, counts)

@@ -9,18 +9,13 @@ import io
 import json
 import random
 import struct
-from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from pypdf import PageObject
 
 from peers.data import gather
 from peers.data.documents.embedded import cut_outside_base64, without_base64
-from peers.data.documents.limits import RefusedError
-from peers.data.documents.mail import mails
-from peers.data.documents.pdf import pdf_text
 from peers.data.formats.remarks import Remarks
 from swarm.errors import DataError
 from tests.unit.peers.data.data_folder import data_show_report, write_data_folder
@@ -91,23 +86,10 @@ def test_every_format_packs_to_the_same_text_without_its_base64(tmp_path: Path, 
         ("declared.htm", '<meta charset="windows-1250">Łódź'.encode("cp1250"), "Łódź"),
         ("misdeclared.htm", '<meta charset="iso-8859-1">Łódź'.encode(), "Łódź"),
         ("byte-order-mark.htm", "<p>Łódź".encode("utf-16"), "Łódź"),
-        ("html.eml", b"Subject: \xc3\xa4\r\nContent-Type: text/html; charset=x\r\n\r\n<p>\xf6</p>", "ä\n\nö"),
-        ("japanese.eml", "Content-Type: text/plain; charset=ISO-2022-JP\n\n港".encode("iso-2022-jp"), "港"),
     ],
 )
-def test_html_and_mail_give_their_visible_text(name: str, content: bytes, visible_text: str) -> None:
+def test_html_gives_its_visible_text(name: str, content: bytes, visible_text: str) -> None:
     assert extract_texts(name, content) == [visible_text]
-
-
-def test_a_mailbox_has_a_document_for_each_mail() -> None:
-    subjects = ["0", "1", "2"]
-    mailbox = make_mbox(*[make_mail(subject, BODY) for subject in subjects])
-    expected = [f"{subject}\n\n{BODY}" for subject in subjects]
-    small_chunks = [mailbox[start : start + 7] for start in range(0, len(mailbox), 7)]
-
-    assert extract_texts("a.mbox", mailbox) == expected
-    assert extract_texts("a.mbox", mailbox.replace(b"\n", b"\r\n")) == expected
-    assert list(mails(iter(small_chunks))) == list(mails(iter([mailbox])))
 
 
 def test_scans_and_damaged_pages_are_counted_and_named(tmp_path: Path) -> None:
@@ -173,11 +155,10 @@ BAD_FILES: dict[str, tuple[Callable[[], bytes], str]] = {
     "password.docx": (lambda: OLE_SIGNATURE + b"secret", "encrypted"),
     "other.docx": (lambda: make_zip({"secret": ""}), "not DOCX"),
     "deep.docx": (lambda: make_docx("<p>" * 5000 + "</p>" * 5000), "more than 1,000 deep"),
-    "deep.html": (lambda: b"<div>" * 10**5, "more than 1,000 deep"),
+    "deep.html": (lambda: b"<div>" * 10**5, "more than 10,000 deep"),
     "binary.html": (lambda: make_docx(""), "no HTML"),
     "drm.epub": (lambda: make_epub("secret", encrypted="c%201.xhtml"), "it is encrypted"),
     "bomb.epub": (lambda: make_epub(" " * 10**6, times=5000), TOO_LARGE),
-    "deep.eml": (lambda: b"Content-Type: message/rfc822\n\n" * 5000, "too deep|1,000 parts"),
     "parts.eml": (lambda: MULTIPART_HEADER + b"--b\n\na\n" * 5000, "more than 1,000 parts"),
     "outlook.eml": (lambda: OLE_SIGNATURE + b"secret", "not a mail"),
 }
@@ -248,12 +229,3 @@ def test_a_file_with_base64_is_not_used_in_place(tmp_path: Path, monkeypatch: py
 
     assert gather.gather(files, tmp_path).read(0, 99) == b"[]\n"
     assert gather.as_text_files(files, tmp_path)[0].read_bytes() == b"[]\n"
-
-
-def test_a_pdf_that_unpacks_too_far_is_refused_before_any_page_is_extracted(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delattr(PageObject, "extract_text")  # so any attempt to extract fails in another way
-    page_of_4_mb = b"q Q " * 10**6
-    content = make_pdf(page_of_4_mb, page_of_4_mb, page_of_4_mb)
-
-    with pytest.raises(RefusedError, match=TOO_LARGE):
-        pdf_text(io.BytesIO(content), Counter())
