@@ -35,8 +35,8 @@ class Annotations:
     with_text: int = 0
 
 
-def read_annotations(page: pdfium.PdfPage) -> Annotations:
-    """Return what matters about a page's annotations, and keep the icons of notes from being rendered."""
+def read_annotations(page: pdfium.PdfPage, redacted_lines: dict[int, list[Box]]) -> Annotations:
+    """Return what matters about a page's annotations, and prepare them for rendering, without the icons of notes."""
     count = pdfium_c.FPDFPage_GetAnnotCount(page.raw)
     if count > MAX_PAGE_ANNOTATIONS:
         cause = f"one of its pages has more than {MAX_PAGE_ANNOTATIONS:,} annotations"
@@ -45,15 +45,15 @@ def read_annotations(page: pdfium.PdfPage) -> Annotations:
     for index in range(count):
         handle = pdfium_c.FPDFPage_GetAnnot(page.raw, index)
         if handle:
-            _add(handle, annotations)
+            _add(handle, redacted_lines.get(index, []), annotations)
             pdfium_c.FPDFPage_CloseAnnot(handle)
     return annotations
 
 
-def _add(handle: Handle, annotations: Annotations) -> None:
+def _add(handle: Handle, redacted_lines: list[Box], annotations: Annotations) -> None:
     subtype = pdfium_c.FPDFAnnot_GetSubtype(handle)
     if subtype == pdfium_c.FPDF_ANNOT_REDACT:
-        annotations.covers += _quadrilaterals(handle) or [_rectangle(handle)]
+        annotations.covers += redacted_lines or [_rectangle(handle)]
         return
     if subtype == pdfium_c.FPDF_ANNOT_LINK or pdfium_c.FPDFAnnot_GetFlags(handle) & _NOT_SHOWN:
         return
@@ -75,6 +75,13 @@ def _add(handle: Handle, annotations: Annotations) -> None:
         annotations.with_text += _has_string(handle, b"Contents")
     elif subtype == pdfium_c.FPDF_ANNOT_WIDGET:
         annotations.with_text += _has_string(handle, b"V")
+        _draw_as_annotation(handle)
+
+
+def _draw_as_annotation(widget: Handle) -> None:
+    """Take the subtype from a form field, since PDFium draws those only for an interactive viewer."""
+    empty_string = (ctypes.c_ushort * 1)()
+    pdfium_c.FPDFAnnot_SetStringValue(widget, b"Subtype", empty_string)
 
 
 def _has_string(handle: Handle, key: bytes) -> bool:
@@ -89,15 +96,3 @@ def _rectangle(handle: Handle) -> Box:
     left, right = sorted((rectangle.left, rectangle.right))
     bottom, top = sorted((rectangle.bottom, rectangle.top))
     return Box(left, bottom, right, top)
-
-
-def _quadrilaterals(handle: Handle) -> list[Box]:
-    """Return a box for each line of text that an annotation marks."""
-    boxes: list[Box] = []
-    corners = pdfium_c.FS_QUADPOINTSF()
-    # PDFium does not count the quadrilaterals of every kind of annotation, so read until there are no more.
-    while pdfium_c.FPDFAnnot_GetAttachmentPoints(handle, len(boxes), ctypes.byref(corners)):
-        xs = (corners.x1, corners.x2, corners.x3, corners.x4)
-        ys = (corners.y1, corners.y2, corners.y3, corners.y4)
-        boxes.append(Box(min(xs), min(ys), max(xs), max(ys)))
-    return boxes

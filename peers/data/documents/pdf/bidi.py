@@ -61,7 +61,9 @@ def order_from_left(pieces: list[str]) -> list[str]:
 
 
 def _bidi_class(piece: str) -> str:
-    return unicodedata.bidirectional(piece[0])
+    # A superscript such as "^2" or "_(i,j)" has the direction of its content.
+    content = piece.lstrip("^_( ") or piece
+    return unicodedata.bidirectional(content[0])
 
 
 def _resolve_numbers(pieces: list[str]) -> list[str]:
@@ -129,7 +131,12 @@ def _reverse_around_runs(pieces: list[str], kinds: list[str]) -> list[str]:
     pairs = zip(reversed(pieces), reversed(kinds), strict=True)
     for is_left_to_right, members in itertools.groupby(pairs, key=lambda pair: pair[1] in (_LEFT, _NUMBER)):
         run = [piece for piece, _ in members]
-        ordered += reversed(run) if is_left_to_right else run
+        if is_left_to_right:
+            run.reverse()
+            # The mark of a footnote follows a number in the direction of the line, so it is on its left.
+            if run[0].startswith("^"):
+                run.append(run.pop(0))
+        ordered += run
     return ordered
 
 

@@ -38,8 +38,11 @@ class Cluster:
 
     @property
     def position(self) -> float:
-        """A point by which to order clusters. It is near the start, since ink may overhang the next cluster."""
-        return self.start + min((self.end - self.start) / 2, 0.15 * self.size)
+        """A point by which to order clusters."""
+        half_width = (self.end - self.start) / 2
+        if has_right_to_left(self.text):
+            return self.start + half_width  # Both letters of lam-alef may have the same origin.
+        return self.start + min(half_width, 0.15 * self.size)  # The ink may overhang the next cluster.
 
 
 def make_clusters(glyphs: list[Glyph]) -> list[Cluster]:
@@ -67,10 +70,12 @@ def _describes(actual_text: str, span: list[Glyph], visible: list[Glyph]) -> boo
     if len(actual_text) > _MAX_CLUSTER_CHARACTERS * len(span):
         return False
     drawn = "".join(glyph.text for glyph in visible)
-    if UNKNOWN in drawn or has_shaped_script(drawn):
+    if UNKNOWN in drawn or (has_shaped_script(drawn) and has_shaped_script(actual_text)):
         return True
     drawn_letters = _letters(drawn)
     actual_letters = _letters(actual_text)
+    if all(glyph.is_blank for glyph in visible):
+        return not actual_letters
     if max(len(drawn_letters), len(actual_letters)) <= _MAX_LIGATURE_CHARACTERS:
         return bool(actual_letters) or not drawn_letters
     return drawn_letters == actual_letters

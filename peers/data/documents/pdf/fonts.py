@@ -4,6 +4,9 @@ A font without a table of characters yields the numbers of its glyphs. Most of t
 judged as a whole, and not each glyph by itself.
 """
 
+# The tables hold full-width signs on purpose.
+# ruff: noqa: RUF001
+
 import re
 import statistics
 import string
@@ -12,6 +15,8 @@ from collections import defaultdict
 
 from peers.data.documents.notation import is_symbol_font, symbol_character
 from peers.data.documents.pdf.glyphs import UNKNOWN, Font, Glyph
+from peers.data.documents.pdf.letter_shapes import confirms_letters, contradicts_letters
+from peers.data.documents.pdf.scripts import has_shaped_script
 
 _MAX_UNKNOWN_SHARE = 0.3
 _MAX_CONTROL_SHARE = 0.08
@@ -20,9 +25,16 @@ _MAX_PUNCTUATION_SHARE = 0.35
 _MIN_JUDGED_GLYPHS = 12
 _FIRST_CODES = frozenset("!\"#$%&'")
 """A subset font may number its glyphs from 33 in the order of their first use, so that these are all frequent."""
-_PLAUSIBLE_INK_HEIGHTS = (0.15, 2.0)
-_TYPICAL_INK_HEIGHT = 0.6
+_PLAUSIBLE_INK_EM = (0.1, 2.5)
+_TYPICAL_INK_EM = 0.6
 
+_MAX_KASHIDA_HEIGHT = 0.16
+_ARABIC = re.compile("[\u0620-\u06ff\ufb50-\ufdff\ufe70-\ufefc]")
+_LEGACY_FONTS = re.compile(
+    r"kruti ?dev|devlys|chanakya|shusha|preeti|kantipur|sutonny|bamini|anmollipi|ml-tt|dv-tt|fm ?abhaya|limon",
+    re.IGNORECASE,
+)
+"""Widely used fonts from before Unicode, which show the letters of Indic scripts for the codes of Latin ones."""
 _CONTROL = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f]")
 _NO_CHARACTER = re.compile(
     "[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\ue000-\uf8ff\ufdd0-\ufdef\ufffd-\uffff\U000f0000-\U0010ffff]"
@@ -35,7 +47,7 @@ _VERTICAL_FORMS = dict(
         "，、。：；！？…‥—（）｛｝〔〕【】《》〈〉「」『』",
         strict=True,
     )
-)  # noqa: RUF001
+)
 _REPLACEMENTS = str.maketrans(
     {
         **_VERTICAL_FORMS,
@@ -79,19 +91,42 @@ def identify_characters(glyphs: list[Glyph]) -> set[Font]:
 
     unreadable: set[Font] = set()
     for font, members in glyphs_by_font.items():
-        _correct_size(members)
         if is_symbol_font(font.name):
             for glyph in members:
                 glyph.text = _symbol_text(font, glyph)
         else:
+            _use_codes_as_characters(members)
             _replace_private_variants(members)
+            _identify_kashidas(members)
             # A glyph with ActualText needs no character of its own.
-            text = "".join(glyph.text for glyph in members if glyph.owner.marks.actual_text is None)
-            if _is_meaningless(text):
+            judged = [glyph for glyph in members if glyph.owner.marks.actual_text is None]
+            text = "".join(glyph.text for glyph in judged)
+            is_legacy_font = _LEGACY_FONTS.search(font.name) and not has_shaped_script(text)
+            if is_legacy_font or _is_meaningless(text) or contradicts_letters(judged):
                 unreadable.add(font)
         for glyph in members:
             glyph.text = plain_characters(glyph.text)
+        _correct_size(members)
     return unreadable
+
+
+def _use_codes_as_characters(glyphs: list[Glyph]) -> None:
+    """Read a font without a table as Unicode if its glyphs have the shapes of those letters, as in old TeX files."""
+    unmapped = [glyph for glyph in glyphs if glyph.raw_code]
+    if unmapped and confirms_letters({chr(glyph.raw_code): glyph for glyph in unmapped if glyph.raw_code < 0x7F}):
+        for glyph in unmapped:
+            if 0x20 <= glyph.raw_code < 0x7F or 0xC0 <= glyph.raw_code < 0xD800:
+                glyph.text = chr(glyph.raw_code)
+
+
+def _identify_kashidas(glyphs: list[Glyph]) -> None:
+    """Recognise the stroke on the baseline that stretches Arabic words, for which LibreOffice gives no character."""
+    unknown = [glyph for glyph in glyphs if glyph.text == UNKNOWN]
+    if unknown and any(_ARABIC.match(glyph.text) for glyph in glyphs):
+        for glyph in unknown:
+            reach = _MAX_KASHIDA_HEIGHT * glyph.style.size
+            if glyph.y - reach / 3 < glyph.ink.bottom and glyph.ink.top < glyph.y + reach:
+                glyph.text = "\u0640"
 
 
 def _symbol_text(font: Font, glyph: Glyph) -> str:
@@ -128,15 +163,15 @@ def _is_meaningless(text: str) -> bool:
 
 def _correct_size(glyphs: list[Glyph]) -> None:
     """Derive the size from the ink if it contradicts the nominal size, since a Type 3 font may use any scale."""
-    heights = [
-        (glyph.ink.height if glyph.style.angle % 180 == 0 else glyph.ink.width) / glyph.style.size
+    extents = [
+        max(glyph.ink.height / glyph.style.size, glyph.ink.width / glyph.style.em_width)
         for glyph in glyphs
-        if glyph.style.size and glyph.text.isalnum()
+        if glyph.style.size and glyph.style.angle == 0 and (glyph.text.isalnum() or glyph.text == UNKNOWN)
     ]
-    height = statistics.median(heights) if heights else 0.0
-    lowest, highest = _PLAUSIBLE_INK_HEIGHTS
-    if height < 0.002 or lowest <= height <= highest:  # The font of an OCR layer has no ink at all.
+    extent = statistics.median(extents) if extents else 0.0
+    lowest, highest = _PLAUSIBLE_INK_EM
+    if not extent or lowest <= extent <= highest:
         return
-    factor = height / _TYPICAL_INK_HEIGHT
+    factor = extent / _TYPICAL_INK_EM
     for glyph in glyphs:
         glyph.style = glyph.style._replace(size=glyph.style.size * factor, em_width=glyph.style.em_width * factor)

@@ -7,6 +7,8 @@ its characters and their boxes are used, and what it has reordered is put back.
 import ctypes
 import math
 import unicodedata
+from collections import deque
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -23,6 +25,8 @@ UNKNOWN = "\ufffd"
 """Stands for a glyph whose character the file does not give."""
 _LINE_END_HYPHEN = 2
 """PDFium reports a hyphen at the end of a line by this code."""
+_BLANKS = frozenset(("", *" \xad\u200c\u200d\u202f\u2060\u3000", *map(chr, range(0x2000, 0x200B))))
+_COPY_DISTANCE = 6
 _MAX_FONT_NAME_BYTES = 256
 _ARABIC_LIGATURES = frozenset(
     unicodedata.normalize("NFKC", chr(code)) for code in (*range(0xFC00, 0xFDFC), *range(0xFEF5, 0xFEFD))
@@ -67,10 +71,12 @@ class Glyph:
     @property
     def is_blank(self) -> bool:
         """Whether it is a space or a formatting character, which leaves no ink."""
-        return self.text.isspace() or not self.text or unicodedata.category(self.text[0]) == "Cf"
+        return self.text in _BLANKS
 
 
 def read_glyphs(page: pdfium.PdfPage, objects: PageObjects) -> list[Glyph]:
+    for owner in objects.texts.values():
+        _widen_if_font_is_missing(owner)
     text_page = page.get_textpage()
     try:
         glyphs_by_owner = _read_characters(text_page.raw, objects)
@@ -78,13 +84,32 @@ def read_glyphs(page: pdfium.PdfPage, objects: PageObjects) -> list[Glyph]:
         text_page.close()
 
     glyphs: list[Glyph] = []
+    recent_owners: deque[PageObject] = deque(maxlen=_COPY_DISTANCE)
     for owner in objects.texts.values():
         owned = glyphs_by_owner.get(owner)
         if owned is not None:
             glyphs += _in_painted_order(owned)
+            recent_owners.append(owner)
         elif glyphs:
-            glyphs += _lone_space(owner, glyphs[-1].style)
+            # PDFium omits the objects that have no ink, and those that repeat a recent one.
+            bounds = owner.bounds()
+            if bounds.area > 0:
+                _note_copy(owner, bounds, recent_owners)
+            else:
+                glyphs += _lone_space(owner, glyphs[-1].style)
     return glyphs
+
+
+def _widen_if_font_is_missing(owner: PageObject) -> None:
+    """Keep PDFium from omitting a glyph that has no ink only because this machine has no font for it."""
+    if pdfium_c.FPDFFont_GetIsEmbedded(pdfium_c.FPDFTextObj_GetFont(owner.handle)) or owner.bounds().width > 0:
+        return
+    # The bounds of outlined text include the stroke. A transformation makes PDFium compute them again.
+    mode = pdfium_c.FPDFTextObj_GetTextRenderMode(owner.handle)
+    pdfium_c.FPDFTextObj_SetTextRenderMode(owner.handle, pdfium_c.FPDF_TEXTRENDERMODE_STROKE)
+    pdfium_c.FPDFPageObj_SetStrokeWidth(owner.handle, 0.1)
+    pdfium_c.FPDFPageObj_Transform(owner.handle, 1, 0, 0, 1, 0, 0)
+    pdfium_c.FPDFTextObj_SetTextRenderMode(owner.handle, mode)
 
 
 def _read_characters(text_page: Handle, objects: PageObjects) -> dict[PageObject, list[Glyph]]:
@@ -177,11 +202,10 @@ def _make_style(font: Font, a: float, b: float, c: float, d: float) -> Style:
 
 def _in_painted_order(glyphs: list[Glyph]) -> list[Glyph]:
     """Undo what PDFium did to the right-to-left glyphs of one text object."""
-    is_right_to_left = has_right_to_left("".join(glyph.text for glyph in glyphs))
     for glyph in glyphs:
         if len(glyph.text) > 1 or "\ud800" <= glyph.text <= "\udfff":
             glyph.text = _ligature_text(glyph.text)
-    if is_right_to_left:
+    if len(glyphs) > 1 and has_right_to_left("".join(glyph.text for glyph in glyphs)):
         angle = math.radians(glyphs[0].style.angle)
         glyphs.sort(key=lambda glyph: glyph.x * math.cos(angle) + glyph.y * math.sin(angle))
     return glyphs
@@ -199,11 +223,17 @@ def _ligature_text(text: str) -> str:
     return (letters if is_in_order else letters[::-1]) + marks
 
 
+def _note_copy(copy: PageObject, bounds: Box, recent_owners: Iterable[PageObject]) -> None:
+    for original in recent_owners:
+        original_bounds = original.bounds()
+        is_same_place = original_bounds.shared_area(bounds) > 0.5 * max(original_bounds.area, bounds.area)
+        if is_same_place and len(original.copies) < _COPY_DISTANCE:
+            original.copies += (copy,)
+            return
+
+
 def _lone_space(owner: PageObject, style: Style) -> list[Glyph]:
-    """Return the space that an object without ink stands for. PDFium omits these, and copies of the previous text."""
-    bounds = owner.bounds()
-    if bounds.area > 0:
-        return []
+    """Return the space that a text object without ink stands for."""
     matrix = owner.matrix()
     if not math.isfinite(matrix.e + matrix.f):
         return []

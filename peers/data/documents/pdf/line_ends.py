@@ -16,6 +16,7 @@ from peers.data.formats.remarks import Remark
 # Noncharacters, which the text of a page never has.
 _OPEN_HYPHEN = "\ufdd1"
 _OPEN_SPACE = "\ufdd2"
+_KOREAN_SPACE = "\ufdd3"
 _SOFT_HYPHEN = "\xad"
 _HYPHENS = "-\u2010"
 _LETTER = r"(?:[^\W\d_]|[\u0300-\u036f\u0900-\u0963\u0981-\u0dff])"
@@ -46,10 +47,10 @@ def continued(line: Line, following: Line) -> str:
         starts_name = first.isupper() and not text[-2].isupper()
         is_compound = starts_name or not first.isalpha() or has_right_to_left(text[-2])
         return text if is_compound else text[:-1] + _OPEN_HYPHEN
+    if is_hangul(last) and is_hangul(first):
+        return text + (_KOREAN_SPACE if line.ends_with_space else _OPEN_SPACE)
     if line.ends_with_space:
         return text + " "
-    if is_hangul(last) and is_hangul(first):
-        return text + _OPEN_SPACE
     if (is_unspaced(last) and is_unspaced(first)) or is_chinese_or_japanese(last) or is_chinese_or_japanese(first):
         return text
     is_attached = last in "-/\u2013\u2014\u05be" and not text[-2:-1].isspace()
@@ -58,7 +59,11 @@ def continued(line: Line, following: Line) -> str:
 
 def settle_line_ends(text: str, counts: Counter[Remark]) -> str:
     """Decide the line ends that `continued` left open in a document."""
-    text = text.replace(_SOFT_HYPHEN, "")
+    # Word processors keep the space at the end of a line, so in their files a line without one ends within a word.
+    keeps_spaces = 5 * text.count(_KOREAN_SPACE) > text.count(_OPEN_SPACE)
+    if keeps_spaces:
+        text = text.replace(_OPEN_SPACE, "")
+    text = text.replace(_SOFT_HYPHEN, "").replace(_KOREAN_SPACE, " ")
     if not _OPEN_JOINT.search(text):
         return text
     known = _find_related_words(text)

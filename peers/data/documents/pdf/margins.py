@@ -106,7 +106,7 @@ def _body(page: Page, window: deque[Page]) -> list[Line]:
     for line in page.in_margins:
         if any(_is_same_place(line, number) for number in numbers):
             removed.add(line)
-    # Whatever is further out than a running head is in the margin too, so text there proves that this is none.
+    # A line with text both above and below it is part of that text.
     body = [line for line in page.lines if line not in removed]
     removed = {line for line in removed if not _is_enclosed(line, body)}
     body = [line for line in page.lines if line not in removed]

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 
 import numpy as np
 import pypdfium2.raw as pdfium_c
+from numpy.typing import NDArray
 
 from peers.data.documents.colours import Colour, is_visible_on
 from peers.data.documents.pdf.geometry import Box
@@ -58,27 +59,17 @@ def _body_box(glyph: Glyph) -> Box:
     return Box.around([glyph.cell, Box(glyph.x, glyph.y, glyph.x + reach, glyph.y + reach)])
 
 
-def _topmost_objects(
-    renderer: Renderer, objects: PageObjects, annotations: list[Box]
-) -> np.ndarray[tuple[int, ...], np.dtype[np.uint32]]:
+def _topmost_objects(renderer: Renderer, objects: PageObjects, annotations: list[Box]) -> NDArray[np.uint32]:
     """Return for each pixel the index of the last picture or filled shape whose bounds include it."""
-    covers = sorted([*objects.pictures, *filter(_is_solid, objects.shapes)], key=lambda item: item.index)
+    covers = sorted(
+        [*objects.pictures, *filter(PageObject.is_solid_shape, objects.shapes)], key=lambda item: item.index
+    )
     topmost = renderer.new_mask().astype(np.uint32)
     for item, area in zip(covers, renderer.pixel_areas([item.bounds() for item in covers]), strict=True):
         topmost[area] = item.index
     for area in renderer.pixel_areas(annotations):
         topmost[area] = np.iinfo(np.uint32).max
     return topmost
-
-
-def _is_solid(shape: PageObject) -> bool:
-    """Return whether a shape is more than a thin outline, such as the frame of a table."""
-    fill_mode, is_stroked = ctypes.c_int(), ctypes.c_int()
-    if not pdfium_c.FPDFPath_GetDrawMode(shape.handle, fill_mode, is_stroked) or fill_mode.value:
-        return True
-    width = ctypes.c_float()
-    pdfium_c.FPDFPageObj_GetStrokeWidth(shape.handle, width)
-    return width.value * abs(shape.matrix().a) > 3
 
 
 def _clip_boxes(owner: PageObject) -> list[Box]:

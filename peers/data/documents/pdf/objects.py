@@ -1,6 +1,7 @@
 """Lists what a page draws: text objects with their marked content, pictures, and other shapes."""
 
 import ctypes
+import math
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -14,6 +15,8 @@ Handle = Any
 """A ctypes pointer to one of PDFium's objects. Its `bytes` identify the object while the page is open."""
 
 _MAX_NAME_BYTES = 256
+_MAX_OUTLINE_PT = 3
+_UNPAINTED_MODES = (pdfium_c.FPDF_TEXTRENDERMODE_INVISIBLE, pdfium_c.FPDF_TEXTRENDERMODE_CLIP)
 
 
 @dataclass(eq=False, slots=True)
@@ -33,6 +36,9 @@ class Marks(NamedTuple):
     """Whether it may belong to a layer, which can be switched off."""
 
 
+_NO_MARKS = Marks()
+
+
 @dataclass(eq=False, slots=True)
 class PageObject:
     handle: Handle
@@ -40,7 +46,9 @@ class PageObject:
     """The position in the order of painting."""
     to_page: pdfium.PdfMatrix | None
     """Converts the coordinates of the form that holds the object, if there is one."""
-    marks: Marks = Marks()
+    marks: Marks = _NO_MARKS
+    copies: tuple["PageObject", ...] = ()
+    """Later objects that paint the same text in the same place, such as the letters over their own shadow."""
 
     def bounds(self) -> Box:
         edges = [ctypes.c_float() for _ in range(4)]
@@ -53,6 +61,26 @@ class PageObject:
         pdfium_c.FPDFPageObj_GetMatrix(self.handle, raw_matrix)
         matrix = pdfium.PdfMatrix.from_raw(raw_matrix)
         return matrix if self.to_page is None else matrix.multiply(self.to_page)
+
+    def is_unpainted_text(self) -> bool:
+        return pdfium_c.FPDFTextObj_GetTextRenderMode(self.handle) in _UNPAINTED_MODES
+
+    def is_solid_shape(self) -> bool:
+        """Return whether this shape is more than a thin outline, such as the frame of a table."""
+        fill_mode, is_stroked = ctypes.c_int(), ctypes.c_int()
+        if not pdfium_c.FPDFPath_GetDrawMode(self.handle, fill_mode, is_stroked) or fill_mode.value:
+            return True
+        width = ctypes.c_float()
+        pdfium_c.FPDFPageObj_GetStrokeWidth(self.handle, width)
+        matrix = self.matrix()
+        return width.value * math.hypot(matrix.a, matrix.b) > _MAX_OUTLINE_PT
+
+    def is_bilevel_picture(self) -> bool:
+        """Return whether this picture is compressed as only black-and-white ones can be."""
+        name = ctypes.create_string_buffer(_MAX_NAME_BYTES)
+        last_filter = pdfium_c.FPDFImageObj_GetImageFilterCount(self.handle) - 1
+        pdfium_c.FPDFImageObj_GetImageFilter(self.handle, last_filter, name, _MAX_NAME_BYTES)
+        return name.value in (b"CCITTFaxDecode", b"JBIG2Decode")
 
     def fill_colour(self) -> tuple[int, int, int, int]:
         """Return red, green, blue and opacity, each between 0 and 255."""
@@ -80,7 +108,7 @@ def list_objects(page: pdfium.PdfPage) -> PageObjects:
     """
     lister = _Lister()
     for index in range(pdfium_c.FPDFPage_CountObjects(page.raw)):
-        lister.add(pdfium_c.FPDFPage_GetObject(page.raw, index), None, Marks())
+        lister.add(pdfium_c.FPDFPage_GetObject(page.raw, index), None, _NO_MARKS)
     return lister.objects
 
 
@@ -115,11 +143,12 @@ class _Lister:
             if inner is None:
                 inner = _take_mark(handle, mark)
                 self._known_marks[bytes(mark)] = inner
-            marks = Marks(
-                marks.actual_text or inner.actual_text,
-                marks.is_artifact or inner.is_artifact,
-                marks.is_optional or inner.is_optional,
-            )
+            if inner != _NO_MARKS:
+                marks = Marks(
+                    marks.actual_text or inner.actual_text,
+                    marks.is_artifact or inner.is_artifact,
+                    marks.is_optional or inner.is_optional,
+                )
         return marks
 
 

@@ -1,5 +1,6 @@
 """Reads one page: from its objects to the lines of text that its reader sees."""
 
+import itertools
 import re
 from collections import Counter
 
@@ -10,6 +11,7 @@ from peers.data.documents.pdf import indic, remarks
 from peers.data.documents.pdf.annotations import read_annotations
 from peers.data.documents.pdf.clusters import make_clusters
 from peers.data.documents.pdf.fonts import identify_characters
+from peers.data.documents.pdf.geometry import Box
 from peers.data.documents.pdf.glyphs import UNKNOWN, Font, Glyph, read_glyphs
 from peers.data.documents.pdf.lines import Line, make_lines
 from peers.data.documents.pdf.objects import PageObjects, list_objects
@@ -22,16 +24,19 @@ from peers.data.formats.remarks import Remark
 
 _MIN_OUTLINED_TEXT_SHAPES = 20
 """A page without text that has this many shapes may show letters as outlines. With fewer it is taken for blank."""
+_SHADOW_PT = 1.5
 _WORD = re.compile(r"\S+ ?")
 
 
-def read_page(page: pdfium.PdfPage, budget: Budget, counts: Counter[Remark]) -> list[Line]:
+def read_page(
+    page: pdfium.PdfPage, redacted_lines: dict[int, list[Box]], budget: Budget, counts: Counter[Remark]
+) -> list[Line]:
     """Return the visible lines of a page in the order of painting. This changes the loaded page, but not the file."""
     page.set_rotation(0)  # So that the rendering has the coordinates of the objects.
     objects = list_objects(page)
     glyphs = read_glyphs(page, objects)
     budget.spend(len(objects) + len(glyphs))
-    annotations = read_annotations(page)
+    annotations = read_annotations(page, redacted_lines)
     if annotations.with_text:
         counts[remarks.ANNOTATION_TEXT] += annotations.with_text
     if all(glyph.is_blank for glyph in glyphs):
@@ -41,7 +46,7 @@ def read_page(page: pdfium.PdfPage, budget: Budget, counts: Counter[Remark]) -> 
 
     unreadable_fonts = identify_characters(glyphs)
     found = mark_visible(Renderer(page), objects, annotations, glyphs)
-    if any(_is_hidden_letter(glyph, unreadable_fonts) for glyph in glyphs):
+    if _has_hidden_letters([glyph for glyph in glyphs if glyph.style.font not in unreadable_fonts]):
         found.add(remarks.HIDDEN)
     readable = _without_fonts(glyphs, unreadable_fonts)
     if len(readable) < len(glyphs):
@@ -51,6 +56,8 @@ def read_page(page: pdfium.PdfPage, budget: Budget, counts: Counter[Remark]) -> 
     budget.spend(sum(len(cluster.text) - 1 for cluster in clusters))
     turn_vertical_text(clusters)
     lines = make_lines(make_rows(clusters))
+    if any(line.is_overtyped for line in lines):
+        found.add(remarks.MAYBE_HIDDEN)
     is_in_painted_order = any(indic.is_in_painted_order(line.text) for line in lines)
     if is_in_painted_order:
         found.add(remarks.GUESSED_ORDER)
@@ -65,8 +72,18 @@ def _may_show_text(objects: PageObjects) -> bool:
     return bool(objects.pictures) or len(objects.shapes) >= _MIN_OUTLINED_TEXT_SHAPES
 
 
-def _is_hidden_letter(glyph: Glyph, unreadable_fonts: set[Font]) -> bool:
-    return not glyph.is_visible and glyph.text.isalnum() and glyph.style.font not in unreadable_fonts
+def _has_hidden_letters(glyphs: list[Glyph]) -> bool:
+    """Return whether a letter or digit is hidden, other than the halo or shadow of a visible one."""
+    hidden = [glyph for glyph in glyphs if not glyph.is_visible and glyph.text.isalnum()]
+    if not hidden:
+        return False
+    visible = {(glyph.text, glyph.x // _SHADOW_PT, glyph.y // _SHADOW_PT) for glyph in glyphs if glyph.is_visible}
+    for glyph in hidden:
+        column, row = glyph.x // _SHADOW_PT, glyph.y // _SHADOW_PT
+        nearby = itertools.product([glyph.text], (column - 1, column, column + 1), (row - 1, row, row + 1))
+        if visible.isdisjoint(nearby):
+            return True
+    return False
 
 
 def _without_fonts(glyphs: list[Glyph], fonts: set[Font]) -> list[Glyph]:

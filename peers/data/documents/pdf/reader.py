@@ -2,7 +2,7 @@
 
 A PDF says where to paint each glyph, and little else. The text is rebuilt in these steps, each with its own module:
 
-1. `streams` refuses a file that unpacks too far.
+1. `survey` refuses a file that unpacks too far.
 2. `objects` and `glyphs` list what a page paints, and `fonts` finds the characters.
 3. `visibility` renders the page to see which glyphs its reader sees.
 4. `clusters`, `rows` and `lines` put those together in reading order.
@@ -26,7 +26,7 @@ from peers.data.documents.pdf.line_ends import settle_line_ends
 from peers.data.documents.pdf.margins import Page, without_margins
 from peers.data.documents.pdf.pages import read_page
 from peers.data.documents.pdf.paragraphs import join_paragraphs
-from peers.data.documents.pdf.streams import find_damaged_pages
+from peers.data.documents.pdf.survey import Survey, survey_pages
 from peers.data.formats.remarks import Remark
 
 MAX_PAGES = 50_000
@@ -45,16 +45,19 @@ def pdf_text(file: BinaryIO, counts: Counter[Remark]) -> str:
     with _open(file) as document:
         page_count = len(document)
         attachments = document.count_attachments()
+        is_dynamic_form = document.get_formtype() == pdfium_c.FORMTYPE_XFA_FULL
     if page_count > MAX_PAGES:
         raise RefusedError(f"it has more than {MAX_PAGES:,} pages: split it, such as with `qpdf --split-pages=1000`")
     if attachments:
         counts[remarks.ATTACHMENTS] += attachments
-    damaged_pages = find_damaged_pages(file, budget)
+    if is_dynamic_form:
+        counts[remarks.ANNOTATION_TEXT] += 1  # Its pages only hold a notice for viewers that cannot show it.
+    survey = survey_pages(file, budget)
 
-    pages = _read_pages(file, page_count, damaged_pages, budget, counts)
+    pages = _read_pages(file, page_count, survey, budget, counts)
     text = "".join(join_paragraphs(without_margins(pages)))
-    if damaged_pages:
-        counts[remarks.DAMAGED] += len(damaged_pages)
+    if survey.damaged_pages:
+        counts[remarks.DAMAGED] += len(survey.damaged_pages)
     return settle_line_ends(text, counts)
 
 
@@ -68,9 +71,9 @@ def _open(file: BinaryIO) -> pdfium.PdfDocument:
 
 
 def _read_pages(
-    file: BinaryIO, page_count: int, damaged_pages: set[int], budget: Budget, counts: Counter[Remark]
+    file: BinaryIO, page_count: int, survey: Survey, budget: Budget, counts: Counter[Remark]
 ) -> Iterator[Page]:
-    """Yield the pages, and add those that cannot be loaded to `damaged_pages`."""
+    """Yield the pages, and add those that cannot be loaded to the survey's damaged ones."""
     size_bytes = file.seek(0, io.SEEK_END)
     pages_per_opening = max(page_count * _BYTES_PER_OPENING // size_bytes, 8)
     for first in range(0, page_count, pages_per_opening):
@@ -79,9 +82,9 @@ def _read_pages(
                 try:
                     page = document[index]
                 except pdfium.PdfiumError:
-                    damaged_pages.add(index)
+                    survey.damaged_pages.add(index)
                     continue
-                lines = read_page(page, budget, counts)
+                lines = read_page(page, survey.redacted_lines.get(index, {}), budget, counts)
                 bounds = Box(*page.get_bbox())
                 page.close()
                 yield Page(index, bounds, lines)

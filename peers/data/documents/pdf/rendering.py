@@ -3,6 +3,7 @@
 Shapes: N boxes, R rows, C columns, K colour channels, E the four edges of a box.
 """
 
+import itertools
 import math
 from collections.abc import Iterable, Sequence
 
@@ -12,6 +13,7 @@ import pypdfium2.raw as pdfium_c
 from numpy.typing import NDArray
 
 from peers.data.documents.pdf.geometry import Box
+from peers.data.documents.pdf.glyphs import Glyph
 from peers.data.documents.pdf.objects import PageObject
 
 SAMPLES = 12
@@ -70,6 +72,18 @@ class Renderer:
         edges_NE = self.pixel_edges(boxes).clip(0, limits).round().astype(np.intp)
         return [(slice(top, bottom), slice(left, right)) for left, top, right, bottom in edges_NE.tolist()]
 
+    def glyphs_in(self, boxes: list[Box], glyphs: list[Glyph]) -> set[Glyph]:
+        """Return the glyphs whose centre is in one of the boxes."""
+        if not boxes or not glyphs:
+            return set()
+        mask = self.new_mask()
+        for area in self.pixel_areas(boxes):
+            mask[area] = 1
+        edges = self.pixel_edges([glyph.ink for glyph in glyphs])
+        centres = (edges[:, :2] + edges[:, 2:]) / 2
+        columns, rows = centres.clip(0, (mask.shape[1] - 1, mask.shape[0] - 1)).astype(int).T
+        return set(itertools.compress(glyphs, mask[rows, columns].tolist()))
+
     def sample(self, image: Image, edges_NE: NDArray[np.float64]) -> NDArray[np.int16]:
         """Return the colours on a grid in each box, with shape NRCK. Beyond the page they are white."""
         left_N, top_N, right_N, bottom_N = edges_NE.T
@@ -86,8 +100,12 @@ class Renderer:
 def show(objects: Iterable[PageObject]) -> None:
     for item in objects:
         pdfium_c.FPDFPageObj_SetIsActive(item.handle, True)
+        if item.copies:
+            show(item.copies)
 
 
 def hide(objects: Iterable[PageObject]) -> None:
     for item in objects:
         pdfium_c.FPDFPageObj_SetIsActive(item.handle, False)
+        if item.copies:
+            hide(item.copies)

@@ -27,7 +27,9 @@ def turn_vertical_text(clusters: list[Cluster]) -> None:
     if 2 * len(in_columns) > len(east_asian):
         # Short lines, short readings and the characters between rotated words are too short to tell by themselves.
         in_rows = {cluster for pair in itertools.pairwise(upright) if _is_beside(*pair) for cluster in pair}
-        vertical.update(cluster for cluster in east_asian if cluster not in in_rows)
+        top = max(cluster.baseline + cluster.size for cluster in in_columns)
+        bottom = min(cluster.baseline - cluster.size for cluster in in_columns)
+        vertical.update(cluster for cluster in east_asian if cluster not in in_rows and bottom < cluster.baseline < top)
     for cluster in vertical:
         _turn(cluster)
 

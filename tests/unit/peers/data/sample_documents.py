@@ -15,13 +15,17 @@ SCANNED_PAGE = b"q 500 0 0 700 0 0 cm BI /W 1 /H 1 /CS /G /BPC 8 ID \x80 EI Q"
 
 
 def make_pdf(*pages: str | bytes, password: str | None = None) -> bytes:
-    """Return a PDF of A4 pages. Each is given as its text, or as the bytes of its drawing operators."""
+    """Return a PDF. Each page is given as its text, or as the bytes of its drawing operators.
+
+    A page has the size of A4, but is wider if a line would otherwise run off it, and so be hidden.
+    """
     writer = PdfWriter()
     font = DictionaryObject({NameObject(key): NameObject(value) for key, value in _HELVETICA.items()})
     for content in pages:
         stream = DecodedStreamObject()
         stream.set_data(_draw_text(content) if isinstance(content, str) else content)
-        page = writer.add_blank_page(width=595, height=842)
+        longest_line = max(map(len, content.split("\n"))) if isinstance(content, str) else 0
+        page = writer.add_blank_page(width=max(595, 100 + 8 * longest_line), height=842)
         fonts = DictionaryObject({NameObject("/F"): font})
         page[NameObject("/Resources")] = DictionaryObject({NameObject("/Font"): fonts})
         page.replace_contents(stream.flate_encode())

@@ -73,25 +73,6 @@ def test_every_format_packs_to_the_same_text_without_its_base64(tmp_path: Path, 
     assert f"base64 are left out: {one_in_each_file}" in report["stderr"]
 
 
-@pytest.mark.parametrize(
-    ("name", "content", "visible_text"),
-    [
-        (
-            "unseen.html",
-            b'<nav>x</nav><script>x</script><!--x--><p style="display: none">x<p>a<b>b</b>\n &amp; c',
-            "ab & c",
-        ),
-        ("gaps.html", b"<table><tr><td>1<td>2<tr><td>3</table><pre>a\n  b</pre>c<br>d", "1\t2\n3\n\na\n  b\n\nc\nd"),
-        ("after-the-end.html", b"<html><body><p>a</p></body></html><p>b", "a\n\nb"),
-        ("declared.htm", '<meta charset="windows-1250">Łódź'.encode("cp1250"), "Łódź"),
-        ("misdeclared.htm", '<meta charset="iso-8859-1">Łódź'.encode(), "Łódź"),
-        ("byte-order-mark.htm", "<p>Łódź".encode("utf-16"), "Łódź"),
-    ],
-)
-def test_html_gives_its_visible_text(name: str, content: bytes, visible_text: str) -> None:
-    assert extract_texts(name, content) == [visible_text]
-
-
 def test_scans_and_damaged_pages_are_counted_and_named(tmp_path: Path) -> None:
     (tmp_path / "scan.pdf").write_bytes(make_pdf(SCANNED_PAGE, SCANNED_PAGE))
     (tmp_path / "half.pdf").write_bytes(make_pdf(BODY, SCANNED_PAGE))

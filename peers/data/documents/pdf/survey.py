@@ -1,30 +1,41 @@
-"""Measures the content streams of a PDF before PDFium reads them.
+"""Looks over a PDF with pypdf before PDFium reads it, for what PDFium does not tell.
 
-PDFium unpacks a stream of any size, and passes over a damaged one in silence. pypdf can limit and report both.
+PDFium unpacks a stream of any size, passes over a damaged one in silence, and gives only the rectangle around all
+lines that are marked for redaction.
 """
 
 import logging
 import re
 from collections import Counter
+from dataclasses import dataclass, field
 from logging.handlers import BufferingHandler
 from typing import BinaryIO
 
 import pypdf
 from pypdf.errors import LimitReachedError
-from pypdf.generic import DictionaryObject, IndirectObject, StreamObject
+from pypdf.generic import ArrayObject, DictionaryObject, IndirectObject, StreamObject
 
 from peers.data.documents.limits import Budget, RefusedError
+from peers.data.documents.pdf.geometry import Box
 
 _DRAWS_OBJECT = re.compile(rb"(/[^\s/]{1,127})\s+Do\b")
 _CACHED_PAGES = 32
+_NUMBER_BYTES = 8
 _MAX_FORM_DEPTH = 40
 _FORM_OVERHEAD_BYTES = 64
 _REPEAT_DISCOUNT = 16
 """Ordinary documents repeat a logo on every page, so a form counts in full only the first time that it is drawn."""
 
 
-def find_damaged_pages(file: BinaryIO, budget: Budget) -> set[int]:
-    """Charge the unpacked content of all pages to the budget, and return the indices of the damaged ones."""
+@dataclass
+class Survey:
+    damaged_pages: set[int] = field(default_factory=set[int])
+    redacted_lines: dict[int, dict[int, list[Box]]] = field(default_factory=dict[int, dict[int, list[Box]]])
+    """The areas that are marked for redaction, by the index of the page and then that of the annotation."""
+
+
+def survey_pages(file: BinaryIO, budget: Budget) -> Survey:
+    """Charge the unpacked content of all pages to the budget, and return what was noticed on the way."""
     # pypdf logs the faults that it reads past, and quotes the file there.
     log = BufferingHandler(10_000)
     logger = logging.getLogger("pypdf")
@@ -32,30 +43,45 @@ def find_damaged_pages(file: BinaryIO, budget: Budget) -> set[int]:
     logger.propagate = False
     logger.setLevel(logging.WARNING)
 
-    damaged: set[int] = set()
+    survey = Survey()
     meter = _ContentMeter(budget)
     with pypdf.apply_configuration(zlib_maximum_output_length=budget.limit, jbig2dec_binary=None):
         try:
             reader = pypdf.PdfReader(file)
             pages = list(reader.pages)
         except Exception:  # noqa: BLE001 - PDFium has opened the file, and it repairs more than pypdf does
-            return damaged
+            return survey
         for index, page in enumerate(pages):
             if index % _CACHED_PAGES == 0:
                 reader.resolved_objects.clear()  # It would keep the picture of every scanned page.
             log.flush()
             try:
                 meter.charge_page(page)
+                survey.redacted_lines[index] = _redacted_lines(page, budget)
             except RefusedError:
                 raise
             except LimitReachedError:
                 cause = f"a part of it unpacks to more than {budget.limit:,} bytes, or is nested or repeated too often"
                 raise RefusedError(f"{cause}: if you trust it, save its text as .txt") from None
             except Exception:  # noqa: BLE001 - pypdf raises errors of any type for damaged streams
-                damaged.add(index)
+                survey.damaged_pages.add(index)
             if any(record.name == "pypdf.filters" for record in log.buffer):
-                damaged.add(index)
-    return damaged
+                survey.damaged_pages.add(index)
+    return survey
+
+
+def _redacted_lines(page: pypdf.PageObject, budget: Budget) -> dict[int, list[Box]]:
+    lines: dict[int, list[Box]] = {}
+    annotations = _array(page, "/Annots")
+    budget.spend(len(annotations))
+    for index, reference in enumerate(annotations):
+        annotation = reference.get_object()
+        if isinstance(annotation, DictionaryObject) and annotation.get("/Subtype") == "/Redact":
+            numbers = [float(number) for number in _array(annotation, "/QuadPoints")]
+            budget.spend(_NUMBER_BYTES * len(numbers))
+            points = [Box(x, y, x, y) for x, y in zip(numbers[::2], numbers[1::2], strict=False)]
+            lines[index] = [Box.around(points[start : start + 4]) for start in range(0, len(points) - 3, 4)]
+    return lines
 
 
 class _ContentMeter:
@@ -106,3 +132,9 @@ def _child(parent: DictionaryObject, key: str) -> DictionaryObject:
     """Return the dictionary under a key, or an empty one."""
     value = parent[key].get_object() if key in parent else None
     return value if isinstance(value, DictionaryObject) else DictionaryObject()
+
+
+def _array(parent: DictionaryObject, key: str) -> ArrayObject:
+    """Return the array under a key, or an empty one."""
+    value = parent[key].get_object() if key in parent else None
+    return value if isinstance(value, ArrayObject) else ArrayObject()

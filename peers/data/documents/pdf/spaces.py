@@ -1,0 +1,77 @@
+"""Finds where the words and cells of a line end. Many PDFs have no spaces, and only leave gaps."""
+
+import itertools
+import statistics
+
+from peers.data.documents.pdf.clusters import Cluster
+from peers.data.documents.pdf.scripts import has_shaped_script, is_chinese_or_japanese, is_unspaced
+
+_SPACE_EM = 0.15
+_IDEOGRAPH_SPACE_EM = 0.9
+"""Justification and readings push ideographs apart, where no space is meant."""
+_CELL_GAP_EM = 1.8
+_MAX_TRACKING_EM = 0.5
+_MAX_STRETCH_EM = 0.5
+
+
+def with_spaces(clusters: list[Cluster]) -> list[str]:
+    """Return the texts of clusters from left to right, with a space or a tab wherever a word or a cell ends."""
+    tracking = _tracking(clusters)
+    has_spaces = any(cluster.text.isspace() for cluster in clusters)
+    pieces: list[str] = []
+    previous: Cluster | None = None
+    space: Cluster | None = None
+    end = 0.0
+    for cluster in clusters:
+        if cluster.text.isspace():
+            space = space or cluster
+            continue
+        if previous is not None:
+            size = max(previous.size, cluster.size)
+            gap = (cluster.start - end) / size
+            # Programs also use a space without width, to stand for characters that have no glyph.
+            has_space = space is not None and cluster.start - space.start > 0.05 * size
+            if gap > _CELL_GAP_EM:
+                pieces.append("\t")
+            elif space is not None and has_space:
+                pieces.append(space.text[0])
+            elif _is_word_gap(previous, cluster, gap - tracking) and not (has_spaces and _is_stretched(cluster, gap)):
+                pieces.append(" ")
+        end = cluster.end if previous is None else max(end, cluster.end)
+        pieces.append(cluster.text)
+        previous = cluster
+        space = None
+    return pieces
+
+
+def _is_word_gap(left: Cluster, right: Cluster, gap_em: float) -> bool:
+    if gap_em < 0.03:
+        return False
+    if is_chinese_or_japanese(left.text) and is_chinese_or_japanese(right.text):
+        return gap_em > _IDEOGRAPH_SPACE_EM
+    if is_unspaced(left.text) or is_unspaced(right.text):
+        # Word processors put up to a quarter of an em between ideographs and Latin letters.
+        is_ideograph = is_chinese_or_japanese(left.text) or is_chinese_or_japanese(right.text)
+        return gap_em > (0.4 if is_ideograph else 0.2)
+    # PDFium knows the advance of each glyph, so it also finds the space that an italic "f" overhangs.
+    return gap_em > _SPACE_EM or (right.follows_gap and not has_shaped_script(left.text + right.text))
+
+
+def _is_stretched(cluster: Cluster, gap_em: float) -> bool:
+    """Return whether a gap may be one that justification leaves inside an Arabic word."""
+    return gap_em < _MAX_STRETCH_EM and "\u0620" <= cluster.text[0] <= "\u06ff"
+
+
+def _tracking(clusters: list[Cluster]) -> float:
+    """Return the gap in ems that a line with spaced-out letters has between all of them."""
+    gaps = [
+        (right.start - left.end) / right.size
+        for left, right in itertools.pairwise(clusters)
+        if left.text.isalpha() and right.text.isalpha()
+    ]
+    if len(gaps) < 4:
+        return 0.0
+    usual = statistics.median_low(gaps)
+    # Single letters with ordinary spaces, as in "a b c d e", have no wider gaps and no spaces of their own.
+    has_words = max(gaps) > usual + _SPACE_EM or any(cluster.text.isspace() for cluster in clusters)
+    return usual if 0 < usual < _MAX_TRACKING_EM and (has_words or usual < 0.2) else 0.0
