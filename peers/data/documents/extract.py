@@ -53,7 +53,7 @@ def _load(file: BinaryIO, packed: Packed) -> BinaryIO:
 
 
 def _mails_of(file: BinaryIO, file_format: Format, encoding: str, name: str) -> Iterator[Document]:
-    """Yield each mail of a file. A mail with millions of characters is several documents with the same place."""
+    """Yield each mail of a file. A mail with megabytes of text is several documents with the same place."""
     from peers.data.documents.mail import MailReader, StoredMail, mails, single_mail
 
     def documents(mail: StoredMail, place: MailPlace | None) -> Iterator[Document]:

@@ -1,0 +1,13 @@
+"""Reads small pages for the tests."""
+
+from collections import Counter
+
+from peers.data.documents.html import html_text
+from peers.data.formats.remarks import Remark
+
+
+def read_page(body: str, css: str = "") -> tuple[str, set[Remark]]:
+    """Return the text and the remarks of a page in standards mode."""
+    counts = Counter[Remark]()
+    text = html_text(f"<!doctype html><style>{css}</style>{body}", counts)
+    return text, set(counts)
