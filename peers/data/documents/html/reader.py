@@ -13,6 +13,7 @@ from selectolax.lexbor import LexborNode
 
 from peers.data.documents.html import direction, mathml, remarks
 from peers.data.documents.html.counters import Counters
+from peers.data.documents.html.covers import Covers, Layer, is_cover
 from peers.data.documents.html.css import geometry
 from peers.data.documents.html.css.cascade import Cascade, RuleIndex
 from peers.data.documents.html.css.effort import Effort
@@ -63,8 +64,12 @@ class DocumentReader:
             self._last_index = (sheets, page.has_quirks, RuleIndex(sheets, page.has_quirks))
         index = self._last_index[2]
 
-        walk = _Walk(page, Cascade(index, page.has_quirks, self._sheets.effort), self._sheets.effort, self._counts)
+        walk = _Walk(page, index, self._sheets.effort, Covers())
         text = walk.run()
+        if walk.found_covers:
+            walk = _Walk(page, index, self._sheets.effort, walk.found_covers)
+            text = walk.run()
+        self._counts.update(walk.counts)
         self.links = walk.links
         return text
 
@@ -80,6 +85,7 @@ class _Frame:
     next_node: LexborNode | None
     gap: Gap
     after: Style | None
+    layer: Layer
     start_characters: int = 0
     start_lines: int = 0
     child_count: int = 0
@@ -94,12 +100,15 @@ class _Frame:
 class _Walk:
     """One pass through a page. It has its own stack, because pages may nest deeper than Python's."""
 
-    def __init__(self, page: Page, cascade: Cascade, effort: Effort, counts: Counter[Remark]) -> None:
+    def __init__(self, page: Page, index: RuleIndex, effort: Effort, known_covers: Covers) -> None:
         self.links: list[str] = []
+        self.counts = Counter[Remark]()
+        self.found_covers = Covers()
+        self._known_covers = known_covers
+        self._box_count = 0
         self._page = page
-        self._cascade = cascade
+        self._cascade = Cascade(index, page.has_quirks, effort)
         self._effort = effort
-        self._counts = counts
         self._counters = Counters(effort)
         self._writer = TextWriter()
         self._stack: list[_Frame] = []
@@ -123,7 +132,7 @@ class _Walk:
                 self._add_text_node(node.text_content or "", frame)
 
         if self._hidden_characters > self._writer.characters and self._has_scripts():
-            self._counts[remarks.SHOWN_BY_SCRIPT] += 1
+            self.counts[remarks.SHOWN_BY_SCRIPT] += 1
         return self._writer.text()
 
     def _has_scripts(self) -> bool:
@@ -138,9 +147,7 @@ class _Walk:
             return
 
         if may_be_hidden and _has_text(element):
-            self._counts[remarks.RULE_NOT_APPLIED] += 1
-        if style.could_cover_text and not _has_text(element):
-            self._counts[remarks.MAYBE_COVERED] += 1
+            self.counts[remarks.RULE_NOT_APPLIED] += 1
         if element.name == "a" and "href" in element.attributes and not style.hides_own_text:
             self.links.append(element.attributes["href"])
 
@@ -163,7 +170,7 @@ class _Walk:
             is_collapsed |= element.name != "summary" or parent.has_summary
             parent.has_summary |= element.name == "summary"
         if is_collapsed and _has_text(element):
-            self._counts[remarks.COLLAPSED] += 1
+            self.counts[remarks.COLLAPSED] += 1
         return is_collapsed
 
     def _skip(self, element: Element, style: Style, parent: _Frame | None) -> None:
@@ -177,7 +184,8 @@ class _Walk:
 
     def _open_frame(self, element: Element, style: Style, after: Style | None, parent: _Frame | None) -> _Frame:
         writer = parent.writer if parent else self._writer
-        frame = _Frame(element, style, writer, element.node.first_child, _gap(element, style), after)
+        layer = self._place_box(style, element, parent.layer if parent else Layer())
+        frame = _Frame(element, style, writer, element.node.first_child, _gap(element, style), after, layer)
         writer.add_gap(frame.gap)
         if style.display is Display.CELL:
             frame.cell_start = writer.start_cell()
@@ -194,6 +202,16 @@ class _Walk:
         self._stack.append(frame)
         return frame
 
+    def _place_box(self, style: Style, element: Element | None, parent: Layer) -> Layer:
+        """Return the layer of an element or of generated content, and note it if it covers others."""
+        self._box_count += 1
+        if is_cover(style, element.name if element else ""):
+            is_known = self.found_covers.add(style, self._box_count, parent)
+            # A box with text of its own is usually a column or a menu, beside which the page leaves room.
+            if not is_known and (element is None or not _has_text(element)):
+                self.counts[remarks.MAYBE_COVERED] += 1
+        return self._known_covers.layer(style, self._box_count, parent)
+
     def _leave(self) -> None:
         frame = self._stack[-1]
         if frame.after is not None:
@@ -201,7 +219,7 @@ class _Walk:
         if frame.style.display is Display.LIST_ITEM:
             frame.writer.end_item()
         if _is_too_small(frame):
-            self._counts[remarks.MAYBE_CROPPED] += 1
+            self.counts[remarks.MAYBE_CROPPED] += 1
         self._counters.leave(len(self._stack))
         self._cascade.leave()
         frame.element.release()
@@ -250,14 +268,13 @@ class _Walk:
         text = self._counters.content(content, frame.element)
         if style.hides_content:
             return
-        if style.could_cover_text and is_blank(text):
-            self._counts[remarks.MAYBE_COVERED] += 1
+        layer = self._place_box(style, None, frame.layer)
 
         # A number before an item usually gets its distance from the layout.
         has_counter = any(token.type == "function" and token.lower_name.startswith("counter") for token in content)
         gap = Gap.LINE if style.display is Display.BLOCK else Gap.WORD if style.is_apart else Gap.NONE
         frame.writer.add_gap(gap)
-        self._add_text(text, style, frame.writer)
+        self._add_text(text, style, layer, frame.writer)
         frame.writer.add_gap(max(gap, Gap.WORD) if has_counter and style is not frame.after else gap)
 
     def _is_replaced(self, element: Element) -> bool:
@@ -268,7 +285,7 @@ class _Walk:
         while first_child is not None and not first_child.is_element_node:
             first_child = first_child.next
         if first_child is not None and first_child.tag == "template" and "shadowrootmode" in first_child.attributes:
-            self._counts[remarks.EMBEDDED] += 1
+            self.counts[remarks.EMBEDDED] += 1
             return "<slot" not in (first_child.html or "")
         return element.name in _REPLACED
 
@@ -281,24 +298,28 @@ class _Walk:
         elif element.name == "select" and (option := element.node.css_first("option[selected]:not([hidden])")):
             value = option.text()
         elif element.name == "svg" and any(node.text().strip() for node in element.node.css("text, foreignObject")):
-            self._counts[remarks.EMBEDDED] += 1
+            self.counts[remarks.EMBEDDED] += 1
         elif element.name in ("frame", "iframe"):
             # Frames from other sites hold videos, maps and advertisements.
             is_own_page = not _OUTSIDE_ADDRESS.match(attributes.get("src", ""))
             if element.name == "frame" or is_own_page or "srcdoc" in attributes:
-                self._counts[remarks.EMBEDDED] += 1
+                self.counts[remarks.EMBEDDED] += 1
         if value:
-            self._add_text(f" {value} ", frame.style, frame.writer)
+            self._add_text(f" {value} ", frame.style, frame.layer, frame.writer)
 
     def _add_text_node(self, text: str, frame: _Frame) -> None:
         if not frame.is_collapsed:
-            self._add_text(text, frame.style, frame.writer)
+            self._add_text(text, frame.style, frame.layer, frame.writer)
         elif not is_blank(text):
-            self._counts[remarks.COLLAPSED] += 1
+            self.counts[remarks.COLLAPSED] += 1
 
-    def _add_text(self, text: str, style: Style, writer: TextWriter) -> None:
+    def _add_text(self, text: str, style: Style, layer: Layer, writer: TextWriter) -> None:
+        if layer.covered_by is not None and not is_blank(text):
+            self.counts[remarks.COVERED] += 1
+            writer.add_gap(Gap.WORD)
+            return
         if style.remark is not None and not is_blank(text):
-            self._counts[style.remark] += 1
+            self.counts[style.remark] += 1
         if style.hides_own_text:
             words = text.split()
             if style.remark is None:
@@ -330,7 +351,7 @@ class _Walk:
             is_font_code = (code < 0x100 or 0xF000 <= code < 0xF100) and not character.isspace()
             symbol = symbol_character(font, code) if is_font_code else character
             if symbol is None:
-                self._counts[remarks.UNKNOWN_SYMBOLS] += 1
+                self.counts[remarks.UNKNOWN_SYMBOLS] += 1
             symbols.append(symbol or "")
         return "".join(symbols)
 

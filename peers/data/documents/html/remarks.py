@@ -12,6 +12,7 @@ MAYBE_CROPPED = Remark("boxes may be too small to show all their text, which is 
 ON_PICTURE = Remark("passages that are only visible if a picture behind them loads are learnt", _CHECK)
 
 SAME_COLOUR = Remark("passages in the colour of their background are left out", _CHECK)
+COVERED = Remark("passages that lie under a box or a picture are left out", _CHECK)
 PROBABLY_HIDDEN = Remark("passages that a style hides in some programs or windows are left out", _CHECK)
 COLLAPSED = Remark("passages that appear only after a click are left out", "add `open` to their <details> element")
 STRUCK_OUT = Remark("passages that are struck through are left out")

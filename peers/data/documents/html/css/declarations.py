@@ -213,6 +213,7 @@ _IS_VALID: dict[str, Callable[[Value], bool]] = {
     "line-height": _length_or("normal", lowest=0),
     "vertical-align": _length_or("baseline sub super top text-top middle bottom text-bottom"),
     "opacity": _length_or(""),
+    "z-index": _length_or("auto"),
     "zoom": _length_or("normal", lowest=0),
     "text-indent": lambda value: _length_or("")(value[:1]),
     **dict.fromkeys(("overflow-x", "overflow-y"), _keywords("visible hidden clip scroll auto overlay")),

@@ -45,12 +45,15 @@ def is_out_of_flow(properties: Properties) -> bool:
     return properties.keyword("position") in ("absolute", "fixed")
 
 
+def has_offset(properties: Properties) -> bool:
+    return any(properties.length_px(side, percent_of=1.0) is not None for side in SIDES)
+
+
 def compute_place(properties: Properties, parent: Place) -> Place:
     position = properties.keyword("position")
     is_positioned = position in ("relative", "absolute", "fixed", "sticky")
     is_anchored = position == "fixed" or (position == "absolute" and not parent.is_in_positioned_box)
-    has_offset = any(properties.length_px(side, percent_of=1.0) is not None for side in SIDES)
-    if is_anchored and has_offset:
+    if is_anchored and has_offset(properties):
         parent = Place(scale=parent.scale, is_exact=True)
     is_exact = parent.is_exact and is_out_of_flow(properties)
 
@@ -279,10 +282,20 @@ def _is_empty_shape(shape: Token, properties: Properties) -> bool:
             return False
 
 
-def could_cover_text(properties: Properties) -> bool:
-    """Return whether a box is laid over the page and is large enough to cover a word."""
-    if not is_out_of_flow(properties):
-        return False
+def fills_container(properties: Properties) -> bool:
+    """Return whether a positioned box is about as large as the box in which it is positioned, and lies on it."""
+    for dimension, start, end in (("width", "left", "right"), ("height", "top", "bottom")):
+        insets_px = [properties.length_px(side, WINDOW_WIDTH_PX) for side in (start, end)]
+        if any(inset_px is not None and inset_px > _MAX_SLIT_PX for inset_px in insets_px):
+            return False
+        is_stretched = None not in insets_px and properties.length_px(dimension, WINDOW_WIDTH_PX) is None
+        has_whole_size = properties.length_px(dimension) is None and (properties.length_px(dimension, 1.0) or 0) >= 0.9
+        if not is_stretched and not has_whole_size:
+            return False
+    return True
+
+
+def is_larger_than_a_word(properties: Properties) -> bool:
     for dimension, start, end, minimum_px in (("width", "left", "right", 20), ("height", "top", "bottom", 8)):
         size = properties.length_px(dimension, WINDOW_HEIGHT_PX)
         is_stretched = size is None and all(properties.length_px(side, 1.0) is not None for side in (start, end))

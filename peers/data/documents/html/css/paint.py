@@ -51,20 +51,24 @@ def compute_paint(properties: Properties, parent: Paint, name: str) -> Paint:
     fill = _colours(properties.tokens("background-color"), colour)
     images = [token for token in properties.tokens("background-image") if is_image(token)]
     stops = [stop for image in images for stop in _gradient_stops(image, colour)]
-    has_picture = any(not _gradient_stops(image, colour) for image in images)
     if "text" in properties.keywords("background-clip"):
-        clipped_background = (*fill, *stops[:2], *((BLACK, WHITE) if has_picture else ()))
+        clipped_background = (*fill, *stops[:2], *((BLACK, WHITE) if has_picture(properties) else ()))
     elif properties.keyword("display") != "contents" and properties.keyword("visibility") in ("", "visible"):
         for layer in (fill, stops):
             if layer:
                 painted = [each.over(background) for each in layer for background in backgrounds]
                 backgrounds = (min(painted, key=luminance), max(painted, key=luminance))
                 is_on_picture = is_on_picture and any(each.alpha < 1 for each in layer)
-        is_on_picture = is_on_picture or has_picture
+        is_on_picture = is_on_picture or has_picture(properties)
 
     inks = (*_inks(properties, colour), *clipped_background)
     opacity = parent.opacity * _own_opacity(properties)
     return Paint(colour, inks, backgrounds, is_on_picture, clipped_background, opacity)
+
+
+def has_picture(properties: Properties) -> bool:
+    """Return whether the background has an image of unknown colours."""
+    return any(is_image(token) and not _gradient_stops(token, BLACK) for token in properties.tokens("background-image"))
 
 
 def has_opaque_background(properties: Properties) -> bool:

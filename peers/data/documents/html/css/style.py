@@ -10,7 +10,7 @@ from peers.data.documents.html.css import geometry, values
 from peers.data.documents.html.css.declarations import FONT_SIZE_KEYWORDS_PX, Block
 from peers.data.documents.html.css.effort import Effort
 from peers.data.documents.html.css.geometry import Place
-from peers.data.documents.html.css.paint import Paint, compute_paint, has_opaque_background, is_illegibly_blurred
+from peers.data.documents.html.css.paint import Paint, compute_paint, is_illegibly_blurred
 from peers.data.documents.html.css.properties import Properties
 from peers.data.documents.html.css.values import PT_PER_PX, FontSizes, Value
 from peers.data.documents.html.css.variables import Variables, resolve
@@ -61,7 +61,6 @@ class Style:
     symbol_font: str = ""
     is_apart: bool = False
     """Whether an inline element keeps a distance from its neighbours, even without spaces."""
-    could_cover_text: bool = False
 
     def with_colour_of_body(self) -> "Style":
         """Return the style from which a table inherits in quirks mode."""
@@ -109,7 +108,6 @@ def compute_style(declared: Mapping[str, Value], variables: Variables, parent: S
         scripts=_scripts(properties, display, parent, name),
         symbol_font=_symbol_font(properties) if "font-family" in properties.own else parent.symbol_font,
         is_apart=_is_apart(properties, parent),
-        could_cover_text=geometry.could_cover_text(properties) and has_opaque_background(properties),
     )
 
 

@@ -240,6 +240,46 @@ def test_a_doubtful_page_gets_a_remark(markup: str, remark: Remark) -> None:
     assert read_page(f"{markup}<p>Shown</p>") == ("Shown", {remark})
 
 
+COVER_RULES = """.box { position: relative } .cover, .veiled::after { position: absolute; inset: 0; background: black }
+    .veiled::after { content: "" }"""
+
+
+@pytest.mark.parametrize(
+    "markup",
+    [
+        "<span class=box>secret<span class=cover></span></span>",
+        "<div class=box><div class=cover></div><p>secret</p></div>",
+        "<div class='box veiled'><p class=box>secret</p></div>",
+        "<div class=box>secret<img style='position:absolute; top:0; left:0; width:100%; height:100%'></div>",
+        "<span class=box>secret<i class=cover style='width:4em; height:1em'></i></span>",
+        "<div class=box><div class=cover style='z-index:2'></div><p class=box>secret</p></div>",
+    ],
+)
+def test_text_under_a_box_is_left_out(markup: str) -> None:
+    assert read_page(f"{markup}<p>Shown</p>", COVER_RULES) == ("Shown", {remarks.COVERED})
+
+
+def test_text_that_is_placed_under_a_box_is_left_out() -> None:
+    css = "div { position: absolute; left: 90px } .cover { top: 50px; width: 200px; height: 30px; background: black }"
+    page = "<div style='top:55px'>secret</div><div style='top:90px'>Shown</div><div class=cover></div>"
+
+    assert read_page(page, css) == ("Shown", {remarks.COVERED, remarks.MAYBE_COVERED})
+
+
+@pytest.mark.parametrize(
+    "markup",
+    [
+        "<div class=box><img class=cover><p class=box>Shown</p></div>",
+        "<div class=box><p class=box style='z-index:1'>Shown</p><img class=cover></div>",
+        "<div class=box>Shown<div class=cover style='z-index:-1'></div></div>",
+        "<div class=box>Shown<div class=cover style='opacity:.3'></div></div>",
+        "<div class=box>Shown<div class=cover style='top:auto; height:2px'></div></div>",
+    ],
+)
+def test_text_above_or_beside_a_box_stays(markup: str) -> None:
+    assert read_page(markup, COVER_RULES) == ("Shown", set())
+
+
 def test_what_is_open_is_shown() -> None:
     page = "<details open><summary>A</summary>B</details><dialog open>C</dialog><p hidden style='display:block'>D"
 
