@@ -20,19 +20,19 @@ def count_directions(pieces: list[str]) -> tuple[int, int]:
     return classes.count("L"), classes.count("R") + classes.count("AL")
 
 
-def reads_from_right(pieces: list[str], page_reads_from_right: bool) -> bool:
+def reads_from_right(pieces: list[str], context_reads_from_right: bool) -> bool:
     """Return whether a line, given from left to right, belongs to a right-to-left paragraph."""
     left_letters, right_letters = count_directions(pieces)
     stop_on_left = pieces[0] in _SENTENCE_ENDS
     stop_on_right = pieces[-1] in _SENTENCE_ENDS
     if not right_letters:
-        return page_reads_from_right and stop_on_left and not stop_on_right
+        return context_reads_from_right and stop_on_left and not stop_on_right
     if not left_letters:
         return True
     if stop_on_left != stop_on_right:
         return stop_on_left
-    if page_reads_from_right:
-        return 5 * right_letters > left_letters
+    if context_reads_from_right:
+        return 12 * right_letters > left_letters
     return right_letters > 2 * left_letters
 
 

@@ -35,6 +35,8 @@ class Cluster:
     size: float
     follows_gap: bool = False
     is_artifact: bool = False
+    starts_cell: bool = False
+    """Whether a line of a table is on its left."""
 
     @property
     def position(self) -> float:

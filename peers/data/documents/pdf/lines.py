@@ -14,6 +14,8 @@ from peers.data.documents.pdf.superscripts import main_size_and_baseline, mark_s
 
 _COPY_OFFSET_EM = 0.12
 _MIN_OVERTYPED_LETTERS = 4
+_CONTEXT_ROWS = 2
+_MAX_PITCH_EM = 2.0
 _SPACING_ACCENTS = dict(
     zip("`´ˆ˜¯˘˙¨˚˝ˇ¸˛", "\u0300\u0301\u0302\u0303\u0304\u0306\u0307\u0308\u030a\u030b\u030c\u0327\u0328", strict=True)  # noqa: RUF001
 )
@@ -47,14 +49,29 @@ class Line:
 
 
 def make_lines(rows: list[Row]) -> list[Line]:
-    page_reads_from_right = False
-    if any(has_right_to_left(row.text) for row in rows):
-        left_letters, right_letters = bidi.count_directions([cluster.text for row in rows for cluster in row.clusters])
-        page_reads_from_right = right_letters > left_letters
-    return [_make_line(row, page_reads_from_right) for row in rows]
+    if not any(has_right_to_left(row.text) for row in rows):
+        return [_make_line(row, context_reads_from_right=False) for row in rows]
+
+    # The direction belongs to the paragraph, so a line with many Latin letters is judged with its neighbours.
+    surpluses: list[int] = []
+    for row in rows:
+        left_letters, right_letters = bidi.count_directions([cluster.text for cluster in row.clusters])
+        surpluses.append(right_letters - left_letters)
+    page_surplus = sum(surpluses)
+    lines: list[Line] = []
+    for index, row in enumerate(rows):
+        nearby = range(max(index - _CONTEXT_ROWS, 0), min(index + _CONTEXT_ROWS + 1, len(rows)))
+        context = [other for other in nearby if _is_near(row, rows[other], abs(other - index))]
+        surplus = sum(surpluses[other] for other in context) if len(context) > 1 else page_surplus
+        lines.append(_make_line(row, context_reads_from_right=surplus > 0))
+    return lines
 
 
-def _make_line(row: Row, page_reads_from_right: bool) -> Line:
+def _is_near(row: Row, other: Row, rows_apart: int) -> bool:
+    return abs(row.baseline - other.baseline) <= _MAX_PITCH_EM * row.size * rows_apart
+
+
+def _make_line(row: Row, context_reads_from_right: bool) -> Line:
     clusters = _without_copies(sorted(row.clusters, key=lambda cluster: cluster.position))
     clusters = _combine_accents(clusters)
     inked = [cluster for cluster in clusters if not cluster.text.isspace()]
@@ -63,8 +80,8 @@ def _make_line(row: Row, page_reads_from_right: bool) -> Line:
 
     has_both_directions = has_right_to_left(row.text)
     reads_from_right = False
-    if has_both_directions or page_reads_from_right:
-        reads_from_right = bidi.reads_from_right(pieces, page_reads_from_right)
+    if has_both_directions or context_reads_from_right:
+        reads_from_right = bidi.reads_from_right(pieces, context_reads_from_right)
     if reads_from_right:
         pieces = bidi.order_from_right(pieces)
     elif has_both_directions:

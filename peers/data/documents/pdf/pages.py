@@ -17,6 +17,7 @@ from peers.data.documents.pdf.lines import Line, make_lines
 from peers.data.documents.pdf.objects import PageObjects, list_objects
 from peers.data.documents.pdf.rendering import Renderer
 from peers.data.documents.pdf.rows import make_rows
+from peers.data.documents.pdf.rules import VerticalRules
 from peers.data.documents.pdf.scripts import is_unspaced
 from peers.data.documents.pdf.vertical import turn_vertical_text
 from peers.data.documents.pdf.visibility import mark_visible
@@ -55,7 +56,7 @@ def read_page(
     clusters = make_clusters(readable)
     budget.spend(sum(len(cluster.text) - 1 for cluster in clusters))
     turn_vertical_text(clusters)
-    lines = make_lines(make_rows(clusters))
+    lines = make_lines(make_rows(clusters, VerticalRules(objects.shapes)))
     if any(line.is_overtyped for line in lines):
         found.add(remarks.MAYBE_HIDDEN)
     is_in_painted_order = any(indic.is_in_painted_order(line.text) for line in lines)

@@ -138,7 +138,9 @@ def _continues(previous: _PlacedLine, current: _PlacedLine) -> bool:
         return False
     if ends_in_hyphen(above.text) and below.text[0].islower():
         return True
-    if "\t" in below.text or above.text.count("\t") > 1:
+    # A single wide gap within a sentence is where covered words were, and no row of a table.
+    is_table = below.text.count("\t") > (1 if below.text[0].islower() and "\t" not in above.text else 0)
+    if is_table or above.text.count("\t") > 1:
         return False
 
     goes_on_in_lower_case = below.text[0].islower() and not is_finished and above.width > _MIN_MEASURE_EM * above.size

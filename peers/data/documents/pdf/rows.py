@@ -11,12 +11,16 @@ from collections import defaultdict
 from dataclasses import dataclass
 
 from peers.data.documents.pdf.clusters import Cluster
+from peers.data.documents.pdf.rules import VerticalRules
 from peers.data.documents.pdf.scripts import HAN, KANA_AND_BOPOMOFO, is_chinese_or_japanese
 
 _WORD_GAP_EM = 0.9
 """A wider gap may be the one between two columns."""
-_INSERT_GAP_EM = 0.5
-_MAX_RAISE_EM, _MAX_DROP_EM = 0.62, 0.42
+_TOUCHING_GAP_EM = 0.5
+_JUSTIFIED_GAP_EM = 4.0
+_MIN_CELL_GAP_EM = 0.1
+_MAX_RAISE_EM = 0.62
+_MAX_DROP_EM = 0.42
 _MAX_SIZE_RATIO = 2.3
 _NEARBY_ROWS = 48
 """The number of rows at a similar height with which each row is compared, so that the time stays linear."""
@@ -67,11 +71,12 @@ class Row:
         self.end = max(self.end, extent.end)
 
 
-def make_rows(clusters: list[Cluster]) -> list[Row]:
+def make_rows(clusters: list[Cluster], rules: VerticalRules) -> list[Row]:
     """Return the rows of a page in the order of painting."""
     _lift_drop_caps(clusters)
-    runs = _without_ruby(_split_into_runs(clusters))
-    return _join_cells(_join_adjacent(runs))
+    runs = _without_ruby(_split_into_runs(clusters, rules))
+    rows = _join_cells(_join_adjacent(runs, rules), rules)
+    return _fill_holes(rows, rules)
 
 
 def _lift_drop_caps(clusters: list[Cluster]) -> None:
@@ -87,11 +92,11 @@ def _lift_drop_caps(clusters: list[Cluster]) -> None:
             following.follows_gap = False
 
 
-def _split_into_runs(clusters: list[Cluster]) -> list[Row]:
+def _split_into_runs(clusters: list[Cluster], rules: VerticalRules) -> list[Row]:
     """Return the sequences of clusters that are painted one after the other, and side by side."""
     runs: list[Row] = []
     for cluster in clusters:
-        if runs and runs[-1].is_level_with(cluster) and runs[-1].gap_to(cluster) < _WORD_GAP_EM:
+        if runs and _is_within(runs[-1], cluster, _WORD_GAP_EM, rules):
             runs[-1].extend([cluster], cluster)
         elif not cluster.text.isspace():
             runs.append(
@@ -123,7 +128,7 @@ def _without_ruby(runs: list[Row]) -> list[Row]:
     return [run for run in runs if not is_ruby(run)] if bases else runs
 
 
-def _join_adjacent(runs: list[Row]) -> list[Row]:
+def _join_adjacent(runs: list[Row], rules: VerticalRules) -> list[Row]:
     """Join the runs that touch on one line, whenever they were painted."""
     rows: list[Row] = []
     open_rows: dict[tuple[int, int], list[Row]] = defaultdict(list)
@@ -133,7 +138,7 @@ def _join_adjacent(runs: list[Row]) -> list[Row]:
         candidates = [
             row for near in (band - 1, band, band + 1) for row in open_rows[run.direction, near][-_NEARBY_ROWS:]
         ]
-        touching = [row for row in candidates if row.is_level_with(run) and _touches(row, run)]
+        touching = [row for row in candidates if _is_within(row, run, _insert_gap_em(row, run), rules)]
         if touching:
             row = min(touching, key=lambda row: abs(row.baseline - run.baseline))
             # A word that was painted late must not take its line along.
@@ -146,14 +151,27 @@ def _join_adjacent(runs: list[Row]) -> list[Row]:
     return sorted(rows, key=lambda row: row.index)
 
 
-def _touches(row: Row, run: Row) -> bool:
-    gap = row.gap_to(run)
+def _insert_gap_em(row: Row, run: Row) -> float:
+    """Return how close runs that are painted apart must be to be joined. Two long ones may be columns."""
     is_short = min(row.end - row.start, run.end - run.start) < _MIN_COLUMN_EM * run.size
-    is_inserted = is_short or gap > -0.2 or abs(row.baseline - run.baseline) < 0.2 * run.size
-    return gap < _INSERT_GAP_EM and is_inserted
+    return _WORD_GAP_EM if is_short else _TOUCHING_GAP_EM
 
 
-def _join_cells(rows: list[Row]) -> list[Row]:
+def _is_within(row: Row, other: Row | Cluster, max_gap_em: float, rules: VerticalRules) -> bool:
+    """Return whether both are on one line, this close, and in the same cell."""
+    gap_em = row.gap_to(other)
+    if gap_em >= max_gap_em or not row.is_level_with(other):
+        return False
+    return gap_em < _MIN_CELL_GAP_EM or not _is_ruled_off(row, other, rules)
+
+
+def _is_ruled_off(row: Row, other: Row | Cluster, rules: VerticalRules) -> bool:
+    left = min(row.end, other.end)
+    right = max(row.start, other.start)
+    return row.direction == 0 and rules.cross(left, right, row.baseline + row.size / 4)
+
+
+def _join_cells(rows: list[Row], rules: VerticalRules) -> list[Row]:
     """Join the rows that are painted in turn on one line, as the cells of a table are, unless they form columns."""
     lines: list[list[Row]] = []
     for row in rows:
@@ -171,9 +189,39 @@ def _join_cells(rows: list[Row]) -> list[Row]:
             continue
         for first, *others in section:
             for other in others:
+                if _is_ruled_off(first, other, rules):
+                    on_right = other if other.start > first.start else first
+                    min(on_right.clusters, key=lambda cluster: cluster.start).starts_cell = True
                 first.extend(other.clusters, other)
             joined.append(first)
     return joined
+
+
+def _fill_holes(rows: list[Row], rules: VerticalRules) -> list[Row]:
+    """Move words that were painted late into their line, even where justification has set them far apart.
+
+    They lie within the width of the line's paragraph, which the text of another column does not.
+    """
+    kept: list[Row] = []
+    indices_by_baseline: dict[int, list[int]] = defaultdict(list)
+    for row in rows:
+        earlier = indices_by_baseline[round(row.baseline)]
+        for index in earlier[-_NEARBY_ROWS:]:
+            line = kept[index]
+            neighbours = kept[max(index - 1, 0) : index + 2]
+            paragraph = [other for other in neighbours if abs(other.baseline - line.baseline) < 2 * line.size]
+            is_inside = any(
+                other.start - row.size <= row.start and row.end <= other.end + row.size and other.gap_to(line) < 0
+                for other in paragraph
+            )
+            is_late = index + 2 < len(kept) and row.end - row.start < _MIN_COLUMN_EM * row.size
+            if is_late and is_inside and _is_within(line, row, _JUSTIFIED_GAP_EM, rules):
+                line.extend(row.clusters, row)
+                break
+        else:
+            earlier.append(len(kept))
+            kept.append(row)
+    return kept
 
 
 def _is_running_text(column: list[Row]) -> bool:

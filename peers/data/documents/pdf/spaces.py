@@ -4,7 +4,7 @@ import itertools
 import statistics
 
 from peers.data.documents.pdf.clusters import Cluster
-from peers.data.documents.pdf.scripts import has_shaped_script, is_chinese_or_japanese, is_unspaced
+from peers.data.documents.pdf.scripts import has_right_to_left, has_shaped_script, is_chinese_or_japanese, is_unspaced
 
 _SPACE_EM = 0.15
 _IDEOGRAPH_SPACE_EM = 0.9
@@ -12,12 +12,13 @@ _IDEOGRAPH_SPACE_EM = 0.9
 _CELL_GAP_EM = 1.8
 _MAX_TRACKING_EM = 0.5
 _MAX_STRETCH_EM = 0.5
+_KASHIDA = "\u0640"
 
 
 def with_spaces(clusters: list[Cluster]) -> list[str]:
     """Return the texts of clusters from left to right, with a space or a tab wherever a word or a cell ends."""
     tracking = _tracking(clusters)
-    has_spaces = any(cluster.text.isspace() for cluster in clusters)
+    is_stretched = _has_stretched_words(clusters)
     pieces: list[str] = []
     previous: Cluster | None = None
     space: Cluster | None = None
@@ -31,11 +32,11 @@ def with_spaces(clusters: list[Cluster]) -> list[str]:
             gap = (cluster.start - end) / size
             # Programs also use a space without width, to stand for characters that have no glyph.
             has_space = space is not None and cluster.start - space.start > 0.05 * size
-            if gap > _CELL_GAP_EM:
+            if gap > _CELL_GAP_EM or cluster.starts_cell:
                 pieces.append("\t")
             elif space is not None and has_space:
                 pieces.append(space.text[0])
-            elif _is_word_gap(previous, cluster, gap - tracking) and not (has_spaces and _is_stretched(cluster, gap)):
+            elif _is_word_gap(previous, cluster, gap - tracking) and not (is_stretched and _is_stretch(cluster, gap)):
                 pieces.append(" ")
         end = cluster.end if previous is None else max(end, cluster.end)
         pieces.append(cluster.text)
@@ -57,7 +58,19 @@ def _is_word_gap(left: Cluster, right: Cluster, gap_em: float) -> bool:
     return gap_em > _SPACE_EM or (right.follows_gap and not has_shaped_script(left.text + right.text))
 
 
-def _is_stretched(cluster: Cluster, gap_em: float) -> bool:
+def _has_stretched_words(clusters: list[Cluster]) -> bool:
+    """Return whether a line has spaces of its own for most gaps, so that the other gaps are inside words."""
+    spaces = sum(cluster.text.isspace() for cluster in clusters)
+    if not spaces or not any(has_right_to_left(cluster.text) for cluster in clusters):
+        return False
+    bare_gaps = sum(
+        right.start - left.end > _SPACE_EM * right.size and not left.text.isspace() and not right.text.isspace()
+        for left, right in itertools.pairwise(clusters)
+    )
+    return spaces > bare_gaps and any(cluster.text == _KASHIDA for cluster in clusters)
+
+
+def _is_stretch(cluster: Cluster, gap_em: float) -> bool:
     """Return whether a gap may be one that justification leaves inside an Arabic word."""
     return gap_em < _MAX_STRETCH_EM and "\u0620" <= cluster.text[0] <= "\u06ff"
 

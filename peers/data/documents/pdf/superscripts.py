@@ -8,9 +8,11 @@ from peers.data.documents.notation import fraction, subscript, superscript
 from peers.data.documents.pdf.clusters import Cluster
 from peers.data.documents.pdf.scripts import has_right_to_left
 from peers.data.documents.pdf.spaces import with_spaces
+from peers.data.documents.pdf.vertical import DOWNWARDS
 
 _MAX_SCRIPT_RATIO = 0.92
-_MIN_RAISE_EM, _MIN_DROP_EM = 0.15, 0.06
+_MIN_RAISE_EM = 0.15
+_MIN_DROP_EM = 0.06
 _MIN_FULL_SIZE_SHIFT_EM = 0.22
 """A digit that is as large as its neighbour must be shifted further to count."""
 _ATTACHED_EM = 0.15
@@ -75,6 +77,7 @@ def _is_script(cluster: Cluster, reference: Cluster, run: list[Cluster]) -> bool
         return not -_MIN_DROP_EM < shift_em < _MIN_RAISE_EM
     is_attached = cluster.start - (run[-1] if run else reference).end < _ATTACHED_EM * reference.size
     is_number = cluster.text.isdigit() or (cluster.text in _SIGNS and shift_em > 0)
+    is_number = is_number and cluster.direction != DOWNWARDS  # A digit is centred in a vertical column.
     return is_attached and is_number and abs(shift_em) > _MIN_FULL_SIZE_SHIFT_EM
 
 

@@ -30,8 +30,13 @@ def turn_vertical_text(clusters: list[Cluster]) -> None:
         top = max(cluster.baseline + cluster.size for cluster in in_columns)
         bottom = min(cluster.baseline - cluster.size for cluster in in_columns)
         vertical.update(cluster for cluster in east_asian if cluster not in in_rows and bottom < cluster.baseline < top)
+    numbers = [pair for column in columns for pair in itertools.pairwise(column) if _is_beside(*pair)]
     for cluster in vertical:
         _turn(cluster)
+    for left, right in numbers:
+        # The digits of a number that is set across the column share one square.
+        left.end = right.start = (left.start + left.end) / 2
+        right.baseline = left.baseline
 
 
 def _is_east_asian(cluster: Cluster) -> bool:
@@ -73,8 +78,7 @@ def _is_column(stack: list[Cluster]) -> bool:
 
 def _turn(cluster: Cluster) -> None:
     left_edge = cluster.start
-    # Digits side by side keep their order, because the left one starts slightly earlier.
-    top = cluster.baseline + _ASCENT_EM * cluster.size - left_edge * 1e-4
+    top = cluster.baseline + _ASCENT_EM * cluster.size
     cluster.direction = DOWNWARDS
     cluster.start = -top
     cluster.end = -top + cluster.size

@@ -227,3 +227,10 @@ def test_a_scrambled_table_is_recognised_by_the_shapes_of_the_glyphs() -> None:
     content = write_pdf(text_at("".join(heights)), font=font, objects=[*shapes, table])
 
     assert read(content) == ("", {remarks.UNREADABLE_FONT: 1})
+
+
+def test_a_line_with_many_latin_letters_has_the_direction_of_its_paragraph() -> None:
+    font = BlockFont()
+    content = font.at(backwards("אפשר לכתוב לנו בכל יום")) + font.at("harbour@example.org " + backwards("אל"), y=688)
+
+    assert read(font.write_pdf(content))[0] == "אפשר לכתוב לנו בכל יום אל harbour@example.org"

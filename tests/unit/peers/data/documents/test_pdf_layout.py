@@ -111,3 +111,13 @@ def test_a_hyphen_at_a_line_end_stays_only_if_it_belongs_to_the_word(end: str, s
     opening = "The board of the harbour spoke about the"
 
     assert text_of(column([f"{opening} {end}", f"{start} again."])) == f"{opening} {expected} again."
+
+
+def test_a_late_word_at_the_end_of_a_loose_line_is_read_in_its_place() -> None:
+    lines = ["The ferry leaves the quay at nine", "and is back in the old", "by noon on each day of the whole", "week."]
+
+    assert text_of(column(lines) + column(["harbour"], x=200, y=688)) == " ".join([*lines[:2], "harbour", *lines[2:]])
+
+
+def test_the_lines_of_a_table_divide_cells_that_are_close() -> None:
+    assert text_of(column(["12"]) + column(["300"], x=66) + "64 695 m 64 712 l S") == "12\t300"
