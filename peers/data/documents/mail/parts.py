@@ -18,6 +18,7 @@ _MAX_BOUNDARY_CHARACTERS = 998
 _BEFORE_HEADERS = re.compile(rb"(?:\xef\xbb\xbf)?\s*+(?:From (?![ \t]*:)[^\n]*+\n)?")
 _MEDIA_TYPE = re.compile(r"""[\s"']*+(?:\([^()]*+\)\s*+)?([\w.+-]*+(?:\s*+/\s*+[\w.+-]*+)?)""")
 _FIRST_WORD = re.compile(r"""[\s"']*+([\w-]*+)(?!\s*[=*])""")
+_FILE_ENDING = re.compile(rb'\w\.(?:txt|text|csv|tsv|log|html?|md|asc|sql|xml|json|diff|patch)"?$', re.IGNORECASE)
 _TEXT = re.compile(rb"\S")
 
 
@@ -65,7 +66,8 @@ class Part:
             parameters = parse_parameters(value)
             if parameters.get("filename") or parameters.get("name"):
                 return True
-        return "x-attachment-id" in self.headers
+        description = self.headers.first("content-description")
+        return "x-attachment-id" in self.headers or _FILE_ENDING.search(description) is not None
 
 
 def _first_word(value: str) -> str:

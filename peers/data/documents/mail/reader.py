@@ -8,14 +8,15 @@ from collections.abc import Iterator
 from itertools import chain
 
 from peers.data.documents.limits import MAX_BYTES, RefusedError
-from peers.data.documents.mail.body import part_texts, shown_parts
+from peers.data.documents.mail.body import body_texts
 from peers.data.documents.mail.discarded import discarded_by_headers, discarded_by_path
 from peers.data.documents.mail.headers import decode_header
 from peers.data.documents.mail.mbox import StoredMail, split_mailbox
 from peers.data.documents.mail.parts import parse_mail
+from peers.data.documents.mail.selection import select_body
 from peers.data.formats.remarks import Remark
 
-_DOCUMENT_CHARACTERS = 2**20
+_DOCUMENT_CHARACTERS = 2**18
 """A document ends with the part, or the block of a large part, that takes it beyond this length."""
 
 
@@ -46,7 +47,7 @@ def _with_line_feeds(chunks: Iterator[bytes]) -> Iterator[bytes]:
 class MailReader:
     """Reads the text of one mail.
 
-    That is one document, unless it has millions of characters. It then comes as several, so that no step after this one
+    That is one document, unless it has a megabyte or so. It then comes as several, so that no step after this one
     has to hold and copy all of it.
     """
 
@@ -92,16 +93,15 @@ def _read_documents(stored: StoredMail, path: str, encoding: str, counts: Counte
     if stored.is_too_large:
         raise RefusedError(f"it has more than {MAX_BYTES:,} bytes, the limit for a mail: remove its attachments")
 
-    parts = shown_parts(mail, counts)
+    body = select_body(mail, counts)
     # Programs that put raw bytes in a subject use the encoding of the body.
-    charset = parts[0].parameters.get("charset", "") if parts else ""
+    charset = body.shown[0].parameters.get("charset", "") if body.shown else ""
     subject = decode_header(mail.headers.first("subject"), charset, encoding, counts)
-    body_texts = chain.from_iterable(part_texts(part, encoding, counts) for part in parts)
-    yield from _join_to_documents(chain([subject], body_texts))
+    yield from _join_to_documents(chain([subject], body_texts(body, encoding, counts)))
 
 
 def _join_to_documents(texts: Iterator[str]) -> Iterator[str]:
-    """Join the texts of a mail to one document, or to several if they have millions of characters."""
+    """Join the texts of a mail to one document, or to several if they are very long."""
     paragraphs: list[str] = []
     characters = 0
     for text in texts:

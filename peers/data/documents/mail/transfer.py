@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator
 
 from peers.data.formats.remarks import Remark
 
-BLOCK_BYTES = 2**22
+BLOCK_BYTES = 2**20
 DAMAGED_BASE64 = Remark("parts of mail are left out where their base64 is damaged", "save their text as .txt")
 
 _BASE64_ALPHABET = (string.ascii_letters + string.digits + "+/=").encode()
@@ -22,7 +22,7 @@ _SPACES_AFTER_SOFT_BREAK = re.compile(rb"=[ \t]++(?=\r?\n)")
 
 
 def cut_at_line_ends(pieces: Iterable[bytes]) -> Iterator[bytes]:
-    """Yield the same bytes in blocks that end with a line. Only a line of megabytes is cut, if possible at a space."""
+    """Yield the same bytes in blocks that end with a line. A very long line is cut, if possible at a space."""
     held = b""
     for piece in pieces:
         held += piece

@@ -47,6 +47,7 @@ INLINE_FILES = {
         "Content-Disposition: inline\nContent-Disposition: attachment",
         "Content-Type: text/plain; NAME = a.txt",
         'Content-Type: text/html name="=?utf-8?Q?a.html?="',
+        "Content-Description: salaries.txt",
         "Content-Type: text/csv",
         "Content-Type: message/rfc822",
         "Content-Type: message/global",

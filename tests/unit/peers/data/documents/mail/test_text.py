@@ -7,7 +7,7 @@ import pytest
 
 from peers.data.documents.encodings import UNKNOWN_ENCODING
 from peers.data.documents.mail import body, reader, transfer
-from peers.data.documents.mail.body import BROKEN_HEADERS
+from peers.data.documents.mail.selection import BROKEN_HEADERS
 from peers.data.documents.mail.transfer import DAMAGED_BASE64
 from tests.unit.peers.data.documents.mail.samples import (
     BODY,
@@ -45,6 +45,22 @@ def test_the_plain_alternative_does_not_bring_back_what_the_html_hides() -> None
     html = make_part("Content-Type: text/html", '<p style="display:none">secret')
 
     assert read(make_mail_of(make_multipart("alternative", make_part("", "secret"), html))).texts == ["Ferry"]
+
+
+@pytest.mark.parametrize(
+    ("link", "address"),
+    [
+        ("cid:style%40example.org", "Content-ID: <style@example.org>"),
+        ("cid:style@example.org", "Content-Location: cid:style@example.org"),
+        ("https://example.org/a/b.css?v=1", "Content-Location: https://example.org/\n a/b.css?v=1"),
+        ("a/b.css", "Content-Location: https://example.org/a/b.css"),
+    ],
+)
+def test_a_style_sheet_in_a_related_part_hides_text(link: str, address: str) -> None:
+    html = make_part("Content-Type: text/html", f'<link rel="stylesheet" href="{link}"><p class="a">secret<p>{BODY}')
+    sheet = make_part(f"Content-Type: text/css\n{address}\n{BASE64}", base64.b64encode(b".a { display: none }"))
+
+    assert read(make_mail_of(make_multipart("related", html, sheet))) == Result([TEXT])
 
 
 def test_all_inline_parts_are_read_but_not_the_text_around_them() -> None:
@@ -127,6 +143,7 @@ def test_subjects_are_decoded(raw: bytes, subject: str) -> None:
         (f"Content-Type: text/plain; charset=utf-16\n{BASE64}", base64.b64encode("Fähre".encode("utf-16")), "Fähre"),
         ("Content-Type: text/html", '<meta charset="windows-1250">Łódź'.encode("cp1250"), "Łódź"),
         ("Content-Type: text/html; charset=windows-1250", '<meta charset="koi8-r">Łódź'.encode("cp1250"), "Łódź"),
+        ("Content-Type: text/html", b"<title>Untitled</title><p>Pier", "Pier"),
         ("Content-Transfer-Encoding: Quoted-Printable", b"F=C3=\n=A4h= \r\nre", "Fähre"),
         (BASE64, b"RsOkaA==\ncmU", "Fähre"),
     ],
