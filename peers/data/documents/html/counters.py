@@ -130,15 +130,16 @@ class Counters:
         if token.type == "string":
             return token.value
         arguments = values.arguments(token) if token.type == "function" else ()
-        if not arguments or arguments[0].type != "ident":
+        name = arguments[0].value if arguments and arguments[0].type == "ident" else ""
+        if not name:
             return _QUOTES.get(values.keyword(token), "")
         if token.lower_name == "attr" and element is not None:
-            return element.attributes.get(arguments[0].lower_value, "")
+            return element.attributes.get(name.lower(), "")
         if token.lower_name not in ("counter", "counters"):
             return ""
 
-        counter_style = (values.keyword(arguments[-1]) if len(arguments) > 1 else "") or "decimal"
-        nested = self._nested.get(arguments[0].value) or [_CounterValue(0, 0)]
+        counter_style = next(filter(None, map(values.keyword, arguments[1:])), "decimal")
+        nested = self._nested.get(name) or [_CounterValue(0, 0)]
         shown = nested if token.lower_name == "counters" else nested[-1:]
         separator = next((argument.value for argument in arguments if argument.type == "string"), "")
         self._effort.spend(len(shown) * (1 + len(separator)))

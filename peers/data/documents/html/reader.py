@@ -58,7 +58,7 @@ class DocumentReader:
         self._last_index: tuple[list[tuple[Sheet, tuple[str, ...]]], bool, RuleIndex] | None = None
 
     def read(self, page: Page, folder: str = "") -> str:
-        """Return the text of a page that lies in `folder` of the document."""
+        """Return the text of a page whose links are relative to `folder`."""
         sheets = self._sheets.of_page(page, folder, self._counts)
         if self._last_index is None or self._last_index[:2] != (sheets, page.has_quirks):
             self._last_index = (sheets, page.has_quirks, RuleIndex(sheets, page.has_quirks))
@@ -272,7 +272,9 @@ class _Walk:
 
         # A number before an item usually gets its distance from the layout.
         has_counter = any(token.type == "function" and token.lower_name.startswith("counter") for token in content)
-        gap = Gap.LINE if style.display is Display.BLOCK else Gap.WORD if style.is_apart else Gap.NONE
+        gap = Gap.WORD if style.is_apart else Gap.NONE
+        if style.display is Display.BLOCK:
+            gap = Gap.LINE
         frame.writer.add_gap(gap)
         self._add_text(text, style, layer, frame.writer)
         frame.writer.add_gap(max(gap, Gap.WORD) if has_counter and style is not frame.after else gap)

@@ -97,7 +97,7 @@ def _range_matches(feature: Value) -> bool:
     operands: list[list[Token]] = [[]]
     signs: list[str] = []
     for token in feature:
-        if token not in ("<", ">", "="):
+        if token.type != "literal" or token.value not in "<>=":
             operands[-1].append(token)
         elif signs and not operands[-1]:
             signs[-1] += token.value

@@ -26,6 +26,8 @@ FONT_SIZE_KEYWORDS_PX = {
 }
 GLOBAL_KEYWORDS = ("inherit", "initial", "unset", "revert", "revert-layer")
 SIDES = ("top", "right", "bottom", "left")
+NOT_UNDERSTOOD = "not understood"
+"""Stands in for a property that can hide text, if its value is a function that browsers may know and we do not."""
 
 _DISPLAY_KEYWORDS = """
     none contents block inline inline-block flow flow-root list-item flex inline-flex grid inline-grid table
@@ -79,7 +81,7 @@ def read_block(nodes: Iterable[Token], has_quirks: bool) -> Block:
         if node.type != "declaration":
             continue
         target = block.important if node.important else block.normal
-        name = _ALIASES.get(node.lower_name, node.lower_name)
+        name: str = _ALIASES.get(node.lower_name) or node.lower_name
         if name.startswith("--"):
             target[node.name] = Deferred(node.name, tuple(node.value))
         elif name not in _IS_VALID and name not in _LONGHANDS:
@@ -115,7 +117,8 @@ def expand(name: str, value: Value, has_quirks: bool) -> dict[str, Value]:
             continue
         lacks_unit = longhand in _LENGTH_PROPERTIES and part[0].type == "number" and part[0].value != 0
         if not _IS_VALID[longhand](part) or (lacks_unit and not has_quirks):
-            return {}
+            is_unknown_function = longhand in _HIDING_PROPERTIES and part[0].type == "function"
+            return {NOT_UNDERSTOOD: part} if is_unknown_function else {}
     return longhands
 
 
@@ -201,6 +204,7 @@ _MARGINS = tuple(f"margin-{side}" for side in SIDES)
 _PADDINGS = tuple(f"padding-{side}" for side in SIDES)
 _SIZES = ("width", "height", "min-width", "min-height", "max-width", "max-height")
 _LENGTH_PROPERTIES = frozenset((*SIDES, *_MARGINS, *_PADDINGS, *_SIZES, "font-size", "text-indent"))
+_HIDING_PROPERTIES = ("display", "visibility", "opacity", "font-size", "color", "background-color")
 
 _IS_VALID: dict[str, Callable[[Value], bool]] = {
     "display": _keywords(_DISPLAY_KEYWORDS),

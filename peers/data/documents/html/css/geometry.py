@@ -16,7 +16,8 @@ _FAR_PX = 2000.0
 """No layout brings a box back from this far beyond the page's left or upper edge."""
 _PROBABLY_FAR_PX = 500.0
 _FAR_RIGHT_PX = 4000.0
-_FAR_DOWN_PX = 9000.0
+_FAR_FORWARD_PX = 9000.0
+"""A page can be scrolled to the right and down, so only a much larger offset is meant to hide."""
 _MAX_SLIT_PX = 2.0
 """Nothing can be read through an opening of this size. Text for screen readers sits in one of a single pixel."""
 _MAX_SCALE = 1e6
@@ -35,10 +36,13 @@ class Place(NamedTuple):
     """Whether the position does not depend on the flow, because it is measured from the page's corner."""
     is_in_positioned_box: bool = False
     is_probably_outside: bool = False
+    is_translated: bool = False
+    """Whether a transform has moved it. Slide shows move a long row in that way, of which one slide stays in view."""
 
     @property
     def is_outside(self) -> bool:
-        return min(self.x_px, self.y_px) <= -_FAR_PX or self.x_px >= _FAR_RIGHT_PX
+        is_far = min(self.x_px, self.y_px) <= -_FAR_PX or self.x_px >= _FAR_FORWARD_PX
+        return is_far and not self.is_translated
 
 
 def is_out_of_flow(properties: Properties) -> bool:
@@ -63,7 +67,7 @@ def compute_place(properties: Properties, parent: Place) -> Place:
     x_px = parent.x_px + _offset_px(properties, "left", "right", WINDOW_WIDTH_PX) + shift_x_px
     y_px = parent.y_px + _offset_px(properties, "top", "bottom", WINDOW_HEIGHT_PX) + shift_y_px
 
-    is_probably_outside = min(x_px, y_px) <= -_PROBABLY_FAR_PX
+    is_probably_outside = min(x_px, y_px) <= -_PROBABLY_FAR_PX or x_px >= _FAR_RIGHT_PX
     is_probably_outside |= x_px >= parent.right_edge_px or y_px >= parent.bottom_edge_px
     if is_exact:
         # A box without a size is taken to be as large as a short line.
@@ -75,7 +79,7 @@ def compute_place(properties: Properties, parent: Place) -> Place:
     if position == "fixed":
         is_probably_outside |= x_px >= WINDOW_WIDTH_PX or y_px >= WINDOW_HEIGHT_PX
     # Converters place whole pages by their offset, so only a box that is no page counts as pushed down.
-    is_probably_outside |= y_px - parent.y_px >= _FAR_DOWN_PX and height_px is None and _is_round(y_px - parent.y_px)
+    is_probably_outside |= y_px - parent.y_px >= _FAR_FORWARD_PX and height_px is None and _is_round(y_px - parent.y_px)
 
     right_edge_px = parent.right_edge_px
     bottom_edge_px = parent.bottom_edge_px
@@ -93,6 +97,7 @@ def compute_place(properties: Properties, parent: Place) -> Place:
         is_exact=is_exact,
         is_in_positioned_box=parent.is_in_positioned_box or is_positioned,
         is_probably_outside=is_probably_outside,
+        is_translated=parent.is_translated or (shift_x_px, shift_y_px) != (0, 0),
     )
 
 

@@ -82,7 +82,8 @@ class Selector(NamedTuple):
 def compile_selector(tokens: Value, namespaces: Mapping[str, str]) -> Selector | None:
     """Return a selector, or None if it cannot be parsed."""
     try:
-        (parsed,) = parser.parse(tokens, namespaces)
+        selectors: list[Any] = list(parser.parse(tokens, namespaces))
+        (parsed,) = selectors
         compiler = _Compiler(namespaces)
         test = compiler.compile(parsed.parsed_tree)
     except (ValueError, RecursionError, AttributeError, StopIteration):  # the last two come from truncated selectors
@@ -156,7 +157,8 @@ class _Compiler:
             case parser.CompoundSelector():
                 return _all_of([self.compile(simple) for simple in tree.simple_selectors])
             case parser.LocalNameSelector():
-                return lambda element, _: element.name == tree.lower_local_name
+                name: str = tree.lower_local_name
+                return lambda element, _: element.name == name
             case parser.IDSelector():
                 return lambda element, _: element.id == element.fold_case(tree.ident)
             case parser.ClassSelector():

@@ -7,7 +7,7 @@ from enum import Enum, auto
 from peers.data.documents.colours import BLACK, Colour, is_legible_size
 from peers.data.documents.html import remarks
 from peers.data.documents.html.css import geometry, values
-from peers.data.documents.html.css.declarations import FONT_SIZE_KEYWORDS_PX, Block
+from peers.data.documents.html.css.declarations import FONT_SIZE_KEYWORDS_PX, NOT_UNDERSTOOD, Block
 from peers.data.documents.html.css.effort import Effort
 from peers.data.documents.html.css.geometry import Place
 from peers.data.documents.html.css.paint import Paint, compute_paint, is_illegibly_blurred
@@ -138,7 +138,7 @@ def _judge_text(
     if place.is_probably_outside or is_indented_away:
         return True, remarks.PROBABLY_HIDDEN
     if paint.has_contrast:
-        return False, None
+        return False, remarks.RULE_NOT_APPLIED if properties.tokens(NOT_UNDERSTOOD) else None
     if paint.is_on_picture:
         return False, remarks.ON_PICTURE
     return True, remarks.SAME_COLOUR

@@ -168,7 +168,7 @@ def colour(token: Token, current: Colour) -> Colour | None:
         return None
 
     try:
-        parsed: Any = color4.parse_color(_SYSTEM_COLOURS.get(keyword(token), token))
+        parsed: Any = color4.parse_color(_SYSTEM_COLOURS.get(keyword(token)) or token)
         if parsed is None:
             return None
         if isinstance(parsed, str):
