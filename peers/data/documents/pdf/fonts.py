@@ -28,6 +28,7 @@ _FIRST_CODES = frozenset("!\"#$%&'")
 _PLAUSIBLE_INK_EM = (0.1, 2.5)
 _TYPICAL_INK_EM = 0.6
 
+_MIN_KASHIDA_HEIGHT = 0.02
 _MAX_KASHIDA_HEIGHT = 0.16
 _ARABIC = re.compile("[\u0620-\u06ff\ufb50-\ufdff\ufe70-\ufefc]")
 _LEGACY_FONTS = re.compile(
@@ -121,7 +122,12 @@ def _use_codes_as_characters(glyphs: list[Glyph]) -> None:
 
 def _identify_kashidas(glyphs: list[Glyph]) -> None:
     """Recognise the stroke on the baseline that stretches Arabic words, for which LibreOffice gives no character."""
-    unknown = [glyph for glyph in glyphs if glyph.text == UNKNOWN]
+    # If the stroke happens to have code 32, PDFium takes it for a space.
+    unknown = [
+        glyph
+        for glyph in glyphs
+        if glyph.text == UNKNOWN or (glyph.text == " " and glyph.ink.height > _MIN_KASHIDA_HEIGHT * glyph.style.size)
+    ]
     if unknown and any(_ARABIC.match(glyph.text) for glyph in glyphs):
         for glyph in unknown:
             reach = _MAX_KASHIDA_HEIGHT * glyph.style.size

@@ -63,7 +63,8 @@ class Row:
         return max(other.start - self.end, self.start - other.end) / max(self.size, other.size)
 
     def extend(self, clusters: list[Cluster], extent: "Row | Cluster") -> None:
-        if extent.size > 1.1 * self.size and 4 * len(clusters) >= len(self.clusters):
+        is_larger = extent.size > 1.1 * self.size and 4 * len(clusters) >= len(self.clusters)
+        if is_larger or (len(self.clusters) == 1 and self.text.isspace()):
             self.size = extent.size
             self.baseline = extent.baseline
         self.clusters += clusters
@@ -75,7 +76,8 @@ def make_rows(clusters: list[Cluster], rules: VerticalRules) -> list[Row]:
     """Return the rows of a page in the order of painting."""
     _lift_drop_caps(clusters)
     runs = _without_ruby(_split_into_runs(clusters, rules))
-    rows = _join_cells(_join_adjacent(runs, rules), rules)
+    rows = [row for row in _join_adjacent(runs, rules) if not row.text.isspace()]
+    rows = _join_cells(rows, rules)
     return _fill_holes(rows, rules)
 
 
@@ -98,7 +100,7 @@ def _split_into_runs(clusters: list[Cluster], rules: VerticalRules) -> list[Row]
     for cluster in clusters:
         if runs and _is_within(runs[-1], cluster, _WORD_GAP_EM, rules):
             runs[-1].extend([cluster], cluster)
-        elif not cluster.text.isspace():
+        else:
             runs.append(
                 Row([cluster], len(runs), cluster.direction, cluster.start, cluster.end, cluster.baseline, cluster.size)
             )
@@ -191,7 +193,8 @@ def _join_cells(rows: list[Row], rules: VerticalRules) -> list[Row]:
             for other in others:
                 if _is_ruled_off(first, other, rules):
                     on_right = other if other.start > first.start else first
-                    min(on_right.clusters, key=lambda cluster: cluster.start).starts_cell = True
+                    inked = [cluster for cluster in on_right.clusters if not cluster.text.isspace()]
+                    min(inked, key=lambda cluster: cluster.start).starts_cell = True
                 first.extend(other.clusters, other)
             joined.append(first)
     return joined
@@ -232,7 +235,7 @@ def _is_running_text(column: list[Row]) -> bool:
     if width < _MIN_COLUMN_EM * column[0].size:
         return False
     full_rows = sum(row.end - row.start > 0.7 * width for row in column)
-    first_characters = [row.clusters[0].text for row in column]
+    first_characters = [row.text.lstrip()[0] for row in column]
     continuing_rows = sum(
         (text.isalpha() and not text.isupper()) or is_chinese_or_japanese(text) for text in first_characters
     )

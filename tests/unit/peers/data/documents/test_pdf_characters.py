@@ -234,3 +234,10 @@ def test_a_line_with_many_latin_letters_has_the_direction_of_its_paragraph() -> 
     content = font.at(backwards("אפשר לכתוב לנו בכל יום")) + font.at("harbour@example.org " + backwards("אל"), y=688)
 
     assert read(font.write_pdf(content))[0] == "אפשר לכתוב לנו בכל יום אל harbour@example.org"
+
+
+def test_a_space_that_begins_a_piece_of_a_stretched_arabic_line_is_kept() -> None:
+    font = BlockFont()
+    content = font.at(" " + backwards("في كل كتـاب"), x=90, size=4) + font.at("Data", x=74, size=4)
+
+    assert read(font.write_pdf(font.at("x", y=750) + content))[0] == "x\n\nفي كل كتاب Data"
