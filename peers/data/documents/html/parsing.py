@@ -15,6 +15,8 @@ from selectolax.lexbor import LexborDocumentOptions, LexborHTMLParser
 
 from peers.data.documents.limits import RefusedError
 
+MAX_CHARACTERS = 2**25
+"""Without embedded pictures. The tree takes more than ten times as many bytes."""
 MAX_DEPTH = 10_000
 MAX_ELEMENTS = 2_000_000
 MAX_ATTRIBUTES = 1_000
@@ -46,6 +48,7 @@ _XML_MARKUP = re.compile(
     rf"{_COMMENT}|<!\[CDATA\[(?P<cdata>.*?)(?:\]\]>|\Z)|<!DOCTYPE[^>\[]*+(?:\[.*?(?:\]\s*>|\Z))?|{_TAG}",
     re.IGNORECASE | re.DOTALL,
 )
+_EMBEDDED_DATA = re.compile(r"base64,[A-Za-z0-9+/=\r\n]*+")
 _DOCTYPE = re.compile(rf"(?:\s++|<\?[^>]*+>|(?>{_COMMENT}))*+(<!doctype[^>]*+>)", re.IGNORECASE | re.DOTALL)
 
 
@@ -97,6 +100,10 @@ def _has_quirks(html: str) -> bool:
 
 
 def _check_limits(html: str) -> None:
+    embedded_characters = sum(data.end() - data.start() for data in _EMBEDDED_DATA.finditer(html))
+    if len(html) - embedded_characters > MAX_CHARACTERS:
+        raise RefusedError(f"its HTML has more than {MAX_CHARACTERS:,} characters: split it, or save its text as .txt")
+
     estimate = _TreeEstimate()
     for markup in _MARKUP.finditer(html):
         if markup["name"] is None:

@@ -157,10 +157,11 @@ class _Compiler:
             case parser.CompoundSelector():
                 return _all_of([self.compile(simple) for simple in tree.simple_selectors])
             case parser.LocalNameSelector():
-                name: str = tree.lower_local_name
+                name = str(tree.lower_local_name)
                 return lambda element, _: element.name == name
             case parser.IDSelector():
-                return lambda element, _: element.id == element.fold_case(tree.ident)
+                ident = str(tree.ident)
+                return lambda element, _: element.id == element.fold_case(ident)
             case parser.ClassSelector():
                 return lambda element, _: element.fold_case(tree.class_name) in element.classes
             case parser.AttributeSelector():

@@ -43,6 +43,7 @@ def test_variables_that_repeat_each_other_do_not_grow() -> None:
 
 
 EXCESSIVE_PAGES = {
+    "33,554,432 characters": lambda: "a" * 2**25,
     "10,000 deep": lambda: "<div>" * 10**5,
     "2,000,000 elements": lambda: "".join(f"<p><font size={number}>a" for number in range(3000)),
     "1,000 attributes": lambda: "<p " + " ".join(f"a{number}" for number in range(1001)) + ">",
