@@ -42,6 +42,7 @@ nav:
       - guides/installing.md
       - guides/hardware.md
       - guides/data.md
+      - guides/documents.md
       - guides/corpora.md
       - guides/models.md
       - guides/frameworks.md
