@@ -9,6 +9,7 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
+from peers.data.documents.mail.markup import MAX_HTML_BYTES
 from tests.lab.documents.content import draw_document
 from tests.lab.documents.languages import LANGUAGES
 from tests.paths import ROOT
@@ -45,10 +46,19 @@ def measure_large_mail(seed: int) -> list[dict[str, Any]]:
         b"Content-Type: multipart/mixed; boundary=part\n\n--part\n\nThe scans are attached.\n--part\n"
         b"Content-Type: application/zip; name=scans.zip\nContent-Transfer-Encoding: base64\n\n"
     )
+    paragraphs = "".join(f"<p>{line}</p>\n" for line in lines).encode()
+    largest_html = _text_start("html") + paragraphs * (MAX_HTML_BYTES // len(paragraphs))
+    scan = base64.encodebytes(generator.randbytes(57_000))
     contents = {
-        "an attachment": (attachment_start, base64.encodebytes(generator.randbytes(57_000)), b"--part--\n"),
+        "an attachment": (attachment_start, scan, b"--part--\n"),
         "plain text": (_text_start("plain"), "".join(f"{line}\n" for line in lines).encode(), b""),
-        "HTML": (_text_start("html"), "".join(f"<p>{line}</p>\n" for line in lines).encode(), b""),
+        "a picture in HTML": (_text_start("html") + b'<p>The scan: <img src="data:image/png;base64,', scan, b'">\n'),
+        "an attachment, and 4 MiB of HTML": (
+            attachment_start.replace(b"\nThe scans are attached.\n", largest_html + b"\n"),
+            scan,
+            b"--part--\n",
+        ),
+        "HTML": (_text_start("html"), paragraphs, b""),
     }
 
     rows = []
@@ -57,7 +67,7 @@ def measure_large_mail(seed: int) -> list[dict[str, Any]]:
         for content, (start, repeated, end) in contents.items():
             with path.open("wb") as file:
                 file.write(_HEADERS + start)
-                file.writelines([repeated] * (_LARGE_MAIL_BYTES // len(repeated)))
+                file.writelines([repeated] * ((_LARGE_MAIL_BYTES - len(start)) // len(repeated)))
                 file.write(end)
             rows.append({"content": content, **_measure("tapestry", path)})
     return rows

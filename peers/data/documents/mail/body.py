@@ -14,6 +14,7 @@ from peers.data.documents.html.parsing import parse_html
 from peers.data.documents.html.reader import DocumentReader
 from peers.data.documents.mail.flowed import unwrap_flowed
 from peers.data.documents.mail.inline_files import without_inline_files
+from peers.data.documents.mail.markup import read_markup
 from peers.data.documents.mail.parts import Part
 from peers.data.documents.mail.selection import Body
 from peers.data.documents.mail.transfer import BLOCK_BYTES, cut_at_line_ends, decode_transfer
@@ -71,7 +72,7 @@ def _stored_blocks(part: Part) -> Iterator[bytes]:
 
 
 def _decode_html(part: Part, encoding: str, counts: Counter[Remark]) -> str:
-    data = b"".join(_content(part, counts))
+    data = read_markup(_content(part, counts))
     charset = part.parameters.get("charset", "")
     if charset.lower() in _UNDECLARED_CHARSETS:
         charset = declared_encoding(data)
