@@ -66,7 +66,7 @@ _KANA = re.compile("[\u3041-\u30ff]")
 _FTFY = TextFixerConfig(fix_c1_controls=False)
 _MAY_BE_MISREAD_UTF_8 = re.compile("[\x80-\u04ff\u2010-\u25ff]{2}|[ÂÃ] ")
 """Every character of UTF-8 that is not ASCII becomes at least two of these, of which a no-break space may be lost."""
-_UPPER_LATIN_1_WORD = re.compile("[\xa1-\xff]{5,}")
+_UPPER_LATIN_1_WORD = re.compile("[\xa1-\xff]{4,}")
 _UPPER_LATIN_1_LETTER = re.compile("[\xc0-\xd6\xd8-\xf6\xf8-\xff]")
 _ASCII_LETTER = re.compile("[A-Za-z]")
 _MIN_UPPER_LATIN_1_LETTERS = 8
@@ -167,7 +167,9 @@ def _is_other_script_as_western(line: str) -> bool:
     """
     if _SHIFT_JIS_AS_WESTERN.search(line):
         return True
-    words = [word for word in _UPPER_LATIN_1_WORD.findall(line) if len(set(word)) > 3]
+    # Hebrew and Arabic words are short. They are evidence enough in a line without any plain letter.
+    min_letters = 5 if _ASCII_LETTER.search(line) else 4
+    words = [word for word in _UPPER_LATIN_1_WORD.findall(line) if len(word) >= min_letters and len(set(word)) > 3]
     if not words:
         return False
     letters_in_words = sum(len(_UPPER_LATIN_1_LETTER.findall(word)) for word in words)

@@ -15,6 +15,7 @@ _MAX_SIMPLE_CHARACTERS = 40
 _RAISED_SIGNS = frozenset("®™©℠°ºª*∗†‡§¶′″‴'’\"”,.⁰¹²³⁴⁵⁶⁷⁸⁹⁺⁻ⁿ")
 """These mean the same whether or not they are raised."""
 _ORDINAL_ENDINGS = frozenset(("st", "nd", "rd", "th", "er", "re", "ère", "ème", "eme", "nde", "ste", "de"))
+_RAISED_FRACTION = re.compile(r"(\d?)\^(\d+)[/\u2044]_(\d+)")
 _CLOSING_BRACKETS = {"(": ")", "[": "]", "{": "}"}
 
 
@@ -38,6 +39,16 @@ def subscript(text: str) -> str:
 def fraction(numerator: str, denominator: str) -> str:
     """Return a fraction on one line, such as "1/2" or "(a+b)/(2c)"."""
     return f"{operand(numerator)}/{operand(denominator)}"
+
+
+def with_plain_fractions(text: str) -> str:
+    """Rewrite the fractions that were set as a superscript, a slash and a subscript: "2^3/_4" becomes "2 3/4"."""
+    return _RAISED_FRACTION.sub(_plain_fraction, text) if "^" in text else text
+
+
+def _plain_fraction(raised_fraction: re.Match[str]) -> str:
+    whole, numerator, denominator = raised_fraction.groups()
+    return f"{whole} {numerator}/{denominator}".lstrip()
 
 
 def operand(text: str) -> str:

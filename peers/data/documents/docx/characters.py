@@ -61,12 +61,12 @@ def _is_in_legacy_encoding(text: str, font: str) -> bool:
     if font.lower().startswith("zawgyi"):
         return _MYANMAR.search(text) is not None
     # The font's name often stays on text that was converted, or typed later.
-    return _is_legacy_font(font) and bool(text.strip()) and not _UNICODE_LETTER.search(text)
+    return _predates_unicode(font) and bool(text.strip()) and not _UNICODE_LETTER.search(text)
 
 
 _is_symbol_font = lru_cache(maxsize=256)(is_symbol_font)
 
 
 @lru_cache(maxsize=256)
-def _is_legacy_font(font: str) -> bool:
+def _predates_unicode(font: str) -> bool:
     return _LEGACY_FONT.match(font) is not None

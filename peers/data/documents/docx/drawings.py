@@ -44,6 +44,8 @@ class Drawing:
     clips_text: bool = True
     """False if a text box grows with its text, passes it on to another box, or sets it vertically."""
     is_off_page: bool = False
+    left_pt: float = 0.0
+    """How far it is at least from the left edge of the page."""
     overlaps_text: bool = False
     """Whether it floats, and the text does not flow around it."""
     is_behind_text: bool = False
@@ -97,6 +99,8 @@ def _read_placement(anchor: Element, drawing: Drawing) -> None:
     drawing.height_pt = points(extent.get("cy"), _EMUS)
     drawing.overlaps_text = anchor.find("wp:wrapNone") is not None
     drawing.is_behind_text = is_on(anchor.attributes.get("behindDoc"))
+    if left_offset := anchor.find("wp:positionH", "wp:posOffset"):
+        drawing.left_pt = points(left_offset.text, _EMUS) or 0.0
     for axis, size_pt in (("wp:positionH", drawing.width_pt), ("wp:positionV", drawing.height_pt)):
         offset = anchor.find(axis, "wp:posOffset")
         is_from_edge = anchor.attributes_of(axis).get("relativeFrom") == "page"
@@ -161,6 +165,7 @@ def _read_vml_placement(shape: Element, drawing: Drawing) -> None:
     is_wrapped = shape.attributes_of("w10:wrap").get("type", "none") != "none"
     drawing.overlaps_text = style.get("position") == "absolute" and not is_wrapped
     drawing.is_behind_text = style.get("z-index", "").startswith("-")
+    drawing.left_pt = points(style.get("margin-left") or style.get("left"), _PIXELS) or 0.0
     for side, axis, size_pt in (("left", "horizontal", drawing.width_pt), ("top", "vertical", drawing.height_pt)):
         offset_pt = points(style.get(f"margin-{side}") or style.get(side), _PIXELS)
         if _is_off_page(offset_pt, size_pt, is_from_edge=style.get(f"mso-position-{axis}-relative") == "page"):

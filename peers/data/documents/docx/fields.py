@@ -95,7 +95,7 @@ class Fields:
         if kind in ("MACROBUTTON", "GOTOBUTTON"):
             return arguments.partition(" ")[2]
         if kind in _AUTOMATIC_NUMBERS:
-            self._counts[remarks.OBJECT] += 1
+            self._counts[remarks.NUMBER_FIELD] += 1
         return ""
 
     def _symbol(self, arguments: str, font: str) -> str:

@@ -3,7 +3,7 @@
 from collections import Counter
 
 from peers.data.documents.docx.elements import Element, integer, is_on
-from peers.data.documents.docx.number_formats import format_number
+from peers.data.documents.number_formats import format_number
 from peers.data.formats.remarks import Remark
 
 _DEFAULT_FORMATS = {"footnote": "decimal", "endnote": "lowerRoman"}

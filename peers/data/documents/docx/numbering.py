@@ -11,10 +11,10 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from peers.data.documents.docx.elements import Element, integer
-from peers.data.documents.docx.number_formats import format_number
 from peers.data.documents.docx.properties import ParagraphProperties, RunProperties, read_run_properties
 from peers.data.documents.docx.styles import Styles
 from peers.data.documents.docx.theme import Theme
+from peers.data.documents.number_formats import format_number
 from peers.data.formats.remarks import Remark
 
 _LEVELS = range(9)

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from peers.data.documents.docx.appearance import Script
 from peers.data.documents.docx.notes import Notes
-from peers.data.documents.notation import subscript, superscript
+from peers.data.documents.notation import subscript, superscript, with_plain_fractions
 
 _WHITE_SPACE = re.compile(r"[ \t\n]{2,}")
 
@@ -54,7 +54,7 @@ class Paragraph:
                 text = f" {text}"
             follows_script = script is not Script.NORMAL
             texts.append(text)
-        return "".join(texts)
+        return with_plain_fractions("".join(texts))
 
 
 class Blocks:

@@ -16,7 +16,9 @@ UNKNOWN_SYMBOL = Remark(
     "symbols of a DOCX that have no known Unicode character are left out",
     "check with `data show --text` that the meaning survives",
 )
-UNKNOWN_NUMBER_FORMAT = Remark("automatic numbers of a DOCX in an unusual format are written as digits")
+NUMBER_FIELD = Remark(
+    "numbers that the fields AUTONUM and LISTNUM of a DOCX draw are left out", "to keep them, save the document as PDF"
+)
 OBJECT = Remark(
     "charts, diagrams, old equations and other objects in a DOCX are left out",
     "to keep their text, save the document as PDF",
@@ -30,4 +32,8 @@ COVERED = Remark(
 PERHAPS_COVERED = Remark(
     "pictures or shapes lie in front of the text of a DOCX, and any text that they cover is learnt",
     "delete any covered text, or save the document as PDF",
+)
+BESIDE_PAGE = Remark(
+    "text boxes of a DOCX seem to lie beside the page, and their text is learnt all the same",
+    "delete them, or save the document as PDF",
 )

@@ -15,7 +15,7 @@ from peers.data.documents.docx.characters import inserted_symbol, shown_text
 from peers.data.documents.docx.clipping import Room, letter_area
 from peers.data.documents.docx.containers import contents
 from peers.data.documents.docx.drawings import Drawing, read_drawing
-from peers.data.documents.docx.elements import Element
+from peers.data.documents.docx.elements import Element, points
 from peers.data.documents.docx.equations import EquationWriter
 from peers.data.documents.docx.fields import Fields
 from peers.data.documents.docx.notes import Notes
@@ -38,6 +38,7 @@ _LINE_ENDS_AS_SPACES = str.maketrans("\r\n", "  ")
 _COMPLEX_SCRIPT = re.compile("[\u0590-\u109f\u1780-\u17ff\ufb1d-\ufdff\ufe70-\ufefc]")
 _CELL_GAPS = re.compile(r"[\t\n]+")
 _MAX_CACHED_APPEARANCES = 1024
+_TWIPS_PER_POINT = 20
 
 
 class Definitions(NamedTuple):
@@ -62,6 +63,8 @@ class Story:
         self._counts = counts
         self._note_mark = note_mark
         self._fields = Fields(counts)
+        self._farthest_box_pt = 0.0
+        """The largest distance of a text box from the left edge, in the section that is being read."""
         self._appearances: dict[tuple[RunProperties, Surroundings], Appearance] = {}
 
     def read(self, element: Element, surroundings: Surroundings) -> str:
@@ -79,6 +82,8 @@ class Story:
                     self._read_paragraph(element, surroundings, blocks)
                 case "tbl":
                     blocks.add_table(self._read_table(element, surroundings))
+                case "sectPr":
+                    self._end_section(element.load())
                 case "altChunk":
                     self._counts[remarks.INSERTED_FILE] += 1
                 case "m:oMathPara" | "m:oMath" | "r":  # some programs omit the paragraph around these
@@ -88,6 +93,13 @@ class Story:
                 case _:
                     pass
         return blocks.text()
+
+    def _end_section(self, section: Element) -> None:
+        """Compare a section's text boxes with the width of its pages, which is stored only after their text."""
+        width_pt = points(section.attributes_of("pgSz").get("w"), _TWIPS_PER_POINT)
+        if width_pt and self._farthest_box_pt >= width_pt:
+            self._counts[remarks.BESIDE_PAGE] += 1
+        self._farthest_box_pt = 0.0
 
     def _read_table(self, element: Element, surroundings: Surroundings) -> str:
         """Return a line for each row, with tabs between the cells. Empty cells keep the others in their columns."""
@@ -113,13 +125,17 @@ class Story:
         paragraph = Paragraph()
         properties, inside = self._paragraph_format(ParagraphProperties(), outside)
         mark = RunProperties()
+        section: Element | None = None
         for child, wrapped in contents(element, outside):
             if child.name == "pPr":
                 direct = read_paragraph_properties(child.load(), self._theme)
                 properties, inside = self._paragraph_format(direct, outside)
                 mark = read_run_properties(child.find("rPr"), self._theme)
+                section = child.find("sectPr")
             else:
                 self._read_inline(child, inside.omitting(wrapped.omission) if wrapped.omission else inside, paragraph)
+        if section is not None:
+            self._end_section(section)
 
         text = self._finish(paragraph)
         if mark.is_deleted or properties.is_drop_cap or self._fields.hides_text:
@@ -330,6 +346,8 @@ class Story:
         elif drawing.word_art:
             self._counts[omission] += 1
         paragraph.text_boxes += filter(None, texts)
+        if any(texts):
+            self._farthest_box_pt = max(self._farthest_box_pt, drawing.left_pt)
         if drawing.has_object:
             self._counts[remarks.OBJECT] += 1
 

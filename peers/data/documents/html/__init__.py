@@ -28,11 +28,6 @@ _XHTML = re.compile(r"""\A\s*<\?xml\s|<html\s[^<>]*xmlns\s*=\s*["']http://www\.w
 _VISUAL_HEBREW = "iso-8859-8"
 
 
-def html_text(html: str, counts: Counter[Remark]) -> str:
-    """Return the visible text of HTML that is already decoded, such as a mail's body."""
-    return DocumentReader(counts).read(parse_html(html))
-
-
 def page_text(data: bytes, encoding: str, counts: Counter[Remark]) -> str:
     """Return the title and the visible text of an HTML file. `encoding` is the policy's, or an empty string."""
     label = declared_encoding(data)
@@ -58,10 +53,10 @@ def page_text(data: bytes, encoding: str, counts: Counter[Remark]) -> str:
 def decode_page(data: bytes, label: str, encoding: str, counts: Counter[Remark]) -> str:
     """Return the markup of a file, or raise RefusedError if it is no text."""
     if what := describe_binary_file(data):
-        raise RefusedError(f"no HTML, but {what}")
+        raise RefusedError(f"no HTML, but {what}: correct its ending, or move it out of the folder")
     html = decode(data, label, encoding, counts)
     if "\0" in html[:4096] or (not html and b"\0" in data[:4096]):
-        raise RefusedError("no HTML, but binary data")
+        raise RefusedError("no HTML, but binary data: correct its ending, or move it out of the folder")
     return html
 
 

@@ -5,12 +5,12 @@ from collections import Counter, defaultdict
 from dataclasses import dataclass
 from string import ascii_lowercase, ascii_uppercase
 
-from peers.data.documents.docx.number_formats import format_number
 from peers.data.documents.html.css import values
 from peers.data.documents.html.css.effort import Effort
 from peers.data.documents.html.css.style import Display, Style
 from peers.data.documents.html.css.values import Token, Value
 from peers.data.documents.html.elements import Element
+from peers.data.documents.number_formats import format_number
 
 _LIST_ITEM = "list-item"
 _LISTS = ("ol", "ul", "menu", "dir")

@@ -146,7 +146,8 @@ class _Walk:
             self._skip(element, style, parent)
             return
 
-        if may_be_hidden and _has_text(element):
+        hides_column = element.name in ("col", "colgroup") and style.properties.keyword("visibility") == "collapse"
+        if hides_column or (may_be_hidden and _has_text(element)):
             self.counts[remarks.RULE_NOT_APPLIED] += 1
         if element.name == "a" and "href" in element.attributes and not style.hides_own_text:
             self.links.append(element.attributes["href"])
@@ -235,7 +236,9 @@ class _Walk:
                 writer.write_exactly(text, frame.style.scripts)
                 writer.add_gap(frame.writer.pending_gap)
         if frame.cell_start is not None:
-            writer.end_cell(frame.cell_start)
+            writer.end_cell(frame.cell_start, holds_column=_is_cell_of_data(frame.element))
+        elif frame.element.name == "tr":
+            writer.end_row()
         writer.add_gap(frame.gap)
 
     def _whole_text(self, frame: _Frame) -> str:
@@ -297,6 +300,8 @@ class _Walk:
         value = ""
         if element.name == "input" and attributes.get("type", "").lower() in _TEXT_INPUTS:
             value = attributes.get("value", "")
+        elif element.name == "input" and attributes.get("type", "").lower() in ("checkbox", "radio"):
+            value = "☒" if "checked" in attributes else "☐"
         elif element.name == "select" and (option := element.node.css_first("option[selected]:not([hidden])")):
             value = option.text()
         elif element.name == "svg" and any(node.text().strip() for node in element.node.css("text, foreignObject")):
@@ -369,6 +374,29 @@ def _gap(element: Element, style: Style) -> Gap:
         return Gap.NONE
     is_inner_list = element.name in _LISTS and element.parent is not None and element.parent.name in ("li", *_LISTS)
     return Gap.PARAGRAPH if element.name in _PARAGRAPHS and not is_inner_list else Gap.LINE
+
+
+def _is_cell_of_data(cell: Element) -> bool:
+    """Return whether a cell is in a table with a head or with borders. Other tables often serve the layout."""
+    table = cell.parent
+    for _ in range(2):  # past the row and its group
+        table = table.parent if table is not None else None
+    if table is None or cell.name not in ("td", "th"):
+        return False
+    if _is_cell_of_data not in table.memo:
+        has_borders = table.attributes.get("border", "0") != "0"
+        table.memo[_is_cell_of_data] = has_borders or _has_head(table)
+    return table.memo[_is_cell_of_data]
+
+
+def _has_head(table: Element) -> bool:
+    for group in table.iter_children():
+        if group.name in ("caption", "thead"):
+            return True
+        if group.name == "tbody":
+            first_row = next(group.iter_children(), None)
+            return first_row is not None and any(cell.name == "th" for cell in first_row.iter_children())
+    return False
 
 
 def _has_text(element: Element) -> bool:

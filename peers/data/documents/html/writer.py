@@ -6,7 +6,7 @@ import unicodedata
 from enum import IntEnum
 from typing import NamedTuple
 
-from peers.data.documents.notation import subscript, superscript
+from peers.data.documents.notation import subscript, superscript, with_plain_fractions
 
 
 class Gap(IntEnum):
@@ -27,7 +27,6 @@ _COLLAPSIBLE = re.compile(r"[ \t\r\n\f]{2,}|[\t\r\n\f]")
 _UNSEEN_CHARACTERS = str.maketrans("", "", "\xad\ufeff")
 _BLANK = re.compile(r"[\s\xad\u034f\u200b-\u200f\u2060\u2800\ufeff]*")
 """Also matches the characters with which newsletters fill the preview in a list of mail."""
-_RAISED_FRACTION = re.compile(r"(\d?)\^(\d+)[/\u2044]_(\d+)")
 
 
 class CellStart(NamedTuple):
@@ -55,6 +54,8 @@ class TextWriter:
         self._gap = Gap.NONE
         self._is_gap_fixed = False
         """Set at the start of a cell, whose first paragraph must not break the row."""
+        self._empty_cells = 0
+        """Those since the last text of a row. Each gets a tab, so that the next cell stays in its column."""
         self._markers: list[str] = []
         """The numbers of list items, which wait for the items' first text."""
 
@@ -75,11 +76,16 @@ class TextWriter:
         self._is_gap_fixed = True
         return start
 
-    def end_cell(self, start: CellStart) -> None:
+    def end_cell(self, start: CellStart, *, holds_column: bool) -> None:
+        """End a cell. `holds_column` is False for one that may only be there for the layout."""
         if self.characters == start.characters:
             self._is_gap_fixed = start.is_gap_fixed
+            self._empty_cells += holds_column
         else:
             self._gap = Gap.CELL
+
+    def end_row(self) -> None:
+        self._empty_cells = 0
 
     def start_item(self, marker: str) -> None:
         self._markers.append(marker)
@@ -120,7 +126,7 @@ class TextWriter:
         gap_text = "" if is_joined or not self.characters else _GAP_TEXTS[self._gap]
         if self._last_character == "\n":  # preformatted text has ended its line itself
             gap_text = gap_text[1:] if self._gap is not Gap.CELL else gap_text
-        lead = gap_text + "".join(f"{marker} " for marker in self._markers if marker)
+        lead = gap_text + "\t" * self._empty_cells + "".join(f"{marker} " for marker in self._markers if marker)
         self._buffers[-1].write(lead)
 
         for mark in scripts[len(self._scripts) :]:
@@ -134,6 +140,7 @@ class TextWriter:
         self._last_character = text[-1]
         self._gap = Gap.NONE
         self._is_gap_fixed = False
+        self._empty_cells = 0
         self._markers.clear()
 
     def _close_scripts(self, keep: int) -> None:
@@ -146,8 +153,7 @@ class TextWriter:
     def text(self) -> str:
         """Return all that was written."""
         self._close_scripts(keep=0)
-        text = self._buffers[0].getvalue().strip()
-        return _RAISED_FRACTION.sub(_plain_fraction, text) if "^" in text else text
+        return with_plain_fractions(self._buffers[0].getvalue().strip())
 
 
 def _gap_of(white_space: str) -> Gap:
@@ -177,9 +183,3 @@ def _are_joined(before: str, after: str) -> bool:
 def _is_unspaced(character: str) -> bool:
     is_wide = unicodedata.east_asian_width(character) in ("W", "F", "H")
     return is_wide and unicodedata.category(character) != "So" and "HANGUL" not in unicodedata.name(character, "")
-
-
-def _plain_fraction(fraction: re.Match[str]) -> str:
-    """Write a fraction that was set as a superscript, a slash and a subscript."""
-    whole, numerator, denominator = fraction.groups()
-    return f"{whole} {numerator}/{denominator}".lstrip()

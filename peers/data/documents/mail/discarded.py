@@ -38,7 +38,8 @@ _KEYWORDS = {"deleted": DELETED, "trash": DELETED, "junk": SPAM, "spam": SPAM, "
 _NOT_SPAM_KEYWORDS = ("nonjunk", "notjunk")
 
 _SPAM_HEADER = re.compile(
-    r"x-(?!not?-)(?:\w+-){0,3}(?:spam|junk)(?:-?(?:flag|status|result|verdict))?"
+    r"x-(?!not?-|report-)(?:\w+-){0,3}(?:spam|junk)(?:-?(?:flag|status|result|verdict))?"
+    r"|x-(?:\w+-){0,3}antispam-status"
     r"|x-(?:bogosity|dspam-result|crm114-status|spambayes-classification)"
 )
 _SPAM_VERDICT = re.compile(r"(?:yes|true|spam)\b", re.IGNORECASE)
@@ -47,6 +48,13 @@ _OTHER_SPAM_VERDICTS = {
     "x-forefront-antispam-report": re.compile(r"\bSFV:(?:SPM|SKS|SKB|BLK)\b"),
     "x-microsoft-antispam-mailbox-delivery": re.compile(r"\bdest:J\b"),
     "x-rspamd-action": re.compile(r"^(?:add header|rewrite subject|reject)"),
+    "x-spamd-result": re.compile(r"^default: True\b"),
+    "x-proofpoint-spam-details": re.compile(r"^rule=(?:\w+_)?spam"),
+    "x-ses-spam-verdict": re.compile(r"^FAIL\b"),
+    "x-ui-filterresults": re.compile(r"^junk\b"),
+    "x-gmx-antispam": re.compile(r"^[1-9]"),
+    "x-gm-spam": re.compile(r"^1"),
+    "x-apple-action": re.compile(r"^JUNK\b"),
     "x-yahoofilteredbulk": re.compile(r"."),
     "subject": re.compile(r"^(?:\*{3,5} ?SPAM ?\*{3}|\[SPAM\]|\{Spam\??\})", re.IGNORECASE),
 }

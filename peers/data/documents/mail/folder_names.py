@@ -24,6 +24,7 @@ SPAM_NAMES = """
     thư rác, 迷惑メール, 垃圾邮件, 垃圾箱, 垃圾郵件, 스팸, 스팸함, 스팸편지함, 정크 메일
 """
 DRAFT_NAMES = """
+    unsent, unsent messages,
     draft, drafts, postponed, postponed msgs, entwurf, entwürfe, brouillon, brouillons, borrador, borradores,
     bozza, bozze, rascunho, rascunhos, concepten, utkast, kladder, luonnokset, wersje robocze, kopie robocze,
     koncepty, piszkozatok, ciorne, esborranys, taslaklar, πρόχειρα, черновик, черновики, чернетки, чернови,

@@ -18,6 +18,7 @@ _TEXT_TYPES = ("text/plain", "text/html")
 _TYPES_WITH_ONE_SHOWN_PART = ("multipart/related", "multipart/signed", "multipart/report")
 """Their other parts are pictures and frames, a signature, or a delivery status and the returned mail."""
 _TYPES_WITHOUT_SHOWN_PARTS = ("multipart/encrypted", "multipart/appledouble")
+_SIGNATURE_TYPES = ("application/pkcs7-signature", "application/x-pkcs7-signature", "application/pgp-signature")
 _ENCODINGS_OF_FILES = re.compile("uu|binhex|yenc|zip")
 
 
@@ -68,9 +69,9 @@ class _Selector:
         if part.media_type in _TYPES_WITH_ONE_SHOWN_PART:
             root = _find_root(part, children)
             selection = self.select(root, depth + 1)
-            style_sheets = [child for child in children if child is not root and child.media_type == "text/css"]
-            self.style_sheets += style_sheets
-            selection.attached += len(children) - 1 - len(style_sheets)
+            others = [child for child in children if child is not root]
+            self.style_sheets += [child for child in others if child.media_type == "text/css"]
+            selection.attached += sum(not _belongs_to_body(child) for child in others)
             return selection
 
         selection = _Selection()
@@ -109,6 +110,11 @@ class _Selector:
         if not chosen.shown and not all(child.is_blank for child in children):
             chosen.attached = max(chosen.attached, 1)
         return chosen
+
+
+def _belongs_to_body(part: Part) -> bool:
+    """Return whether a part beside the body is its style sheet, its signature or a picture in it, such as a logo."""
+    return part.media_type == "text/css" or part.media_type in _SIGNATURE_TYPES or part.media_type.startswith("image/")
 
 
 def _find_root(multipart: Part, children: list[Part]) -> Part:

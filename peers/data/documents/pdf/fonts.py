@@ -102,8 +102,8 @@ def identify_characters(glyphs: list[Glyph]) -> set[Font]:
             # A glyph with ActualText needs no character of its own.
             judged = [glyph for glyph in members if glyph.owner.marks.actual_text is None]
             text = "".join(glyph.text for glyph in judged)
-            is_legacy_font = _LEGACY_FONTS.search(font.name) and not has_shaped_script(text)
-            if is_legacy_font or _is_meaningless(text) or contradicts_letters(judged):
+            predates_unicode = _LEGACY_FONTS.search(font.name) and not has_shaped_script(text)
+            if predates_unicode or _is_meaningless(text) or contradicts_letters(judged):
                 unreadable.add(font)
         for glyph in members:
             glyph.text = plain_characters(glyph.text)

@@ -213,6 +213,11 @@ _IS_VALID: dict[str, Callable[[Value], bool]] = {
     "position": _keywords("static relative absolute fixed sticky"),
     "float": _keywords("none left right inline-start inline-end"),
     "direction": _keywords("ltr rtl"),
+    "letter-spacing": _length_or("normal"),
+    "-webkit-line-clamp": _length_or("none", lowest=1),
+    "grid-template-rows": _is_anything,
+    "backface-visibility": _keywords("visible hidden"),
+    "font-variant-position": _keywords("normal sub super"),
     "font-size": _length_or(" ".join((*FONT_SIZE_KEYWORDS_PX, "smaller", "larger")), lowest=0),
     "line-height": _length_or("normal", lowest=0),
     "vertical-align": _length_or("baseline sub super top text-top middle bottom text-bottom"),
@@ -245,7 +250,7 @@ _LONGHANDS: dict[str, tuple[str, ...]] = {
 }
 _PREFIXED = ("animation", "animation-name", "animation-fill-mode", "background-clip", "clip-path", "filter", "opacity")
 _ALIASES = {
-    **{f"-webkit-{name}": name for name in (*_PREFIXED, "mask-image", "transform")},
+    **{f"-webkit-{name}": name for name in (*_PREFIXED, "backface-visibility", "mask-image", "transform")},
     **{f"{limit}inline-size": f"{limit}width" for limit in ("", "min-", "max-")},
     **{f"{limit}block-size": f"{limit}height" for limit in ("", "min-", "max-")},
     # Right-to-left text swaps these sides, but an offset hides text on either side.

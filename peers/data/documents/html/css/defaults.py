@@ -27,6 +27,8 @@ head, title, datalist, dialog:not([open]), [hidden]:not([hidden=until-found i], 
 script, style, template, noscript, noembed, noframes, xml, epub\\:case { display: none !important }
 /* Navigation, deletions and the readings of East Asian words are shown, but are no part of the text. */
 nav, del, rt, rtc, rp { display: none !important }
+/* Word's comments, which are no part of the text here either, although only some programs hide them. */
+a.msocomanchor, div.msocomtxt, div[style*="mso-element:comment"] { mso-hide: all }
 /* The page numbers of a printed edition stand in the middle of sentences. */
 span[epub|type~=pagebreak], span[role=doc-pagebreak], span.pagenum { display: none !important }
 

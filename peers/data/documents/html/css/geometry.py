@@ -21,6 +21,7 @@ _FAR_FORWARD_PX = 9000.0
 _MAX_SLIT_PX = 2.0
 """Nothing can be read through an opening of this size. Text for screen readers sits in one of a single pixel."""
 _MAX_SCALE = 1e6
+_MAX_CLAMPED_LINES = 1e6
 
 
 class Place(NamedTuple):
@@ -74,6 +75,7 @@ def compute_place(properties: Properties, parent: Place) -> Place:
         em_px = properties.fonts.own_px
         is_probably_outside |= x_px < 0 and x_px + (width_px or 8 * em_px) <= 0
         is_probably_outside |= y_px < 0 and y_px + (height_px or 1.5 * em_px) <= 0
+        is_probably_outside |= _ends_before_page(properties)
     elif (x_px, y_px) == (parent.x_px, parent.y_px):
         is_probably_outside |= parent.is_probably_outside
     if position == "fixed":
@@ -99,6 +101,26 @@ def compute_place(properties: Properties, parent: Place) -> Place:
         is_probably_outside=is_probably_outside,
         is_translated=parent.is_translated or (shift_x_px, shift_y_px) != (0, 0),
     )
+
+
+def _ends_before_page(properties: Properties) -> bool:
+    """Return whether a box that is positioned on the page ends at its left or upper edge."""
+    for start, end, window_px in (("left", "right", WINDOW_WIDTH_PX), ("top", "bottom", WINDOW_HEIGHT_PX)):
+        from_end_px = properties.length_px(end, window_px) or 0.0
+        if properties.length_px(start, window_px) is None and from_end_px >= window_px:
+            return True
+    return False
+
+
+def is_turned_away(properties: Properties) -> bool:
+    """Return whether a box shows its back and that is blank, as on a card that flips."""
+    if properties.keyword("backface-visibility") != "hidden":
+        return False
+    angles = list(properties.tokens("rotate")[-1:]) if properties.keyword("rotate") in ("x", "y") else []
+    for function in properties.functions("transform"):
+        if function.lower_name in ("rotatex", "rotatey"):
+            angles += values.arguments(function)[:1]
+    return math.prod(math.cos(values.angle_radians(angle)) for angle in angles) < 0
 
 
 def _is_round(offset_px: float) -> bool:
@@ -177,7 +199,7 @@ def _scale(properties: Properties) -> float:
             scale *= min(factors[:2], default=1.0)
         elif function.lower_name in ("scalex", "scaley"):
             scale *= min((*factors[:1], 1.0))
-        elif function.lower_name in ("rotatex", "rotatey") and arguments:
+        elif function.lower_name in ("rotatex", "rotatey", "skew", "skewx", "skewy") and arguments:
             scale *= abs(math.cos(values.angle_radians(arguments[0])))
         elif function.lower_name == "matrix" and len(factors) == 6:
             scale *= min(math.hypot(*factors[:2]), math.hypot(*factors[2:4]))
@@ -214,7 +236,20 @@ def cropping_size_px(properties: Properties) -> tuple[float | None, float | None
     """Return the width and the height at which a box cuts off its content, each None if it does not."""
     width_px = size_px(properties, "width") if _cuts_off(properties, "overflow-x") else None
     height_px = size_px(properties, "height") if _cuts_off(properties, "overflow-y") else None
+    max_lines = next((token.value for token in properties.tokens("-webkit-line-clamp") if token.type == "number"), None)
+    if height_px is None and max_lines and _cuts_off(properties, "overflow-y"):
+        height_px = min(max_lines, _MAX_CLAMPED_LINES) * properties.fonts.own_px
     return width_px, height_px
+
+
+def is_in_closed_row(properties: Properties, parent: Properties) -> bool:
+    """Return whether a box is cut off in a grid's row without height, as the closed panels of an accordion are."""
+    rows = parent.tokens("grid-template-rows")
+    is_grid = not parent.keywords("display").isdisjoint(("grid", "inline-grid"))
+    if not is_grid or len(rows) != 1 or rows[0].type not in ("dimension", "number") or rows[0].value != 0:
+        return False
+    may_shrink = properties.length_px("min-height") == 0
+    return _cuts_off(properties, "overflow-y") or (may_shrink and _cuts_off(parent, "overflow-y"))
 
 
 def has_no_room(properties: Properties) -> bool:

@@ -10,7 +10,7 @@ from peers.data.documents.html.css import geometry, values
 from peers.data.documents.html.css.declarations import FONT_SIZE_KEYWORDS_PX, NOT_UNDERSTOOD, Block
 from peers.data.documents.html.css.effort import Effort
 from peers.data.documents.html.css.geometry import Place
-from peers.data.documents.html.css.paint import Paint, compute_paint, is_illegibly_blurred
+from peers.data.documents.html.css.paint import Paint, compute_paint, has_opaque_background, is_illegibly_blurred
 from peers.data.documents.html.css.properties import Properties
 from peers.data.documents.html.css.values import PT_PER_PX, FontSizes, Value
 from peers.data.documents.html.css.variables import Variables, resolve
@@ -83,7 +83,8 @@ def compute_style(declared: Mapping[str, Value], variables: Variables, parent: S
     hides_content = display is Display.NONE or paint.opacity == 0 or (is_shut and has_size) or _is_obscured(properties)
 
     content_remark = parent.content_remark
-    if is_shut or properties.keyword("mso-hide") in ("all", "screen"):
+    is_folded_away = geometry.is_turned_away(properties) or geometry.is_in_closed_row(properties, parent.properties)
+    if is_shut or is_folded_away or properties.keyword("mso-hide") in ("all", "screen"):
         content_remark = remarks.PROBABLY_HIDDEN
     elif "line-through" in properties.keywords("text-decoration-line"):
         content_remark = remarks.STRUCK_OUT
@@ -135,7 +136,8 @@ def _judge_text(
         return True, None
     if content_remark is not None:
         return True, content_remark
-    if place.is_probably_outside or is_indented_away:
+    is_overprinted = (properties.length_px("letter-spacing") or 0.0) <= -properties.fonts.own_px / 2
+    if place.is_probably_outside or is_indented_away or is_overprinted:
         return True, remarks.PROBABLY_HIDDEN
     if paint.has_contrast:
         return False, remarks.RULE_NOT_APPLIED if properties.tokens(NOT_UNDERSTOOD) else None
@@ -188,6 +190,10 @@ def _is_apart(properties: Properties, parent: Style) -> bool:
 
 def _is_obscured(properties: Properties) -> bool:
     for function in properties.functions("filter"):
+        amounts = [values.factor(token) for token in values.arguments(function)]
+        # These filters give the letters and their background one colour.
+        if function.lower_name in ("brightness", "contrast") and amounts == [0] and has_opaque_background(properties):
+            return True
         radii = values.arguments(function) if function.lower_name == "blur" else ()
         if radii and is_illegibly_blurred(values.length_px(radii[0], properties.fonts) or 0.0, properties):
             return True
@@ -207,6 +213,8 @@ def _scripts(properties: Properties, display: Display, parent: Style, name: str)
 def _script_mark(properties: Properties, display: Display, parent: Style, name: str) -> str:
     """Return "^" for a raised element, "_" for a lowered one, and otherwise an empty string."""
     alignment = properties.keyword("vertical-align")
+    if properties.keyword("font-variant-position") in ("super", "sub"):
+        alignment = properties.keyword("font-variant-position")
     # Common style sheets set <sup> on the baseline and shift it by other means.
     if alignment == "super" or name == "sup":
         return "^"

@@ -143,3 +143,9 @@ def test_the_file_with_garbage_is_named() -> None:
 
     assert texts == [GERMAN]
     assert "wrong encoding are left out: 1 in a.html; save the document again" in remarks.lines[0]
+
+
+def test_misread_hebrew_is_recognised_although_its_words_are_short() -> None:
+    line = "משרד האוצר דוח".encode("cp1255").decode("cp1252")
+
+    assert without_garbage(f"Report\n{line}", Counter()) == "Report"

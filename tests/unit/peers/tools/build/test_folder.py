@@ -12,6 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 
 from peers.data.digests import weights_digest
@@ -264,6 +265,7 @@ def test_interrupted_stage_resumes_with_the_same_canaries_and_its_checkpoint(tmp
         pytest.param(plan_of(REQUEST, [CHANGED_NOTES], parent="base"), id="changed data"),
         pytest.param(plan_of(REQUEST, [NOTES], parent="another base"), id="other weights to begin from"),
         pytest.param(plan_of(REQUEST, [NOTES, make_data_used("more")], parent="base"), id="more data"),
+        pytest.param(msgspec.structs.replace(PLAN, extraction=1), id="documents that are extracted differently"),
     ],
 )
 def test_interrupted_stage_begins_anew_with_another_plan(other_plan: Plan, tmp_path: Path) -> None:

@@ -252,3 +252,12 @@ def test_a_field_that_never_ends_names_the_file() -> None:
     body = paragraph(run("Text") + '<r><fldChar fldCharType="begin"/></r>') + paragraph("code")
 
     assert read(body) == ("Text", {remarks.UNCLOSED_FIELD})
+
+
+def test_a_text_box_beyond_the_width_of_its_section_is_named() -> None:
+    box = shape(paragraph("Box"), left_pt=700)
+    portrait = '<sectPr><pgSz w="11906" h="16838"/></sectPr>'
+    landscape = '<sectPr><pgSz w="16838" h="11906"/></sectPr>'
+
+    assert read(paragraph(box) + portrait) == ("Box", {remarks.BESIDE_PAGE})
+    assert read(paragraph(box, landscape) + portrait) == ("Box", set())

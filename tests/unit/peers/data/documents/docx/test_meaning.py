@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 
 from peers.data.documents.docx import remarks
-from peers.data.documents.docx.number_formats import format_number
+from peers.data.documents.number_formats import UNKNOWN_NUMBER_FORMAT, format_number
 from peers.data.formats.remarks import Remark
 from tests.unit.peers.data.documents.docx.word_files import cell, field, paragraph, read, row, run, shape, style, table
 
@@ -25,6 +25,7 @@ LIST_OF_CHOICES = '<ffData><ddList><result val="1"/><listEntry val="no"/><listEn
         (run("10") + run("6", RAISED) + run("5"), "10^6 5"),
         (run("H") + run("2", '<vertAlign val="subscript"/>') + run("O"), "H_2O"),
         (run("1") + run("st", RAISED), "1st"),
+        (run("2") + run("3", RAISED) + run("/") + run("4", '<vertAlign val="subscript"/>') + run(" t"), "2 3/4 t"),
         (run("All is raised", '<position val="8"/>'), "All is raised"),
         (run("Barely ") + run("moved", '<position val="1"/>'), "Barely moved"),
         (run("50 ") + '<r><sym font="Symbol" char="F06D"/></r>' + run("g"), "50 μg"),
@@ -219,4 +220,8 @@ def test_a_number_in_words_is_written_in_digits_and_counted() -> None:
     counts = Counter[Remark]()
 
     assert format_number(3, "ordinalText", counts) == "3"
-    assert counts == {remarks.UNKNOWN_NUMBER_FORMAT: 1}
+    assert counts == {UNKNOWN_NUMBER_FORMAT: 1}
+
+
+def test_a_number_that_only_word_can_draw_is_counted() -> None:
+    assert read(paragraph(field("AUTONUM") + run("Scope"))) == ("Scope", {remarks.NUMBER_FIELD})

@@ -2,12 +2,12 @@
 
 from collections import Counter
 
-from peers.data.documents.html import html_text
+from peers.data.documents.html import page_text
 from peers.data.formats.remarks import Remark
 
 
 def read_page(body: str, css: str = "") -> tuple[str, set[Remark]]:
     """Return the text and the remarks of a page in standards mode."""
     counts = Counter[Remark]()
-    text = html_text(f"<!doctype html><style>{css}</style>{body}", counts)
+    text = page_text(f"<!doctype html><style>{css}</style>{body}".encode(), "utf-8", counts)
     return text, set(counts)

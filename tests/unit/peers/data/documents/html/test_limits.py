@@ -4,6 +4,7 @@
 
 import random
 from collections import Counter
+from collections.abc import Sequence
 from contextlib import suppress
 
 import pytest
@@ -76,7 +77,7 @@ TAGS = (
 def test_random_pages_give_text_or_a_refusal() -> None:
     rng = random.Random(1)
 
-    def some(words: list[str], most: int) -> str:
+    def some(words: Sequence[str], most: int) -> str:
         return " ".join(rng.choices(words, k=rng.randint(1, most)))
 
     def declarations() -> str:

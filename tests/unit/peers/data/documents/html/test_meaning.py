@@ -5,6 +5,7 @@ from collections import Counter
 import pytest
 
 from peers.data.documents.html import page_text, remarks
+from peers.data.documents.limits import RefusedError
 from peers.data.formats.remarks import Remark
 from tests.unit.peers.data.documents.html.pages import read_page
 
@@ -15,6 +16,8 @@ from tests.unit.peers.data.documents.html.pages import read_page
         ("<p>a<b>b</b>\n &amp; c", "ab & c"),
         ("<table><tr><td>1<td>2<tr><td>3</table><pre>a\n  b</pre>c<br>d", "1\t2\n3\n\na\n  b\n\nc\nd"),
         ("<table><tr><td><p>1</p><td><p>2</p><tr><td></td><td><p>3</p></table>", "1\t2\n3"),
+        ("<table><tr><th>A<th>B<th>C<tr><td>1<td><td>3<tr><td><td>2<td></table>x", "A\tB\tC\n1\t\t3\n\t2\n\nx"),
+        ("<table border=1><tr><td>1<td><p>&nbsp;</p><td><p>3</p></table>", "1\t\t3"),
         ("<html><body><p>a</p></body></html><p>b", "a\n\nb"),
         ("<div>a</div><div><br></div><div>b<br></div><div>c</div>", "a\n\nb\nc"),
         ("<p>a</p><p>&nbsp;&zwnj;&nbsp;&#847;</p><p>b</p>", "a\n\nb"),
@@ -25,6 +28,7 @@ from tests.unit.peers.data.documents.html.pages import read_page
         ("to<span hidden>secret </span>ge<span style='font-size:0'>x</span>ther", "together"),
         ("a <span class=pagenum>[12]</span>sentence", "a sentence"),
         ("Name: <input value=Ada><select><option>x<option selected>UK</select>", "Name: Ada UK"),
+        ("<input type=checkbox checked>Yes <input type=radio>No<input type=checkbox hidden>", "☒ Yes ☐ No"),
         ("He said <q>no</q>.", "He said “no”."),
         ("<p>図書館は\n九時に<b>\n開きます</b>。\n“はい”", "図書館は九時に開きます。“はい”"),
         ("<p>도서관은\n아홉 시에</p><p>図書館 は</p>", "도서관은 아홉 시에\n\n図書館 は"),
@@ -50,6 +54,7 @@ def test_words_keep_their_order_and_their_gaps(markup: str, text: str) -> None:
         ("CO<sub>2</sub> and x<sub>i</sub><sup>2</sup>", "CO_2 and x_i^2"),
         ("the 1<sup>st</sup> Brand<sup>®</sup>", "the 1st Brand®"),
         ("10<span style='vertical-align:super'>6</span>", "10^6"),
+        ("10<span style='font-variant-position:super'>6</span>", "10^6"),
         ("10<span style='vertical-align:.4em'>6</span>", "10^6"),
         ("10<span style='position:relative; top:-.5em; font-size:75%'>6</span>", "10^6"),
         ("10<sup style='vertical-align:baseline; position:relative; top:-.5em'>6</sup>", "10^6"),
@@ -123,3 +128,9 @@ def test_a_file_is_decoded_as_a_browser_decodes_it(content: bytes, text: str) ->
 
     assert page_text(content, "", counts) == text
     assert not counts
+
+
+@pytest.mark.parametrize("content", [b"<p>\0\0\0", b"%PDF-1.7\n\0"])
+def test_a_file_of_another_kind_is_refused_with_a_remedy(content: bytes) -> None:
+    with pytest.raises(RefusedError, match=r"no HTML, but .*: correct its ending"):
+        page_text(content, "", Counter())

@@ -4,7 +4,7 @@ from collections import Counter
 
 import pytest
 
-from peers.data.documents.html import html_text, remarks
+from peers.data.documents.html import page_text, remarks
 from peers.data.formats.remarks import Remark
 from tests.unit.peers.data.documents.html.pages import read_page
 
@@ -59,6 +59,9 @@ HIDING_STYLES = [
     "transform:matrix(0, 0, 0, 0, 0, 0)",
     "transform:rotateY(90deg)",
     "scale:0",
+    "transform:skewX(90deg)",
+    "background:white; filter:brightness(0)",
+    "filter:contrast(0%); background:white",
     "display:none; max-height:0; color:#fff; mso-hide:all",
 ]
 DOUBTFUL_STYLES = {
@@ -72,6 +75,11 @@ DOUBTFUL_STYLES = {
     "color:hsl(0 100% 50%); background:linear-gradient(red, #f00)": remarks.SAME_COLOUR,
     "transform:translateX(-9999px)": remarks.PROBABLY_HIDDEN,
     "translate:0 -9999px": remarks.PROBABLY_HIDDEN,
+    "transform:rotateY(180deg); backface-visibility:hidden": remarks.PROBABLY_HIDDEN,
+    "rotate:x .5turn; -webkit-backface-visibility:hidden": remarks.PROBABLY_HIDDEN,
+    "position:absolute; right:100%": remarks.PROBABLY_HIDDEN,
+    "position:fixed; bottom:100%": remarks.PROBABLY_HIDDEN,
+    "letter-spacing:-1em": remarks.PROBABLY_HIDDEN,
     "mso-hide:all": remarks.PROBABLY_HIDDEN,
     "text-indent:-9999px": remarks.PROBABLY_HIDDEN,
     "text-indent:100%; white-space:nowrap; overflow:hidden": remarks.PROBABLY_HIDDEN,
@@ -110,6 +118,11 @@ HARMLESS_STYLES = [
     "height:0; min-height:5em; overflow:hidden",
     "transform:scaleX(-1) rotate(90deg)",
     "zoom:0",
+    "letter-spacing:-.05em; transform:skewX(-15deg)",
+    "filter:brightness(0)",
+    "backface-visibility:hidden",
+    "transform:rotateY(180deg) rotateX(180deg); backface-visibility:hidden",
+    "position:absolute; right:50%",
 ]
 
 
@@ -291,4 +304,31 @@ def test_quirks_mode_ignores_the_case_of_classes_and_forgives_missing_units() ->
     css = ".SECRET { display: none } i { font-size: 1 } b { color: ffffff }"
     page = f"<style>{css}</style><p class=secret>a</p><i>b</i><b>c</b><font color=white><table><td>Shown"
 
-    assert html_text(page, Counter()) == "Shown"
+    assert page_text(page.encode(), "", Counter()) == "Shown"
+
+
+def test_the_comments_in_a_page_from_word_are_left_out() -> None:
+    page = """<p>Shown<a class=msocomanchor href="#_msocom_1">[AB1]</a></p>
+        <div style='mso-element:comment-list'><div class=msocomtxt><p>secret</p></div></div>"""
+
+    assert read_page(page) == ("Shown", {remarks.PROBABLY_HIDDEN})
+
+
+def test_a_collapsed_column_is_named() -> None:
+    page = "<table><col style='visibility:collapse'><col><tr><td>a<td>b</table>"
+
+    assert read_page(page) == ("a\tb", {remarks.RULE_NOT_APPLIED})
+
+
+def test_the_closed_panel_of_an_accordion_is_left_out() -> None:
+    css = "section { display: grid; grid-template-rows: 0fr } .open { grid-template-rows: 1fr } p { overflow: hidden }"
+    page = "<section class=open><p>Shown</p></section><section><p>secret</p></section>"
+
+    assert read_page(page, css) == ("Shown", {remarks.PROBABLY_HIDDEN})
+
+
+def test_lines_beyond_a_clamp_are_named() -> None:
+    css = "div { display: -webkit-box; -webkit-line-clamp: 2; overflow: hidden }"
+
+    assert read_page("<div>a<br>b</div>", css) == ("a\nb", set())
+    assert read_page("<div>a<br>b<br>c</div>", css) == ("a\nb\nc", {remarks.MAYBE_CROPPED})

@@ -126,3 +126,12 @@ def test_a_pgp_message_in_html_is_left_out() -> None:
 )
 def test_text_that_resembles_a_file_stays(text: str) -> None:
     assert read(make_mail(body=text)) == Result([f"Ferry\n\n{text}"])
+
+
+def test_a_logo_and_a_signature_are_not_counted_as_attachments() -> None:
+    html = make_part("Content-Type: text/html", f"<p>{BODY}<img src=cid:logo>")
+    logo = make_part("Content-Type: image/png; name=logo.png\nContent-ID: <logo>", "AAAA")
+    signature = make_part("Content-Type: application/pkcs7-signature; name=smime.p7s", "AAAA")
+    mail = make_mail_of(make_multipart("signed", make_multipart("related", html, logo), signature))
+
+    assert read(mail) == Result([TEXT])

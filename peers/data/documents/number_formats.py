@@ -1,4 +1,7 @@
-"""Writes a number in one of Word's formats for lists and notes, such as "iv", "c" or "十二"."""
+"""Writes a number in one of Word's formats for lists and notes, such as "iv", "c" or "十二".
+
+Most counter styles of CSS are among them, so the lists of HTML are numbered here too.
+"""
 
 # The tables hold letters and digits that resemble Latin ones on purpose.
 # ruff: noqa: RUF001
@@ -6,8 +9,9 @@
 from collections import Counter
 from string import ascii_lowercase, ascii_uppercase
 
-from peers.data.documents.docx import remarks
 from peers.data.formats.remarks import Remark
+
+UNKNOWN_NUMBER_FORMAT = Remark("automatic numbers of a DOCX in an unusual format are written as digits")
 
 _MAX_SPELLED_NUMBER = 9999
 _MAX_REPEATED_LETTERS = 30
@@ -86,7 +90,7 @@ def format_number(number: int, number_format: str, counts: Counter[Remark]) -> s
         return str(number)
     spelled = _spelled(number, number_format)
     if spelled is None:
-        counts[remarks.UNKNOWN_NUMBER_FORMAT] += 1
+        counts[UNKNOWN_NUMBER_FORMAT] += 1
     return spelled or str(number)
 
 
