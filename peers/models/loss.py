@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
+from torch._subclasses.fake_tensor import is_fake
 from torch.nn import functional
 
 from peers.data.masks import count_targets, ids_of, is_target
@@ -89,7 +90,12 @@ def token_nats_in_pieces(model: Any, tokens_BL: Tensor, positions_BL: Tensor | N
     """Return `token_nats`, computed piece by piece of the vocabulary. It needs a model that `has_plain_head`."""
 
     def finish(_: Any, hidden_BLD: Tensor, head: nn.Linear, transform: LogitTransform) -> Tensor:
-        losses_T = _token_losses_in_pieces(model, hidden_BLD.flatten(0, 1), head, transform, _targets(tokens_BL))
+        targets_T = _targets(tokens_BL)
+        # Only targets get logits. Fake tensors cannot tell which those are, so they stand for the costliest case.
+        scored = slice(None) if is_fake(targets_T) else targets_T != IGNORED
+        hidden_TD = hidden_BLD.flatten(0, 1)
+        losses_T = torch.zeros_like(targets_T, dtype=torch.float32)
+        losses_T[scored] = _token_losses_in_pieces(model, hidden_TD[scored], head, transform, targets_T[scored])
         return losses_T.view(len(tokens_BL), -1)
 
     return call_without_head(model, _model_inputs(tokens_BL, positions_BL), finish)

@@ -23,12 +23,15 @@ from benchmarks.harness import fingerprint
 from benchmarks.train.loops import stand_in_node, write_random_shard
 from peers.data.shards.sampler import PackedSampler
 from peers.machine.accelerator import cpu
+from peers.machine.trainer_memory import AdapterLayout
 from peers.models.lora.adapter import add_adapter, targets_in
+from peers.models.lora.frozen import freeze
 from peers.training.feed import Feed
+from peers.training.frozen_weights import FrozenWeights
 from peers.training.held_out import HeldOutText
 from peers.training.inner_loop import run_inner_loop
 from peers.training.state.inner_state import InnerState
-from peers.training.step import InnerStep
+from peers.training.step import InnerStep, StepOptions
 from swarm.charter.manifest import Training
 from swarm.charter.model import Adapter
 from swarm.clock import process_cpu_s
@@ -80,14 +83,18 @@ def open_text(case: Case, vocabulary_size: int, folder: Path) -> tuple[Iterator[
 
 def measure(case: Case, folder: Path) -> dict[str, object]:
     model = AutoModelForCausalLM.from_pretrained(case.model, dtype=torch.float32)
-    if case.lora_rank:
+    options = StepOptions()
+    if case.lora_rank:  # as in a peer, whose frozen weights have 16 bits and whose logits are computed in pieces
+        freeze(model)
         frozen = model.num_parameters()
         add_adapter(model, Adapter(rank=case.lora_rank, alpha=32, targets=targets_in(model), frozen_parameters=frozen))
+        layout = AdapterLayout(form="bf16", precision="fp32", uses_checkpointing=False)
+        options = StepOptions(frozen=FrozenWeights(model, layout, cpu()), boundary=model.config.eos_token_id)
     trained = {name: parameter for name, parameter in shared_parameters(model).items() if parameter.requires_grad}
     training = Training(
         inner_steps=case.inner_steps, batch_size=case.batch_size, sequence_length=case.sequence_length, waits=False
     )
-    step = InnerStep(model, training, cpu())
+    step = InnerStep(model, training, cpu(), options)
     batches, held_out_HL = open_text(case, model.config.vocab_size, folder)
     text = HeldOutText(held_out_HL, step)
     keeper = InnerState(folder, model, step.inner, digest="", pause_s=3600.0)

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from peers.data.masks import mask_prompts, sequence_of
+from peers.machine.accelerator import MemoryMode
 from peers.models.model import build
 from peers.training.held_out import HeldOutText
 from peers.training.step import InnerStep, StepOptions
@@ -19,9 +20,9 @@ LENGTH = 24
 PROMPT_TOKENS = 3
 
 
-def make_step(inner_steps: int = 10) -> InnerStep:
+def make_step(inner_steps: int = 10, memory_mode: MemoryMode = "float32") -> InnerStep:
     training = replace(PLAIN_TRAINING, inner_steps=inner_steps, batch_size=1, sequence_length=LENGTH)
-    return InnerStep(build(SMALL_MODEL_CONFIG), training, CPU, StepOptions(boundary=0))
+    return InnerStep(build(SMALL_MODEL_CONFIG), training, CPU, StepOptions(boundary=0, memory_mode=memory_mode))
 
 
 def make_conversations(lengths: list[int]) -> list[NDArray[np.int64]]:
@@ -47,8 +48,9 @@ def answer_loss(model: Any, ids_T: NDArray[np.int64]) -> float:
     return float(torch.nn.functional.cross_entropy(logits_TV, torch.from_numpy(ids_T[PROMPT_TOKENS:])))
 
 
-def test_each_packed_conversation_gets_the_loss_that_it_has_alone() -> None:
-    step = make_step()
+@pytest.mark.parametrize("memory_mode", ["float32", "lean"])  # the latter computes logits in pieces
+def test_each_packed_conversation_gets_the_loss_that_it_has_alone(memory_mode: MemoryMode) -> None:
+    step = make_step(memory_mode=memory_mode)
     conversations = make_conversations([9, 8, 8, 5, 7, 6])
 
     measurement = measure(pack(conversations, per_sequence=3), step)
