@@ -1,16 +1,18 @@
-"""Decides whether a reader can make out text, from its colour and its size. All formats share these thresholds.
+"""Decides whether a reader can make out text, from its colour, size and font. All formats share these thresholds.
 
 The thresholds are far below those for comfortable reading, because pale or small print is still part of a document.
 """
 
+import re
 from typing import NamedTuple
 
 MIN_FONT_SIZE_PT = 2.5
 """Smaller text is a row of specks on a page or a screen. The smallest print on labels has about 4 points."""
-MIN_CONTRAST_RATIO = 1.1
-"""As WCAG defines it: 1 for equal colours and 21 for black on white. #f4f4f4 on white is at this threshold."""
+MIN_CONTRAST_RATIO = 1.2
+"""As WCAG defines it: 1 for equal colours and 21 for black on white. #eaeaea on white is just above this threshold."""
 _MIN_CHANNEL_DIFFERENCE = 0.2
 """Colours that differ this much in one channel can be told apart by their hue, as red on an equally bright green."""
+_PLACEHOLDER_FONT = re.compile(r"redacted|blokk|flow[ -]?(?:block|circular|rounded)", re.IGNORECASE)
 
 
 class Colour(NamedTuple):
@@ -53,6 +55,11 @@ def is_visible_on(text: Colour, background: Colour) -> bool:
 def is_legible_size(font_size_pt: float) -> bool:
     """Return whether text of this size, after all scaling, can be read."""
     return font_size_pt >= MIN_FONT_SIZE_PT
+
+
+def is_placeholder_font(name: str) -> bool:
+    """Return whether a font is one of the well-known ones that draw bars or scribbles for all letters."""
+    return _PLACEHOLDER_FONT.search(name) is not None
 
 
 def luminance(colour: Colour) -> float:

@@ -13,7 +13,9 @@ from peers.data.documents.pdf.objects import Handle
 MAX_PAGE_ANNOTATIONS = 10_000
 _EMPTY_STRING_BYTES = 2
 _NOT_SHOWN = pdfium_c.FPDF_ANNOT_FLAG_HIDDEN | pdfium_c.FPDF_ANNOT_FLAG_NOVIEW
-_ICONS = (pdfium_c.FPDF_ANNOT_TEXT, pdfium_c.FPDF_ANNOT_POPUP, pdfium_c.FPDF_ANNOT_FILEATTACHMENT)
+_ICONS = (pdfium_c.FPDF_ANNOT_TEXT, pdfium_c.FPDF_ANNOT_FILEATTACHMENT)
+_MAX_ICON_PT = 40
+_MAX_FRAME_PT = 4
 _NEED_APPEARANCE = (
     pdfium_c.FPDF_ANNOT_FREETEXT,
     pdfium_c.FPDF_ANNOT_LINE,
@@ -55,9 +57,13 @@ def _add(handle: Handle, redacted_lines: list[Box], annotations: Annotations) ->
     if subtype == pdfium_c.FPDF_ANNOT_REDACT:
         annotations.covers += redacted_lines or [_rectangle(handle)]
         return
-    if subtype == pdfium_c.FPDF_ANNOT_LINK or pdfium_c.FPDFAnnot_GetFlags(handle) & _NOT_SHOWN:
+    if pdfium_c.FPDFAnnot_GetFlags(handle) & _NOT_SHOWN:
         return
-    if subtype in _ICONS:
+    if subtype == pdfium_c.FPDF_ANNOT_LINK:
+        if _border_width_pt(handle) > _MAX_FRAME_PT:
+            annotations.possible_covers.append(_rectangle(handle))
+        return
+    if _is_icon_or_popup(handle, subtype):
         pdfium_c.FPDFAnnot_SetFlags(handle, pdfium_c.FPDF_ANNOT_FLAG_HIDDEN)
         return
 
@@ -76,6 +82,21 @@ def _add(handle: Handle, redacted_lines: list[Box], annotations: Annotations) ->
     elif subtype == pdfium_c.FPDF_ANNOT_WIDGET:
         annotations.with_text += _has_string(handle, b"V")
         _draw_as_annotation(handle)
+
+
+def _is_icon_or_popup(handle: Handle, subtype: int) -> bool:
+    """Return whether an annotation only happens to lie on text. A note with a large picture of its own is a cover."""
+    if subtype not in _ICONS:
+        return subtype == pdfium_c.FPDF_ANNOT_POPUP
+    rectangle = _rectangle(handle)
+    is_small = max(rectangle.width, rectangle.height) <= _MAX_ICON_PT
+    return is_small or not pdfium_c.FPDFAnnot_HasKey(handle, b"AP")
+
+
+def _border_width_pt(handle: Handle) -> float:
+    horizontal_radius, vertical_radius, width = (ctypes.c_float() for _ in range(3))
+    pdfium_c.FPDFAnnot_GetBorder(handle, horizontal_radius, vertical_radius, width)
+    return width.value
 
 
 def _draw_as_annotation(widget: Handle) -> None:

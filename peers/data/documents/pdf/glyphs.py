@@ -74,12 +74,13 @@ class Glyph:
         return self.text in _BLANKS
 
 
-def read_glyphs(page: pdfium.PdfPage, objects: PageObjects) -> list[Glyph]:
+def read_glyphs(page: pdfium.PdfPage, objects: PageObjects, unicode_fonts: set[str]) -> list[Glyph]:
+    """Return the glyphs of a page. In the fonts named by `unicode_fonts`, each code is its own character."""
     for owner in objects.texts.values():
         _widen_if_font_is_missing(owner)
     text_page = page.get_textpage()
     try:
-        glyphs_by_owner = _read_characters(text_page.raw, objects)
+        glyphs_by_owner = _read_characters(text_page.raw, objects, unicode_fonts)
     finally:
         text_page.close()
 
@@ -112,7 +113,7 @@ def _widen_if_font_is_missing(owner: PageObject) -> None:
     pdfium_c.FPDFTextObj_SetTextRenderMode(owner.handle, mode)
 
 
-def _read_characters(text_page: Handle, objects: PageObjects) -> dict[PageObject, list[Glyph]]:
+def _read_characters(text_page: Handle, objects: PageObjects, unicode_fonts: set[str]) -> dict[PageObject, list[Glyph]]:
     count = pdfium_c.FPDFText_CountChars(text_page)
     if count > MAX_PAGE_CHARACTERS:
         cause = f"one of its pages has more than {MAX_PAGE_CHARACTERS:,} characters"
@@ -139,6 +140,8 @@ def _read_characters(text_page: Handle, objects: PageObjects) -> dict[PageObject
             continue
 
         is_unmapped = pdfium_c.FPDFText_HasUnicodeMapError(text_page, index)
+        if is_unmapped and styles.read(index, owner).font.name in unicode_fonts:
+            is_unmapped = False
         if code == _LINE_END_HYPHEN and pdfium_c.FPDFText_IsHyphen(text_page, index):
             character = "-"
         elif is_unmapped or not 0 < code <= 0x10FFFF:

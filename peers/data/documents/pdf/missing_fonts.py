@@ -17,15 +17,19 @@ from peers.data.documents.pdf.glyphs import Glyph
 from peers.data.documents.pdf.objects import PageObject, PageObjects
 from peers.data.documents.pdf.rendering import BATCH_BOXES, SAMPLES, Image, Renderer
 
-_STANDARD_FONTS = ("Helvetica", "Arial", "Times", "Courier")
-"""PDFium has the Latin letters of these built in."""
 _MAX_COVERED_SHARE = 0.4
 _MAX_CLIP_POINTS = 64
 
 
 def may_lack_font(glyph: Glyph) -> bool:
-    font = glyph.style.font
-    return not font.is_embedded and not (glyph.text.isascii() and font.name.startswith(_STANDARD_FONTS))
+    """Return whether neither the file nor a substitute font on this machine has an outline for a glyph."""
+    if glyph.style.font.is_embedded:
+        return False
+    if not glyph.text:
+        return True
+    font = pdfium_c.FPDFTextObj_GetFont(glyph.owner.handle)
+    outline = pdfium_c.FPDFFont_GetGlyphPath(font, ord(glyph.text[0]), 1.0)
+    return pdfium_c.FPDFGlyphPath_CountGlyphSegments(outline) <= 0
 
 
 def find_unobstructed(

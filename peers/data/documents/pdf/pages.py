@@ -30,12 +30,16 @@ _WORD = re.compile(r"\S+ ?")
 
 
 def read_page(
-    page: pdfium.PdfPage, redacted_lines: dict[int, list[Box]], budget: Budget, counts: Counter[Remark]
+    page: pdfium.PdfPage,
+    redacted_lines: dict[int, list[Box]],
+    unicode_fonts: set[str],
+    budget: Budget,
+    counts: Counter[Remark],
 ) -> list[Line]:
     """Return the visible lines of a page in the order of painting. This changes the loaded page, but not the file."""
     page.set_rotation(0)  # So that the rendering has the coordinates of the objects.
     objects = list_objects(page)
-    glyphs = read_glyphs(page, objects)
+    glyphs = read_glyphs(page, objects, unicode_fonts)
     budget.spend(len(objects) + len(glyphs))
     annotations = read_annotations(page, redacted_lines)
     if annotations.with_text:

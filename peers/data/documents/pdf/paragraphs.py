@@ -16,6 +16,8 @@ _NEARBY_LINES = 4
 _MIN_MEASURE_EM = 8
 _WIDE_MEASURE_EM = 22
 _MAX_FOOTNOTE_RATIO = 0.93
+_MAX_COMPOUND_SPACING = 1.5
+"""A superscript or a subscript pushes lines apart by less than this multiple of their usual distance."""
 _SENTENCE_END = re.compile(r"[.!?:。！？؟।॥۔።][\"'”’»)\]」』）]{0,3}(?:\^\S{1,9})?$")  # noqa: RUF001
 _BULLET = re.compile(r"[•◦▪▫■□●○‣⁃➢✓☐☑☒·]|[*–-]\s")  # noqa: RUF001
 _ITEM_NUMBER = re.compile(r"(?:\(?\d{1,3}(?:\.\d{1,3}){0,5}[.)]|\(?[a-z]\)|\^\d{1,3})\s")
@@ -137,6 +139,11 @@ def _continues(previous: _PlacedLine, current: _PlacedLine) -> bool:
     if _ITEM_NUMBER.match(below.text) and (is_finished or not previous.is_full or _ITEM_NUMBER.match(above.text)):
         return False
     if ends_in_hyphen(above.text) and below.text[0].islower():
+        return True
+    # A compound such as "E-Mail" goes on with a capital, but so does the next entry of a table.
+    is_next_line = current.starts_column if current.spacing is None else current.spacing < _MAX_COMPOUND_SPACING
+    is_prose = above.width > _MIN_MEASURE_EM * above.size and "\t" not in above.text + below.text
+    if ends_in_hyphen(above.text) and below.text[0].isalpha() and is_next_line and is_prose:
         return True
     # A single wide gap within a sentence is where covered words were, and no row of a table.
     is_table = below.text.count("\t") > (1 if below.text[0].islower() and "\t" not in above.text else 0)

@@ -84,7 +84,7 @@ def _read_pages(
                 except pdfium.PdfiumError:
                     survey.damaged_pages.add(index)
                     continue
-                lines = read_page(page, survey.redacted_lines.get(index, {}), budget, counts)
+                lines = read_page(page, survey.redacted_lines.get(index, {}), survey.unicode_fonts, budget, counts)
                 bounds = Box(*page.get_bbox())
                 page.close()
                 yield Page(index, bounds, lines)

@@ -7,6 +7,7 @@ from peers.data.documents.pdf.clusters import Cluster
 from peers.data.documents.pdf.scripts import has_right_to_left, has_shaped_script, is_chinese_or_japanese, is_unspaced
 
 _SPACE_EM = 0.15
+_TOUCHING_EM = 0.02
 _IDEOGRAPH_SPACE_EM = 0.9
 """Justification and readings push ideographs apart, where no space is meant."""
 _CELL_GAP_EM = 1.8
@@ -32,6 +33,7 @@ def with_spaces(clusters: list[Cluster]) -> list[str]:
             gap = (cluster.start - end) / size
             # Programs also use a space without width, to stand for characters that have no glyph.
             has_space = space is not None and cluster.start - space.start > 0.05 * size
+            has_space = has_space and not _is_stray(space, previous, gap)
             if gap > _CELL_GAP_EM or cluster.starts_cell:
                 pieces.append("\t")
             elif space is not None and has_space:
@@ -43,6 +45,15 @@ def with_spaces(clusters: list[Cluster]) -> list[str]:
         previous = cluster
         space = None
     return pieces
+
+
+def _is_stray(space: Cluster | None, previous: Cluster, gap_em: float) -> bool:
+    """Return whether a space is painted on a letter that touches the next one, as happens in forms."""
+    if space is None or abs(gap_em) > _TOUCHING_EM:
+        return False
+    # The ink of these may reach across a real space.
+    may_overhang = previous.text.endswith("f") or has_shaped_script(previous.text) or has_right_to_left(previous.text)
+    return not may_overhang and space.start < previous.end
 
 
 def _is_word_gap(left: Cluster, right: Cluster, gap_em: float) -> bool:

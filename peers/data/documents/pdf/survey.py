@@ -1,12 +1,13 @@
 """Looks over a PDF with pypdf before PDFium reads it, for what PDFium does not tell.
 
-PDFium unpacks a stream of any size, passes over a damaged one in silence, and gives only the rectangle around all
-lines that are marked for redaction.
+PDFium unpacks a stream of any size, passes over a damaged one in silence, gives only the rectangle around all lines
+that are marked for redaction, and reads only 256 codes of a table that maps every code to itself.
 """
 
 import logging
 import re
 from collections import Counter
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from logging.handlers import BufferingHandler
 from typing import BinaryIO
@@ -19,6 +20,7 @@ from peers.data.documents.limits import Budget, RefusedError
 from peers.data.documents.pdf.geometry import Box
 
 _DRAWS_OBJECT = re.compile(rb"(/[^\s/]{1,127})\s+Do\b")
+_IDENTITY_RANGE = re.compile(rb"\b1\s+beginbfrange\s*<0000>\s*<FFFF>\s*<0000>", re.IGNORECASE)
 _CACHED_PAGES = 32
 _NUMBER_BYTES = 8
 _MAX_FORM_DEPTH = 40
@@ -32,6 +34,8 @@ class Survey:
     damaged_pages: set[int] = field(default_factory=set[int])
     redacted_lines: dict[int, dict[int, list[Box]]] = field(default_factory=dict[int, dict[int, list[Box]]])
     """The areas that are marked for redaction, by the index of the page and then that of the annotation."""
+    unicode_fonts: set[str] = field(default_factory=set[str])
+    """The names of the fonts whose codes are those of Unicode, as mPDF writes them."""
 
 
 def survey_pages(file: BinaryIO, budget: Budget) -> Survey:
@@ -45,6 +49,7 @@ def survey_pages(file: BinaryIO, budget: Budget) -> Survey:
 
     survey = Survey()
     meter = _ContentMeter(budget)
+    seen_fonts: set[int] = set()
     with pypdf.apply_configuration(zlib_maximum_output_length=budget.limit, jbig2dec_binary=None):
         try:
             reader = pypdf.PdfReader(file)
@@ -58,6 +63,7 @@ def survey_pages(file: BinaryIO, budget: Budget) -> Survey:
             try:
                 meter.charge_page(page)
                 survey.redacted_lines[index] = _redacted_lines(page, budget)
+                survey.unicode_fonts.update(_unicode_fonts(page, seen_fonts, budget))
             except RefusedError:
                 raise
             except LimitReachedError:
@@ -82,6 +88,30 @@ def _redacted_lines(page: pypdf.PageObject, budget: Budget) -> dict[int, list[Bo
             points = [Box(x, y, x, y) for x, y in zip(numbers[::2], numbers[1::2], strict=False)]
             lines[index] = [Box.around(points[start : start + 4]) for start in range(0, len(points) - 3, 4)]
     return lines
+
+
+def _unicode_fonts(page: pypdf.PageObject, seen_fonts: set[int], budget: Budget) -> Iterator[str]:
+    """Yield the names of a page's fonts whose codes are those of Unicode, unless their object numbers were seen."""
+    fonts = _child(_child(page, "/Resources"), "/Font")
+    budget.spend(len(fonts))
+    for key in fonts:
+        reference = fonts.raw_get(key)
+        if not isinstance(reference, IndirectObject) or reference.idnum in seen_fonts:
+            continue
+        seen_fonts.add(reference.idnum)
+        font = reference.get_object()
+        if not isinstance(font, DictionaryObject):
+            continue
+        table = _child(font, "/ToUnicode")
+        descendant = next((each.get_object() for each in _array(font, "/DescendantFonts")), None)
+        if not isinstance(table, StreamObject) or not isinstance(descendant, DictionaryObject):
+            continue
+        # Without a map from codes to glyphs, the codes are the numbers of glyphs, whatever the table claims.
+        if isinstance(_child(descendant, "/CIDToGIDMap"), StreamObject):
+            entries = table.get_data()
+            budget.spend(len(entries))
+            if _IDENTITY_RANGE.search(entries):
+                yield str(descendant.get("/BaseFont")).removeprefix("/")
 
 
 class _ContentMeter:

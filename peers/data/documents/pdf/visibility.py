@@ -3,7 +3,7 @@
 import itertools
 import re
 
-from peers.data.documents.colours import is_legible_size
+from peers.data.documents.colours import is_legible_size, is_placeholder_font
 from peers.data.documents.pdf import remarks
 from peers.data.documents.pdf.annotations import Annotations
 from peers.data.documents.pdf.geometry import Box
@@ -55,6 +55,8 @@ def mark_visible(
 
 def _is_legible(glyph: Glyph, page: Box) -> bool:
     style = glyph.style
+    if is_placeholder_font(style.font.name):
+        return False
     return is_legible_size(min(style.size, style.em_width * _MAX_CONDENSATION)) and page.holds_centre_of(glyph.ink)
 
 

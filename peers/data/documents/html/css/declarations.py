@@ -141,6 +141,8 @@ def _expand_shorthand(name: str, value: Value) -> dict[str, Value]:
         case "list-style":
             types = [token for token in value if token.type in ("ident", "string")]
             parts = [tuple(token for token in types if values.keyword(token) not in ("inside", "outside"))[:1]]
+        case "flex":
+            parts = _flex_parts(value)
         case "animation":
             parts = [value, value]
         case _ if len(value) <= len(longhands) <= len(SIDES):
@@ -165,6 +167,15 @@ def _font_parts(value: Value) -> list[Value]:
         line_height, family = (rest[1:2], rest[2:]) if has_line_height else ((), rest)
         return [(token,), line_height, family] if family else []
     return []
+
+
+def _flex_parts(value: Value) -> list[Value]:
+    """Return the factor of growth and the basis in the shorthand `flex`."""
+    factors = [token for token in value if token.type == "number"][:2]
+    basis = tuple(token for token in value if not any(token is factor for factor in factors))
+    if values.keyword(value[0]) == "none":
+        return [(), ()]
+    return [tuple(factors[:1]) or parse_value("1"), basis or parse_value("0%")]
 
 
 def is_image(token: Token) -> bool:
@@ -216,6 +227,10 @@ _IS_VALID: dict[str, Callable[[Value], bool]] = {
     "letter-spacing": _length_or("normal"),
     "-webkit-line-clamp": _length_or("none", lowest=1),
     "grid-template-rows": _is_anything,
+    "flex-grow": _length_or("", lowest=0),
+    "flex-basis": _length_or(f"{_SIZE_KEYWORDS} content", lowest=0),
+    "font-size-adjust": _is_anything,
+    "box-shadow": _is_anything,
     "backface-visibility": _keywords("visible hidden"),
     "font-variant-position": _keywords("normal sub super"),
     "font-size": _length_or(" ".join((*FONT_SIZE_KEYWORDS_PX, "smaller", "larger")), lowest=0),
@@ -241,6 +256,7 @@ _LONGHANDS: dict[str, tuple[str, ...]] = {
     "all": tuple(name for name in _IS_VALID if name not in ("direction", "unicode-bidi")),
     "animation": ("animation-name", "animation-fill-mode"),
     "background": ("background-color", "background-image", "background-clip"),
+    "flex": ("flex-grow", "flex-basis"),
     "font": ("font-size", "line-height", "font-family"),
     "inset": SIDES,
     "list-style": ("list-style-type",),
@@ -260,6 +276,7 @@ _ALIASES = {
     "inset-block-end": "bottom",
     "margin-inline-start": "margin-left",
     "margin-block-start": "margin-top",
+    "-webkit-box-shadow": "box-shadow",
     "-webkit-mask": "mask-image",
     "-webkit-text-stroke-width": "-webkit-text-stroke",
     "mask": "mask-image",

@@ -252,6 +252,18 @@ def is_in_closed_row(properties: Properties, parent: Properties) -> bool:
     return _cuts_off(properties, "overflow-y") or (may_shrink and _cuts_off(parent, "overflow-y"))
 
 
+def is_closed_flex_item(properties: Properties, parent: Properties) -> bool:
+    """Return whether a box in a flex box starts without size, may not grow, and cuts off its content."""
+    if parent.keywords("display").isdisjoint(("flex", "inline-flex")) or is_out_of_flow(properties):
+        return False
+    is_column = any(word.startswith("column") for word in parent.keywords("flex-direction"))
+    dimension, overflow = ("height", "overflow-y") if is_column else ("width", "overflow-x")
+    # A percentage of a column's height is usually undefined, and then the content decides.
+    basis_px = properties.length_px("flex-basis", None if is_column else WINDOW_WIDTH_PX)
+    may_grow = properties.length_px("flex-grow") or properties.length_px(f"min-{dimension}", WINDOW_WIDTH_PX)
+    return basis_px is not None and basis_px <= _MAX_SLIT_PX and not may_grow and _cuts_off(properties, overflow)
+
+
 def has_no_room(properties: Properties) -> bool:
     """Return whether a box has next to no width or height, and keeps its content inside."""
     overflows = {properties.keyword("overflow-x"), properties.keyword("overflow-y")}

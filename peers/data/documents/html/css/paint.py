@@ -4,7 +4,7 @@ from typing import NamedTuple
 
 from peers.data.documents.colours import BLACK, WHITE, Colour, is_visible_on, luminance
 from peers.data.documents.html.css import values
-from peers.data.documents.html.css.declarations import is_image
+from peers.data.documents.html.css.declarations import SIDES, is_image
 from peers.data.documents.html.css.properties import Properties
 from peers.data.documents.html.css.values import Token, Value
 
@@ -12,6 +12,7 @@ _DARK_CANVAS = Colour.from_bytes(18, 18, 18)
 _MAX_FAINT_ALPHA = 0.04
 """Even black on white is below the threshold of contrast at this opacity."""
 _MAX_SHADOW_TOKENS = 24
+_MIN_SHADOW_REACH_EM = 0.6
 
 
 class Paint(NamedTuple):
@@ -54,7 +55,7 @@ def compute_paint(properties: Properties, parent: Paint, name: str) -> Paint:
     if "text" in properties.keywords("background-clip"):
         clipped_background = (*fill, *stops[:2], *((BLACK, WHITE) if has_picture(properties) else ()))
     elif properties.keyword("display") != "contents" and properties.keyword("visibility") in ("", "visible"):
-        for layer in (fill, stops):
+        for layer in (fill, stops, _inset_shadow(properties, colour)):
             if layer:
                 painted = [each.over(background) for each in layer for background in backgrounds]
                 backgrounds = (min(painted, key=luminance), max(painted, key=luminance))
@@ -73,6 +74,22 @@ def has_picture(properties: Properties) -> bool:
 
 def has_opaque_background(properties: Properties) -> bool:
     return any(colour.alpha > 0.9 for colour in _colours(properties.tokens("background-color"), BLACK))
+
+
+def _inset_shadow(properties: Properties, colour: Colour) -> list[Colour]:
+    """Return the colour of the topmost inner shadow that reaches behind the text, and so acts as its background."""
+    if not properties.tokens("box-shadow"):
+        return []
+    padding_px = max(properties.length_px(f"padding-{side}") or 0.0 for side in SIDES)
+    for shadow in values.split(properties.tokens("box-shadow")[:_MAX_SHADOW_TOKENS]):
+        if not any(values.keyword(token) == "inset" for token in shadow):
+            continue
+        lengths = [length for token in shadow if (length := values.length_px(token, properties.fonts)) is not None]
+        offset_px = max(map(abs, lengths[:2]), default=0.0)
+        spread_px = lengths[3] if len(lengths) > 3 else 0.0
+        if offset_px + spread_px - padding_px >= _MIN_SHADOW_REACH_EM * properties.fonts.own_px:
+            return _colours(shadow, colour) or [colour]
+    return []
 
 
 def _inks(properties: Properties, colour: Colour) -> list[Colour]:

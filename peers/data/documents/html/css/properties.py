@@ -11,6 +11,7 @@ _INHERITED = {
     "direction": "ltr",
     "font-family": "serif",
     "font-size": "medium",
+    "font-size-adjust": "none",
     "letter-spacing": "normal",
     "line-height": "normal",
     "list-style-type": "disc",

@@ -4,7 +4,7 @@ import dataclasses
 from collections.abc import Mapping
 from enum import Enum, auto
 
-from peers.data.documents.colours import BLACK, Colour, is_legible_size
+from peers.data.documents.colours import BLACK, Colour, is_legible_size, is_placeholder_font
 from peers.data.documents.html import remarks
 from peers.data.documents.html.css import geometry, values
 from peers.data.documents.html.css.declarations import FONT_SIZE_KEYWORDS_PX, NOT_UNDERSTOOD, Block
@@ -19,6 +19,9 @@ from peers.data.formats.remarks import Remark
 
 _FONT_STEP = 1.2
 """The ratio that `smaller` and `larger` stand for."""
+_USUAL_X_HEIGHT_EM = 0.5
+_MAX_FONT_NAME_TOKENS = 8
+_MAX_FONT_NAME_CHARACTERS = 64
 _MAX_SCRIPT_DEPTH = 4
 _MIN_SCRIPT_SHIFT_EM = 0.2
 _MIN_WORD_GAP_PX = 4
@@ -84,6 +87,7 @@ def compute_style(declared: Mapping[str, Value], variables: Variables, parent: S
 
     content_remark = parent.content_remark
     is_folded_away = geometry.is_turned_away(properties) or geometry.is_in_closed_row(properties, parent.properties)
+    is_folded_away |= geometry.is_closed_flex_item(properties, parent.properties)
     if is_shut or is_folded_away or properties.keyword("mso-hide") in ("all", "screen"):
         content_remark = remarks.PROBABLY_HIDDEN
     elif "line-through" in properties.keywords("text-decoration-line"):
@@ -124,7 +128,7 @@ def _judge_text(
     properties: Properties, paint: Paint, place: Place, content_remark: Remark | None, is_indented_away: bool
 ) -> tuple[bool, Remark | None]:
     """Return whether an element's own text is left out, and the remark if that decision may be wrong."""
-    font_size_pt = properties.fonts.own_px * place.scale * PT_PER_PX
+    font_size_pt = properties.fonts.own_px * _size_adjustment(properties) * place.scale * PT_PER_PX
     is_surely_hidden = (
         properties.keyword("visibility") in ("hidden", "collapse")
         or properties.keyword("-webkit-text-security") not in ("", "none")
@@ -137,13 +141,20 @@ def _judge_text(
     if content_remark is not None:
         return True, content_remark
     is_overprinted = (properties.length_px("letter-spacing") or 0.0) <= -properties.fonts.own_px / 2
-    if place.is_probably_outside or is_indented_away or is_overprinted:
+    is_placeholder = is_placeholder_font(_first_font(properties))
+    if place.is_probably_outside or is_indented_away or is_overprinted or is_placeholder:
         return True, remarks.PROBABLY_HIDDEN
     if paint.has_contrast:
         return False, remarks.RULE_NOT_APPLIED if properties.tokens(NOT_UNDERSTOOD) else None
     if paint.is_on_picture:
         return False, remarks.ON_PICTURE
     return True, remarks.SAME_COLOUR
+
+
+def _size_adjustment(properties: Properties) -> float:
+    """Return about the factor by which `font-size-adjust` scales letters."""
+    aspects = [token.value for token in properties.tokens("font-size-adjust")[:2] if token.type == "number"]
+    return aspects[0] / _USUAL_X_HEIGHT_EM if aspects and aspects[0] >= 0 else 1.0
 
 
 def _font_sizes(properties: Properties, parent: FontSizes, name: str) -> FontSizes:
@@ -236,6 +247,11 @@ def _script_mark(properties: Properties, display: Display, parent: Style, name: 
 
 
 def _symbol_font(properties: Properties) -> str:
-    first_family = values.split(properties.tokens("font-family"))[0]
-    font = " ".join(str(token.value) for token in first_family if token.type in ("ident", "string", "number"))
+    font = _first_font(properties)
     return font if is_symbol_font(font) else ""
+
+
+def _first_font(properties: Properties) -> str:
+    first_family = values.split(properties.tokens("font-family")[:_MAX_FONT_NAME_TOKENS])[0]
+    words = [str(token.value) for token in first_family if token.type in ("ident", "string", "number")]
+    return " ".join(word[:_MAX_FONT_NAME_CHARACTERS] for word in words)

@@ -36,6 +36,24 @@ def test_a_font_without_a_table_is_left_out() -> None:
     assert read(content) == ("", {remarks.UNREADABLE_FONT: 1})
 
 
+@pytest.mark.parametrize("has_glyph_map", [True, False])
+def test_a_table_that_maps_all_codes_to_themselves_needs_a_map_of_glyphs(has_glyph_map: bool) -> None:
+    sentence = "Паром отходит в девять"
+    table = stream("begincmap 1 beginbfrange <0000> <FFFF> <0000> endbfrange endcmap")
+    font = composite_font("/ToUnicode 3 0 R")
+    if has_glyph_map:
+        font = font.replace("/DW", "/CIDToGIDMap 4 0 R/DW")
+    operators = f"BT /F 12 Tf 50 700 Td <{sentence.encode('utf-16-be').hex()}> Tj ET"
+
+    result = read(write_pdf(operators, font="5 0 R", objects=[table, stream(b"\0\x24" * 0x500), font]))
+
+    assert result == ((sentence, {}) if has_glyph_map else ("", {remarks.UNREADABLE_FONT: 1}))
+
+
+def test_a_space_that_is_painted_on_a_word_does_not_divide_it() -> None:
+    assert read(write_pdf(text_at("Schedule A", font="C") + text_at(" ", x=54, font="C"))) == ("Schedule A", {})
+
+
 def test_a_table_that_gives_the_numbers_of_glyphs_is_not_believed() -> None:
     assert read_glyphs([chr(ord(letter) - 29) for letter in SENTENCE]) == ("", {remarks.UNREADABLE_FONT: 1})
 

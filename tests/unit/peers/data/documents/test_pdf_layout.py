@@ -113,6 +113,16 @@ def test_a_hyphen_at_a_line_end_stays_only_if_it_belongs_to_the_word(end: str, s
     assert text_of(column([f"{opening} {end}", f"{start} again."])) == f"{opening} {expected} again."
 
 
+def test_a_compound_goes_on_after_a_line_that_is_not_full() -> None:
+    lines = [
+        "The board of the harbour wrote to all of the people",
+        "on the island by E-",
+        "Mail and asked them to come to the town hall today.",
+    ]
+
+    assert text_of(column(lines)) == f"{lines[0]} {lines[1]}{lines[2]}"
+
+
 def test_a_late_word_at_the_end_of_a_loose_line_is_read_in_its_place() -> None:
     lines = ["The ferry leaves the quay at nine", "and is back in the old", "by noon on each day of the whole", "week."]
 

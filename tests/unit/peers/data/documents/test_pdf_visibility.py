@@ -31,6 +31,7 @@ HIDING_OPERATORS = {
     "picture": f"{SECRET} 80 0 0 17 48 695 cm {GREY_PICTURE}",
     "black highlighter": f"{SECRET} /Multiply gs {BOX} f",
     "black on black": f"{BOX} f {SECRET}",
+    "nearly black on black": f"{BOX} f 0.067 g {SECRET}",
     "red on red": f"1 0 0 rg {BOX} f {SECRET}",
     "white": f"1 g {SECRET}",
     "white in CMYK": f"0 0 0 0 k {SECRET}",
@@ -121,6 +122,7 @@ def test_text_outside_the_crop_box_is_left_out() -> None:
         f"/Subtype/Ink{RECTANGLE}/C[0 0 0]/BS<</W 16>>/InkList[[48 704 128 704]]",
         f"/Subtype/Polygon{RECTANGLE}/IC[0 0 0]/Vertices[48 695 128 695 128 712 48 712]",
         f"/Subtype/Stamp{RECTANGLE}/AP<</N 3 0 R>>",
+        f"/Subtype/Text{RECTANGLE}/AP<</N 3 0 R>>",
         f"/Subtype/Widget/FT/Btn{RECTANGLE}/AP<</N 3 0 R>>",
     ],
 )
@@ -132,8 +134,9 @@ def test_text_under_an_annotation_is_left_out(annotation: str) -> None:
     assert text == SEEN
 
 
-def test_an_annotation_that_cannot_be_drawn_is_reported() -> None:
-    _, counts = read(write_pdf(SECRET, page_entries=f"/Annots[<</Subtype/Stamp{RECTANGLE}>>]"))
+@pytest.mark.parametrize("annotation", ["/Subtype/Stamp", "/Subtype/Link/Border[0 0 18]"])
+def test_an_annotation_that_cannot_be_drawn_is_reported(annotation: str) -> None:
+    _, counts = read(write_pdf(SECRET, page_entries=f"/Annots[<<{annotation}{RECTANGLE}>>]"))
 
     assert counts == {remarks.MAYBE_HIDDEN: 1}
 
@@ -172,6 +175,19 @@ def test_text_in_a_font_that_the_machine_lacks_is_kept_unless_it_is_covered() ->
     assert text == "\U00010450"
 
 
+@pytest.mark.parametrize("operators", ["1 G 1 Tr", "0 0 m 595 0 l 595 842 l h W n", f"0 0 595 842 re {BOX} W* n"])
+def test_text_in_a_substituted_font_must_leave_ink(operators: str) -> None:
+    font = "<</Type/Font/Subtype/TrueType/BaseFont/Absent/Encoding/WinAnsiEncoding>>"
+
+    assert read(write_pdf(f"q {operators} {SECRET} Q {SEEN_LINE}", font=font)) == (SEEN, {remarks.HIDDEN: 1})
+
+
+def test_text_in_a_font_of_bars_is_left_out() -> None:
+    font = "<</Type/Font/Subtype/TrueType/BaseFont/Redacted-Regular/Encoding/WinAnsiEncoding>>"
+
+    assert read(write_pdf(SECRET + text_at(SEEN, y=730, font="C"), font=font)) == (SEEN, {remarks.HIDDEN: 1})
+
+
 SENTENCE = text_at("The complaint came from Erika Beispiel in May.")
 OVER_THE_NAME = "184 695 78 16 re f"
 SCAN = "q 595 0 0 842 0 0 cm /Scan Do Q\n"
@@ -180,7 +196,7 @@ SCAN = "q 595 0 0 842 0 0 cm /Scan Do Q\n"
 def read_scan(printed: str, operators: str) -> tuple[str, dict[object, int]]:
     """Read a page with these operators, for which /Scan is a picture of a page with the `printed` operators."""
     with pdfium.PdfDocument(write_pdf(printed)) as original:
-        pixels = original[0].render(scale=1.5, grayscale=True).to_numpy()
+        pixels = original[0].render(scale=2, grayscale=True).to_numpy()
     rows, columns = pixels.shape[:2]
     picture = stream(
         pixels.tobytes(), f"/Subtype/Image/Width {columns}/Height {rows}/ColorSpace/DeviceGray/BitsPerComponent 8"

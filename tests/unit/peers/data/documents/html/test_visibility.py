@@ -30,6 +30,8 @@ HIDING_STYLES = [
     "font-size:calc(1em - 15px)",
     "font:0/0 a",
     "font:700 1pt Arial",
+    "font-size-adjust:0",
+    "font-size-adjust:cap-height .01",
     "zoom:0.01",
     "color:transparent",
     "color:rgb(0 0 0 / 0)",
@@ -71,6 +73,11 @@ DOUBTFUL_STYLES = {
     "color:window": remarks.SAME_COLOUR,
     "color:color-mix(in srgb, white 99%, black)": remarks.SAME_COLOUR,
     "background:black": remarks.SAME_COLOUR,
+    "color:#111; background:black": remarks.SAME_COLOUR,
+    "box-shadow:inset 0 0 0 100px black": remarks.SAME_COLOUR,
+    "box-shadow:0 0 2px red, 0 -1.2em inset": remarks.SAME_COLOUR,
+    "font-family:'Redacted Script', cursive": remarks.PROBABLY_HIDDEN,
+    "font:1em Flow Block": remarks.PROBABLY_HIDDEN,
     "color:red; background:currentColor": remarks.SAME_COLOUR,
     "color:hsl(0 100% 50%); background:linear-gradient(red, #f00)": remarks.SAME_COLOUR,
     "transform:translateX(-9999px)": remarks.PROBABLY_HIDDEN,
@@ -99,6 +106,12 @@ HARMLESS_STYLES = [
     "opacity:.5",
     "font-size:6pt",
     "font-size:1",
+    "font-size-adjust:.5",
+    "font-family:Redaction",
+    "box-shadow:0 0 0 100px black, inset 0 0 0 2px black",
+    "box-shadow:inset 12px 0 black; padding-left:20px",
+    "color:white; box-shadow:inset 0 0 0 100px navy",
+    "flex:0 0 0; overflow:hidden",
     "color:#ccc",
     "color:white; background:navy",
     "color:white; background:linear-gradient(navy, blue)",
@@ -332,3 +345,28 @@ def test_lines_beyond_a_clamp_are_named() -> None:
 
     assert read_page("<div>a<br>b</div>", css) == ("a\nb", set())
     assert read_page("<div>a<br>b<br>c</div>", css) == ("a\nb\nc", {remarks.MAYBE_CROPPED})
+
+
+@pytest.mark.parametrize("style", ["flex:0 0 0", "flex:0", "flex:0 1 0px", "flex-basis:0"])
+def test_a_flex_item_without_room_is_left_out(style: str) -> None:
+    page = f"<div style='display:flex'><p>Shown</p><p style='overflow:hidden; {style}'>secret</p></div>"
+
+    assert read_page(page) == ("Shown", {remarks.PROBABLY_HIDDEN})
+
+
+@pytest.mark.parametrize(
+    "style",
+    [
+        "flex:1",
+        "flex:1 1 0",
+        "flex:0 0 auto",
+        "flex:none",
+        "flex:0px",
+        "flex:0; min-width:9em",
+        "flex:0; overflow:visible",
+    ],
+)
+def test_a_flex_item_with_room_stays(style: str) -> None:
+    page = f"<div style='display:flex'><p style='overflow:hidden; {style}'>Shown</p></div>"
+
+    assert read_page(page) == ("Shown", set())
