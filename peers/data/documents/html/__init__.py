@@ -9,8 +9,8 @@ from collections import Counter
 import webencodings
 
 from peers.data.documents.encodings import decode
-from peers.data.documents.html import direction
-from peers.data.documents.html.parsing import parse_html, xhtml_as_html
+from peers.data.documents.html import direction, remarks
+from peers.data.documents.html.parsing import Page, parse_html, xhtml_as_html
 from peers.data.documents.html.reader import DocumentReader
 from peers.data.documents.html.writer import TextWriter
 from peers.data.documents.limits import RefusedError
@@ -25,6 +25,8 @@ _META_OR_INERT = re.compile(
 )
 _CHARSET = re.compile(r"""charset\s*=\s*["']?\s*([^\s"';]+)""", re.IGNORECASE)
 _XHTML = re.compile(r"""\A\s*<\?xml\s|<html\s[^<>]*xmlns\s*=\s*["']http://www\.w3\.org/1999/xhtml""")
+_HIDING_CODE = re.compile(r"style|hid|class|remove|replace|inner|textContent|Attribute|\.css\b", re.IGNORECASE)
+"""Words of which a script uses at least one to take text off a page, unless it is obfuscated."""
 _VISUAL_HEBREW = "iso-8859-8"
 
 
@@ -39,6 +41,8 @@ def page_text(data: bytes, encoding: str, counts: Counter[Remark]) -> str:
     del html
 
     text = DocumentReader(counts).read(page)
+    if text and not counts[remarks.SHOWN_BY_SCRIPT] and _may_hide_by_script(page):
+        counts[remarks.SCRIPT_NOT_RUN] += 1
     if may_be_visual and not direction.is_logical_hebrew(text):
         text = direction.from_visual_order(text)
 
@@ -48,6 +52,14 @@ def page_text(data: bytes, encoding: str, counts: Counter[Remark]) -> str:
     title = writer.text()
     is_repeated = text.startswith(f"{title}\n") or text == title
     return text if not title or is_repeated else f"{title}\n\n{text}".rstrip()
+
+
+def _may_hide_by_script(page: Page) -> bool:
+    for script in page.tree.tags("script"):
+        is_data = "json" in (script.attributes.get("type") or "")
+        if not is_data and ("src" in script.attributes or _HIDING_CODE.search(script.text())):
+            return True
+    return False
 
 
 def decode_page(data: bytes, label: str, encoding: str, counts: Counter[Remark]) -> str:

@@ -6,6 +6,7 @@ _CHECK = "check the text with `data show --text`"
 _PRINT = "if you need it, print the page to PDF"
 
 SHEET_NOT_READ = Remark("linked style sheets are not read, so text that they hide is learnt", _CHECK)
+SCRIPT_NOT_RUN = Remark("scripts do not run, so text that they hide is learnt", _CHECK)
 RULE_NOT_APPLIED = Remark("style rules that may hide text are not understood, so that text is learnt", _CHECK)
 MAYBE_COVERED = Remark("boxes may cover text, which is learnt all the same", _CHECK)
 MAYBE_CROPPED = Remark("boxes may be too small to show all their text, which is learnt all the same", _CHECK)

@@ -370,3 +370,16 @@ def test_a_flex_item_with_room_stays(style: str) -> None:
     page = f"<div style='display:flex'><p style='overflow:hidden; {style}'>Shown</p></div>"
 
     assert read_page(page) == ("Shown", set())
+
+
+@pytest.mark.parametrize(
+    ("script", "is_named"),
+    [
+        ("<script>document.querySelector('p').hidden = true</script>", True),
+        ("<script src=site.js></script>", True),
+        ("<script>var visits = 1</script>", False),
+        ('<script type="application/ld+json">{"class": "article"}</script>', False),
+    ],
+)
+def test_page_is_named_if_a_script_may_hide_its_text(script: str, is_named: bool) -> None:
+    assert read_page(f"<p>text</p>{script}") == ("text", {remarks.SCRIPT_NOT_RUN} if is_named else set())
