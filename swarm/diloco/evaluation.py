@@ -26,6 +26,8 @@ from swarm.node.training.messages import Evaluated, FromTrainer
 
 TIME_SHARE = 0.015
 """The share of a trainer's time for all evaluations without an interval. This leaves some of 2 % for the last base."""
+MAX_TIME_SHARE = 0.02
+"""The same share over the whole training. The first and the last score count too, which matters in a short run."""
 
 Evaluation = Callable[[nn.Module], Iterable[Measurement]]
 
@@ -40,6 +42,9 @@ class _Scheduled:
     """The round of the base that it has last scored, or None if the run has gone back since."""
     duration_s: float = 0.0
     ended_s: float = 0.0
+    added_s: float = 0.0
+    total_s: float = 0.0
+    """The duration of all its runs together."""
 
 
 class Evaluations:
@@ -59,7 +64,7 @@ class Evaluations:
 
     def add(self, evaluate: Evaluation, every_rounds: int | None, round_number: int) -> None:
         """Add an evaluation, and run it on the current base."""
-        scheduled = _Scheduled(evaluate, every_rounds)
+        scheduled = _Scheduled(evaluate, every_rounds, added_s=process_s())
         self._run([scheduled], round_number)
         self._scheduled.append(scheduled)
 
@@ -106,8 +111,12 @@ class Evaluations:
             every_passes = math.ceil(scheduled.every_rounds / self._fragments)
             return _reaches_multiple(scored_pass, current_pass, every_passes)
 
-        share = TIME_SHARE / sum(each.every_rounds is None for each in self._scheduled)
-        if scheduled.duration_s > share * (process_s() - scheduled.ended_s):
+        sharers = sum(each.every_rounds is None for each in self._scheduled)
+        now_s = process_s()
+        if scheduled.duration_s > TIME_SHARE / sharers * (now_s - scheduled.ended_s):
+            return False
+        # The training may end at any time, so there must be room for this score and for the last one.
+        if scheduled.total_s + 2 * scheduled.duration_s > MAX_TIME_SHARE / sharers * (now_s - scheduled.added_s):
             return False
         return is_aligned(scored_pass, self._seen_round // self._fragments, current_pass)
 
@@ -122,6 +131,7 @@ class Evaluations:
             scheduled.round = round_number
             scheduled.ended_s = process_s()
             scheduled.duration_s = scheduled.ended_s - began_s
+            scheduled.total_s += scheduled.duration_s
 
     def _send(self, message: FromTrainer) -> None:
         # The node may have sent `Stop` and ended meanwhile. If it has ended otherwise, the next read raises.

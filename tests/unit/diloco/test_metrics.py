@@ -79,12 +79,24 @@ def test_all_evaluations_together_take_at_most_two_percent_of_the_time(trainer: 
     assert 0.005 < len(trainer.scored_rounds) * cost_s / trainer.now_s <= 0.02
 
 
+@pytest.mark.parametrize("rounds", [10, 11, 16, 17, 25, 33])
+def test_a_short_run_stays_within_two_percent_if_its_first_and_last_score_do(
+    trainer: VirtualTrainer, rounds: int
+) -> None:
+    trainer.add(lambda: {"loss": 1.0}, cost_s=1.0)
+
+    trainer.train(range(1, rounds + 1))
+    trainer.evaluations.answer_stop(rounds)
+
+    assert len(trainer.scored_rounds) / trainer.now_s <= 0.02
+
+
 def test_a_late_member_soon_scores_the_same_rounds_as_the_others(trainer: VirtualTrainer) -> None:
     trainer.add(lambda: {"loss": 1.0}, cost_s=1.0, at=3)
 
-    trainer.train(range(4, 41))
+    trainer.train(range(4, 57))
 
-    assert trainer.scored_rounds == [3, 16, 24, 32, 40]
+    assert trainer.scored_rounds == [3, 32, 40, 48, 56]
 
 
 def test_a_given_interval_is_rounded_up_to_whole_passes(monkeypatch: pytest.MonkeyPatch) -> None:
