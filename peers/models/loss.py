@@ -96,9 +96,11 @@ def token_nats_in_pieces(model: Any, tokens_BL: Tensor, positions_BL: Tensor | N
         hidden_TD = hidden_BLD.flatten(0, 1)
         losses_T = torch.zeros_like(targets_T, dtype=torch.float32)
         losses_T[scored] = _token_losses_in_pieces(model, hidden_TD[scored], head, transform, targets_T[scored])
-        return losses_T.view(len(tokens_BL), -1)
+        return losses_T
 
-    return call_without_head(model, _model_inputs(tokens_BL, positions_BL), finish)
+    # FSDP warns if a model returns a view, so the losses get their shape only afterwards.
+    losses_T = call_without_head(model, _model_inputs(tokens_BL, positions_BL), finish)
+    return losses_T.view(len(tokens_BL), -1)
 
 
 def token_nats_for(model: Any, tokens: int, memory_bytes: int) -> Loss:
