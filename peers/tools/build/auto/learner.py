@@ -85,10 +85,12 @@ class Learner:
         with new_vector(path, self._elements) as vector_N:
             gather(vector_parameters(self.model), vector_N)
 
-    def train(self, tokens_BL: Tokens, learning_rate: float) -> float:
+    def train(self, tokens_BL: Tokens, learning_rate: float, beta1: float) -> float:
         """Make one step, and return its loss in nats per token."""
         for group in self.step.inner.param_groups:
             group["lr"] = learning_rate
+            if "betas" in group:  # Muon's groups have none
+                group["betas"] = (beta1, *group["betas"][1:])
         return float(self.step(torch.from_numpy(tokens_BL).to(self.step.device.kind)))
 
     def score(self, sample: Sample) -> tuple[float, ...]:

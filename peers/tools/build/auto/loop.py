@@ -78,7 +78,8 @@ class TrainingLoop:
         saved_s = process_s()
         while not self.schedule.is_over(course):
             step = course.steps + 1
-            loss = self.learner.train(next(batches), self.schedule.rate_at(step))
+            beta1 = self.schedule.beta1_at(step, self.learner.step.training.recipe.beta1)
+            loss = self.learner.train(next(batches), self.schedule.rate_at(step), beta1)
             self.send(Step(step=step, steps=self.schedule.steps, loss=loss if math.isfinite(loss) else None))
             course = replace(course, steps=step)
 

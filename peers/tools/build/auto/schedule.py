@@ -19,10 +19,11 @@ _MIN_CHECK_STEPS = 10
 _PATIENCE = 3
 _ALL_WEIGHTS_RATE_SHARE = 0.25
 """At the run's peak rate, training all weights on one member's text would soon undo what the others have taught."""
-_REPEATED_SHARE = 0.6
-"""Among three members an update has a weight of almost a half in the Shared Base, so this about makes up the rest."""
-_MAX_REPEATS = 35
+_REPEATS_PER_STEP = 1.5
+_MAX_REPEATS = 60
 """Going further has not been measured, and a long run's build has enough steps of its own."""
+_CORRECTING_BETA1 = 0.7
+_CORRECTING_STEPS = 40
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -36,12 +37,19 @@ class Schedule:
     check_steps: int
     patience: float
     """The number of checks without a new best loss after which a rising loss ends the training."""
+    follows_repeats: bool = False
+    """Whether the training starts from weights to which the peer's mean step has been added (`count_repeats`)."""
 
     def rate_at(self, step: int) -> float:
         """Return the learning rate of a step, counted from 1."""
         warm_up = step / max(1, self.warmup_steps)
         decay = (self.steps - step + 1) / self.decay_steps
         return self.peak_rate * min(1.0, warm_up, decay)
+
+    def beta1_at(self, step: int, usual: float) -> float:
+        """Return Adam's momentum for a step. Less of it corrects the overshoot of the repeats sooner."""
+        is_correcting = self.follows_repeats and step <= _CORRECTING_STEPS
+        return min(usual, _CORRECTING_BETA1) if is_correcting else usual
 
     def is_over(self, course: Course) -> bool:
         """Return whether all steps are made, or further ones are unlikely to help."""
@@ -90,12 +98,13 @@ def count_repeats(recent_steps: float, build_steps: int, rate_share: float) -> i
     """Return how often a build repeats the mean of the peer's recent steps before it trains.
 
     Repeating overshoots wherever the loss is sharply curved, and the build's own steps have to correct that. So it goes
-    no further than they could, at `rate_share` times the run's learning rate.
+    no further than they can correct at `rate_share` times the run's learning rate.
     """
-    return int(min(_REPEATED_SHARE * recent_steps, _MAX_REPEATS, build_steps * min(1.0, rate_share)))
+    correctable = _REPEATS_PER_STEP * build_steps * min(1.0, rate_share)
+    return int(min(recent_steps, _MAX_REPEATS, correctable))
 
 
-def build_schedule(steps: int, peak_rate: float, *, is_warm: bool = False) -> Schedule:
+def build_schedule(steps: int, peak_rate: float, *, is_warm: bool = False, repeats: int = 0) -> Schedule:
     """Return the schedule of a build, whose rate falls at once if its optimizer is warm, or else after a warm-up."""
     check_steps = max(_MIN_CHECK_STEPS, math.ceil(steps / _CHECKS))
     # The canaries follow the warm-up, and must precede the first step that may be kept.
@@ -107,6 +116,7 @@ def build_schedule(steps: int, peak_rate: float, *, is_warm: bool = False) -> Sc
         decay_steps=steps - warmup_steps,
         check_steps=check_steps,
         patience=_PATIENCE,
+        follows_repeats=repeats > 0,
     )
 
 

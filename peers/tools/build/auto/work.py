@@ -118,11 +118,11 @@ def run_build(
     base = Path(job.base)
     moved = Path(job.out, "moved-base.safetensors")
     # Without validation, nothing would notice if the repeats did harm.
-    repeats = 0 if text.validation is None else repeat_recent_steps(job, steps, moved)
+    repeats = 0 if text.validation is None else repeat_recent_steps(job, session.learner, steps, moved)
     if repeats:
         session.tell(f"giving your text more weight: the mean of your peer's recent steps is repeated {repeats} times")
 
-    schedule = build_schedule(steps, job.settings.learning_rate, is_warm=is_warm)
+    schedule = build_schedule(steps, job.settings.learning_rate, is_warm=is_warm, repeats=repeats)
     start = Start(baseline=base, weights=moved if repeats else base)
     outcome = session.train(schedule, start, partial(_batches_with_canaries, job, text, schedule))
     if isinstance(outcome, Stopped):

@@ -182,7 +182,7 @@ def test_build_starts_from_the_trainers_state_also_after_an_interruption(
 
     resumed = tapestry_json(*auto(tmp_path / "resumed", state, data))
 
-    assert (whole["auto"]["is_warm"], whole["auto"]["repeated_steps"]) == (True, 4)
+    assert (whole["auto"]["is_warm"], whole["auto"]["repeated_steps"]) == (True, 6)
     assert whole["auto"]["build"]["best_step"] == 4
     assert resumed["result"] == whole["result"]
     assert not list((tmp_path / "resumed").rglob(RECENT_STEPS_FILE))

@@ -45,12 +45,23 @@ def test_warm_optimizer_begins_at_the_peak_rate() -> None:
 
 @pytest.mark.parametrize(
     ("recent_steps", "build_steps", "rate_share", "repeats"),
-    [(50, 40, 1.0, 30), (500, 2000, 1.0, 35), (50, 4, 3.0, 4), (50, 40, 0.25, 10), (0, 40, 1.0, 0)],
+    [(50, 40, 1.0, 50), (500, 2000, 1.0, 60), (50, 4, 3.0, 6), (50, 40, 0.25, 15), (0, 40, 1.0, 0)],
 )
 def test_repeated_steps_go_no_further_than_the_build_can_correct(
     recent_steps: float, build_steps: int, rate_share: float, repeats: int
 ) -> None:
     assert count_repeats(recent_steps, build_steps, rate_share) == repeats
+
+
+@pytest.mark.parametrize(
+    ("repeats", "step", "usual", "beta1"), [(50, 40, 0.9, 0.7), (50, 41, 0.9, 0.9), (0, 1, 0.9, 0.9), (50, 1, 0.5, 0.5)]
+)
+def test_momentum_is_lowered_only_for_the_first_steps_after_repeats(
+    repeats: int, step: int, usual: float, beta1: float
+) -> None:
+    schedule = build_schedule(100, 1e-3, is_warm=True, repeats=repeats)
+
+    assert schedule.beta1_at(step, usual) == beta1
 
 
 def test_short_text_is_read_three_times_or_without_validation_once() -> None:
