@@ -47,6 +47,7 @@ check: setup ## ruff, pyright and import-linter
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
 	$(BIN)/pyright
+	$(BIN)/pyright --project pyright-windows.json
 	$(BIN)/lint-imports
 
 test: setup ## unit, simulated and compatibility tests, and one swarm of real processes

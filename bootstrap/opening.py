@@ -28,6 +28,7 @@ from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.node.lifecycle.paths import OPENING_KEY_NAME
+from swarm.platform.files import remove_file
 from swarm.storage.store import Store
 from swarm.storage.stored_chain import encode_restarts, load_restarts
 
@@ -47,7 +48,7 @@ def remove_opening_key(key: Path, sink: events.Sink) -> None:
     """Delete the founder's key with which an intruder could restart the run, or warn the user if that fails."""
     try:
         if key.exists():  # A read-only file system refuses to remove even a missing file.
-            key.unlink()
+            remove_file(key)
     except OSError as error:
         text = f"cannot remove {key} ({error.strerror}): delete it, since its holder can restart the run"
         sink(events.Note(text=text, is_warning=True))

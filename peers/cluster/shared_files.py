@@ -14,6 +14,8 @@ from typing import Any, TypeVar
 
 from torch import Tensor
 
+from swarm.platform.files import remove_file, rename_path
+
 from .boxes import map_safetensors
 
 LATE_FILES_S = 120.0
@@ -69,9 +71,9 @@ def write_atomically(path: Path, content: bytes | bytearray) -> int:
     try:
         temporary.write_bytes(content)
         temporary.chmod(temporary.stat().st_mode | _GROUP_READ)
-        temporary.replace(path)
+        rename_path(temporary, path)
     except OSError:
-        temporary.unlink(missing_ok=True)  # on a full disk, the answer needs this space
+        remove_file(temporary, missing_ok=True)  # on a full disk, the answer needs this space
         raise
     return len(content)
 

@@ -15,6 +15,7 @@ from peers.data.evaluation import EvaluationPlan
 from peers.data.gather import DataFile
 from swarm.clock import process_s
 from swarm.errors import DataError, disk_errors
+from swarm.platform.files import open_descriptor, open_removable, remove_file, rename_path
 from swarm.sovereignty.policy import OPEN_ONLY, Policy
 from swarm.text.escaping import printable
 
@@ -53,8 +54,8 @@ def hand_over(data: TrainerData, scratch: Path) -> Path:
     """Write the list of files for the trainer, and return the path to pass to `take_over`. Raises StateError."""
     path = scratch / _LIST_NAME
     with disk_errors(path, "write"):
-        path.unlink(missing_ok=True)
-        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, _OWNER_ONLY)
+        remove_file(path, missing_ok=True)
+        descriptor = open_descriptor(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, _OWNER_ONLY)
         with os.fdopen(descriptor, "wb") as file:
             file.write(msgspec.json.encode(data))
     return path
@@ -64,7 +65,7 @@ def take_over(path: Path) -> TrainerData:
     """Read the list of files, and delete it because their names are private. Raises DataError."""
     try:
         data = msgspec.json.decode(path.read_bytes(), type=TrainerData)
-        path.unlink()
+        remove_file(path)
     except (OSError, msgspec.DecodeError) as error:
         raise DataError(f"the list of data files in {path} cannot be read: {error}") from None
     return data
@@ -74,7 +75,7 @@ def clear(scratch: Path) -> None:
     """Delete this module's files, which remain if a trainer ends before it has read its data."""
     for name in (_LIST_NAME, _PROGRESS_NAME, _REMARKS_NAME):
         with suppress(OSError):  # the next start replaces it
-            (scratch / name).unlink()
+            remove_file(scratch / name)
 
 
 def leave_remarks(scratch: Path, lines: Sequence[str]) -> None:
@@ -87,16 +88,17 @@ def leave_remarks(scratch: Path, lines: Sequence[str]) -> None:
     with suppress(OSError):  # a full disk also ends the training, which reports the cause
         draft = scratch / f"{_REMARKS_NAME}.new"
         draft.write_text("\n".join([*take_remarks(scratch), *lines]), "utf-8")
-        draft.replace(scratch / _REMARKS_NAME)
+        rename_path(draft, scratch / _REMARKS_NAME)
 
 
 def take_remarks(scratch: Path) -> list[str]:
     """Return the lines that `leave_remarks` has left, and delete them."""
     try:
         # Move the file aside first, because the trainer may leave more remarks in the meantime.
-        path = (scratch / _REMARKS_NAME).replace(scratch / f"{_REMARKS_NAME}.{os.getpid()}")
-        with path.open("rb") as file:
-            path.unlink()
+        path = scratch / f"{_REMARKS_NAME}.{os.getpid()}"
+        rename_path(scratch / _REMARKS_NAME, path)
+        with open_removable(path) as file:
+            remove_file(path)
             content = file.read(_MAX_REMARK_BYTES)
     except OSError:
         return []
@@ -127,7 +129,7 @@ class ReadProgress:
         self._next_s = process_s() + _REPORT_INTERVAL_S
         try:
             count = int(self._path.read_text())
-            self._path.unlink()
+            remove_file(self._path)
         except (OSError, ValueError):
             return None
         return count

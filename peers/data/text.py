@@ -14,6 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from swarm.errors import DataError
+from swarm.platform.files import open_descriptor, read_at
 
 _SAMPLE_BYTES = 4096
 """The number of bytes compared at each end of a file, to tell a rewritten file from one that only grew."""
@@ -37,9 +38,9 @@ class OpenFile:
     def read(self, start: int, size: int) -> bytes:
         """Return exactly `size` bytes from offset `start`. Raises DataError if the file was cut short or rewritten."""
         try:
-            data = os.pread(self._descriptor, size, start)
+            data = read_at(self._descriptor, size, start)
             while 0 < len(data) < size:
-                more = os.pread(self._descriptor, size - len(data), start + len(data))
+                more = read_at(self._descriptor, size - len(data), start + len(data))
                 if not more:
                     break
                 data += more
@@ -58,7 +59,7 @@ class OpenFile:
     def _read_ends(self) -> tuple[bytes, bytes]:
         """Return the first and the last bytes within the file's original size."""
         size = min(_SAMPLE_BYTES, self.size_bytes)
-        return os.pread(self._descriptor, size, 0), os.pread(self._descriptor, size, self.size_bytes - size)
+        return read_at(self._descriptor, size, 0), read_at(self._descriptor, size, self.size_bytes - size)
 
 
 class Text:
@@ -117,7 +118,7 @@ class Text:
 def open_file(path: Path, name: str) -> OpenFile:
     """Open a file, which error messages will call `name`. Raises DataError."""
     with read_errors(name):
-        return OpenFile(os.open(path, os.O_RDONLY | os.O_CLOEXEC), name)
+        return OpenFile(open_descriptor(path, os.O_RDONLY), name)
 
 
 @contextmanager

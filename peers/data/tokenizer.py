@@ -14,6 +14,7 @@ from peers.data.digests import files_digest
 from swarm.corpora.model_files import FOLDER_NAME
 from swarm.errors import ModelError
 from swarm.node.lifecycle.paths import CORPORA_NAME
+from swarm.platform.files import remove_tree
 from swarm.storage.disk import disk_errors
 from swarm.storage.shared_base import exports
 
@@ -77,7 +78,7 @@ def keep_tokenizer(state: Path, source: Path, digest: str) -> None:
     if has_tokenizer(target, digest) or not has_tokenizer(source, digest):
         return
     with disk_errors(target):
-        shutil.rmtree(target, ignore_errors=True)  # leftovers of a crash
+        remove_tree(target, ignore_errors=True)  # leftovers of a crash
         target.mkdir()
         copy_tokenizer(source, target)
 

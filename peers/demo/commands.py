@@ -16,6 +16,7 @@ from typing import IO, Any
 
 from swarm.errors import TapestryError
 from swarm.net.lifeline import tie_to_parent
+from swarm.platform.files import read_at
 
 _STOP_TIMEOUT_S = 8.0
 
@@ -140,4 +141,4 @@ class Commands(AbstractContextManager["Commands"]):
 def _read_output(file: IO[bytes]) -> str:
     """Return a file's text without moving its offset, which the child process shares and writes at."""
     size_bytes = os.fstat(file.fileno()).st_size
-    return os.pread(file.fileno(), size_bytes, 0).decode(errors="replace")
+    return read_at(file.fileno(), size_bytes, 0).decode(errors="replace")

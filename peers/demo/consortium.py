@@ -24,6 +24,7 @@ from swarm.charter.manifest import SecureSum
 from swarm.charter.model import with_tokens
 from swarm.identity.key import Identity
 from swarm.node.lifecycle.paths import BOOTSTRAP_KEY_NAME, CHARTER_NAME
+from swarm.platform.files import remove_file
 
 _TOKENIZER_SAMPLE_STRIDE = 4
 """The tokenizer learns from every fourth line. `corpus pack` also tokenizes that sample, but nobody trains on it."""
@@ -128,7 +129,7 @@ class Consortium:
         aggregation = draft.charter.aggregation
         assert isinstance(aggregation, SecureSum), "the pilot always has secure sums"
         charter = replace(draft.charter, aggregation=replace(aggregation, across_regions=False))
-        self.charter_path.unlink()
+        remove_file(self.charter_path)
         files.write(self.charter_path, replace(draft, charter=charter))
 
     def _train_tokenizer(self, pilot_data: PilotData) -> Path:

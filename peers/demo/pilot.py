@@ -44,6 +44,7 @@ from swarm.charter.manifest import Charter
 from swarm.charter.sizes import update_bytes
 from swarm.clock import process_s
 from swarm.errors import UsageError
+from swarm.platform.files import remove_tree
 from swarm.sovereignty.ledger import read_totals
 from swarm.vector.grid import Grid
 
@@ -119,7 +120,7 @@ def _reset_output_folder(out: Path) -> None:
     if out.exists() and any(out.iterdir()):
         if not (out / _MARKER_FILE).exists():
             raise UsageError(f"{out} is not empty and holds no earlier report: choose another --out")
-        shutil.rmtree(out)
+        remove_tree(out)
     out.mkdir(parents=True, exist_ok=True)
     (out / _MARKER_FILE).touch()
 

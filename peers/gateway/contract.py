@@ -56,6 +56,7 @@ import torch
 
 from peers.gateway.tensors import TensorRows
 from peers.models.mapped import header_of
+from swarm.platform.files import rename_path
 from swarm.vector.grid import Vector, is_encodable
 
 VERSION = 1
@@ -153,7 +154,7 @@ def write_json(path: Path, fields: Mapping[str, object]) -> None:
     """Write a JSON file under another name, and then rename it. Raises OSError."""
     temporary = path.with_suffix(".new")
     temporary.write_bytes(msgspec.json.encode(fields))
-    temporary.replace(path)
+    rename_path(temporary, path)
 
 
 def write_rows(

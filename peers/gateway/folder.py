@@ -12,7 +12,6 @@ A rival is refused as long as the chosen job is healthy, and takes over if that 
 """
 
 import fcntl
-import shutil
 from collections import deque
 from collections.abc import Callable, Mapping, Set
 from contextlib import suppress
@@ -37,6 +36,7 @@ from peers.gateway.contract import (
 )
 from swarm.clock import process_s
 from swarm.errors import StateError, UsageError
+from swarm.platform.files import remove_file, remove_tree
 from swarm.storage.disk import replace_file
 
 DEAD_AFTER_S = 90.0
@@ -123,9 +123,9 @@ class Job:
                 if not stem.isdecimal() or int(stem) >= before:
                     continue
                 if path.is_dir():
-                    shutil.rmtree(path)
+                    remove_tree(path)
                 else:
-                    path.unlink()
+                    remove_file(path)
 
 
 class SharedFolder:
@@ -223,7 +223,7 @@ class SharedFolder:
             self.job = None
             job.recent_beats = 0  # it can be chosen again only after a new heartbeat
             for tensors_folder in job.path.glob("*/"):
-                shutil.rmtree(tensors_folder, ignore_errors=True)
+                remove_tree(tensors_folder, ignore_errors=True)
             state = "ended" if job.status.ended else "no heartbeat"
             raise JobGoneError(f"job {job.path.name} has {state}")
 
@@ -244,7 +244,7 @@ class SharedFolder:
                 self.refuse(job, str(error))
             if job.status.ended or process_s() - job.last_beat_s > _REMOVED_AFTER_S:
                 job.recent_beats = 0
-                shutil.rmtree(job.path, ignore_errors=True)
+                remove_tree(job.path, ignore_errors=True)
 
     def refuse(self, job: Job, cause: str) -> None:
         """Refuse a job for good: order it to stop, and warn the peer's user."""

@@ -21,8 +21,6 @@ Shapes: N elements of the model, F of a fragment, n of some rows.
 """
 
 import math
-import os
-import shutil
 import tempfile
 import weakref
 from collections.abc import Callable, Generator, Iterable, Sequence
@@ -39,7 +37,7 @@ from peers.gateway.tensors import CheckpointTensors, Piece, TensorRows
 from swarm.diloco.layout import from_vector_form, is_statistic, to_vector_form
 from swarm.net.wire import MAX_ROUND
 from swarm.node.training.short_updates import UnsentSteps
-from swarm.vector.chunk_store import write_all
+from swarm.platform.files import read_at, remove_tree, write_all
 from swarm.vector.grid import Fragments, Readable, Vector, Writable
 
 _FLOAT_BYTES = 4
@@ -55,7 +53,7 @@ class _FileVector:
 
     def __getitem__(self, part: slice) -> Vector:
         with _scratch_errors():
-            data = os.pread(self._file.fileno(), _FLOAT_BYTES * (part.stop - part.start), _FLOAT_BYTES * part.start)
+            data = read_at(self._file.fileno(), _FLOAT_BYTES * (part.stop - part.start), _FLOAT_BYTES * part.start)
             return np.frombuffer(data, np.float32)
 
     def __setitem__(self, part: slice, values_n: Vector) -> None:
@@ -302,9 +300,9 @@ def _removed_afterwards(path: Path) -> Generator[Path]:
     try:
         yield path
     except (OSError, HandOverError, RefusedError):
-        shutil.rmtree(path, ignore_errors=True)
+        remove_tree(path, ignore_errors=True)
         raise
-    shutil.rmtree(path, ignore_errors=True)
+    remove_tree(path, ignore_errors=True)
 
 
 @contextmanager

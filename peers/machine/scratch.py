@@ -15,6 +15,7 @@ from pathlib import Path
 import psutil
 
 from swarm.errors import StateError
+from swarm.platform.files import open_descriptor, remove_file, remove_tree
 
 _MEMORY_FILE_SYSTEMS = ("tmpfs", "ramfs")
 _FOR_LARGE_FILES = Path("/var/tmp")
@@ -36,7 +37,7 @@ def hidden_beside(out: Path, command: str) -> Generator[Path]:
             empty_folder(folder)
             yield folder
         finally:
-            shutil.rmtree(folder, ignore_errors=True)
+            remove_tree(folder, ignore_errors=True)
 
 
 def hidden_name(out: Path) -> Path:
@@ -48,7 +49,7 @@ def hidden_name(out: Path) -> Path:
 def locked(folder: Path, refusal: str) -> Generator[None]:
     """Create a folder if necessary, and lock it. Raises StateError with `refusal` if another process has the lock."""
     folder.mkdir(mode=0o700, exist_ok=True)
-    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    descriptor = open_descriptor(folder, os.O_RDONLY | os.O_DIRECTORY)
     try:
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -63,9 +64,9 @@ def empty_folder(folder: Path) -> None:
     """Delete everything in a folder. Raises OSError."""
     for path in folder.iterdir():
         if path.is_dir() and not path.is_symlink():
-            shutil.rmtree(path)
+            remove_tree(path)
         else:
-            path.unlink()
+            remove_file(path)
 
 
 def folder_on_disk(size_bytes: int, *others: Path) -> Path | None:

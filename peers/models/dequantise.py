@@ -27,6 +27,7 @@ from peers.models.lora.nf4 import import_bitsandbytes
 from peers.models.tensor_files import Read, tensor_readers, write_shards
 from peers.models.weights import write_config
 from swarm.errors import ModelError, TapestryError, UsageError, disk_errors, first_line
+from swarm.platform.files import rename_path
 from swarm.runtime.hub_code import forbid_hub_kernels
 from swarm.text.escaping import printable, shell_word
 
@@ -84,7 +85,7 @@ def dequantise(folder: Path, out: Path, notify: Callable[[str], None]) -> None:
         put_files(folder, copy)
         if (folder / CARD_NAME).is_file():  # it names the licence
             shutil.copyfile(folder / CARD_NAME, copy / CARD_NAME)
-        copy.rename(out)
+        rename_path(copy, out)
 
 
 def _settings_in(config: dict[str, Any]) -> Settings:

@@ -24,6 +24,7 @@ from peers.models import hub
 from peers.models.hub import CONFIG_NAME, INDEX_NAME, WEIGHTS_NAME, HubId
 from peers.terminal.figures import format_size
 from swarm.errors import ModelError, StateError, TapestryError, UsageError
+from swarm.platform.files import remove_file
 from swarm.storage.disk import replace_file
 
 LISTING_TIMEOUT_S = 10.0
@@ -161,8 +162,8 @@ def _verify(hub_id: HubId, path: Path, file: RepoSibling) -> None:
         if hashlib.file_digest(opened, "sha256").hexdigest() == file.lfs.sha256:
             return
 
-    path.resolve().unlink()  # the blob
-    path.unlink(missing_ok=True)  # the snapshot's link to it
+    remove_file(path.resolve())  # the blob
+    remove_file(path, missing_ok=True)  # the snapshot's link to it
     raise ModelError(f"{file.rfilename} of {hub_id.repo} arrived damaged, and was removed: run the command again")
 
 

@@ -25,9 +25,9 @@ from swarm.corpora.model_files import Files, as_tensors
 from swarm.errors import StateError, TapestryError, disk_errors
 from swarm.node.lifecycle.heap import importing
 from swarm.node.lifecycle.paths import LOCAL_WEIGHTS_NAME
+from swarm.platform.files import let_others_read, open_removable, rename_path, reserve_space, resize_file, write_all
 from swarm.storage.disk import free_bytes
 from swarm.storage.store import snapshot_rounds
-from swarm.vector.chunk_store import write_all
 from swarm.vector.grid import Vector
 
 _LENGTH_BYTES = 8
@@ -55,9 +55,9 @@ class InitialStateWriter:
                     f"the initial state needs {format_size(size_bytes)} of disk space, and "
                     f"{format_size(available_bytes)} are free: make room, or write it to another disk"
                 )
-            os.ftruncate(self._fd, size_bytes)
-            if hasattr(os, "posix_fallocate"):  # a page without space on the disk would end the process with SIGBUS
-                os.posix_fallocate(self._fd, 0, size_bytes)
+            resize_file(self._fd, size_bytes)
+            # A page without space on the disk would end the process with SIGBUS.
+            reserve_space(self._fd, size_bytes)
             pages = mmap.mmap(self._fd, size_bytes)
         self._elements = elements
         return np.frombuffer(pages, np.float32, offset=_BASE_OFFSET)
@@ -77,9 +77,9 @@ class InitialStateWriter:
                 raise StateError(f"{len(files)} files beside the weights are too many: remove some chat templates")
             write_all(self._fd, memoryview(len(text).to_bytes(_LENGTH_BYTES, "little") + text), 0)
 
-            os.fchmod(self._fd, 0o644)
+            let_others_read(self._fd)
             os.fsync(self._fd)
-            self._hidden.rename(self._path)
+            rename_path(self._hidden, self._path)
 
 
 @contextmanager
@@ -88,7 +88,7 @@ def create_initial_state_file(path: Path) -> Generator[InitialStateWriter]:
     with ExitStack() as stack:
         with disk_errors(path, "write"):
             hidden = stack.enter_context(hidden_beside(path, "tapestry")) / path.name
-            file = stack.enter_context(hidden.open("w+b"))
+            file = stack.enter_context(open_removable(hidden, "w+b"))
         yield InitialStateWriter(path, hidden, file.fileno())
 
 

@@ -12,7 +12,6 @@ Files are identified by their `number` in that list. A *part* is a file that is 
 sentence on why a source did not give a file. The callback `count` is called with the number of bytes just processed.
 """
 
-import fcntl
 import os
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
@@ -23,12 +22,11 @@ from swarm.corpora import frozen
 from swarm.corpora.contents import CONTENTS_NAME, Count, File, describe_file, ignore_count, pieces_of
 from swarm.corpora.folder import CorpusFolder
 from swarm.errors import ModelError, StateError, TapestryError
+from swarm.platform.files import clone_content, remove_file, rename_path
 from swarm.storage.disk import disk_errors
 from swarm.text.escaping import printable
 
 MISSING = "is missing"
-_FICLONE = 0x40049409
-"""The ioctl that makes a reflink. Python names it from 3.12 on."""
 
 Location = TypeVar("Location")
 Weights = TypeVar("Weights")
@@ -103,12 +101,12 @@ def clean(folder: CorpusFolder, count: Count) -> list[str]:
                 continue
             # transformers might load a stray file, and a sandbox shows nothing behind a symbolic link.
             if path.name not in files or path.is_symlink():
-                path.unlink()
+                remove_file(path)
                 continue
             fault = find_fault(path, files[path.name], count)
             if fault:
                 faults.append(fault)
-                path.unlink()
+                remove_file(path)
     return faults
 
 
@@ -174,11 +172,11 @@ def _clone_file(source: Path, folder: CorpusFolder, number: int, count: Count) -
     target = folder.path / folder.files[number].name
     part = folder.part(number)
     with suppress(OSError), source.open("rb") as old, part.open("wb") as new:
-        fcntl.ioctl(new, _FICLONE, old.fileno())
-        part.rename(target)
+        clone_content(old.fileno(), new.fileno())
+        rename_path(part, target)
         return
 
-    part.unlink(missing_ok=True)
+    remove_file(part, missing_ok=True)
     with suppress(OSError):
         # Link under the final name. A download writes to the part, and would change the user's file through the link.
         os.link(source.resolve(), target)
@@ -193,5 +191,5 @@ def _clone_file(source: Path, folder: CorpusFolder, number: int, count: Count) -
 
 def _symlink_file(source: Path, folder: CorpusFolder, number: int, count: Count) -> None:
     link = folder.path / folder.files[number].name
-    link.unlink(missing_ok=True)
+    remove_file(link, missing_ok=True)
     link.symlink_to(source.absolute())

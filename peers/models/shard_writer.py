@@ -22,6 +22,7 @@ from peers.models.mapped import header_of
 from peers.models.original_layout import OriginalLayout
 from peers.models.progress import Notify, progress_reporter
 from swarm.node.lifecycle.heap import return_freed
+from swarm.platform.files import remove_file
 from swarm.storage.disk import write_at
 from swarm.vector.flatten import check_length, named_parameters, tensor_spans, write_spans
 from swarm.vector.grid import Readable
@@ -159,7 +160,7 @@ def _write_planned(
     shards = _plan_shards(planned)
     total_bytes = sum(tensor.nbytes for tensor in planned.values())
     for name in (WEIGHTS_NAME, INDEX_NAME):  # transformers would prefer an earlier model's file to the new shards
-        (folder / name).unlink(missing_ok=True)
+        remove_file(folder / name, missing_ok=True)
 
     unwritten: dict[str, tuple[Path, int]] = {}
     headers: dict[Path, bytes] = {}

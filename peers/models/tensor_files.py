@@ -11,6 +11,7 @@ from peers.models.hub import weight_names
 from peers.models.shard_writer import shard_names, write_index
 from peers.models.weights import save_tensors
 from swarm.errors import ModelError
+from swarm.platform.files import rename_path
 
 _SHARD_BYTES = 2**29
 """The size of a shard, which is in memory until it is written."""
@@ -49,7 +50,7 @@ def write_shards(tensors: Iterable[tuple[str, Tensor]], folder: Path, report: Ca
 
     # A shard's name includes the number of shards, which is known only now.
     for number, name in enumerate(shard_names(len(shards))):
-        (folder / f"{number}.part").rename(folder / name)
+        rename_path(folder / f"{number}.part", folder / name)
     write_index(folder, shards, size_bytes)
 
 

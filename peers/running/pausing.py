@@ -18,6 +18,7 @@ from typing import NamedTuple
 import msgspec
 
 from swarm.errors import StateError, UsageError
+from swarm.platform.files import remove_file
 from swarm.storage.disk import replace_file
 from swarm.text.escaping import shell_word
 
@@ -112,7 +113,7 @@ def pause(state: Path) -> None:
 def resume(state: Path) -> bool:
     """Let the peer continue, and return whether it was paused."""
     was_paused = is_paused(state)
-    (state / _PAUSED_FILE).unlink(missing_ok=True)
+    remove_file(state / _PAUSED_FILE, missing_ok=True)
     return was_paused
 
 
@@ -131,7 +132,7 @@ def save_idle(state: Path, *, idle: bool) -> None:
     if idle:
         (state / IDLE_FILE).touch()
     else:
-        (state / IDLE_FILE).unlink(missing_ok=True)
+        remove_file(state / IDLE_FILE, missing_ok=True)
 
 
 def read_idle_cause(state: Path) -> IdleCause:

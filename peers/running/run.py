@@ -47,6 +47,7 @@ from swarm.node.lifecycle.preflight_process import PreflightProcess
 from swarm.node.lifecycle.signals import stop_on_signals
 from swarm.node.lifecycle.spawn import CUT_OFF
 from swarm.node.lifecycle.state_lock import StateLock
+from swarm.platform.files import remove_file
 from swarm.sandbox.start import TEMPORARY
 
 Listener = Callable[[events.Stamped], None]
@@ -324,7 +325,7 @@ def _look_up_model(node: NodeConfig, hidden: Sequence[Path]) -> Model | None:
     with suppress(NetworkError, CharterError, UsageError), ExitStack() as stack:  # The node will report these.
         if not charter_file.exists():
             # Remove the fetched charter again, so that the node itself reports that it trusts it on first use.
-            stack.callback(charter_file.unlink, missing_ok=True)
+            stack.callback(remove_file, charter_file, missing_ok=True)
             stack.enter_context(PreflightProcess(node, hidden)).found()
         return files.read(charter_file).charter.model
     return None

@@ -19,6 +19,7 @@ from platformdirs.unix import Unix
 from peers.running.power.advice import is_wsl
 from swarm.clock import pause_s, process_s
 from swarm.errors import StateError
+from swarm.platform.files import user_id
 from swarm.text.escaping import shell_word
 
 RESTART_S = 10
@@ -109,8 +110,8 @@ WantedBy=default.target
     def outlast_logout(self) -> str:
         """Try to keep the service running after a logout. Return what the user should know, or still has to do."""
         text = "It keeps running when you log out, and starts when the machine boots."
-        if _try_command("loginctl", "--no-ask-password", "enable-linger", str(os.getuid())):
-            text = f"It runs only while you are logged in, until you type `sudo loginctl enable-linger {os.getuid()}`."
+        if _try_command("loginctl", "--no-ask-password", "enable-linger", str(user_id())):
+            text = f"It runs only while you are logged in, until you type `sudo loginctl enable-linger {user_id()}`."
         if self._is_wsl:
             text += "\n" + _WSL_ADVICE.format(name=os.environ.get("WSL_DISTRO_NAME", "Ubuntu"))
         return text
@@ -124,7 +125,7 @@ class Launchd:
 
     def __init__(self) -> None:
         self.file = Path.home() / f"Library/LaunchAgents/{self.label}.plist"
-        self._domain = f"gui/{os.getuid()}"
+        self._domain = f"gui/{user_id()}"
 
     def check(self) -> None:
         failure = _try_command("launchctl", "print", self._domain)

@@ -10,7 +10,6 @@ becomes the node. The *scratch* folder is where the sandboxed trainer writes its
 
 import math
 import os
-import shutil
 import signal
 import subprocess
 from collections.abc import Callable
@@ -35,6 +34,7 @@ from swarm.node.lifecycle.config import TRAINER_STOP_LIMIT_S, NodeConfig
 from swarm.node.lifecycle.preflight_process import PreflightProcess
 from swarm.node.lifecycle.spawn import CUT_OFF, SECOND_INTERRUPT_AFTER_S, NodeProcess, describe_exit, read_cause
 from swarm.node.sinks.keys import KEY_VARIABLES
+from swarm.platform.files import remove_tree, rename_path
 from swarm.runtime.output_log import trim
 from swarm.sandbox.levels import LEVELS
 from swarm.sandbox.places import program_paths
@@ -405,14 +405,14 @@ def take_export(scratch: Path, state: Path, *, is_script: bool) -> Path | None:
         return None
     if is_script and local_folder(state).exists():
         with disk_errors(state / LOCAL_MODEL):
-            shutil.rmtree(state / LOCAL_MODEL, ignore_errors=True)
-            written.rename(state / LOCAL_MODEL)
+            remove_tree(state / LOCAL_MODEL, ignore_errors=True)
+            rename_path(written, state / LOCAL_MODEL)
         return None
 
     with disk_errors(folder):
         if (folder / STATEMENT_NAME).exists():
             set_aside(folder)
         else:
-            shutil.rmtree(folder, ignore_errors=True)
-        written.rename(folder)
+            remove_tree(folder, ignore_errors=True)
+        rename_path(written, folder)
     return folder

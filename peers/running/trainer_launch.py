@@ -3,7 +3,6 @@
 The trainer is the built-in one, a user's own script, or the gateway to a cluster's job. `configs.py` fills this in.
 """
 
-import shutil
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -20,6 +19,7 @@ from swarm.corpora.frozen import FOLDER_NAME as FROZEN
 from swarm.corpora.model_files import FOLDER_NAME as MODEL_FILES
 from swarm.errors import StateError
 from swarm.node.lifecycle.paths import CORPORA_NAME
+from swarm.platform.files import remove_tree
 from swarm.sandbox.levels import NONE
 from swarm.sandbox.start import Scratch
 from swarm.storage.disk import disk_errors
@@ -93,7 +93,7 @@ class TrainerLaunch:
         if self.cluster is not None:
             with disk_errors(self.cluster):
                 self.cluster.mkdir(mode=0o770, exist_ok=True)
-        shutil.rmtree(scratch.path / EXPORT, ignore_errors=True)
+        remove_tree(scratch.path / EXPORT, ignore_errors=True)
         return scratch
 
     def prepare_command(self, state: Path, scratch: Scratch, fds: dict[str, int]) -> list[str]:

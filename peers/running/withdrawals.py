@@ -11,7 +11,6 @@ again without the data. They talk through two files:
 
 import fcntl
 import os
-import shutil
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -21,6 +20,7 @@ import msgspec
 from peers.data.shards.own import erase
 from peers.training.state.files import remove_saved_state
 from swarm.errors import StateError, disk_errors
+from swarm.platform.files import open_descriptor, remove_tree
 from swarm.sandbox.start import SCRATCH_NAME, TEMPORARY
 from swarm.sovereignty.withdrawn import WithdrawnData, WithdrawnList, count_withdrawals, read_withdrawn
 from swarm.storage.disk import read_file, remove_half_written, replace_file
@@ -71,7 +71,7 @@ def carry_out(state: Path) -> None:
         remove_half_written(state / SCRATCH_NAME)  # the trainer may have been killed while it saved its state
     if not all(data.is_acknowledgement for data in pending):
         erase_local_parameters(state)  # they would pass what they have learnt on to the shared gradients
-    shutil.rmtree(state / TEMPORARY, ignore_errors=True)
+    remove_tree(state / TEMPORARY, ignore_errors=True)
 
     done = _Done(tuple((data.id, data.at) for data in withdrawn), tuple(map(str, erased)))
     replace_file(state / _DONE_FILE, [serialization.to_json(done)])
@@ -130,7 +130,7 @@ class WithdrawalWatch:
         """Tell commands that they can rely on this supervisor. Without file locks, they ask the user to stop it."""
         path = self._state / _LOCK_FILE
         with disk_errors(path):
-            descriptor = os.open(path, os.O_WRONLY | os.O_CREAT, 0o666)
+            descriptor = open_descriptor(path, os.O_WRONLY | os.O_CREAT, 0o666)
         try:
             with suppress(OSError):
                 fcntl.flock(descriptor, fcntl.LOCK_EX)

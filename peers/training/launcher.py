@@ -29,6 +29,7 @@ from swarm.errors import DeviceError
 from swarm.net.lifeline import ignore_stop_signals
 from swarm.node.lifecycle.driver_errors import reset_remedy
 from swarm.node.lifecycle.spawn import describe_exit, make_shared_fd, read_cause, write_cause
+from swarm.platform.files import read_at, resize_file
 from swarm.sandbox.start import CONTROL_VARIABLE, SHARED_VARIABLE
 
 NODE_GONE = 3
@@ -94,7 +95,7 @@ def run_ranks(launch: Launch, command: Sequence[str]) -> int:
     """
     # The board has one byte for each rank, in which the rank shows whether it is waiting.
     board_fd = make_shared_fd()
-    os.ftruncate(board_fd, launch.ranks)
+    resize_file(board_fd, launch.ranks)
     port = _free_port()
     ranks = [_start_rank(launch, number, command, port, board_fd) for number in range(launch.ranks)]
 
@@ -127,7 +128,7 @@ def _watch_ranks(ranks: Sequence[_Rank], ended: "queue.Queue[_Rank]", board_fd: 
                 rank.worked_at_s = now_s
         polled_at_s = now_s
 
-        hanging = _find_hanging(ranks, os.pread(board_fd, len(ranks), 0))
+        hanging = _find_hanging(ranks, read_at(board_fd, len(ranks), 0))
         if hanging:
             names = " and ".join(str(rank.number) for rank in hanging)
             raise DeviceError(

@@ -14,6 +14,7 @@ import msgspec
 import rfc8785
 
 from swarm.errors import CharterError, TapestryError, UsageError
+from swarm.platform.files import let_others_read, remove_file, rename_path
 from swarm.text.decoding import NotTextError, decode_document
 
 D = TypeVar("D")
@@ -101,9 +102,9 @@ def write_document(path: Path, data: bytes, error_type: DocumentError) -> None:
         with os.fdopen(descriptor, "wb") as file:
             file.write(data)
             file.flush()
-            os.fchmod(file.fileno(), 0o644)  # mkstemp creates a private file, but these documents are public.
+            let_others_read(file.fileno())  # mkstemp creates a private file, but these documents are public.
             os.fsync(file.fileno())
-        temporary.replace(path)
+        rename_path(temporary, path)
     except OSError as error:
-        temporary.unlink(missing_ok=True)
+        remove_file(temporary, missing_ok=True)
         raise error_type(f"cannot write {path}: {error.strerror}") from None

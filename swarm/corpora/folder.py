@@ -18,10 +18,10 @@ from pathlib import Path
 
 from swarm.corpora.contents import CONTENTS_NAME, PIECE_BYTES, Contents, decode, describe_file, digest_of, pieces_of
 from swarm.errors import DataError, StateError
+from swarm.platform.files import allocated_bytes, open_descriptor, read_at, remove_file, rename_path, resize_file
 from swarm.storage.disk import disk_errors, read_file, replace_file, write_at
 
 _PART = ".part"
-_STAT_BLOCK_BYTES = 512
 
 
 class CorpusFolder:
@@ -108,7 +108,7 @@ class CorpusFolder:
             size_bytes = self.files[number].bytes
             written_bytes = 0
             with suppress(OSError):  # An unfinished file may have holes, so count its blocks rather than its length.
-                written_bytes = _STAT_BLOCK_BYTES * self.part(number).stat().st_blocks
+                written_bytes = allocated_bytes(self.part(number))
             missing_bytes += max(0, size_bytes - written_bytes)
         return missing_bytes
 
@@ -140,7 +140,7 @@ class CorpusFolder:
             for path in (self.path / self.files[number].name, self.part(number)):
                 # Either the file is not there, or the disk is broken and will not take new shards anyway.
                 with suppress(OSError):
-                    path.unlink()
+                    remove_file(path)
 
     def part(self, number: int) -> Path:
         """Return the path of a file while it is unfinished."""
@@ -172,20 +172,20 @@ class CorpusFolder:
         part = self.part(number)
         with disk_errors(part):
             # An empty file has no pieces, so nothing has created it yet.
-            descriptor = os.open(part, os.O_RDWR | os.O_CREAT, 0o644)
+            descriptor = open_descriptor(part, os.O_RDWR | os.O_CREAT, 0o644)
             try:
-                os.ftruncate(descriptor, file.bytes)
+                resize_file(descriptor, file.bytes)
                 os.fsync(descriptor)
             finally:
                 os.close(descriptor)
 
             if describe_file(file.name, pieces_of(part)) != file:
-                part.unlink()
+                remove_file(part)
                 return False
-            part.rename(self.path / file.name)
+            rename_path(part, self.path / file.name)
         return True
 
     def read(self, number: int, index: int) -> bytes:
         """Read one piece of a complete file. Raises OSError."""
         with (self.path / self.files[number].name).open("rb") as file:
-            return os.pread(file.fileno(), PIECE_BYTES, index * PIECE_BYTES)
+            return read_at(file.fileno(), PIECE_BYTES, index * PIECE_BYTES)

@@ -8,7 +8,6 @@ share the uplink with rounds, which have priority (`swarm.sync.upload`).
 """
 
 import asyncio
-import os
 from collections.abc import Callable, Collection
 from itertools import islice
 
@@ -17,6 +16,7 @@ from swarm.corpora.folder import CorpusFolder
 from swarm.errors import ProtocolError
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
+from swarm.platform.files import read_at
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.permit import Denied, Permit
 from swarm.sync.download_slots import BUSY, IDLE_LIMIT_S, DownloadSlots, PieceRequests
@@ -59,7 +59,7 @@ class CorpusServer:
         """Read `count` bytes from a shard's file of tokens, at the offset `start`. Raises OSError."""
         folder = self._folders[corpus]
         with (folder.path / folder.contents.shards[shard][0].name).open("rb") as file:
-            return os.pread(file.fileno(), count, start)
+            return read_at(file.fileno(), count, start)
 
     def has(self, digest: str) -> bool:
         """Return whether the corpus with this digest has been offered."""

@@ -4,13 +4,13 @@ A corpus is tokenized text, split into files called *shards*, and is stored in `
 downloads the shards, and asks this cache to delete old ones first.
 """
 
-import shutil
 from collections.abc import Iterable, Iterator, Set
 from contextlib import suppress
 from pathlib import Path
 
 from swarm.corpora.folder import CorpusFolder
 from swarm.corpora.mailbox import ShardId
+from swarm.platform.files import remove_tree
 from swarm.storage.disk import disk_errors
 
 
@@ -67,7 +67,7 @@ class ShardCache:
             for path in self._root.iterdir():
                 if path.is_dir() and path.name not in current:
                     with suppress(FileNotFoundError):  # The supply of another corpus may be deleting it too.
-                        shutil.rmtree(path)
+                        remove_tree(path)
 
     def _shard_bytes(self, shard: ShardId) -> int:
         digest, number = shard

@@ -15,7 +15,6 @@ corpus is stored in `STATE/hosted/DIGEST`.
 """
 
 import asyncio
-import shutil
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import closing
@@ -35,6 +34,7 @@ from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.net.calls import Caller
 from swarm.net.transport import StreamLostError
+from swarm.platform.files import remove_tree
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.permit import Denied
@@ -141,7 +141,7 @@ class HostedCorpora:
                 # A withdrawn corpus stays if it was uploaded again under the current rules, because a pending amendment
                 # names it again.
                 if self._upload_epoch.get(digest, -1) < rules.epoch:
-                    await asyncio.to_thread(shutil.rmtree, self._folder / digest, ignore_errors=True)
+                    await asyncio.to_thread(remove_tree, self._folder / digest, ignore_errors=True)
             earlier = earlier.previous
 
     async def take(self, stream: AuditedStream, request: wire.GiveCorpus) -> None:

@@ -28,6 +28,7 @@ from swarm.diloco.ranks import ALONE, Ranks
 from swarm.errors import ModelError, NetworkError, UsageError
 from swarm.events import AnyEvent, NodeStopped, Note
 from swarm.node.lifecycle.spawn import NodeProcess
+from swarm.platform.files import open_descriptor
 from swarm.sandbox.start import CONTROL_VARIABLE, FILE_VARIABLE, SCRATCH_NAME, SCRATCH_VARIABLE, SHARED_VARIABLE
 from swarm.storage.disk import read_file
 from swarm.storage.local_folder import PARAMETERS_NAME, local_folder
@@ -97,8 +98,8 @@ class FirstRanksNode:
 
     def __init__(self, pid: int, shared_fd: int, file_fd: int) -> None:
         try:
-            self.shared_fd = os.open(f"/proc/{pid}/fd/{shared_fd}", os.O_RDWR)
-            self.file_fd = os.open(f"/proc/{pid}/fd/{file_fd}", os.O_RDWR) if file_fd >= 0 else -1
+            self.shared_fd = open_descriptor(f"/proc/{pid}/fd/{shared_fd}", os.O_RDWR)
+            self.file_fd = open_descriptor(f"/proc/{pid}/fd/{file_fd}", os.O_RDWR) if file_fd >= 0 else -1
         except OSError as error:
             raise NetworkError(f"the first rank's vectors cannot be opened: {error.strerror}") from None
 

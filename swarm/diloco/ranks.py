@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
 from swarm.errors import UsageError
+from swarm.platform.files import write_all
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterable
@@ -42,12 +43,12 @@ def report_waiting(number: int) -> Generator[None]:
     """Mark a rank on the board as waiting for others, so that its parent process does not take it to be hanging."""
     board_fd = int(os.environ.get(BOARD_VARIABLE, "-1"))
     if board_fd >= 0:
-        os.pwrite(board_fd, bytes([WAITING]), number)
+        write_all(board_fd, memoryview(bytes([WAITING])), number)
     try:
         yield
     finally:
         if board_fd >= 0:
-            os.pwrite(board_fd, bytes([0]), number)
+            write_all(board_fd, memoryview(bytes([0])), number)
 
 
 class Ranks:

@@ -11,6 +11,8 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import BinaryIO
 
+from swarm.platform.files import open_removable
+
 LOG_NAME = "events.jsonl"
 _MAX_READ_BYTES = 8 * 1024 * 1024
 _STARTED = b'"NodeStarted"'
@@ -71,7 +73,7 @@ class Tail:
         files: dict[int, BinaryIO] = {}
         for path in (self._path, older(self._path)):  # In this order, a rotation in between cannot hide a file.
             with suppress(FileNotFoundError):
-                file = stack.enter_context(path.open("rb"))
+                file = stack.enter_context(open_removable(path))
                 files[os.fstat(file.fileno()).st_ino] = file
         return files
 

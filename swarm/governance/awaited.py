@@ -25,6 +25,7 @@ from swarm.errors import StateError
 from swarm.governance import wording
 from swarm.governance.board import Board, OpenProposal
 from swarm.net import wire
+from swarm.platform.files import remove_file
 from swarm.storage.disk import read_file, write_file
 
 AWAITED_NAME = "awaited"
@@ -126,7 +127,7 @@ class AwaitedReporter:
         """Remove the report from the state folder."""
         if self._path is not None:
             with suppress(OSError):
-                self._path.unlink(missing_ok=True)
+                remove_file(self._path, missing_ok=True)
 
 
 def read_awaited(state: Path, now_s: float) -> events.MembersAwaited:

@@ -13,12 +13,11 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from swarm.errors import IdentityError, UsageError
 from swarm.identity.peer_id import PeerId, peer_id_of, pre_authentication, signed_bytes
-from swarm.text.escaping import shell_word
+from swarm.platform.files import is_owner_only, open_descriptor, owner_only_command, remove_file, rename_path
 
 _PREFIX = bytes((0x08, 0x01, 0x12, 0x40))
 _SEED_BYTES = 32
 _FILE_BYTES = len(_PREFIX) + 64
-_OTHERS = stat.S_IRWXG | stat.S_IRWXO
 
 
 class Identity:
@@ -57,6 +56,7 @@ class Identity:
                 raise IdentityError(f"{path} is not a file")
             with path.open("rb") as file:
                 raw = file.read(_FILE_BYTES + 1)
+            is_private = is_owner_only(path)
         except FileNotFoundError:
             raise UsageError(f"identity file {path} does not exist: make one with `tapestry keys new`") from None
         except OSError as error:
@@ -70,8 +70,8 @@ class Identity:
         if key.public_key().public_bytes_raw() != pair[_SEED_BYTES:]:
             raise IdentityError(f"{path} is damaged: its public key does not belong to its private key")
         # Check this last, so that nobody is told to protect a file that is not a key.
-        if status.st_mode & _OTHERS:
-            raise IdentityError(f"others can read the key file {path}: run `chmod 600 {shell_word(path)}`")
+        if not is_private:
+            raise IdentityError(f"others can read the key file {path}: run `{owner_only_command(path)}`")
         return cls(key)
 
     @classmethod
@@ -85,9 +85,9 @@ class Identity:
         if not path.exists():
             temporary = path.with_name(f"{path.name}.new")
             try:
-                temporary.unlink(missing_ok=True)
+                remove_file(temporary, missing_ok=True)
                 cls.generate().save(temporary)
-                temporary.rename(path)
+                rename_path(temporary, path)
             except OSError as error:
                 raise IdentityError(f"cannot write the identity file {path}: {error.strerror}") from None
         return cls.load(path)
@@ -100,7 +100,7 @@ class Identity:
             IdentityError: Something exists at `path` already, or it cannot be written.
         """
         try:
-            descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+            descriptor = open_descriptor(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         except FileNotFoundError:
             raise UsageError(f"folder {path.parent} does not exist") from None
         except FileExistsError:
@@ -114,7 +114,7 @@ class Identity:
                 file.flush()
                 os.fsync(file.fileno())
         except OSError as error:
-            path.unlink(missing_ok=True)  # Half a key is useless, and would block the next attempt.
+            remove_file(path, missing_ok=True)  # Half a key is useless, and would block the next attempt.
             raise IdentityError(f"cannot write the identity file {path}: {error.strerror}") from None
 
     def sign(self, domain: str, message: bytes) -> bytes:

@@ -22,6 +22,7 @@ from swarm.net.lifeline import tie_to_parent
 from swarm.net.private_folder import PrivateFolder
 from swarm.net.tasks import cancel_all
 from swarm.net.wire import MAX_PEERS
+from swarm.platform.files import read_at
 from swarm.runtime.output_log import trim
 
 START_LIMIT_S = 60.0
@@ -156,7 +157,7 @@ class Daemon:
         descriptor = self._log.fileno()
         offset = max(0, os.fstat(descriptor).st_size - _LOG_BYTES_READ)
         # The daemon writes through the same open file, so reading must not move the file's position.
-        return os.pread(descriptor, _LOG_BYTES_READ, offset).decode(errors="replace")
+        return read_at(descriptor, _LOG_BYTES_READ, offset).decode(errors="replace")
 
     async def watch(self) -> NoReturn:
         """Keep the log short, and raise NetworkError as soon as the daemon ends, which other code would notice late."""

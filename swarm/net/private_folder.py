@@ -9,13 +9,13 @@ A socket's path must be short, so the folder goes into /tmp if the system's temp
 
 import fcntl
 import os
-import shutil
 import sys
 import tempfile
 from contextlib import suppress
 from pathlib import Path
 
 from swarm.errors import disk_errors
+from swarm.platform.files import open_descriptor, remove_tree, rename_path
 
 _PREFIX = "tapestry-"
 _LOCK = "owner.lock"
@@ -38,13 +38,13 @@ class PrivateFolder:
         with disk_errors(parent, "make a folder in"):
             self.path = Path(tempfile.mkdtemp(prefix=_PREFIX, dir=parent))
             new_lock = self.path / f"{_LOCK}.new"
-            self._lock = os.open(new_lock, os.O_WRONLY | os.O_CREAT, 0o600)
+            self._lock = open_descriptor(new_lock, os.O_WRONLY | os.O_CREAT, 0o600)
             fcntl.flock(self._lock, fcntl.LOCK_EX)
-            new_lock.rename(self.path / _LOCK)
+            rename_path(new_lock, self.path / _LOCK)
 
     def remove(self) -> None:
         """Delete the folder with its contents, and release its lock."""
-        shutil.rmtree(self.path, ignore_errors=True)
+        remove_tree(self.path, ignore_errors=True)
         os.close(self._lock)
 
 
@@ -52,9 +52,9 @@ def _remove_abandoned(parent: Path) -> None:
     for lock in parent.glob(f"{_PREFIX}*/{_LOCK}"):
         # An error means that the folder is in use, belongs to another user, or is being removed by someone else.
         with suppress(OSError):
-            with os.fdopen(os.open(lock, os.O_WRONLY), "wb") as file:
+            with os.fdopen(open_descriptor(lock, os.O_WRONLY), "wb") as file:
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            shutil.rmtree(lock.parent, ignore_errors=True)
+            remove_tree(lock.parent, ignore_errors=True)
 
 
 def socket_directory(below: str = "") -> Path:

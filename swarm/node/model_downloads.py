@@ -24,6 +24,7 @@ from swarm.corpora.supply import PATIENCE_S
 from swarm.identity.peer_id import PeerId
 from swarm.node.engine import Engine
 from swarm.node.lifecycle.config import NodeConfig
+from swarm.platform.files import remove_file
 from swarm.sandbox.start import SCRATCH_NAME
 from swarm.storage.disk import disk_errors
 
@@ -187,4 +188,4 @@ async def _wait_for_turn(state: Path) -> None:
 def _end_turn(state: Path) -> None:
     """Let the supervisor search for the frozen weights again."""
     with disk_errors(state):
-        (state / frozen.SEARCHED_NAME).unlink(missing_ok=True)
+        remove_file(state / frozen.SEARCHED_NAME, missing_ok=True)

@@ -3,6 +3,8 @@
 import os
 from contextlib import suppress
 
+from swarm.platform.files import read_at, resize_file
+
 
 def trim(descriptor: int, max_bytes: int) -> None:
     """If the file exceeds the limit, keep only its end, up to half the limit. Lines written meanwhile may be lost.
@@ -16,7 +18,7 @@ def trim(descriptor: int, max_bytes: int) -> None:
         if size_bytes <= max_bytes:
             return
         kept_bytes = max_bytes // 2
-        tail = os.pread(descriptor, kept_bytes, size_bytes - kept_bytes)
+        tail = read_at(descriptor, kept_bytes, size_bytes - kept_bytes)
         first_whole_line = tail.find(b"\n") + 1
-        os.ftruncate(descriptor, 0)
+        resize_file(descriptor, 0)
         os.write(descriptor, tail[first_whole_line:])

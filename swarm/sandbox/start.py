@@ -1,13 +1,13 @@
 """Starts a trainer in a sandbox. This is the parent's side, which describes the sandbox and runs `launcher.py`."""
 
 import os
-import shutil
 import subprocess
 import sys
 from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import IO
 
+from swarm.platform.files import remove_tree
 from swarm.runtime.hub_code import NO_HUB_KERNELS
 from swarm.sandbox import places
 from swarm.sandbox.levels import CONFINED, NONE
@@ -48,7 +48,7 @@ class Scratch:
         self.root = state / "trainer.root"
         """An empty folder, on which the trainer's own file system is mounted."""
         self.temporary = state / TEMPORARY
-        shutil.rmtree(self.temporary, ignore_errors=True)
+        remove_tree(self.temporary, ignore_errors=True)
         for folder in (self.path, self.root, self.temporary):
             folder.mkdir(mode=0o700, parents=True, exist_ok=True)
 

@@ -20,6 +20,7 @@ import blake3
 import msgspec
 
 from swarm.errors import StateError, disk_errors
+from swarm.platform.files import open_descriptor
 from swarm.sovereignty.artefacts import Artefact, DataUsed, make_artefact, visible_fields
 from swarm.sovereignty.entry import SALT_BYTES, Tier
 from swarm.sovereignty.lattice import restrictions_of
@@ -104,7 +105,7 @@ def _make_artefacts(
 def append_private_line(path: Path, line: bytes) -> None:
     """Append a line durably to a file that only its owner can read, because it holds private details of the data."""
     try:
-        descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_APPEND, _OWNER_ONLY)
+        descriptor = open_descriptor(path, os.O_RDWR | os.O_CREAT | os.O_APPEND, _OWNER_ONLY)
         with os.fdopen(descriptor, "ab+") as file:
             separator = b"\n" if ends_inside_a_line(file) else b""
             file.write(separator + line + b"\n")

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import BinaryIO, TypeVar
 
 from swarm.errors import ProtocolError, disk_errors
+from swarm.platform.files import rename_path
 from swarm.sovereignty.signed import Signed, decode_line, encode_line
 
 T = TypeVar("T")
@@ -37,7 +38,7 @@ def replace(path: Path, statements: Iterable[Signed]) -> None:
     temporary = path.with_name(path.name + ".new")
     with disk_errors(path):
         temporary.write_bytes(b"".join(map(encode_line, statements)))
-        temporary.rename(path)
+        rename_path(temporary, path)
 
 
 def read(path: Path, offset: int = 0) -> Iterator[Signed]:

@@ -17,6 +17,15 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from swarm.errors import StateError, disk_errors
+from swarm.platform.files import (
+    open_descriptor,
+    open_removable,
+    remove_file,
+    rename_path,
+    start_writeback,
+    sync_path,
+    write_all,
+)
 
 if TYPE_CHECKING:  # that module imports numpy, which a command that only writes files does not need
     from swarm.vector.grid import Buffer
@@ -39,7 +48,7 @@ def read_file(path: Path) -> bytes | None:
 
 def map_file(path: Path) -> memoryview | None:
     """Like `read_file`, but map the file instead of copying it. Use this only for files that never change in place."""
-    with disk_errors(path, "read"), suppress(FileNotFoundError), path.open("rb") as file:
+    with disk_errors(path, "read"), suppress(FileNotFoundError), open_removable(path) as file:
         if not os.fstat(file.fileno()).st_size:
             return memoryview(b"")  # an empty file cannot be mapped
         return memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))
@@ -75,14 +84,14 @@ def replace_file(path: Path, parts: "Iterable[Buffer]", *, mode: int = 0o644) ->
         temporary = path.with_name(f"{path.name}.{next(_WRITES)}.new")
         try:
             _write_and_sync(temporary, parts, mode)
-            temporary.rename(path)
+            rename_path(temporary, path)
         finally:
-            temporary.unlink(missing_ok=True)  # does nothing after the rename
+            remove_file(temporary, missing_ok=True)  # does nothing after the rename
         sync_path(path.parent)
 
 
 def _write_and_sync(path: Path, parts: "Iterable[Buffer]", mode: int) -> None:
-    with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, mode), "wb") as file:
+    with os.fdopen(open_descriptor(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, mode), "wb") as file:
         unsynced_bytes = 0
         for part in parts:
             if _is_long_run_of_zeros(part):  # such as the outer optimizer's initial state, which becomes a hole
@@ -110,7 +119,7 @@ def move_file(source: Path, path: Path) -> None:
     with disk_errors(path, "write"):
         sync_path(source)
         source.chmod(0o644)
-        source.rename(path)
+        rename_path(source, path)
         sync_path(path.parent)
 
 
@@ -128,15 +137,14 @@ def replace_files(files: Mapping[Path, bytes]) -> None:
                 with temporaries[path].open("wb") as file:
                     file.write(data)
                     file.flush()
-                    if hasattr(os, "posix_fadvise"):  # this starts the write to the disk, without waiting for it
-                        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+                    start_writeback(file.fileno())
             for path in files:
                 sync_path(temporaries[path])
             for path in files:
-                temporaries.pop(path).rename(path)
+                rename_path(temporaries.pop(path), path)
         finally:
             for leftover in temporaries.values():
-                leftover.unlink(missing_ok=True)
+                remove_file(leftover, missing_ok=True)
         sync_path(path.parent)
     except OSError as error:
         raise StateError(f"cannot write {path}: {error.strerror}") from None
@@ -149,13 +157,9 @@ def half_written(path: Path) -> Path:
 
 def write_at(path: Path, data: "Buffer", offset: int, *, mode: int = 0o644) -> None:
     """Write a piece of a growing file without syncing, so that it survives SIGKILL at least. May raise OSError."""
-    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT, mode)
+    descriptor = open_descriptor(path, os.O_WRONLY | os.O_CREAT, mode)
     try:
-        remaining = memoryview(data)
-        while remaining:
-            written_bytes = os.pwrite(descriptor, remaining, offset)
-            remaining = remaining[written_bytes:]
-            offset += written_bytes
+        write_all(descriptor, memoryview(data), offset)
     finally:
         os.close(descriptor)
 
@@ -177,13 +181,4 @@ def remove_half_written(folder: Path) -> None:
     """Remove the temporary files that a crash has left in a folder. May raise OSError."""
     for path in folder.glob("*.new"):
         if not path.is_dir():  # such a folder is an interrupted export of the final model, which the next one empties
-            path.unlink()
-
-
-def sync_path(path: Path) -> None:
-    """Sync one file, or the entries of one folder. May raise OSError."""
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
+            remove_file(path)

@@ -13,7 +13,8 @@ import threading
 from collections.abc import Mapping
 from pathlib import Path
 
-from swarm.storage.disk import disk_errors, read_file, remove_half_written, replace_file, sync_path
+from swarm.platform.files import remove_file, sync_path
+from swarm.storage.disk import disk_errors, read_file, remove_half_written, replace_file
 
 EVIDENCE_FOLDER = "evidence"
 MAX_EVIDENCE_FILES = 64
@@ -74,7 +75,7 @@ class EvidenceFolder:
             older_names = [other for other in self.names() if other != name and other not in markers]
             sizes_bytes = {other: (self.path / other).stat().st_size for other in (*older_names, name)}
             for evicted in evidence_to_evict(sizes_bytes):
-                (self.path / evicted).unlink(missing_ok=True)
+                remove_file(self.path / evicted, missing_ok=True)
 
     def save_with_marker(self, name: str, data: bytes, marker: bytes) -> None:
         check_evidence_name(name)

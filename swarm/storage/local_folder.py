@@ -7,10 +7,10 @@ The first is in the trainer's scratch folder, because a sandboxed script can wri
 exported or put into an exit bundle.
 """
 
-import shutil
 from pathlib import Path
 
 from swarm.errors import disk_errors
+from swarm.platform.files import remove_file, remove_tree
 from swarm.sandbox.start import SCRATCH_NAME
 
 LOCAL_MODEL = "local-model"
@@ -27,6 +27,8 @@ def erase_local_parameters(state: Path) -> None:
     folder = local_folder(state)
     with disk_errors(folder, "erase"):
         if folder.is_dir() and not folder.is_symlink():
-            shutil.rmtree(folder)
+            remove_tree(folder)
         else:
-            folder.unlink(missing_ok=True)  # a sandboxed script may have put a link here, which must not be followed
+            remove_file(
+                folder, missing_ok=True
+            )  # a sandboxed script may have put a link here, which must not be followed

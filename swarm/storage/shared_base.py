@@ -7,6 +7,8 @@ them, because records and checkpoints prove a base, and the export can be writte
 from itertools import count
 from pathlib import Path
 
+from swarm.platform.files import rename_path
+
 EXPORT = "shared-base"
 
 
@@ -17,7 +19,7 @@ def set_aside(folder: Path) -> None:
     for number in count(1):
         new_path = folder.with_name(f"{folder.name}.before-{number}")
         if not new_path.exists():
-            folder.rename(new_path)
+            rename_path(folder, new_path)
             return
 
 

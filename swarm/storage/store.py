@@ -34,6 +34,7 @@ from swarm.chain.position import last_round
 from swarm.chain.run import KEPT_ROUNDS
 from swarm.charter.epochs import MAX_DOCUMENT_BYTES
 from swarm.errors import StateError
+from swarm.platform.files import open_removable, remove_file, rename_path
 from swarm.storage.chunk_stores import ChunkStores
 from swarm.storage.disk import (
     disk_errors,
@@ -271,7 +272,7 @@ class DiskStore:
         # There are too many records to list, and only the batch after the last one can be half written.
         last = last_round(lambda number: self._record_path(number).exists())
         for number in range(last + 1, last + 1 + RECORDS_AT_ONCE):
-            half_written(self._record_path(number)).unlink(missing_ok=True)
+            remove_file(half_written(self._record_path(number)), missing_ok=True)
 
     def load_acceptor(self) -> bytes | None:
         return read_file(self.folder / "acceptor")
@@ -301,7 +302,7 @@ class DiskStore:
         with disk_errors(folder):
             for path in folder.iterdir():
                 if path.is_file() and path.stat().st_size == len(data) and path.read_bytes() == data:
-                    path.unlink()
+                    remove_file(path)
 
     def load_record(self, round_number: int) -> bytes | None:
         return read_file(self._record_path(round_number))
@@ -334,7 +335,7 @@ class DiskStore:
             for path in (self.folder / "results").iterdir():
                 is_too_old = path.name < oldest_name and path.name.partition("-")[0] not in pinned_names
                 if is_too_old or path.name > abandoned_name:
-                    path.unlink(missing_ok=True)
+                    remove_file(path, missing_ok=True)
 
     def load_result(self, round_number: int, digest: bytes, offset: int, length: int) -> bytes | None:
         try:
@@ -368,7 +369,7 @@ class DiskStore:
             for old_round in self.snapshots()[self.kept_snapshots :]:
                 is_kept_initial_state = old_round == 0 and (self._archive or self.keeps_initial_state)
                 if old_round != saved_round and not is_kept_initial_state and not is_pinned(self, old_round):
-                    self._snapshot_path(old_round).unlink(missing_ok=True)
+                    remove_file(self._snapshot_path(old_round), missing_ok=True)
 
     def snapshots(self) -> Sequence[int]:
         return snapshot_rounds(self.folder)
@@ -386,7 +387,7 @@ class DiskStore:
     async def remove_snapshot(self, round_number: int) -> None:
         path = self._snapshot_path(round_number)
         with disk_errors(path):
-            await asyncio.to_thread(path.unlink, missing_ok=True)
+            await asyncio.to_thread(remove_file, path, missing_ok=True)
 
     def remove_aside(self) -> None:
         _remove_old_aside(self.folder / "snapshots", 0)
@@ -401,7 +402,7 @@ class DiskStore:
             for path in folder.iterdir():
                 round_name = path.name.partition("-")[0]
                 if round_name.isdecimal() and int(round_name) > round_number:
-                    path.unlink(missing_ok=True)
+                    remove_file(path, missing_ok=True)
 
     def written_at(self, round_number: int) -> Sequence[float]:
         times: list[float] = []
@@ -416,14 +417,14 @@ class DiskStore:
 
     def load_residual(self, offset: int, length: int) -> bytes | None:
         path = self.folder / "residual"
-        with disk_errors(path), suppress(FileNotFoundError), path.open("rb") as file:
+        with disk_errors(path), suppress(FileNotFoundError), open_removable(path) as file:
             file.seek(offset)
             return file.read(length)
         return None
 
     def drop_residual(self) -> None:
         with disk_errors(self.folder / "residual"):
-            (self.folder / "residual").unlink(missing_ok=True)
+            remove_file(self.folder / "residual", missing_ok=True)
 
     async def save_spent(self, round_number: int) -> None:
         await write_file(self.folder / "spent", [str(round_number).encode()])
@@ -525,7 +526,7 @@ def _vector_name(number: int) -> str:
 def _set_aside(path: Path) -> None:
     with disk_errors(path):
         if path.exists():
-            path.rename(path.with_name(f"{path.name}{_ASIDE_SUFFIX}"))
+            rename_path(path, path.with_name(f"{path.name}{_ASIDE_SUFFIX}"))
 
 
 def _remove_old_aside(folder: Path, kept_count: int) -> None:
@@ -534,4 +535,4 @@ def _remove_old_aside(folder: Path, kept_count: int) -> None:
         paths = [path for path in folder.glob(f"*{_ASIDE_SUFFIX}") if path.stem.isdecimal()]
         paths.sort(key=lambda path: (path.stat().st_mtime, path.name), reverse=True)
         for path in paths[kept_count:]:
-            path.unlink(missing_ok=True)
+            remove_file(path, missing_ok=True)

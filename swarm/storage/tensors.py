@@ -10,13 +10,14 @@ import os
 import struct
 import weakref
 from collections.abc import Iterator, Mapping
-from io import FileIO
 from pathlib import Path
+from typing import BinaryIO
 
 import msgspec
 import numpy as np
 
 from swarm.errors import StateError
+from swarm.platform.files import open_removable, read_into_at
 from swarm.storage.disk import disk_errors
 from swarm.vector.digest import chunk_bytes
 from swarm.vector.grid import BFLOAT16, FLOAT32, Buffer, DType, Readable, Vector, dtype_of
@@ -94,7 +95,7 @@ class FileVector:
         offset = self._offset + values_n.itemsize * start
         with disk_errors(self._path):
             while unfilled:
-                read_bytes = os.preadv(self._fd, [unfilled], offset)
+                read_bytes = read_into_at(self._fd, unfilled, offset)
                 if not read_bytes:
                     raise StateError(f"{self._path} ends too early")
                 unfilled = unfilled[read_bytes:]
@@ -112,7 +113,7 @@ def open_vectors(path: Path, only: str | None = None) -> dict[str, FileVector]:
         ValueError: The file has another format, or is incomplete.
     """
     allowed_dtypes = (FLOAT32, BFLOAT16) if only is None else (FLOAT32,)
-    with path.open("rb", buffering=0) as file:
+    with open_removable(path, buffering=0) as file:
         entries, data_start = _read_header(file, path)
         vectors: dict[str, FileVector] = {}
         for name, raw_entry in entries.items():
@@ -122,7 +123,7 @@ def open_vectors(path: Path, only: str | None = None) -> dict[str, FileVector]:
         return vectors
 
 
-def _read_header(file: FileIO, path: Path) -> tuple[dict[str, msgspec.Raw], int]:
+def _read_header(file: BinaryIO, path: Path) -> tuple[dict[str, msgspec.Raw], int]:
     """Return a file's undecoded entries and the offset of its data, after checking that the file is complete."""
     prefix = file.read(_HEADER_LENGTH.size)
     header_bytes = _HEADER_LENGTH.unpack(prefix)[0] if len(prefix) == _HEADER_LENGTH.size else 0

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import numpy as np
 
+from swarm.platform.files import remove_file, rename_path
 from swarm.storage.disk import write_at
 from swarm.storage.store import snapshot_header
 from swarm.vector.digest import Buffer, chunk_bytes
@@ -97,9 +98,9 @@ class DownloadFile:
         write_at(self.path(target), data, offset, mode=_OWNER_ONLY)
 
     def rename(self, before: Target, after: Target) -> None:
-        self.path(before).rename(self.path(after))
+        rename_path(self.path(before), self.path(after))
 
     def remove_all_but(self, kept: Target | None) -> None:
         for target in self.targets():
             if target != kept:
-                self.path(target).unlink(missing_ok=True)
+                remove_file(self.path(target), missing_ok=True)

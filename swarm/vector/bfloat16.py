@@ -11,7 +11,8 @@ from pathlib import Path
 import numpy as np
 import numpy.typing as npt
 
-from swarm.vector.chunk_store import slot_errors, write_all
+from swarm.platform.files import read_into_at, write_all
+from swarm.vector.chunk_store import slot_errors
 from swarm.vector.grid import Vector
 
 Bfloat16Bits = npt.NDArray[np.uint16]
@@ -66,7 +67,7 @@ class Bfloat16FileVector:
         offset = _ELEMENT_BYTES * start
         with slot_errors(self._folder):
             while unfilled:
-                read_bytes = os.preadv(self._fd, [unfilled], offset)
+                read_bytes = read_into_at(self._fd, unfilled, offset)
                 if not read_bytes:
                     break
                 unfilled = unfilled[read_bytes:]

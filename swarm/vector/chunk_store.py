@@ -21,7 +21,6 @@ and need not, because a restart loads a checkpoint and replays the rounds after 
 import heapq
 import mmap
 import os
-import tempfile
 import threading
 import weakref
 from abc import ABC, abstractmethod
@@ -37,6 +36,7 @@ import numpy as np
 import numpy.typing as npt
 
 from swarm.errors import StateError
+from swarm.platform.files import nameless_file, resize_file, write_all
 from swarm.vector.grid import Buffer
 
 Bytes = npt.NDArray[np.uint8]
@@ -163,7 +163,7 @@ class Slots:
         if self._fd < 0:
             return _map_private_pages(size_bytes)
         if os.fstat(self._fd).st_size < start + size_bytes:
-            os.ftruncate(self._fd, start + size_bytes)
+            resize_file(self._fd, start + size_bytes)
         return mmap.mmap(self._fd, size_bytes, offset=start)
 
 
@@ -174,21 +174,6 @@ def slot_errors(folder: Path | None) -> Generator[None]:
         yield
     except OSError as error:
         raise StateError(f"cannot write the model's chunks to {folder or 'memory'}: {error.strerror}") from error
-
-
-def nameless_file(folder: Path | None) -> int:
-    """Create an empty private file without a name, which no crash can leave behind, and return its descriptor."""
-    with tempfile.TemporaryFile(dir=folder) as file:
-        return os.dup(file.fileno())
-
-
-def write_all(fd: int, data: memoryview, offset: int) -> None:
-    """Write all of `data` to a file at an offset, continuing after partial writes."""
-    remaining = data.cast("B")
-    while remaining:
-        written_bytes = os.pwrite(fd, remaining, offset)
-        remaining = remaining[written_bytes:]
-        offset += written_bytes
 
 
 def _map_private_pages(size_bytes: int) -> mmap.mmap:

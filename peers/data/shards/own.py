@@ -9,7 +9,6 @@ folder above, so an interruption loses nothing.
 """
 
 import os
-import shutil
 from collections.abc import Callable, Container
 from contextlib import suppress
 from pathlib import Path
@@ -35,6 +34,7 @@ from peers.data.shards.writing import sort_by_dataset, write_manifest_and_policy
 from peers.machine.scratch import hidden_beside
 from peers.terminal.figures import format_size
 from swarm.errors import DataError, StateError, UsageError
+from swarm.platform.files import is_own_folder, remove_file, remove_tree, rename_path, user_id
 from swarm.storage.disk import sync_folder
 
 _SUFFIX = ".packed"
@@ -61,7 +61,7 @@ def create_copy_folder(state: Path, data: Path) -> Path:
         except OSError:
             continue
         # Anybody can create this name in /var/tmp first, so make sure that the folder is really ours.
-        if _is_own_folder(location) and os.access(location, os.W_OK):
+        if is_own_folder(location) and os.access(location, os.W_OK):
             location.chmod(0o700)
             return location
     raise StateError(f"no folder for the packed copy of the text can be made: {locations[0]} has to be writable")
@@ -71,7 +71,7 @@ def copy_locations(state: Path) -> tuple[Path, Path]:
     """Return the two folders in which a peer with this state folder may have its copy."""
     state = state.absolute()
     state_id = blake3.blake3(os.fsencode(state)).hexdigest(8)
-    return state.with_name(state.name + _SUFFIX), Path(f"/var/tmp/tapestry-{os.getuid()}-{state_id}{_SUFFIX}")
+    return state.with_name(state.name + _SUFFIX), Path(f"/var/tmp/tapestry-{user_id()}-{state_id}{_SUFFIX}")
 
 
 def packed_text(
@@ -124,7 +124,7 @@ def packed_text(
             packing = Packing(files, encoding, tokenizer=tokenizer_folder, held_out=data.never_trained)
             end = write_shards(scratch, packing, PackPosition(), progress)
             if not end.shards:
-                (location / PINS_NAME).unlink(missing_ok=True)  # their text is gone with all the rest
+                remove_file(location / PINS_NAME, missing_ok=True)  # their text is gone with all the rest
             corpus = write_manifest_and_policy(scratch, packing, end, data.rules, name=name, tokenizer=tokenizer)
             pins = blank
             if length:
@@ -132,9 +132,9 @@ def packed_text(
                 write_pins(scratch, pins)
             for path in scratch.iterdir():
                 path.chmod(0o600)
-            scratch.rename(folder)
+            rename_path(scratch, folder)
         sync_folder(location)
-        (location / PINS_NAME).unlink(missing_ok=True)
+        remove_file(location / PINS_NAME, missing_ok=True)
     except OSError as error:
         size = format_size(sum(Path(file.name).stat().st_size for file in data.trained))
         raise DataError(
@@ -217,7 +217,7 @@ def _may_have_waiting_sample(location: Path, dataset: str) -> bool:
     folders = [location]
     if _read_corpus(location / _FOLDER_NAME) is None:
         folders.append(location / _FOLDER_NAME)
-    if not _is_own_folder(location):
+    if not is_own_folder(location):
         return False
     try:
         return any(sample.dataset == dataset for folder in folders for sample in read_pins(folder).samples)
@@ -229,29 +229,29 @@ def _erase_copy(location: Path, dataset: str) -> None:
     """Delete everything in a location but the samples of other data sets. Raises OSError."""
     # If those cannot be saved, as on a full disk, erasing matters more.
     with suppress(OSError, StateError):
-        pins = _erase_all_but_pins(location) if _is_own_folder(location) else NO_PINS
+        pins = _erase_all_but_pins(location) if is_own_folder(location) else NO_PINS
         others = tuple(sample for sample in pins.samples if sample.dataset != dataset)
         if others:
             write_pins(location, msgspec.structs.replace(pins, samples=others, skipped={}))
             return
-    shutil.rmtree(location)
+    remove_tree(location)
 
 
 def _erase_all_but_pins(location: Path) -> Pins:
     """Move the pins out of a copy, delete everything else, and return them. Raises OSError or StateError."""
     folder = location / _FOLDER_NAME
-    if _is_own_folder(folder):
+    if is_own_folder(folder):
         # The manifest goes first, so that nobody takes the shards without their pins for a finished copy.
-        (folder / MANIFEST_NAME).unlink(missing_ok=True)
+        remove_file(folder / MANIFEST_NAME, missing_ok=True)
         with suppress(FileNotFoundError):
-            (folder / PINS_NAME).replace(location / PINS_NAME)
+            rename_path(folder / PINS_NAME, location / PINS_NAME)
         sync_folder(location)
 
     for path in location.iterdir():
         if path.is_dir() and not path.is_symlink():
-            shutil.rmtree(path)
+            remove_tree(path)
         elif path.name != PINS_NAME or path.is_symlink():
-            path.unlink()
+            remove_file(path)
     return _read_usable_pins(location)
 
 
@@ -271,10 +271,6 @@ def _read_usable_pins(folder: Path) -> Pins:
         return read_pins(folder)
     except DataError:
         return NO_PINS
-
-
-def _is_own_folder(path: Path) -> bool:
-    return path.is_dir() and not path.is_symlink() and path.stat().st_uid == os.getuid()
 
 
 def _encoding_id(encoding: Encoding, tokenizer: str) -> str:

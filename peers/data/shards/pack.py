@@ -31,6 +31,7 @@ from peers.data.shards.writing import no_text_error, sort_by_dataset, write_mani
 from peers.data.tokenizer import tokenizer_digest_of
 from peers.terminal.figures import format_count, format_size
 from swarm.errors import DataError, StateError, UsageError
+from swarm.platform.files import rename_path
 from swarm.sovereignty.files.formats import FileKind, Format, format_of
 from swarm.sovereignty.policy import Policy
 from swarm.storage.disk import sync_folder
@@ -106,7 +107,7 @@ def pack(
         try:
             with _explain_write_errors(out):
                 result = _pack(files, rules, journal, options, reporter)
-                journal.corpus.rename(out)
+                rename_path(journal.corpus, out)
         except BaseException:
             if journal.has_work:
                 reporter.notify(f"the same command resumes from here; the work so far is in {journal.corpus.parent}")

@@ -10,7 +10,6 @@ not mistaken for a current one.
 """
 
 import hashlib
-import shutil
 import tempfile
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -19,6 +18,7 @@ from pathlib import Path
 import msgspec
 
 from peers.demo.text import cleaning
+from swarm.platform.files import remove_tree, rename_path
 
 TRAIN_LIMIT_BYTES = 3_000_000
 HELD_OUT_LIMIT_BYTES = 200_000
@@ -96,8 +96,8 @@ def save(cache: Path, raw: RawText) -> Corpus:
 
         # Another process may have saved the same corpus meanwhile. Keep that one unless it is damaged.
         if load(cache, raw.source, raw.version) is None:
-            shutil.rmtree(source_folder / raw.version, ignore_errors=True)
-            staging.rename(source_folder / raw.version)
+            remove_tree(source_folder / raw.version, ignore_errors=True)
+            rename_path(staging, source_folder / raw.version)
 
     corpus = load(cache, raw.source, raw.version)
     assert corpus is not None

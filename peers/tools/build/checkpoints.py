@@ -9,7 +9,6 @@ private weights (`peers.provenance.mark`).
 """
 
 import json
-import shutil
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -18,6 +17,7 @@ import msgspec
 
 from peers.data.digests import files_digest
 from peers.provenance.mark import mark_weights
+from swarm.platform.files import remove_file, remove_tree
 from swarm.storage.disk import disk_errors, read_file, replace_file, sync_folder
 
 _INDEX_NAME = "whole.json"
@@ -44,7 +44,7 @@ def find_resume_point(folder: Path) -> ResumePoint:
             step = _step_of(checkpoint)
             return ResumePoint(checkpoint, step, is_damaged=step < last_indexed_step)
         with disk_errors(checkpoint):
-            shutil.rmtree(checkpoint)
+            remove_tree(checkpoint)
     return ResumePoint(None, 0, is_damaged=last_indexed_step > 0)
 
 
@@ -71,11 +71,11 @@ def register(checkpoint: Path) -> None:
     _update_index(checkpoint)
 
 
-def remove_file(checkpoint: Path, name: str) -> None:
+def drop_file(checkpoint: Path, name: str) -> None:
     """Remove a file from a complete checkpoint, if it is there, and update the index. Raises StateError."""
     if (checkpoint / name).exists():
         with disk_errors(checkpoint):
-            (checkpoint / name).unlink()
+            remove_file(checkpoint / name)
         _update_index(checkpoint)
 
 

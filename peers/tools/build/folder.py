@@ -21,6 +21,7 @@ from peers.tools.build.manifest import BuildManifest, Result, Stage, read_manife
 from peers.tools.build.settings import Method
 from peers.tools.build.withdrawals import with_current_withdrawals
 from swarm.errors import StateError, TapestryError, UsageError
+from swarm.platform.files import open_descriptor, remove_tree, rename_path
 from swarm.sandbox.start import Scratch
 from swarm.sovereignty.ledger import LEDGER_NAME
 from swarm.storage.disk import disk_errors, replace_file
@@ -63,7 +64,7 @@ def new_folder(build: Path, data: Path) -> Generator[None]:
     try:
         yield
     except BaseException:
-        shutil.rmtree(build)
+        remove_tree(build)
         raise
 
 
@@ -73,7 +74,7 @@ def lock_build(build: Path) -> Generator[None]:
     if not build.is_dir():
         raise UsageError(f"build folder {build} does not exist")
     with disk_errors(build):
-        descriptor = os.open(build, os.O_RDONLY)
+        descriptor = open_descriptor(build, os.O_RDONLY)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         yield
@@ -93,7 +94,7 @@ def remove_folder(folder: Path) -> None:
     """Remove a folder with its content, if it exists. Raises StateError."""
     with disk_errors(folder, "remove"):
         if folder.exists():
-            shutil.rmtree(folder)
+            remove_tree(folder)
 
 
 def place_stage(worker_output: Path, method: Method, folder: Path) -> str:
@@ -122,8 +123,8 @@ def place_model(build: Path, weights: Path, manifest: BuildManifest) -> BuildMan
 
     with disk_errors(model):
         if model.exists():
-            model.rename(old_model)
-        new_model.rename(model)
+            rename_path(model, old_model)
+        rename_path(new_model, model)
     write_manifest(build, manifest)
     remove_folder(old_model)
     return manifest
@@ -146,7 +147,7 @@ def recover_manifest(build: Path) -> BuildManifest:
         # The crash came before the new manifest was written, so the old model still counts.
         remove_folder(model)
         with disk_errors(model):
-            old_model.rename(model)
+            rename_path(old_model, model)
     remove_folder(old_model)
     if not expected_digest:
         remove_folder(model)

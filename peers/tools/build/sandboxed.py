@@ -21,6 +21,7 @@ from peers.tools.build.jobs import STOP, Confined, Done, FromWorker, Job, PhaseS
 from peers.training.launcher import Launch
 from swarm.clock import process_s
 from swarm.node.lifecycle.spawn import describe_exit, make_shared_fd, read_cause
+from swarm.platform.files import open_descriptor, remove_file
 from swarm.sandbox.levels import LEVELS, NONE
 from swarm.sandbox.start import Scratch, start_sandboxed
 
@@ -67,9 +68,9 @@ def run_sandboxed(
     """
     scratch = Scratch(folder)
     job_path = scratch.path / "job.json"
-    job_path.unlink(missing_ok=True)
+    remove_file(job_path, missing_ok=True)
     # The job contains the canaries, so the file is private from the moment at which it exists.
-    with os.fdopen(os.open(job_path, os.O_WRONLY | os.O_CREAT, _OWNER_ONLY), "wb") as file:
+    with os.fdopen(open_descriptor(job_path, os.O_WRONLY | os.O_CREAT, _OWNER_ONLY), "wb") as file:
         file.write(msgspec.json.encode(job))
 
     control, worker_control = socket.socketpair()

@@ -146,7 +146,7 @@ def _prepare_checkpoints(job: TrainStage, ranks: Ranks) -> checkpoints.ResumePoi
     resume = checkpoints.find_resume_point(folder)
     checkpoints.start_index(folder, resume)
     if resume.checkpoint is not None and job.precision != "fp16":
-        checkpoints.remove_file(resume.checkpoint, SCALER_NAME)  # a Trainer without fp16 fails on this file
+        checkpoints.drop_file(resume.checkpoint, SCALER_NAME)  # a Trainer without fp16 fails on this file
     ranks.wait()
     return resume
 

@@ -54,6 +54,7 @@ from swarm.errors import DataError, ModelError, TapestryError, first_line
 from swarm.net.lifeline import ignore_stop_signals
 from swarm.node.lifecycle.heap import importing
 from swarm.node.lifecycle.spawn import write_cause
+from swarm.platform.files import remove_file
 from swarm.runtime.hub_code import forbid_hub_kernels
 from swarm.sandbox.start import CONTROL_VARIABLE
 from swarm.storage.disk import read_file, replace_file, sync_folder
@@ -183,7 +184,7 @@ def _train_unless_done(
     summary_path = Path(job.out, _SUMMARY_NAME)
     if summary_path.exists():
         send(PhaseStarted(what="loading", is_damaged=True))
-        summary_path.unlink()
+        remove_file(summary_path)
     return _train_and_save(job, send, is_asked_to_stop)
 
 
@@ -360,7 +361,7 @@ def _save_adapter(model: Any, folder: Path) -> None:
         config.base_model_name_or_path = ""  # a path on this machine means nothing elsewhere
     model.save_pretrained(folder, safe_serialization=True)
     mark_weights(folder)
-    (folder / "README.md").unlink(missing_ok=True)  # peft writes an empty form, and the model has its own card
+    remove_file(folder / "README.md", missing_ok=True)  # peft writes an empty form, and the model has its own card
 
 
 def _save_model(model: Any, tokenizer: Any, folder: Path) -> None:

@@ -16,6 +16,7 @@ from peers.machine.scratch import temporary_folder
 from swarm.clock import unix_s
 from swarm.errors import UsageError
 from swarm.identity.key import Identity
+from swarm.platform.files import rename_path
 from swarm.storage.local_folder import local_folder
 
 if TYPE_CHECKING:
@@ -131,7 +132,7 @@ def restore(
         unpacked.mkdir()
         progress.report(_CHECKING)
         result = check_bundle(bundle, _parse_run_id(run_id), notaries, unpacked)
-        unpacked.rename(out)
+        rename_path(unpacked, out)
     fields = {"bundle": str(bundle), "folder": str(out)}
     _print_report(result, fields, f"{result.text}\nunpacked to {out}", as_json=json)
 

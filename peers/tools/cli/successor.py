@@ -22,6 +22,7 @@ from swarm.clock import unix_s
 from swarm.errors import CharterError, StateError, UsageError
 from swarm.identity.key import Identity
 from swarm.node.lifecycle.paths import BOOTSTRAP_KEY_NAME, CHARTER_NAME
+from swarm.platform.files import rename_path
 from swarm.text.escaping import shell_word
 
 if TYPE_CHECKING:
@@ -74,7 +75,7 @@ def successor(
         files.write(charter_file, SignedCharter(charter=charter))
         save_invitees(charter_file, [Invitee(name=name, country=country) for name, country in countries.items()])
         Identity.generate().save(staging / BOOTSTRAP_KEY_NAME)
-        staging.rename(folder)
+        rename_path(staging, folder)
 
     _report(folder, charter, countries, [*unstated, *_warnings(charter, rules)], as_json=as_json)
 

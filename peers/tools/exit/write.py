@@ -34,6 +34,7 @@ from swarm.charter.documents import read_document
 from swarm.charter.passport import MAX_PASSPORT_BYTES
 from swarm.errors import LineageError, PassportError, UsageError
 from swarm.identity.key import Identity
+from swarm.platform.files import rename_path
 from swarm.sovereignty.entry import Tier
 from swarm.sovereignty.ledger import LEDGER_NAME
 from swarm.sovereignty.policy import read_policy
@@ -138,7 +139,7 @@ def _write_once(
     unpacked.mkdir()
     report("checking the bundle as a stranger will, from the charter on")
     bundle_report = check_bundle(bundle, run.id, (), unpacked)
-    bundle.rename(out)
+    rename_path(bundle, out)
     return bundle_report
 
 

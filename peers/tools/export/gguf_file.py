@@ -28,6 +28,7 @@ from peers.provenance.withdrawn import AFFECTED_NOTICE
 from peers.tools.export.gguf_model import ARCHITECTURES, add_hyperparameters, head_size, read_config, unsupported
 from peers.tools.export.gguf_vocabulary import add_vocabulary
 from swarm.errors import ModelError
+from swarm.platform.files import remove_file
 
 _FILE_TYPES = {
     "F32": gguf.LlamaFileType.ALL_F32,
@@ -93,7 +94,7 @@ def write_gguf(folder: Path, out: Path, *, name: str, is_private: bool = False) 
     try:
         _write_file(writer, tensors.values())
     except BaseException:
-        out.unlink(missing_ok=True)
+        remove_file(out, missing_ok=True)
         raise
     return GgufSummary(metadata, stops)
 

@@ -29,6 +29,7 @@ from swarm.charter.model import Dtype
 from swarm.errors import ModelError, StateError, TapestryError
 from swarm.events import PeerScores
 from swarm.node.lifecycle.paths import CHARTER_NAME
+from swarm.platform.files import rename_path
 from swarm.sovereignty.auditing.stored_heads import owner_of
 from swarm.sovereignty.ledger import LEDGER_NAME
 from swarm.sovereignty.withdrawn import count_withdrawals
@@ -122,7 +123,7 @@ class Export:
         for path in folder.glob("*.safetensors"):
             shutil.copymode(folder / CARD_NAME, path)  # safetensors writes for the owner alone, whatever the umask
         sync_folder(folder)
-        folder.rename(self.out)
+        rename_path(folder, self.out)
 
     @contextmanager
     def disk_errors(self) -> Generator[None]:

@@ -7,7 +7,6 @@ The statement also lists the data sets that this peer trained on, as far as its 
 data that any member has withdrawn. N is the number of elements in the base.
 """
 
-import shutil
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -43,6 +42,7 @@ from swarm.chain.run import Run
 from swarm.errors import LineageError, StateError, UsageError
 from swarm.identity.key import Identity
 from swarm.node.training.spending import WATERMARK_FILE, SpentMark
+from swarm.platform.files import remove_file, remove_tree, rename_path
 from swarm.sovereignty.entry import Tier
 from swarm.sovereignty.ledger import LEDGER_NAME
 from swarm.storage.disk import disk_errors, read_file, replace_file
@@ -103,11 +103,11 @@ def sign_state(
     if not _contains_model(run, base_N, state, folder):
         # The older folder is set aside only once the new one is complete.
         staging = folder.with_name(f"{folder.name}.new")
-        shutil.rmtree(staging, ignore_errors=True)
+        remove_tree(staging, ignore_errors=True)
         write_model(run, base_N, state, staging)
         put_byte_tokenizer(run, staging)
         set_aside(folder)
-        staging.rename(folder)
+        rename_path(staging, folder)
 
     scores = () if measure is None else measure(run, base_N, folder)
     lineage = _make_lineage(run, state, folder, verified_rounds, scores, tier, at)
@@ -177,7 +177,7 @@ def add_withdrawals(
     has_records = evidence is not None and with_records and write_evidence(folder, evidence, state_leaves)
     if not has_records:
         with disk_errors(folder):
-            (folder / EVIDENCE_NAME).unlink(missing_ok=True)
+            remove_file(folder / EVIDENCE_NAME, missing_ok=True)
     return msgspec.structs.replace(lineage, withdrawals=withdrawals, data=_counted_data(lineage, withdrawals))
 
 

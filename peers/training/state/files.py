@@ -1,13 +1,13 @@
 """The file names and metadata of the inner optimizer's state on disk, whole or sharded."""
 
 import math
-import shutil
 from contextlib import suppress
 from pathlib import Path
 
 import msgspec
 
 from swarm.clock import unix_s
+from swarm.platform.files import remove_file, remove_tree
 from swarm.storage.disk import disk_errors
 
 STATE_FILE = "inner-optimizer.safetensors"
@@ -51,7 +51,7 @@ def remove_saved_state(folder: Path) -> None:
     path = folder / STATE_FILE
     parts = folder / SHARDS_FOLDER
     with disk_errors(path):
-        path.unlink(missing_ok=True)
-        (folder / RECENT_STEPS_FILE).unlink(missing_ok=True)
+        remove_file(path, missing_ok=True)
+        remove_file(folder / RECENT_STEPS_FILE, missing_ok=True)
         if parts.exists():
-            shutil.rmtree(parts)
+            remove_tree(parts)

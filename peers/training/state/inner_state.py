@@ -29,6 +29,7 @@ from peers.training.state.whole import StateKeeper, encode_state, load_whole
 from swarm.charter.manifest import Charter
 from swarm.clock import process_s
 from swarm.errors import StateError
+from swarm.platform.files import remove_file, remove_tree
 from swarm.storage.disk import replace_file
 from swarm.versioning import serialization
 
@@ -79,11 +80,11 @@ class InnerState(StateKeeper):
 
         try:
             for half_written in self._folder.glob(f"{STATE_FILE}.*.new"):
-                half_written.unlink()
+                remove_file(half_written)
             if shutil.disk_usage(self._folder).free < MIN_FREE * size_bytes:
                 raise StateError(f"the disk has no room for {MIN_FREE:g} times {size_bytes:,} bytes")
             replace_file(self._file, encode_state(tensors, metadata), mode=0o600)
-            shutil.rmtree(self._shards, ignore_errors=True)
+            remove_tree(self._shards, ignore_errors=True)
         except (StateError, OSError) as error:
             self._schedule.note_failed(process_s())
             return f"the inner optimizer's state was not kept for a restart: {error}"

@@ -22,6 +22,7 @@ from safetensors import SafetensorError, safe_open
 
 from peers.models.mapped import header_of
 from peers.training.state.files import RECENT_STEPS_FILE
+from swarm.platform.files import remove_file
 from swarm.storage.disk import replace_file
 from swarm.vector.grid import Fragments, Readable, Vector
 
@@ -72,7 +73,7 @@ class RecentStepsWriter:
         self._digests = digests
         self._last_round = 0
         for half_written in folder.glob(f"{RECENT_STEPS_FILE}.*.new"):
-            half_written.unlink()
+            remove_file(half_written)
 
     def add(self, round_number: int, update_F: Readable, steps: int) -> None:
         """Add a round's update, which has so many steps. Raises StateError."""

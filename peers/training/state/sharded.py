@@ -29,6 +29,7 @@ from peers.training.state.forms import fill, sources_of
 from peers.training.state.whole import StateKeeper, load_whole, split_key
 from swarm.clock import process_s
 from swarm.errors import StateError
+from swarm.platform.files import remove_tree, rename_path
 from swarm.storage.disk import replace_file
 
 _METADATA_FILE = "about.json"
@@ -124,7 +125,7 @@ class ShardedInnerState(StateKeeper):
         new_folder = self._shards.with_name(f"{SHARDS_FOLDER}.new")
         lack_of_space = ""
         if self._ranks.is_first:
-            shutil.rmtree(new_folder, ignore_errors=True)
+            remove_tree(new_folder, ignore_errors=True)
             size_bytes = self._ranks.count * sum(local(tensor).nbytes for tensor in tensors.values())
             if shutil.disk_usage(self._folder).free < MIN_FREE * size_bytes:
                 lack_of_space = f"the disk has no room for {MIN_FREE:g} times {size_bytes:,} bytes"
@@ -137,7 +138,7 @@ class ShardedInnerState(StateKeeper):
             if self._ranks.is_first:
                 replace_file(new_folder / _METADATA_FILE, [msgspec.json.encode(metadata)], mode=0o600)
                 remove_saved_state(self._folder)
-                new_folder.rename(self._shards)
+                rename_path(new_folder, self._shards)
         except (StateError, OSError, CheckpointException) as error:
             self._schedule.note_failed(process_s())
             return f"the inner optimizer's state was not kept for a restart: {_describe_save_error(error)}"

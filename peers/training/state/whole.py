@@ -6,7 +6,6 @@ This module also defines `StateKeeper`, the base class for both cases, because b
 
 import json
 import math
-import os
 import struct
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -31,6 +30,7 @@ from peers.training.state.files import (
 from peers.training.state.forms import Source, fill
 from swarm.clock import process_s
 from swarm.diloco.ranks import ALONE, Ranks
+from swarm.platform.files import read_at, read_into_at
 from swarm.storage.save_schedule import SaveSchedule
 
 _HEADER_LENGTH = struct.Struct("<Q")
@@ -85,8 +85,8 @@ def load_whole(
 
 def _file_sources(fd: int) -> dict[str, Source]:
     """Return a source for each tensor of a validated file. Reading a NaN or an infinity raises UnusableError."""
-    (header_bytes,) = _HEADER_LENGTH.unpack(os.pread(fd, _HEADER_LENGTH.size, 0))
-    header = json.loads(os.pread(fd, header_bytes, _HEADER_LENGTH.size))
+    (header_bytes,) = _HEADER_LENGTH.unpack(read_at(fd, _HEADER_LENGTH.size, 0))
+    header = json.loads(read_at(fd, header_bytes, _HEADER_LENGTH.size))
     del header["__metadata__"]
     data_offset = _HEADER_LENGTH.size + header_bytes
     dtypes = {name: dtype for dtype, name in DTYPE_NAMES.items()}
@@ -98,7 +98,7 @@ def _file_sources(fd: int) -> dict[str, Source]:
 
         def read(first: int, stop: int) -> Tensor:
             values = torch.empty(min(stop, math.prod(shape)) - first, dtype=dtype)
-            os.preadv(fd, [values.view(torch.uint8).numpy().data], tensor_offset + first * dtype.itemsize)
+            read_into_at(fd, values.view(torch.uint8).numpy().data, tensor_offset + first * dtype.itemsize)
             if values.is_floating_point() and not bool(values.isfinite().all()):
                 raise UnusableError("holds a NaN or an infinity")
             return values

@@ -32,6 +32,7 @@ from swarm.node.discovery.charters import ask_charter, decode_and_verify
 from swarm.node.lifecycle.config import NO_PASSPORT, NodeConfig
 from swarm.node.lifecycle.paths import LOCAL_WEIGHTS_NAME
 from swarm.node.lifecycle.preflight_process import PASSPORT_NAME
+from swarm.platform.files import remove_file
 from swarm.round.local_peer import VOLUNTEER_S
 from swarm.sovereignty.dispatch import WorkRequest, check_dispatch, protections_of
 from swarm.sovereignty.gate import ActivePolicy
@@ -244,7 +245,7 @@ async def import_initial_weights(config: NodeConfig, run: Run, store: Store, not
             notify(f"the weights {where} are not the charter's initial weights: asking the swarm for them")
 
     if config.charter is None:
-        path.unlink(missing_ok=True)
+        remove_file(path, missing_ok=True)
 
 
 def _only_jurisdiction(charter: Charter) -> str:

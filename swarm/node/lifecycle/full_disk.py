@@ -26,6 +26,7 @@ from swarm.errors import StateError
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.lifecycle.credentials import read_stored_run
 from swarm.node.lifecycle.state_lock import StateLock
+from swarm.platform.files import reserve_space
 from swarm.storage.history import History, bytes_needed_to_vote
 from swarm.storage.placement import footprint
 from swarm.storage.store import DiskStore
@@ -96,7 +97,7 @@ def _can_allocate(folder: Path, size_bytes: int) -> bool:
     """Test for space by briefly allocating it, because a quota does not show in the disk's free space."""
     with suppress(OSError), tempfile.TemporaryFile(dir=folder) as file:
         if shutil.disk_usage(folder).free >= size_bytes:
-            os.posix_fallocate(file.fileno(), 0, size_bytes)
+            reserve_space(file.fileno(), size_bytes)
             return True
     return False
 

@@ -6,7 +6,6 @@ the node starts, such as the libp2p daemon p2pd, inherit them. On a kernel witho
 user's access, and says so.
 """
 
-import os
 import ssl
 import tempfile
 from collections.abc import Sequence
@@ -16,6 +15,7 @@ from pathlib import Path
 
 from swarm.net.private_folder import socket_directory
 from swarm.node.lifecycle.config import NodeConfig
+from swarm.platform.files import is_own_folder, user_id
 from swarm.sandbox import landlock, places
 
 _SYSTEM_SETTINGS = ("/etc", "/proc", "/sys", "/run/systemd/resolve")
@@ -33,14 +33,13 @@ _HIVEMIND_SOCKETS = "/tmp"
 
 def temporary_folder() -> Path:
     """Return this user's private folder for nodes' temporary files, so that the rest of /tmp can stay closed."""
-    name = f"tapestry-{os.getuid()}"
+    name = f"tapestry-{user_id()}"
     folder = socket_directory(name) / name
     with suppress(OSError):
         folder.mkdir(mode=0o700, exist_ok=True)
 
     # The name is predictable, so another user may have put a folder or a link there first.
-    is_own = folder.is_dir() and not folder.is_symlink() and folder.stat().st_uid == os.getuid()
-    if is_own:
+    if is_own_folder(folder):
         return folder
     return Path(tempfile.mkdtemp(prefix="tapestry-nodes-", dir=folder.parent))
 

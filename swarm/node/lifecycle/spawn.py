@@ -29,6 +29,7 @@ from swarm.clock import process_s
 from swarm.errors import NetworkError, PolicyError, TapestryError
 from swarm.node.lifecycle import driver_errors, sandbox
 from swarm.node.lifecycle.config import NodeConfig
+from swarm.platform.files import nameless_file
 from swarm.sandbox import kernel, landlock, levels
 from swarm.sandbox.spec import CAUSE
 from swarm.sovereignty.reasons import Reason
@@ -77,8 +78,7 @@ class Child:
         self.file_fd = -1
         with suppress(OSError):  # The node itself will report what is wrong with the folder.
             Path(settings.state).mkdir(parents=True, exist_ok=True)
-            with tempfile.TemporaryFile(dir=settings.state) as file:
-                self.file_fd = os.dup(file.fileno())
+            self.file_fd = nameless_file(Path(settings.state))
         self.sandbox = sandbox.build(settings, temporary, data)
         self.control, node_end = socket.socketpair()
         self.shared_fd = shared_fd

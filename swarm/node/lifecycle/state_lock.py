@@ -8,6 +8,7 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 
 from swarm.errors import StateError
+from swarm.platform.files import NO_FOLLOW, open_descriptor, user_id
 
 _NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP)
 """The errors from NFS without its lock service, and from Lustre without the mount option `flock`."""
@@ -29,7 +30,7 @@ class StateLock(AbstractContextManager["StateLock"]):
             if descriptor < 0:
                 state.mkdir(parents=True, exist_ok=True)
                 # NFS locks only files that are open for writing.
-                self.descriptor = os.open(state / "lock", os.O_WRONLY | os.O_CREAT, 0o666)
+                self.descriptor = open_descriptor(state / "lock", os.O_WRONLY | os.O_CREAT, 0o666)
             self._acquire(state)
         except BlockingIOError:
             self.close()
@@ -47,8 +48,8 @@ class StateLock(AbstractContextManager["StateLock"]):
             # This file system has no locks, so lock a local file instead, which keeps out only this machine's peers.
             self.close()
             path_digest = hashlib.sha256(bytes(state.resolve())).hexdigest()[:16]
-            path = _LOCAL / f"tapestry-{os.getuid()}-{path_digest}.lock"
-            self.descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW, 0o600)
+            path = _LOCAL / f"tapestry-{user_id()}-{path_digest}.lock"
+            self.descriptor = open_descriptor(path, os.O_WRONLY | os.O_CREAT | NO_FOLLOW, 0o600)
             fcntl.flock(self.descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
     def close(self) -> None:

@@ -13,6 +13,7 @@ from swarm import events
 from swarm.clock import unix_s
 from swarm.errors import disk_errors
 from swarm.events.tail import LOG_NAME, older
+from swarm.platform.files import open_removable, rename_path
 from swarm.sovereignty.statements import ends_inside_a_line
 
 MAX_BYTES = 16_000_000
@@ -32,7 +33,7 @@ class EventLog:
         self._path = folder / LOG_NAME
         self._node_started_line = b""
         with disk_errors(self._path, "write"):
-            self._file = self._path.open("ab+", buffering=0)
+            self._file = open_removable(self._path, "ab+", buffering=0)
             if ends_inside_a_line(self._file):
                 self._file.write(b"\n")
 
@@ -52,9 +53,9 @@ class EventLog:
     def _rotate(self) -> None:
         """Start a new file. It repeats the `NodeStarted` event, so that it can be read without the older one."""
         with suppress(FileNotFoundError):  # A user may have deleted the log.
-            self._path.replace(older(self._path))
+            rename_path(self._path, older(self._path))
         full_file = self._file
-        self._file = self._path.open("ab+", buffering=0)
+        self._file = open_removable(self._path, "ab+", buffering=0)
         full_file.close()
         self._write(self._node_started_line)
 

@@ -28,6 +28,7 @@ from swarm.charter.rules import OPEN_MEMBER
 from swarm.errors import ProtocolError, StateError
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
+from swarm.platform.files import remove_file
 from swarm.storage.disk import read_file, replace_file
 from swarm.vector.grid import Vector
 from swarm.vector.threads import in_thread
@@ -131,7 +132,7 @@ class SpotCheckFiles:
         spot_check = self._read("audit", SpotCheck)
         if spot_check is not None:
             with suppress(OSError):
-                (self._scratch / "audit.msgpack").unlink()
+                remove_file(self._scratch / "audit.msgpack")
         return spot_check
 
     def keep_cosines(self, cosines: wire.Cosines) -> None:

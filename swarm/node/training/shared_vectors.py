@@ -10,16 +10,16 @@ writes that layout to the first page of the memory:
 
 import errno
 import mmap
-import os
 import struct
 from pathlib import Path
 from typing import Self
 
 import numpy as np
 
+from swarm.platform.files import read_at, reserve_space, resize_file, write_all
 from swarm.storage.placement import IN_MEMORY, Placement
 from swarm.vector.bfloat16 import Bfloat16FileVector
-from swarm.vector.chunk_store import Backing, ChunkStore, slot_errors, write_all
+from swarm.vector.chunk_store import Backing, ChunkStore, slot_errors
 from swarm.vector.grid import Fragments, Grid, Writable
 from swarm.vector.stored import StoredVector, slot_bytes
 
@@ -35,7 +35,7 @@ class SharedVectors:
 
     def __init__(self, fd: int, file_fd: int = -1, folder: Path = _STATE_FOLDER) -> None:
         """Open the vectors that the node has laid out, which it does before it sends its first message."""
-        layout = _LAYOUT.unpack(os.pread(fd, _LAYOUT.size, 0))
+        layout = _LAYOUT.unpack(read_at(fd, _LAYOUT.size, 0))
         elements, chunk_elements, update_elements, are_bases_in_file, is_update_in_file = layout
         self.grid = Grid(elements, chunk_elements)
         memory_bytes, file_bytes = _update_bytes(update_elements, is_in_file=is_update_in_file)
@@ -75,7 +75,7 @@ class SharedVectors:
 
         layout = _LAYOUT.pack(grid.elements, grid.chunk_elements, update_elements, are_bases_in_file, is_update_in_file)
         with slot_errors(None):
-            os.ftruncate(fd, _PAGE_BYTES + memory_bytes)
+            resize_file(fd, _PAGE_BYTES + memory_bytes)
             write_all(fd, memoryview(layout), 0)
         if are_bases_in_file or is_update_in_file:
             with slot_errors(folder):
@@ -91,10 +91,10 @@ def _reserve_space(file_fd: int, size_bytes: int) -> None:
     """Reserve disk space now, so that a full disk does not stop a trainer that has just finished its update."""
     if file_fd < 0:
         raise OSError(errno.EACCES, "no file could be made there")
-    os.ftruncate(file_fd, size_bytes)
+    resize_file(file_fd, size_bytes)
     try:
-        if size_bytes and hasattr(os, "posix_fallocate"):
-            os.posix_fallocate(file_fd, 0, size_bytes)
+        if size_bytes:
+            reserve_space(file_fd, size_bytes)
     except OSError as error:
         if error.errno not in (errno.EINVAL, errno.EOPNOTSUPP):  # ZFS reserves nothing
             raise

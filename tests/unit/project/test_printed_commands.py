@@ -50,7 +50,7 @@ NUMBERS = {
     "max_tflops",
     "min(hard,_SUGGESTED_DESCRIPTORS)",
     "most",
-    "os.getuid()",
+    "user_id()",
     "port",
     "rate",
     "rounds",

@@ -1,0 +1,1 @@
+"""The implementations for Windows, which reach its API through pywin32."""
