@@ -71,7 +71,7 @@ def fingerprint() -> Machine:
     """Describe this machine and its current load. Call it before measuring."""
     current_commit()  # cache the commit now, because the checkout may change during a long measurement
     cpuinfo = Path("/proc/cpuinfo")
-    description = cpuinfo.read_text() if cpuinfo.exists() else ""  # macOS has no such file
+    description = cpuinfo.read_text(encoding="utf-8") if cpuinfo.exists() else ""  # macOS has no such file
     model = re.search(r"(?m)^(?:model name|Model|cpu model)\s*:(.*)", description)
     return Machine(
         cpu=model[1].strip() if model else platform.machine(),  # Arm kernels give no model name

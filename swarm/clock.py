@@ -43,7 +43,7 @@ def process_s() -> float:
 def process_began_s() -> float:
     """The time at which this process started, on the clock of `process_s`. Without /proc, it is the current time."""
     try:
-        stat = Path("/proc/self/stat").read_text()
+        stat = Path("/proc/self/stat").read_text(encoding="utf-8")
     except FileNotFoundError:
         return time.monotonic()
 

@@ -135,7 +135,7 @@ def _run_step(step: plan.Step) -> None:
             path = Path("/proc/sys") / name
             # A kernel without IPv6 has no switch to turn it off.
             if path.exists():
-                path.write_text(value)
+                path.write_text(value, encoding="utf-8")
         return
 
     script = "\n".join(step.lines) + "\n"

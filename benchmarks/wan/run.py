@@ -70,7 +70,7 @@ def run(
     for scenario in scenarios:
         check_memory(peers=scenario.peers, mb=_size_mb(scenario, mb), available_bytes=available_memory_bytes())
 
-    congestion_control = Path("/proc/sys/net/ipv4/tcp_congestion_control").read_text().strip()
+    congestion_control = Path("/proc/sys/net/ipv4/tcp_congestion_control").read_text(encoding="utf-8").strip()
     machine = fingerprint()
     results = tuple(measure_scenario(scenario) for scenario in scenarios)
     return Document(machine=machine, congestion_control=congestion_control, scenarios=results)

@@ -28,14 +28,14 @@ class Rendezvous:
     def publish(self, name: str, text: str) -> None:
         """Make `text` readable to the other workers under `name`, atomically."""
         draft = self.folder / f".{name}"
-        draft.write_text(text)
+        draft.write_text(text, encoding="utf-8")
         draft.rename(self.folder / name)
 
     async def read(self, name: str) -> str:
         """Wait until another worker has published `name`, and return its text. The harness limits the wait."""
         while not (self.folder / name).exists():  # noqa: ASYNC110 (another process publishes)
             await asyncio.sleep(_POLL_S)
-        return (self.folder / name).read_text()
+        return (self.folder / name).read_text(encoding="utf-8")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

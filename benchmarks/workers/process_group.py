@@ -67,7 +67,7 @@ def memory_bytes(pids: Sequence[int]) -> int:
     shared_bytes = 0
     for pid in pids:
         with suppress(*_GONE):
-            status_lines = (_PROC / str(pid) / "status").read_text().splitlines()
+            status_lines = (_PROC / str(pid) / "status").read_text(encoding="utf-8").splitlines()
             fields = dict(line.split(":", 1) for line in status_lines if ":" in line)
             if "RssAnon" in fields:  # a process that has just ended has no memory lines
                 private_bytes += int(fields["RssAnon"].split()[0]) * _KIB

@@ -110,7 +110,7 @@ def enrol(given_options: PeerOptions, invitation: Invitation) -> Enrolled:
     enrolment = _Enrolment(options, invitation, expected_fingerprint)
 
     invited_to = state / state_folders.INVITED_TO_NAME
-    is_returning = invited_to.exists() and invited_to.read_text() == invitation_hash
+    is_returning = invited_to.exists() and invited_to.read_text(encoding="utf-8") == invitation_hash
     if not is_returning:
         _require_unused(state)
         enrolment.greet()

@@ -120,7 +120,7 @@ class ReadProgress:
         if process_s() >= self._next_s:
             self._next_s = process_s() + _REPORT_INTERVAL_S
             with suppress(OSError):  # a full disk also ends the reading, which reports the cause
-                self._path.write_text(str(count))
+                self._path.write_text(str(count), encoding="utf-8")
 
     def poll(self) -> int | None:
         """Return the number of bytes read so far, or None if there is no new report. The supervisor calls this."""
@@ -128,7 +128,7 @@ class ReadProgress:
             return None
         self._next_s = process_s() + _REPORT_INTERVAL_S
         try:
-            count = int(self._path.read_text())
+            count = int(self._path.read_text(encoding="utf-8"))
             remove_file(self._path)
         except (OSError, ValueError):
             return None

@@ -122,7 +122,9 @@ def cpu() -> Device:
 
 def _read_cpu_flags() -> set[str]:
     try:
-        match = re.search(r"^(?:flags|Features)\s*:(.*)", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
+        match = re.search(
+            r"^(?:flags|Features)\s*:(.*)", Path("/proc/cpuinfo").read_text(encoding="utf-8"), re.MULTILINE
+        )
     except OSError:  # not Linux
         return set()
     return set(match[1].split()) if match else set()

@@ -41,6 +41,6 @@ def _sysfs_says_unplugged(folder: Path) -> bool:
 def _read(attribute: Path) -> str:
     """Return a sysfs attribute, or an empty string if the driver does not provide it."""
     try:
-        return attribute.read_text(errors="replace").strip()
+        return attribute.read_text(errors="replace", encoding="utf-8").strip()
     except OSError:
         return ""

@@ -209,7 +209,7 @@ def are_nvidia_cards_suspended(root: Path) -> bool:
 
 def _is_suspended(pci_device: Path) -> bool:
     try:
-        return (pci_device / "power/runtime_status").read_text().strip() == "suspended"
+        return (pci_device / "power/runtime_status").read_text(encoding="utf-8").strip() == "suspended"
     except OSError:
         return False
 
@@ -219,8 +219,8 @@ def _pci_cards(vendor: str, root: Path) -> list[str]:
     addresses: list[str] = []
     for folder in (root / _PCI_DEVICES).glob("*"):
         with suppress(OSError):
-            is_of_vendor = (folder / "vendor").read_text().strip() == vendor
-            if is_of_vendor and (folder / "class").read_text().startswith(_PCI_DISPLAY_CLASS):
+            is_of_vendor = (folder / "vendor").read_text(encoding="utf-8").strip() == vendor
+            if is_of_vendor and (folder / "class").read_text(encoding="utf-8").startswith(_PCI_DISPLAY_CLASS):
                 addresses.append(folder.name)
     return addresses
 
@@ -279,5 +279,5 @@ def _amd_chips(root: Path) -> list[tuple[int, int]]:
 def _read_number(file: Path, label: str = "") -> int:
     """Return the number on a file's first line that begins with `label`, or 0 if there is none."""
     with suppress(OSError, IndexError):
-        return int(re.findall(rf"(?m)^{label}(\d+)", file.read_text())[0])
+        return int(re.findall(rf"(?m)^{label}(\d+)", file.read_text(encoding="utf-8"))[0])
     return 0

@@ -70,7 +70,7 @@ def query_driver(root: Path, torch_errors: str = "") -> Driver:
 
 def _series_of_kernel_module(root: Path) -> int | None:
     try:
-        version = re.search(r"\s(\d{3,})\.\d+", (root / KERNEL_MODULE).read_text())
+        version = re.search(r"\s(\d{3,})\.\d+", (root / KERNEL_MODULE).read_text(encoding="utf-8"))
     except OSError:
         return None
     return int(version[1]) if version else None

@@ -94,7 +94,7 @@ def _measure_disk(state: Path) -> int | None:
 def _rated_link_bps() -> float | None:
     """Return the speed of the network interface that has the default route."""
     try:
-        routes = [line.split() for line in Path("/proc/net/route").read_text().splitlines()[1:]]
+        routes = [line.split() for line in Path("/proc/net/route").read_text(encoding="utf-8").splitlines()[1:]]
         interfaces = psutil.net_if_stats()
     except OSError:
         return None
@@ -114,6 +114,6 @@ def spare_cores() -> int:
     # macOS has neither of these limits, and an unlimited quota reads "max".
     with suppress(AttributeError, OSError, ValueError):
         cores = min(cores, len(os.sched_getaffinity(0)))
-        quota, period = map(int, Path("/sys/fs/cgroup/cpu.max").read_text().split())
+        quota, period = map(int, Path("/sys/fs/cgroup/cpu.max").read_text(encoding="utf-8").split())
         cores = min(cores, quota // period)
     return max(1, cores - 1)

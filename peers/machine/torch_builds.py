@@ -27,7 +27,7 @@ def installed() -> dict[str, str]:
     spec = find_spec("torch")
     if spec is None or spec.origin is None:
         return {}
-    source = Path(spec.origin).with_name("version.py").read_text()
+    source = Path(spec.origin).with_name("version.py").read_text(encoding="utf-8")
     names = {"cuda": "CUDA", "hip": "ROCm", "xpu": "XPU"}
     assignments = re.findall(r"^(cuda|hip|xpu)\b[^=\n]*= '(.*)'", source, re.MULTILINE)
     return {names[variable]: version for variable, version in assignments}

@@ -164,7 +164,7 @@ def put_stop_tokens(folder: Path, config_json: str) -> None:
     is_already_stored = bool(stored_settings) and stops in (eos, [eos])
     if stops and not is_already_stored:
         settings.pop("_from_model_config", None)  # transformers 4 would go back to the config's tokens
-        path.write_text(json.dumps(settings | {"eos_token_id": stops}, indent=2) + "\n")
+        path.write_text(json.dumps(settings | {"eos_token_id": stops}, indent=2) + "\n", encoding="utf-8")
 
 
 def put_licences(files: Path | None, folder: Path) -> None:

@@ -65,7 +65,7 @@ def pinned_id(origin: str) -> HubId | None:
 def snapshot_in(cache: Path, revision: str) -> Path | None:
     """Return the folder of a revision inside a `models--owner--name` folder, or None if it is not there."""
     try:
-        commit = revision if is_commit(revision) else (cache / "refs" / revision).read_text().strip()
+        commit = revision if is_commit(revision) else (cache / "refs" / revision).read_text(encoding="utf-8").strip()
         folder = cache / "snapshots" / commit
         return folder if is_commit(commit) and folder.is_dir() else None
     except (OSError, UnicodeDecodeError):

@@ -140,7 +140,7 @@ def write_index(folder: Path, shards: Sequence[Collection[str]], size_bytes: int
     for file_name, keys in zip(shard_names(len(shards)), shards, strict=True):
         weight_map |= dict.fromkeys(keys, file_name)
     index = {"metadata": {"total_size": size_bytes}, "weight_map": weight_map}
-    (folder / INDEX_NAME).write_text(json.dumps(index, indent=2, sort_keys=True) + "\n")
+    (folder / INDEX_NAME).write_text(json.dumps(index, indent=2, sort_keys=True) + "\n", encoding="utf-8")
 
 
 def saved_tensors(model: Any) -> dict[str, Tensor]:

@@ -255,7 +255,7 @@ def save_model(
 def write_config(config: dict[str, Any], folder: Path, dtype: str) -> None:
     """Write the config of a model folder whose weights have this dtype. Raises OSError."""
     config = _make_portable(config | {"dtype": dtype}, dtype)
-    (folder / CONFIG_NAME).write_text(json.dumps(config, indent=2, sort_keys=True) + "\n")
+    (folder / CONFIG_NAME).write_text(json.dumps(config, indent=2, sort_keys=True) + "\n", encoding="utf-8")
 
 
 def make_config_portable(folder: Path, dtype: str) -> None:

@@ -59,7 +59,7 @@ def _stated_jurisdiction(options: PeerOptions, charter: Charter, screen: Screen)
 
     code = options.country(charter.jurisdictions)
     if not code and saved_file.exists() and not must_ask_again:
-        code = saved_file.read_text().strip()
+        code = saved_file.read_text(encoding="utf-8").strip()
     if code:
         return _require_jurisdiction_of_run(code, "--jurisdiction", charter)
 
@@ -140,4 +140,4 @@ def _is_valid_passport(path: Path, peer_id: str) -> bool:
 
 def remember_jurisdiction(state: Path, code: str) -> None:
     """Save a volunteer's jurisdiction for later starts. Raises OSError."""
-    (state / _JURISDICTION_FILE).write_text(f"{code}\n")
+    (state / _JURISDICTION_FILE).write_text(f"{code}\n", encoding="utf-8")

@@ -49,7 +49,7 @@ def _time_zone_country(root: Path) -> str:
     try:
         link = (root / "etc/localtime").resolve()
         zone = str(link.relative_to(zones.resolve()))
-        lines = (zones / "zone.tab").read_text().splitlines()
+        lines = (zones / "zone.tab").read_text(encoding="utf-8").splitlines()
     except (OSError, ValueError):
         return ""
 

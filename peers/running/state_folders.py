@@ -69,7 +69,7 @@ def _shared_until(shared: Path) -> int:
     """Return when version 0.1 last wrote to the shared folder. This is saved, since later versions write there too."""
     file = shared / _SHARED_UNTIL_FILE
     if file.exists():
-        return int(file.read_text())
+        return int(file.read_text(encoding="utf-8"))
     last_write_s = int(max(path.stat().st_mtime for path in shared.iterdir()))
     replace_file(file, [f"{last_write_s}\n".encode()])
     return last_write_s

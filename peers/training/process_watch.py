@@ -114,7 +114,7 @@ def _children(pid: int) -> set[int]:
     with suppress(OSError):  # the process or a thread may end meanwhile
         for thread in Path(f"/proc/{pid}/task").iterdir():
             with suppress(OSError):
-                children.update(map(int, (thread / "children").read_text().split()))
+                children.update(map(int, (thread / "children").read_text(encoding="utf-8").split()))
     return children
 
 

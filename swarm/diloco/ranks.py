@@ -200,7 +200,7 @@ def discover_ranks() -> Ranks:
 def _pid_namespace() -> str:
     """Return a text that is equal in processes that share process ids. Launchers such as `srun` do not tell this."""
     try:
-        return f"{_BOOT_ID.read_text()}{Path('/proc/self/ns/pid').readlink()}"
+        return f"{_BOOT_ID.read_text(encoding='utf-8')}{Path('/proc/self/ns/pid').readlink()}"
     except OSError:
         return os.uname().nodename
 

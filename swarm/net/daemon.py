@@ -89,7 +89,7 @@ class Daemon:
     ) -> tuple["Daemon | None", str]:
         """Start p2pd once, and return either the ready daemon, or None and the cause of the failure."""
         folder = PrivateFolder()
-        (folder.path / _SETTINGS).write_text(_NO_RELAY)
+        (folder.path / _SETTINGS).write_text(_NO_RELAY, encoding="utf-8")
         arguments = [
             str(_binary()),
             f"-f={folder.path / _SETTINGS}",

@@ -65,7 +65,7 @@ def _hosts(family: socket.AddressFamily) -> list[str]:
 def _short_lived_hosts() -> frozenset[str]:
     """Return the IPv6 addresses that expire within days, and would therefore spoil an invite."""
     try:
-        lines = Path("/proc/net/if_inet6").read_text().splitlines()
+        lines = Path("/proc/net/if_inet6").read_text(encoding="utf-8").splitlines()
     except OSError:
         return frozenset()
 

@@ -145,7 +145,7 @@ def nice_session(nice: int) -> None:
     """
     prctl(_PR_SET_DUMPABLE, 1)  # While a process is hidden, its files in /proc belong to root.
     with suppress(OSError):
-        Path("/proc/self/autogroup").write_text(str(nice))
+        Path("/proc/self/autogroup").write_text(str(nice), encoding="utf-8")
     hide_memory()
 
 

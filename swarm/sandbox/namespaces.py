@@ -62,9 +62,9 @@ class Namespaces(NamedTuple):
         group = os.getgid()
         kernel.system_call("unshare", self.flags)
         if self.flags & _USER:  # Keep the same ids inside, so that files keep their owners.
-            Path("/proc/self/setgroups").write_text("deny")
-            Path("/proc/self/uid_map").write_text(f"{user} {user} 1")
-            Path("/proc/self/gid_map").write_text(f"{group} {group} 1")
+            Path("/proc/self/setgroups").write_text("deny", encoding="utf-8")
+            Path("/proc/self/uid_map").write_text(f"{user} {user} 1", encoding="utf-8")
+            Path("/proc/self/gid_map").write_text(f"{group} {group} 1", encoding="utf-8")
         with suppress(OSError):  # Without it, 127.0.0.1 does not answer, which a program that needs it will report.
             kernel.start_loopback()
 

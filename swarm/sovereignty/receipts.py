@@ -210,7 +210,9 @@ class Receipts:
         if tally.unsaved >= _COUNT_EVERY:
             tally.unsaved = 0
             with suppress(OSError):
-                path.with_suffix(".count").write_text(f"{path.stat().st_size} {tally.newest} {tally.frames}\n")
+                path.with_suffix(".count").write_text(
+                    f"{path.stat().st_size} {tally.newest} {tally.frames}\n", encoding="utf-8"
+                )
 
 
 def _read_tally(path: Path) -> _ReceiptTally:
@@ -218,7 +220,7 @@ def _read_tally(path: Path) -> _ReceiptTally:
     offset = 0
     tally = _ReceiptTally()
     with suppress(OSError, ValueError):
-        text = path.with_suffix(".count").read_text()
+        text = path.with_suffix(".count").read_text(encoding="utf-8")
         counted_bytes, newest, frames = map(int, text.split())
         # A power cut may have torn the cache, or lost the end of the receipts that it counts.
         if text.endswith("\n") and 0 <= counted_bytes <= statements.size_bytes(path):

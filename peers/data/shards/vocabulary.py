@@ -106,7 +106,7 @@ def train_vocabulary(
         # transformers 4 would add `token_type_ids`, which `generate` refuses.
         "model_input_names": ["input_ids", "attention_mask"],
     }
-    (folder / "tokenizer_config.json").write_text(json.dumps(settings, indent=2) + "\n")
+    (folder / "tokenizer_config.json").write_text(json.dumps(settings, indent=2) + "\n", encoding="utf-8")
 
 
 def _train(texts: Sequence[str], size: int, result: Future[str]) -> None:

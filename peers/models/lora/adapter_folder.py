@@ -73,7 +73,7 @@ def save_adapter(model: Model, base_N: Readable, files: Path | None, folder: Pat
         config |= {_BASE_MODEL_KEY: repository, "revision": model.origin.partition("@")[2]}
     else:
         config |= {_BASE_MODEL_KEY: model.origin, "revision": None}
-    (folder / ADAPTER_CONFIG_NAME).write_text(json.dumps(config, indent=2, sort_keys=True) + "\n")
+    (folder / ADAPTER_CONFIG_NAME).write_text(json.dumps(config, indent=2, sort_keys=True) + "\n", encoding="utf-8")
 
     if files is not None:
         put_files(files, folder)

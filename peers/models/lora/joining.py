@@ -39,7 +39,7 @@ def join_adapters(stages: Sequence[Path], folder: Path) -> None:
         config = configs[0] | {"r": rank, "lora_alpha": rank}
 
     save_tensors(joined, folder / ADAPTER_NAME)
-    (folder / ADAPTER_CONFIG_NAME).write_text(json.dumps(config, indent=2, sort_keys=True) + "\n")
+    (folder / ADAPTER_CONFIG_NAME).write_text(json.dumps(config, indent=2, sort_keys=True) + "\n", encoding="utf-8")
 
 
 def _require_joinable(configs: Sequence[dict[str, Any]], adapters: Sequence[dict[str, Tensor]]) -> None:

@@ -107,7 +107,7 @@ def _write_whole(model: LocalModel, request: Export, folder: Path) -> str:
     shutil.copyfile(source / CONFIG_NAME, folder / CONFIG_NAME)
     make_config_portable(folder, dtype)
     put_files(source, folder)
-    put_stop_tokens(folder, (folder / CONFIG_NAME).read_text())
+    put_stop_tokens(folder, (folder / CONFIG_NAME).read_text(encoding="utf-8"))
     return dtype
 
 

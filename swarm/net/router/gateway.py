@@ -62,7 +62,7 @@ def default_router(routes: Path = Path("/proc/net/route")) -> Gateway:
 
     rows: list[list[str]] = []
     with suppress(OSError):
-        rows = [line.split() for line in routes.read_text().splitlines()[1:]]
+        rows = [line.split() for line in routes.read_text(encoding="utf-8").splitlines()[1:]]
 
     # A default route has the mask 0, and the one with the lowest metric is the best.
     default_routes: list[tuple[int, int]] = []

@@ -52,7 +52,7 @@ def memory() -> Memory:
     """Return the current memory figures, or raise `OSError` if the system does not provide them."""
     machine = psutil.virtual_memory()
     membership = Path("/proc/self/cgroup")
-    left = left_bytes(membership.read_text()) if membership.exists() else None
+    left = left_bytes(membership.read_text(encoding="utf-8")) if membership.exists() else None
     return Memory(machine.available, machine.total, left)
 
 
@@ -89,8 +89,8 @@ def _group_folders(membership: str, root: Path) -> list[Path]:
 def _left_in_group(folder: Path) -> int | None:
     for files in (_VERSION_2, _VERSION_1):
         with suppress(OSError, ValueError):  # A group without a limit has the text "max" instead of a number.
-            limit_bytes = int((folder / files.limit).read_text())
-            used_bytes = int((folder / files.usage).read_text())
+            limit_bytes = int((folder / files.limit).read_text(encoding="utf-8"))
+            used_bytes = int((folder / files.usage).read_text(encoding="utf-8"))
             return max(0, limit_bytes - used_bytes + _reclaimable_bytes(folder / "memory.stat", files.cache_keys))
     return None
 
@@ -101,7 +101,7 @@ def _reclaimable_bytes(path: Path, keys: tuple[str, ...]) -> int:
     The statistic called `file` would be too large, because it includes shared memory, which stays if there is no swap.
     """
     try:
-        lines = path.read_text().splitlines()
+        lines = path.read_text(encoding="utf-8").splitlines()
     except OSError:
         return 0
     return sum(int(line.split()[1]) for line in lines if line.partition(" ")[0] in keys)
