@@ -11,10 +11,10 @@ A *job* is one start of a cluster's training job, and an *order* is a numbered f
 A rival is refused as long as the chosen job is healthy, and takes over if that one is silent or stuck.
 """
 
-import fcntl
+import os
 from collections import deque
 from collections.abc import Callable, Mapping, Set
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from itertools import islice
 from pathlib import Path
@@ -36,7 +36,9 @@ from peers.gateway.contract import (
 )
 from swarm.clock import process_s
 from swarm.errors import StateError, UsageError
+from swarm.platform.errors import LockingError
 from swarm.platform.files import remove_file, remove_tree
+from swarm.platform.locks import lock_file
 from swarm.storage.disk import replace_file
 
 DEAD_AFTER_S = 90.0
@@ -148,13 +150,12 @@ class SharedFolder:
         self._warn = warn
 
         (path / "jobs").mkdir(parents=True, exist_ok=True)
-        self._lock = (path / "gateway.lock").open("ab")
+        self._lock = ExitStack()
         try:
-            fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            self._lock.enter_context(os.fdopen(lock_file(path / "gateway.lock"), "wb"))
         except BlockingIOError:
-            self.close()
             raise UsageError(f"another gateway uses {path}: stop it, or name another folder") from None
-        except OSError:
+        except LockingError:
             warn(f"the file system of {path} has no locks: make sure that no second gateway uses this folder")
 
         self._jobs: dict[Path, Job] = {}

@@ -4,18 +4,18 @@ Output is written in a hidden folder and then renamed, so that nobody ever finds
 a folder on a disk, because /tmp is kept in memory on many systems.
 """
 
-import fcntl
 import os
 import shutil
 import tempfile
 from collections.abc import Generator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import psutil
 
 from swarm.errors import StateError
-from swarm.platform.files import open_descriptor, remove_file, remove_tree
+from swarm.platform.files import remove_file, remove_tree
+from swarm.platform.locks import lock_folder
 
 _MEMORY_FILE_SYSTEMS = ("tmpfs", "ramfs")
 _FOR_LARGE_FILES = Path("/var/tmp")
@@ -49,15 +49,12 @@ def hidden_name(out: Path) -> Path:
 def locked(folder: Path, refusal: str) -> Generator[None]:
     """Create a folder if necessary, and lock it. Raises StateError with `refusal` if another process has the lock."""
     folder.mkdir(mode=0o700, exist_ok=True)
-    descriptor = open_descriptor(folder, os.O_RDONLY | os.O_DIRECTORY)
-    try:
+    with ExitStack() as stack:
         try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            stack.enter_context(lock_folder(folder))
         except BlockingIOError:
             raise StateError(refusal) from None
         yield
-    finally:
-        os.close(descriptor)
 
 
 def empty_folder(folder: Path) -> None:

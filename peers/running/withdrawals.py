@@ -9,10 +9,9 @@ again without the data. They talk through two files:
     withdrawn.done    the withdrawals that have been carried out, and the packed copies that were erased last
 """
 
-import fcntl
 import os
 from collections.abc import Callable, Generator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import msgspec
@@ -20,7 +19,9 @@ import msgspec
 from peers.data.shards.own import erase
 from peers.training.state.files import remove_saved_state
 from swarm.errors import StateError, disk_errors
-from swarm.platform.files import open_descriptor, remove_tree
+from swarm.platform.errors import LockingError
+from swarm.platform.files import remove_tree
+from swarm.platform.locks import is_locked, lock_file
 from swarm.sandbox.start import SCRATCH_NAME, TEMPORARY
 from swarm.sovereignty.withdrawn import WithdrawnData, WithdrawnList, count_withdrawals, read_withdrawn
 from swarm.storage.disk import read_file, remove_half_written, replace_file
@@ -102,14 +103,7 @@ def refuse_earlier_jobs(state: Path, cluster: Path) -> None:
 
 def is_watched(state: Path) -> bool:
     """Return whether a supervisor runs with this folder, and would carry out a withdrawal."""
-    try:
-        with (state / _LOCK_FILE).open("rb") as file:
-            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return True
-    except OSError:
-        return False
-    return False
+    return is_locked(state / _LOCK_FILE)
 
 
 class WithdrawalWatch:
@@ -129,14 +123,10 @@ class WithdrawalWatch:
     def announced(self) -> Generator[None]:
         """Tell commands that they can rely on this supervisor. Without file locks, they ask the user to stop it."""
         path = self._state / _LOCK_FILE
-        with disk_errors(path):
-            descriptor = open_descriptor(path, os.O_WRONLY | os.O_CREAT, 0o666)
-        try:
-            with suppress(OSError):
-                fcntl.flock(descriptor, fcntl.LOCK_EX)
+        with ExitStack() as stack:
+            with disk_errors(path), suppress(LockingError):
+                stack.callback(os.close, lock_file(path, wait=True))
             yield
-        finally:
-            os.close(descriptor)
 
     def has_changed(self) -> bool:
         """Return whether data was withdrawn after the peer's data was selected. Raises `StateError`."""

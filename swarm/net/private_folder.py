@@ -7,7 +7,6 @@ created is never mistaken for an abandoned one.
 A socket's path must be short, so the folder goes into /tmp if the system's temporary folder has a long name.
 """
 
-import fcntl
 import os
 import sys
 import tempfile
@@ -15,7 +14,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from swarm.errors import disk_errors
-from swarm.platform.files import open_descriptor, remove_tree, rename_path
+from swarm.platform.files import remove_tree, rename_path
+from swarm.platform.locks import lock_file
 
 _PREFIX = "tapestry-"
 _LOCK = "owner.lock"
@@ -38,22 +38,20 @@ class PrivateFolder:
         with disk_errors(parent, "make a folder in"):
             self.path = Path(tempfile.mkdtemp(prefix=_PREFIX, dir=parent))
             new_lock = self.path / f"{_LOCK}.new"
-            self._lock = open_descriptor(new_lock, os.O_WRONLY | os.O_CREAT, 0o600)
-            fcntl.flock(self._lock, fcntl.LOCK_EX)
+            self._lock = lock_file(new_lock, mode=0o600, wait=True)
             rename_path(new_lock, self.path / _LOCK)
 
     def remove(self) -> None:
-        """Delete the folder with its contents, and release its lock."""
+        """Release the folder's lock, and delete it with its contents."""
+        os.close(self._lock)  # Windows may keep a folder that has an open file.
         remove_tree(self.path, ignore_errors=True)
-        os.close(self._lock)
 
 
 def _remove_abandoned(parent: Path) -> None:
     for lock in parent.glob(f"{_PREFIX}*/{_LOCK}"):
         # An error means that the folder is in use, belongs to another user, or is being removed by someone else.
         with suppress(OSError):
-            with os.fdopen(open_descriptor(lock, os.O_WRONLY), "wb") as file:
-                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            os.close(lock_file(lock, flags=0))
             remove_tree(lock.parent, ignore_errors=True)
 
 

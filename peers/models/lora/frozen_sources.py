@@ -10,8 +10,8 @@ Hugging Face. A *fault* is a sentence on why a source did not give a file. The s
 `peers.models.resolver` checks and fetches the files. None of this needs torch.
 """
 
-import fcntl
 import math
+import os
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -29,6 +29,7 @@ from swarm.corpora import frozen, model_files
 from swarm.corpora.contents import contents_of, digest_of, encode, ignore_count
 from swarm.corpora.folder import CorpusFolder
 from swarm.errors import ModelError, NetworkError, UsageError
+from swarm.platform.locks import lock_file
 from swarm.storage.disk import disk_errors
 from swarm.text.escaping import printable, shell_word
 
@@ -137,10 +138,9 @@ def provide(
 
     with disk_errors(folder.path):
         folder.path.mkdir(mode=0o700, parents=True, exist_ok=True)
-        lock = folder.path.with_suffix(".lock").open("a")
-    with lock:
         notify("looking for the frozen weights")
-        fcntl.flock(lock, fcntl.LOCK_EX)  # another command may be downloading them
+        lock = lock_file(folder.path.with_suffix(".lock"), wait=True)  # another command may be downloading them
+    with os.fdopen(lock, "wb"):
         resolver.clean(folder, ignore_count)
         fill(folder, local_sources, lambda fault: None)
 

@@ -4,11 +4,10 @@ BUILD/model is replaced by renaming folders. The new manifest is written last, a
 that. So after a crash or a power cut, `recover_manifest` can always keep the model that the manifest names.
 """
 
-import fcntl
 import os
 import shutil
 from collections.abc import Generator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import msgspec
@@ -21,7 +20,8 @@ from peers.tools.build.manifest import BuildManifest, Result, Stage, read_manife
 from peers.tools.build.settings import Method
 from peers.tools.build.withdrawals import with_current_withdrawals
 from swarm.errors import StateError, TapestryError, UsageError
-from swarm.platform.files import open_descriptor, remove_tree, rename_path
+from swarm.platform.files import remove_tree, rename_path
+from swarm.platform.locks import lock_folder
 from swarm.sandbox.start import Scratch
 from swarm.sovereignty.ledger import LEDGER_NAME
 from swarm.storage.disk import disk_errors, replace_file
@@ -73,15 +73,13 @@ def lock_build(build: Path) -> Generator[None]:
     """Lock the build, so that no other command changes it. Raises UsageError or StateError."""
     if not build.is_dir():
         raise UsageError(f"build folder {build} does not exist")
-    with disk_errors(build):
-        descriptor = open_descriptor(build, os.O_RDONLY)
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    with ExitStack() as stack:
+        with disk_errors(build):
+            try:
+                stack.enter_context(lock_folder(build))
+            except BlockingIOError:
+                raise StateError(f"another command is at work on {build}") from None
         yield
-    except BlockingIOError:
-        raise StateError(f"another command is at work on {build}") from None
-    finally:
-        os.close(descriptor)
 
 
 def work_folder(folder: Path) -> Path:

@@ -1,14 +1,15 @@
 """Locks a state folder before anything in it is touched, so that only one peer at a time can use it."""
 
 import errno
-import fcntl
 import hashlib
 import os
 from contextlib import AbstractContextManager
 from pathlib import Path
 
 from swarm.errors import StateError
-from swarm.platform.files import NO_FOLLOW, open_descriptor, user_id
+from swarm.platform.errors import LockingError
+from swarm.platform.files import NO_FOLLOW, user_id
+from swarm.platform.locks import confirm_lock, lock_file
 
 _NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP)
 """The errors from NFS without its lock service, and from Lustre without the mount option `flock`."""
@@ -29,8 +30,6 @@ class StateLock(AbstractContextManager["StateLock"]):
         try:
             if descriptor < 0:
                 state.mkdir(parents=True, exist_ok=True)
-                # NFS locks only files that are open for writing.
-                self.descriptor = open_descriptor(state / "lock", os.O_WRONLY | os.O_CREAT, 0o666)
             self._acquire(state)
         except BlockingIOError:
             self.close()
@@ -41,16 +40,18 @@ class StateLock(AbstractContextManager["StateLock"]):
 
     def _acquire(self, state: Path) -> None:
         try:
-            fcntl.flock(self.descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except OSError as error:
+            if self.descriptor < 0:
+                self.descriptor = lock_file(state / "lock")
+            else:
+                confirm_lock(self.descriptor)
+        except LockingError as error:
             if error.errno not in _NO_LOCKS:
                 raise
             # This file system has no locks, so lock a local file instead, which keeps out only this machine's peers.
             self.close()
             path_digest = hashlib.sha256(bytes(state.resolve())).hexdigest()[:16]
             path = _LOCAL / f"tapestry-{user_id()}-{path_digest}.lock"
-            self.descriptor = open_descriptor(path, os.O_WRONLY | os.O_CREAT | NO_FOLLOW, 0o600)
-            fcntl.flock(self.descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            self.descriptor = lock_file(path, os.O_CREAT | NO_FOLLOW, 0o600)
 
     def close(self) -> None:
         if self.descriptor >= 0:
