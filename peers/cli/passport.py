@@ -224,15 +224,14 @@ def admit(
     peer_id = arguments.parse_peer(peer, "PEERID")
     countries.code_of(jurisdiction, "--jurisdiction")  # A wrong country is refused before the network starts.
 
-    import uvloop
-
     from peers.running.visiting import deliver_passport
+    from swarm.platform.loop import run_loop
 
     member = Identity.load(identity)
     delivery = deliver_passport(
         decoded_invite, lambda run: _issue_passport(run.rules, member, peer_id, jurisdiction, valid_days)
     )
-    payload = uvloop.run(delivery).payload
+    payload = run_loop(delivery).payload
 
     document = {
         "peer_id": payload.peer_id,

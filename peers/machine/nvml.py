@@ -5,7 +5,6 @@ cancel it. The calls therefore run in a child process (`nvml_worker.py`), which 
 """
 
 import os
-import select
 import subprocess
 import sys
 from collections.abc import Sequence
@@ -17,6 +16,7 @@ from typing import Literal
 import msgspec
 
 from swarm.clock import unix_s
+from swarm.platform.sockets import wait_for_pipe
 
 TIMEOUT_S = 10.0
 _EXIT_TIMEOUT_S = 1.0
@@ -110,9 +110,7 @@ class Nvml:
             worker = self._worker
             assert worker.stdin is not None and worker.stdout is not None
             worker.stdin.write(msgspec.json.encode(request) + b"\n")
-            poller = select.poll()
-            poller.register(worker.stdout, select.POLLIN)
-            if not poller.poll(1000 * TIMEOUT_S):
+            if not wait_for_pipe(worker.stdout.fileno(), TIMEOUT_S):
                 self.close()
                 return timed_out
             return msgspec.json.decode(worker.stdout.readline(), type=Answer)

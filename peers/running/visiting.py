@@ -46,10 +46,10 @@ class _Answer(NamedTuple):
 
 
 def run_until_signal(work: Coroutine[Any, Any, T]) -> T:
-    """Run `work` on uvloop. A signal that would end the command cancels it, and then raises `KeyboardInterrupt`."""
-    import uvloop
+    """Run `work` on a loop. A signal that would end the command cancels it, and then raises `KeyboardInterrupt`."""
+    from swarm.platform.loop import new_event_loop
 
-    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+    with asyncio.Runner(loop_factory=new_event_loop) as runner:
         loop = runner.get_loop()
         task = loop.create_task(work)
 

@@ -7,13 +7,13 @@ findings after `Inspect` and `WaitForPassport`. `Become` turns it into the peer'
 import sys
 
 import msgspec
-import uvloop
 
 from swarm.errors import TapestryError, UsageError
 from swarm.net.lifeline import die_with_parent, ignore_terminal_signals
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.lifecycle.heap import importing, keep_freed_chunks, schedule_as_batch
 from swarm.node.lifecycle.spawn import Become, Inspect, Order, write_cause
+from swarm.platform.loop import run_loop
 
 
 def main() -> None:
@@ -35,7 +35,7 @@ def main() -> None:
                 run_node(order.node)
                 return
             preflight = Preflight(config)
-            findings = uvloop.run(preflight.inspect() if isinstance(order, Inspect) else preflight.wait_for_passport())
+            findings = run_loop(preflight.inspect() if isinstance(order, Inspect) else preflight.wait_for_passport())
             print(msgspec.json.encode(findings).decode(), flush=True)
     except TapestryError as error:
         write_cause(error)

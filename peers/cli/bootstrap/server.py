@@ -14,7 +14,6 @@ from contextlib import nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 
-import uvloop
 from msgspec.structs import replace
 
 from bootstrap.node import BootstrapNode
@@ -53,6 +52,7 @@ from swarm.node.lifecycle.heap import keep_freed_chunks, leave_imports_out_of_co
 from swarm.node.lifecycle.hosting import Hosting
 from swarm.node.lifecycle.signals import tolerate_closed_output
 from swarm.node.lifecycle.state_lock import StateLock
+from swarm.platform.loop import run_loop
 from swarm.storage.store import DiskStore
 
 
@@ -227,7 +227,7 @@ class _Server:
         for corpus in corpora:
             node.serve(corpus)
         with tolerate_closed_output():
-            uvloop.run(node.run(announcer.announce))
+            run_loop(node.run(announcer.announce))
 
     def serve_as_auxiliary_peer(self, final_model: FinalModel) -> None:
         """Also take part in the rounds and keep the model. After the run's end, export the model."""

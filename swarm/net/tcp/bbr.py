@@ -8,10 +8,9 @@ from contextlib import suppress
 from functools import cache
 
 from swarm.clock import monotonic_s
+from swarm.platform.sockets import congestion_control, set_congestion_control
 
 _RESTART_EVERY_S = 8.0
-_NAME_BYTES = 16
-"""The longest name of a congestion control algorithm (Linux's TCP_CA_NAME_MAX)."""
 
 
 class BbrRestarter:
@@ -36,7 +35,7 @@ class BbrRestarter:
         if now_s - self._began_s >= _RESTART_EVERY_S:
             self._began_s = now_s
             with suppress(OSError):  # The connection is gone, which the next write will report.
-                if _congestion_control(self._tcp) == b"bbr" and _can_return_to_bbr():
+                if congestion_control(self._tcp) == b"bbr" and _can_return_to_bbr():
                     _restart_bbr(self._tcp)
 
 
@@ -45,9 +44,9 @@ def select_bbr(tcp: socket.socket) -> bool:
 
     Many kernels allow this only for root.
     """
-    with suppress(OSError, AttributeError):
-        if not _congestion_control(tcp).startswith(b"bbr"):
-            tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"bbr")
+    with suppress(OSError):
+        if not congestion_control(tcp).startswith(b"bbr"):
+            set_congestion_control(tcp, b"bbr")
         return True
     return False
 
@@ -63,10 +62,6 @@ def _can_return_to_bbr() -> bool:
     return True
 
 
-def _congestion_control(tcp: socket.socket) -> bytes:
-    return tcp.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, _NAME_BYTES).rstrip(b"\0")
-
-
 def _restart_bbr(tcp: socket.socket) -> None:
     for name in (b"reno", b"bbr"):
-        tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, name)
+        set_congestion_control(tcp, name)

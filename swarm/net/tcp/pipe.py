@@ -13,16 +13,15 @@ A cancelled read may have consumed bytes, so its stream must be closed.
 """
 
 import asyncio
-import os
-import select
 import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from typing import cast
+from typing import Literal, cast
 
 from swarm.clock import monotonic_s
 from swarm.net.tcp.pacing import HAS_SEND_LIMITS, ReadPauser, SendLimits
+from swarm.platform.sockets import SocketTransfer
 from swarm.vector.threads import THREADED_FROM_BYTES
 
 _READ_AHEAD_BYTES = 64 * 1024
@@ -176,7 +175,7 @@ class Pipe(asyncio.BufferedProtocol):
         self.allow_unsent(int(_UNSENT_SHARE_OF_LARGE_FRAME * len(data)) if is_large else _UNSENT_BYTES)
         # A thread writes straight to the socket, so it would overtake bytes that the transport has buffered.
         if self._needs_thread(data) and not self._transport.get_write_buffer_size():
-            await self._transfer_in_thread(data, select.POLLOUT)
+            await self._transfer_in_thread(data, "send")
         else:
             self._transport.write(data)
 
@@ -216,36 +215,32 @@ class Pipe(asyncio.BufferedProtocol):
     async def _read_in_thread(self, target: memoryview) -> None:
         began_s = monotonic_s()
         self._transport.pause_reading()
-        await self._transfer_in_thread(target, select.POLLIN)
+        await self._transfer_in_thread(target, "receive")
         self._pauser.seconds_per_byte = (monotonic_s() - began_s) / len(target)
         if not self._transport.is_closing():
             self._transport.resume_reading()
 
-    async def _transfer_in_thread(self, data: memoryview, direction: int) -> None:
-        """Receive (POLLIN) or send (POLLOUT) all of `data` in a worker thread. Raises OSError."""
+    async def _transfer_in_thread(self, data: memoryview, direction: Literal["receive", "send"]) -> None:
+        """Receive or send all of `data` in a worker thread. Raises OSError."""
         assert self._tcp is not None
-        # The thread needs its own descriptor, because the transport's number may be reused once that is closed.
-        fd = os.dup(self._tcp.fileno())
+        transfer = SocketTransfer(self._tcp.fileno(), direction)
         stop = threading.Event()
-        future = _TRANSFER_THREADS.submit(self._transfer, fd, data, direction, stop)
-        future.add_done_callback(lambda _: os.close(fd))
+        future = _TRANSFER_THREADS.submit(self._transfer, transfer, data, stop)
+        future.add_done_callback(lambda _: transfer.close())
         try:
             await asyncio.wrap_future(future)
         finally:
             stop.set()  # Threads cannot be cancelled, so this tells it to stop.
 
-    def _transfer(self, fd: int, remaining: memoryview, direction: int, stop: threading.Event) -> None:
+    def _transfer(self, transfer: SocketTransfer, remaining: memoryview, stop: threading.Event) -> None:
         """Do the blocking work of `_transfer_in_thread`, until it is done or `stop` is set."""
-        system_call = os.readv if direction == select.POLLIN else os.writev
-        poller = select.poll()
-        poller.register(fd, direction)
         while remaining and not stop.is_set():
             if self._transport.is_closing():
                 raise ConnectionResetError("the connection is closed")
-            if not poller.poll(_POLL_EVERY_MS):
+            if not transfer.wait(_POLL_EVERY_MS):
                 continue
             with suppress(BlockingIOError):
-                count = system_call(fd, [remaining])
+                count = transfer.move(remaining)
                 if not count:
                     raise ConnectionResetError("the other end has left")
                 remaining = remaining[count:]

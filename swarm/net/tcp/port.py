@@ -23,6 +23,7 @@ from swarm.net.addresses import host_of, port_of, tcp_address
 from swarm.net.interfaces import own_hosts
 from swarm.net.tasks import cancel_all, spawn
 from swarm.net.tcp.lane import GONE
+from swarm.platform.sockets import drop_when_stalled
 
 LIBP2P_GREETING = b"\x13/multistream/1.0.0\n"
 """The first bytes that every libp2p node sends, which name multistream-select. A lane's first bytes are random."""
@@ -139,8 +140,7 @@ class Port:
     async def _copy_to_daemon(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, host: str) -> None:
         outer: socket.socket = writer.get_extra_info("socket")
         # p2pd drops silent peers, but a copy that is blocked in a write would not notice that.
-        if hasattr(socket, "TCP_USER_TIMEOUT"):
-            outer.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, _STALLED_LIMIT_MS)
+        drop_when_stalled(outer, _STALLED_LIMIT_MS)
 
         from_daemon, to_daemon = await asyncio.open_connection(_LOOPBACK, self._daemon_port)
         seen_port = to_daemon.get_extra_info("sockname")[1]

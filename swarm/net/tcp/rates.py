@@ -24,6 +24,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import NamedTuple
 
+from swarm.platform.sockets import read_tcp_info
+
 _SAMPLE_S = 0.1
 _MIN_SAMPLES = 5
 _WINDOW_BYTES = 4_000_000
@@ -237,5 +239,5 @@ def _tcp_info(connection: socket.socket) -> bytes:
     """Return Linux's struct tcp_info, or no bytes if the connection is closed or this is not Linux."""
     with suppress(OSError, ValueError, AttributeError):
         if connection.fileno() >= 0:
-            return connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO_BYTES)
+            return read_tcp_info(connection, _TCP_INFO_BYTES)
     return b""

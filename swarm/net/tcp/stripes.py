@@ -15,7 +15,6 @@ requests more of them with a special byte. A stripe's handshake is:
 
 import asyncio
 import hmac
-import select
 import socket
 from collections.abc import Callable
 from typing import NamedTuple
@@ -25,6 +24,7 @@ from swarm.errors import ProtocolError
 from swarm.net.tasks import Signal
 from swarm.net.tcp.pipe import Pipe, take_over
 from swarm.net.tcp.rates import LinkMeter, is_loss_limited, is_window_small
+from swarm.platform.sockets import writable_sockets
 
 MAX_STRIPES = 24
 """The most stripes of one lane. This many fill 20 Mbit/s at 150 ms and 1 % loss."""
@@ -181,7 +181,4 @@ def _writable(sockets: dict[int, socket.socket]) -> list[int]:
     seconds' worth of data for a slow connection.
     """
     number_by_descriptor = {tcp.fileno(): number for number, tcp in sockets.items()}
-    poller = select.poll()
-    for descriptor in number_by_descriptor:
-        poller.register(descriptor, select.POLLOUT)
-    return [number_by_descriptor[descriptor] for descriptor, _ in poller.poll(0)]
+    return [number_by_descriptor[descriptor] for descriptor in writable_sockets(number_by_descriptor)]

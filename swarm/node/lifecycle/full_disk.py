@@ -18,7 +18,6 @@ from contextlib import suppress
 from pathlib import Path
 
 import msgspec
-import uvloop
 
 from swarm import events
 from swarm.chain.run import Run
@@ -27,6 +26,7 @@ from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.lifecycle.credentials import read_stored_run
 from swarm.node.lifecycle.state_lock import StateLock
 from swarm.platform.files import reserve_space
+from swarm.platform.loop import run_loop
 from swarm.storage.history import History, bytes_needed_to_vote
 from swarm.storage.placement import footprint
 from swarm.storage.store import DiskStore
@@ -50,7 +50,7 @@ def outlast_full_disk(config: NodeConfig, run_node: RunNode, sink: events.Sink) 
             node_config = msgspec.structs.replace(config, lock_fd=os.dup(lock.descriptor))
             try:
                 # Each node gets its own event loop, so that no task of a failed node can keep running.
-                uvloop.run(run_node(node_config, stop_requested.set))
+                run_loop(run_node(node_config, stop_requested.set))
                 return
             except StateError as error:
                 run = read_stored_run(state)

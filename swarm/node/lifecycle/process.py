@@ -21,7 +21,6 @@ from pathlib import Path
 from random import SystemRandom
 from typing import Any
 
-import uvloop
 from msgspec.structs import replace
 from multiaddr import Multiaddr
 
@@ -90,6 +89,7 @@ from swarm.node.training.own_scores import OwnScores
 from swarm.node.training.reports import Reports
 from swarm.node.training.shared_vectors import SharedVectors
 from swarm.node.training.spending import PrivateTraining
+from swarm.platform.loop import run_loop
 from swarm.round import handover
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.ledger import LEDGER_NAME, Ledger
@@ -628,6 +628,6 @@ def run_node(config: NodeConfig) -> None:
         await node.run()
 
     if config.has_trainer:
-        uvloop.run(run_once(config))
+        run_loop(run_once(config))
     else:
         outlast_full_disk(config, run_once, lambda event: print_event(unix_s(), event))

@@ -14,6 +14,7 @@ from collections.abc import Callable
 
 from swarm.clock import monotonic_s
 from swarm.errors import ModelError
+from swarm.platform.sockets import receive_with_descriptors
 
 BUDGET_BYTES = 16 * 1024
 """The most that a trainer may send at once, and the most that it can accumulate. Its first messages take about 1 kB."""
@@ -21,8 +22,6 @@ BUDGET_BYTES_PER_BASE = 1024
 """What is added for each base that the trainer gets. Its report on a round takes about 200 bytes."""
 BUDGET_BYTES_PER_S = 512
 """What is added each second. Progress reports, which are sent twice a second, take half of it."""
-_MAX_DESCRIPTORS = 253
-"""The most file descriptors that one message can carry (the kernel's SCM_MAX_FD)."""
 _READ_BYTES = 64 * 1024
 
 
@@ -101,7 +100,7 @@ class ControlSocket:
 
     def _on_readable(self) -> None:
         try:
-            data, descriptors, _, _ = socket.recv_fds(self._socket, _READ_BYTES, _MAX_DESCRIPTORS)
+            data, descriptors = receive_with_descriptors(self._socket, _READ_BYTES)
         except BlockingIOError:
             return
         except ConnectionError:

@@ -10,6 +10,7 @@ import pytest
 
 from swarm.net.tcp import bbr
 from swarm.net.tcp.bbr import BbrRestarter
+from swarm.platform.sockets import congestion_control
 from tests.async_tests import in_real_time, in_virtual_time
 
 
@@ -60,10 +61,10 @@ async def test_restart_is_skipped_unless_bbr_is_in_use_and_can_be_restored(
 @in_real_time
 async def test_a_real_connection_keeps_its_congestion_control() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as client:
-        original = bbr._congestion_control(client)
+        original = congestion_control(client)
         restarter = BbrRestarter(client)
         restarter._began_s -= 60  # This makes a restart due.
 
         restarter.restart_if_due()
 
-        assert bbr._congestion_control(client) == original
+        assert congestion_control(client) == original

@@ -15,6 +15,7 @@ from swarm.net.tcp import lane as lane_module
 from swarm.net.tcp.lane import Lane
 from swarm.net.tcp.stripes import MAX_STRIPES
 from swarm.net.transport import StreamLostError
+from swarm.platform.sockets import congestion_control
 from tests.async_tests import in_real_time
 from tests.unit.net.lane_server import LOOPBACK, SERVER_ID, EchoServer, start_echo_server
 from tests.unit.net.lossy_link import lossy  # noqa: F401
@@ -140,4 +141,4 @@ def test_selecting_bbr_reports_whether_the_kernel_has_allowed_it() -> None:
 
         has_bbr = bbr.select_bbr(client)
 
-        assert has_bbr == (bbr._congestion_control(client) == b"bbr")
+        assert has_bbr == (congestion_control(client) == b"bbr")
