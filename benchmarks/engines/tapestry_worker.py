@@ -29,9 +29,9 @@ from swarm.charter.needs import with_needs
 from swarm.clock import monotonic_s, process_cpu_s, process_s, thread_cpu_s, unix_s
 from swarm.net.transport import Transport
 from swarm.node.engine import Engine
-from swarm.node.lifecycle.spawn import make_shared_fd
 from swarm.node.training.interface import Update
 from swarm.node.training.shared_vectors import SharedVectors
+from swarm.platform.memory import make_shared_fd
 from swarm.round.context import Context
 from swarm.sovereignty.ledger import LEDGER_NAME, Ledger
 from swarm.storage.chunk_stores import ChunkStores

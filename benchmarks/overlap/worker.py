@@ -26,9 +26,9 @@ from swarm import events
 from swarm.charter.manifest import Charter, Genesis, Member, Region
 from swarm.clock import process_s
 from swarm.identity.peer_id import PeerId
-from swarm.node.lifecycle.spawn import make_shared_fd
 from swarm.node.training.link import NodeEnd
 from swarm.node.training.shared_vectors import SharedVectors
+from swarm.platform.memory import make_shared_fd
 from swarm.storage.chunk_stores import ChunkStores
 from swarm.vector.flatten import schema_digest
 

@@ -34,10 +34,10 @@ from swarm.charter.manifest import Reduce
 from swarm.clock import process_cpu_s, process_s
 from swarm.diloco.optimizer import SwarmOptimizer
 from swarm.diloco.parameters import shared_parameters
-from swarm.node.lifecycle.spawn import make_shared_fd
 from swarm.node.training.link import TrainerEnd
 from swarm.node.training.messages import Base, FromTrainer, Stop, TrainerHello, UpdateMade
 from swarm.node.training.shared_vectors import SharedVectors
+from swarm.platform.memory import make_shared_fd
 from swarm.vector.flatten import elements, gather, schema
 from swarm.vector.grid import Fragments, Grid
 from swarm.vector.stored import StoredVector

@@ -12,7 +12,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import TypeVar
 
-from swarm.sandbox.kernel import LIBC, check_result
+from swarm.platform.libc import LIBC, check_result
 
 _Result = TypeVar("_Result")
 _CLONE_NEWNET = 0x4000_0000

@@ -15,7 +15,8 @@ from pathlib import Path
 
 import msgspec
 
-from swarm.node.lifecycle.spawn import describe_exit, make_shared_fd, read_error
+from swarm.node.lifecycle.spawn import describe_exit, read_error
+from swarm.platform.memory import make_shared_fd
 from swarm.sandbox.levels import CONFINED
 from swarm.sandbox.start import Scratch, start_sandboxed
 

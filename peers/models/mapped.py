@@ -6,7 +6,6 @@ The library's writer needs all tensors at once, so our writers use `header_of` a
 
 import json
 import mmap
-import sys
 from collections.abc import Mapping
 from pathlib import Path
 from weakref import WeakValueDictionary
@@ -16,6 +15,7 @@ from safetensors import SafetensorError, safe_open
 from torch import Tensor
 
 from swarm.errors import ModelError
+from swarm.platform.memory import drop_private_pages, map_copy_on_write
 
 DTYPE_NAMES = {
     torch.int64: "I64",
@@ -32,8 +32,6 @@ DTYPE_NAMES = {
 """Safetensors' names of the types, in their order in a file."""
 _FLOATS = {name: dtype for dtype, name in DTYPE_NAMES.items() if dtype.is_floating_point}
 _HEADER_SIZE_BYTES = 8
-_NO_RESERVE = 0x4000 if sys.platform == "linux" else 0
-"""MAP_NORESERVE, which Python names from 3.13 on."""
 _MAPPINGS = WeakValueDictionary[int, mmap.mmap]()
 """The mapped files by address. A file stays mapped for as long as one of its tensors lives."""
 
@@ -42,7 +40,7 @@ def mapped_tensors(path: Path) -> dict[str, Tensor]:
     """Return a file's tensors by name. Writing to them leaves the file as it is. Raises ModelError."""
     try:
         with safe_open(path, "pt", backend="pread") as validated, path.open("rb") as file:
-            data = mmap.mmap(file.fileno(), 0, flags=mmap.MAP_PRIVATE | _NO_RESERVE)
+            data = map_copy_on_write(file.fileno())
             bytes_N = torch.frombuffer(data, dtype=torch.uint8)
             _MAPPINGS[bytes_N.data_ptr()] = data
             data_offset = _HEADER_SIZE_BYTES + int.from_bytes(data[:_HEADER_SIZE_BYTES], "little")
@@ -72,7 +70,7 @@ def forget_pages(tensor: Tensor) -> None:
         offset = tensor.data_ptr() - address
         if 0 <= offset < len(data):
             offset_in_page = offset % mmap.PAGESIZE
-            data.madvise(mmap.MADV_DONTNEED, offset - offset_in_page, offset_in_page + tensor.nbytes)
+            drop_private_pages(data, offset - offset_in_page, offset_in_page + tensor.nbytes)
 
 
 def header_of(tensors: Mapping[str, Tensor], metadata: dict[str, str]) -> tuple[bytes, dict[str, int]]:

@@ -28,8 +28,9 @@ from swarm.diloco.ranks import BOARD_VARIABLE, WAITING
 from swarm.errors import DeviceError
 from swarm.net.lifeline import ignore_stop_signals
 from swarm.node.lifecycle.driver_errors import reset_remedy
-from swarm.node.lifecycle.spawn import describe_exit, make_shared_fd, read_cause, write_cause
+from swarm.node.lifecycle.spawn import describe_exit, read_cause, write_cause
 from swarm.platform.files import read_at, resize_file
+from swarm.platform.memory import make_shared_fd
 from swarm.sandbox.start import CONTROL_VARIABLE, SHARED_VARIABLE
 
 NODE_GONE = 3

@@ -5,7 +5,7 @@ import signal
 import sys
 from collections.abc import Callable
 
-from swarm.sandbox import kernel
+from swarm.platform.libc import set_parent_death_signal
 
 
 def tie_to_parent() -> Callable[[], None] | None:
@@ -18,14 +18,14 @@ def tie_to_parent() -> Callable[[], None] | None:
 
     def prepare() -> None:
         os.setsid()
-        kernel.die_with_parent()
+        set_parent_death_signal()
 
     return prepare
 
 
 def die_with_parent(parent_pid: int) -> None:
     """Have this process killed when its parent ends (on Linux), and exit at once if the parent has ended already."""
-    kernel.die_with_parent()
+    set_parent_death_signal()
     if os.getppid() != parent_pid:
         os._exit(1)
 

@@ -1,7 +1,7 @@
 """The entry point of the launcher's process, which `start.py` runs without site packages.
 
 Importing all of `swarm` would take too long, so an empty stand-in for that package gives access to `swarm.sandbox`
-alone.
+and `swarm.platform.libc` alone.
 """
 
 import sys

@@ -11,9 +11,9 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
+from swarm.platform.libc import LIBC, check_result, prctl
+
 MACHINE = platform.machine()
-LIBC = ctypes.CDLL(None, use_errno=True)
-"""The C library. It is loaded at import, because loading is not safe after a fork."""
 _COLUMN = {"x86_64": 0, "aarch64": 1}.get(MACHINE)
 """The position of this processor's numbers in `_NUMBERS`, or None if they are not known."""
 
@@ -81,7 +81,6 @@ _NUMBERS: dict[str, tuple[int, int]] = {
 }
 """The number of each system call on x86-64 and on 64-bit Arm."""
 
-_PR_SET_PDEATHSIG = 1
 _PR_SET_DUMPABLE = 4
 _PR_CAPBSET_DROP = 24
 _PR_SET_SECUREBITS = 28
@@ -92,7 +91,6 @@ _NO_ROOT_LOCKED = 0x2F
 """The SECBIT_* flags that permanently deny special rights to root's user id and to set-user-id programs."""
 _CAPABILITY_VERSION_3 = 0x20080522
 _MAX_CAPABILITIES = 64
-_SIGKILL = 9
 _AF_INET = 2
 _SOCK_DGRAM = 2
 _SIOCSIFFLAGS = 0x8914
@@ -114,18 +112,6 @@ def system_call(name: str, *arguments: int | bytes | None) -> int:
     """Make a system call and return its result. Bytes are passed as a pointer to them. Raises OSError."""
     converted = [ctypes.c_long(value) if isinstance(value, int) else ctypes.c_char_p(value) for value in arguments]
     return check_result(LIBC.syscall(ctypes.c_long(syscall_number(name)), *converted), name)
-
-
-def prctl(option: int, *arguments: int) -> int:
-    """Call prctl(2), with zeros for the arguments that are left out. Raises OSError."""
-    padded = (*arguments, 0, 0, 0, 0)[:4]
-    return check_result(LIBC.prctl(option, *map(ctypes.c_ulong, padded)), "prctl")
-
-
-def die_with_parent(by: int = _SIGKILL) -> None:
-    """Have the kernel send this process the signal `by` when the thread that forked it ends. Linux only."""
-    if sys.platform == "linux":
-        prctl(_PR_SET_PDEATHSIG, by)
 
 
 def forbid_new_privileges() -> None:
@@ -170,11 +156,3 @@ def start_loopback() -> None:
         system_call("ioctl", descriptor, _SIOCSIFFLAGS, struct.pack("=16sH22x", b"lo", _IFF_UP))
     finally:
         os.close(descriptor)
-
-
-def check_result(result: int, name: str) -> int:
-    """Return the result of a C function, or raise OSError with `name` as its file name if the function failed."""
-    if result < 0:
-        code = ctypes.get_errno()
-        raise OSError(code, os.strerror(code), name)
-    return result

@@ -30,6 +30,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NoReturn
 
+from swarm.platform.libc import set_parent_death_signal
 from swarm.sandbox import file_rules, kernel, landlock, levels, namespaces, seccomp, view
 from swarm.sandbox.namespaces import Namespaces
 from swarm.sandbox.spec import CAUSE, FAILED, Spec
@@ -44,7 +45,7 @@ def main() -> NoReturn:
     """Read the `Spec` from standard input, run its program in a sandbox, and exit with the program's status."""
     with open(0, "rb", closefd=False) as file:
         spec = Spec.decode(file.read(_MAX_SPEC_BYTES))
-    kernel.die_with_parent()
+    set_parent_death_signal()
     if os.getppid() != spec.parent_pid:  # The parent died before the line above took effect.
         os._exit(FAILED)
 
@@ -57,7 +58,7 @@ def main() -> NoReturn:
 
     missing: dict[str, str] = {}
     entered = _enter_namespaces(spec, missing)
-    kernel.die_with_parent()  # A change of credentials can reset this.
+    set_parent_death_signal()  # A change of credentials can reset this.
 
     # Nothing is ever written to the lifeline pipe. The guard reads end-of-file from it when the launcher dies.
     lifeline_read, lifeline_write = os.pipe()
@@ -144,7 +145,7 @@ def _run_guard(spec: Spec, entered: Namespaces, missing: dict[str, str], lifelin
     """Build the sandbox, start the program inside it, and report the program's exit status to the launcher."""
     # When the first process of a PID namespace dies, the kernel kills all others. Without such a namespace, the guard
     # must instead survive the launcher and kill them itself, so it only asks to be woken in case it is suspended.
-    kernel.die_with_parent(signal.SIGKILL if entered.has_processes else signal.SIGCONT)
+    set_parent_death_signal(signal.SIGKILL if entered.has_processes else signal.SIGCONT)
     is_launcher_dead, _, _ = select.select([lifeline], [], [], 0)  # It may have died before the line above.
     if is_launcher_dead:
         os._exit(FAILED)

@@ -15,7 +15,8 @@ import struct
 from collections.abc import Iterable
 from enum import Enum, auto
 
-from swarm.sandbox.kernel import MACHINE, prctl, syscall_number
+from swarm.platform.libc import prctl
+from swarm.sandbox.kernel import MACHINE, syscall_number
 
 REFUSED = (
     # io_uring performs operations, including connecting and sending, that never pass through this filter.

@@ -17,7 +17,8 @@ import struct
 from pathlib import Path
 from typing import NamedTuple
 
-from swarm.sandbox.kernel import LIBC, check_result, system_call
+from swarm.platform.libc import LIBC, check_result
+from swarm.sandbox.kernel import system_call
 from swarm.sandbox.places import SYSTEM
 
 # The flags of `mount`, `umount2` and `mount_setattr`.

@@ -37,6 +37,7 @@ import numpy.typing as npt
 
 from swarm.errors import StateError
 from swarm.platform.files import nameless_file, resize_file, write_all
+from swarm.platform.memory import drop_private_pages, drop_shared_pages, map_private_pages
 from swarm.vector.grid import Buffer
 
 Bytes = npt.NDArray[np.uint8]
@@ -131,11 +132,11 @@ class Slots:
         segment, start = self._locate(slot)
         pages_start = _round_up(start, mmap.PAGESIZE)
         pages_stop = (start + self._stride) // mmap.PAGESIZE * mmap.PAGESIZE
-        advice = getattr(mmap, "MADV_REMOVE" if self._fd >= 0 else "MADV_DONTNEED", None)
-        if advice is not None and pages_stop > pages_start:
+        drop_pages = drop_shared_pages if self._fd >= 0 else drop_private_pages
+        if pages_stop > pages_start:
             with suppress(OSError):  # some file systems do not support holes
                 mapping, _ = self._segment(segment)
-                mapping.madvise(advice, pages_start, pages_stop - pages_start)
+                drop_pages(mapping, pages_start, pages_stop - pages_start)
 
     def _locate(self, slot: int) -> tuple[int, int]:
         """Return a slot's segment, and the offset of its first byte in that segment."""
@@ -161,7 +162,7 @@ class Slots:
 
     def _map(self, start: int, size_bytes: int) -> mmap.mmap:
         if self._fd < 0:
-            return _map_private_pages(size_bytes)
+            return map_private_pages(size_bytes)
         if os.fstat(self._fd).st_size < start + size_bytes:
             resize_file(self._fd, start + size_bytes)
         return mmap.mmap(self._fd, size_bytes, offset=start)
@@ -174,15 +175,6 @@ def slot_errors(folder: Path | None) -> Generator[None]:
         yield
     except OSError as error:
         raise StateError(f"cannot write the model's chunks to {folder or 'memory'}: {error.strerror}") from error
-
-
-def _map_private_pages(size_bytes: int) -> mmap.mmap:
-    # Python maps shared memory by default, which has no huge pages on most systems.
-    memory = mmap.mmap(-1, size_bytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
-    if hasattr(mmap, "MADV_HUGEPAGE"):
-        with suppress(OSError):  # the kernel may have no huge pages
-            memory.madvise(mmap.MADV_HUGEPAGE)
-    return memory
 
 
 def _round_up(size: int, unit: int) -> int:

@@ -14,6 +14,7 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
+from swarm.platform.libc import LIBC, check_result, set_parent_death_signal
 from swarm.sandbox import kernel, landlock, seccomp, view
 
 USER = 64123
@@ -67,7 +68,7 @@ def prevent_overlay_on_data() -> None:
 def imitate_wsl() -> None:
     """Imitate WSL2, which has one device for all GPUs, and mounts the driver's libraries from Windows below /usr."""
     for name in _NVIDIA:
-        kernel.check_result(kernel.LIBC.umount2(f"/dev/{name}".encode(), 0), "umount2")
+        check_result(LIBC.umount2(f"/dev/{name}".encode(), 0), "umount2")
         Path("/dev", name).unlink()
     _device("/dev/dxg", "/dev/null")
     Path("/tmp/.layer/wsl").mkdir(parents=True)
@@ -168,7 +169,7 @@ def main() -> None:
         os.setgroups([])
         os.setgid(USER)
         os.setuid(USER)
-    kernel.die_with_parent(signal.SIGKILL)  # changing the user id has reset this
+    set_parent_death_signal(signal.SIGKILL)  # changing the user id has reset this
 
     os.chdir(home)
     inherited = {

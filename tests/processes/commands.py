@@ -19,7 +19,7 @@ from typer.testing import CliRunner
 from peers.cli.app import app
 from swarm import events
 from swarm.net.lifeline import tie_to_parent
-from swarm.node.lifecycle.spawn import make_shared_fd
+from swarm.platform.memory import make_shared_fd
 from tests.no_buses import NO_BUSES
 
 LIMIT_S = 240.0

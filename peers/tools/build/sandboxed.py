@@ -20,8 +20,9 @@ from peers.tools.build.folder import BuildError
 from peers.tools.build.jobs import STOP, Confined, Done, FromWorker, Job, PhaseStarted, Stopped
 from peers.training.launcher import Launch
 from swarm.clock import process_s
-from swarm.node.lifecycle.spawn import describe_exit, make_shared_fd, read_cause
+from swarm.node.lifecycle.spawn import describe_exit, read_cause
 from swarm.platform.files import open_descriptor, remove_file
+from swarm.platform.memory import make_shared_fd
 from swarm.sandbox.levels import LEVELS, NONE
 from swarm.sandbox.start import Scratch, start_sandboxed
 

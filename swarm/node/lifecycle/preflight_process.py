@@ -13,7 +13,8 @@ import msgspec
 from swarm import events
 from swarm.errors import NetworkError
 from swarm.node.lifecycle.config import NodeConfig
-from swarm.node.lifecycle.spawn import Child, Inspect, WaitForPassport, describe_exit, make_shared_fd, read_cause
+from swarm.node.lifecycle.spawn import Child, Inspect, WaitForPassport, describe_exit, read_cause
+from swarm.platform.memory import make_shared_fd
 
 PASSPORT_NAME = "passport"
 """The file in the state folder that holds a passport which a member has signed for this peer."""

@@ -14,7 +14,6 @@ import signal
 import socket
 import subprocess
 import sys
-import tempfile
 import threading
 from collections.abc import Sequence
 from concurrent.futures import Future
@@ -30,14 +29,14 @@ from swarm.errors import NetworkError, PolicyError, TapestryError
 from swarm.node.lifecycle import driver_errors, sandbox
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.platform.files import nameless_file
-from swarm.sandbox import kernel, landlock, levels
+from swarm.platform.memory import make_shared_fd
+from swarm.sandbox import landlock, levels
 from swarm.sandbox.spec import CAUSE
 from swarm.sovereignty.reasons import Reason
 from swarm.text.escaping import one_line
 
 STOP_LIMIT_S = 8.0
 _TICK_S = 0.2
-_MFD_CLOEXEC = 1
 _KEPT_ERRORS_BYTES = 2**20
 SECOND_INTERRUPT_AFTER_S = 1.0
 """A second Ctrl+C after this time ends everything at once. An earlier one is taken for a duplicate of the first."""
@@ -353,12 +352,3 @@ def wait_for_charter(node: NodeProcess, timeout_s: float) -> tuple[events.Charte
         earlier.append(stamped)
         last_event_s = process_s()
     raise NetworkError(f"the node did not come up within {timeout_s:.0f} s")
-
-
-def make_shared_fd() -> int:
-    """Return a file descriptor of anonymous memory, which leaves nothing behind when a process is killed."""
-    if sys.platform == "linux":
-        # Pythons that are built for an old C library, such as conda-forge's, have no `os.memfd_create`.
-        return kernel.check_result(kernel.LIBC.memfd_create(b"tapestry", _MFD_CLOEXEC), "memfd_create")
-    with tempfile.TemporaryFile() as file:
-        return os.dup(file.fileno())

@@ -20,7 +20,8 @@ from peers.training.config import TrainerConfig
 from swarm.net.lifeline import die_with_parent
 from swarm.node import __main__ as node
 from swarm.node.lifecycle.config import NodeConfig
-from swarm.node.lifecycle.spawn import Become, make_shared_fd
+from swarm.node.lifecycle.spawn import Become
+from swarm.platform.memory import make_shared_fd
 from tests.lab.soak.attribution import trace
 
 NODE, TRAINER = "soak-node", "soak-trainer"

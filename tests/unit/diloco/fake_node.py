@@ -24,7 +24,6 @@ from torch import nn
 from swarm.charter.manifest import Aggregation, Mean, Training
 from swarm.diloco.handle import Swarm
 from swarm.diloco.optimizer import SwarmOptimizer
-from swarm.node.lifecycle.spawn import make_shared_fd
 from swarm.node.training.link import TrainerEnd
 from swarm.node.training.messages import (
     Account,
@@ -40,6 +39,7 @@ from swarm.node.training.messages import (
     UpdateMade,
 )
 from swarm.node.training.shared_vectors import SharedVectors
+from swarm.platform.memory import make_shared_fd
 from swarm.vector.flatten import elements, gather, named_parameters, schema
 from swarm.vector.grid import Fragments, Grid
 from swarm.vector.stored import StoredVector

@@ -17,7 +17,7 @@ from typer.testing import CliRunner
 
 from peers.cli.app import app
 from peers.machine.torch_builds import TORCH
-from swarm.node.lifecycle.spawn import make_shared_fd
+from swarm.platform.memory import make_shared_fd
 from swarm.version import RELEASE, running_version, source_version
 from tests.long import LONG
 from tests.paths import ROOT

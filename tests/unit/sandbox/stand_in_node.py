@@ -12,7 +12,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from swarm.node.lifecycle.spawn import make_shared_fd
+from swarm.platform.memory import make_shared_fd
 from swarm.sandbox import kernel, seccomp
 from swarm.sandbox.start import Scratch, start_sandboxed
 

@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 
 from swarm.errors import StateError
-from swarm.node.lifecycle.spawn import make_shared_fd
+from swarm.platform.memory import make_shared_fd
 from swarm.vector.chunk_store import Backing, ChunkStore
 from swarm.vector.grid import Grid, Vector
 from swarm.vector.stored import StoredVector, slot_bytes

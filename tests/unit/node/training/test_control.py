@@ -16,7 +16,6 @@ import pytest
 
 from swarm.diloco.handle import SupervisedNode
 from swarm.errors import ModelError, UsageError
-from swarm.node.lifecycle.spawn import make_shared_fd
 from swarm.node.training import messages
 from swarm.node.training.control import (
     BUDGET_BYTES,
@@ -28,6 +27,7 @@ from swarm.node.training.control import (
 from swarm.node.training.link import NodeEnd, TrainerEnd
 from swarm.node.training.messages import MAX_REPORT_BYTES, Begin, Confined, FromTrainer, Progress, TrainerHello
 from swarm.node.training.shared_vectors import SharedVectors
+from swarm.platform.memory import make_shared_fd
 from swarm.sandbox import levels
 from swarm.vector.grid import Fragments, Grid
 from tests.async_tests import in_real_time

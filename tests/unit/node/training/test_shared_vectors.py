@@ -13,9 +13,9 @@ import numpy as np
 import pytest
 
 from swarm.errors import StateError
-from swarm.node.lifecycle.spawn import make_shared_fd
 from swarm.node.training.messages import Base, Release, Released
 from swarm.node.training.shared_vectors import SharedVectors
+from swarm.platform.memory import make_shared_fd
 from swarm.storage.placement import Placement
 from swarm.vector.grid import Fragments, Grid
 from swarm.vector.stored import StoredVector

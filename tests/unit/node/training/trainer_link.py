@@ -13,11 +13,11 @@ from dataclasses import dataclass
 import numpy as np
 
 from swarm.chain.run import Run
-from swarm.node.lifecycle.spawn import make_shared_fd
 from swarm.node.training.link import NodeEnd, TrainerEnd
 from swarm.node.training.messages import FromTrainer, Message
 from swarm.node.training.shared_vectors import SharedVectors
 from swarm.node.training.spending import PrivacySettings
+from swarm.platform.memory import make_shared_fd
 from swarm.vector.grid import Fragments, Grid
 from tests.unit.chain.samples import initial_head, small_charter
 

@@ -28,10 +28,10 @@ from swarm.charter.signing import run_id
 from swarm.charter.sizes import fragments_of
 from swarm.diloco.layout import Entry, Layout
 from swarm.errors import NetworkError
-from swarm.node.lifecycle.spawn import make_shared_fd
 from swarm.node.training import messages
 from swarm.node.training.link import TrainerEnd
 from swarm.node.training.shared_vectors import SharedVectors
+from swarm.platform.memory import make_shared_fd
 from swarm.vector.stored import StoredVector
 from tests.unit.charter import samples
 

@@ -9,7 +9,7 @@ from peers.training import launcher
 from peers.training.launcher import NODE_GONE, Launch, run_ranks
 from swarm.diloco.ranks import BOARD_VARIABLE, WAITING
 from swarm.errors import DeviceError
-from swarm.node.lifecycle.spawn import make_shared_fd
+from swarm.platform.memory import make_shared_fd
 from tests.long import LONG
 
 SLEEP = "time.sleep(60)"

@@ -1,0 +1,31 @@
+"""Memory on Windows. Private and copy-on-write mappings count in full against the memory plus the paging file."""
+
+import ctypes
+import mmap
+import sys
+
+from swarm.platform.files import nameless_file
+
+assert sys.platform == "win32"
+
+
+def make_shared_fd() -> int:
+    """Anonymous shared memory cannot grow, so this is a temporary file, which Windows may also write to the disk."""
+    return nameless_file(None)
+
+
+def map_private_pages(size_bytes: int) -> mmap.mmap:
+    return mmap.mmap(-1, size_bytes)
+
+
+def map_copy_on_write(descriptor: int) -> mmap.mmap:
+    return mmap.mmap(descriptor, 0, access=mmap.ACCESS_COPY)
+
+
+def drop_private_pages(mapping: mmap.mmap, start: int, size_bytes: int) -> None:
+    """Unlocking pages that are not locked reports an error, but takes them out of this process's working set."""
+    first_byte = ctypes.c_char.from_buffer(mapping, start)
+    ctypes.windll.kernel32.VirtualUnlock(ctypes.byref(first_byte), ctypes.c_size_t(size_bytes))
+
+
+drop_shared_pages = drop_private_pages
