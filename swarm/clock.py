@@ -10,6 +10,7 @@ a test that runs the code on a `VirtualTimeLoop` (benchmarks.memory_network) see
 
 import asyncio
 import os
+import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -42,6 +43,8 @@ def process_s() -> float:
 
 def process_began_s() -> float:
     """The time at which this process started, on the clock of `process_s`. Without /proc, it is the current time."""
+    if sys.platform != "linux":
+        return time.monotonic()
     try:
         stat = Path("/proc/self/stat").read_text(encoding="utf-8")
     except FileNotFoundError:

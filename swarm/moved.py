@@ -94,6 +94,7 @@ MOVED = {
     "swarm.net.keeper": "swarm.net.dht.node",
     "swarm.net.lane": "swarm.net.tcp.lane",
     "swarm.net.lanes": "swarm.net.tcp.lanes",
+    "swarm.net.lifeline": "swarm.platform.processes",
     "swarm.net.nearest": "swarm.net.dht.nearest",
     "swarm.net.pipe": "swarm.net.tcp.pipe",
     "swarm.net.port": "swarm.net.tcp.port",

@@ -40,7 +40,8 @@ from swarm.net.libp2p import LibP2PTransport
 from swarm.net.transport import StreamLostError, Transport
 from swarm.node.discovery.network import open_network
 from swarm.node.engine import Engine
-from swarm.node.lifecycle.heap import keep_freed_chunks, leave_imports_out_of_collections, schedule_as_batch
+from swarm.node.lifecycle.heap import keep_freed_chunks, leave_imports_out_of_collections
+from swarm.platform.machine import schedule_as_batch
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import Ledger

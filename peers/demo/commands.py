@@ -15,8 +15,9 @@ from pathlib import Path
 from typing import IO, Any
 
 from swarm.errors import TapestryError
-from swarm.net.lifeline import tie_to_parent
 from swarm.platform.files import read_at
+from swarm.platform.processes import start_detached
+from swarm.platform.program import Program
 
 _STOP_TIMEOUT_S = 8.0
 
@@ -43,15 +44,14 @@ class Command:
     def __init__(self, argv: Sequence[str], folder: Path | None = None) -> None:
         self._stdout = tempfile.TemporaryFile()  # noqa: SIM115 - lives as long as the process
         self._stderr = tempfile.TemporaryFile()  # noqa: SIM115
-        self.process = subprocess.Popen(
+        program = Program(
             argv,
             cwd=folder,
-            stdin=subprocess.DEVNULL,
             stdout=self._stdout,
             stderr=self._stderr,
             env={**os.environ, "OMP_NUM_THREADS": "1", "PYTHONUNBUFFERED": "1"},
-            preexec_fn=tie_to_parent(),
         )
+        self.process = start_detached(program)
 
     @property
     def is_running(self) -> bool:

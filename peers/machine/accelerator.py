@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Literal
 
 from swarm.errors import DeviceError
+from swarm.platform.machine import physical_memory_bytes
 
 Kind = str
 """Torch's name for a type of device, such as "cpu", "cuda" (which includes ROCm), "mps" or "xpu"."""
@@ -109,7 +110,7 @@ def devices_for(batch_size: int, max_devices: int) -> int:
 
 def cpu() -> Device:
     """Describe this machine's processor."""
-    memory_bytes = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
+    memory_bytes = physical_memory_bytes()
     flags = _read_cpu_flags()
     if "avx512f" in flags:
         instruction_set = "AVX512"

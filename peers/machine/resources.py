@@ -13,6 +13,7 @@ import psutil
 
 from peers.machine.accelerator import Device
 from swarm.node.lifecycle import cgroup
+from swarm.platform.machine import allowed_cores
 
 _STATE_PARTS = ("snapshots", "results", "residual", "shared-base", "download")
 """The parts of a peer's state folder that grow with the model."""
@@ -111,9 +112,9 @@ def spare_cores() -> int:
         return max(1, int(os.environ["OMP_NUM_THREADS"]))
 
     cores = psutil.cpu_count(logical=False) or os.cpu_count() or 1
-    # macOS has neither of these limits, and an unlimited quota reads "max".
-    with suppress(AttributeError, OSError, ValueError):
-        cores = min(cores, len(os.sched_getaffinity(0)))
+    cores = min(cores, allowed_cores())
+    # Only Linux has this file, and an unlimited quota reads "max".
+    with suppress(OSError, ValueError):
         quota, period = map(int, Path("/sys/fs/cgroup/cpu.max").read_text(encoding="utf-8").split())
         cores = min(cores, quota // period)
     return max(1, cores - 1)

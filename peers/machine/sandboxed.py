@@ -5,7 +5,6 @@ host allows, and reports that as a *level*, from `none` up to `confined` (`swarm
 """
 
 import os
-import signal
 import socket
 import subprocess
 import tempfile
@@ -17,6 +16,7 @@ import msgspec
 
 from swarm.node.lifecycle.spawn import describe_exit, read_error
 from swarm.platform.memory import make_shared_fd
+from swarm.platform.processes import KILLED_CODE
 from swarm.sandbox.levels import CONFINED
 from swarm.sandbox.start import Scratch, start_sandboxed
 
@@ -92,7 +92,7 @@ def run_inside(
         report = _read_report(our_end)
 
     return SandboxResult(
-        code=-signal.SIGKILL if timed_out else process.returncode,
+        code=KILLED_CODE if timed_out else process.returncode,
         isolation=report.isolation,
         detail=report.detail,
         output=output.decode(errors="replace"),

@@ -23,7 +23,7 @@ from swarm.platform.files import user_id
 from swarm.text.escaping import shell_word
 
 RESTART_S = 10
-START_AGAIN = os.EX_TEMPFAIL
+START_AGAIN = 75  # EX_TEMPFAIL in sysexits.h
 """The exit code of a peer that a signal has stopped. The manager restarts the peer unless it sent the signal itself."""
 _STOP_S = 900
 """A voter needs its libp2p daemon, and up to a round, to hand its vote over. A shutdown allows less: see `power`."""

@@ -10,7 +10,6 @@ becomes the node. The *scratch* folder is where the sandboxed trainer writes its
 
 import math
 import os
-import signal
 import subprocess
 from collections.abc import Callable
 from pathlib import Path
@@ -35,6 +34,7 @@ from swarm.node.lifecycle.preflight_process import PreflightProcess
 from swarm.node.lifecycle.spawn import CUT_OFF, SECOND_INTERRUPT_AFTER_S, NodeProcess, describe_exit, read_cause
 from swarm.node.sinks.keys import KEY_VARIABLES
 from swarm.platform.files import remove_tree, rename_path
+from swarm.platform.processes import TERMINATED_CODE
 from swarm.runtime.output_log import trim
 from swarm.sandbox.levels import LEVELS
 from swarm.sandbox.places import program_paths
@@ -204,7 +204,7 @@ class Peer:
                 if self._frozen_search is not None:
                     self._frozen_search.end()
                 # A node that was asked to stop before it could listen dies of the signal. That is no failure.
-                died_as_asked = self._node_asked_s is not None and node.exit_code == -signal.SIGTERM
+                died_as_asked = self._node_asked_s is not None and node.exit_code == TERMINATED_CODE
                 if trainer is not None:
                     trainer_failure = self._end_trainer(trainer, node_failed=node.exit_code != 0 and not died_as_asked)
                 if self._scratch is not None:

@@ -26,10 +26,10 @@ from swarm.net.transport import StreamLostError
 from swarm.node.discovery.charters import ask_run
 from swarm.node.discovery.entry import IF_MOVED, dial_all, group_by_peer, unreachable_error
 from swarm.node.discovery.network import Network, fresh_identity, request_only_transport, run_as_client
+from swarm.platform.processes import STOP_SIGNALS
 from swarm.sovereignty.ledger import Ledger
 
 _ANSWER_LIMIT_S = 5.0
-_STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 T = TypeVar("T")
 Sign = Callable[[Run], SignedPassport]
@@ -57,7 +57,7 @@ def run_until_signal(work: Coroutine[Any, Any, T]) -> T:
             # This must not raise, because inside a transport's callback uvloop would log the exception and continue.
             loop.call_soon_threadsafe(task.cancel)
 
-        handled = [number for number in _STOP_SIGNALS if callable(signal.getsignal(number))]
+        handled = [number for number in STOP_SIGNALS if callable(signal.getsignal(number))]
         previous_handlers = {number: signal.signal(number, cancel) for number in handled}
         try:
             return loop.run_until_complete(task)

@@ -26,11 +26,12 @@ from peers.training.process_watch import StderrTail, cpu_s
 from swarm.clock import process_s
 from swarm.diloco.ranks import BOARD_VARIABLE, WAITING
 from swarm.errors import DeviceError
-from swarm.net.lifeline import ignore_stop_signals
 from swarm.node.lifecycle.driver_errors import reset_remedy
 from swarm.node.lifecycle.spawn import describe_exit, read_cause, write_cause
 from swarm.platform.files import read_at, resize_file
 from swarm.platform.memory import make_shared_fd
+from swarm.platform.processes import ignore_stop_signals, start_child
+from swarm.platform.program import Program
 from swarm.sandbox.start import CONTROL_VARIABLE, SHARED_VARIABLE
 
 NODE_GONE = 3
@@ -161,20 +162,16 @@ def _start_rank(launch: Launch, number: int, command: Sequence[str], port: int, 
         "GLOO_SOCKET_IFNAME": "lo" if sys.platform == "linux" else "lo0",
         "NCCL_SOCKET_IFNAME": "lo",
     }
-    inherited_fds = [launch.shared_fd, launch.file_fd, board_fd]
+    files = [fd for fd in (launch.shared_fd, launch.file_fd, board_fd) if fd >= 0]
+    sockets: list[int] = []
     # Only the first rank talks to the node.
     environment.pop(CONTROL_VARIABLE, None)
     if number == 0:
         environment[CONTROL_VARIABLE] = str(launch.control_fd)
-        inherited_fds.append(launch.control_fd)
+        if launch.control_fd >= 0:
+            sockets.append(launch.control_fd)
 
-    process = subprocess.Popen(
-        command,
-        env=environment,
-        stdin=subprocess.DEVNULL,
-        stderr=subprocess.PIPE,
-        pass_fds=[fd for fd in inherited_fds if fd >= 0],
-    )
+    process = start_child(Program(command, env=environment, stderr=subprocess.PIPE, files=files, sockets=sockets))
     assert process.stderr is not None
     return _Rank(number, process, StderrTail(process.stderr))
 

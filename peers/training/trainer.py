@@ -22,8 +22,8 @@ from peers.machine.drivers import allocator_settings
 from peers.training.config import TrainerConfig
 from peers.training.launcher import NODE_GONE
 from swarm.errors import NetworkError, TapestryError
-from swarm.net.lifeline import die_with_parent, ignore_stop_signals
 from swarm.node.lifecycle.spawn import write_cause
+from swarm.platform.processes import die_with_parent, ignore_stop_signals
 from swarm.runtime.hub_code import forbid_hub_kernels
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 import os
+import socket
 from contextlib import contextmanager
 from datetime import timedelta
 from pathlib import Path
@@ -202,7 +203,7 @@ def _pid_namespace() -> str:
     try:
         return f"{_BOOT_ID.read_text(encoding='utf-8')}{Path('/proc/self/ns/pid').readlink()}"
     except OSError:
-        return os.uname().nodename
+        return socket.gethostname()
 
 
 def create_ranks(number: int, count: int) -> Ranks:

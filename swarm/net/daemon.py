@@ -18,11 +18,12 @@ from multiaddr import Multiaddr
 
 from swarm.clock import monotonic_s
 from swarm.errors import NetworkError
-from swarm.net.lifeline import tie_to_parent
 from swarm.net.private_folder import PrivateFolder
 from swarm.net.tasks import cancel_all
 from swarm.net.wire import MAX_PEERS
 from swarm.platform.files import read_at
+from swarm.platform.processes import start_detached
+from swarm.platform.program import Program
 from swarm.runtime.output_log import trim
 
 START_LIMIT_S = 60.0
@@ -110,9 +111,7 @@ class Daemon:
         # Kept open, because cleaners of /tmp remove files that were not touched for days.
         log_file = (folder.path / _LOG).open("a+b")
         try:
-            process = subprocess.Popen(  # noqa: ASYNC220 - returns at once; readiness is awaited below
-                arguments, stdin=subprocess.DEVNULL, stdout=log_file, stderr=log_file, preexec_fn=tie_to_parent()
-            )
+            process = start_detached(Program(arguments, stdout=log_file, stderr=log_file))
         except OSError as error:
             log_file.close()
             folder.remove()

@@ -9,11 +9,12 @@ import sys
 import msgspec
 
 from swarm.errors import TapestryError, UsageError
-from swarm.net.lifeline import die_with_parent, ignore_terminal_signals
 from swarm.node.lifecycle.config import NodeConfig
-from swarm.node.lifecycle.heap import importing, keep_freed_chunks, schedule_as_batch
+from swarm.node.lifecycle.heap import importing, keep_freed_chunks
 from swarm.node.lifecycle.spawn import Become, Inspect, Order, write_cause
 from swarm.platform.loop import run_loop
+from swarm.platform.machine import schedule_as_batch
+from swarm.platform.processes import die_with_parent, ignore_terminal_signals, inherited_file
 
 
 def main() -> None:
@@ -32,7 +33,7 @@ def main() -> None:
         for line in sys.stdin.buffer:
             order: Order = msgspec.json.decode(line, type=Order)
             if isinstance(order, Become):
-                run_node(order.node)
+                run_node(_with_own_descriptors(order.node))
                 return
             preflight = Preflight(config)
             findings = run_loop(preflight.inspect() if isinstance(order, Inspect) else preflight.wait_for_passport())
@@ -40,6 +41,16 @@ def main() -> None:
     except TapestryError as error:
         write_cause(error)
         sys.exit(2 if isinstance(error, UsageError) else 1)
+
+
+def _with_own_descriptors(config: NodeConfig) -> NodeConfig:
+    """Replace the parent's descriptors of files, which may have other numbers in this process."""
+    return msgspec.structs.replace(
+        config,
+        lock_fd=inherited_file(config.lock_fd),
+        shared_fd=inherited_file(config.shared_fd),
+        file_fd=inherited_file(config.file_fd),
+    )
 
 
 if __name__ == "__main__":

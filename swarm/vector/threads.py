@@ -28,6 +28,7 @@ from typing import Any, NamedTuple, TypeVar, TypeVarTuple
 import numpy as np
 
 from swarm.clock import process_s, thread_busy_s
+from swarm.platform.machine import allowed_cores
 from swarm.vector.grid import Grid, Vector
 
 ELEMENTS_PER_YIELD = 2**20
@@ -40,7 +41,7 @@ THREADED_FROM_BYTES = 3 * 2**19
 """The size from which work on a frame goes to a thread. Copying, hashing or encrypting it takes about 0.5 ms."""
 _BATCH_ELEMENTS = 2**23
 """The size of one job in a pass over a vector. Other work gets its turn between two jobs."""
-_CORES = min(16, len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1)
+_CORES = min(16, allowed_cores())
 _THREADS = _CORES + 1
 """One thread remains free for other work, even while a pass on all cores is waiting for a disk."""
 

@@ -18,8 +18,8 @@ from typer.testing import CliRunner
 
 from peers.cli.app import app
 from swarm import events
-from swarm.net.lifeline import tie_to_parent
 from swarm.platform.memory import make_shared_fd
+from swarm.platform.posix.processes import tie_to_parent
 from tests.no_buses import NO_BUSES
 
 LIMIT_S = 240.0

@@ -13,10 +13,10 @@ import numpy as np
 from peers.training.launcher import NODE_GONE
 from swarm.charter import files
 from swarm.errors import NetworkError
-from swarm.net.lifeline import ignore_stop_signals
 from swarm.node.training import messages
 from swarm.node.training.link import TrainerEnd
 from swarm.node.training.shared_vectors import SharedVectors
+from swarm.platform.processes import ignore_stop_signals
 from swarm.sandbox.start import CONTROL_VARIABLE, FILE_VARIABLE, SHARED_VARIABLE
 
 STEPS_S = 0.4

@@ -5,7 +5,6 @@ import os
 import queue
 import shlex
 import shutil
-import signal
 import subprocess
 import threading
 from collections.abc import Callable
@@ -18,6 +17,8 @@ import msgspec
 from peers.cli.bootstrap.notices import Notice
 from swarm.errors import UsageError
 from swarm.net import web
+from swarm.platform.processes import kill_group, start_group
+from swarm.platform.program import Program
 
 MAX_HOOK_CHARACTERS = 4096
 MAX_WAITING = 64
@@ -65,11 +66,11 @@ def _run_command(argv: list[str], notice: Notice) -> None:
     The notice goes to its standard input. It may quote strangers, so it must never become part of a command line.
     """
     env = os.environ | {"TAPESTRY_NOTICE": notice.kind}
-    with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, env=env, process_group=0) as child:
+    with start_group(Program(argv, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, env=env)) as child:
         try:
             child.communicate(f"{notice.text}\n".encode(), web.ANSWER_LIMIT_S)
         except subprocess.TimeoutExpired:
-            os.killpg(child.pid, signal.SIGKILL)
+            kill_group(child)
             raise TimeoutError(f"it did not end within {web.ANSWER_LIMIT_S:g} s") from None
     if child.returncode:
         raise ChildProcessError(f"it ended with exit code {child.returncode}")

@@ -51,10 +51,10 @@ from peers.tools.build.jobs import (
 )
 from peers.tools.build.scores import CanaryScore, Evaluation, HeldOutScore, LanguageScore
 from swarm.errors import DataError, ModelError, TapestryError, first_line
-from swarm.net.lifeline import ignore_stop_signals
 from swarm.node.lifecycle.heap import importing
 from swarm.node.lifecycle.spawn import write_cause
 from swarm.platform.files import remove_file
+from swarm.platform.processes import ignore_stop_signals
 from swarm.runtime.hub_code import forbid_hub_kernels
 from swarm.sandbox.start import CONTROL_VARIABLE
 from swarm.storage.disk import read_file, replace_file, sync_folder

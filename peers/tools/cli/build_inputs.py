@@ -22,8 +22,9 @@ from peers.tools.lineage.base import VerifiedBase, verify_base
 from peers.tools.lineage.history import read_run
 from swarm.chain.run import Run
 from swarm.errors import StateError, TapestryError
-from swarm.net.lifeline import tie_to_parent
 from swarm.node.lifecycle.spawn import describe_exit, read_cause, write_cause
+from swarm.platform.processes import start_detached
+from swarm.platform.program import Program
 from swarm.runtime.hub_code import forbid_hub_kernels
 from swarm.storage.disk import disk_errors
 
@@ -54,17 +55,10 @@ def prepare_in_process_of_its_own(preparation: Preparation) -> None:
     command = [sys.executable, "-P", "-m", __name__, msgspec.json.encode(preparation).decode()]
     with tempfile.TemporaryFile() as errors:
         # Detached from the terminal, it gets no second signal while it cleans up.
-        with subprocess.Popen(
-            command,
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-            stderr=errors,
-            text=True,
-            preexec_fn=tie_to_parent(),
-        ) as process:
+        with start_detached(Program(command, stdout=subprocess.PIPE, stderr=errors)) as process:
             assert process.stdout is not None
             try:
-                sys.stderr.writelines(process.stdout)
+                sys.stderr.writelines(line.decode(errors="replace") for line in process.stdout)
             except KeyboardInterrupt:
                 process.terminate()
                 process.wait()

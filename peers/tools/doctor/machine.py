@@ -1,7 +1,5 @@
 """The checks of `tapestry doctor` that need no network: libraries, memory, disk, clock, accelerator and ports."""
 
-import ctypes
-import resource
 import shutil
 import sys
 import tempfile
@@ -21,6 +19,7 @@ from peers.tools.doctor.finding import Finding, good, note, wrong
 from swarm.errors import NetworkError
 from swarm.net.tcp.port import check_free
 from swarm.node.lifecycle import cgroup
+from swarm.platform.machine import is_clock_synchronised, open_file_limits
 
 _ACCELERATOR = "accelerator"
 MIN_MEMORY_BYTES = 2 * 10**9
@@ -28,10 +27,6 @@ MIN_MEMORY_BYTES = 2 * 10**9
 MIN_FREE_DISK_BYTES = 2 * 10**9
 MIN_DESCRIPTORS = 1024
 _SUGGESTED_DESCRIPTORS = 65536
-_TIMEX_BYTES = 256
-"""The size of a buffer that is large enough for the `struct timex` of adjtimex(2)."""
-_TIME_ERROR = 5
-"""What adjtimex(2) returns for a clock that is not synchronised."""
 
 
 def all_findings(state: Path, choice: DeviceChoice = "auto") -> list[Finding]:
@@ -154,9 +149,9 @@ def check_disk(state: Path) -> Finding:
 
 def check_descriptors() -> Finding:
     """Check the limit on open files, since a peer needs several connections and streams for each other peer."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    soft, hard = open_file_limits()
     summary = f"{soft} open files are allowed"
-    if soft == resource.RLIM_INFINITY or soft >= MIN_DESCRIPTORS:
+    if soft < 0 or soft >= MIN_DESCRIPTORS:
         return good("open files", summary)
     remedy = f"run `ulimit -n {min(hard, _SUGGESTED_DESCRIPTORS)}` first, or raise LimitNOFILE of the service"
     return note("open files", summary, remedy)
@@ -164,12 +159,10 @@ def check_descriptors() -> Finding:
 
 def check_clock_sync() -> Finding:
     """Check that the kernel knows of a program that synchronises the clock."""
-    try:
-        # With a buffer of zeros, adjtimex only reports and changes nothing.
-        clock_state = ctypes.CDLL(None).adjtimex(ctypes.create_string_buffer(_TIMEX_BYTES))
-    except (AttributeError, OSError):
+    is_synchronised = is_clock_synchronised()
+    if is_synchronised is None:
         return note("clock keeping", "this system does not say", "")
-    if 0 <= clock_state < _TIME_ERROR:
+    if is_synchronised:
         return good("clock keeping", "something keeps this machine's clock right")
     remedy = "`timedatectl set-ntp true`; in a container or a virtual machine the host may do it unseen"
     return note("clock keeping", "the kernel knows of nothing that keeps the clock right", remedy)

@@ -10,7 +10,6 @@ import asyncio
 import errno
 import ipaddress
 import os
-import resource
 import socket
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -23,6 +22,7 @@ from swarm.net.addresses import host_of, port_of, tcp_address
 from swarm.net.interfaces import own_hosts
 from swarm.net.tasks import cancel_all, spawn
 from swarm.net.tcp.lane import GONE
+from swarm.platform.machine import raise_open_file_limit
 from swarm.platform.sockets import drop_when_stalled
 
 LIBP2P_GREETING = b"\x13/multistream/1.0.0\n"
@@ -99,7 +99,7 @@ class Port:
         def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             spawn(self._tasks, self._route(reader, writer, take_lane))
 
-        _raise_file_limit()
+        raise_open_file_limit(_FILES)  # The usual 1,024 are too few, because each copied connection takes two.
         while self._sockets:
             server = await asyncio.start_server(accept, sock=self._sockets.pop(), backlog=MAX_CONNECTIONS)
             self._servers.append(server)
@@ -159,14 +159,6 @@ def _site_of(host: str) -> str:
         return host
     without_zone = host.partition("%")[0]
     return str(ipaddress.ip_network(f"{without_zone}/56", strict=False))
-
-
-def _raise_file_limit() -> None:
-    """Raise the usual limit of 1,024 open files, as p2pd does for itself, because each copied connection takes two."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if 0 <= soft < _FILES:  # A negative limit means that there is none.
-        new_soft = _FILES if hard < 0 else min(_FILES, hard)
-        resource.setrlimit(resource.RLIMIT_NOFILE, (new_soft, hard))
 
 
 def bind(listen: Sequence[Multiaddr], preferred: Sequence[int] = ()) -> list[socket.socket]:

@@ -27,6 +27,7 @@ from swarm.node.lifecycle.credentials import read_stored_run
 from swarm.node.lifecycle.state_lock import StateLock
 from swarm.platform.files import reserve_space
 from swarm.platform.loop import run_loop
+from swarm.platform.processes import STOP_SIGNALS
 from swarm.storage.history import History, bytes_needed_to_vote
 from swarm.storage.placement import footprint
 from swarm.storage.store import DiskStore
@@ -59,7 +60,7 @@ def outlast_full_disk(config: NodeConfig, run_node: RunNode, sink: events.Sink) 
                 cause = str(error)
 
             gc.collect()  # The next node needs this one's memory.
-            for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+            for number in STOP_SIGNALS:
                 if signal.getsignal(number) is not signal.SIG_IGN:
                     signal.signal(number, lambda number, frame: stop_requested.set())
             _wait_for_space(config, run, cause, stop_requested, sink)

@@ -10,6 +10,8 @@ from contextlib import contextmanager, redirect_stderr, redirect_stdout
 from types import FrameType
 from typing import Any, TextIO, cast
 
+from swarm.platform.processes import HANG_UP, hang_up
+
 
 def stop_on_signals(stop: Callable[[], object]) -> None:
     """Call `stop` on Ctrl+C, SIGTERM and SIGHUP from now on.
@@ -21,15 +23,15 @@ def stop_on_signals(stop: Callable[[], object]) -> None:
 
     def handle(number: int, _: FrameType | None) -> None:
         nonlocal is_stopping
-        if number == signal.SIGHUP and is_stopping:
+        if number == HANG_UP and is_stopping:
             return
         is_stopping = True
         stop()
 
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, handle)
-    if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # Under nohup, the signal must stay ignored.
-        signal.signal(signal.SIGHUP, handle)
+    if signal.getsignal(HANG_UP) is not signal.SIG_IGN:  # Under nohup, the signal must stay ignored.
+        signal.signal(HANG_UP, handle)
 
 
 def stop_in_loop(stop: Callable[[], object]) -> None:
@@ -85,4 +87,4 @@ class _HangUpOnClose:
             devnull = os.open(os.devnull, os.O_WRONLY)
             os.dup2(devnull, self._stream.fileno())
             os.close(devnull)
-            os.kill(os.getpid(), signal.SIGHUP)
+            hang_up()

@@ -30,6 +30,8 @@ from swarm.node.lifecycle import driver_errors, sandbox
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.platform.files import nameless_file
 from swarm.platform.memory import make_shared_fd
+from swarm.platform.processes import start_child
+from swarm.platform.program import Program
 from swarm.sandbox import landlock, levels
 from swarm.sandbox.spec import CAUSE
 from swarm.sovereignty.reasons import Reason
@@ -91,9 +93,8 @@ class Child:
         }
         self._parent_fields = {**descriptors, "parent_pid": os.getpid(), "sandbox": self.sandbox.sentence}
         config = msgspec.structs.replace(settings, **self._parent_fields)
-        inherited = [descriptor for descriptor in descriptors.values() if descriptor >= 0]
         try:
-            self.process = _start_process(config, inherited, temporary, self.sandbox.ruleset)
+            self.process = _start_process(config, temporary, self.sandbox.ruleset)
         finally:
             node_end.close()
             if self.sandbox.ruleset is not None:
@@ -132,9 +133,7 @@ class Child:
                 os.close(descriptor)
 
 
-def _start_process(
-    config: NodeConfig, inherited: Sequence[int], temporary: Path, ruleset: int | None
-) -> subprocess.Popen[bytes]:
+def _start_process(config: NodeConfig, temporary: Path, ruleset: int | None) -> subprocess.Popen[bytes]:
     """Start `python -m swarm.node` under a Landlock ruleset, from a thread that lives as long as the process.
 
     The node asks the kernel to kill it when its parent dies, and for that purpose the parent is the thread that started
@@ -142,19 +141,21 @@ def _start_process(
     """
     # With -P, scripts in the current folder cannot shadow the node's modules.
     argv = [sys.executable, "-P", "-m", "swarm.node", msgspec.json.encode(config).decode()]
+    program = Program(
+        argv,
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        env={**os.environ, "TMPDIR": str(temporary), "OMP_NUM_THREADS": "1"},
+        files=[fd for fd in (config.shared_fd, config.lock_fd, config.file_fd) if fd >= 0],
+        sockets=[config.control_fd],
+    )
+    confine = None if ruleset is None else partial(landlock.restrict_self, ruleset)
     started: Future[subprocess.Popen[bytes]] = Future()
 
     def start_and_wait() -> None:
         try:
-            process = subprocess.Popen(
-                argv,
-                stdin=subprocess.PIPE,
-                stdout=subprocess.PIPE,
-                stderr=subprocess.PIPE,
-                env={**os.environ, "TMPDIR": str(temporary), "OMP_NUM_THREADS": "1"},
-                pass_fds=inherited,
-                preexec_fn=None if ruleset is None else partial(landlock.restrict_self, ruleset),
-            )
+            process = start_child(program, confine)
         except (OSError, subprocess.SubprocessError) as error:
             started.set_exception(error)
         else:

@@ -17,7 +17,6 @@ from typing import NoReturn
 import blake3
 import msgspec
 
-from swarm.net.lifeline import die_with_parent, ignore_stop_signals
 from swarm.net.tasks import cancel_all
 from swarm.net.web import AuditedWeb, HttpWeb, WebLostError, parse_address
 from swarm.node.lifecycle.config import Service
@@ -26,6 +25,7 @@ from swarm.node.sinks.keys import is_space, key_of
 from swarm.node.sinks.reporter import Author, Client, Reporter
 from swarm.node.sinks.trackio import Trackio
 from swarm.node.sinks.wandb import Wandb
+from swarm.platform.processes import die_with_parent, ignore_stop_signals
 from swarm.sandbox import landlock
 
 

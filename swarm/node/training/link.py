@@ -29,6 +29,7 @@ from swarm.node.training.control import BUDGET_BYTES, ControlSocket
 from swarm.node.training.interface import Update
 from swarm.node.training.shared_vectors import SharedVectors
 from swarm.node.training.spending import PrivacySettings
+from swarm.platform.processes import inherited_socket
 from swarm.round.scorer import Losses
 from swarm.storage.head import Head
 from swarm.vector import passes
@@ -162,7 +163,7 @@ class NodeEnd:
         private: PrivacySettings | None = None,
     ) -> "NodeEnd":
         """Take over the socket `control_fd`, and send the trainer the charter."""
-        control = ControlSocket(socket.socket(fileno=control_fd), messages.MAX_REPORT_BYTES)
+        control = ControlSocket(inherited_socket(control_fd), messages.MAX_REPORT_BYTES)
         end = cls(control, shared, schema_digest, on_message, private)
         end._write(messages.Begin(charter))
         return end

@@ -9,7 +9,7 @@ import sys
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
 
-from swarm.net.lifeline import tie_to_parent
+from swarm.platform.posix.processes import tie_to_parent
 
 HOSTS = {"west": "10.77.0.1", "east": "10.77.0.2"}
 _MIDDLE = "middle"

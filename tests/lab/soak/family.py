@@ -17,11 +17,11 @@ import msgspec
 
 from peers.training import trainer
 from peers.training.config import TrainerConfig
-from swarm.net.lifeline import die_with_parent
 from swarm.node import __main__ as node
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.lifecycle.spawn import Become
 from swarm.platform.memory import make_shared_fd
+from swarm.platform.processes import die_with_parent
 from tests.lab.soak.attribution import trace
 
 NODE, TRAINER = "soak-node", "soak-trainer"

@@ -16,8 +16,8 @@ from pathlib import Path
 import msgspec
 
 from peers.training.config import TrainerConfig
-from swarm.net.lifeline import die_with_parent
 from swarm.node.lifecycle.config import NodeConfig
+from swarm.platform.processes import die_with_parent
 
 _LOOK_EVERY_S = 0.05
 _READ_BYTES = 65_536

@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from swarm.node.lifecycle.heap import schedule_as_batch
+from swarm.platform.machine import schedule_as_batch
 
 THIS_THREAD = 0
 

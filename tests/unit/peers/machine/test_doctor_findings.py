@@ -172,7 +172,7 @@ def test_unwritable_state_folder_is_an_error() -> None:
 
 def test_low_open_file_limit_is_a_note_with_a_remedy(monkeypatch: pytest.MonkeyPatch) -> None:
     soft_and_hard_limit = (256, 4096)
-    monkeypatch.setattr(machine.resource, "getrlimit", lambda which: soft_and_hard_limit)
+    monkeypatch.setattr("resource.getrlimit", lambda which: soft_and_hard_limit)
 
     finding = machine.check_descriptors()
 

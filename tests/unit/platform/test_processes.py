@@ -1,0 +1,89 @@
+"""What `swarm.platform.processes` promises on every system."""
+
+import os
+import socket
+import sys
+from pathlib import Path
+from subprocess import PIPE, Popen
+
+import pytest
+
+from swarm.platform import processes
+from swarm.platform.files import read_at, write_all
+from swarm.platform.locks import is_locked, lock_file
+from swarm.platform.memory import make_shared_fd
+from swarm.platform.program import Program
+from swarm.platform.sockets import wait_for_pipe
+from tests.unit.platform.child import command
+
+LIMIT_S = 60
+
+
+def has_family_ended(parent: Popen[bytes]) -> bool:
+    """All descendants share the parent's output, which therefore ends with the last of them."""
+    return wait_for_pipe(parent.stdout.fileno(), LIMIT_S) and parent.stdout.read() == b""
+
+
+def test_a_child_inherits_a_lock_memory_and_a_socket_and_stops_cleanly(tmp_path: Path) -> None:
+    lock = lock_file(tmp_path / "lock")
+    shared = make_shared_fd()
+    write_all(shared, memoryview(b"base"), 0)
+    ours, theirs = socket.socketpair()
+    argv = command("node", lock, shared, theirs.fileno())
+    program = Program(argv, stdout=PIPE, files=[lock, shared], sockets=[theirs.fileno()])
+
+    with ours, processes.start_child(program) as child:
+        os.close(lock)
+        theirs.close()
+        try:
+            assert ours.recv(10) == b"ready"
+            assert ours.recv(10) == b""
+            assert read_at(shared, 4, 0) == b"BASE"
+            assert is_locked(tmp_path / "lock")
+        finally:
+            child.terminate()
+            os.close(shared)
+        assert child.stdout.read().decode() == "Łódź 日本"
+
+    assert child.returncode == 0
+    assert not is_locked(tmp_path / "lock")
+
+
+def test_a_child_inherits_nothing_else(tmp_path: Path) -> None:
+    lock = lock_file(tmp_path / "lock")
+    with processes.start_child(Program(command("idle"), stdin=PIPE)) as child:
+        os.close(lock)
+        assert not is_locked(tmp_path / "lock")
+        child.kill()
+
+
+def test_a_request_to_stop_is_not_lost_while_the_child_starts() -> None:
+    with processes.start_child(Program(command("idle"), stdin=PIPE)) as child:
+        child.terminate()
+
+        assert child.wait(LIMIT_S) == processes.TERMINATED_CODE
+
+
+def test_a_missing_program_is_an_os_error(tmp_path: Path) -> None:
+    with pytest.raises(FileNotFoundError):
+        processes.start_detached(Program([str(tmp_path / "missing")]))
+
+
+@pytest.mark.skipif(sys.platform == "darwin", reason="macOS cannot tie a process to its parent")
+@pytest.mark.parametrize("role", ["parent_of_detached", "parent_of_tied"])
+def test_a_child_ends_with_its_killed_parent(role: str) -> None:
+    with Popen(command(role), stdin=PIPE, stdout=PIPE) as parent:
+        assert parent.stdout.readline().strip() == b"ready"
+        assert not wait_for_pipe(parent.stdout.fileno(), 0)
+        parent.kill()
+
+        assert has_family_ended(parent)
+
+
+def test_killing_a_group_ends_its_descendants() -> None:
+    with processes.start_group(Program(command("parent_of_plain"), stdout=PIPE)) as leader:
+        assert leader.stdout.readline().strip() == b"ready"
+        processes.kill_group(leader)
+
+        assert has_family_ended(leader)
+    assert leader.returncode == processes.KILLED_CODE
