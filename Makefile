@@ -223,6 +223,9 @@ python: setup #: `make setup` in a fresh clone on Python 3.14, then real peers, 
 install: setup #: the README's install line with the newest allowed libraries, then its consortium example and the training tests (twenty minutes)
 	$(BIN)/python -m tests.lab.install --out benchmarks/results/systems/install.json
 
+windows: setup #: swarm.platform under Wine, and the cross-built kernels' bits beside Linux's (needs Wine and MinGW)
+	$(BIN)/python -m tests.lab.windows --folder .cache/windows
+
 service: setup #: a new user's two lines from the page to a service, with kills, a reboot and an upgrade, in a container
 	$(BIN)/python -m tests.lab.service --out benchmarks/results/systems/service.json
 
