@@ -19,7 +19,7 @@ _FICLONE = 0x40049409
 _STAT_BLOCK_BYTES = 512
 
 
-def open_descriptor(path: Path | str, flags: int, mode: int = 0o666) -> int:
+def open_descriptor(path: Path | str | bytes, flags: int, mode: int = 0o666) -> int:
     """Like `os.open`, but never translate bytes. With the mode 0o600, other users cannot open a new file."""
     return os.open(path, flags, mode)
 

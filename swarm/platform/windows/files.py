@@ -36,10 +36,11 @@ _PRIVILEGED_SIDS = ("S-1-5-18", "S-1-5-32-544", "S-1-3-4")
 """The security identifiers of the system, of the administrators, and of whoever owns the file."""
 
 
-def open_descriptor(path: Path | str, flags: int, mode: int = 0o666) -> int:
+def open_descriptor(path: Path | str | bytes, flags: int, mode: int = 0o666) -> int:
     """`os.open` would use text mode, ignore `mode`, and forbid removing the file while it is open."""
-    _refuse_folder(Path(path))
-    return retry_while_held(lambda: open_with_sharing(path, flags, mode, SHARE_ALL), path)
+    file = Path(os.fsdecode(path))
+    _refuse_folder(file)
+    return retry_while_held(lambda: open_with_sharing(file, flags, mode, SHARE_ALL), file)
 
 
 def open_with_sharing(path: Path | str, flags: int, mode: int, sharing: int) -> int:

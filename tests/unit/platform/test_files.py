@@ -32,6 +32,12 @@ def test_line_ends_and_a_final_ctrl_z_are_not_translated(path: Path) -> None:
     assert path.read_bytes() == b"a\r\n\x1a\n"
 
 
+def test_a_path_may_be_bytes(path: Path) -> None:
+    os.close(files.open_descriptor(os.fsencode(path), os.O_WRONLY | os.O_CREAT))
+
+    assert path.exists()
+
+
 def test_opening_raises_the_usual_errors(path: Path) -> None:
     with pytest.raises(FileNotFoundError):
         files.open_descriptor(path, os.O_RDONLY)
