@@ -11,11 +11,10 @@ A *job* is one start of a cluster's training job, and an *order* is a numbered f
 A rival is refused as long as the chosen job is healthy, and takes over if that one is silent or stuck.
 """
 
-import fcntl
-import shutil
+import os
 from collections import deque
 from collections.abc import Callable, Mapping, Set
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from itertools import islice
 from pathlib import Path
@@ -37,6 +36,9 @@ from peers.gateway.contract import (
 )
 from swarm.clock import process_s
 from swarm.errors import StateError, UsageError
+from swarm.platform.errors import LockingError
+from swarm.platform.files import remove_file, remove_tree
+from swarm.platform.locks import lock_file
 from swarm.storage.disk import replace_file
 
 DEAD_AFTER_S = 90.0
@@ -123,9 +125,9 @@ class Job:
                 if not stem.isdecimal() or int(stem) >= before:
                     continue
                 if path.is_dir():
-                    shutil.rmtree(path)
+                    remove_tree(path)
                 else:
-                    path.unlink()
+                    remove_file(path)
 
 
 class SharedFolder:
@@ -148,13 +150,12 @@ class SharedFolder:
         self._warn = warn
 
         (path / "jobs").mkdir(parents=True, exist_ok=True)
-        self._lock = (path / "gateway.lock").open("ab")
+        self._lock = ExitStack()
         try:
-            fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            self._lock.enter_context(os.fdopen(lock_file(path / "gateway.lock"), "wb"))
         except BlockingIOError:
-            self.close()
             raise UsageError(f"another gateway uses {path}: stop it, or name another folder") from None
-        except OSError:
+        except LockingError:
             warn(f"the file system of {path} has no locks: make sure that no second gateway uses this folder")
 
         self._jobs: dict[Path, Job] = {}
@@ -223,7 +224,7 @@ class SharedFolder:
             self.job = None
             job.recent_beats = 0  # it can be chosen again only after a new heartbeat
             for tensors_folder in job.path.glob("*/"):
-                shutil.rmtree(tensors_folder, ignore_errors=True)
+                remove_tree(tensors_folder, ignore_errors=True)
             state = "ended" if job.status.ended else "no heartbeat"
             raise JobGoneError(f"job {job.path.name} has {state}")
 
@@ -244,7 +245,7 @@ class SharedFolder:
                 self.refuse(job, str(error))
             if job.status.ended or process_s() - job.last_beat_s > _REMOVED_AFTER_S:
                 job.recent_beats = 0
-                shutil.rmtree(job.path, ignore_errors=True)
+                remove_tree(job.path, ignore_errors=True)
 
     def refuse(self, job: Job, cause: str) -> None:
         """Refuse a job for good: order it to stop, and warn the peer's user."""

@@ -9,12 +9,14 @@ from __future__ import annotations
 
 import logging
 import os
+import socket
 from contextlib import contextmanager
 from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
 from swarm.errors import UsageError
+from swarm.platform.files import write_all
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterable
@@ -42,12 +44,12 @@ def report_waiting(number: int) -> Generator[None]:
     """Mark a rank on the board as waiting for others, so that its parent process does not take it to be hanging."""
     board_fd = int(os.environ.get(BOARD_VARIABLE, "-1"))
     if board_fd >= 0:
-        os.pwrite(board_fd, bytes([WAITING]), number)
+        write_all(board_fd, memoryview(bytes([WAITING])), number)
     try:
         yield
     finally:
         if board_fd >= 0:
-            os.pwrite(board_fd, bytes([0]), number)
+            write_all(board_fd, memoryview(bytes([0])), number)
 
 
 class Ranks:
@@ -199,9 +201,9 @@ def discover_ranks() -> Ranks:
 def _pid_namespace() -> str:
     """Return a text that is equal in processes that share process ids. Launchers such as `srun` do not tell this."""
     try:
-        return f"{_BOOT_ID.read_text()}{Path('/proc/self/ns/pid').readlink()}"
+        return f"{_BOOT_ID.read_text(encoding='utf-8')}{Path('/proc/self/ns/pid').readlink()}"
     except OSError:
-        return os.uname().nodename
+        return socket.gethostname()
 
 
 def create_ranks(number: int, count: int) -> Ranks:

@@ -18,7 +18,6 @@ from contextlib import suppress
 from pathlib import Path
 
 import msgspec
-import uvloop
 
 from swarm import events
 from swarm.chain.run import Run
@@ -26,6 +25,9 @@ from swarm.errors import StateError
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.lifecycle.credentials import read_stored_run
 from swarm.node.lifecycle.state_lock import StateLock
+from swarm.platform.files import reserve_space
+from swarm.platform.loop import run_loop
+from swarm.platform.processes import STOP_SIGNALS
 from swarm.storage.history import History, bytes_needed_to_vote
 from swarm.storage.placement import footprint
 from swarm.storage.store import DiskStore
@@ -49,7 +51,7 @@ def outlast_full_disk(config: NodeConfig, run_node: RunNode, sink: events.Sink) 
             node_config = msgspec.structs.replace(config, lock_fd=os.dup(lock.descriptor))
             try:
                 # Each node gets its own event loop, so that no task of a failed node can keep running.
-                uvloop.run(run_node(node_config, stop_requested.set))
+                run_loop(run_node(node_config, stop_requested.set))
                 return
             except StateError as error:
                 run = read_stored_run(state)
@@ -58,7 +60,7 @@ def outlast_full_disk(config: NodeConfig, run_node: RunNode, sink: events.Sink) 
                 cause = str(error)
 
             gc.collect()  # The next node needs this one's memory.
-            for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+            for number in STOP_SIGNALS:
                 if signal.getsignal(number) is not signal.SIG_IGN:
                     signal.signal(number, lambda number, frame: stop_requested.set())
             _wait_for_space(config, run, cause, stop_requested, sink)
@@ -96,7 +98,7 @@ def _can_allocate(folder: Path, size_bytes: int) -> bool:
     """Test for space by briefly allocating it, because a quota does not show in the disk's free space."""
     with suppress(OSError), tempfile.TemporaryFile(dir=folder) as file:
         if shutil.disk_usage(folder).free >= size_bytes:
-            os.posix_fallocate(file.fileno(), 0, size_bytes)
+            reserve_space(file.fileno(), size_bytes)
             return True
     return False
 

@@ -14,7 +14,6 @@ import signal
 import socket
 import subprocess
 import sys
-import tempfile
 import threading
 from collections.abc import Sequence
 from concurrent.futures import Future
@@ -29,14 +28,17 @@ from swarm.clock import process_s
 from swarm.errors import NetworkError, PolicyError, TapestryError
 from swarm.node.lifecycle import driver_errors, sandbox
 from swarm.node.lifecycle.config import NodeConfig
-from swarm.sandbox import kernel, landlock, levels
+from swarm.platform.files import nameless_file
+from swarm.platform.memory import make_shared_fd
+from swarm.platform.processes import start_child
+from swarm.platform.program import Program
+from swarm.sandbox import landlock, levels
 from swarm.sandbox.spec import CAUSE
 from swarm.sovereignty.reasons import Reason
 from swarm.text.escaping import one_line
 
 STOP_LIMIT_S = 8.0
 _TICK_S = 0.2
-_MFD_CLOEXEC = 1
 _KEPT_ERRORS_BYTES = 2**20
 SECOND_INTERRUPT_AFTER_S = 1.0
 """A second Ctrl+C after this time ends everything at once. An earlier one is taken for a duplicate of the first."""
@@ -77,8 +79,7 @@ class Child:
         self.file_fd = -1
         with suppress(OSError):  # The node itself will report what is wrong with the folder.
             Path(settings.state).mkdir(parents=True, exist_ok=True)
-            with tempfile.TemporaryFile(dir=settings.state) as file:
-                self.file_fd = os.dup(file.fileno())
+            self.file_fd = nameless_file(Path(settings.state))
         self.sandbox = sandbox.build(settings, temporary, data)
         self.control, node_end = socket.socketpair()
         self.shared_fd = shared_fd
@@ -92,9 +93,8 @@ class Child:
         }
         self._parent_fields = {**descriptors, "parent_pid": os.getpid(), "sandbox": self.sandbox.sentence}
         config = msgspec.structs.replace(settings, **self._parent_fields)
-        inherited = [descriptor for descriptor in descriptors.values() if descriptor >= 0]
         try:
-            self.process = _start_process(config, inherited, temporary, self.sandbox.ruleset)
+            self.process = _start_process(config, temporary, self.sandbox.ruleset)
         finally:
             node_end.close()
             if self.sandbox.ruleset is not None:
@@ -133,9 +133,7 @@ class Child:
                 os.close(descriptor)
 
 
-def _start_process(
-    config: NodeConfig, inherited: Sequence[int], temporary: Path, ruleset: int | None
-) -> subprocess.Popen[bytes]:
+def _start_process(config: NodeConfig, temporary: Path, ruleset: int | None) -> subprocess.Popen[bytes]:
     """Start `python -m swarm.node` under a Landlock ruleset, from a thread that lives as long as the process.
 
     The node asks the kernel to kill it when its parent dies, and for that purpose the parent is the thread that started
@@ -143,19 +141,21 @@ def _start_process(
     """
     # With -P, scripts in the current folder cannot shadow the node's modules.
     argv = [sys.executable, "-P", "-m", "swarm.node", msgspec.json.encode(config).decode()]
+    program = Program(
+        argv,
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        env={**os.environ, "TMPDIR": str(temporary), "OMP_NUM_THREADS": "1"},
+        files=[fd for fd in (config.shared_fd, config.lock_fd, config.file_fd) if fd >= 0],
+        sockets=[config.control_fd],
+    )
+    confine = None if ruleset is None else partial(landlock.restrict_self, ruleset)
     started: Future[subprocess.Popen[bytes]] = Future()
 
     def start_and_wait() -> None:
         try:
-            process = subprocess.Popen(
-                argv,
-                stdin=subprocess.PIPE,
-                stdout=subprocess.PIPE,
-                stderr=subprocess.PIPE,
-                env={**os.environ, "TMPDIR": str(temporary), "OMP_NUM_THREADS": "1"},
-                pass_fds=inherited,
-                preexec_fn=None if ruleset is None else partial(landlock.restrict_self, ruleset),
-            )
+            process = start_child(program, confine)
         except (OSError, subprocess.SubprocessError) as error:
             started.set_exception(error)
         else:
@@ -353,12 +353,3 @@ def wait_for_charter(node: NodeProcess, timeout_s: float) -> tuple[events.Charte
         earlier.append(stamped)
         last_event_s = process_s()
     raise NetworkError(f"the node did not come up within {timeout_s:.0f} s")
-
-
-def make_shared_fd() -> int:
-    """Return a file descriptor of anonymous memory, which leaves nothing behind when a process is killed."""
-    if sys.platform == "linux":
-        # Pythons that are built for an old C library, such as conda-forge's, have no `os.memfd_create`.
-        return kernel.check_result(kernel.LIBC.memfd_create(b"tapestry", _MFD_CLOEXEC), "memfd_create")
-    with tempfile.TemporaryFile() as file:
-        return os.dup(file.fileno())
