@@ -22,7 +22,20 @@ from peers.cli.name_clashes import REINSTALL, describe_name_clash, pin_benchmark
 from peers.cli.old_spellings import add_old_spellings
 from peers.cli.output import TapestryGroup
 from peers.demo.cli import demo
-from peers.tools.cli import audit, build, doctor, evaluate, exit, export, lineage, page, run_withdraw, successor, watch
+from peers.tools.cli import (
+    audit,
+    build,
+    doctor,
+    evaluate,
+    exit,
+    export,
+    lineage,
+    page,
+    run_withdraw,
+    status,
+    successor,
+    watch,
+)
 from peers.tools.cli.export import final_model
 from swarm.errors import TapestryError, first_line
 
@@ -119,7 +132,7 @@ COMMAND_GROUPS: dict[str, dict[str, typer.Typer | Callable[..., None]]] = {
     "For volunteers": {
         "join": _with_exporter(peer.join),
         "service": service.app,
-        "status": service.status,
+        "status": status.status,
         "pause": pause.pause,
         "resume": pause.resume,
     },

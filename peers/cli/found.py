@@ -85,6 +85,7 @@ def found(
     description: Annotated[str, _page("TEXT", "The run's purpose, in up to 1,000 characters.")] = "",
     contact: Annotated[str, _page("TEXT", "Who runs it, and how to reach them.")] = "",
     install_from: Annotated[str, _page("URL", "Git repository that volunteers install Tapestry from.")] = "",
+    page: Annotated[str, _page("URL", "Where you will publish the page; `tapestry status` shows it.")] = "",
     member: Annotated[
         list[str] | None, _members("NAME=COUNTRY", "A member to invite. Repeat for each, yourself included.")
     ] = None,
@@ -203,6 +204,7 @@ def found(
         description=description,
         contact=contact,
         install_from=install_from,
+        page=page,
         regions=(Region(name="world", jurisdictions=all_jurisdictions),),
         members=(Member(name=_FOUNDER_MEMBER_NAME, key=founder.peer_id),),
         founders=(founder.peer_id, opening.peer_id),

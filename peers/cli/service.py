@@ -1,4 +1,4 @@
-"""`tapestry service` and `tapestry status`: a volunteer's peer in the background.
+"""`tapestry service`: a volunteer's peer in the background.
 
 Each user has at most one service. `install` asks all questions in the terminal, and then has systemd or launchd execute
 the hidden command `service run` with the same options.
@@ -22,16 +22,15 @@ from platformdirs.unix import Unix
 from peers.cli import peer
 from peers.cli.long_work import FinalModel, interrupt_on_signals
 from peers.cli.output import JsonFlag, print_message, print_result
-from peers.cli.pause import StateOption
 from peers.running import state_folders
 from peers.running.options import HOOK_VARIABLE, PeerOptions
 from peers.running.pausing import parse_hours
 from peers.running.power import advice
-from peers.running.service_managers import RESTART_S, START_AGAIN, Launchd, Systemd, local_service_manager
+from peers.running.service_managers import RESTART_S, START_AGAIN, local_service_manager
 from swarm.clock import pause_s
 from swarm.errors import StateError, TapestryError, UsageError
 from swarm.storage.disk import replace_file
-from swarm.text.escaping import is_printable, printable
+from swarm.text.escaping import is_printable
 
 app = typer.Typer(help="Take part in the background, also after a logout or a reboot.")
 
@@ -246,121 +245,3 @@ def remove(
         lines.append("`uv tool uninstall tapestry-swarm && uv cache clean` removes Tapestry itself.")
     document = {"deleted": list(map(str, deleted)), "kept": list(map(str, kept))}
     print_result(document, "\n".join(lines), as_json=as_json)
-
-
-def status(
-    state_argument: Annotated[Path | None, typer.Argument(metavar="[STATE]", help="The same as --state.")] = None,
-    state: StateOption = None,
-    as_json: JsonFlag = False,
-) -> None:
-    """Show what this machine's peers do, how the model scores on their text, and what they have given and sent."""
-    from peers.data.new_files import find_new_files
-    from peers.running.member_news import read_member_news
-    from peers.running.own_scores import read_held_out
-    from peers.running.status import read_awaited_lines
-    from peers.running.totals import Totals
-    from swarm.charter import files
-    from swarm.node.lifecycle.paths import CHARTER_NAME
-    from swarm.storage.restores import read_restores
-
-    if state is not None and state_argument is not None:
-        raise UsageError("name one state folder, with or without --state")
-    state = state or state_argument
-    if state is not None and not (state / "lock").exists():
-        raise UsageError(f"{state} is no peer's state folder")
-    manager = local_service_manager()
-    service_folder = manager.state()
-    if state:
-        folders = [state.absolute()]
-    else:
-        folders = [service_folder] if service_folder else []
-        folders += [folder for folder in state_folders.default_folders() if folder != service_folder]
-
-    peers: list[dict[str, object]] = []
-    lines: list[str] = []
-    for folder in folders:
-        contribution = Totals(folder).contribution
-        run_name = folder.name
-        with suppress(TapestryError):
-            run_name = files.read(folder / CHARTER_NAME).charter.run.name
-
-        is_service = folder == service_folder
-        is_running = folder.is_dir() and state_folders.is_in_use(folder)
-        activity = _describe_activity(folder, manager, is_running=is_running, is_service=is_service)
-        new_files = find_new_files(folder)
-        gaps = ()
-        with suppress(StateError):  # The peer itself reports a damaged file.
-            gaps = read_restores(folder).gaps
-        awaited = read_awaited_lines(folder) if is_running else []
-
-        held_out = read_held_out(folder)
-        member_news = read_member_news(folder)
-        news, news_lines = _read_news(folder)
-        peers.append(
-            {
-                "run": run_name,
-                "state": str(folder),
-                "is_service": is_service,
-                "is_running": is_running,
-                "doing": activity,
-                "awaited": awaited,
-                "given": contribution,
-                "held_out": held_out,
-                "new_files": 0 if new_files is None else len(new_files.paths),
-                "ledger_gaps": len(gaps),
-                "member_news": member_news,
-                **news,
-            }
-        )
-        title = f"{run_name} (service)" if is_service else run_name
-        lines += [f"{title}: {activity}", *(f"  {line}" for line in awaited if line not in activity)]
-        lines += [f"  {line}" for line in (contribution.sentence, *held_out.lines, f"state folder: {folder}")]
-        if gaps:
-            lines.append(f"  restored from an older copy: its ledger lacks {gaps[-1].description}")
-        if new_files is not None:
-            lines.append(f"  {new_files.describe(is_running=is_running)}")
-        lines += [f"  {line}" for line in (*member_news, *news_lines)]
-
-    text = "\n".join(map(printable, lines)) or "You have no peer here. `tapestry service install INVITE` starts one."
-    print_result({"peers": peers}, text, as_json=as_json)
-
-
-def _read_news(folder: Path) -> tuple[dict[str, object], list[str]]:
-    """Return the fields and the lines that tell of a server's move and of the run's finish."""
-    from peers.running.ending import read_ending
-    from peers.running.messages import describe_move
-    from swarm.net.invite import encode
-    from swarm.node.discovery.server_book import ServerBook, read_saved_invite
-
-    fields: dict[str, object] = {"invite": None, "finished": None}
-    lines: list[str] = []
-    typed = read_saved_invite(folder)
-    if typed is not None:
-        current = ServerBook(folder).update(typed)
-        fields["invite"] = encode(current)
-        if current != typed:
-            lines.append(describe_move(encode(current)))
-
-    ending = read_ending(folder)
-    if ending is not None:
-        fields["finished"] = {"round": ending.last_round, "has_final_model": ending.has_final_model}
-        if ending.has_final_model:
-            lines.append(f"the run has finished with round {ending.last_round}, and this peer has the final model")
-        if ending.advice:
-            lines.append(ending.advice)
-    return fields, lines
-
-
-def _describe_activity(folder: Path, manager: Systemd | Launchd, *, is_running: bool, is_service: bool) -> str:
-    """Return what the peer with this state folder is doing. A full disk takes precedence over everything else."""
-    from peers.running.status import full_disk_warning, read_activity, read_idle_reason
-
-    if is_running:
-        activity = read_activity(folder)
-    elif is_service:
-        activity = read_idle_reason(folder)
-        if not activity:
-            activity = "starting" if manager.is_active() else f"not running; see {manager.log}"
-    else:
-        activity = "not running"
-    return full_disk_warning(folder) or activity

@@ -44,6 +44,7 @@ OPTION_BY_KEY = {
     "run.description": "--description",
     "run.contact": "--contact",
     "run.install_from": "--install-from",
+    "run.page": "--page",
     "model.config_json": "--config",
     "model.adapter.rank": "--lora",
     "model.adapter.targets": "--lora-targets",
@@ -178,6 +179,7 @@ def draft_charter(options: RunOptions) -> manifest.Charter:
             description=re.sub(r"[ \t\r\n]+", " ", options.description).strip(),  # pasted text has line breaks
             contact=options.contact.strip(),
             install_from=options.install_from.strip().removeprefix("git+"),
+            page=options.page.strip(),
         ),
         model=_draft_model(options),
         training=_draft_training(options),

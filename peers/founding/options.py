@@ -50,6 +50,7 @@ class RunOptions:
     description: str = ""
     contact: str = ""
     install_from: str = ""
+    page: str = ""
     regions: tuple[Region, ...] = ()
     members: tuple[Member, ...] = ()
     founders: tuple[PeerId, ...] = ()

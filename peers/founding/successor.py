@@ -40,6 +40,7 @@ def draft_successor(
         expires=now_s + old.run.expires - old.run.created,
         final_rounds=0,
         scoring_seconds=0,
+        page="",
         predecessor=Predecessor(run_id=rules.run_id, round=position.round, record=position.digest.hex()),
     )
     charter = replace(

@@ -1,4 +1,4 @@
-"""Validates the texts that a charter shows on the run's public page: name, description, contact and install URL."""
+"""Validates the texts that a charter shows on the run's public page: name, description, contact and URLs."""
 
 import re
 
@@ -10,6 +10,7 @@ MAX_DESCRIPTION_CHARACTERS = 1000
 MAX_LINE_CHARACTERS = 200
 _REPOSITORY = re.compile(r"(https://[\w.-]+(:\d+)?|file://)/[\w.~/@%+-]+", re.ASCII)
 """Visitors paste this URL into a shell, so it must have no character that a shell interprets, and no password."""
+_PAGE = re.compile(r"https?://[\w.-]+(:\d+)?(/[\w.~/@%+-]*)?", re.ASCII)
 
 
 def check_about(run: RunTable) -> None:
@@ -17,6 +18,9 @@ def check_about(run: RunTable) -> None:
     check_name("run.name", run.name)
     check_text("run.description", run.description, MAX_DESCRIPTION_CHARACTERS)
     check_text("run.contact", run.contact, MAX_LINE_CHARACTERS)
+    check_text("run.page", run.page, MAX_LINE_CHARACTERS)
+    if run.page and not _PAGE.fullmatch(run.page):
+        raise CharterError("run.page must be a web address without a login or a query, such as https://example.org/run")
     check_text("run.install_from", run.install_from, MAX_LINE_CHARACTERS)
     if run.install_from and not _REPOSITORY.fullmatch(run.install_from):
         raise CharterError(

@@ -45,6 +45,8 @@ class RunTable(_Part, frozen=True, kw_only=True):
     install_from: str = ""
     """The git URL from which the run's page tells volunteers to install Tapestry. Peers never fetch it."""
     predecessor: Predecessor = Predecessor()
+    page: str = ""
+    """The address of the run's public page, which `tapestry status` shows. Peers never fetch it."""
 
 
 class Recipe(_Part, frozen=True, kw_only=True):

@@ -53,6 +53,7 @@ _QUANTITIES: dict[str, tuple[str, Callable[[Any], str]]] = {
     "run.description": ("the run's description", _quoted),
     "run.contact": ("the run's contact", _quoted),
     "run.install_from": ("the address from which volunteers install Tapestry", _quoted),
+    "run.page": ("the address of the run's public page", _quoted),
     "training.round_seconds": ("the minimum time between rounds", _seconds),
     "training.inner_lr": ("the peak learning rate", _number),
     "lr_decay.from_round": ("the round in which the learning rate begins to fall", _unless_zero("none")),

@@ -17,6 +17,7 @@ from pathlib import Path
 import pytest
 
 from swarm import events
+from tests.command_line import tapestry
 from tests.long import LAB
 from tests.pages import START_PAGES
 from tests.processes.commands import LIMIT_S, run_json, wait_for
@@ -59,6 +60,10 @@ def test_a_founder_and_a_volunteer_improve_a_model(tmp_path: Path, real_model: s
         founder.run("tapestry run finish")
         assert peer.end(limit_s=3 * LIMIT_S) == 0
         assert (peer.state / "final-model").is_dir()
+        status = tapestry("status", peer.state)
+        assert "your share: " in status
+        assert "the run has finished" in status
+        assert f"tapestry sample {peer.state / 'final-model'}" in status
 
         # The model has improved. `eval` finds the untrained model by itself only if that came from the hub.
         trained = json.loads(founder.run("tapestry eval", "--max-tokens=4096", "--json"))

@@ -139,7 +139,12 @@ def _table_rows(signed: SignedCharter, cause: str | None, revoked: Retractions) 
 
 def _run_rows(charter: Charter) -> list[_Row]:
     run = charter.run
-    optional = [("description", run.description), ("contact", run.contact), ("install_from", run.install_from)]
+    optional = [
+        ("description", run.description),
+        ("contact", run.contact),
+        ("install_from", run.install_from),
+        ("page", run.page),
+    ]
     rows = [(key, text) for key, text in optional if text]
     if run.predecessor.run_id:
         rows.append(("continues", f"round {run.predecessor.round} of run {run.predecessor.run_id}"))

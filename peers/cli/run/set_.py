@@ -182,6 +182,7 @@ class SetOptions:
     stops_waiting: bool = False
     votes: bool | None = None
     """Whether the members vote on the held-out loss."""
+    page: str | None = None
 
 
 def set_(
@@ -231,6 +232,7 @@ def set_(
     votes: Annotated[
         bool | None, typer.Option("--votes/--no-votes", help="Members vote on the held-out loss of each new base.")
     ] = None,
+    page: Annotated[str | None, typer.Option(metavar="URL", help="Address of the run's public page.")] = None,
     as_json: JsonFlag = False,
 ) -> None:
     """Change a running run. Shows the old and new values, and waits until a record carries them."""
@@ -254,11 +256,12 @@ def set_(
         masks_in_groups=mask_in_groups,
         stops_waiting=no_wait,
         votes=votes,
+        page=page,
     )
     if wanted == SetOptions():
         raise UsageError(
             "say what to change: --inner-lr, --round-seconds, --corpus, --tokens, --round-tokens, --days, "
-            "--faults, --mask-in-groups, --no-wait, --votes, --public or --closed"
+            "--faults, --mask-in-groups, --no-wait, --votes, --page, --public or --closed"
         )
     visit_run(invite, identity, check_member, partial(set_values, wanted)).show(as_json=as_json)
 
@@ -346,6 +349,8 @@ def amend_charter(charter: Charter, wanted: SetOptions, revoked: Retractions = N
         charter = replace(charter, training=replace(charter.training, waits=False))
     if wanted.tokens is not None:
         charter = replace(charter, lr_decay=replace(charter.lr_decay, tokens=wanted.tokens))
+    if wanted.page is not None:
+        charter = replace(charter, run=replace(charter.run, page=wanted.page.strip()))
     if wanted.days is not None:
         expires = max(charter.run.expires, int(unix_s())) + wanted.days * arguments.DAY_S
         charter = replace(charter, run=replace(charter.run, expires=expires))

@@ -227,7 +227,8 @@ def _rank_peers(totals: Totals, rules: Rules, names: Mapping[PeerId, wire.Name],
     banned_members = {member.name for member in rules.charter.members if rules.revoked.has_member(member)}
 
     peers: list[Peer] = []
-    for peer_id, credit in totals.credit.items():
+    for peer_id in totals.ranking():
+        credit = totals.credit[peer_id]
         profile = names.get(peer_id)
         is_banned = peer_id in banned_peers or credit.member in banned_members
         claimed_country = UNNAMED_JURISDICTION if profile is None else profile.country
@@ -243,7 +244,7 @@ def _rank_peers(totals: Totals, rules: Rules, names: Mapping[PeerId, wire.Name],
             has_failed=credit.standing is Standing.FAILED,
         )
         peers.append(peer)
-    return sorted(peers, key=lambda peer: (-peer.tokens, peer.peer))
+    return peers
 
 
 def _find_better(points: Sequence[Point], curve: Curve) -> Loss | None:

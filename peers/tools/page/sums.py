@@ -55,6 +55,10 @@ class Totals(msgspec.Struct):
     """The last round that counted an update."""
     credit: dict[PeerId, Credit] = {}
 
+    def ranking(self) -> list[PeerId]:
+        """Return the peers that have credit, beginning with the one that has the most tokens."""
+        return sorted(self.credit, key=lambda peer: (-self.credit[peer].tokens, peer))
+
     def copy(self) -> "Totals":
         """Return a copy that later rounds do not change."""
         return msgspec.structs.replace(self, credit=dict(self.credit))

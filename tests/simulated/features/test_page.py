@@ -15,8 +15,10 @@ import pytest
 from msgspec.structs import replace
 
 from benchmarks.memory_network import run_virtual
+from peers.cli.run.set_ import SetOptions
 from peers.running.consent import remember_name
 from peers.tools.page.figures import Figures
+from peers.tools.page.own_credit import count_credit, describe_credit
 from peers.tools.page.page import FigureTracker, SourceStatus
 from swarm.charter.manifest import Data
 from swarm.charter.restart import new_restart
@@ -30,7 +32,7 @@ from swarm.storage.store import DiskStore
 from swarm.storage.tokens import TokensOnRecord
 from tests.governing import make_amendment, make_revocation
 from tests.simulated.chaos.interrupt import say_goodbye
-from tests.simulated.features.commands import run_ban
+from tests.simulated.features.commands import run_ban, run_set
 from tests.simulated.features.helpers import HELD_OUT_CORPUS, keep_reporting_loss, number_of
 from tests.simulated.steering import sign_as_founder
 from tests.simulated.swarm_helpers import (
@@ -208,6 +210,49 @@ def test_page_shows_a_finished_run_as_finished(tmp_path: Path) -> None:
         await sim.finish()
 
     run_virtual(main())
+
+
+def test_status_agrees_with_the_page_and_names_its_address(tmp_path: Path) -> None:
+    async def main() -> None:
+        sim = await start_timed_run(trainers=1)
+        await sim.start(2)
+        await run_set(sim, SetOptions(tokens=10**6, page="https://example.org/run"))
+        await run_more_rounds(sim, 3)
+        figures = await PublicPage(sim, tmp_path).update()
+        await sim.finish()
+
+        credit = count_credit(sim.run_info, tmp_path, sim.peers[2].id)
+
+        row = figures.credit[1]
+        assert (credit.own_tokens, credit.own_rounds) == (row.tokens, row.rounds)
+        assert (credit.tokens, credit.round) == (figures.tokens, figures.round)
+        share_line, progress_line, page_line = describe_credit(credit, tmp_path)
+        assert "in place 2 of 2" in share_line
+        assert "of the planned" in progress_line
+        assert page_line == "its page: https://example.org/run"
+        assert count_credit(sim.run_info, tmp_path, sim.peers[0].id).rank is None
+
+    run_virtual(main())
+
+
+def test_status_continues_a_count_that_ran_out_of_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("peers.tools.page.own_credit._RECORDS_PER_BATCH", 2)
+
+    async def train() -> tuple[Simulation, Figures]:
+        sim = await start_timed_run(trainers=1, rounds=3)
+        figures = await PublicPage(sim, tmp_path).update()
+        await sim.finish()
+        return sim, figures
+
+    sim, figures = run_virtual(train())
+
+    # Like the command, these calls have no event loop.
+    first = count_credit(sim.run_info, tmp_path, sim.peers[1].id, limit_s=0)
+    second = count_credit(sim.run_info, tmp_path, sim.peers[1].id, limit_s=0)
+
+    assert "counted up to round 2" in describe_credit(first, tmp_path)[0]
+    assert second.is_complete
+    assert second.own_tokens == figures.tokens
 
 
 def assert_credit_matches_records(sim: Simulation, figures: Figures) -> None:

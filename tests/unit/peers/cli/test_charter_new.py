@@ -199,7 +199,7 @@ def test_option_table_has_every_option_that_sets_a_single_key() -> None:
     visible_options = {option.opts[0] for option in COMMANDS["charter new"].params if not option.hidden}
     without_single_key = {"out", "--adopt", "--corpus", "--open", "--mixed", "--seed", "--json"}
     without_single_key |= {"--link-mbit", "--phase-seconds", "--chat-template"}
-    only_in_tapestry_found = {"--description", "--contact", "--install-from"}
+    only_in_tapestry_found = {"--description", "--contact", "--install-from", "--page"}
 
     assert set(OPTION_BY_KEY.values()) - only_in_tapestry_found == visible_options - without_single_key
 

@@ -185,6 +185,7 @@ def test_public_page_texts_are_signed_with_the_charter(tmp_path: Path, config: P
         pytest.param("--install-from", "https://me:pw@a.org/b", id="password"),
         pytest.param("--install-from", "http://a.org/b", id="unencrypted"),
         pytest.param("--install-from", "b", id="no URL"),
+        pytest.param("--page", "javascript:alert(1)", id="no web address"),
     ],
 )
 def test_a_bad_text_for_the_page_is_refused(tmp_path: Path, config: Path, option: str, text: str) -> None:
