@@ -33,6 +33,7 @@ _FOUNDER_MEMBER_NAME = "founder"
 # Each of these declares an option in one panel of `--help`.
 _members = partial(option, "Several members")
 _page = partial(option, "Public page")
+_costs = partial(option, "Costs for volunteers")
 
 
 def _training(metavar: str, text: str, minimum: float | None = None, maximum: float | None = None) -> Any:
@@ -147,6 +148,9 @@ def found(
     ] = None,
     codec: Annotated[Codec | None, _training("CODEC", f"Codec of updates: {', '.join(get_args(Codec))}.")] = None,
     gpu_gb: Annotated[float, _training("G", "Memory of the smallest card, in GB.", 1, 1000)] = RunOptions.gpu_gb,
+    keep_training: Annotated[
+        bool, _costs(None, "Continue after the planned tokens, instead of resting.", "--keep-training")
+    ] = False,
     peers: expected_swarm.PeersOption = None,
     tflops: expected_swarm.TflopsOption = None,
     as_json: JsonFlag = False,
@@ -158,6 +162,7 @@ def found(
     from peers.founding import members, own_model
     from peers.founding.charter import write_charter
     from peers.founding.presets import HOME_LINKS
+    from peers.founding.volunteer_costs import preset_for_volunteers
     from swarm.governance.draft import Invitee, save_invitees
 
     # Check the options.
@@ -223,6 +228,7 @@ def found(
         shares=[text.share for text in texts],
         replays=replay is not None,
         tokens=None if tokens is None else arguments.parse_count(tokens, "--tokens", rules.MAX_RUN_TOKENS),
+        keeps_training=keep_training,
         sequence_length=sequence_length,
         batch_size=batch_size,
         inner_optimizer=inner_optimizer,
@@ -247,6 +253,8 @@ def found(
     if invited:
         options = members.with_members(options, invited, [arguments.parse_region(text) for text in region or ()])
         preset = members.preset_for_members(preset)
+    elif not is_own_model:
+        preset = preset_for_volunteers(preset)
     if not is_own_model:
         options = expected_swarm.ask_for_expected_swarm(options)
 

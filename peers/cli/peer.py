@@ -3,6 +3,7 @@
 import inspect
 from collections.abc import Callable
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
@@ -68,6 +69,7 @@ def take_part(options: PeerOptions, final_model: FinalModel, *, is_detailed: boo
     from peers.running.metrics import Metrics, parse_endpoint
     from peers.running.own_scores import read_held_out
     from peers.running.run import run
+    from peers.running.status import track_rest
     from peers.running.totals import describe_saved_model
     from swarm.node.discovery.server_book import ServerBook
     from swarm.node.lifecycle.preflight_process import PASSPORT_NAME
@@ -79,7 +81,7 @@ def take_part(options: PeerOptions, final_model: FinalModel, *, is_detailed: boo
     if options.invited:
         screen.invite = encode(ServerBook(options.folder).update(options.invited))
 
-    listeners: list[Callable[[events.Stamped], None]] = [totals.see, screen.see]
+    listeners: list[Callable[[events.Stamped], None]] = [totals.see, screen.see, partial(track_rest, options.folder)]
     with ExitStack() as stack:
         if options.metrics is not None:
             listeners.append(stack.enter_context(Metrics(parse_endpoint(options.metrics))).see)

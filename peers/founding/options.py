@@ -76,6 +76,8 @@ class RunOptions:
     votes: bool | None = None
     """Whether invited members vote on the held-out loss, or None if the cost of that is to decide."""
     tokens: int | None = None
+    keeps_training: bool = False
+    """Whether peers continue after the planned tokens, instead of resting."""
     warmup_steps: int | None = None
 
     adopt: Annotated[

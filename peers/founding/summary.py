@@ -21,6 +21,7 @@ from peers.founding.pacing import MAX_WAIT_SHARE
 from peers.founding.presets import link_round_seconds
 from peers.founding.throughput import peer_step_seconds
 from peers.founding.useful_size import predict_useful_size
+from peers.founding.volunteer_costs import quote_volunteer
 from peers.machine import wear
 from peers.machine.accelerator import CPU_TFLOPS, GPU_TFLOPS, MemoryMode
 from peers.machine.comparison import Fit
@@ -62,12 +63,14 @@ def report(charter: Charter, options: RunOptions) -> tuple[dict[str, Any], list[
         for memory_mode, needs in _needs_by_memory_mode(charter).items()
     ]
     has_clusters = throughput.is_for_clusters(charter.model, options)
+    costs = quote_volunteer(charter, options) if charter.training.round_seconds and not has_clusters else None
     fields = {
         "recipe": hyperparameters_json(charter),
         "rungs": memory_modes,
         "enough": asdict(predict_useful_size(charter)),
         "plan": plan_json(charter, options),
         "clusters": clusters.predict_pass(charter, options) if has_clusters else None,
+        "costs": None if costs is None else asdict(costs),
         "warnings": warnings,
     }
 
@@ -76,6 +79,11 @@ def report(charter: Charter, options: RunOptions) -> tuple[dict[str, Any], list[
         lines += clusters.format_prediction(charter, options)
     else:
         lines += format_memory_modes(charter, options.gpu_gb)
+    if costs is not None:
+        lines += [
+            "predicted costs of a PC that is always on, which `tapestry join --monthly-gb G --hours H` limits:",
+            f"  {costs.sentence}",
+        ]
     lines += [f"warning: {text}" for text in warnings]
     return fields, lines
 
@@ -224,6 +232,8 @@ def format_plan(charter: Charter, options: RunOptions) -> list[str]:
         lines.append(
             f"  the run ends before that, after {format_count(days, 'day')}: lower --tokens, or raise --valid-days"
         )
+    elif charter.run.rests_after_plan:
+        lines.append("  the peers then rest: end the run with `tapestry run finish`, or plan more tokens")
     elif planned["decayed_day"] < (1 - DECAY_SHARE) * options.valid_days:
         lines.append("  later rounds teach little: end the run then with `tapestry run finish`, or plan more tokens")
 

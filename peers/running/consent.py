@@ -67,7 +67,7 @@ def ask_for_consent(
     elif screen.is_detailed:
         question = "Take part?"
     else:
-        question = "Take part (--verbose tells more)?"
+        question = "Take part (limits: --monthly-gb, --hours; details: --verbose)?"
     default = is_useful and not wears_disk
     if missing and screen.can_ask and not typer.confirm(question, default=default, err=options.as_json):
         raise typer.Exit

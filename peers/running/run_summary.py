@@ -14,6 +14,7 @@ from peers.machine.accelerator import CPU_TFLOPS, GPU_TFLOPS, Device
 from peers.machine.daily import PeerInRun
 from peers.machine.fit import PlannedPeer, describe_frozen
 from peers.machine.peer_role import RunPeers
+from peers.machine.quote import quote_costs
 from peers.machine.wear import HOME_BPS
 from peers.models.hub_source import HubSource
 from peers.running import messages
@@ -31,7 +32,6 @@ _MAX_MEASURABLE_BPS = 1e9
 """A short trial cannot measure links faster than this."""
 _MIN_BPS = 8_000.0
 """The speed that is assumed for a link that carried nothing in the trial."""
-_DAYS_PER_MONTH = 30
 _RUN_LINE_COLUMNS = 76
 """With two quotation marks and a full stop, the line stays below 80 columns."""
 
@@ -41,7 +41,7 @@ def summarise_run(
 ) -> tuple[list[str], bool]:
     """Return the summary that a user agrees to, and whether this machine would be useful to the run.
 
-    Its four lines each fit into 80 columns. They describe the run, this machine's role, its text and a month's cost.
+    Its four lines each fit into 80 columns. They describe the run, this machine's role, its text and its costs.
     """
     needs = planned.needs(charter)
     peer, round_s = _predict_peer(charter, findings, planned)
@@ -58,9 +58,20 @@ def summarise_run(
     # The base from before the peer's own data is no need, because it is given up if the disk is tight.
     kept_base_bytes = Run(charter).state_bytes if _keeps_bases(options) else 0
     disk_bytes = needs.disk_bytes + text_bytes + kept_base_bytes
-    cost_line = _format_monthly_cost(
-        options, peer, round_s, one_time_bytes=download_bytes + text_bytes, disk_bytes=disk_bytes
-    )
+    if round_s:
+        own_tokens_per_s = _assumed_tokens_per_s(charter, planned) if planned.setup.has_trainer else 0.0
+        cost_line = quote_costs(
+            peer,
+            round_s=round_s,
+            tokens_per_s=findings.peers * findings.tokens_per_s + own_tokens_per_s,
+            file_bytes=download_bytes + text_bytes,
+            disk_bytes=disk_bytes,
+            share_of_day=parse_hours(options.hours).share_of_day if options.hours else 1.0,
+            cap_bytes=monthly_bytes(options.monthly_gb),
+        ).sentence
+    else:
+        traffic = format_size(sum(peer.round_bytes))
+        cost_line = f"The pace is not known yet: {traffic} of traffic a round, {format_size(disk_bytes)} of disk."
 
     is_useful = is_fast_enough or options.no_trainer or options.cluster is not None
     return [run_line, role_line, text_line, cost_line], is_useful
@@ -101,39 +112,24 @@ def _describe_text(options: PeerOptions) -> str:
     return "Your text stays here. Updates leave, and can reveal something about it."
 
 
-def _format_monthly_cost(
-    options: PeerOptions, peer: PeerInRun, round_s: float, *, one_time_bytes: float, disk_bytes: float
-) -> str:
-    """Return a month's traffic, writes and disk space, including what is downloaded and stored only once."""
-    if not round_s:
-        traffic = format_size(sum(peer.round_bytes))
-        return f"The pace is not known yet: {traffic} of traffic a round, {format_size(disk_bytes)} of disk."
+def _assumed_tflops(planned: PlannedPeer) -> float:
+    """Return the speed with which `tapestry found` plans for such a machine, since this one has not trained yet."""
+    setup = planned.setup
+    return setup.ranks * (GPU_TFLOPS if setup.on_accelerator else CPU_TFLOPS * setup.threads_of_rank)
 
-    day = peer.daily(round_s)
-    active_days = _DAYS_PER_MONTH * (parse_hours(options.hours).share_of_day if options.hours else 1)
-    cap_bytes = monthly_bytes(options.monthly_gb)
-    if cap_bytes:
-        one_time_bytes = min(one_time_bytes, cap_bytes)
-        active_days = min(active_days, (cap_bytes - one_time_bytes) / day.traffic_bytes)
 
-    traffic = format_size(one_time_bytes + active_days * day.traffic_bytes)
-    writes = format_size(one_time_bytes + active_days * day.written_bytes)
-    disk = format_size(disk_bytes + active_days * day.growth_bytes)
-    return f"A month: electricity, {traffic} of traffic, {writes} of writes, {disk} of disk."
+def _assumed_tokens_per_s(charter: Charter, planned: PlannedPeer) -> float:
+    # Training takes about six operations for each parameter and token.
+    return _assumed_tflops(planned) * 1e12 / (6 * charter.model.all_parameters)
 
 
 def _judge_speed(charter: Charter, findings: Findings, planned: PlannedPeer) -> tuple[str, bool]:
-    """Return a verdict on this machine's speed, and whether it is fast enough for its updates to count.
-
-    The machine has not trained yet, so it is assumed to have the speeds with which `tapestry found` plans.
-    """
+    """Return a verdict on this machine's speed, and whether it is fast enough for its updates to count."""
     training = charter.training
     setup = planned.setup
-    rank_tflops = GPU_TFLOPS if setup.on_accelerator else CPU_TFLOPS * setup.threads_of_rank
-    tflops = setup.ranks * rank_tflops
+    tflops = _assumed_tflops(planned)
     step_tokens = training.batch_size * training.sequence_length
-    # Training takes about six operations for each parameter and token.
-    step_s = 6 * charter.model.all_parameters * step_tokens / (tflops * 1e12)
+    step_s = step_tokens / _assumed_tokens_per_s(charter, planned)
 
     # The limits below apply only to rounds that begin after a fixed time, and not after a number of steps.
     has_timed_rounds = training.round_seconds > 0

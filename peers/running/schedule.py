@@ -158,7 +158,7 @@ class Schedule:
         if self.withdrawals is not None:
             threading.Thread(target=self._kill_on_withdrawal, args=(peer, has_ended), daemon=True).start()
         try:
-            with self.power.keeping_awake_for(peer):
+            with self.power.keeping_awake_for(peer, may_sleep=lambda: status.is_run_resting(self._state)):
                 peer.run()
         finally:
             has_ended.set()

@@ -30,6 +30,7 @@ class StallWatch:
         self._state = _State.UNWATCHED
         self._is_halted = False
         """The trainer of a halted peer may still report the step that it was making, and is silent afterwards."""
+        self._is_resting = False
         self._silent_s = 0.0
         self._limit_s = MIN_SILENCE_S
         self._checked_s: float | None = None
@@ -52,6 +53,9 @@ class StallWatch:
             case events.RunHalted() | events.HaltEnded():
                 self._is_halted = isinstance(event, events.RunHalted)
                 self._state = _State.UNWATCHED
+            case events.RestBegan() | events.RestEnded():
+                self._is_resting = isinstance(event, events.RestBegan)
+                self._state = _State.UNWATCHED
             case _:
                 pass
 
@@ -60,7 +64,8 @@ class StallWatch:
         if self._checked_s is not None:
             self._silent_s += min(now_s - self._checked_s, _MAX_TICK_S)
         self._checked_s = now_s
-        if self._is_halted or self._state is not _State.STEPPING or self._silent_s < self._limit_s:
+        expects_steps = self._state is _State.STEPPING and not (self._is_halted or self._is_resting)
+        if not expects_steps or self._silent_s < self._limit_s:
             return None
         self._state = _State.UNWATCHED
         text = (

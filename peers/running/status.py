@@ -13,9 +13,10 @@ from swarm.clock import unix_s
 from swarm.errors import StateError
 from swarm.events.tail import LOG_NAME
 from swarm.storage.disk import replace_file
-from swarm.telemetry import waiting
+from swarm.telemetry import waiting, warnings
 
 _IDLE_REASON_FILE = "why-idle"
+_RUN_RESTS_FILE = "run-rests"
 _TAIL_BYTES = 1_000_000
 """How much of the end of the event log is read."""
 _MIN_FREE_BYTES = 1_000_000
@@ -33,6 +34,20 @@ def read_idle_reason(state: Path) -> str:
     with suppress(OSError):
         return (state / _IDLE_REASON_FILE).read_bytes().decode(errors="replace")
     return ""
+
+
+def track_rest(state: Path, stamped: events.Stamped) -> None:
+    """Keep a file in the state folder while the run rests, because a rest may outlast the end of the event log."""
+    with suppress(OSError):
+        if isinstance(stamped.event, events.RestBegan):
+            (state / _RUN_RESTS_FILE).touch()
+        elif isinstance(stamped.event, events.RestEnded | events.NodeStarted | events.NodeStopped):
+            (state / _RUN_RESTS_FILE).unlink(missing_ok=True)
+
+
+def is_run_resting(state: Path) -> bool:
+    """Return whether the running peer has reported that its run rests."""
+    return (state / _RUN_RESTS_FILE).exists()
 
 
 def full_disk_warning(state: Path) -> str:
@@ -70,7 +85,7 @@ def read_activity(state: Path) -> str:
                     has_trainer = True
                 activity = activity_after(event, has_trainer=has_trainer) or activity
                 waits.see(event)
-    return waits.status_line(activity)
+    return waits.status_line(warnings.RUN_RESTS if is_run_resting(state) else activity)
 
 
 def read_awaited_lines(state: Path) -> list[str]:

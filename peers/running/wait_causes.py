@@ -2,6 +2,7 @@
 
 Each wait has a *kind*, and a *cause*, which is a sentence for the user. The trainer may wait for these kinds:
 
+    rest       the run has trained on its planned tokens
     budget     its privacy budget is spent
     files      text or weights have not arrived
     trainer    it is busy with something other than steps
@@ -42,7 +43,7 @@ class WaitCauses:
             return self._causes["halt"]
 
         # The node knows why files do not come, while the trainer only knows that it waits for them.
-        trainer_cause = self._first_cause("budget", "files", "trainer")
+        trainer_cause = self._first_cause("rest", "budget", "files", "trainer")
         node_cause = self._first_cause("members", "quorum", "updates", "peer")
 
         parts = [node_cause, trainer_cause] if node_cause or trainer_cause else [activity]
@@ -69,6 +70,10 @@ class WaitCauses:
                 self._causes["halt"] = warnings.halted(event.round, event.reason, event.evidence)
             case events.HaltEnded():
                 self._end("halt", "peer", "quorum")
+            case events.RestBegan():
+                self._causes["rest"] = warnings.RUN_RESTS
+            case events.RestEnded() | events.NodeStarted():
+                self._end("rest")
             case events.ClockWrong():
                 self._causes["clock"] = warnings.clock_error(event.ahead_s)
             case events.PrivacyBudgetSpent():

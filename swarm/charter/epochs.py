@@ -234,6 +234,11 @@ class Rules:
             end_round = min(end_round, decay.from_round + decay.rounds)
         return msgspec.structs.replace(decay, from_round=start_round, rounds=max(1, end_round - start_round))
 
+    def rests_at(self, tokens: int) -> bool:
+        """Return whether trainers stop with this many tokens on record. A run that has an end continues up to it."""
+        is_plan_done = 0 < self.charter.lr_decay.tokens <= tokens
+        return self.charter.run.rests_after_plan and is_plan_done and not self.last_round
+
     def admit(self, signed: SignedPassport, remote: PeerId, now_s: float) -> Admitted | Refused:
         """Check the passport that the peer `remote` has shown against these rules, at the Unix time `now_s`."""
         return admit(signed, remote, self.charter, self.run_id, now_s, self.revoked)

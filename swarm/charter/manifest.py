@@ -47,6 +47,9 @@ class RunTable(_Part, frozen=True, kw_only=True):
     predecessor: Predecessor = Predecessor()
     page: str = ""
     """The address of the run's public page, which `tapestry status` shows. Peers never fetch it."""
+    rests_after_plan: bool = False
+    """Whether trainers stop once `lr_decay.tokens` are on record, until an amendment plans more or finishes the run.
+    Otherwise they continue at a hundredth of the learning rate."""
 
 
 class Recipe(_Part, frozen=True, kw_only=True):

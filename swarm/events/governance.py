@@ -42,6 +42,20 @@ class RulesInForce(Event, frozen=True, kw_only=True):
     revocations: int
 
 
+class RestBegan(Event, frozen=True, kw_only=True):
+    """The run has trained on its planned tokens, so its trainers make no steps until `RestEnded`."""
+
+    round: int
+    tokens: int
+    """The tokens on record."""
+
+
+class RestEnded(Event, frozen=True, kw_only=True):
+    """A run that was resting continues, because it has more planned tokens, is finishing, or was rolled back."""
+
+    round: int
+
+
 class RunFinishing(Event, frozen=True, kw_only=True):
     """A record has set the run's last round. The learning rate falls until then."""
 

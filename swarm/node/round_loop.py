@@ -20,6 +20,7 @@ from swarm.node.chain_sync import ChainSync
 from swarm.node.discovery.presence import Presence
 from swarm.node.reporting.loss_alarm import LossAlarm
 from swarm.node.reporting.token_alarm import TokenAlarm
+from swarm.node.resting import RestWatch
 from swarm.node.trainer_rounds import TrainerRounds
 from swarm.node.training.interface import Trainer
 from swarm.round import handover
@@ -59,6 +60,7 @@ class RoundLoop:
     def __post_init__(self) -> None:
         self._alarm = LossAlarm(self.ctx.run.genesis, self.ctx.replica.archive, self.ctx.sink)
         self._token_alarm = TokenAlarm(self.ctx.me, self.ctx.sink)
+        self._rest = RestWatch(self.ctx)
 
     async def assist(self, on_round_end: Callable[[], None]) -> None:
         """Take part in rounds as an auxiliary peer."""
@@ -68,6 +70,7 @@ class RoundLoop:
             await self._wait_while_halted()
             read_documents(ctx)
             self.presence.set_phase("auxiliary")
+            await self._rest.update()
             if self.best_base is not None:
                 await self.best_base.update(ctx.head.round)
             await self.checkpoints.queue_head_if_due(ctx.head)
@@ -92,6 +95,7 @@ class RoundLoop:
                 await self.best_base.update(ctx.head.round)
             if self.kept_bases is not None:
                 await self.kept_bases.update(ctx.head)
+            await self._rest.update()
             await training.begin()
             try:
                 submitted = await self._advance(training, trainer.pause)

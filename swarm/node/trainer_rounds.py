@@ -51,6 +51,7 @@ class TrainerRounds:
             state_server: Serves this peer's state to newcomers.
         """
         self._ctx = ctx
+        self._trainer = trainer
         self._presence = presence
         self._checkpoints = checkpoints
         self._state_server = state_server
@@ -73,7 +74,7 @@ class TrainerRounds:
         self._round = 0
 
     async def begin(self) -> None:
-        """Set the trainer to work on the open round."""
+        """Set the trainer to work on the open round, or stop it if the run rests."""
         ctx = self._ctx
         last = ctx.replica.archive.committed(ctx.head.round)
         last_roster = None if last is None else last.roster
@@ -83,7 +84,11 @@ class TrainerRounds:
 
         await self.save()
         self._round = ctx.round
-        self._request_offer(self.updates.next_offer)
+        if ctx.peer.is_resting:
+            self._trainer.pause()
+            self.pending = asyncio.get_running_loop().create_future()  # no offer comes in this round
+        else:
+            self._request_offer(self.updates.next_offer)
 
     async def end(self, offer: Offer | None) -> None:
         """Update the residual according to whether the round's record counted the offer.
@@ -158,6 +163,8 @@ class TrainerRounds:
 
     def keep_training(self) -> bool:
         """Let the trainer continue although the round has not ended, and return whether it was told to."""
+        if self._ctx.peer.is_resting:
+            return False
         is_continuing = self.updates.keep_training()
         if is_continuing:
             self._presence.mine.tokens = 0

@@ -102,6 +102,8 @@ class LocalPeer:
     is_idle: bool = False
     """Whether rounds must not count on this peer's trainer, as with a gateway between one job's end and the next job's
     first update."""
+    is_resting: bool = False
+    """Whether the run has trained on its planned tokens, so that no trainer makes steps."""
     trainer_returned_s: float | None = None
     """When an idle trainer came back, or None if it has not, or has delivered an update since. Because it began late,
     it contributes whatever steps it has when a leader calls it."""
@@ -112,7 +114,7 @@ class LocalPeer:
     @property
     def makes_steps(self) -> bool:
         """Whether this peer trains. One that does not joins as soon as it is called, and so never delays a round."""
-        return not (self.is_auxiliary or self.is_idle)
+        return not (self.is_auxiliary or self.is_idle or self.is_resting)
 
     @property
     def me(self) -> PeerId:
@@ -125,6 +127,10 @@ class LocalPeer:
     def become_auxiliary(self) -> None:
         """Take part without a trainer from now on."""
         self.is_auxiliary = True
+
+    def set_resting(self, *, is_resting: bool) -> None:
+        """Note whether the run rests."""
+        self.is_resting = is_resting
 
     def note_trainer_idle(self, *, is_idle: bool) -> bool:
         """Note that the trainer has stopped or come back. Return whether this has made the peer idle.

@@ -10,6 +10,8 @@ _MAX_NAMED = 8
 HOW_TO_SCORE = "`tapestry eval INVITE --text DIR` scores it on text of your own"
 ALARM = "alarm:"
 """The prefix of a warning that screens show in red."""
+RUN_RESTS = "the run rests, because it has trained on its planned tokens"
+HOW_TO_END_REST = "Its founder ends it with `tapestry run finish`, or plans more with `tapestry run set --tokens N`"
 CLOCK_AGREES = "this machine's clock agrees with the others' again"
 SET_CLOCK = "set it (with NTP: `timedatectl set-ntp true`)"
 

@@ -155,7 +155,16 @@ def main() -> int:
             "corpus", "pack", "german", "--out", "packed", "--vocabulary", 1024, "--licence", LICENCES["german"]
         )
         founded = run_tapestry(
-            "found", "run", "--name", "German", "--corpus", "packed", "--open", "--config", "model.json"
+            "found",
+            "run",
+            "--name",
+            "German",
+            "--corpus",
+            "packed",
+            "--open",
+            "--keep-training",
+            "--config",
+            "model.json",
         )
         result |= {"parameters": founded["parameters"], **play(SteeredRun(stack))}
     return report_bars(options.out, result)

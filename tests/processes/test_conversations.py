@@ -39,7 +39,7 @@ def data(tmp_path: Path) -> Path:
 
 def found_run(folder: Path, model: Path, *options: object) -> list[str]:
     """Found an open run in `folder/run`, and return the warnings of `tapestry found`."""
-    training = ("--sequence-length", 64, "--batch-size", 4, "--round-seconds", 1, "--inner-lr", 3e-3)
+    training = ("--sequence-length", 64, "--batch-size", 4, "--round-seconds", 1, "--inner-lr", 3e-3, "--keep-training")
     return run_json("found", folder / "run", "--name", "x", "--open", "--adopt", model, *training, *options)["warnings"]
 
 

@@ -37,9 +37,8 @@ def temporary_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def start_run(cleanup: ExitStack, *options: str) -> str:
     """Found a run that adopts a small chat model, start its server, and return the invite."""
     make_chat_model(ADOPTED_MODEL)
-    tapestry(
-        "found", "run", "--name", "x", "--adopt", ADOPTED_MODEL, "--sequence-length=32", "--batch-size=1", *options
-    )
+    training = ("--sequence-length=32", "--batch-size=1", "--keep-training")
+    tapestry("found", "run", "--name", "x", "--adopt", ADOPTED_MODEL, *training, *options)
     server = start_bootstrap(cleanup, Path("server"), CHARTER, "--json")
     return wait_for_bootstrap(server)["invite"]
 

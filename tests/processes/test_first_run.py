@@ -36,7 +36,7 @@ def test_a_founder_and_a_volunteer_improve_a_model(tmp_path: Path, real_model: s
         sizes = ()
     else:
         model = str(write_tiny_checkpoint("llama", tmp_path / "tiny"))
-        sizes = ("--sequence-length=32", "--batch-size=2", "--round-seconds=1")
+        sizes = ("--sequence-length=32", "--batch-size=2", "--round-seconds=1", "--keep-training")
 
     with PageReader(START_PAGES / "founder.md", tmp_path, values={MODEL_ON_PAGE: model}) as founder:
         # Found the run, answering the commands' questions, and let a volunteer take part.

@@ -35,7 +35,8 @@ class AdapterRun:
         self._cleanup = cleanup
         self._text = write_labelled_text(folder / "text", "ada")
         self.model = write_llama_checkpoint(folder / "model")
-        tapestry("found", folder / "run", "--name", "x", "--open", "--adopt", self.model, "--lora", 4, *SHORT_ROUNDS)
+        training = ("--lora", 4, "--keep-training", *SHORT_ROUNDS)
+        tapestry("found", folder / "run", "--name", "x", "--open", "--adopt", self.model, *training)
         self.charter = folder / "run/charter.toml"
 
     def move_model(self) -> Path:

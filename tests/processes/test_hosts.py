@@ -44,7 +44,7 @@ def invite(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """The invite of an open run that provides its text. Its server votes alone, so volunteers may come and go."""
     folder = tmp_path_factory.mktemp("run")
     run_json("corpus", "pack", write_labelled_text(folder / "text", "ada"), "--out", folder / "packed")
-    training = ("--config", write_model_config(folder), "--batch-size", 2, "--sequence-length", 32)
+    training = ("--config", write_model_config(folder), "--batch-size", 2, "--sequence-length", 32, "--keep-training")
     report = run_json("found", folder / "run", "--name", "hosts", "--open", "--corpus", folder / "packed", *training)
     with ExitStack() as stack:
         server = start_printed_command(stack, folder / "server", report["next"], "--json")

@@ -18,7 +18,7 @@ from tests.unit.peers.models.architectures import BOS, write_tiny_checkpoint
 
 def start_run(cleanup: ExitStack, folder: Path, *found_options: object) -> str:
     """Found an open run, start its server, and return the server's address."""
-    tapestry("found", folder / "run", "--name", "x", "--open", *SHORT_ROUNDS, *found_options)
+    tapestry("found", folder / "run", "--name", "x", "--open", "--keep-training", *SHORT_ROUNDS, *found_options)
     server = start_bootstrap(cleanup, folder / "server", folder / "run/charter.toml", "--json")
     return wait_for_bootstrap(server)["join"]
 

@@ -34,7 +34,8 @@ class AdapterRun:
         self._cleanup = cleanup
         self.text = write_labelled_text(folder / "text", "ada")
         self.model = write_llama_checkpoint(folder / "model")
-        tapestry("found", folder / "run", "--name", "x", "--open", "--adopt", self.model, "--lora", 4, *SHORT_ROUNDS)
+        training = ("--lora", 4, "--keep-training", *SHORT_ROUNDS)
+        tapestry("found", folder / "run", "--name", "x", "--open", "--adopt", self.model, *training)
         server = start_bootstrap(cleanup, folder / "server", folder / "run/charter.toml", "--json")
         self.address: str = wait_for_bootstrap(server)["join"]
 

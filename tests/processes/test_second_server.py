@@ -28,7 +28,7 @@ def test_second_server_serves_state_text_and_a_rollback_after_the_first_dies(
     text = write_labelled_text(tmp_path / "text", "ada")
     run_json("corpus", "pack", text, "--out", tmp_path / "packed")
     config = write_model_config(tmp_path, max_position_embeddings=256)
-    training = ("--config", config, "--sequence-length", 32, "--round-seconds", 1)
+    training = ("--config", config, "--sequence-length", 32, "--round-seconds", 1, "--keep-training")
     founded = run_json("found", tmp_path / "run", "--name", "x", "--open", "--corpus", tmp_path / "packed", *training)
     founder_key = tmp_path / "run-founder.key"
 

@@ -162,7 +162,9 @@ def test_the_built_in_trainer_follows_a_new_corpus_a_new_rate_and_the_finish(
 ) -> None:
     first_corpus = pack_corpus(tmp_path, "ada")
     second_corpus = pack_corpus(tmp_path, "bo", "--tokenizer", first_corpus / "tokenizer")
-    run = FoundedRun(tmp_path, cleanup, "--corpus", first_corpus, "--sequence-length", 32, "--round-seconds", 1)
+    run = FoundedRun(
+        tmp_path, cleanup, "--corpus", first_corpus, "--sequence-length", 32, "--keep-training", "--round-seconds", 1
+    )
     server = run.bootstrap()
     volunteer = run.join("volunteer")
     volunteer.wait_for(events.FirstCounted)

@@ -18,7 +18,7 @@ from swarm.clock import monotonic_s
 from swarm.net.tasks import first_of
 from swarm.node.engine import Engine
 from swarm.storage.tokens import TokensOnRecord
-from swarm.telemetry import waiting
+from swarm.telemetry import waiting, warnings
 from swarm.text.escaping import printable
 
 _POLL_S = 10.0
@@ -33,7 +33,7 @@ _MIN_MEASURED_PROGRESS = 0.01
 _EXPIRY_NOTICE_SHARES = (0.15, 0.02)
 """The expiry is announced when each of these shares of the charter's lifetime is left."""
 
-Kind = Literal["started", "alarm", "recovered", "paused", "resumed", "decay", "expiry", "moved", "finished"]
+Kind = Literal["started", "alarm", "recovered", "paused", "resumed", "decay", "resting", "expiry", "moved", "finished"]
 
 
 @dataclass(frozen=True)
@@ -55,11 +55,16 @@ class Notices:
         self._last_alarm_s: dict[object, float] = {}
         self._absence: list[str] = []
         """The lines on absent members, which explain a pause."""
+        self._is_resting = False
 
     def on_event(self, event: events.AnyEvent) -> None:
         """Send a notice if the event is an alarm, a recovery, a server's move or the run's end."""
         if isinstance(event, events.MembersAwaited):
             self._absence = waiting.describe_absence(event)
+        if isinstance(event, events.RestBegan | events.RestEnded):
+            self._is_resting = isinstance(event, events.RestBegan)
+            if self._is_resting:
+                self._notify("resting", f"{warnings.RUN_RESTS}. {warnings.HOW_TO_END_REST}")
         lines = describe_event(event)
         text = ". ".join(line for line, _ in lines)
         if isinstance(event, events.FinalLoss | events.RunEnded):
@@ -108,7 +113,7 @@ class Notices:
 
             round_s = head.rules.charter.training.round_seconds or last_interval_s
             is_overdue = unchanged_s >= max(_MIN_PAUSE_S, _PAUSED_ROUNDS * round_s)
-            is_under_way = 0 < head.round < (head.rules.last_round or math.inf)
+            is_under_way = 0 < head.round < (head.rules.last_round or math.inf) and not self._is_resting
             if is_overdue and is_under_way and not is_paused:
                 is_paused = True
                 self._notify("paused", ". ".join([_describe_pause(engine, unchanged_s), *self._absence[:1]]))

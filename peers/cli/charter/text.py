@@ -146,6 +146,8 @@ def _run_rows(charter: Charter) -> list[_Row]:
         ("page", run.page),
     ]
     rows = [(key, text) for key, text in optional if text]
+    if run.rests_after_plan:
+        rows.append(("rests", "once the planned tokens are trained"))
     if run.predecessor.run_id:
         rows.append(("continues", f"round {run.predecessor.round} of run {run.predecessor.run_id}"))
     return [*rows, ("created", format_date_and_time(run.created)), ("expires", format_date_and_time(run.expires))]

@@ -18,6 +18,7 @@ import sys
 import threading
 from collections.abc import Callable, Generator, Iterable
 from contextlib import contextmanager
+from functools import partial
 from typing import Protocol
 
 from peers.running.pausing import Hours
@@ -29,6 +30,7 @@ TRAINER_LIMIT_S = 1.5
 """The time that a trainer gets before it is killed. Freeing the GPU must fit into the rest of logind's five seconds."""
 LAUNCHD_TRAINER_LIMIT_S = 10.0
 _JOIN_LIMIT_S = 1.0
+_POLL_INTERVAL_S = 1.0
 
 
 class Stoppable(Protocol):
@@ -84,9 +86,12 @@ class PowerManager:
             yield
 
     @contextmanager
-    def keeping_awake_for(self, peer: Stoppable) -> Generator[None]:
-        """Keep the machine awake while the block runs the peer, and briefly delay a suspend or shutdown for it."""
-        with _in_thread(self._stay_awake):
+    def keeping_awake_for(self, peer: Stoppable, may_sleep: Callable[[], bool] = lambda: False) -> Generator[None]:
+        """Keep the machine awake while the block runs the peer, and briefly delay a suspend or shutdown for it.
+
+        The machine may fall asleep as usual while `may_sleep` returns true.
+        """
+        with _in_thread(partial(self._stay_awake_unless, may_sleep)):
             self._set_peer(peer)
             try:
                 yield
@@ -98,6 +103,16 @@ class PowerManager:
             from peers.running.power import logind  # jeepney is installed on Linux only
 
             logind.watch(self._set_transition, done)
+
+    def _stay_awake_unless(self, may_sleep: Callable[[], bool], done: threading.Event) -> None:
+        while True:
+            with _in_thread(self._stay_awake):
+                while not (done.is_set() or may_sleep()):
+                    done.wait(_POLL_INTERVAL_S)
+            while may_sleep() and not done.is_set():
+                done.wait(_POLL_INTERVAL_S)
+            if done.is_set():
+                return
 
     def _stay_awake(self, done: threading.Event) -> None:
         if advice.is_wsl():

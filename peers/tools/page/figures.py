@@ -12,6 +12,7 @@ from typing import Literal
 import msgspec
 
 from peers.machine.needs import needs_of
+from peers.machine.quote import Quote, quote_typical_pc
 from peers.machine.trainer_memory import TrainerSetup
 from peers.tools.page.sums import Point, Sums, Totals
 from swarm.chain.held_out import Curve
@@ -135,6 +136,8 @@ class Figures(msgspec.Struct, frozen=True, kw_only=True):
     has_text: bool = True
     """Whether the run has a shared corpus, so that peers need no text of their own."""
     needs: Machine | None = None
+    costs: Quote | None = None
+    """The predicted costs of a typical PC, if the run's rounds follow the clock."""
     may_be_behind: bool = False
     """Whether the run may have later rounds, or have finished. All other figures are then the last known ones."""
     waiting: tuple[str, ...] = ()
@@ -170,6 +173,7 @@ def figures_of(
     max_age_rounds = 0 if is_over else 2 * charter.training.fragments
 
     machine = _predict_machine(charter)
+    trainers = sum(1 for peer in peers if peer.is_training)
     return Figures(
         run_id=rules.run_id,
         name=printable(charter.run.name),
@@ -178,6 +182,7 @@ def figures_of(
         install_from=charter.run.install_from,
         has_text=bool(charter.data.corpora),
         needs=machine if charter.model.config_json else None,
+        costs=_predict_costs(charter, totals, trainers),
         parameters=charter.model.parameters,
         frozen_parameters=charter.model.adapter.frozen_parameters,
         origin=printable(charter.model.origin),
@@ -200,7 +205,7 @@ def figures_of(
         curve=thin_curve(sums.points, MAX_POINTS),
         rollbacks=_recent_rollbacks(sums),
         peers=len(peers),
-        training=sum(1 for peer in peers if peer.is_training),
+        training=trainers,
         countries=_count_countries(peers),
         is_audited=charter.weights.audited,
         credit=tuple(peers[:MAX_PEERS]),
@@ -258,6 +263,15 @@ def _predict_machine(charter: Charter) -> Machine:
     needs = needs_of(charter, TrainerSetup(on_accelerator=True, memory_mode="lean"))
     text_bytes = min(sum(corpus.bytes for corpus in charter.data.corpora), round(DEFAULT_DISK_GB * 1e9))
     return Machine(needs.accelerator_bytes, needs.memory_bytes, needs.disk_bytes + text_bytes, needs.min_link_bps)
+
+
+def _predict_costs(charter: Charter, totals: Totals, trainers: int) -> Quote | None:
+    """Return the costs of one more PC, at the run's pace so far."""
+    round_s = charter.training.round_seconds
+    if not (round_s and charter.model.config_json):
+        return None
+    round_tokens = totals.tokens / totals.trained_round if totals.trained_round else charter.weights.round_tokens
+    return quote_typical_pc(charter, trainers + 1, round_tokens / round_s)
 
 
 def thin_curve(points: Sequence[Point], max_points: int) -> tuple[Loss, ...]:

@@ -227,6 +227,9 @@ Add <code>--name TEXT</code> to be named on this page. <code>tapestry status</co
             text += " A member must admit your machine."
         if figures.needs is not None:
             introduction = _needs_paragraph(figures.needs)
+        if figures.costs is not None:
+            introduction += f"""<p id="costs">{figures.costs.sentence} This is predicted for a PC that is always on.
+<code>--monthly-gb</code> and <code>--hours</code> set limits.</p>"""
 
     if not figures.invite:
         text += " Ask the founder for the invite."

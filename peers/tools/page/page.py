@@ -25,6 +25,7 @@ from swarm.governance.awaited import NOTHING_AWAITED
 from swarm.net import wire
 from swarm.storage.name_registry import NameVerifier
 from swarm.telemetry.waiting import describe_absence
+from swarm.telemetry.warnings import RUN_RESTS
 from swarm.text.escaping import printable
 
 _RECORDS_PER_BATCH = 200
@@ -64,8 +65,10 @@ def refresh_interval_s(run: Run) -> float:
     return min(max(1.0, round_s / 10), 30.0)
 
 
-def _describe_wait(status: SourceStatus) -> tuple[str, ...]:
+def _describe_wait(status: SourceStatus, *, is_resting: bool) -> tuple[str, ...]:
     """Return the sentences on whom the run is waiting for."""
+    if is_resting:
+        return (f"Waiting for its founder: {RUN_RESTS}",)
     lines = describe_absence(status.awaited)
     if not lines and not status.has_trainers and not status.may_be_behind:
         lines = ["Waiting for a machine that trains: none is online"]
@@ -134,7 +137,7 @@ class FigureTracker:
         return msgspec.structs.replace(
             figures,
             may_be_behind=status.may_be_behind and not is_finished,
-            waiting=() if figures.is_over else _describe_wait(status),
+            waiting=() if figures.is_over else _describe_wait(status, is_resting=rules.rests_at(figures.tokens)),
             # Invitations are left out, because the invited have not agreed to be named.
             proposals=tuple(map(printable, status.awaited.proposals)),
         )
@@ -145,6 +148,8 @@ class FigureTracker:
             return "expired"
         if not trained_round:
             return "waiting"
+        if rules.rests_at(self._sums.now.tokens):
+            return "paused"
 
         round_s = rules.charter.training.round_seconds
         pause_s = max(_PAUSE_ROUNDS * round_s, _MIN_PAUSE_S) if round_s else _UNTIMED_PAUSE_S

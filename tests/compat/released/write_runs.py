@@ -26,7 +26,7 @@ from tests.unit.peers.models.checkpoints import write_llama_checkpoint
 
 DAYS = 36_500
 STEPS = ("--sequence-length", 32, "--batch-size", 2, "--inner-steps", 2)
-FOUND = ("found", "run", "--open", "--days", DAYS, "--round-seconds", 1, *STEPS)
+FOUND = ("found", "run", "--open", "--keep-training", "--days", DAYS, "--round-seconds", 1, *STEPS)
 BOOTSTRAP = ["bootstrap", "--charter", CHARTER, "--json"]
 JOIN = ["join", INVITE, "--yes", "--jurisdiction", "DE"]
 COUNTRIES = {"ada": "DE", "bo": "FR", "cy": "JP"}

@@ -35,7 +35,9 @@ def play(model: str, tokens: int, scored: list[str] | None, scored_tokens: int, 
     for name, licence in LICENCES.items():
         run_tapestry("corpus", "pack", name, "--out", f"packed-{name}", "--tokenizer", model, "--licence", licence)
     corpora = ("--corpus", "packed-german", *(("--replay", "packed-english") if replays else ()))
-    founded = run_tapestry("found", "run", "--name", "Deutsch", "--adopt", model, *corpora, "--open", *SMALL)
+    founded = run_tapestry(
+        "found", "run", "--name", "Deutsch", "--adopt", model, *corpora, "--open", "--keep-training", *SMALL
+    )
     began_s = time.monotonic()
     environment = os.environ | {"PYTHONPATH": str(ROOT), "XDG_STATE_HOME": str(Path("states").absolute())}
     alone = ("unshare", "--net", *(("--map-root-user",) if os.geteuid() else ()))

@@ -31,7 +31,17 @@ def measure(found_options: list[str]) -> dict[str, Any]:
     unseen = {"german": write_texts(Path.cwd())["german"]}
     run_tapestry("corpus", "pack", "german", "--out", "packed", "--tokenizer", MODEL, "--licence", LICENCES["german"])
     founded = run_tapestry(
-        "found", "run", "--name", "friends", "--corpus", "packed", "--open", "--adopt", MODEL, *found_options
+        "found",
+        "run",
+        "--name",
+        "friends",
+        "--corpus",
+        "packed",
+        "--open",
+        "--keep-training",
+        "--adopt",
+        MODEL,
+        *found_options,
     )
     round_s = files.read(Path(founded["charter"])).charter.training.round_seconds
     with lab.start_lab(TOPOLOGY) as network, ExitStack() as stack:

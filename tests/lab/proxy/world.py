@@ -79,7 +79,9 @@ class World(Network):
         run_json("corpus", "pack", self.data, "--out", folder / "packed")
         (folder / "model.json").write_text(json.dumps(_MODEL))
         options = ("--config", folder / "model.json", "--corpus", folder / "packed", "--round-seconds", ROUND_S)
-        self.charter = run_json("found", folder / "run", "--name", "x", "--open", *options)["charter"]
+        self.charter = run_json("found", folder / "run", "--name", "x", "--open", "--keep-training", *options)[
+            "charter"
+        ]
 
     def open_server(self, *more: str, before: Sequence[str] = ()) -> None:
         """Starts the bootstrap node with the line of docs/guides/networks.md. `before` is a command that runs it."""

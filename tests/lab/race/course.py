@@ -113,7 +113,7 @@ def _found(run: Path, link_mbit: int) -> Charter:
     path = run / "charter.toml"
     config.write_text(json.dumps(_CONFIG))
     sizes = "--batch-size", BATCH, "--sequence-length", LENGTH, "--tokens", PEERS * STEPS * BATCH * LENGTH
-    founded = run_tapestry("found", run, "--name", "race", "--open", "--config", config, *sizes)
+    founded = run_tapestry("found", run, "--name", "race", "--open", "--keep-training", "--config", config, *sizes)
     charter = with_scaled_rounds(files.read(path).charter, link_mbit)
     state = initial_state(charter.model.config_json, 0, charter.outer, charter.reduce)
     charter = replace(charter, model=replace(charter.model, state_digest=state.state_digest))

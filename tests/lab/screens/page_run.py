@@ -19,7 +19,7 @@ from tests.processes.credentials import TINY_MODEL
 MACHINES = (("attic-tower", "DE"), ("kitchen-laptop", "BR"), ("ящик-под-столом", "KZ"))
 TOY = TINY_MODEL | {"hidden_size": 64, "intermediate_size": 172, "num_hidden_layers": 2, "max_position_embeddings": 128}
 RECIPE = (
-    *("--tokens", "2M", "--days", 7, "--round-seconds", 2),
+    *("--tokens", "2M", "--days", 7, "--keep-training", "--round-seconds", 2),
     *("--sequence-length", 64, "--batch-size", 8, "--inner-lr", 0.003, "--warmup-steps", 30),
 )
 _LIMIT_S = 900.0

@@ -47,7 +47,17 @@ def found_run(pc: Container, folder: Path, stack: ExitStack) -> tuple[Peer, str]
     (folder / "model.json").write_text(json.dumps(TINY_MODEL))
     call(*COMMAND, "corpus", "pack", write_labelled_text(folder / "text", "ada"), "--out", folder / "packed")
     call(
-        *(*COMMAND, "found", folder / "run", "--name", "spring", "--config", folder / "model.json", "--open"),
+        *(
+            *COMMAND,
+            "found",
+            folder / "run",
+            "--name",
+            "spring",
+            "--config",
+            folder / "model.json",
+            "--open",
+            "--keep-training",
+        ),
         *("--corpus", folder / "packed", "--batch-size", 2, "--sequence-length", 32, "--round-seconds", 2),
         *("--description", DESCRIPTION, "--contact", "Ada <ada@example.org>", "--install-from", f"file:///{SOURCE}"),
     )

@@ -3,7 +3,7 @@
 from msgspec.structs import replace
 
 from peers.founding.options import RunOptions
-from peers.founding.presets import with_home_link_settings
+from peers.founding.presets import HOME_LINKS, Preset
 from swarm.charter.manifest import Charter, Genesis, Reduce
 from swarm.charter.rules import check_charter
 from tests.unit.charter import samples
@@ -12,7 +12,7 @@ DAY_S = 86_400
 RUN_DAYS = 90
 
 
-def make_home_run_charter(parameters: float, options: RunOptions) -> Charter:
+def make_home_run_charter(parameters: float, options: RunOptions, preset: Preset = HOME_LINKS) -> Charter:
     """Return the checked charter of a 90-day run of one member and a new model, given what the founder typed."""
     draft = samples.charter()
     draft = replace(
@@ -23,6 +23,6 @@ def make_home_run_charter(parameters: float, options: RunOptions) -> Charter:
         members=draft.members[:1],
         genesis=Genesis(peers=draft.genesis.peers[:1]),
     )
-    charter = with_home_link_settings(draft, options)
+    charter = preset.complete(draft, options)
     check_charter(charter)
     return charter

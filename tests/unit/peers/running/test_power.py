@@ -25,6 +25,8 @@ from peers.running.power import advice, desktop, logind
 from peers.running.power.manager import PowerManager
 from peers.running.power.transition import SUSPEND
 from peers.running.schedule import Schedule
+from peers.running.status import is_run_resting, read_activity, track_rest
+from swarm import events
 from tests.mock_bus import GNOME, KDE, LOGIND, MUTTER, MockBus
 from tests.no_buses import NO_BUSES
 from tests.processes import commands
@@ -305,6 +307,27 @@ def test_a_mac_runs_caffeinate_while_the_peer_works(tmp_path: Path, monkeypatch:
         assert commands.is_alive(int(pid))
 
     wait_for("caffeinate's end", lambda: not commands.is_alive(int(pid)))
+
+
+def test_machine_may_sleep_while_the_run_rests(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    is_kept_awake = threading.Event()
+
+    def stay_awake(_: PowerManager, done: threading.Event) -> None:
+        is_kept_awake.set()
+        done.wait()
+        is_kept_awake.clear()
+
+    monkeypatch.setattr(PowerManager, "_stay_awake", stay_awake)
+    peer: Any = StandInPeer(ends_when_stopped=False)
+
+    with PowerManager().keeping_awake_for(peer, may_sleep=lambda: is_run_resting(tmp_path)):
+        wait_for("the inhibitor", is_kept_awake.is_set)
+        track_rest(tmp_path, events.Stamped(at=0, event=events.RestBegan(round=3, tokens=100)))
+        wait_for("its release", lambda: not is_kept_awake.is_set())
+        assert "the run rests" in read_activity(tmp_path)
+
+        track_rest(tmp_path, events.Stamped(at=0, event=events.RestEnded(round=4)))
+        wait_for("a new inhibitor", is_kept_awake.is_set)
 
 
 def test_every_suspend_waits_for_the_peer_which_returns_after_it(

@@ -1,0 +1,61 @@
+"""Tests what a lone founder's run costs a volunteer, and how `found`, `join` and the public page quote that."""
+
+import dataclasses
+
+import pytest
+
+from peers.founding import summary
+from peers.founding.options import RunOptions
+from peers.founding.presets import HOME_LINKS
+from peers.founding.volunteer_costs import preset_for_volunteers, quote_volunteer
+from peers.machine.fit import hypothetical_peer
+from peers.running.options import PeerOptions
+from peers.running.run_summary import summarise_run
+from peers.tools.page.figures import figures_of
+from peers.tools.page.sums import Sums
+from swarm import events
+from swarm.charter.epochs import Rules
+from swarm.charter.manifest import Charter
+from swarm.identity.key import Identity
+from swarm.node.lifecycle.preflight_process import Findings
+from tests.unit.peers.founding.charters import make_home_run_charter
+
+SHORT_RUN = RunOptions(tokens=10**9, peers=1)
+
+
+def found(options: RunOptions, parameters: float = 135e6) -> Charter:
+    return make_home_run_charter(parameters, options, preset_for_volunteers(HOME_LINKS))
+
+
+def cost_line_of_join(charter: Charter, gpu_gb: float) -> str:
+    behind_nat = events.Reachable(how="behind NAT", host="", port=1, relays=(), asked=1)
+    findings = Findings(peer_id=Identity.generate().peer_id, auxiliary=1, dialable=1, reachable=behind_nat)
+    lines, _ = summarise_run(PeerOptions(), charter, findings, hypothetical_peer(gpu_gb, memory_gb=64))
+    return lines[-1]
+
+
+def test_found_join_and_the_page_quote_the_same_for_a_short_run() -> None:
+    charter = found(SHORT_RUN)
+    rules = Rules.genesis(charter)
+
+    quote = quote_volunteer(charter, SHORT_RUN)
+
+    assert quote.run_s == pytest.approx(6 * 135e6 * 10**9 / 10e12, rel=0.01)
+    assert f"  {quote.sentence}" in summary.report(charter, SHORT_RUN)[1]
+    assert cost_line_of_join(charter, gpu_gb=24) == quote.sentence
+    assert figures_of(Sums(rules.run_id), rules, {}, state="waiting", invite=None, now_s=0).costs == quote
+
+
+def test_lone_cpu_is_not_promised_the_duration_that_was_planned_for_a_gpu() -> None:
+    charter = found(RunOptions(tokens=10**10, peers=10))
+
+    assert cost_line_of_join(charter, gpu_gb=0).startswith("A month")
+
+
+def test_run_that_keeps_training_is_quoted_by_the_month() -> None:
+    options = dataclasses.replace(SHORT_RUN, keeps_training=True)
+
+    charter = found(options)
+
+    assert not charter.run.rests_after_plan
+    assert quote_volunteer(charter, options).run_s is None
