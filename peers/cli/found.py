@@ -148,6 +148,9 @@ def found(
     ] = None,
     codec: Annotated[Codec | None, _training("CODEC", f"Codec of updates: {', '.join(get_args(Codec))}.")] = None,
     gpu_gb: Annotated[float, _training("G", "Memory of the smallest card, in GB.", 1, 1000)] = RunOptions.gpu_gb,
+    monthly_gb: Annotated[
+        float | None, _costs("G", "Lengthen rounds until a PC needs at most this traffic a month.", min=0.1, max=1e6)
+    ] = None,
     keep_training: Annotated[
         bool, _costs(None, "Continue after the planned tokens, instead of resting.", "--keep-training")
     ] = False,
@@ -167,7 +170,15 @@ def found(
 
     # Check the options.
     arguments.require_new_file(folder)
-    _refuse_nan({"--link-mbit": link_mbit, "--round-seconds": round_seconds, "--gpu-gb": gpu_gb, "--epsilon": epsilon})
+    _refuse_nan(
+        {
+            "--link-mbit": link_mbit,
+            "--round-seconds": round_seconds,
+            "--gpu-gb": gpu_gb,
+            "--epsilon": epsilon,
+            "--monthly-gb": monthly_gb,
+        }
+    )
     invited = _parse_invited(member or [])
     if not invited and (secure or epsilon or region or rounds):
         raise UsageError("--secure, --epsilon, --region and --rounds are for several members: give --member for each")
@@ -186,6 +197,10 @@ def found(
     if replay is not None and not corpus:
         raise UsageError("--replay is mixed into the run's new text: give that with --corpus")
     is_own_model = adopt is not None and adopt.is_file()  # bare weights, which only the founder's own script can train
+    if monthly_gb and round_seconds:
+        raise UsageError("--monthly-gb chooses the length of a round: leave it or --round-seconds out")
+    if monthly_gb and (invited or is_own_model):
+        raise UsageError("--monthly-gb is for a lone founder's run with the built-in trainer: give --round-seconds")
     if epsilon and (is_own_model or corpus):
         raise UsageError("--epsilon is for the built-in trainer on the members' own text, without --corpus")
 
@@ -228,6 +243,7 @@ def found(
         shares=[text.share for text in texts],
         replays=replay is not None,
         tokens=None if tokens is None else arguments.parse_count(tokens, "--tokens", rules.MAX_RUN_TOKENS),
+        monthly_gb=monthly_gb,
         keeps_training=keep_training,
         sequence_length=sequence_length,
         batch_size=batch_size,

@@ -76,6 +76,8 @@ class RunOptions:
     votes: bool | None = None
     """Whether invited members vote on the held-out loss, or None if the cost of that is to decide."""
     tokens: int | None = None
+    monthly_gb: float | None = None
+    """The most traffic that the run should cost a typical PC in a month."""
     keeps_training: bool = False
     """Whether peers continue after the planned tokens, instead of resting."""
     warmup_steps: int | None = None

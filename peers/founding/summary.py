@@ -21,7 +21,7 @@ from peers.founding.pacing import MAX_WAIT_SHARE
 from peers.founding.presets import link_round_seconds
 from peers.founding.throughput import peer_step_seconds
 from peers.founding.useful_size import predict_useful_size
-from peers.founding.volunteer_costs import quote_volunteer
+from peers.founding.volunteer_costs import budget_warnings, quote_volunteer
 from peers.machine import wear
 from peers.machine.accelerator import CPU_TFLOPS, GPU_TFLOPS, MemoryMode
 from peers.machine.comparison import Fit
@@ -279,6 +279,7 @@ def hyperparameter_warnings(charter: Charter, options: RunOptions) -> list[str]:
     if throughput.is_for_clusters(charter.model, options):
         return warnings + clusters.round_warnings(charter, options)
 
+    warnings += budget_warnings(charter, options)
     warnings += small_pc_warnings(charter, options.gpu_gb)
     if charter.training.due != "seconds":
         return warnings

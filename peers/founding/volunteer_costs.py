@@ -1,25 +1,48 @@
-"""Keeps what a lone founder's run costs its PCs in proportion to what the model gains."""
+"""Keeps what a lone founder's run costs its PCs in proportion to what the model gains.
+
+A round's traffic and writes do not depend on its length, so longer rounds are cheaper. But they leave the run fewer
+outer steps, and that costs loss. Rounds are therefore lengthened only in runs with very many outer steps, or to meet
+the founder's budget.
+"""
 
 import math
 
 from msgspec.structs import replace
 
 from peers.founding import throughput
+from peers.founding.claims import with_bounded_claims
+from peers.founding.hyperparameters import TINY_MODEL_PARAMETERS, round_to_two_digits
 from peers.founding.options import RunOptions
 from peers.founding.presets import Preset
 from peers.machine.quote import Quote, quote_typical_pc
+from peers.terminal.figures import format_count, format_size
 from swarm.charter.manifest import Charter
 from swarm.charter.needs import with_needs
+from swarm.charter.rules import MAX_ROUND_S
+from swarm.errors import UsageError
+
+AMPLE_OUTER_STEPS = 4000
+"""In `tapestry bench scaling`, 120 outer steps cost 1.7 % of loss against 480, and those only 1 % against 3,840."""
+_MAX_STEPS_BETWEEN_SYNCS = 128
+"""Replicas drift apart between two syncs, however many outer steps the run has."""
+_MAX_USUAL_ROUND_S = 300.0
+"""A newcomer waits for about a round until its work counts, and a pause discards up to a round's steps."""
+_BUDGET_SEARCH_FACTOR = 1.1
 
 
 def preset_for_volunteers(preset: Preset) -> Preset:
-    """Return a preset like the given one, whose run rests after its planned tokens unless it is for clusters."""
+    """Return a preset like the given one, with cheaper rounds and a rest after the plan, unless it is for clusters."""
 
     def complete(draft: Charter, options: RunOptions) -> Charter:
         charter = preset.complete(draft, options)
         if throughput.is_for_clusters(charter.model, options):
+            if options.monthly_gb:
+                raise UsageError("--monthly-gb plans for PCs, and this run is for clusters: leave it out")
             return charter
         charter = replace(charter, run=replace(charter.run, rests_after_plan=not options.keeps_training))
+        charter = _with_longest_useful_rounds(charter, options)
+        if options.monthly_gb:
+            charter = _within_budget(charter, options, options.monthly_gb * 1e9)
         return with_needs(charter)
 
     return preset._replace(complete=complete)
@@ -29,3 +52,62 @@ def quote_volunteer(charter: Charter, options: RunOptions) -> Quote:
     """Return the costs of a typical PC in the swarm that the founder expects."""
     trainers = math.ceil(throughput.peers_at_once(options))
     return quote_typical_pc(charter, trainers, throughput.tokens_per_s(charter, options))
+
+
+def budget_warnings(charter: Charter, options: RunOptions) -> list[str]:
+    """Return a warning if a run with a budget has rounds so long that they may cost loss."""
+    if not options.monthly_gb or charter.training.round_seconds <= _longest_useful_round_s(charter, options):
+        return []
+    outer_steps = max(1, round(_training_s(charter, options) / throughput.pass_seconds(charter, options)))
+    return [
+        f"within --monthly-gb the run makes about {format_count(outer_steps, 'outer step')}. Fewer outer steps cost "
+        "loss: compare with a plan without the budget (docs/guides/models.md, Costs for volunteers)"
+    ]
+
+
+def _training_s(charter: Charter, options: RunOptions) -> float:
+    """Return the time until the expected swarm has trained on the planned tokens, or the run expires."""
+    planned_s = charter.lr_decay.tokens / throughput.tokens_per_s(charter, options)
+    return min(planned_s, charter.run.expires - charter.run.created)
+
+
+def _longest_useful_round_s(charter: Charter, options: RunOptions) -> float:
+    """Return the longest round that is expected to cost little progress."""
+    for_outer_steps_s = _training_s(charter, options) / AMPLE_OUTER_STEPS
+    for_drift_s = _MAX_STEPS_BETWEEN_SYNCS * throughput.planned_step_seconds(charter, options)
+    return round_to_two_digits(min(for_outer_steps_s, for_drift_s) / charter.training.fragments)
+
+
+def _with_longest_useful_rounds(charter: Charter, options: RunOptions) -> Charter:
+    """Return the draft with longer rounds, unless the founder has set their length, or is trying out a toy model."""
+    is_toy = charter.model.all_parameters < TINY_MODEL_PARAMETERS
+    if options.round_seconds or options.inner_steps or is_toy:
+        return charter
+    useful_s = min(_MAX_USUAL_ROUND_S, _longest_useful_round_s(charter, options))
+    return _with_round_seconds(charter, options, max(charter.training.round_seconds, useful_s))
+
+
+def _within_budget(charter: Charter, options: RunOptions, budget_bytes: float) -> Charter:
+    """Return the draft with rounds just long enough for a typical PC's traffic to fit into a monthly budget.
+
+    Raises:
+        UsageError: No length of a round is enough.
+    """
+    # Every fragment must still be averaged once.
+    max_round_s = min(MAX_ROUND_S, _training_s(charter, options) / charter.training.fragments)
+    while True:
+        traffic_bytes = quote_volunteer(charter, options).traffic_bytes
+        if traffic_bytes <= budget_bytes:
+            return charter
+        longer_s = round_to_two_digits(_BUDGET_SEARCH_FACTOR * charter.training.round_seconds)
+        if longer_s > max_round_s:
+            raise UsageError(
+                f"even the longest rounds cost a PC {format_size(traffic_bytes)} of traffic: raise --monthly-gb, or "
+                "take a smaller model"
+            )
+        charter = _with_round_seconds(charter, options, longer_s)
+
+
+def _with_round_seconds(charter: Charter, options: RunOptions, round_s: float) -> Charter:
+    training = replace(charter.training, round_seconds=round_s)
+    return with_bounded_claims(replace(charter, training=training), options)

@@ -7,7 +7,7 @@ import pytest
 from peers.founding import summary
 from peers.founding.options import RunOptions
 from peers.founding.presets import HOME_LINKS
-from peers.founding.volunteer_costs import preset_for_volunteers, quote_volunteer
+from peers.founding.volunteer_costs import budget_warnings, preset_for_volunteers, quote_volunteer
 from peers.machine.fit import hypothetical_peer
 from peers.running.options import PeerOptions
 from peers.running.run_summary import summarise_run
@@ -16,6 +16,7 @@ from peers.tools.page.sums import Sums
 from swarm import events
 from swarm.charter.epochs import Rules
 from swarm.charter.manifest import Charter
+from swarm.errors import UsageError
 from swarm.identity.key import Identity
 from swarm.node.lifecycle.preflight_process import Findings
 from tests.unit.peers.founding.charters import make_home_run_charter
@@ -59,3 +60,42 @@ def test_run_that_keeps_training_is_quoted_by_the_month() -> None:
 
     assert not charter.run.rests_after_plan
     assert quote_volunteer(charter, options).run_s is None
+
+
+def test_long_run_gets_longer_rounds_with_more_tokens_each() -> None:
+    shortest = make_home_run_charter(135e6, RunOptions())
+
+    charter = found(RunOptions())
+
+    factor = charter.training.round_seconds / shortest.training.round_seconds
+    assert factor > 2
+    assert charter.weights.round_tokens == pytest.approx(factor * shortest.weights.round_tokens, rel=0.01)
+
+
+@pytest.mark.parametrize(
+    ("parameters", "options"),
+    [
+        pytest.param(135e6, SHORT_RUN, id="few outer steps"),
+        pytest.param(135e6, RunOptions(round_seconds=50), id="typed length"),
+        pytest.param(135e6, RunOptions(inner_steps=20), id="typed steps"),
+        pytest.param(1e6, RunOptions(), id="toy model"),
+        pytest.param(1e9, RunOptions(), id="five minutes already"),
+    ],
+)
+def test_other_runs_keep_their_rounds(parameters: float, options: RunOptions) -> None:
+    assert found(options, parameters).training == make_home_run_charter(parameters, options).training
+
+
+@pytest.mark.parametrize("monthly_gb", [20, 100])
+def test_budget_is_met_closely_and_its_price_is_named(monthly_gb: float) -> None:
+    options = RunOptions(monthly_gb=monthly_gb)
+
+    charter = found(options)
+
+    assert 0.85 * monthly_gb < quote_volunteer(charter, options).traffic_bytes / 1e9 <= monthly_gb
+    assert "outer steps cost loss" in budget_warnings(charter, options)[0]
+
+
+def test_budget_below_the_download_of_the_model_is_refused() -> None:
+    with pytest.raises(UsageError, match="raise --monthly-gb"):
+        found(RunOptions(monthly_gb=0.1))
