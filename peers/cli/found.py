@@ -33,6 +33,7 @@ _FOUNDER_MEMBER_NAME = "founder"
 # Each of these declares an option in one panel of `--help`.
 _members = partial(option, "Several members")
 _page = partial(option, "Public page")
+_costs = partial(option, "Costs for volunteers")
 
 
 def _training(metavar: str, text: str, minimum: float | None = None, maximum: float | None = None) -> Any:
@@ -85,6 +86,7 @@ def found(
     description: Annotated[str, _page("TEXT", "The run's purpose, in up to 1,000 characters.")] = "",
     contact: Annotated[str, _page("TEXT", "Who runs it, and how to reach them.")] = "",
     install_from: Annotated[str, _page("URL", "Git repository that volunteers install Tapestry from.")] = "",
+    page: Annotated[str, _page("URL", "Where you will publish the page; `tapestry status` shows it.")] = "",
     member: Annotated[
         list[str] | None, _members("NAME=COUNTRY", "A member to invite. Repeat for each, yourself included.")
     ] = None,
@@ -146,6 +148,12 @@ def found(
     ] = None,
     codec: Annotated[Codec | None, _training("CODEC", f"Codec of updates: {', '.join(get_args(Codec))}.")] = None,
     gpu_gb: Annotated[float, _training("G", "Memory of the smallest card, in GB.", 1, 1000)] = RunOptions.gpu_gb,
+    monthly_gb: Annotated[
+        float | None, _costs("G", "Lengthen rounds until a PC needs at most this traffic a month.", min=0.1, max=1e6)
+    ] = None,
+    keep_training: Annotated[
+        bool, _costs(None, "Continue after the planned tokens, instead of resting.", "--keep-training")
+    ] = False,
     peers: expected_swarm.PeersOption = None,
     tflops: expected_swarm.TflopsOption = None,
     as_json: JsonFlag = False,
@@ -157,11 +165,20 @@ def found(
     from peers.founding import members, own_model
     from peers.founding.charter import write_charter
     from peers.founding.presets import HOME_LINKS
+    from peers.founding.volunteer_costs import preset_for_volunteers
     from swarm.governance.draft import Invitee, save_invitees
 
     # Check the options.
     arguments.require_new_file(folder)
-    _refuse_nan({"--link-mbit": link_mbit, "--round-seconds": round_seconds, "--gpu-gb": gpu_gb, "--epsilon": epsilon})
+    _refuse_nan(
+        {
+            "--link-mbit": link_mbit,
+            "--round-seconds": round_seconds,
+            "--gpu-gb": gpu_gb,
+            "--epsilon": epsilon,
+            "--monthly-gb": monthly_gb,
+        }
+    )
     invited = _parse_invited(member or [])
     if not invited and (secure or epsilon or region or rounds):
         raise UsageError("--secure, --epsilon, --region and --rounds are for several members: give --member for each")
@@ -180,6 +197,10 @@ def found(
     if replay is not None and not corpus:
         raise UsageError("--replay is mixed into the run's new text: give that with --corpus")
     is_own_model = adopt is not None and adopt.is_file()  # bare weights, which only the founder's own script can train
+    if monthly_gb and round_seconds:
+        raise UsageError("--monthly-gb chooses the length of a round: leave it or --round-seconds out")
+    if monthly_gb and (invited or is_own_model):
+        raise UsageError("--monthly-gb is for a lone founder's run with the built-in trainer: give --round-seconds")
     if epsilon and (is_own_model or corpus):
         raise UsageError("--epsilon is for the built-in trainer on the members' own text, without --corpus")
 
@@ -203,6 +224,7 @@ def found(
         description=description,
         contact=contact,
         install_from=install_from,
+        page=page,
         regions=(Region(name="world", jurisdictions=all_jurisdictions),),
         members=(Member(name=_FOUNDER_MEMBER_NAME, key=founder.peer_id),),
         founders=(founder.peer_id, opening.peer_id),
@@ -221,6 +243,8 @@ def found(
         shares=[text.share for text in texts],
         replays=replay is not None,
         tokens=None if tokens is None else arguments.parse_count(tokens, "--tokens", rules.MAX_RUN_TOKENS),
+        monthly_gb=monthly_gb,
+        keeps_training=keep_training,
         sequence_length=sequence_length,
         batch_size=batch_size,
         inner_optimizer=inner_optimizer,
@@ -245,6 +269,8 @@ def found(
     if invited:
         options = members.with_members(options, invited, [arguments.parse_region(text) for text in region or ()])
         preset = members.preset_for_members(preset)
+    elif not is_own_model:
+        preset = preset_for_volunteers(preset)
     if not is_own_model:
         options = expected_swarm.ask_for_expected_swarm(options)
 

@@ -50,6 +50,7 @@ class RunOptions:
     description: str = ""
     contact: str = ""
     install_from: str = ""
+    page: str = ""
     regions: tuple[Region, ...] = ()
     members: tuple[Member, ...] = ()
     founders: tuple[PeerId, ...] = ()
@@ -75,6 +76,10 @@ class RunOptions:
     votes: bool | None = None
     """Whether invited members vote on the held-out loss, or None if the cost of that is to decide."""
     tokens: int | None = None
+    monthly_gb: float | None = None
+    """The most traffic that the run should cost a typical PC in a month."""
+    keeps_training: bool = False
+    """Whether peers continue after the planned tokens, instead of resting."""
     warmup_steps: int | None = None
 
     adopt: Annotated[
