@@ -4,7 +4,7 @@ A PDF says where to paint each glyph, and little else. The text is rebuilt in th
 
 1. `survey` refuses a file that unpacks too far.
 2. `objects` and `glyphs` list what a page paints, and `fonts` finds the characters.
-3. `visibility` renders the page to see which glyphs its reader sees.
+3. `visibility` renders the page to see which glyphs its reader sees, and `legibility` which can be made out.
 4. `clusters`, `rows` and `lines` put those together in reading order.
 5. `margins` removes running heads, and `paragraphs` joins the lines.
 
@@ -52,7 +52,7 @@ def pdf_text(file: BinaryIO, counts: Counter[Remark]) -> str:
         counts[remarks.ATTACHMENTS] += attachments
     if is_dynamic_form:
         counts[remarks.ANNOTATION_TEXT] += 1  # Its pages only hold a notice for viewers that cannot show it.
-    survey = survey_pages(file, budget)
+    survey = survey_pages(file, page_count, budget) or _survey_repaired(file, page_count, budget)
 
     pages = _read_pages(file, page_count, survey, budget, counts)
     text = "".join(join_paragraphs(without_margins(pages)))
@@ -68,6 +68,26 @@ def _open(file: BinaryIO) -> pdfium.PdfDocument:
     except pdfium.PdfiumError as error:
         is_encrypted = error.err_code in (pdfium_c.FPDF_ERR_PASSWORD, pdfium_c.FPDF_ERR_SECURITY)
         raise RefusedError(ENCRYPTED if is_encrypted else _DAMAGED) from None
+
+
+def _survey_repaired(file: BinaryIO, page_count: int, budget: Budget) -> Survey:
+    """Survey a copy that PDFium writes, since it repairs more than pypdf does. Copying leaves the pages packed."""
+    copy = io.BytesIO()
+    with _open(file) as document, pdfium.PdfDocument.new() as repaired:
+        size = pdfium_c.FS_SIZEF()
+        present = [index for index in range(page_count) if pdfium_c.FPDF_GetPageSizeByIndexF(document, index, size)]
+        try:
+            # The pages are imported together, so that they still share their fonts and forms.
+            repaired.import_pages(document, present)
+            for missing in sorted(set(range(page_count)).difference(present)):
+                repaired.new_page(1, 1, missing).close()
+            repaired.save(copy)
+        except pdfium.PdfiumError:
+            raise RefusedError(_DAMAGED) from None
+    survey = survey_pages(copy, page_count, budget)
+    if survey is None:
+        raise RefusedError(_DAMAGED)
+    return survey
 
 
 def _read_pages(

@@ -16,7 +16,7 @@ import pypdf
 from pypdf.errors import LimitReachedError
 from pypdf.generic import ArrayObject, DictionaryObject, IndirectObject, StreamObject
 
-from peers.data.documents.limits import Budget, RefusedError
+from peers.data.documents.limits import SAVE_AS_TEXT, Budget, RefusedError
 from peers.data.documents.pdf.geometry import Box
 
 _DRAWS_OBJECT = re.compile(rb"(/[^\s/]{1,127})\s+Do\b")
@@ -38,8 +38,11 @@ class Survey:
     """The names of the fonts whose codes are those of Unicode, as mPDF writes them."""
 
 
-def survey_pages(file: BinaryIO, budget: Budget) -> Survey:
-    """Charge the unpacked content of all pages to the budget, and return what was noticed on the way."""
+def survey_pages(file: BinaryIO, page_count: int, budget: Budget) -> Survey | None:
+    """Charge the unpacked content of all pages to the budget, and return what was noticed on the way.
+
+    Return None, without charging anything, if pypdf does not find the `page_count` pages that PDFium has found.
+    """
     # pypdf logs the faults that it reads past, and quotes the file there.
     log = BufferingHandler(10_000)
     logger = logging.getLogger("pypdf")
@@ -54,8 +57,12 @@ def survey_pages(file: BinaryIO, budget: Budget) -> Survey:
         try:
             reader = pypdf.PdfReader(file)
             pages = list(reader.pages)
-        except Exception:  # noqa: BLE001 - PDFium has opened the file, and it repairs more than pypdf does
-            return survey
+        except LimitReachedError:
+            raise _too_large(budget) from None
+        except Exception:  # noqa: BLE001 - pypdf raises errors of any type for damaged files
+            return None
+        if len(pages) != page_count:
+            return None
         for index, page in enumerate(pages):
             if index % _CACHED_PAGES == 0:
                 reader.resolved_objects.clear()  # It would keep the picture of every scanned page.
@@ -67,13 +74,17 @@ def survey_pages(file: BinaryIO, budget: Budget) -> Survey:
             except RefusedError:
                 raise
             except LimitReachedError:
-                cause = f"a part of it unpacks to more than {budget.limit:,} bytes, or is nested or repeated too often"
-                raise RefusedError(f"{cause}: if you trust it, save its text as .txt") from None
+                raise _too_large(budget) from None
             except Exception:  # noqa: BLE001 - pypdf raises errors of any type for damaged streams
                 survey.damaged_pages.add(index)
             if any(record.name == "pypdf.filters" for record in log.buffer):
                 survey.damaged_pages.add(index)
     return survey
+
+
+def _too_large(budget: Budget) -> RefusedError:
+    cause = f"a part of it unpacks to more than {budget.limit:,} bytes, or is nested or repeated too often"
+    return RefusedError(f"{cause}: {SAVE_AS_TEXT}")
 
 
 def _redacted_lines(page: pypdf.PageObject, budget: Budget) -> dict[int, list[Box]]:

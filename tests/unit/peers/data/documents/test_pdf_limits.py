@@ -41,6 +41,29 @@ def test_a_pdf_that_unpacks_too_far_is_refused_before_any_page_is_read(monkeypat
         read(write_pdf(page_of_4_mb, page_of_4_mb, page_of_4_mb))
 
 
+REPAIRABLE = {
+    "no pointer to the table of objects": (b"startxref", b"         "),
+    "pages of a wrong type": (b"/Type/Pages", b"/Type/Other"),
+}
+
+
+@pytest.mark.parametrize("damage", REPAIRABLE)
+def test_a_pdf_that_needs_repair_is_read(damage: str) -> None:
+    assert read(write_pdf(text_at("Minutes")).replace(*REPAIRABLE[damage])) == ("Minutes", {})
+
+
+@pytest.mark.parametrize("damage", REPAIRABLE)
+def test_a_pdf_that_needs_repair_may_unpack_no_further(damage: str) -> None:
+    with pytest.raises(RefusedError, match=TOO_LARGE):
+        read(write_pdf("q Q " * 3 * 10**6).replace(*REPAIRABLE[damage]))
+
+
+def test_a_missing_page_is_counted() -> None:
+    content = write_pdf(text_at("Lost"), text_at("Kept")).replace(b"/Kids[3 0 R", b"/Kids[9 0 R")
+
+    assert read(content) == ("Kept", {remarks.DAMAGED: 1})
+
+
 def test_forms_that_draw_each_other_a_billion_times_are_refused() -> None:
     forms = [
         stream("/Next Do " * 10, f"/Subtype/Form/BBox[0 0 9 9]/Resources<</XObject<</Next {number + 1} 0 R>>>>")
