@@ -15,7 +15,7 @@ from peers.data.documents.colours import Colour, is_visible_on
 from peers.data.documents.pdf.geometry import Box
 from peers.data.documents.pdf.glyphs import Glyph
 from peers.data.documents.pdf.objects import PageObject
-from peers.data.documents.pdf.rendering import BATCH_BOXES, SAMPLES, Image, Renderer, hide, show
+from peers.data.documents.pdf.rendering import BATCH_BOXES, SAMPLES, Image, Renderer, colour_difference, hide, show
 
 _MAX_RENDERINGS = 8
 _TOUCH_EM = 0.06
@@ -25,8 +25,8 @@ _MIN_BOX_PIXELS = 3.0
 _MIN_MEASURED_PIXELS = 5.0
 _MIN_SPAN_SHARE = 0.5
 _MIN_ROW_SHARE = 0.4
-_CLEAR_DIFFERENCE = 64
-_NOISE_DIFFERENCE = 3
+CLEAR_DIFFERENCE = 64
+NOISE_DIFFERENCE = 3
 
 
 class Ink(IntEnum):
@@ -39,30 +39,30 @@ class Ink(IntEnum):
 
 def measure_ink(renderer: Renderer, background: Image, glyphs: list[Glyph]) -> dict[Glyph, Ink]:
     """Return how much of each glyph is seen. All text must be hidden from the renderer, as it was for `background`."""
-    glyphs_by_owner: dict[PageObject, list[Glyph]] = defaultdict(list)
-    for glyph in glyphs:
-        glyphs_by_owner[glyph.owner].append(glyph)
-
     ink = dict.fromkeys(glyphs, Ink.NONE)
-    for owners in _separate_overlapping(renderer, glyphs_by_owner):
+    for members in separate_overlapping(renderer, glyphs):
+        owners = {glyph.owner for glyph in members}
         show(owners)
         image = renderer.render()
         hide(owners)
-        members = [glyph for owner in owners for glyph in glyphs_by_owner[owner]]
         for start in range(0, len(members), BATCH_BOXES):
             batch = members[start : start + BATCH_BOXES]
             ink.update(zip(batch, _compare(renderer, image, background, batch), strict=True))
     return ink
 
 
-def _separate_overlapping(renderer: Renderer, glyphs_by_owner: dict[PageObject, list[Glyph]]) -> list[list[PageObject]]:
-    """Divide text objects into groups, within which none overlap. Most pages need just one.
+def separate_overlapping(renderer: Renderer, glyphs: list[Glyph]) -> list[list[Glyph]]:
+    """Divide glyphs into groups, within which no text objects overlap. Most pages need just one.
 
     Rendered together, a covered word would pass for visible through the ink of the word that is typed over it.
     Where more objects overlap than there are groups, the last ones are omitted, since nobody can read such a pile.
     """
-    boxes = [_inner_box(glyphs) for glyphs in glyphs_by_owner.values()]
-    groups: list[list[PageObject]] = [[] for _ in range(_MAX_RENDERINGS)]
+    glyphs_by_owner: dict[PageObject, list[Glyph]] = defaultdict(list)
+    for glyph in glyphs:
+        glyphs_by_owner[glyph.owner].append(glyph)
+
+    boxes = [_inner_box(owned) for owned in glyphs_by_owner.values()]
+    groups: list[list[Glyph]] = [[] for _ in range(_MAX_RENDERINGS)]
     group_bits = renderer.new_mask()
     for owner, area in zip(glyphs_by_owner, renderer.pixel_areas(boxes), strict=True):
         pixels = group_bits[area]
@@ -71,7 +71,7 @@ def _separate_overlapping(renderer: Renderer, glyphs_by_owner: dict[PageObject, 
         group = lowest_free_bit.bit_length() - 1
         if group < _MAX_RENDERINGS:
             pixels |= lowest_free_bit
-            groups[group].append(owner)
+            groups[group] += glyphs_by_owner[owner]
     return [group for group in groups if group]
 
 
@@ -91,12 +91,11 @@ def _compare(renderer: Renderer, image: Image, background: Image, glyphs: list[G
 
     painted_NRCK = renderer.sample(image, edges_NE)
     behind_NRCK = renderer.sample(background, edges_NE)
-    red_NRC, green_NRC, blue_NRC = np.moveaxis(np.abs(painted_NRCK - behind_NRCK), -1, 0)
-    difference_NRC = np.maximum(np.maximum(red_NRC, green_NRC), blue_NRC)
+    difference_NRC = colour_difference(painted_NRCK, behind_NRCK)
     peak_N = difference_NRC.max(axis=(1, 2))
 
-    has_contrast_N = peak_N >= _CLEAR_DIFFERENCE
-    for index in np.flatnonzero(~has_contrast_N & (peak_N > _NOISE_DIFFERENCE)):
+    has_contrast_N = peak_N >= CLEAR_DIFFERENCE
+    for index in np.flatnonzero(~has_contrast_N & (peak_N > NOISE_DIFFERENCE)):
         row, column = divmod(int(difference_NRC[index].argmax()), SAMPLES)
         painted = Colour.from_bytes(*painted_NRCK[index, row, column].tolist())
         behind = Colour.from_bytes(*behind_NRCK[index, row, column].tolist())
@@ -110,7 +109,7 @@ def _compare(renderer: Renderer, image: Image, background: Image, glyphs: list[G
     spans_width_N = is_narrow_N | (_span_share(is_inked_NC) >= _MIN_SPAN_SHARE)
     spans_height_N = is_low_N | (_span_share(is_inked_NR) >= _MIN_SPAN_SHARE)
     # Empty rows in the middle are either the glyph's own, as in "=", or those of a bar across it.
-    is_plain_behind_N = np.ptp(behind_NRCK[..., 1], axis=(1, 2)) < _CLEAR_DIFFERENCE
+    is_plain_behind_N = np.ptp(behind_NRCK[..., 1], axis=(1, 2)) < CLEAR_DIFFERENCE
     has_middle_N = is_low_N | is_plain_behind_N | (is_inked_NR.mean(axis=1) >= _MIN_ROW_SHARE)
 
     is_whole_N = spans_width_N & spans_height_N & has_middle_N

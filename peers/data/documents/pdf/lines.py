@@ -5,6 +5,7 @@ import re
 import unicodedata
 from dataclasses import dataclass
 
+from peers.data.documents.notation import with_plain_fractions
 from peers.data.documents.pdf import bidi
 from peers.data.documents.pdf.clusters import Cluster
 from peers.data.documents.pdf.rows import Row
@@ -93,7 +94,7 @@ def _make_line(row: Row, context_reads_from_right: bool) -> Line:
     last = clusters[0] if reads_from_right else clusters[-1]
     end = max(cluster.end for cluster in inked)
     return Line(
-        text,
+        with_plain_fractions(text),
         row.direction,
         inked[0].start,
         end,

@@ -4,7 +4,6 @@ A viewer takes such a font from its machine. If this machine has none for the sc
 the reader sees the text. So such a glyph counts as visible if nothing on the page could hide it.
 """
 
-import ctypes
 from collections.abc import Iterator
 
 import numpy as np
@@ -18,7 +17,6 @@ from peers.data.documents.pdf.objects import PageObject, PageObjects
 from peers.data.documents.pdf.rendering import BATCH_BOXES, SAMPLES, Image, Renderer
 
 _MAX_COVERED_SHARE = 0.4
-_MAX_CLIP_POINTS = 64
 
 
 def may_lack_font(glyph: Glyph) -> bool:
@@ -39,7 +37,7 @@ def find_unobstructed(
     if not glyphs:
         return
     topmost = _topmost_objects(renderer, objects, annotations)
-    clips = {owner: _clip_boxes(owner) for owner in {glyph.owner for glyph in glyphs}}
+    clips = {owner: owner.clip_boxes() for owner in {glyph.owner for glyph in glyphs}}
     for start in range(0, len(glyphs), BATCH_BOXES):
         batch = glyphs[start : start + BATCH_BOXES]
         cells = [_body_box(glyph) for glyph in batch]
@@ -74,18 +72,3 @@ def _topmost_objects(renderer: Renderer, objects: PageObjects, annotations: list
     for area in renderer.pixel_areas(annotations):
         topmost[area] = np.iinfo(np.uint32).max
     return topmost
-
-
-def _clip_boxes(owner: PageObject) -> list[Box]:
-    """Return the bounds of each path that clips an object."""
-    clip = pdfium_c.FPDFPageObj_GetClipPath(owner.handle)
-    x, y = ctypes.c_float(), ctypes.c_float()
-    boxes: list[Box] = []
-    for path in range(pdfium_c.FPDFClipPath_CountPaths(clip)):
-        points: list[Box] = []
-        for index in range(min(pdfium_c.FPDFClipPath_CountPathSegments(clip, path), _MAX_CLIP_POINTS)):
-            pdfium_c.FPDFPathSegment_GetPoint(pdfium_c.FPDFClipPath_GetPathSegment(clip, path, index), x, y)
-            points.append(Box(x.value, y.value, x.value, y.value))
-        if points:
-            boxes.append(Box.around(points))
-    return boxes

@@ -16,6 +16,7 @@ Handle = Any
 
 _MAX_NAME_BYTES = 256
 _MAX_OUTLINE_PT = 3
+_MAX_CLIP_POINTS = 64
 _UNPAINTED_MODES = (pdfium_c.FPDF_TEXTRENDERMODE_INVISIBLE, pdfium_c.FPDF_TEXTRENDERMODE_CLIP)
 
 
@@ -53,7 +54,23 @@ class PageObject:
     def bounds(self) -> Box:
         edges = [ctypes.c_float() for _ in range(4)]
         pdfium_c.FPDFPageObj_GetBounds(self.handle, *edges)
-        box = Box(*(edge.value for edge in edges))
+        return self._on_page(Box(*(edge.value for edge in edges)))
+
+    def clip_boxes(self) -> list[Box]:
+        """Return the bounds of each path that clips this object."""
+        clip = pdfium_c.FPDFPageObj_GetClipPath(self.handle)
+        x, y = ctypes.c_float(), ctypes.c_float()
+        boxes: list[Box] = []
+        for path in range(pdfium_c.FPDFClipPath_CountPaths(clip)):
+            points: list[Box] = []
+            for index in range(min(pdfium_c.FPDFClipPath_CountPathSegments(clip, path), _MAX_CLIP_POINTS)):
+                pdfium_c.FPDFPathSegment_GetPoint(pdfium_c.FPDFClipPath_GetPathSegment(clip, path, index), x, y)
+                points.append(Box(x.value, y.value, x.value, y.value))
+            if points:
+                boxes.append(self._on_page(Box.around(points)))
+        return boxes
+
+    def _on_page(self, box: Box) -> Box:
         return box if self.to_page is None else Box(*self.to_page.on_rect(*box))
 
     def matrix(self) -> pdfium.PdfMatrix:

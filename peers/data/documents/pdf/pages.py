@@ -1,6 +1,5 @@
 """Reads one page: from its objects to the lines of text that its reader sees."""
 
-import itertools
 import re
 from collections import Counter
 
@@ -21,11 +20,11 @@ from peers.data.documents.pdf.rules import VerticalRules
 from peers.data.documents.pdf.scripts import is_unspaced
 from peers.data.documents.pdf.vertical import turn_vertical_text
 from peers.data.documents.pdf.visibility import mark_visible
+from peers.data.documents.pdf.words import find_shadowed
 from peers.data.formats.remarks import Remark
 
 _MIN_OUTLINED_TEXT_SHAPES = 20
 """A page without text that has this many shapes may show letters as outlines. With fewer it is taken for blank."""
-_SHADOW_PT = 1.5
 _WORD = re.compile(r"\S+ ?")
 
 
@@ -62,7 +61,7 @@ def read_page(
     turn_vertical_text(clusters)
     lines = make_lines(make_rows(clusters, VerticalRules(objects.shapes)))
     if any(line.is_overtyped for line in lines):
-        found.add(remarks.MAYBE_HIDDEN)
+        found.add(remarks.OBSCURED)
     is_in_painted_order = any(indic.is_in_painted_order(line.text) for line in lines)
     if is_in_painted_order:
         found.add(remarks.GUESSED_ORDER)
@@ -80,15 +79,8 @@ def _may_show_text(objects: PageObjects) -> bool:
 def _has_hidden_letters(glyphs: list[Glyph]) -> bool:
     """Return whether a letter or digit is hidden, other than the halo or shadow of a visible one."""
     hidden = [glyph for glyph in glyphs if not glyph.is_visible and glyph.text.isalnum()]
-    if not hidden:
-        return False
-    visible = {(glyph.text, glyph.x // _SHADOW_PT, glyph.y // _SHADOW_PT) for glyph in glyphs if glyph.is_visible}
-    for glyph in hidden:
-        column, row = glyph.x // _SHADOW_PT, glyph.y // _SHADOW_PT
-        nearby = itertools.product([glyph.text], (column - 1, column, column + 1), (row - 1, row, row + 1))
-        if visible.isdisjoint(nearby):
-            return True
-    return False
+    visible = [glyph for glyph in glyphs if glyph.is_visible]
+    return len(find_shadowed(hidden, visible)) < len(hidden)
 
 
 def _without_fonts(glyphs: list[Glyph], fonts: set[Font]) -> list[Glyph]:

@@ -24,10 +24,11 @@ _PIXELS_PER_POINT = 2.0
 _MAX_PIXELS = 8_000_000
 _MAX_SIDE_PIXELS = 16_000
 _WHITE = 0xFFFFFFFF
+_TRANSPARENT = 0
 _STEPS = (np.arange(SAMPLES) + 0.5) / SAMPLES
 
 Image = NDArray[np.uint32]
-"""Rows of pixels, each of which packs the bytes of red, green and blue, and an unused one."""
+"""Rows of pixels, each of which packs the bytes of red, green, blue and opacity."""
 
 
 class Renderer:
@@ -47,11 +48,18 @@ class Renderer:
         self._to_pixels = np.array([self._columns / width, -self._rows / height] * 2)
 
     def render(self) -> Image:
-        image = np.full((self._rows, self._columns), _WHITE, np.uint32)
+        return self._render_on(_WHITE, pdfium_c.FPDFBitmap_BGRx, pdfium_c.FPDF_ANNOT)
+
+    def render_transparent(self) -> Image:
+        """Draw the page without paper and annotations, so that the opacity shows ink of any colour."""
+        return self._render_on(_TRANSPARENT, pdfium_c.FPDFBitmap_BGRA, 0)
+
+    def _render_on(self, paper: int, pixel_format: int, flags: int) -> Image:
+        image = np.full((self._rows, self._columns), paper, np.uint32)
         bitmap = pdfium_c.FPDFBitmap_CreateEx(
-            self._columns, self._rows, pdfium_c.FPDFBitmap_BGRx, image.ctypes.data, image.strides[0]
+            self._columns, self._rows, pixel_format, image.ctypes.data, image.strides[0]
         )
-        flags = pdfium_c.FPDF_ANNOT | pdfium_c.FPDF_REVERSE_BYTE_ORDER
+        flags |= pdfium_c.FPDF_REVERSE_BYTE_ORDER
         pdfium_c.FPDF_RenderPageBitmap(bitmap, self._page.raw, 0, 0, self._columns, self._rows, 0, flags)
         pdfium_c.FPDFBitmap_Destroy(bitmap)
         return image
@@ -86,6 +94,13 @@ class Renderer:
 
     def sample(self, image: Image, edges_NE: NDArray[np.float64]) -> NDArray[np.int16]:
         """Return the colours on a grid in each box, with shape NRCK. Beyond the page they are white."""
+        return self._sample_bytes(image, edges_NE, _WHITE)[..., :3].astype(np.int16)
+
+    def sample_opacity(self, image: Image, edges_NE: NDArray[np.float64]) -> NDArray[np.int16]:
+        """Return the opacity of a transparent rendering on the same grid, with shape NRC."""
+        return self._sample_bytes(image, edges_NE, _TRANSPARENT)[..., 3].astype(np.int16)
+
+    def _sample_bytes(self, image: Image, edges_NE: NDArray[np.float64], beyond_page: int) -> NDArray[np.uint8]:
         left_N, top_N, right_N, bottom_N = edges_NE.T
         columns_NC = np.floor(left_N[:, None] + (right_N - left_N)[:, None] * _STEPS)
         rows_NR = np.floor(top_N[:, None] + (bottom_N - top_N)[:, None] * _STEPS)
@@ -93,8 +108,14 @@ class Renderer:
         nearest_rows_NR = rows_NR.clip(0, self._rows - 1).astype(np.intp)
         pixels_NRC = image.take(nearest_rows_NR[:, :, None] * self._columns + nearest_columns_NC[:, None, :])
         is_outside_NRC = (rows_NR != nearest_rows_NR)[:, :, None] | (columns_NC != nearest_columns_NC)[:, None, :]
-        pixels_NRC[is_outside_NRC] = _WHITE
-        return pixels_NRC.view(np.uint8).reshape(-1, SAMPLES, SAMPLES, 4)[..., :3].astype(np.int16)
+        pixels_NRC[is_outside_NRC] = beyond_page
+        return pixels_NRC.view(np.uint8).reshape(-1, SAMPLES, SAMPLES, 4)
+
+
+def colour_difference(first_NRCK: NDArray[np.int16], second_NRCK: NDArray[np.int16]) -> NDArray[np.int16]:
+    """Return the largest difference in any channel, with shape NRC."""
+    red_NRC, green_NRC, blue_NRC = np.moveaxis(np.abs(first_NRCK - second_NRCK), -1, 0)
+    return np.maximum(np.maximum(red_NRC, green_NRC), blue_NRC)
 
 
 def show(objects: Iterable[PageObject]) -> None:

@@ -1,7 +1,8 @@
 """Recognises the text that OCR has added to a scan. It is never painted, but the reader sees it in the picture.
 
 A word of such a layer is kept if the page shows something like print in its place. This leaves out the words under a
-black or white box, whether that is part of the picture or was drawn over it later.
+black or white box, whether that is part of the picture or was drawn over it later. Only another run of OCR could tell
+whether the print says the same as the layer, so every page with such a layer is counted.
 
 Shapes: N glyphs, S samples of one glyph.
 """
@@ -17,7 +18,7 @@ from peers.data.documents.pdf.geometry import Box
 from peers.data.documents.pdf.glyphs import Glyph
 from peers.data.documents.pdf.objects import PageObject, PageObjects
 from peers.data.documents.pdf.rendering import BATCH_BOXES, Image, Renderer
-from peers.data.documents.pdf.scripts import is_unspaced
+from peers.data.documents.pdf.words import split_words
 from peers.data.formats.remarks import Remark
 
 _MIN_SCAN_SHARE = 0.5
@@ -31,7 +32,6 @@ _PAPER_TOLERANCE = 24
 _MIN_PAPER_SHARE = 0.5
 _MIN_COVERED_SHARE = 0.9
 _OVERVIEW_STEP = 8
-_UNSPACED_WORD_GLYPHS = 2
 
 
 class OcrLayer(NamedTuple):
@@ -80,7 +80,7 @@ def find_ocr_layer(
         return [], set()
     layer = _match_with_picture(renderer, background, transparent)
     if layer.is_confirmed:
-        return layer.printed, set() if _looks_like_paper(background) else {remarks.MAYBE_HIDDEN}
+        return layer.printed, {remarks.OCR_LAYER if _looks_like_paper(background) else remarks.MAYBE_HIDDEN}
     if not is_main_text or not fills_page:
         return [], set()
     # The print may be too faint to detect, or the layer out of register. Then a white box shows only as a shape.
@@ -127,7 +127,7 @@ def _match_with_picture(renderer: Renderer, background: Image, glyphs: list[Glyp
         blank.update(batch[index] for index in np.flatnonzero(is_flat_N & is_paper_N))
 
     layer = OcrLayer([], [])
-    for word in _words(glyphs):
+    for word in split_words(glyphs):
         # OCR knows where a word is, but not where each of its letters is.
         letters = [glyph for glyph in word if glyph.text.isalnum()] or word
         covered_letters = sum(glyph in covered for glyph in letters)
@@ -162,22 +162,3 @@ def _core_box(glyph: Glyph) -> Box:
     half_width = size * (0.35 * abs(cosine) + 0.22 * abs(sine))
     half_height = size * (0.35 * abs(sine) + 0.22 * abs(cosine))
     return Box(x - half_width, y - half_height, x + half_width, y + half_height)
-
-
-def _words(glyphs: list[Glyph]) -> list[list[Glyph]]:
-    words: list[list[Glyph]] = []
-    for glyph in glyphs:
-        if words and _continues_word(words[-1], glyph):
-            words[-1].append(glyph)
-        else:
-            words.append([glyph])
-    return words
-
-
-def _continues_word(word: list[Glyph], glyph: Glyph) -> bool:
-    if is_unspaced(glyph.text) and len(word) >= _UNSPACED_WORD_GLYPHS:
-        return False
-    previous = word[-1].cell
-    horizontal_gap = max(glyph.cell.left - previous.right, previous.left - glyph.cell.right)
-    vertical_gap = max(glyph.cell.bottom - previous.top, previous.bottom - glyph.cell.top)
-    return max(horizontal_gap, vertical_gap) < 0.1 * glyph.style.size

@@ -9,6 +9,7 @@ from peers.data.documents.pdf.annotations import Annotations
 from peers.data.documents.pdf.geometry import Box
 from peers.data.documents.pdf.glyphs import Glyph
 from peers.data.documents.pdf.ink import Ink, measure_ink
+from peers.data.documents.pdf.legibility import judge_legibility
 from peers.data.documents.pdf.missing_fonts import find_unobstructed, may_lack_font
 from peers.data.documents.pdf.objects import PageObjects
 from peers.data.documents.pdf.rendering import Renderer, hide
@@ -41,6 +42,13 @@ def mark_visible(
 
     unseen = [glyph for glyph in legible if glyph not in visible]
     recognised, found = find_ocr_layer(renderer, background, objects, unseen, len(visible))
+    with_own_ink = visible.difference(without_font)
+    drawn = [glyph for glyph in painted if glyph in with_own_ink]
+    legibility = judge_legibility(renderer, background, objects, owners_of_text, drawn)
+    if legibility.is_uncertain:
+        found.add(remarks.OBSCURED)
+
+    visible -= legibility.illegible
     visible.update(recognised)
     visible.update(glyph for glyph in inked if glyph.owner in owners_of_blocks and _is_legible(glyph, renderer.bounds))
     visible -= renderer.glyphs_in(annotations.covers, inked)

@@ -83,7 +83,10 @@ def character_table(texts: Sequence[str], first_code: int, code_digits: int) -> 
 
 
 class BlockFont:
-    """A font for any script that needs no font file. Each glyph is a block one em wide, and spaces are blank."""
+    """A font for any script that needs no font file. Each glyph is a block one em wide, and spaces are blank.
+
+    A window in each block, whose place varies, sets it apart from a font of bars.
+    ."""
 
     def __init__(self) -> None:
         self._texts = [" "]
@@ -96,14 +99,19 @@ class BlockFont:
 
     def write_pdf(self, *pages: str) -> bytes:
         count = len(self._texts)
+        procedures = "".join(f"/g{index} {4 + index} 0 R" for index in range(count))
+        names = "".join(f"/g{index}" for index in range(count))
         font = (
             "<</Type/Font/Subtype/Type3/FontBBox[0 0 1000 800]/FontMatrix[.001 0 0 .001 0 0]/ToUnicode 3 0 R"
-            f"/CharProcs<</blank 4 0 R/block 5 0 R>>/Encoding<</Differences[1/blank{'/block' * (count - 1)}]>>"
+            f"/CharProcs<<{procedures}>>/Encoding<</Differences[1{names}]>>"
             f"/FirstChar 1/LastChar {count}/Widths[{'1000 ' * count}]>>"
         )
         blank = stream("1000 0 0 0 0 0 d1")
-        block = stream("1000 0 100 0 900 700 d1 100 0 800 700 re f")
-        return write_pdf(*pages, font=font, objects=[character_table(self._texts, 1, 2), blank, block])
+        blocks: list[bytes] = []
+        for index, text in enumerate(self._texts[1:]):
+            window = "" if text == "█" else f"{150 + 175 * (index % 3)} 50 350 600 re"
+            blocks.append(stream(f"1000 0 100 0 900 700 d1 100 0 800 700 re {window} f*"))
+        return write_pdf(*pages, font=font, objects=[character_table(self._texts, 1, 2), blank, *blocks])
 
 
 def composite_font(entries: str = "") -> str:

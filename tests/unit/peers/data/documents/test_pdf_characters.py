@@ -208,6 +208,12 @@ def test_a_soft_hyphen_joins_its_word() -> None:
     )
 
 
+def test_a_fraction_of_a_raised_and_a_lowered_number_is_written_plainly() -> None:
+    operators = "BT 50 700 Td /F 12 Tf (Add 1) Tj /F 8 Tf 4 Ts (3) Tj /F 12 Tf 0 Ts (/) Tj /F 8 Tf -2 Ts (4) Tj ET"
+
+    assert read(write_pdf(operators))[0] == "Add 1 3/4"
+
+
 def shaped_font(heights: dict[str, tuple[int, int]], entries: str = "") -> tuple[str, list[bytes]]:
     """Return a font and its glyphs, which have meaningless names, and reach from and to these heights."""
     codes = [ord(letter) for letter in heights]
@@ -217,9 +223,11 @@ def shaped_font(heights: dict[str, tuple[int, int]], entries: str = "") -> tuple
         f"<</Type/Font/Subtype/Type3/FontBBox[0 -200 500 700]/FontMatrix[.001 0 0 .001 0 0]/CharProcs<<{procedures}>>"
         f"/Encoding<</Differences[{differences}]>>/FirstChar 0/LastChar 127/Widths[{'500 ' * 128}]{entries}>>"
     )
-    return font, [
-        stream(f"500 0 50 {low} 450 {high} d1 50 {low} 400 {high - low} re f") for low, high in heights.values()
-    ]
+    shapes: list[bytes] = []
+    for index, (low, high) in enumerate(heights.values()):
+        window = f"{70 + 80 * (index % 3)} {low + 50} 200 {high - low - 100} re"
+        shapes.append(stream(f"500 0 50 {low} 450 {high} d1 50 {low} 400 {high - low} re {window} f*"))
+    return font, shapes
 
 
 SHORT, TALL, HANGING = (0, 450), (0, 700), (-200, 450)

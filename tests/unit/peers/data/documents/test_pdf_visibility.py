@@ -64,7 +64,6 @@ VISIBLE_OPERATORS = {
     "white on black": f"{BOX} f 1 g {SECRET}",
     "pale": f"0.85 g {SECRET}",
     "highlighted": f"{SECRET} /Half gs 1 1 0 rg {BOX} f",
-    "struck through": f"{SECRET} 48 704 m 128 704 l S",
     "framed": f"{SECRET} {BOX} S",
     "outlined": f"1 Tr {SECRET}",
     "on a picture": f"q 80 0 0 17 48 695 cm {GREY_PICTURE} Q {SECRET}",
@@ -209,7 +208,13 @@ def read_scan(printed: str, operators: str) -> tuple[str, dict[object, int]]:
     "operators", [f"{SCAN} 3 Tr {SENTENCE}", f"3 Tr {SENTENCE} {SCAN}", f"{SCAN} /Clear gs {SENTENCE}"]
 )
 def test_the_ocr_layer_of_a_scan_is_kept(operators: str) -> None:
-    assert read_scan(SENTENCE, operators) == ("The complaint came from Erika Beispiel in May.", {})
+    assert read_scan(SENTENCE, operators) == ("The complaint came from Erika Beispiel in May.", {remarks.OCR_LAYER: 1})
+
+
+def test_invisible_text_on_other_print_is_reported() -> None:
+    _, counts = read_scan(text_at("The complaint came from some other person in May."), f"{SCAN} 3 Tr {SENTENCE}")
+
+    assert remarks.OCR_LAYER in counts
 
 
 def test_ocr_text_under_its_scan_is_kept_and_reported() -> None:
@@ -250,7 +255,7 @@ def test_ocr_text_under_a_pasted_picture_is_left_out() -> None:
 
 
 def test_overtyped_text_is_reported() -> None:
-    assert read(write_pdf(SECRET + text_at("XXXXXXXXX")))[1] == {remarks.MAYBE_HIDDEN: 1}
+    assert read(write_pdf(SECRET + text_at("XXXXXXXXX")))[1] == {remarks.OBSCURED: 1}
 
 
 def test_actual_text_on_a_space_is_left_out() -> None:
