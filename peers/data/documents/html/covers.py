@@ -2,20 +2,30 @@
 
 A cover may come after the text that it hides. A first walk through the page therefore collects the covers, and a page
 that has any is walked again. Without a layout, a cover is only known to hide text in three cases: it fills the box in
-which it is positioned, that box is part of a line, or the text is positioned at a point within the cover.
+which it is positioned, that box is part of a line, or the text is positioned at a point within the cover. Other
+boxes that may lie on text are only counted.
 """
 
+import re
 from collections import defaultdict
 from typing import NamedTuple
 
-from peers.data.documents.html.css import geometry
-from peers.data.documents.html.css.paint import has_opaque_background, has_picture
+from peers.data.documents.html.css import geometry, values
+from peers.data.documents.html.css.effects import has_thick_border
+from peers.data.documents.html.css.paint import (
+    MIN_DENSE_ALPHA,
+    has_dense_background,
+    has_opaque_background,
+    has_picture,
+)
 from peers.data.documents.html.css.style import Display, Style
 
 _PAGE = -1
 _MAX_COVERS_IN_A_BOX = 64
 _MIN_OPACITY = 0.9
 _PICTURES = ("img", "canvas", "video", "svg")
+_BLOCKS = re.compile("[\u2580-\u2593\u25a0\u25ac\u25ae\u25fc\u2b1b]{2}")
+"""A bar that is typed with filled rectangles. A single one is usually a bullet."""
 
 Rank = tuple[float, int]
 """A box's `z-index` and its number in the page. A box is painted over those of a lower rank."""
@@ -98,6 +108,49 @@ def is_cover(style: Style, name: str) -> bool:
     is_in_place = not properties.functions("transform") and not style.place.is_probably_outside
     is_opaque = is_picture or has_opaque_background(properties)
     return is_opaque and is_painted and is_in_place and geometry.is_larger_than_a_word(properties)
+
+
+def may_cover(style: Style, name: str, text: str, parent: Layer) -> bool:
+    """Return whether a box that begins with `text` is out of its place, and would hide any text that it lies on."""
+    properties = style.properties
+    if not geometry.is_out_of_flow(properties):
+        return hides_what_is_behind(style, name) and geometry.is_displaced(properties)
+    if _BLOCKS.search(text):
+        return True
+    if text.strip():
+        # Columns and menus have text too, but they are positioned on the page, which leaves room for them.
+        return parent.container != _PAGE and hides_what_is_behind(style, name)
+    is_large = geometry.is_larger_than_a_word(properties) or (has_thick_border(properties) and _is_wide(style))
+    return is_large and hides_what_is_behind(style, name)
+
+
+def is_behind_page(style: Style) -> bool:
+    """Return whether a box is painted before the ordinary ones, so that any of their backgrounds may cover it."""
+    return style.properties.keyword("position") not in ("", "static") and _rank(style, 0) < (0, 0)
+
+
+def hides_what_is_behind(style: Style, name: str) -> bool:
+    properties = style.properties
+    is_filled = name in _PICTURES or has_dense_background(properties) or has_thick_border(properties)
+    if not is_filled and not properties.functions("backdrop-filter"):
+        return False
+    is_painted = properties.keyword("visibility") in ("", "visible") and style.paint.opacity >= MIN_DENSE_ALPHA
+    is_on_page = style.place.scale > 0 and not style.place.is_outside and not style.place.is_probably_outside
+    return is_painted and is_on_page and _rank(style, 0) >= (0, 0)
+
+
+def grid_cell(style: Style) -> str:
+    """Return the cell of a grid to which a box is assigned, or an empty string if the grid chooses a free one."""
+    area, row, column = (style.properties.tokens(name) for name in ("grid-area", "grid-row", "grid-column"))
+    tokens = area or (row + column if row and column else ())
+    if any(values.keyword(token) in ("auto", "span") for token in tokens):
+        return ""
+    return " ".join(token.serialize() for token in tokens if token != "/")
+
+
+def _is_wide(style: Style) -> bool:
+    """Return whether a box is wider than the arrows that pages make of borders."""
+    return (style.properties.length_px("width", values.WINDOW_WIDTH_PX) or 0.0) > style.properties.fonts.own_px
 
 
 def _rank(style: Style, number: int) -> Rank:

@@ -2,18 +2,27 @@
 
 # ruff: noqa: SIM905 - as literals, the lists of names would take a line for each
 
+import itertools
 import math
 import re
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from selectolax.lexbor import LexborNode
 
 from peers.data.documents.html import direction, mathml, remarks
 from peers.data.documents.html.counters import Counters
-from peers.data.documents.html.covers import Covers, Layer, is_cover
+from peers.data.documents.html.covers import (
+    Covers,
+    Layer,
+    grid_cell,
+    hides_what_is_behind,
+    is_behind_page,
+    is_cover,
+    may_cover,
+)
 from peers.data.documents.html.css import geometry
 from peers.data.documents.html.css.cascade import Cascade, RuleIndex
 from peers.data.documents.html.css.effort import Effort
@@ -44,6 +53,7 @@ _KEEP_LINES = frozenset(("pre-line", "preserve-breaks"))
 _OUTSIDE_ADDRESS = re.compile(r"\s*(?:[a-z][a-z0-9+.-]*:|//|$)", re.IGNORECASE)
 _NARROWEST_CHARACTER_EM = 0.4
 _CHARACTERS_PER_STEP = 64
+_MAX_SEARCHED_NODES = 64
 
 
 class DocumentReader:
@@ -95,6 +105,8 @@ class _Frame:
     is_collapsed: bool = False
     """Whether only the first <summary> is shown."""
     has_summary: bool = False
+    grid_cells: set[str] = field(default_factory=set[str])
+    """The cells to which the children so far are assigned."""
 
 
 class _Walk:
@@ -206,12 +218,30 @@ class _Walk:
     def _place_box(self, style: Style, element: Element | None, parent: Layer) -> Layer:
         """Return the layer of an element or of generated content, and note it if it covers others."""
         self._box_count += 1
-        if is_cover(style, element.name if element else ""):
+        name = element.name if element else ""
+        text = _first_text(element) if element and geometry.is_out_of_flow(style.properties) else ""
+        may_hide_text = may_cover(style, name, text, parent)
+        if self._take_grid_cell(style) and hides_what_is_behind(style, name):
+            may_hide_text = True
+        if element and is_behind_page(style) and not style.hides_own_text and _first_text(element):
+            may_hide_text = True
+        if is_cover(style, name):
             is_known = self.found_covers.add(style, self._box_count, parent)
             # A box with text of its own is usually a column or a menu, beside which the page leaves room.
-            if not is_known and (element is None or not _has_text(element)):
-                self.counts[remarks.MAYBE_COVERED] += 1
+            may_hide_text = not is_known and (may_hide_text or not text)
+        if may_hide_text:
+            self.counts[remarks.MAYBE_COVERED] += 1
         return self._known_covers.layer(style, self._box_count, parent)
+
+    def _take_grid_cell(self, style: Style) -> bool:
+        """Note a box's cell in its parent's grid, and return whether an earlier box has the same one."""
+        cell = grid_cell(style)
+        if not cell or not self._stack:
+            return False
+        taken = self._stack[-1].grid_cells
+        is_shared = cell in taken
+        taken.add(cell)
+        return is_shared
 
     def _leave(self) -> None:
         frame = self._stack[-1]
@@ -405,6 +435,15 @@ def _has_text(element: Element) -> bool:
         if node.is_element_node or not is_blank(node.text_content or ""):
             return True
     return False
+
+
+def _first_text(element: Element) -> str:
+    """Return the first text inside an element, or an empty string if there is none near its beginning."""
+    for node in itertools.islice(element.node.traverse(include_text=True), _MAX_SEARCHED_NODES):
+        text = node.text_content if node.is_text_node else None
+        if text and not is_blank(text):
+            return text
+    return ""
 
 
 def _overrides_direction(style: Style) -> bool:

@@ -10,6 +10,7 @@ SCRIPT_NOT_RUN = Remark("scripts do not run, so text that they hide is learnt", 
 RULE_NOT_APPLIED = Remark("style rules that may hide text are not understood, so that text is learnt", _CHECK)
 MAYBE_COVERED = Remark("boxes may cover text, which is learnt all the same", _CHECK)
 MAYBE_CROPPED = Remark("boxes may be too small to show all their text, which is learnt all the same", _CHECK)
+MAYBE_OBSCURED = Remark("filters, masks or thick lines may hide text, which is learnt all the same", _CHECK)
 ON_PICTURE = Remark("passages that are only visible if a picture behind them loads are learnt", _CHECK)
 
 SAME_COLOUR = Remark("passages in the colour of their background are left out", _CHECK)

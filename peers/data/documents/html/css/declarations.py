@@ -251,6 +251,8 @@ _IS_VALID: dict[str, Callable[[Value], bool]] = {
     **dict.fromkeys(("font-family", "white-space", "unicode-bidi", "text-decoration-line"), _is_anything),
     **dict.fromkeys(("content", "list-style-type", "counter-reset", "counter-increment", "counter-set"), _is_anything),
     **dict.fromkeys(("animation-name", "animation-fill-mode", "flex-direction", "color-scheme"), _is_anything),
+    **dict.fromkeys(("border", "border-image", "outline-offset", "text-decoration-thickness"), _is_anything),
+    **dict.fromkeys(("mix-blend-mode", "backdrop-filter", "grid-area", "grid-row", "grid-column"), _is_anything),
 }
 _LONGHANDS: dict[str, tuple[str, ...]] = {
     "all": tuple(name for name in _IS_VALID if name not in ("direction", "unicode-bidi")),
@@ -276,6 +278,9 @@ _ALIASES = {
     "inset-block-end": "bottom",
     "margin-inline-start": "margin-left",
     "margin-block-start": "margin-top",
+    # Only the thickness of a border matters here, and not its side.
+    **dict.fromkeys(("border-width", "border-top", "border-bottom", "border-left", "border-right"), "border"),
+    "border-image-slice": "border-image",
     "-webkit-box-shadow": "box-shadow",
     "-webkit-mask": "mask-image",
     "-webkit-text-stroke-width": "-webkit-text-stroke",

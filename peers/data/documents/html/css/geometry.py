@@ -18,6 +18,8 @@ _PROBABLY_FAR_PX = 500.0
 _FAR_RIGHT_PX = 4000.0
 _FAR_FORWARD_PX = 9000.0
 """A page can be scrolled to the right and down, so only a much larger offset is meant to hide."""
+_WORD_WIDTH_PX = 32
+_WORD_HEIGHT_PX = 12
 _MAX_SLIT_PX = 2.0
 """Nothing can be read through an opening of this size. Text for screen readers sits in one of a single pixel."""
 _MAX_SCALE = 1e6
@@ -52,6 +54,21 @@ def is_out_of_flow(properties: Properties) -> bool:
 
 def has_offset(properties: Properties) -> bool:
     return any(properties.length_px(side, percent_of=1.0) is not None for side in SIDES)
+
+
+def is_displaced(properties: Properties) -> bool:
+    """Return whether a box is moved so far from its place in the flow that it may lie on a neighbour's word."""
+
+    def length_px(name: str) -> float:
+        return properties.length_px(name, percent_of=WINDOW_HEIGHT_PX) or 0.0
+
+    shift_x_px, shift_y_px = _translation_px(properties, WINDOW_WIDTH_PX, WINDOW_HEIGHT_PX)
+    if properties.keyword("position") == "relative":
+        shift_x_px += length_px("left") or -length_px("right")
+        shift_y_px += length_px("top") or -length_px("bottom")
+    reach_x_px = max(abs(shift_x_px), -length_px("margin-left"), -length_px("margin-right"))
+    reach_y_px = max(abs(shift_y_px), -length_px("margin-top"), -length_px("margin-bottom"))
+    return reach_x_px > _WORD_WIDTH_PX or reach_y_px >= _WORD_HEIGHT_PX
 
 
 def compute_place(properties: Properties, parent: Place) -> Place:

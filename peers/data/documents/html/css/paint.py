@@ -11,6 +11,7 @@ from peers.data.documents.html.css.values import Token, Value
 _DARK_CANVAS = Colour.from_bytes(18, 18, 18)
 _MAX_FAINT_ALPHA = 0.04
 """Even black on white is below the threshold of contrast at this opacity."""
+MIN_DENSE_ALPHA = 0.75
 _MAX_SHADOW_TOKENS = 24
 _MIN_SHADOW_REACH_EM = 0.6
 
@@ -74,6 +75,13 @@ def has_picture(properties: Properties) -> bool:
 
 def has_opaque_background(properties: Properties) -> bool:
     return any(colour.alpha > 0.9 for colour in _colours(properties.tokens("background-color"), BLACK))
+
+
+def has_dense_background(properties: Properties) -> bool:
+    """Return whether a background has an image, or a colour that lets little show through."""
+    colours = _colours(properties.tokens("background-color"), BLACK)
+    has_image = any(map(is_image, properties.tokens("background-image")))
+    return has_image or any(colour.alpha >= MIN_DENSE_ALPHA for colour in colours)
 
 
 def _inset_shadow(properties: Properties, colour: Colour) -> list[Colour]:

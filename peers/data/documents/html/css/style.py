@@ -8,6 +8,7 @@ from peers.data.documents.colours import BLACK, Colour, is_legible_size, is_plac
 from peers.data.documents.html import remarks
 from peers.data.documents.html.css import geometry, values
 from peers.data.documents.html.css.declarations import FONT_SIZE_KEYWORDS_PX, NOT_UNDERSTOOD, Block
+from peers.data.documents.html.css.effects import may_obscure_text
 from peers.data.documents.html.css.effort import Effort
 from peers.data.documents.html.css.geometry import Place
 from peers.data.documents.html.css.paint import Paint, compute_paint, has_opaque_background, is_illegibly_blurred
@@ -58,6 +59,8 @@ class Style:
     content_remark: Remark | None = None
     """Set if all text inside is left out, although some readers may see it."""
     is_indented_away: bool = False
+    may_be_obscured: bool = False
+    """Whether an effect of the element or of an ancestor may make the text illegible."""
 
     scripts: str = ""
     """A "^" for each raised and a "_" for each lowered element that encloses the text."""
@@ -97,6 +100,9 @@ def compute_style(declared: Mapping[str, Value], variables: Variables, parent: S
     if display is not Display.INLINE:
         is_indented_away = geometry.is_indented_away(properties)
     hides_own_text, remark = _judge_text(properties, paint, place, content_remark, is_indented_away)
+    may_be_obscured = parent.may_be_obscured or may_obscure_text(properties)
+    if may_be_obscured and not hides_own_text:
+        remark = remark or remarks.MAYBE_OBSCURED
 
     return Style(
         properties=properties,
@@ -110,6 +116,7 @@ def compute_style(declared: Mapping[str, Value], variables: Variables, parent: S
         remark=remark,
         content_remark=content_remark,
         is_indented_away=is_indented_away,
+        may_be_obscured=may_be_obscured,
         scripts=_scripts(properties, display, parent, name),
         symbol_font=_symbol_font(properties) if "font-family" in properties.own else parent.symbol_font,
         is_apart=_is_apart(properties, parent),
