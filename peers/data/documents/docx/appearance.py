@@ -16,6 +16,7 @@ _MAX_MARGIN_PT = 200
 _DEFAULT_SIZE_PT = 10.0
 _MIN_SCRIPT_OFFSET = 0.15
 """As a share of the font's size. Converters from PDF shift ordinary words by less."""
+_MIN_INDEX_OFFSET = 0.08
 _LETTER_WIDTH = 0.5
 """Of an average letter, as a share of the font's size."""
 _MIN_ADVANCE_PT = 0.5
@@ -26,6 +27,8 @@ class Script(Enum):
     NORMAL = "baseline"
     RAISED = "superscript"
     LOWERED = "subscript"
+    SLIGHTLY_LOWERED = "slightly lowered"
+    """Either a subscript as LibreOffice writes some, or an ordinary word that a converter has shifted."""
 
 
 class Surroundings(NamedTuple):
@@ -160,5 +163,5 @@ def _script(run: RunProperties, size_pt: float) -> Script:
         return Script(run.alignment)
     raised_pt = run.raised_pt or 0
     if abs(raised_pt) < _MIN_SCRIPT_OFFSET * size_pt:
-        return Script.NORMAL
+        return Script.SLIGHTLY_LOWERED if -raised_pt >= _MIN_INDEX_OFFSET * size_pt else Script.NORMAL
     return Script.RAISED if raised_pt > 0 else Script.LOWERED

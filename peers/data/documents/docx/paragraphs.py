@@ -32,9 +32,20 @@ class Paragraph:
     def add(self, text: str, script: Script = Script.NORMAL) -> None:
         if not text:
             return
+        if script is Script.SLIGHTLY_LOWERED:
+            script = Script.LOWERED if text.isdigit() and self._may_take_index() else Script.NORMAL
         if not self.spans or self.spans[-1][0] is not script:
             self.spans.append((script, []))
         self.spans[-1][1].append(text)
+
+    def _may_take_index(self) -> bool:
+        """Return whether the text so far ends with a letter, the slash of a fraction, or a part of an index."""
+        if not self.spans:
+            return False
+        script, pieces = self.spans[-1]
+        last = pieces[-1][-1]
+        follows_numerator = pieces == ["/"] and len(self.spans) > 1 and self.spans[-2][0] is Script.RAISED
+        return last.isalpha() or follows_numerator or script is Script.LOWERED
 
     def text(self) -> str:
         spans = [(script, "".join(pieces)) for script, pieces in self.spans]
