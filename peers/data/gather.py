@@ -59,12 +59,14 @@ class DataFile(msgspec.Struct, frozen=True, kw_only=True):
     drop_duplicates: bool = False
     excluded_mails: tuple[int, ...] = ()
     """The numbers of the mails that the policy excludes, if the file is a mailbox."""
+    depth: int = 0
+    """How many parts of the path are within the data folder, or 0 if that is unknown."""
 
     @classmethod
     def of(cls, file: LabelledFile) -> "DataFile":
         """Describe a labelled file."""
         whole_file = cls.at(file.path.absolute(), file.dataset)
-        return msgspec.structs.replace(whole_file, excluded_mails=file.excluded_mails)
+        return msgspec.structs.replace(whole_file, excluded_mails=file.excluded_mails, depth=file.depth)
 
     @classmethod
     def at(cls, path: Path | str, dataset: Dataset) -> "DataFile":
@@ -215,7 +217,7 @@ def documents_in(source: BinaryIO, file: DataFile, remarks: Remarks | None) -> I
         remarks = Remarks()
 
     if file_format is not None and file_format.is_document:
-        texts = extracted(source, name, file_format, file.encoding, remarks, file.excluded_mails)
+        texts = extracted(source, name, file_format, file.encoding, remarks, file.excluded_mails, file.depth)
     else:
         texts = documents(source, name, field=file.field, encoding=file.encoding, quoting=file.quoting, remarks=remarks)
     if file_format is not None and file_format.kind is FileKind.TEXT:
@@ -324,7 +326,7 @@ def _copy_name(file: DataFile) -> str:
         status = Path(file.name).stat()
     identity = [RELEASE, file.name, status.st_size, status.st_mtime_ns, file.field, file.encoding, file.quoting]
     if file.is_document:
-        identity += [EXTRACTION_VERSION, *file.excluded_mails]
+        identity += [EXTRACTION_VERSION, file.depth, *file.excluded_mails]
     return blake3.blake3(msgspec.json.encode(identity)).hexdigest() + ".txt"
 
 

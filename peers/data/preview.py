@@ -71,7 +71,7 @@ def _resolve_folders(path: Path) -> Path:
 
 def _find_settings(folder: Path, path: Path, policy: Path | None) -> tuple[DataFile, str]:
     """Return how a file is read, and what a peer does with it."""
-    with_defaults = DataFile(path=os.fsencode(path))
+    with_defaults = DataFile(path=os.fsencode(path), depth=len(path.relative_to(folder).parts))
     try:
         selection = select_data(folder, policy)
         survey = labelling.survey(folder, selection.rules)

@@ -37,7 +37,7 @@ class Open(_Message, frozen=True):
     """Asks for the first document of a file."""
 
     path: bytes
-    """The file's path, which may show that its mail is discarded."""
+    """The file's path from the data folder's name on, which may show that its mail is discarded."""
     file_format: Format
     encoding: str
     size_bytes: int

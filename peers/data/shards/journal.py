@@ -168,7 +168,7 @@ def file_identity(text: TextFile) -> tuple[object, ...]:
     if text.file.is_document:
         settings["extraction"] = EXTRACTION_VERSION
     else:
-        del settings["excluded_mails"]  # so that the journals of earlier releases stay valid
+        del settings["excluded_mails"], settings["depth"]  # so that the journals of earlier releases stay valid
     return settings, text.size_bytes, text.stamp
 
 

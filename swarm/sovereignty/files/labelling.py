@@ -56,6 +56,8 @@ class LabelledFile:
     size_bytes: int = 0
     excluded_mails: tuple[int, ...] = ()
     """The numbers of the mails that the data set excludes, if the file is a mailbox."""
+    depth: int = 0
+    """How many parts of the path are within the data folder: 1 for a file directly in it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -190,7 +192,7 @@ def _label_file(
         why = f'no pattern names its ending, such as "*{file.path.suffix.lower()}"'
         data_bytes = 0 if metadata_keyword(file.path.name) else file.size_bytes
         return LeftOut(file.path, why, data_bytes)
-    return LabelledFile(file.path, datasets[0], file.size_bytes)
+    return LabelledFile(file.path, datasets[0], file.size_bytes, depth=len(Path(file.name).parts))
 
 
 def _names_ending(patterns: Sequence[str], ending: str) -> bool:

@@ -12,6 +12,7 @@ from pathlib import PurePath
 
 from peers.data.documents.mail.folder_names import DRAFT_NAMES, SPAM_NAMES, TRASH_NAMES
 from peers.data.documents.mail.headers import Headers, decode_header
+from peers.data.documents.mail_indexes import MAILDIR_FOLDERS
 from peers.data.formats.remarks import Remark
 
 DELETED = Remark("deleted mails are left out")
@@ -67,7 +68,6 @@ _DRAFT_MARKS = {
 _INTERNAL_SUBJECT = b"DON'T DELETE THIS MESSAGE -- FOLDER INTERNAL DATA"
 
 _MAILDIR_FLAGS = re.compile(r"[:;!]2,([A-Za-z]*)")
-_MAILDIR_FOLDERS = ("cur", "new", "tmp")
 _MAIL_FOLDER_ENDINGS = (".sbd", ".mbox")
 _IMAP_UTF7 = re.compile(r"&([A-Za-z0-9+,]+)-")
 
@@ -97,7 +97,7 @@ def discarded_by_path(path: str, *, is_mailbox: bool) -> Remark | None:
     if is_mailbox and _classify_folder(file.name):
         return IN_DISCARDED_FOLDER
 
-    folders = [folder for folder in reversed(file.parent.parts) if folder not in _MAILDIR_FOLDERS]
+    folders = [folder for folder in reversed(file.parent.parts) if folder not in MAILDIR_FOLDERS]
     for distance, folder in enumerate(folders):
         remark = _classify_folder(folder)
         # A folder "drafts" or "bin" far above the file is rarely one of a mail program, whereas "Trash" may be.
@@ -133,6 +133,11 @@ def discarded_by_headers(headers: Headers) -> Remark | None:
         or _by_spam_filter(headers, keywords)
         or _by_draft_mark(headers)
     )
+
+
+def may_be_marked_elsewhere(headers: Headers) -> bool:
+    """Return whether Thunderbird has stored a mail. It keeps its junk marks in an index, which a copy may lack."""
+    return "x-mozilla-status" in headers and _find_keywords(headers).isdisjoint(_NOT_SPAM_KEYWORDS)
 
 
 def _by_flag_bits(headers: Headers) -> Remark | None:

@@ -9,11 +9,12 @@ from itertools import chain
 
 from peers.data.documents.limits import MAX_BYTES, RefusedError
 from peers.data.documents.mail.body import body_texts
-from peers.data.documents.mail.discarded import discarded_by_headers, discarded_by_path
+from peers.data.documents.mail.discarded import discarded_by_headers, discarded_by_path, may_be_marked_elsewhere
 from peers.data.documents.mail.headers import decode_header
 from peers.data.documents.mail.mbox import StoredMail, split_mailbox
 from peers.data.documents.mail.parts import parse_mail
 from peers.data.documents.mail.selection import select_body
+from peers.data.documents.mail_indexes import MARKED_ELSEWHERE
 from peers.data.formats.remarks import Remark
 
 _DOCUMENT_CHARACTERS = 2**18
@@ -93,6 +94,8 @@ def _read_documents(stored: StoredMail, path: str, encoding: str, counts: Counte
     if stored.is_too_large:
         raise RefusedError(f"it has more than {MAX_BYTES:,} bytes, the limit for a mail: remove its attachments")
 
+    if may_be_marked_elsewhere(mail.headers):
+        counts[MARKED_ELSEWHERE] += 1
     body = select_body(mail, counts)
     # Programs that put raw bytes in a subject use the encoding of the body.
     charset = body.shown[0].parameters.get("charset", "") if body.shown else ""

@@ -57,7 +57,7 @@ def test_a_marked_mail_is_left_out_and_counted(headers: str, remark: Remark) -> 
 @pytest.mark.parametrize(
     "headers",
     [
-        "X-Mozilla-Status: 8011\nX-Mozilla-Status2: 10000000",
+        "X-Mozilla-Status: 8011\nX-Mozilla-Status2: 10000000\nX-Mozilla-Keys: nonjunk",
         "Status: RO\nX-Status: AF",
         "Status: Delivered",
         "X-Evolution: 00000002-0030",
