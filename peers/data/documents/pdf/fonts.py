@@ -30,6 +30,7 @@ _TYPICAL_INK_EM = 0.6
 
 _MIN_KASHIDA_HEIGHT = 0.02
 _MAX_KASHIDA_HEIGHT = 0.16
+_NEVER_LOW_STROKES = frozenset(map(chr, range(0x20, 0x100))) - frozenset(".,_-\xad")
 _ARABIC = re.compile("[\u0620-\u06ff\ufb50-\ufdff\ufe70-\ufefc]")
 _LEGACY_FONTS = re.compile(
     r"kruti ?dev|devlys|chanakya|shusha|preeti|kantipur|sutonny|bamini|anmollipi|ml-tt|dv-tt|fm ?abhaya|limon",
@@ -122,11 +123,12 @@ def _use_codes_as_characters(glyphs: list[Glyph]) -> None:
 
 def _identify_kashidas(glyphs: list[Glyph]) -> None:
     """Recognise the stroke on the baseline that stretches Arabic words, for which LibreOffice gives no character."""
-    # If the stroke happens to have code 32, PDFium takes it for a space.
+    # PDFium may take the stroke for the Latin character that happens to have its code, such as a space or "&".
     unknown = [
         glyph
         for glyph in glyphs
-        if glyph.text == UNKNOWN or (glyph.text == " " and glyph.ink.height > _MIN_KASHIDA_HEIGHT * glyph.style.size)
+        if glyph.text == UNKNOWN
+        or (glyph.text in _NEVER_LOW_STROKES and glyph.ink.height > _MIN_KASHIDA_HEIGHT * glyph.style.size)
     ]
     if unknown and any(_ARABIC.match(glyph.text) for glyph in glyphs):
         for glyph in unknown:

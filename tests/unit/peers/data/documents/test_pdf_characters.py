@@ -262,6 +262,13 @@ def test_a_line_with_many_latin_letters_has_the_direction_of_its_paragraph() -> 
     assert read(font.write_pdf(content))[0] == "אפשר לכתוב לנו בכל יום אל harbour@example.org"
 
 
+def test_the_stroke_that_stretches_an_arabic_word_is_not_read_as_a_latin_character() -> None:
+    font, shapes = shaped_font({"a": SHORT, "b": (0, 120), "c": TALL}, "/ToUnicode 6 0 R")
+    table = character_table(["ن", "&", "م"], ord("a"), 2)
+
+    assert read(write_pdf(text_at("abc"), font=font, objects=[*shapes, table]))[0] == "من"
+
+
 def test_a_space_that_begins_a_piece_of_a_stretched_arabic_line_is_kept() -> None:
     font = BlockFont()
     content = font.at(" " + backwards("في كل كتـاب"), x=90, size=4) + font.at("Data", x=74, size=4)
