@@ -27,6 +27,7 @@ from swarm.charter.signing import sign_charter
 from swarm.errors import PassportError, UsageError
 from swarm.identity.key import Identity
 from swarm.node.lifecycle.paths import BOOTSTRAP_KEY_NAME, BOOTSTRAP_PASSPORT_NAME, CHARTER_NAME, OPENING_KEY_NAME
+from swarm.platform.files import rename_path
 
 _FOUNDER_MEMBER_NAME = "founder"
 
@@ -286,7 +287,7 @@ def found(
             _sign_as_lone_founder(staging, charter, founder)
             if identity is None:
                 founder.save(key_file)
-        staging.rename(folder)
+        rename_path(staging, folder)
 
     people = report_draft(charter, options, invited) if invited else report_lone_founder(charter, key_file)
     report = report_run(folder, charter, options, warnings, people, is_own_model=is_own_model)

@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from swarm.events import RunEnded
+from swarm.platform.processes import HANG_UP
 
 FinalModel = Callable[[Path, RunEnded], tuple[Path, str]]
 """Exports the model of an ended run from a state folder, and returns its folder and a message. `app.py` supplies it."""
@@ -58,7 +59,7 @@ class ProgressReporter:
 def interrupt_on_signals() -> Generator[None]:
     """Treat SIGTERM and SIGHUP like Ctrl+C, so that a command cleans up when it is killed or loses its terminal."""
     # A signal that is ignored, as SIGHUP is under `nohup`, stays ignored.
-    signals = [number for number in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(number) is not signal.SIG_IGN]
+    signals = [number for number in (signal.SIGTERM, HANG_UP) if signal.getsignal(number) is not signal.SIG_IGN]
     previous_handlers = {number: signal.signal(number, signal.default_int_handler) for number in signals}
     try:
         yield

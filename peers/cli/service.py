@@ -7,7 +7,6 @@ the hidden command `service run` with the same options.
 import inspect
 import os
 import re
-import shutil
 import signal
 import sys
 from collections.abc import Iterator
@@ -29,6 +28,7 @@ from peers.running.power import advice
 from peers.running.service_managers import RESTART_S, START_AGAIN, local_service_manager
 from swarm.clock import pause_s
 from swarm.errors import StateError, TapestryError, UsageError
+from swarm.platform.files import remove_file, remove_tree
 from swarm.storage.disk import replace_file
 from swarm.text.escaping import is_printable
 
@@ -174,7 +174,7 @@ def run(final_model: FinalModel, **typed: Any) -> None:
         pause_s(wait_s - RESTART_S)  # The manager itself waits for the rest.
         raise typer.Exit(1) from None
 
-    failures_file.unlink(missing_ok=True)
+    remove_file(failures_file, missing_ok=True)
     save_idle_reason(options.folder, "")
     max_rounds = options.max_rounds or 0
     has_reached_max_rounds = max_rounds > 0 and totals.fields["rounds_committed"] >= max_rounds
@@ -188,7 +188,7 @@ def _count_failure(file: Path, *, reset: bool) -> int:
     earlier_failures = 0
     if not reset:
         with suppress(OSError, ValueError):
-            earlier_failures = min(int(file.read_text()), _MAX_BACKOFF_DOUBLINGS)
+            earlier_failures = min(int(file.read_text(encoding="utf-8")), _MAX_BACKOFF_DOUBLINGS)
     with suppress(StateError):
         replace_file(file, [b"%d" % (earlier_failures + 1)])
     return earlier_failures
@@ -218,7 +218,7 @@ def remove(
         raise StateError(f"you have no service: {manager.file} is missing or names no state folder")
     print_message("stopping the service; a voter first hands its vote over")
     manager.disable()
-    manager.file.unlink(missing_ok=True)
+    remove_file(manager.file, missing_ok=True)
 
     candidates = [state, *copy_locations(state)]
     if set(default_folders) <= {state}:  # All peers of a user share the cache, so it goes only with the last one.
@@ -235,7 +235,7 @@ def remove(
         raise StateError(f"the service is removed, but another peer uses {state}: stop it, then delete that folder")
     deleted = deletable if delete else []
     for folder in deleted:
-        shutil.rmtree(folder)
+        remove_tree(folder)
 
     kept = [folder for folder in folders if folder.exists()]
     lines = ["The service is removed."]

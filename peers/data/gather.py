@@ -28,6 +28,7 @@ from peers.data.formats.remarks import Remarks, UnreadableError
 from peers.data.formats.rows import documents
 from peers.data.text import OpenFile, Text, open_file, read_errors
 from swarm.errors import DataError
+from swarm.platform.files import open_descriptor, remove_file, rename_path
 from swarm.sovereignty.files.formats import FileKind, Format, format_of
 from swarm.sovereignty.files.labelling import LabelledFile
 from swarm.sovereignty.policy import Dataset, Quoting
@@ -177,7 +178,7 @@ def read_from(
     is_sequential = file_format is not None and file_format.kind is not FileKind.PARQUET
     reported_bytes = 0
     with read_errors(file.name):
-        descriptor = os.open(file.path, os.O_RDONLY | os.O_CLOEXEC)
+        descriptor = open_descriptor(file.path, os.O_RDONLY)
         try:
             # A reader may close its file, but the descriptor is still needed for the progress.
             with open(descriptor, "rb", closefd=False) as source:
@@ -294,7 +295,7 @@ def as_text_files(files: Sequence[DataFile], scratch: Path, remarks: Remarks | N
     copies = {file: folder / _copy_name(file) for file in files if not _is_plain(file)}
     for stale in set(folder.glob("*")) - set(copies.values()):
         if _COPY_NAME.fullmatch(stale.name):
-            stale.unlink()
+            remove_file(stale)
     for file, copy in copies.items():
         if not copy.exists():
             _write_copy(file, copy, remarks)
@@ -342,6 +343,6 @@ def _write_copy(file: DataFile, copy: Path, remarks: Remarks | None) -> None:
                 output.write(_to_utf8(document) + separator)
             output.flush()
             os.fsync(output.fileno())  # a copy with its final name is trusted, even after a power cut
-        draft.replace(copy)
+        rename_path(draft, copy)
     except OSError as error:
         raise DataError(f"{copy} cannot be written: {error.strerror}") from None

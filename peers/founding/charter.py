@@ -31,6 +31,7 @@ from swarm.charter.signing import SignedCharter
 from swarm.clock import unix_s
 from swarm.compat.charters import for_model_files, without_older_peers
 from swarm.errors import CharterError, UsageError
+from swarm.platform.files import remove_file
 from swarm.text.escaping import shell_word
 
 if TYPE_CHECKING:
@@ -146,7 +147,7 @@ def write_charter(
         try:
             files.write(out, SignedCharter(charter=charter))
         except CharterError:
-            initial_weights_path(out).unlink()  # It is useless alone, and would block the next attempt.
+            remove_file(initial_weights_path(out))  # It is useless alone, and would block the next attempt.
             raise
 
     locations: dict[str, Path] = {}

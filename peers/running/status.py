@@ -12,6 +12,7 @@ from swarm import events
 from swarm.clock import unix_s
 from swarm.errors import StateError
 from swarm.events.tail import LOG_NAME
+from swarm.platform.files import remove_file
 from swarm.storage.disk import replace_file
 from swarm.telemetry import waiting, warnings
 
@@ -42,7 +43,7 @@ def track_rest(state: Path, stamped: events.Stamped) -> None:
         if isinstance(stamped.event, events.RestBegan):
             (state / _RUN_RESTS_FILE).touch()
         elif isinstance(stamped.event, events.RestEnded | events.NodeStarted | events.NodeStopped):
-            (state / _RUN_RESTS_FILE).unlink(missing_ok=True)
+            remove_file(state / _RUN_RESTS_FILE, missing_ok=True)
 
 
 def is_run_resting(state: Path) -> bool:

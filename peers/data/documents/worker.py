@@ -25,7 +25,7 @@ from peers.data.documents.limits import RefusedError, out_of_memory
 from peers.data.documents.messages import BLOCK_BYTES
 from peers.data.formats.compressed import DecompressionError
 from peers.data.formats.remarks import MailPlace, Remark
-from swarm.net.lifeline import die_with_parent, ignore_stop_signals
+from swarm.platform.processes import die_with_parent, ignore_stop_signals
 from swarm.sovereignty.files.formats import FileKind
 
 if TYPE_CHECKING:
@@ -120,7 +120,7 @@ def main(parent_pid: int) -> None:
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGPROF])
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # a core dump would contain the document
     with suppress(OSError):  # If the machine runs out of memory, Linux should end this process and not the peer.
-        Path("/proc/self/oom_score_adj").write_text("1000")
+        Path("/proc/self/oom_score_adj").write_text("1000", encoding="utf-8")
 
     parent = _Parent()
     with suppress(EOFError, BrokenPipeError):

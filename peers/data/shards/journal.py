@@ -12,7 +12,6 @@ The journal holds up to two positions: the newest one, and the last one in an ea
 row and the user repairs that file, the first becomes invalid, but the second still saves the work on earlier files.
 """
 
-import shutil
 from collections.abc import Generator, Sequence
 from contextlib import contextmanager
 from importlib import metadata
@@ -29,6 +28,7 @@ from peers.data.shards.position import PackPosition
 from peers.data.shards.writing import open_shard_name
 from peers.data.tokenizer import tokenizer_digest_of
 from peers.machine.scratch import empty_folder, hidden_name, locked
+from swarm.platform.files import remove_file, remove_tree
 from swarm.storage.disk import read_file, replace_file
 
 _JOURNAL_NAME = "journal.json"
@@ -141,7 +141,7 @@ class Journal:
         for name in names:
             needed.update(files_of(self.corpus / name))
         for path in set(self.corpus.iterdir()) - needed:
-            path.unlink()
+            remove_file(path)
 
 
 @contextmanager
@@ -159,7 +159,7 @@ def journal_beside(out: Path, files: Sequence[TextFile], settings: object) -> Ge
             journal.discard()
         finally:
             if not journal.has_work:
-                shutil.rmtree(folder, ignore_errors=True)
+                remove_tree(folder, ignore_errors=True)
 
 
 def file_identity(text: TextFile) -> tuple[object, ...]:

@@ -5,7 +5,6 @@ so far. Batches and rates depend only on the step, so an interruption does not c
 """
 
 import math
-import shutil
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -21,6 +20,7 @@ from peers.tools.build.auto.text import Sample, Tokens
 from peers.tools.build.jobs import FromWorker, PhaseStarted, Step, Stopped, TaskProgress
 from peers.training.state.inner_state import InnerState
 from swarm.clock import process_s
+from swarm.platform.files import remove_tree
 
 _LATEST_NAME = "latest.safetensors"
 _BEST_NAME = "best.safetensors"
@@ -116,7 +116,7 @@ class TrainingLoop:
         (checkpoint / _COURSE_NAME).write_bytes(msgspec.json.encode(course))
         checkpoints.register(checkpoint)
         if previous is not None:
-            shutil.rmtree(previous)
+            remove_tree(previous)
         return checkpoint
 
     def _open_optimizer_state(self, checkpoint: Path) -> InnerState:

@@ -1,7 +1,6 @@
 """Writes an automatic build's vector as the folders of an ordinary stage, without holding the model in memory."""
 
 import json
-import shutil
 from pathlib import Path
 
 from peers.data.tokenizer import read_json_object
@@ -16,6 +15,7 @@ from peers.tools.build.auto.vectors import open_vector
 from peers.tools.build.jobs import ADAPTER_FOLDER, WEIGHTS_FOLDER, AutoBuild
 from peers.tools.lineage.base import put_byte_tokenizer
 from swarm.chain.run import Run
+from swarm.platform.files import remove_tree
 
 
 def write_stage(job: AutoBuild, weights: Path) -> None:
@@ -45,15 +45,15 @@ def _write_change_of_adapter(job: AutoBuild, weights: Path) -> None:
     join_adapters([trained, negated], folder)
     _update_json(folder / ADAPTER_CONFIG_NAME, {"base_model_name_or_path": "", "revision": None})
     mark_weights(folder)
-    shutil.rmtree(trained)
-    shutil.rmtree(negated)
+    remove_tree(trained)
+    remove_tree(negated)
 
 
 def _new_folder(folder: Path) -> Path:
-    shutil.rmtree(folder, ignore_errors=True)
+    remove_tree(folder, ignore_errors=True)
     folder.mkdir()
     return folder
 
 
 def _update_json(path: Path, changes: dict[str, object]) -> None:
-    path.write_text(json.dumps(read_json_object(path) | changes, indent=2, sort_keys=True) + "\n")
+    path.write_text(json.dumps(read_json_object(path) | changes, indent=2, sort_keys=True) + "\n", encoding="utf-8")

@@ -20,6 +20,7 @@ from swarm.errors import TapestryError
 from swarm.events.tail import LOG_NAME, Tail
 from swarm.identity.key import Identity
 from swarm.node.lifecycle.paths import IDENTITY_NAME
+from swarm.platform.files import NO_FOLLOW, NO_WAIT, open_descriptor
 from swarm.sandbox.start import SCRATCH_NAME
 from swarm.storage.disk import disk_errors, replace_file
 from swarm.storage.passport_log import read_passports
@@ -109,7 +110,7 @@ def copy_trainer_state(state: Path, folder: Path) -> None:
     for name in (STATE_FILE, RECENT_STEPS_FILE):
         # The sandboxed trainer writes that folder, so a link or a pipe may stand in a file's place.
         try:
-            descriptor = os.open(state / SCRATCH_NAME / name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
+            descriptor = open_descriptor(state / SCRATCH_NAME / name, os.O_RDONLY | NO_FOLLOW | NO_WAIT)
         except OSError:
             continue
         try:

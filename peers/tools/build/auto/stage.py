@@ -39,6 +39,7 @@ from peers.tools.build.settings import Canaries, Limits, Settings
 from peers.tools.build.stages import check_stage, save_stage
 from peers.tools.lineage.history import read_run
 from swarm.errors import TapestryError
+from swarm.platform.files import rename_path
 from swarm.sovereignty.artefacts import DataUsed
 from swarm.sovereignty.files.formats import TOKENS_SUFFIX
 from swarm.storage.disk import disk_errors
@@ -144,7 +145,7 @@ class AutoStage:
         if self._charter.model.is_adapter:
             remove_folder(self._build / ALONE_ADAPTER)
             with disk_errors(self._build / ALONE_ADAPTER):
-                Path(job.out, ADAPTER_FOLDER).rename(self._build / ALONE_ADAPTER)
+                rename_path(Path(job.out, ADAPTER_FOLDER), self._build / ALONE_ADAPTER)
         write_report(self._build, report)
         remove_folder(work)
         return report
