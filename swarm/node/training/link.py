@@ -293,7 +293,8 @@ class NodeEnd:
             tokens = await asyncio.to_thread(self.tokens_at, order.round - 1, record_digest)
             order = msgspec.structs.replace(order, tokens=tokens)
             planned_tokens = order.lr_decay.tokens
-            if tokens >= planned_tokens and planned_tokens > self._reported_plan_tokens:
+            trains_beyond_plan = tokens >= planned_tokens and not order.is_final
+            if trains_beyond_plan and planned_tokens > self._reported_plan_tokens:
                 self._reported_plan_tokens = planned_tokens
                 self.on_message(messages.Warned(_PLAN_IS_DONE))
             await self._send_with_base(order, base_N)
