@@ -4,7 +4,7 @@ from enum import Enum
 from functools import lru_cache
 from typing import NamedTuple
 
-from peers.data.documents.colours import BLACK, WHITE, Colour, is_legible_size, is_visible_on
+from peers.data.documents.colours import BLACK, WHITE, Colour, is_legible_size, is_placeholder_font, is_visible_on
 from peers.data.documents.docx import remarks
 from peers.data.documents.docx.properties import AUTOMATIC, ParagraphProperties, RunProperties, merged
 from peers.data.documents.docx.styles import Formatting
@@ -155,7 +155,8 @@ def _is_legible(run: RunProperties, size_pt: float) -> bool:
     is_overprinted = (run.letter_spacing_pt or 0) <= -size_pt
     is_squeezed = width_pt * _LETTER_WIDTH < _MIN_ADVANCE_PT or not is_legible_size(run.fitted_width_pt or size_pt)
     is_off_page = abs(run.raised_pt or 0) > MAX_PAGE_PT
-    return is_legible_size(size_pt) and not (is_overprinted or is_squeezed or is_off_page)
+    is_drawn_as_bars = is_placeholder_font(run.ascii_font or "") or is_placeholder_font(run.other_font or "")
+    return is_legible_size(size_pt) and not (is_overprinted or is_squeezed or is_off_page or is_drawn_as_bars)
 
 
 def _script(run: RunProperties, size_pt: float) -> Script:

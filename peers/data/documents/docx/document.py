@@ -11,6 +11,7 @@ from typing import BinaryIO
 
 from peers.data.documents.archive import Archive, resolve_link
 from peers.data.documents.colours import WHITE
+from peers.data.documents.docx import remarks
 from peers.data.documents.docx.appearance import Surroundings
 from peers.data.documents.docx.elements import Element, integer, is_on, parse
 from peers.data.documents.docx.notes import Notes
@@ -33,6 +34,9 @@ def docx_text(file: BinaryIO, counts: Counter[Remark]) -> str:
     numbering = Numbering(package.stream("numbering"), styles, theme, counts)
     notes = {kind: Notes(kind, settings.get(f"{kind}Pr"), counts) for kind in _NOTE_KINDS}
     definitions = Definitions(theme, styles, numbering, notes)
+    for font in package.stream("fontTable"):
+        if any(entry.name.startswith("embed") for entry in font.load().children):
+            counts[remarks.EMBEDDED_FONT] += 1
 
     document = package.main_part()
     if document.name != "document":

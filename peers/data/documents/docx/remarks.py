@@ -12,6 +12,10 @@ LEGACY_FONT = Remark(
     "passages of a DOCX in a font that draws other letters than it stores are left out",
     "convert them to Unicode",
 )
+EMBEDDED_FONT = Remark(
+    "fonts that are embedded in a DOCX are not drawn, so any text that they show as bars is learnt",
+    "if it has such text, save the document as PDF",
+)
 UNKNOWN_SYMBOL = Remark(
     "symbols of a DOCX that have no known Unicode character are left out",
     "check with `data show --text` that the meaning survives",

@@ -124,6 +124,11 @@ def may_cover(style: Style, name: str, text: str, parent: Layer) -> bool:
     return is_large and hides_what_is_behind(style, name)
 
 
+def is_moved(style: Style) -> bool:
+    """Return whether a box is somewhere that the flow has not kept free for it."""
+    return geometry.is_out_of_flow(style.properties) or geometry.is_displaced(style.properties)
+
+
 def is_behind_page(style: Style) -> bool:
     """Return whether a box is painted before the ordinary ones, so that any of their backgrounds may cover it."""
     return style.properties.keyword("position") not in ("", "static") and _rank(style, 0) < (0, 0)

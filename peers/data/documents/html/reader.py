@@ -21,6 +21,7 @@ from peers.data.documents.html.covers import (
     hides_what_is_behind,
     is_behind_page,
     is_cover,
+    is_moved,
     may_cover,
 )
 from peers.data.documents.html.css import geometry
@@ -125,6 +126,8 @@ class _Walk:
         self._writer = TextWriter()
         self._stack: list[_Frame] = []
         self._hidden_characters = 0
+        self._moved_passages = 0
+        self._has_filled_box = False
 
     def run(self) -> str:
         root = self._page.tree.root
@@ -145,6 +148,8 @@ class _Walk:
 
         if self._hidden_characters > self._writer.characters and self._has_scripts():
             self.counts[remarks.SHOWN_BY_SCRIPT] += 1
+        if self._moved_passages and self._has_filled_box and not self.counts[remarks.MAYBE_COVERED]:
+            self.counts[remarks.MAYBE_OVERLAPPED] += self._moved_passages
         return self._writer.text()
 
     def _has_scripts(self) -> bool:
@@ -231,7 +236,22 @@ class _Walk:
             may_hide_text = not is_known and (may_hide_text or not text)
         if may_hide_text:
             self.counts[remarks.MAYBE_COVERED] += 1
+        elif element is not None:
+            self._note_possible_overlap(style, element)
         return self._known_covers.layer(style, self._box_count, parent)
+
+    def _note_possible_overlap(self, style: Style, element: Element) -> None:
+        """Note text that is moved, and the unmoved boxes after it, which may be painted over it."""
+        if not is_moved(style):
+            if self._moved_passages and not self._has_filled_box:
+                self._has_filled_box = hides_what_is_behind(style, element.name)
+            return
+        if style.hides_own_text or not _first_text(element):
+            return
+        if self._writer.characters and geometry.is_displaced(style.properties):
+            self.counts[remarks.MAYBE_OVERLAPPED] += 1  # it may lie on the text before it
+        else:
+            self._moved_passages += 1
 
     def _take_grid_cell(self, style: Style) -> bool:
         """Note a box's cell in its parent's grid, and return whether an earlier box has the same one."""

@@ -11,6 +11,8 @@ RULE_NOT_APPLIED = Remark("style rules that may hide text are not understood, so
 MAYBE_COVERED = Remark("boxes may cover text, which is learnt all the same", _CHECK)
 MAYBE_CROPPED = Remark("boxes may be too small to show all their text, which is learnt all the same", _CHECK)
 MAYBE_OBSCURED = Remark("filters, masks or thick lines may hide text, which is learnt all the same", _CHECK)
+MAYBE_OVERLAPPED = Remark("passages that may be moved under other content are learnt all the same", _CHECK)
+FONT_NOT_DRAWN = Remark("a page's own fonts are not drawn, so any text that they show as bars is learnt", _CHECK)
 ON_PICTURE = Remark("passages that are only visible if a picture behind them loads are learnt", _CHECK)
 
 SAME_COLOUR = Remark("passages in the colour of their background are left out", _CHECK)

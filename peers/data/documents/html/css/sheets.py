@@ -56,6 +56,8 @@ class Sheet:
     last_frames: dict[str, Block] = field(default_factory=dict[str, Block])
     """The state in which each animation ends, by its name."""
     unparsed_hiding_rules: int = 0
+    font_faces: int = 0
+    """The number of fonts for which the sheet names a source."""
 
 
 class _Context(NamedTuple):
@@ -84,6 +86,8 @@ class Sheets:
             sheet = self._parse(css, page.has_quirks)
             if sheet.unparsed_hiding_rules:
                 counts[remarks.RULE_NOT_APPLIED] += sheet.unparsed_hiding_rules
+            if sheet.font_faces:
+                counts[remarks.FONT_NOT_DRAWN] += sheet.font_faces
             for imported in sheet.imports:
                 add_link(imported.link, sheet_folder, layer + imported.layer, importers)
             found.append((sheet, layer))
@@ -224,6 +228,9 @@ class _SheetParser:
                 layers = [context.layer + self._layer_name(name) for name in values.split(prelude)]
                 self.sheet.layers += layers
                 self.add_rules(_content(rule), context._replace(layer=layers[0]))
+            case "font-face":
+                # Word and Outlook describe installed fonts in such rules, without any source.
+                self.sheet.font_faces += any(values.keyword(token) == "src" for token in rule.content or ())
             case "import" if prelude:
                 self._add_import(prelude)
             case "namespace" if prelude and prelude[0].type == "ident":

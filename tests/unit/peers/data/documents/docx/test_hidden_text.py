@@ -261,3 +261,15 @@ def test_a_text_box_beyond_the_width_of_its_section_is_named() -> None:
 
     assert read(paragraph(box) + portrait) == ("Box", {remarks.BESIDE_PAGE})
     assert read(paragraph(box, landscape) + portrait) == ("Box", set())
+
+
+@pytest.mark.parametrize("font", ["Redacted Script", "BLOKK", "Flow Block"])
+def test_text_in_a_font_of_bars_is_left_out(font: str) -> None:
+    body = paragraph("Kept") + paragraph(run("secret", f'<rFonts ascii="{font}"/>'))
+
+    assert read(body) == ("Kept", {remarks.INVISIBLE})
+
+
+@pytest.mark.parametrize(("entry", "expected"), [("<embedBold/>", {remarks.EMBEDDED_FONT}), ("<charset/>", set())])
+def test_a_document_with_an_embedded_font_is_named(entry: str, expected: set[object]) -> None:
+    assert read(paragraph("Kept"), fontTable=f'<font name="Own">{entry}</font>') == ("Kept", expected)

@@ -72,3 +72,24 @@ def test_boxes_in_the_same_cell_of_a_grid_are_reported(area: str, expected: set[
 )
 def test_ordinary_decoration_causes_no_remark(style: str) -> None:
     assert read_page(f'<p style="{style}">Erika') == ("Erika", set())
+
+
+@pytest.mark.parametrize(
+    "page",
+    [
+        '<p>Erika<p style="margin-top: -2.1em">XXXXX',
+        '<p style="position: absolute">Erika<p style="position: relative; background: black; height: 5em">',
+        '<p style="margin-bottom: -2em">Erika</p><img src="bar.png">',
+    ],
+)
+def test_text_that_may_overlap_unmoved_content_is_reported(page: str) -> None:
+    assert read_page(page)[1] == {remarks.MAYBE_OVERLAPPED}
+
+
+@pytest.mark.parametrize(
+    ("descriptor", "expected"), [("SRC: url(bars.woff2)", {remarks.FONT_NOT_DRAWN}), ("panose-1: 2 15 5", set())]
+)
+def test_a_page_with_its_own_font_is_reported(descriptor: str, expected: set[object]) -> None:
+    page = f'<style>@font-face {{ font-family: Own; {descriptor} }}</style><p style="font-family: Own">Erika'
+
+    assert read_page(page) == ("Erika", expected)
