@@ -49,9 +49,10 @@ def status(
     for folder in folders:
         contribution = Totals(folder).contribution
         credit = read_own_credit(folder)
+        credited = contribution
         if credit is not None and credit.is_complete:
             # The peer's own tally knows nothing of rollbacks, or of the limits on claims.
-            contribution = replace(contribution, rounds=credit.own_rounds, tokens=credit.own_tokens)
+            credited = replace(contribution, rounds=credit.own_rounds, tokens=credit.own_tokens)
         credit_lines = [] if credit is None else describe_credit(credit, folder)
         run_name = folder.name
         with suppress(TapestryError):
@@ -88,7 +89,7 @@ def status(
         )
         title = f"{run_name} (service)" if is_service else run_name
         lines += [f"{title}: {activity}", *(f"  {line}" for line in awaited if line not in activity)]
-        lines += [f"  {line}" for line in (contribution.sentence, *credit_lines, *held_out.lines)]
+        lines += [f"  {line}" for line in (credited.sentence, *credit_lines, *held_out.lines)]
         lines.append(f"  state folder: {folder}")
         if gaps:
             lines.append(f"  restored from an older copy: its ledger lacks {gaps[-1].description}")

@@ -21,6 +21,7 @@ from peers.running.options import PeerOptions
 from peers.running.schedule import Schedule
 from peers.running.service_managers import START_AGAIN, Launchd, Systemd
 from peers.running.totals import Totals
+from peers.tools.page import own_credit
 from swarm import events
 from swarm.errors import NetworkError
 from swarm.identity.key import Identity
@@ -255,6 +256,28 @@ def test_status_lists_no_peer_on_a_new_machine() -> None:
 
 def test_status_refuses_a_folder_that_is_no_peers() -> None:
     assert "no peer's state folder" in tapestry("status", "--state", ".", code=USAGE_ERROR)
+
+
+def test_status_prints_the_credit_but_keeps_the_peers_own_tally_in_json(monkeypatch: pytest.MonkeyPatch) -> None:
+    credit = own_credit.OwnCredit(
+        round=2,
+        is_complete=True,
+        tokens=900,
+        planned_tokens=None,
+        peers=1,
+        own_rounds=2,
+        own_tokens=900,
+        rank=1,
+        page=None,
+    )
+    monkeypatch.setattr(own_credit, "read_own_credit", lambda _state: credit)
+    state = default_state_folder()
+
+    with state_folders.lock(state):
+        (state / "given.json").write_text('{"rounds": 3, "tokens": 4000, "bytes": 5}')
+
+    assert "2 rounds counted, 900 tokens" in tapestry("status")
+    assert run_for_json("status")["peers"][0]["given"] == {"rounds": 3, "tokens": 4000, "bytes": 5}
 
 
 def test_status_works_for_a_peer_that_is_not_a_service() -> None:
