@@ -569,7 +569,8 @@ class SwarmOptimizer(torch.optim.Optimizer):
     def _wait_for_node(self) -> None:
         """Handle the node's messages until it sends a base, lets training continue without one, or stops."""
         while True:
-            message = self._link.receive()
+            with self._pace.paused():  # in a resting run, this may take days
+                message = self._link.receive()
             if isinstance(message, GoOn):
                 self._model.inner_steps.resume()
                 self._begin_next_update()
@@ -581,7 +582,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
     def _handle_between_steps(self, message: FromNode) -> None:
         self._handle(message)
         if isinstance(message, Release):
-            # Another base or the end follows at once, and should not have to wait for a step that may be long.
+            # Another base or the end usually follows at once, and should not have to wait for a long step.
             self._wait_for_node()
 
     def _handle(self, message: FromNode) -> None:

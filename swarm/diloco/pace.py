@@ -8,6 +8,8 @@ Some loops can *shorten* a step by making it with a smaller batch, so that a rou
 """
 
 import math
+from collections.abc import Generator
+from contextlib import contextmanager
 from enum import Enum, auto
 from typing import SupportsFloat
 
@@ -48,6 +50,10 @@ class _StepTimer:
     def begin_step(self, now_s: float) -> None:
         """Time the next step from now, instead of from the end of the last one."""
         self._step_began_s = now_s
+
+    def skip(self, seconds: float) -> None:
+        """Leave this much time out of the current step."""
+        self._step_began_s += seconds
 
     def end_step(self, now_s: float, tokens: int) -> None:
         """Add a step that has just ended to the average."""
@@ -131,6 +137,15 @@ class StepPace:
     def exclude_wait(self) -> None:
         """Keep the time since the last step out of the pace, because the loop has spent it waiting."""
         self._timer.begin_step(process_s())
+
+    @contextmanager
+    def paused(self) -> Generator[None]:
+        """Keep the duration of a `with` block out of both the pace and the reported speed."""
+        began_s = process_s()
+        yield
+        paused_s = process_s() - began_s
+        self._timer.skip(paused_s)
+        self._counts_reset_s += paused_s
 
     def left_s(self) -> float:
         """Return the time until the update is due, which is an estimate in a `STEP_COUNT` round."""

@@ -903,3 +903,30 @@ def test_sitting_out_trainer_still_answers_finish_and_release(
             optimizer.sit_out()
 
     assert optimizer.is_finished
+
+
+def test_rest_counts_for_neither_pace_nor_speed(
+    model: nn.Module, node: FakeNode, clock: FakeClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node.send_base(1, make_base(node, 0.1))
+    optimizer = node.wrap(model, make_adamw(model), Training(mode="diloco", inner_steps=ROUND_STEPS, waits=False))
+    receive = node.trainer.receive
+
+    def wake_after_a_day() -> object:
+        message = receive()
+        if isinstance(message, Base):
+            clock.now_s += 86_400
+        return message
+
+    monkeypatch.setattr(node.trainer, "receive", wake_after_a_day)
+    node.send(Release())
+    node.send(Base(2, keeps_steps=True))
+    for _ in range(ROUND_STEPS):
+        clock.now_s += 1
+        train(model, optimizer, steps=1)
+
+    node.receive_hello()
+    assert node.receive() == Released()
+    node.receive_update()
+    (update,) = node.update_messages
+    assert (update.step_s, update.tokens_per_s) == pytest.approx((1, 1))
