@@ -321,6 +321,8 @@ class Simulation:
         self.rounds = rounds
         self.flipped: set[int] = set()
         """Peers in whose memory a test has flipped a bit. It stays there until a round reads it."""
+        self.never_resting: set[int] = set()
+        """Peers whose trainers continue while the run rests, as a user's own loop does."""
         self.may_give_up = False
         """Whether a newcomer may end because no peer could give it a state, as after half a minute of trying."""
         self.errors: list[BaseException] = []
@@ -521,7 +523,7 @@ class Simulation:
         trainer.is_prompt = self.prompt_trainers
         trainer.overlaps_rounds = self.trainers_overlap_rounds
         self.trainers[peer.number] = trainer
-        await peer.engine.run(trainer, self.rounds)
+        await peer.engine.run(trainer, self.rounds, may_rest=peer.number not in self.never_resting)
 
     def initial_weights(self) -> np.ndarray:
         """Return a fresh copy of the initial weights."""

@@ -53,7 +53,9 @@ def training_seconds(charter: Charter, round_s: float, tokens_per_s: float) -> f
     round_tokens = min(charter.weights.round_tokens, tokens_per_s * round_s)
     if not (charter.run.rests_after_plan and charter.lr_decay.tokens and round_tokens > 0):
         return math.inf
-    return math.ceil(charter.lr_decay.tokens / max(1, round_tokens)) * round_s
+    planned_rounds = math.ceil(charter.lr_decay.tokens / max(1, round_tokens))
+    # The last of those rounds averages one fragment, and each other fragment takes one more round.
+    return (planned_rounds + charter.training.fragments - 1) * round_s
 
 
 def quote_costs(
@@ -65,6 +67,7 @@ def quote_costs(
     disk_bytes: float,
     share_of_day: float = 1.0,
     cap_bytes: float | None = None,
+    may_rest: bool = True,
 ) -> Quote:
     """Return the costs of a peer.
 
@@ -74,6 +77,7 @@ def quote_costs(
         disk_bytes: The space that it needs at the start.
         share_of_day: The share of each day for which it works.
         cap_bytes: The limit on its traffic in a month, if it has one.
+        may_rest: Whether it stops training while the run rests.
     """
     day = peer.daily(round_s)
     state_bytes = peer.run.whole.state_bytes
@@ -86,7 +90,7 @@ def quote_costs(
 
     # A run may wait for this very machine, so the machine's limits do not make a short run any cheaper.
     run_s = training_seconds(peer.charter, round_s, tokens_per_s)
-    is_whole_run = run_s < active_days * DAY_S
+    is_whole_run = may_rest and run_s < active_days * DAY_S
     days = run_s / DAY_S if is_whole_run else active_days
     final_bytes = _FINAL_COPIES * state_bytes if is_whole_run else 0
     return Quote(

@@ -52,6 +52,7 @@ def node_config(options: PeerOptions, lock_fd: int) -> NodeConfig:
         is_gateway=options.cluster is not None,
         is_part_time=options.hours is not None or options.monthly_gb is not None,
         max_rounds=options.max_rounds,
+        may_rest=options.may_rest,
         stays=options.stay,
         checkpoints=options.checkpoints,
         checkpoint_bytes=checkpoint_bytes(options.checkpoint_disk),

@@ -174,6 +174,11 @@ class PeerOptions(TrainerOptions, _FirstOptions):
         return self.identity or self.folder / IDENTITY_NAME
 
     @property
+    def may_rest(self) -> bool:
+        """Whether this peer stops training while its run rests. It does not if a program may wait for its end."""
+        return not self.trainer and self.cluster is None and self.max_rounds is None
+
+    @property
     def takes_corpora(self) -> bool:
         """Whether the peer trains on text that the run provides."""
         return not (self.data or self.no_trainer or self.cluster)

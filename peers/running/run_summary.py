@@ -68,6 +68,7 @@ def summarise_run(
             disk_bytes=disk_bytes,
             share_of_day=parse_hours(options.hours).share_of_day if options.hours else 1.0,
             cap_bytes=monthly_bytes(options.monthly_gb),
+            may_rest=options.may_rest,
         ).sentence
     else:
         traffic = format_size(sum(peer.round_bytes))

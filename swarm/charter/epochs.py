@@ -235,7 +235,7 @@ class Rules:
         return msgspec.structs.replace(decay, from_round=start_round, rounds=max(1, end_round - start_round))
 
     def rests_at(self, tokens: int) -> bool:
-        """Return whether trainers stop with this many tokens on record. A run that has an end continues up to it."""
+        """Return whether the run rests once every fragment holds this many tokens. A run with an end never rests."""
         is_plan_done = 0 < self.charter.lr_decay.tokens <= tokens
         return self.charter.run.rests_after_plan and is_plan_done and not self.last_round
 

@@ -48,8 +48,8 @@ class RunTable(_Part, frozen=True, kw_only=True):
     page: str = ""
     """The address of the run's public page, which `tapestry status` shows. Peers never fetch it."""
     rests_after_plan: bool = False
-    """Whether trainers stop once `lr_decay.tokens` are on record, until an amendment plans more or finishes the run.
-    Otherwise they continue at a hundredth of the learning rate."""
+    """Whether built-in trainers without `--max-rounds` stop once `lr_decay.tokens` are averaged into every fragment,
+    until an amendment plans more or finishes the run. Otherwise they continue at a hundredth of the learning rate."""
 
 
 class Recipe(_Part, frozen=True, kw_only=True):

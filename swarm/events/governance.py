@@ -43,7 +43,7 @@ class RulesInForce(Event, frozen=True, kw_only=True):
 
 
 class RestBegan(Event, frozen=True, kw_only=True):
-    """The run has trained on its planned tokens, so its trainers make no steps until `RestEnded`."""
+    """The run has trained on its planned tokens, so this peer makes no steps until `RestEnded`."""
 
     round: int
     tokens: int

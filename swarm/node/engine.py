@@ -299,11 +299,12 @@ class Engine:
         """
         await self._chain_sync.follow(self._context, self._chain_switch)
 
-    async def run(self, trainer: Trainer | None, max_rounds: int | None) -> None:
+    async def run(self, trainer: Trainer | None, max_rounds: int | None, *, may_rest: bool = False) -> None:
         """Take part in rounds until the head reaches `max_rounds` or the run's last round, if there is one.
 
         Args:
             trainer: The source of this peer's updates, or None for an auxiliary peer.
+            may_rest: Whether the trainer stops while the run rests.
         """
         if self._chain_sync.is_stale:
             await self.catch_up()
@@ -315,7 +316,7 @@ class Engine:
             if trainer is None:
                 await first_of(self._loop.assist(self._report_round), keep_polling(ctx))
             else:
-                rounds = self._loop.train(trainer, self._report_round)
+                rounds = self._loop.train(trainer, self._report_round, may_rest=may_rest)
                 await first_of(rounds, keep_polling(ctx), handover.until_alone(ctx))
             if handover.is_over(ctx) or handover.ends_as_planned(ctx):
                 self._presence.set_phase("finished")

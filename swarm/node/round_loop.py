@@ -70,7 +70,7 @@ class RoundLoop:
             await self._wait_while_halted()
             read_documents(ctx)
             self.presence.set_phase("auxiliary")
-            await self._rest.update()
+            await self._rest.update(may_rest=True)
             if self.best_base is not None:
                 await self.best_base.update(ctx.head.round)
             await self.checkpoints.queue_head_if_due(ctx.head)
@@ -80,8 +80,8 @@ class RoundLoop:
             await self._advance(NoTrainer())
             on_round_end()
 
-    async def train(self, trainer: Trainer, on_round_end: Callable[[], None]) -> None:
-        """Take part in rounds with a trainer's updates."""
+    async def train(self, trainer: Trainer, on_round_end: Callable[[], None], *, may_rest: bool) -> None:
+        """Take part in rounds with a trainer's updates. With `may_rest`, the trainer stops while the run rests."""
         ctx = self.ctx
         saved = await self.checkpoints.restore_residual(ctx.head)
         training = TrainerRounds(ctx, trainer, saved, self.presence, self.checkpoints, self.state_server)
@@ -95,7 +95,7 @@ class RoundLoop:
                 await self.best_base.update(ctx.head.round)
             if self.kept_bases is not None:
                 await self.kept_bases.update(ctx.head)
-            await self._rest.update()
+            await self._rest.update(may_rest=may_rest)
             await training.begin()
             try:
                 submitted = await self._advance(training, trainer.pause)

@@ -61,7 +61,7 @@ class TrainerRounds:
         self._residual = saved.residual
         self._residual.statistics = ctx.run.charter.model.statistics
         self.updates = UpdateTracker(
-            ctx.replica.rulebook, ctx.me, trainer, saved.residual, ctx.sink, saved.carried_tokens
+            ctx.replica.rulebook, ctx.me, trainer, saved.residual, self._report, saved.carried_tokens
         )
         # On an unchanged base, the trainer could make the spent update again, so the open round counts as spent too.
         self.updates.set_spent_round(ctx.round if _is_base_unchanged_since(ctx, spent_round) else spent_round)
@@ -188,6 +188,12 @@ class TrainerRounds:
             if self._presence.mine.phase == "training":
                 self._announce_training()
         ctx.inbox.changed.fire()
+
+    def _report(self, event: events.AnyEvent) -> None:
+        """Pass on an event of the tracker. A resting peer owes no update, so it reports only steps that it loses."""
+        if self._ctx.peer.is_resting and isinstance(event, events.UpdateLate) and (event.kept or not event.tokens):
+            return
+        self._ctx.sink(event)
 
     def _announce_training(self) -> None:
         self._presence.set_phase("training" if self._ctx.peer.makes_steps else "auxiliary")

@@ -212,6 +212,13 @@ class Steering:
         self._report("counting the tokens on record")
         return TokensOnRecord(self._genesis.charter, self._chain.record).at(self.end.round, self.end.digest)
 
+    def is_resting(self) -> bool:
+        """Return whether the run rests, because it has trained on its planned tokens."""
+        if not self.rules.charter.run.rests_after_plan:
+            return False
+        counter = TokensOnRecord(self._genesis.charter, self._chain.record)
+        return counter.is_run_resting(self.rules, self.end.round, self.tokens())
+
     def curve(self) -> Curve:
         """Return the held-out losses in the records. In a long run, only a sample of the records is read."""
         self._report("reading the held-out losses on record")

@@ -103,7 +103,7 @@ class LocalPeer:
     """Whether rounds must not count on this peer's trainer, as with a gateway between one job's end and the next job's
     first update."""
     is_resting: bool = False
-    """Whether the run has trained on its planned tokens, so that no trainer makes steps."""
+    """Whether the run has trained on its planned tokens, and this peer therefore makes no steps."""
     trainer_returned_s: float | None = None
     """When an idle trainer came back, or None if it has not, or has delivered an update since. Because it began late,
     it contributes whatever steps it has when a leader calls it."""
@@ -129,7 +129,7 @@ class LocalPeer:
         self.is_auxiliary = True
 
     def set_resting(self, *, is_resting: bool) -> None:
-        """Note whether the run rests."""
+        """Note whether this peer rests."""
         self.is_resting = is_resting
 
     def note_trainer_idle(self, *, is_idle: bool) -> bool:

@@ -20,7 +20,9 @@ from swarm.chain.records import LoadRecord, Record, Value, value_digest
 from swarm.chain.run import Run
 from swarm.chain.token_limit import limit_round_tokens
 from swarm.chain.verdicts import Standing, standings
+from swarm.charter.epochs import Rules
 from swarm.charter.manifest import Charter
+from swarm.charter.sizes import fragments_of
 from swarm.errors import ProtocolError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -189,6 +191,33 @@ class TokensOnRecord:
         if tokens_after and is_complete:  # an incomplete total is not cached, as a damaged record may be fetched again
             self._cache({record: total - later_tokens for record, later_tokens in tokens_after.items()})
         return total
+
+    def of_round(self, round_number: int) -> int:
+        """Return the tokens of one round, or 0 if its record cannot be read."""
+        stored = _read_round(self._charter, self._load_record, round_number)
+        if stored is None:
+            return 0
+        in_force = self._charter_of(stored) or self._charter
+        return limit_round_tokens(in_force, sum(stored.claims.tokens.values()))
+
+    def is_run_resting(self, rules: Rules, round_number: int, tokens: int) -> bool:
+        """Return whether the run rests after a round, up to which the records count `tokens`.
+
+        A round counts all tokens, but averages only one fragment. So the run rests only when every fragment has been
+        averaged in the round that reached the plan, or in a later one. A round without updates skips its fragment.
+        """
+        fragments = fragments_of(self._charter)
+        averaged: set[int] = set()
+        for number in range(round_number, 0, -1):
+            if not rules.rests_at(tokens):
+                return False
+            round_tokens = self.of_round(number)
+            if round_tokens:
+                averaged.add(fragments.of_round(number))
+            if len(averaged) == fragments.count:
+                return True
+            tokens -= round_tokens
+        return False
 
     def _charter_of(self, stored: _StoredRound) -> Charter | None:
         """Return the charter in force in a round, or None if the record of an amendment cannot be read."""

@@ -79,13 +79,8 @@ async def finish_run(rounds: int | None, visit: Visit) -> Outcome:
         if steering.rules.charter.run.final_rounds:
             raise UsageError("the run is finishing already: give --rounds, --now or --cancel to change that")
         # The rate of a resting run has decayed already.
-        rounds = 1 if _is_resting(steering) else _usual_decay_rounds(steering.rules.charter, steering.end.round)
+        rounds = 1 if steering.is_resting() else _usual_decay_rounds(steering.rules.charter, steering.end.round)
     return await _schedule_end(visit, steering, rounds)
-
-
-def _is_resting(steering: "Steering") -> bool:
-    rules = steering.rules
-    return rules.charter.run.rests_after_plan and rules.rests_at(steering.tokens())
 
 
 async def _call_off_end(visit: Visit, steering: "Steering") -> Outcome:
@@ -119,7 +114,7 @@ async def _schedule_end(visit: Visit, steering: "Steering", rounds: int) -> Outc
         final_rounds += 1
         has_been_scored = curve is not None and bool(curve.recent)
         scoring_wait_s = _scoring_wait_s(charter, rounds, position.round) if has_been_scored else _MIN_SCORING_WAIT_S
-        if _is_resting(steering):
+        if steering.is_resting():
             scoring_wait_s = max(scoring_wait_s, _WAKING_S)
 
     run = replace(charter.run, final_rounds=final_rounds, scoring_seconds=scoring_wait_s)

@@ -307,8 +307,14 @@ async def set_values(wanted: SetOptions, visit: Visit) -> Outcome:
     outcome = describe_documents([amendment], current_rules)
     if wanted.text is not None:
         await upload_corpus(visit, wanted.text, current_rules, amendment, outcome)
+    is_text_unused = wanted.text is not None and new.lr_decay.tokens == old.lr_decay.tokens and steering.is_resting()
     await enact(visit, steering, [amendment], outcome)
 
+    if is_text_unused:
+        outcome.add(
+            f"warning: the run rests. To train on this text, plan more than its {new.lr_decay.tokens:,} tokens with "
+            "`tapestry run set --tokens N`"
+        )
     if old.training.inner_lr != new.training.inner_lr or old.lr_decay != new.lr_decay:
         outcome.add("built-in trainers take the new rate with the base of that round; warm-up and decay still apply")
     if new.training.inner_lr > _STEEP_RISE_FACTOR * old.training.inner_lr:

@@ -24,6 +24,7 @@ from swarm.errors import ProtocolError, StateError
 from swarm.governance.awaited import NOTHING_AWAITED
 from swarm.net import wire
 from swarm.storage.name_registry import NameVerifier
+from swarm.storage.tokens import TokensOnRecord
 from swarm.telemetry.waiting import describe_absence
 from swarm.telemetry.warnings import RUN_RESTS
 from swarm.text.escaping import printable
@@ -81,6 +82,7 @@ class FigureTracker:
     def __init__(self, run: Run, folder: Path, sums_path: Path, invite: str | None, wall_clock: WallClock) -> None:
         """Resume from the sums saved at `sums_path`, if there are any. Raises StateError."""
         self._records = Records(run, folder)
+        self._tokens = TokensOnRecord(run.genesis.charter, self._records.store.load_record)
         self._sums_path = sums_path
         self._invite = invite
         self._wall_clock = wall_clock
@@ -131,16 +133,27 @@ class FigureTracker:
 
         is_finished = 0 < recorded_rules.last_round <= self._sums.now.round  # with 0, the run has no last round
         state = "finished" if is_finished else self._unfinished_state(rules, status, now_s)
+        is_resting = state == "paused" and self._is_resting(rules)
         names = self._names.newest(status.names)
         figures = figures_of(self._sums, rules, names, state=state, invite=self._invite or status.invite, now_s=now_s)
         self.can_strangers_vote = rules.charter.volunteers_may_vote and not figures.is_over
         return msgspec.structs.replace(
             figures,
             may_be_behind=status.may_be_behind and not is_finished,
-            waiting=() if figures.is_over else _describe_wait(status, is_resting=rules.rests_at(figures.tokens)),
+            waiting=() if figures.is_over else _describe_wait(status, is_resting=is_resting),
             # Invitations are left out, because the invited have not agreed to be named.
             proposals=tuple(map(printable, status.awaited.proposals)),
         )
+
+    def _is_resting(self, rules: Rules) -> bool:
+        totals = self._sums.now
+        return self._tokens.is_run_resting(rules, totals.round, totals.tokens)
+
+    def _has_trained_during_rest(self, rules: Rules) -> bool:
+        """Return whether the last round with updates came after the rest began, as those of a user's own loop do."""
+        totals = self._sums.now
+        tokens_before = totals.tokens - self._tokens.of_round(totals.trained_round)
+        return self._tokens.is_run_resting(rules, totals.trained_round - 1, tokens_before)
 
     def _unfinished_state(self, rules: Rules, status: SourceStatus, now_s: float) -> State:
         trained_round = self._sums.now.trained_round
@@ -148,7 +161,7 @@ class FigureTracker:
             return "expired"
         if not trained_round:
             return "waiting"
-        if rules.rests_at(self._sums.now.tokens):
+        if self._is_resting(rules) and not self._has_trained_during_rest(rules):
             return "paused"
 
         round_s = rules.charter.training.round_seconds

@@ -90,6 +90,8 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """Whether this peer runs only at certain hours. Such peers are the last to become voters."""
     max_rounds: int | None = None
     """The round after which this peer stops."""
+    may_rest: bool = False
+    """Whether the trainer stops while the run rests after its planned tokens."""
     stays: bool = False
     """Whether an auxiliary peer keeps running after the run's last round, to serve the model."""
     checkpoints: int = 2

@@ -581,7 +581,7 @@ class Node:
             await engine.catch_up()
             if self._private is not None:
                 await self._private.recover_from_records(engine.load_record, engine.head.round, self._identity.peer_id)
-            await engine.run(link, self._config.max_rounds)
+            await engine.run(link, self._config.max_rounds, may_rest=self._config.may_rest)
 
             if not self._config.stays:
                 return

@@ -33,7 +33,7 @@ async def run_ban(sim: Simulation, peers: Sequence[str], reason: str = "why") ->
     return await run_as_member(sim, partial(ban_peers, list(peers), reason))
 
 
-async def run_finish(sim: Simulation, *, rounds: int, through: int = 0) -> Outcome:
+async def run_finish(sim: Simulation, *, rounds: int | None, through: int = 0) -> Outcome:
     """End the run after this many more rounds, or with 0, cancel such an order."""
     return await run_as_member(sim, partial(finish_run, rounds), through=through)
 

@@ -1,16 +1,28 @@
 """Tests a run that rests once its planned tokens are on record. Peer 0 is its server, and two volunteers train."""
 
 import asyncio
+from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from peers.cli.run import set_
 from peers.cli.run.set_ import SetOptions
 from swarm import events
 from swarm.charter.needs import with_needs
+from swarm.storage.tokens import TokensOnRecord
 from tests.governing import change_charter
 from tests.simulated.chaos.interrupt import say_goodbye
 from tests.simulated.features.commands import run_finish, run_rollback, run_set
-from tests.simulated.swarm_helpers import ROUND_S, finish_and_check, in_virtual_time, start_timed_run, wait_until
+from tests.simulated.features.test_page import PublicPage
+from tests.simulated.swarm_helpers import (
+    ROUND_S,
+    finish_and_check,
+    in_virtual_time,
+    run_more_rounds,
+    start_timed_run,
+    wait_until,
+)
 from tests.simulation import REGIONS, Simulation, make_charter, with_timed_rounds
 
 pytestmark = pytest.mark.usefixtures("without_threads")
@@ -18,21 +30,41 @@ pytestmark = pytest.mark.usefixtures("without_threads")
 PLANNED_TOKENS = 8000
 
 
-async def train_past_the_plan(*, rests: bool = True) -> Simulation:
-    charter = with_timed_rounds(make_charter(1, ceiling_s=10.0, regions=REGIONS[:1]), ROUND_S)
+async def start_run(*, rests: bool = True, fragments: int = 1) -> Simulation:
+    charter = with_timed_rounds(
+        make_charter(1, elements=16 * 512 * fragments, ceiling_s=10.0, regions=REGIONS[:1]), ROUND_S
+    )
     charter = change_charter(charter, run={"rests_after_plan": rests}, lr_decay={"tokens": PLANNED_TOKENS})
-    sim = await start_timed_run(trainers=2, behind_nat={2}, charter=with_needs(charter))
-    await asyncio.sleep(6 * ROUND_S)
+    charter = change_charter(charter, training={"fragments": fragments})
+    return await start_timed_run(trainers=2, behind_nat={2}, charter=with_needs(charter))
+
+
+async def train_past_the_plan(*, rests: bool = True, fragments: int = 1) -> Simulation:
+    sim = await start_run(rests=rests, fragments=fragments)
+    await asyncio.sleep((5 + fragments) * ROUND_S)
     return sim
+
+
+def tokens_by_round(sim: Simulation) -> dict[int, int]:
+    counter = TokensOnRecord(sim.charter, sim.peers[0].engine.load_record)
+    return {number: counter.of_round(number) for number in range(1, sim.committed(0) + 1)}
+
+
+async def reach_the_plan(sim: Simulation) -> int:
+    """Wait for the round that brings the planned tokens on record, and return its number."""
+    while sum(tokens_by_round(sim).values()) < PLANNED_TOKENS:
+        await sim.until_round(sim.committed(0) + 1)
+    return sim.committed(0)
 
 
 def rests_of(sim: Simulation, number: int) -> list[events.RestBegan]:
     return list(sim.peers[number].events_of(events.RestBegan))
 
 
+@pytest.mark.parametrize("fragments", [1, 4])
 @in_virtual_time
-async def test_all_peers_rest_after_the_same_round_and_so_does_a_newcomer() -> None:
-    sim = await train_past_the_plan()
+async def test_all_peers_rest_after_the_same_round_and_so_does_a_newcomer(fragments: int) -> None:
+    sim = await train_past_the_plan(fragments=fragments)
     await sim.start(3)
     await asyncio.sleep(3 * ROUND_S)
 
@@ -84,4 +116,90 @@ async def test_resting_run_can_be_finished() -> None:
     await wait_until(lambda: sim.committed(1) == sim.committed(2) == last_round)
 
     assert last_round == rests_of(sim, 0)[0].round + 1
+    await finish_and_check(sim)
+
+
+@in_virtual_time
+async def test_peers_page_and_finish_agree_that_the_rest_follows_a_whole_pass(tmp_path: Path) -> None:
+    sim = await start_run(fragments=4)
+    page = PublicPage(sim, tmp_path)
+    plan_round = await reach_the_plan(sim)
+    assert not (await page.update()).waiting
+
+    await asyncio.sleep(6 * ROUND_S)
+
+    assert rests_of(sim, 1)[0].round == sim.committed(0) == plan_round + 3
+    assert "the run rests" in (await page.update()).waiting[0]
+    assert (await run_finish(sim, rounds=None)).fields["last_round"] == plan_round + 4
+    await finish_and_check(sim)
+
+
+@in_virtual_time
+async def test_finish_before_the_rest_leaves_rounds_for_all_fragments() -> None:
+    sim = await start_run(fragments=4)
+    plan_round = await reach_the_plan(sim)
+
+    outcome = await run_finish(sim, rounds=None)
+
+    assert outcome.fields["last_round"] >= plan_round + 4
+    await finish_and_check(sim)
+
+
+@in_virtual_time
+async def test_fragment_that_an_empty_round_skips_is_averaged_before_the_rest() -> None:
+    sim = await start_run(fragments=4)
+    plan_round = await reach_the_plan(sim)
+
+    for number in (1, 2):
+        await say_goodbye(sim, number)
+    await run_set(sim, SetOptions(days=1))  # without trainers, its record has no updates
+    await sim.start(1)
+    await wait_until(lambda: rests_of(sim, 0), within_s=20 * ROUND_S)
+
+    trained = [number for number, tokens in tokens_by_round(sim).items() if tokens and number >= plan_round]
+    assert len(trained) > 4
+    assert len({number % 4 for number in trained[:-1]}) == 3
+    assert len({number % 4 for number in trained}) == 4
+    assert rests_of(sim, 0)[0].round == trained[-1]
+    await finish_and_check(sim)
+
+
+@pytest.mark.parametrize("dialable", [True, False])
+@in_virtual_time
+async def test_own_loop_commits_rounds_beside_resting_peers(tmp_path: Path, dialable: bool) -> None:
+    sim = await train_past_the_plan(fragments=4)
+    for peer in sim.peers.values():
+        peer.event_log.clear()
+    sim.never_resting.add(3)
+    await sim.start(3, dialable=dialable)
+
+    await run_more_rounds(sim, 14)  # so many that the resting peers' last steps grow too old
+
+    assert all(list(tokens_by_round(sim).values())[-12:])
+    assert not rests_of(sim, 3)
+    assert sum("This peer continues" in note.text for note in sim.peers[3].events_of(events.Note)) == 1
+    for number in (0, 1, 2):
+        assert not sim.peers[number].events_of(events.UpdateLate)
+        assert not sim.peers[number].events_of(events.RestEnded)
+        assert not [note for note in sim.peers[number].events_of(events.Note) if note.is_warning]
+    page = PublicPage(sim, tmp_path)
+    assert (await page.update()).state == "training"
+
+    await run_set(sim, SetOptions(tokens=100 * PLANNED_TOKENS))
+    await run_more_rounds(sim, 2)
+    last_round = sim.committed(0)
+    assert tokens_by_round(sim)[last_round] > 2 * tokens_by_round(sim)[last_round - 5]
+    await finish_and_check(sim)
+
+
+@pytest.mark.parametrize(("tokens", "warns"), [(None, True), (10 * PLANNED_TOKENS, False)])
+@in_virtual_time
+async def test_new_text_needs_more_tokens(monkeypatch: pytest.MonkeyPatch, tokens: int | None, warns: bool) -> None:
+    monkeypatch.setattr(set_, "upload_corpus", AsyncMock())
+    monkeypatch.setattr(set_, "with_corpus", lambda charter, _text: charter)
+    sim = await train_past_the_plan()
+
+    outcome = await run_set(sim, SetOptions(text=Mock(), days=1, tokens=tokens))
+
+    assert any("the run rests" in line for line in outcome.lines) == warns
     await finish_and_check(sim)

@@ -1,6 +1,7 @@
 """Tests what a lone founder's run costs a volunteer, and how `found`, `join` and the public page quote that."""
 
 import dataclasses
+from pathlib import Path
 
 import pytest
 
@@ -9,6 +10,7 @@ from peers.founding.options import RunOptions
 from peers.founding.presets import HOME_LINKS
 from peers.founding.volunteer_costs import budget_warnings, preset_for_volunteers, quote_volunteer
 from peers.machine.fit import hypothetical_peer
+from peers.running.configs import node_config
 from peers.running.options import PeerOptions
 from peers.running.run_summary import summarise_run
 from peers.tools.page.figures import figures_of
@@ -19,6 +21,7 @@ from swarm.charter.manifest import Charter
 from swarm.errors import UsageError
 from swarm.identity.key import Identity
 from swarm.node.lifecycle.preflight_process import Findings
+from tests.governing import change_charter
 from tests.unit.peers.founding.charters import make_home_run_charter
 
 SHORT_RUN = RunOptions(tokens=10**9, peers=1)
@@ -28,10 +31,10 @@ def found(options: RunOptions, parameters: float = 135e6) -> Charter:
     return make_home_run_charter(parameters, options, preset_for_volunteers(HOME_LINKS))
 
 
-def cost_line_of_join(charter: Charter, gpu_gb: float) -> str:
+def cost_line_of_join(charter: Charter, gpu_gb: float, options: PeerOptions | None = None) -> str:
     behind_nat = events.Reachable(how="behind NAT", host="", port=1, relays=(), asked=1)
     findings = Findings(peer_id=Identity.generate().peer_id, auxiliary=1, dialable=1, reachable=behind_nat)
-    lines, _ = summarise_run(PeerOptions(), charter, findings, hypothetical_peer(gpu_gb, memory_gb=64))
+    lines, _ = summarise_run(options or PeerOptions(), charter, findings, hypothetical_peer(gpu_gb, memory_gb=64))
     return lines[-1]
 
 
@@ -41,7 +44,8 @@ def test_found_join_and_the_page_quote_the_same_for_a_short_run() -> None:
 
     quote = quote_volunteer(charter, SHORT_RUN)
 
-    assert quote.run_s == pytest.approx(6 * 135e6 * 10**9 / 10e12, rel=0.01)
+    last_pass_s = (charter.training.fragments - 1) * charter.training.round_seconds
+    assert quote.run_s == pytest.approx(6 * 135e6 * 10**9 / 10e12 + last_pass_s, rel=0.01)
     assert f"  {quote.sentence}" in summary.report(charter, SHORT_RUN)[1]
     assert cost_line_of_join(charter, gpu_gb=24) == quote.sentence
     assert figures_of(Sums(rules.run_id), rules, {}, state="waiting", invite=None, now_s=0).costs == quote
@@ -99,3 +103,20 @@ def test_budget_is_met_closely_and_its_price_is_named(monthly_gb: float) -> None
 def test_budget_below_the_download_of_the_model_is_refused() -> None:
     with pytest.raises(UsageError, match="raise --monthly-gb"):
         found(RunOptions(monthly_gb=0.1))
+
+
+def test_plan_of_one_round_is_quoted_with_a_round_for_each_fragment() -> None:
+    charter = found(SHORT_RUN)
+    charter = change_charter(charter, lr_decay={"tokens": 1}, training={"fragments": 4})
+
+    assert quote_volunteer(charter, SHORT_RUN).run_s == 4 * charter.training.round_seconds
+
+
+@pytest.mark.parametrize("change", [{"max_rounds": 9}, {"trainer": "python loop.py"}, {"cluster": Path("job")}])
+def test_only_the_built_in_trainer_without_a_last_round_rests(tmp_path: Path, change: dict[str, object]) -> None:
+    usual = PeerOptions(state=tmp_path)
+    options = dataclasses.replace(usual, **change)
+
+    assert node_config(usual, lock_fd=-1).may_rest
+    assert not node_config(options, lock_fd=-1).may_rest
+    assert cost_line_of_join(found(SHORT_RUN), 24, options).startswith("A month")
