@@ -59,7 +59,8 @@ def own_models() -> Rows:
     """After another run of the consortium tutorial, a member runs `tapestry build auto` with its defaults, and then
     with `--alone`. That trains the open model on the member's text, for its steps in the run and in the build together,
     with the same peak rate and decay. Plain `transformers` scores both on answers that have chosen neither a setting
-    nor a step. Losses are in nats per token.
+    nor a step. Losses are in nats per token. Training alone keeps the run's momentum of 0.9, while a build lowers it to
+    0.7 after its repeated steps. The build's settings were chosen on this run, with other answers of Paris.
 
     The target on a member's own text is a loss no higher than alone, and on the others' text an interval below zero.
     The intervals are paired over answers, and leave out the luck of training, since there is one seed.
