@@ -5,8 +5,6 @@ auxiliary peers, which do not train. Peer 0 is one of those.
 """
 
 import asyncio
-import itertools
-import os
 from collections import Counter
 from functools import partial
 from pathlib import Path
@@ -19,7 +17,7 @@ from peers.cli.run.set_ import SetOptions
 from peers.running.consent import remember_name
 from peers.tools.page.figures import Figures
 from peers.tools.page.own_credit import count_credit, describe_credit
-from peers.tools.page.page import FigureTracker, SourceStatus
+from peers.tools.page.page import SourceStatus
 from swarm.charter.manifest import Data
 from swarm.charter.restart import new_restart
 from swarm.errors import ProtocolError, UsageError
@@ -28,12 +26,12 @@ from swarm.net import wire
 from swarm.net.transport import StreamLostError
 from swarm.node.discovery.naming import Naming
 from swarm.storage.name_registry import load_names, read_name
-from swarm.storage.store import DiskStore
 from swarm.storage.tokens import TokensOnRecord
 from tests.governing import make_amendment, make_revocation
 from tests.simulated.chaos.interrupt import say_goodbye
 from tests.simulated.features.commands import run_ban, run_set
 from tests.simulated.features.helpers import HELD_OUT_CORPUS, keep_reporting_loss, number_of
+from tests.simulated.features.public_page import PublicPage
 from tests.simulated.steering import sign_as_founder
 from tests.simulated.swarm_helpers import (
     ROUND_S,
@@ -48,7 +46,6 @@ from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation, make_charter, w
 
 pytestmark = pytest.mark.usefixtures("without_threads")
 
-NOW_S = CREATED_S + 5000
 TOKENS_PER_UPDATE = 1000
 
 
@@ -154,45 +151,6 @@ def test_ban_by_name_needs_a_unique_match_and_all_name_keepers_online(tmp_path: 
         await finish_and_check(sim)
 
     run_virtual(main())
-
-
-class PublicPage:
-    """The page of a real state folder, into which the records of the simulated peer 0 are copied."""
-
-    def __init__(self, sim: Simulation, folder: Path) -> None:
-        self.sim = sim
-        self.store = DiskStore(folder)
-        self.now_s = float(NOW_S)
-        self.tracker = self.make_tracker(cache_name="sums")
-
-    def make_tracker(self, cache_name: str) -> FigureTracker:
-        folder = self.store.folder
-        return FigureTracker(self.sim.run_info, folder, folder / cache_name, invite=None, wall_clock=lambda: self.now_s)
-
-    async def update(self, names: tuple[wire.Sealed, ...] = ()) -> Figures:
-        """Copy the current records, and return the page's figures, which must have changed."""
-        await self._copy_chain()
-        figures = await self.tracker.refresh(SourceStatus(names), report=lambda text: None)
-        assert figures is not None
-        return figures
-
-    async def _copy_chain(self) -> None:
-        source = self.sim.peers[0].store
-        for round_number in itertools.count(1):
-            record = source.load_record(round_number)
-            copy = self.store.load_record(round_number)
-            if record is None and copy is None:
-                break
-            if copy != record:
-                self.store.set_aside_record(round_number)
-            if copy != record and record is not None:
-                await self.store.save_record(round_number, record)
-                # The page takes a round's time from its file.
-                os.utime(self.store.folder / "records" / f"{round_number:09d}", (self.now_s, self.now_s))
-
-        restarts = source.load_restarts()
-        if restarts is not None:
-            await self.store.save_restarts(restarts)
 
 
 def test_page_shows_a_finished_run_as_finished(tmp_path: Path) -> None:

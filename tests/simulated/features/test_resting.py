@@ -14,7 +14,7 @@ from swarm.storage.tokens import TokensOnRecord
 from tests.governing import change_charter
 from tests.simulated.chaos.interrupt import say_goodbye
 from tests.simulated.features.commands import run_finish, run_rollback, run_set
-from tests.simulated.features.test_page import PublicPage
+from tests.simulated.features.public_page import PublicPage
 from tests.simulated.swarm_helpers import (
     ROUND_S,
     finish_and_check,
