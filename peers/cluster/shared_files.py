@@ -14,8 +14,6 @@ from typing import Any, TypeVar
 
 from torch import Tensor
 
-from swarm.platform.files import remove_file, rename_path
-
 from .boxes import map_safetensors
 
 LATE_FILES_S = 120.0
@@ -71,9 +69,9 @@ def write_atomically(path: Path, content: bytes | bytearray) -> int:
     try:
         temporary.write_bytes(content)
         temporary.chmod(temporary.stat().st_mode | _GROUP_READ)
-        rename_path(temporary, path)
+        temporary.replace(path)
     except OSError:
-        remove_file(temporary, missing_ok=True)  # on a full disk, the answer needs this space
+        temporary.unlink(missing_ok=True)  # on a full disk, the answer needs this space
         raise
     return len(content)
 
