@@ -31,6 +31,7 @@ from peers.data.documents.html.css.sheets import Sheet, Sheets
 from peers.data.documents.html.css.style import Display, Style
 from peers.data.documents.html.css.values import WINDOW_WIDTH_PX
 from peers.data.documents.html.elements import Element
+from peers.data.documents.html.overprints import PositionedPassages
 from peers.data.documents.html.parsing import MAX_DEPTH, TOO_DEEP, Page
 from peers.data.documents.html.writer import CellStart, Gap, TextWriter, is_blank
 from peers.data.documents.limits import RefusedError
@@ -97,6 +98,7 @@ class _Frame:
     gap: Gap
     after: Style | None
     layer: Layer
+    box_number: int = 0
     start_characters: int = 0
     start_lines: int = 0
     child_count: int = 0
@@ -127,6 +129,7 @@ class _Walk:
         self._stack: list[_Frame] = []
         self._hidden_characters = 0
         self._moved_passages = 0
+        self._positioned_passages = PositionedPassages()
         self._has_filled_box = False
 
     def run(self) -> str:
@@ -204,6 +207,7 @@ class _Walk:
         writer = parent.writer if parent else self._writer
         layer = self._place_box(style, element, parent.layer if parent else Layer())
         frame = _Frame(element, style, writer, element.node.first_child, _gap(element, style), after, layer)
+        frame.box_number = self._box_count
         writer.add_gap(frame.gap)
         if style.display is Display.CELL:
             frame.cell_start = writer.start_cell()
@@ -226,7 +230,8 @@ class _Walk:
         name = element.name if element else ""
         text = _first_text(element) if element and geometry.is_out_of_flow(style.properties) else ""
         may_hide_text = may_cover(style, name, text, parent)
-        if self._take_grid_cell(style) and hides_what_is_behind(style, name):
+        shares_grid_cell = self._take_grid_cell(style)
+        if shares_grid_cell and hides_what_is_behind(style, name):
             may_hide_text = True
         if element and is_behind_page(style) and not style.hides_own_text and _first_text(element):
             may_hide_text = True
@@ -237,7 +242,11 @@ class _Walk:
         if may_hide_text:
             self.counts[remarks.MAYBE_COVERED] += 1
         elif element is not None:
-            self._note_possible_overlap(style, element)
+            is_stacked = shares_grid_cell or self._take_position(style, text, parent)
+            if is_stacked and not style.hides_own_text and _first_text(element):
+                self.counts[remarks.MAYBE_OVERLAPPED] += 1
+            else:
+                self._note_possible_overlap(style, element)
         return self._known_covers.layer(style, self._box_count, parent)
 
     def _note_possible_overlap(self, style: Style, element: Element) -> None:
@@ -252,6 +261,14 @@ class _Walk:
             self.counts[remarks.MAYBE_OVERLAPPED] += 1  # it may lie on the text before it
         else:
             self._moved_passages += 1
+
+    def _take_position(self, style: Style, text: str, parent: Layer) -> bool:
+        """Note where a positioned box's text begins, and return whether it may lie on that of an earlier box."""
+        if not text or style.hides_own_text or not self._stack:
+            return False
+        container = Layer().container if style.properties.keyword("position") == "fixed" else parent.container
+        parent_box = self._stack[-1].box_number
+        return self._positioned_passages.add(style.properties, text, container=container, parent=parent_box)
 
     def _take_grid_cell(self, style: Style) -> bool:
         """Note a box's cell in its parent's grid, and return whether an earlier box has the same one."""

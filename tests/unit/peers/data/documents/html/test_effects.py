@@ -86,6 +86,38 @@ def test_text_that_may_overlap_unmoved_content_is_reported(page: str) -> None:
     assert read_page(page)[1] == {remarks.MAYBE_OVERLAPPED}
 
 
+def _two_positioned_passages(first: str, second: str) -> str:
+    return f'<style>p {{ position: absolute }}</style><p style="{first}">Erika Mustermann<p style="{second}">########'
+
+
+@pytest.mark.parametrize(
+    "page",
+    [
+        _two_positioned_passages("left: 40px; top: 47px", "left: 40px; top: 47px"),
+        _two_positioned_passages("left: 40px; top: 47px", "left: 5em; top: 49px"),
+        _two_positioned_passages("right: 10%; bottom: 0", "right: 10%; bottom: 0; position: fixed"),
+        _two_positioned_passages("", ""),
+        '<div style="display: grid"><p style="grid-area: 1 / 1">Erika<p style="grid-area: 1 / 1">#####',
+    ],
+)
+def test_passages_on_top_of_each_other_are_reported(page: str) -> None:
+    assert read_page(page)[1] == {remarks.MAYBE_OVERLAPPED}
+
+
+@pytest.mark.parametrize(
+    "page",
+    [
+        _two_positioned_passages("left: 40px; top: 40px", "left: 40px; top: 56px"),
+        _two_positioned_passages("left: 40px; top: 40px", "left: 160px; top: 40px"),
+        _two_positioned_passages("left: 0; top: 0", "right: 0; top: 0"),
+        _two_positioned_passages("left: 0; top: 0; visibility: hidden", "left: 0; top: 0"),
+        2 * '<div style="position: relative; height: 900px"><p style="position: absolute; top: 0">A page</div>',
+    ],
+)
+def test_positioned_passages_that_lie_apart_cause_no_remark(page: str) -> None:
+    assert read_page(page)[1] == set()
+
+
 @pytest.mark.parametrize(
     ("descriptor", "expected"), [("SRC: url(bars.woff2)", {remarks.FONT_NOT_DRAWN}), ("panose-1: 2 15 5", set())]
 )
