@@ -6,6 +6,7 @@ import random
 import subprocess
 import sys
 import tempfile
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -27,8 +28,11 @@ def measure_growth(folder: Path, file_format: str, reader: str) -> dict[str, Any
     """Return the costs of the usual and the tenfold document of one format in a set's folder."""
     ending = ENDINGS[file_format]
     small_file = folder / "files" / f"english-libreoffice-clean.{ending}"
-    usual = _measure(reader, folder / "sizes" / f"usual.{ending}", small_file)
-    tenfold = _measure(reader, folder / "sizes" / f"tenfold.{ending}", small_file)
+    # A shared machine's speed drifts by more than the bar's margin. Both sizes therefore do the same amount of work at
+    # the same time on one core. Quick formats are repeated, because the kernel reports CPU time in steps of 10 ms.
+    repeats = 1 if file_format == "PDF" else 3
+    readings = {folder / "sizes" / f"usual.{ending}": 10 * repeats, folder / "sizes" / f"tenfold.{ending}": repeats}
+    usual, tenfold = _measure(reader, readings, small_file)
     return {"format": file_format, "reader": reader, "usual": usual, "tenfold": tenfold}
 
 
@@ -69,7 +73,8 @@ def measure_large_mail(seed: int) -> list[dict[str, Any]]:
                 file.write(_HEADERS + start)
                 file.writelines([repeated] * ((_LARGE_MAIL_BYTES - len(start)) // len(repeated)))
                 file.write(end)
-            rows.append({"content": content, **_measure("tapestry", path)})
+            (cost,) = _measure("tapestry", {path: 1})
+            rows.append({"content": content, **cost})
     return rows
 
 
@@ -77,7 +82,17 @@ def _text_start(subtype: str) -> bytes:
     return f"Content-Type: text/{subtype}; charset=utf-8\nContent-Transfer-Encoding: 8bit\n\n".encode()
 
 
-def _measure(reader: str, path: Path, *small_files: Path) -> dict[str, Any]:
-    command = [sys.executable, "-m", "tests.lab.documents.meter", reader, path, *small_files]
-    output = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, check=True).stdout
-    return {"file_bytes": path.stat().st_size, **json.loads(output)}
+def _measure(reader: str, readings: dict[Path, int], *small_files: Path) -> list[dict[str, Any]]:
+    """Read all files at once, each as often as given, and return the cost of one reading of each."""
+    with ExitStack() as stack:
+        meters = []
+        for path, count in readings.items():
+            command = [sys.executable, "-m", "tests.lab.documents.meter", reader, path, str(count), *small_files]
+            meter = subprocess.Popen(command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+            meters.append(stack.enter_context(meter))
+        for meter in meters:
+            meter.stdout.readline()
+        for meter in meters:
+            meter.stdin.close()
+        costs = [json.load(meter.stdout) for meter in meters]
+    return [{"file_bytes": path.stat().st_size, **cost} for path, cost in zip(readings, costs, strict=True)]

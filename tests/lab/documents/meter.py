@@ -1,11 +1,13 @@
 """Reads one file in this fresh process, and prints the CPU time and peak memory of it and its children as JSON.
 
-Usage: python -m tests.lab.documents.meter {tapestry,pypdf} FILE [SMALL_FILE]
+Usage: python -m tests.lab.documents.meter {tapestry,pypdf} FILE READINGS [SMALL_FILE]
 
 If a small file is given, it is read first and not timed, so that imports and starting a parser do not hide the growth.
+The process then prints a line, and begins when its input is closed. All meters run on the same core.
 """
 
 import json
+import os
 import re
 import resource
 import sys
@@ -16,9 +18,6 @@ import psutil
 from peers.data.formats.remarks import Remarks
 from swarm.errors import DataError
 from tests.lab.documents.readers import read_with_pypdf, training_text
-
-_MIN_CPU_S = 1.0
-"""A quick reading is repeated for this long, because the kernel reports CPU time in steps of 10 ms."""
 
 
 def _live_processes() -> list[psutil.Process]:
@@ -51,19 +50,19 @@ def _read(reader: str, path: Path) -> int:
 
 
 def main() -> None:
-    reader, name, *small_files = sys.argv[1:]
+    reader, name, count, *small_files = sys.argv[1:]
+    readings = int(count)
+    os.sched_setaffinity(0, {min(os.sched_getaffinity(0))})
     for small_file in small_files:
         _read(reader, Path(small_file))
+    print("ready", flush=True)
+    sys.stdin.read()
 
     start_s = _cpu_s()
     text_bytes = _read(reader, Path(name))
     peak_bytes = _peak_bytes()
-    readings = 1
-    while _cpu_s() - start_s < _MIN_CPU_S:
-        # Doubling keeps the cost of asking for the time out of the result.
-        for _ in range(readings):
-            _read(reader, Path(name))
-        readings *= 2
+    for _ in range(readings - 1):
+        _read(reader, Path(name))
     cpu_s = (_cpu_s() - start_s) / readings
     print(json.dumps({"cpu_s": round(cpu_s, 4), "peak_bytes": peak_bytes, "text_bytes": text_bytes}))
 

@@ -164,7 +164,8 @@ def pdfs_by_language() -> Rows:
 
 @table("Time and memory for a document", "Measured")
 def document_costs() -> Rows:
-    """An English document of about twelve pages is compared with one of ten times that length. The time excludes
+    """An English document of about twelve pages is compared with one of ten times that length. Both are read at
+    once on one core, the short one ten times as often, so that other load slows them equally. The time excludes
     imports and the start of the parser process. The memory is the sum of the peaks of the reading process and its
     parser process, including Python and the libraries, which are most of it at these sizes. HTML is parsed into a whole
     tree, so its memory does grow with much longer pages.
