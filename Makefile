@@ -31,7 +31,6 @@ setup: $(READY) ## installs Tapestry and its tools into .venv
 
 $(READY): pyproject.toml constraints.txt $(wildcard swarm/vector/*.[ch])
 	@$(PYTHON) -c 'import sys; sys.exit(0 if (3, 11) <= sys.version_info < (3, 15) else "Tapestry needs Python 3.11 to 3.14: make PYTHON=python3.12 setup")'
-	@$(PYTHON) -I swarm/runtime/platform_check.py
 	@test -x $(BIN)/python || $(PYTHON) -m venv $(VENV) || { echo "venv is missing: apt-get install python3-venv"; exit 1; }
 	@echo "setting up $(VENV) (a few minutes, once)"
 	@rm -f swarm/vector/_*.so

@@ -3,10 +3,6 @@
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-# This import must come first, because the others would fail on an unsupported platform.
-from swarm.runtime import platform_check as _platform_check  # noqa: F401 # pyright: ignore[reportUnusedImport]
-
-# isort: split
 from swarm.diloco.handle import Swarm
 from swarm.diloco.library import join
 from swarm.errors import (

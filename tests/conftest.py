@@ -83,7 +83,8 @@ def pytest_configure(config: pytest.Config) -> None:
     The fixed seed makes failures in virtual time reproducible, even when pytest is started by hand.
     """
     signal.signal(signal.SIGINT, signal.default_int_handler)
-    signal.signal(signal.SIGHUP, signal.SIG_DFL)
+    if sys.platform != "win32":
+        signal.signal(signal.SIGHUP, signal.SIG_DFL)
     capture = config.pluginmanager.get_plugin("capturemanager")
     hold_hash_seed(before=capture.stop_global_capturing if capture is not None else lambda: None)
 

@@ -1,6 +1,7 @@
 """Fixes Python's hash seed: virtual time repeats itself only if sets of names keep their order."""
 
 import os
+import subprocess
 import sys
 from collections.abc import Callable
 
@@ -9,7 +10,11 @@ def hold_hash_seed(before: Callable[[], None] = lambda: None) -> None:
     """Starts this process again under hash seed 0, after `before`, if Python drew a seed, which cannot be read."""
     if not os.environ.get("PYTHONHASHSEED", "").isdecimal():
         before()
-        os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], {**os.environ, "PYTHONHASHSEED": "0"})
+        command = [sys.executable, *sys.orig_argv[1:]]
+        environment = {**os.environ, "PYTHONHASHSEED": "0"}
+        if sys.platform == "win32":  # Its `execve` would report success at once, and leave the command running.
+            sys.exit(subprocess.call(command, env=environment))
+        os.execve(sys.executable, command, environment)
 
 
 def replay(command: str) -> str:

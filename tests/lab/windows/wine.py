@@ -9,16 +9,7 @@ from pathlib import Path
 from tests.paths import ROOT
 
 COMPILER = "x86_64-w64-mingw32-gcc"
-_LIBRARIES = (
-    *("base58", "blake3", "cryptography", "msgpack", "msgspec", "multiaddr", "numpy", "platformdirs", "psutil"),
-    *("pycountry", "pywin32", "rfc8785", "tomli-w", "pytest", "pytest-timeout"),
-)
-"""What the tests under Wine import. None of them needs torch."""
-_SITECUSTOMIZE = """\
-import sys, types
-sys.modules["swarm.runtime.platform_check"] = types.ModuleType("platform_check")
-"""
-"""`import swarm` refuses native Windows, because a whole peer cannot run there. This lets the tests import it."""
+_LIBRARIES = ("--requirement", ROOT / "pyproject.toml", "pytest", "pytest-timeout", "hypothesis")
 _RANDOM_BYTES = b"""
 unsigned char SystemFunction036(void *, unsigned long);
 __declspec(dllexport) int ProcessPrng(void *to, unsigned long long size) { return SystemFunction036(to, size); }
@@ -51,7 +42,6 @@ class Wine:
         install = [sys.executable, "-m", "uv", "pip", "install", "--quiet", "--constraint", ROOT / "constraints.txt"]
         target = ["--target", packages, "--python-platform", "windows", "--python-version", "3.11"]
         subprocess.run([*install, *target, *_LIBRARIES], check=True)
-        (packages / "sitecustomize.py").write_text(_SITECUSTOMIZE, encoding="utf-8")
 
         library = self._prefix / "drive_c/windows/system32/bcryptprimitives.dll"
         if not library.exists():

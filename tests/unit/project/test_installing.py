@@ -1,10 +1,9 @@
-"""Installation: declared Python versions and lower bounds are the tested ones, and native Windows is refused."""
+"""Installation: declared Python versions and lower bounds are the tested ones."""
 
 import ast
 import os
 import re
 import subprocess
-import sys
 import tomllib
 from itertools import chain
 from pathlib import Path
@@ -45,12 +44,6 @@ USED_INTERNALS = (
     "wakepy",
 )
 """The libraries of which Tapestry uses more than the public API."""
-AS_WINDOWS = """
-import ctypes, runpy, sys
-sys.platform, ctypes.CDLL = "win32", None
-sys.modules.update(dict.fromkeys(("fcntl", "resource", "termios", "uvloop", "hivemind")))
-"""
-"""Code that makes an interpreter look like native Windows, where these modules do not exist."""
 
 
 def test_every_lower_bound_is_the_version_that_the_tests_run_with() -> None:
@@ -102,22 +95,6 @@ def test_shared_memory_works_without_os_memfd_create(monkeypatch: pytest.MonkeyP
     with open(make_shared_fd(), "rb") as file:
         assert os.readlink(f"/proc/self/fd/{file.fileno()}").startswith("/memfd:")
         assert not os.get_inheritable(file.fileno())
-
-
-@pytest.mark.parametrize(
-    ("before", "line"),
-    [
-        ("", "import swarm"),
-        ("", "from peers.cli import main; main()"),
-        ("", "runpy.run_module('peers', run_name='__main__')"),
-        ("from setuptools import build_meta", "build_meta.get_requires_for_build_wheel()"),  # pip's first question
-    ],
-)
-def test_native_windows_gets_a_one_sentence_error_that_names_wsl(before: str, line: str) -> None:
-    program = "\n".join((before, AS_WINDOWS, line))
-    done = subprocess.run([sys.executable, "-c", program], cwd=ROOT, capture_output=True, text=True, check=False)
-    assert (done.returncode, done.stdout) == (1, "")
-    assert re.fullmatch(r"[^.\n]*WSL2[^.\n]*`wsl --install`[^.\n]*\.\n", done.stderr), done.stderr
 
 
 def shadowed_names(class_node: ast.ClassDef) -> set[str]:
