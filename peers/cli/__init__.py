@@ -18,8 +18,10 @@ def main() -> None:
         sys.exit(f"tapestry: {clash}")
 
     # These are imported here, after the check and so that `import peers.cli` stays fast.
+    from swarm.platform.streams import prepare_standard_streams
     from swarm.runtime.hub_code import forbid_hub_kernels
 
+    prepare_standard_streams()
     forbid_hub_kernels()
     from peers.cli.app import app
 
@@ -38,7 +40,7 @@ def _skip_final_garbage_collection() -> None:
 
 
 def open_standard_streams() -> None:
-    """Open the null device in place of each closed standard stream, as some old daemons leave them.
+    """Open the null device in place of each closed standard stream, as pythonw and some old daemons leave them.
 
     Otherwise the next opened file would get the stream's number, and output would be written into that file.
     """
@@ -46,7 +48,10 @@ def open_standard_streams() -> None:
         try:
             os.fstat(number)
         except OSError:
-            os.open(os.devnull, os.O_RDWR)  # takes the lowest free number: this stream's
+            null = os.open(os.devnull, os.O_RDWR)
+            if null != number:  # It takes the lowest free number, but Windows keeps those of the streams reserved.
+                os.dup2(null, number)
+                os.close(null)
     if sys.stdout is None:  # pyright: ignore[reportUnnecessaryComparison] - None where it was closed
         sys.stdout = open(1, "w", encoding="utf-8", closefd=False)  # noqa: SIM115 - a descriptor
     if sys.stderr is None:  # pyright: ignore[reportUnnecessaryComparison]

@@ -38,6 +38,7 @@ from peers.tools.cli import (
 )
 from peers.tools.cli.export import final_model
 from swarm.errors import TapestryError, first_line
+from swarm.platform.support import refuse_on_windows
 
 MAIN_COMMANDS = {
     "demo": "watch a whole run on this machine",
@@ -64,6 +65,8 @@ Train one language model with others, and keep your data at home.
 `tapestry COMMAND --help` explains a command.
 Other options: --version, --install-completion, --show-completion"""
 _HELP_COLUMNS = 79
+_NOT_ON_WINDOWS = ("bootstrap", "build", "demo")
+"""The commands that need the libp2p daemon or a sandbox."""
 
 
 class _Root(TapestryGroup):
@@ -185,6 +188,8 @@ def options(
     context: typer.Context,
     version: Annotated[bool, typer.Option("--version", callback=_print_version, help="Show the version.")] = False,
 ) -> None:
+    if context.invoked_subcommand in _NOT_ON_WINDOWS:
+        refuse_on_windows(f"`tapestry {context.invoked_subcommand}`")
     if context.invoked_subcommand == "bench":
         pin_benchmarks_for_workers()
 

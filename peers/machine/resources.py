@@ -66,7 +66,7 @@ def measure_resources(state: Path, device: Device, granted_bytes: int | None = N
 def _measure_memory(granted_bytes: int | None) -> Resources:
     try:
         memory = cgroup.memory()
-        free_bytes = memory.free_bytes(psutil.swap_memory().free)
+        free_bytes = memory.free_bytes(_free_swap_bytes())
     except OSError:
         return Resources(memory_bytes=granted_bytes, is_user_limit=granted_bytes is not None)
 
@@ -77,6 +77,13 @@ def _measure_memory(granted_bytes: int | None) -> Resources:
         is_user_limit=usable_bytes == granted_bytes,
         swap_bytes=max(0, usable_bytes - memory.free_bytes()),
     )
+
+
+def _free_swap_bytes() -> int:
+    try:
+        return psutil.swap_memory().free
+    except RuntimeError:  # Windows' performance counters are switched off.
+        return 0
 
 
 def _measure_disk(state: Path) -> int | None:

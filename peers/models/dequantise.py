@@ -29,7 +29,7 @@ from peers.models.weights import write_config
 from swarm.errors import ModelError, TapestryError, UsageError, disk_errors, first_line
 from swarm.platform.files import rename_path
 from swarm.runtime.hub_code import forbid_hub_kernels
-from swarm.text.escaping import printable, shell_word
+from swarm.text.escaping import printable, shell_program, shell_word
 
 _SETTINGS_KEY = "quantization_config"
 _AWQ_ORDER = [0, 4, 1, 5, 2, 6, 3, 7]
@@ -48,7 +48,7 @@ def require_unquantised(folder: Path, config: dict[str, Any]) -> None:
     if not settings:
         return
     _decoder_for(folder, settings)  # an unsupported format gets its own message
-    command = f"{shell_word(sys.executable)} -m peers.models.dequantise {shell_word(folder)} dequantised"
+    command = f"{shell_program(sys.executable)} -m peers.models.dequantise {shell_word(folder)} dequantised"
     raise ModelError(
         f"{folder} holds quantised weights, which cannot be trained. Adopt the model that they were made from, or "
         f"write a copy in bfloat16 with `{command}` and give --adopt dequantised"

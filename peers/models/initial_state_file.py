@@ -26,6 +26,8 @@ from swarm.errors import StateError, TapestryError, disk_errors
 from swarm.node.lifecycle.heap import importing
 from swarm.node.lifecycle.paths import LOCAL_WEIGHTS_NAME
 from swarm.platform.files import let_others_read, open_removable, rename_path, reserve_space, resize_file, write_all
+from swarm.platform.processes import start_child
+from swarm.platform.program import Program
 from swarm.storage.disk import free_bytes
 from swarm.storage.store import snapshot_rounds
 from swarm.vector.grid import Vector
@@ -109,9 +111,13 @@ def write_initial_state_from_weights(
     command = [sys.executable, "-P", "-m", __name__, str(weights), str(state / LOCAL_WEIGHTS_NAME)]
     if model.shares_bias:
         command.append(SHARES_BIAS)
-    process = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
+    with start_child(Program(command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE)) as process:
+        try:
+            _, errors = process.communicate()
+        finally:
+            process.kill()  # After Ctrl+C, it may still be running.
     if process.returncode:
-        lines = process.stderr.splitlines()
+        lines = errors.decode(errors="replace").splitlines()
         cause = lines[-1] if lines else "their reader was killed"
         notify(f"these weights cannot be used ({cause}): the peer asks the swarm instead")
 

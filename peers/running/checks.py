@@ -3,7 +3,6 @@
 This checks only options and small files, and loads nothing slow. The node later checks what depends on the charter.
 """
 
-import shlex
 import shutil
 import sys
 from collections.abc import Callable, Iterable, Iterator
@@ -32,6 +31,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net.addresses import parse_join_address, parse_listen_address
 from swarm.net.offered import parse_announced
 from swarm.sovereignty.policy import POLICY_NAME
+from swarm.text.escaping import split_command
 
 _TRAINING_OPTIONS = ("data", "policy", "data_disk", "sink", "trainer", "device", "devices", *TRAINER_OPTIONS, "sandbox")
 """The options that make no sense with `--no-trainer`."""
@@ -301,7 +301,7 @@ def parse_trainer_command(text: str | None) -> tuple[str, ...]:
     if text is None:
         return ()
     try:
-        argv = shlex.split(text)
+        argv = split_command(text)
     except ValueError as error:
         raise UsageError(f"--trainer {text!r} is no command: {error}") from None
 

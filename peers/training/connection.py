@@ -4,7 +4,6 @@ With several devices, the trainer has one process for each, called a *rank*. Onl
 node. It receives the charter and the list of data files, and passes them on.
 """
 
-import socket
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -20,6 +19,7 @@ from swarm.diloco.ranked_end import RankedEnd
 from swarm.diloco.ranks import Ranks
 from swarm.node.training.link import TrainerEnd
 from swarm.node.training.messages import Busy, Imported
+from swarm.platform.processes import inherited_socket
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -47,7 +47,7 @@ def connect(config: TrainerConfig) -> Connection:
     rank, _ = rank_and_world_size()
     node = None
     if rank == 0:
-        node = TrainerEnd(socket.socket(fileno=config.control_fd))
+        node = TrainerEnd(inherited_socket(config.control_fd))
         node.send(Imported(process_s() - process_began_s()))
 
     def receive() -> StartupData:

@@ -47,6 +47,7 @@ from swarm.diloco.ranks import Ranks
 from swarm.errors import DeviceError
 from swarm.node.training.messages import Warned
 from swarm.node.training.shared_vectors import SharedVectors
+from swarm.platform.processes import inherited_file
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -114,7 +115,7 @@ def set_up(config: TrainerConfig, connection: Connection) -> TrainerContext:
         mode_selector=built.mode_selector,
         device=device,
         end=connection.end,
-        shared=SharedVectors(config.shared_fd, config.file_fd),
+        shared=SharedVectors(inherited_file(config.shared_fd), inherited_file(config.file_fd)),
         score=score,
         scratch=scratch,
         ranks=connection.ranks,

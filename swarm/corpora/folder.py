@@ -18,7 +18,15 @@ from pathlib import Path
 
 from swarm.corpora.contents import CONTENTS_NAME, PIECE_BYTES, Contents, decode, describe_file, digest_of, pieces_of
 from swarm.errors import DataError, StateError
-from swarm.platform.files import allocated_bytes, open_descriptor, read_at, remove_file, rename_path, resize_file
+from swarm.platform.files import (
+    allocated_bytes,
+    open_descriptor,
+    prune_file,
+    read_at,
+    remove_file,
+    rename_path,
+    resize_file,
+)
 from swarm.storage.disk import disk_errors, read_file, replace_file, write_at
 
 _PART = ".part"
@@ -140,7 +148,7 @@ class CorpusFolder:
             for path in (self.path / self.files[number].name, self.part(number)):
                 # Either the file is not there, or the disk is broken and will not take new shards anyway.
                 with suppress(OSError):
-                    remove_file(path)
+                    prune_file(path)
 
     def part(self, number: int) -> Path:
         """Return the path of a file while it is unfinished."""

@@ -10,7 +10,6 @@ import json
 import logging
 import os
 import signal
-import socket
 import sys
 import threading
 from collections.abc import Callable, Iterable, Sequence
@@ -29,6 +28,7 @@ from swarm.errors import ModelError, NetworkError, UsageError
 from swarm.events import AnyEvent, NodeStopped, Note
 from swarm.node.lifecycle.spawn import NodeProcess
 from swarm.platform.files import open_descriptor
+from swarm.platform.processes import inherited_file, inherited_socket
 from swarm.sandbox.start import CONTROL_VARIABLE, FILE_VARIABLE, SCRATCH_NAME, SCRATCH_VARIABLE, SHARED_VARIABLE
 from swarm.storage.disk import read_file
 from swarm.storage.local_folder import PARAMETERS_NAME, local_folder
@@ -64,10 +64,10 @@ class SupervisedNode:
 
     def __init__(self) -> None:
         try:
-            self.shared_fd = int(os.environ.pop(SHARED_VARIABLE))
-            self.file_fd = int(os.environ.pop(FILE_VARIABLE, "-1"))
+            self.shared_fd = inherited_file(int(os.environ.pop(SHARED_VARIABLE)))
+            self.file_fd = inherited_file(int(os.environ.pop(FILE_VARIABLE, "-1")))
             control_fd = os.environ.pop(CONTROL_VARIABLE, "")
-            self.control = socket.socket(fileno=int(control_fd)) if control_fd else None
+            self.control = inherited_socket(int(control_fd)) if control_fd else None
             """The first rank's socket to the node, or None on the other ranks."""
             self.state = Path(os.environ.get(SCRATCH_VARIABLE, "")).parent
         except (KeyError, ValueError, OSError):

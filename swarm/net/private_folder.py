@@ -64,5 +64,7 @@ def socket_directory(below: str = "") -> Path:
         below: The subfolder that will hold the private folders.
     """
     temporary = Path(tempfile.gettempdir())
+    if sys.platform == "win32":  # It has neither the daemon nor /tmp.
+        return temporary
     fits = len(os.fsencode(temporary / below / _LONGEST_SOCKET)) <= _MAX_SOCKET_PATH
     return temporary if fits else Path("/tmp")

@@ -3,3 +3,7 @@
 
 class LockingError(OSError):
     """A file was opened, but its file system failed to lock it. Some network file systems have no locks."""
+
+
+class FileHeldError(PermissionError):
+    """Windows has denied access to a file for seconds, usually because a virus scanner or an editor holds it open."""

@@ -33,6 +33,7 @@ sync_path = _system.sync_path
 
 rename_path = _system.rename_path
 remove_file = _system.remove_file
+prune_file = _system.prune_file
 remove_tree = _system.remove_tree
 
 user_id = _system.user_id

@@ -20,6 +20,7 @@ start_child = _system.start_child
 start_detached = _system.start_detached
 start_group = _system.start_group
 kill_group = _system.kill_group
+signal_name = _system.signal_name
 
 inherited_file = _system.inherited_file
 inherited_socket = _system.inherited_socket

@@ -3,14 +3,14 @@
 import sys
 from importlib.util import find_spec
 
-from swarm.text.escaping import shell_word
+from swarm.text.escaping import shell_program, shell_word
 
 
 def pip_command(action: str) -> str:
     """Return the beginning of a pip command for this interpreter. `action` is "install" or "uninstall"."""
-    python = shell_word(sys.executable)
     if find_spec("pip") is None:  # uv makes environments without pip
-        return f"uv pip {action} --python {python}"
+        return f"uv pip {action} --python {shell_word(sys.executable)}"
+    python = shell_program(sys.executable)
     if action == "uninstall":
         return f"{python} -m pip uninstall --yes"
     return f"{python} -m pip {action}"

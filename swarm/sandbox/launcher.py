@@ -19,7 +19,6 @@ All three processes exist at every level, so that nothing outlives the launcher.
 only what loads in milliseconds.
 """
 
-import json
 import os
 import resource
 import select
@@ -33,7 +32,7 @@ from typing import NoReturn
 from swarm.platform.libc import set_parent_death_signal
 from swarm.sandbox import file_rules, kernel, landlock, levels, namespaces, seccomp, view
 from swarm.sandbox.namespaces import Namespaces
-from swarm.sandbox.spec import CAUSE, FAILED, Spec
+from swarm.sandbox.spec import CAUSE, FAILED, Spec, encode_report
 
 _MAX_SPEC_BYTES = 1 << 24
 _MAX_STATUS_BYTES = 16
@@ -270,9 +269,8 @@ def _restrict_files(spec: Spec, entered: Namespaces, missing: dict[str, str]) ->
 
 def _report_level(control_fd: int, level: str, detail: str) -> None:
     """Send the level to the node as the socket's first message, before any of the command's own code runs."""
-    message = json.dumps({"t": "Confined", "isolation": level, "detail": detail}).encode() + b"\n"
     with suppress(BrokenPipeError):  # The node was stopped early, which the program will find out by itself.
-        os.write(control_fd, message)
+        os.write(control_fd, encode_report(level, detail))
 
 
 def _exit_like(status: int) -> NoReturn:

@@ -4,6 +4,7 @@ A data policy can demand a level (`isolation = "confined"`), and the launcher re
 report is the machine's own claim, which nobody else can verify.
 """
 
+import sys
 from collections.abc import Mapping
 
 NONE = "none"
@@ -85,6 +86,8 @@ def format_option(level: str) -> str:
 
 def with_remedy(reached: str, detail: str) -> str:
     """Append advice on reaching the next level to the explanation of a level below `confined`."""
+    if sys.platform == "win32":
+        return f"{detail}: run Tapestry inside WSL2 (`wsl --install`), which has one"
     return f"{detail}: {_REMEDIES[reached]}"
 
 

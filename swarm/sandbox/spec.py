@@ -59,3 +59,8 @@ class Spec(NamedTuple):
             if isinstance(value, list):
                 fields[name] = tuple(cast("list[str]", value))
         return cls(**fields)
+
+
+def encode_report(level: str, detail: str) -> bytes:
+    """Return the control socket's first message, which tells the node the level that was reached."""
+    return json.dumps({"t": "Confined", "isolation": level, "detail": detail}).encode() + b"\n"

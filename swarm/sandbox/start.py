@@ -74,7 +74,7 @@ def start_sandboxed(
     """Start a command that can see its data, its programs and its scratch folder, and nothing else.
 
     The first message on the control socket reports the level of isolation that was reached. If that is below
-    `required`, the process prints the cause and exits instead.
+    `required`, the process prints the cause and exits instead. On Windows, that raises TapestryError.
 
     Args:
         command: The program and its arguments.
@@ -110,13 +110,19 @@ def start_sandboxed(
         file_fd=file_fd,
         nice=nice,
     )
+    environment = _build_environment(spec, scratch, withheld)
+    if sys.platform == "win32":
+        from swarm.sandbox.unconfined import start_unconfined  # Other systems need not wait for psutil to load.
+
+        return start_unconfined(spec, environment, output, errors)
+
     # -I and -S keep site packages and PYTHON* variables out of the launcher, which runs before any restriction applies.
     process = subprocess.Popen(
         [sys.executable, "-I", "-S", str(_LAUNCHER)],
         stdin=subprocess.PIPE,
         stdout=output,
         stderr=errors,
-        env=_build_environment(spec, scratch, withheld),
+        env=environment,
         pass_fds=spec.descriptors,
     )
 

@@ -41,8 +41,8 @@ _MIN_HOLE_BYTES = 2**20
 
 def read_file(path: Path) -> bytes | None:
     """Return a file's bytes, or None if it does not exist."""
-    with disk_errors(path, "read"), suppress(FileNotFoundError):
-        return path.read_bytes()
+    with disk_errors(path, "read"), suppress(FileNotFoundError), open_removable(path, buffering=0) as file:
+        return file.read()
     return None
 
 

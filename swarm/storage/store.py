@@ -34,7 +34,7 @@ from swarm.chain.position import last_round
 from swarm.chain.run import KEPT_ROUNDS
 from swarm.charter.epochs import MAX_DOCUMENT_BYTES
 from swarm.errors import StateError
-from swarm.platform.files import open_removable, remove_file, rename_path
+from swarm.platform.files import open_removable, prune_file, remove_file, rename_path
 from swarm.storage.chunk_stores import ChunkStores
 from swarm.storage.disk import (
     disk_errors,
@@ -335,7 +335,7 @@ class DiskStore:
             for path in (self.folder / "results").iterdir():
                 is_too_old = path.name < oldest_name and path.name.partition("-")[0] not in pinned_names
                 if is_too_old or path.name > abandoned_name:
-                    remove_file(path, missing_ok=True)
+                    prune_file(path)
 
     def load_result(self, round_number: int, digest: bytes, offset: int, length: int) -> bytes | None:
         try:
@@ -369,7 +369,7 @@ class DiskStore:
             for old_round in self.snapshots()[self.kept_snapshots :]:
                 is_kept_initial_state = old_round == 0 and (self._archive or self.keeps_initial_state)
                 if old_round != saved_round and not is_kept_initial_state and not is_pinned(self, old_round):
-                    remove_file(self._snapshot_path(old_round), missing_ok=True)
+                    prune_file(self._snapshot_path(old_round))
 
     def snapshots(self) -> Sequence[int]:
         return snapshot_rounds(self.folder)
@@ -402,7 +402,7 @@ class DiskStore:
             for path in folder.iterdir():
                 round_name = path.name.partition("-")[0]
                 if round_name.isdecimal() and int(round_name) > round_number:
-                    remove_file(path, missing_ok=True)
+                    prune_file(path)
 
     def written_at(self, round_number: int) -> Sequence[float]:
         times: list[float] = []
@@ -535,4 +535,4 @@ def _remove_old_aside(folder: Path, kept_count: int) -> None:
         paths = [path for path in folder.glob(f"*{_ASIDE_SUFFIX}") if path.stem.isdecimal()]
         paths.sort(key=lambda path: (path.stat().st_mtime, path.name), reverse=True)
         for path in paths[kept_count:]:
-            remove_file(path, missing_ok=True)
+            prune_file(path)

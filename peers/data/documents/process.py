@@ -4,8 +4,8 @@ The process inherits its parent's sandbox, if that has one. It is no sandbox its
 """
 
 import atexit
+import io
 import os
-import select
 import signal
 import subprocess
 import sys
@@ -23,6 +23,9 @@ import psutil
 from peers.data.documents import messages
 from peers.data.documents.limits import SAVE_AS_TEXT, ParserLimits, out_of_memory
 from swarm.errors import TapestryError
+from swarm.platform.processes import KILLED_CODE, signal_name, start_child
+from swarm.platform.program import Program
+from swarm.platform.sockets import wait_for_pipe
 
 COMMAND = (sys.executable, "-P", str(Path(__file__).with_name("__main__.py")))
 """-P keeps this folder off the module path, where `html` and `encodings` would hide Python's own modules."""
@@ -49,8 +52,7 @@ class ParserProcess:
         """Start the process. Raises TapestryError."""
         # Linux kills the process when the thread that started it ends, so it gets a thread that lives just as long.
         self._starter = ThreadPoolExecutor(1, "parser process")
-        start = partial(
-            subprocess.Popen,
+        program = Program(
             [*COMMAND, str(os.getpid())],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
@@ -58,33 +60,35 @@ class ParserProcess:
             env=os.environ | _ENVIRONMENT,
         )
         try:
-            self._process = self._starter.submit(start).result()
+            self._process = self._starter.submit(start_child, program).result()
         except OSError as error:
             self._starter.shutdown()
             raise TapestryError(f"the process that reads documents cannot be started: {error.strerror}") from None
 
         self._requests = cast(BinaryIO, self._process.stdin)
         self._replies = cast(BinaryIO, self._process.stdout)
-        self._poller = select.poll()
-        self._poller.register(self._replies, select.POLLIN)
+        self._unbuffered_replies = io.FileIO(self._replies.fileno(), closefd=False)
         self._statistics: psutil.Process | None = None
         with suppress(psutil.Error, OSError):  # the system may hide processes
             self._statistics = psutil.Process(self._process.pid)
         self._limits = ParserLimits()
         self._started = messages.Started(self._limits.base_s)
+        self._first_cpu_s: float | None = None
+        """The process's processor time at the first check since `_started`."""
         self._is_between_files = True
 
     def open(self, request: messages.Open) -> bool:
         """Begin with a file. Return False if the process has ended before it accepted that."""
         self._limits = request.limits
         self._is_between_files = False
+        self._first_cpu_s = None
         try:
             self._send(request)
             reply = self._receive()
         except _EndedError:
             return False
         assert isinstance(reply, messages.Started)
-        self._started = reply
+        self._note_start(reply)
         return True
 
     def outcomes(self, file: BinaryIO) -> Generator[Outcome]:
@@ -131,11 +135,12 @@ class ParserProcess:
             reply = self._receive()
             match reply:
                 case messages.Started():
-                    self._started = reply
+                    self._note_start(reply)
                 case messages.ReadBlock():
                     file.seek(reply.offset)
                     self._send(messages.Block(file.read(messages.BLOCK_BYTES)))
                     self._check_memory()
+                    self._check_time()
                 case messages.MissingLibrary():
                     raise TapestryError(f"documents cannot be read, because {reply.name} does not load: {_REINSTALL}")
                 case _:
@@ -160,8 +165,9 @@ class ParserProcess:
         last_cpu_s = None
         # This counts polls instead of reading a clock, which would also count a suspend.
         blocked_s = 0.0
-        while not self._poller.poll(_POLL_S * 1000):
+        while not wait_for_pipe(self._replies.fileno(), _POLL_S):
             self._check_memory()
+            self._check_time()
             cpu_s = self._cpu_s()
             is_blocked = cpu_s is not None and cpu_s == last_cpu_s
             blocked_s = blocked_s + _POLL_S if is_blocked else 0.0
@@ -169,7 +175,21 @@ class ParserProcess:
             if blocked_s > self._limits.blocked_s:
                 cause = f"its parser did nothing for {self._limits.blocked_s:g} seconds, which is the limit"
                 raise _EndedError(f"{cause}: try again, or save its text as .txt")
-        return os.readv(self._replies.fileno(), [buffer])
+        return self._unbuffered_replies.readinto(buffer)
+
+    def _note_start(self, started: messages.Started) -> None:
+        self._started = started
+        self._first_cpu_s = None
+
+    def _check_time(self) -> None:
+        """Enforce the limit on processor time on Windows, where the process has no timer with which to end itself."""
+        cpu_s = self._cpu_s() if sys.platform == "win32" else None
+        if cpu_s is None:
+            return
+        if self._first_cpu_s is None:
+            self._first_cpu_s = cpu_s
+        if cpu_s - self._first_cpu_s > self._started.limit_s:
+            raise _EndedError(_out_of_time(self._started.limit_s))
 
     def _check_memory(self) -> None:
         if self._memory_bytes() > self._limits.memory_bytes:
@@ -191,14 +211,19 @@ class ParserProcess:
     def _explain_exit(self) -> str:
         """Return why the process, which has closed its pipes, has ended."""
         code = self._process.wait()
-        if code == -signal.SIGPROF:
-            limit = f"{self._started.limit_s:g} seconds of processor time"
-            return f"reading it takes more than {limit}, the limit for a document of its size: {SAVE_AS_TEXT}"
-        if code == -signal.SIGKILL:
+        if sys.platform != "win32" and code == -signal.SIGPROF:
+            return _out_of_time(self._started.limit_s)
+        if code == KILLED_CODE:
             return "its parser was killed, perhaps because the machine ran out of memory: try again"
         if code < 0:
-            return _crashed(signal.strsignal(-code) or f"signal {-code}")
+            name = signal_name(code) if sys.platform == "win32" else signal.strsignal(-code)
+            return _crashed(name or f"signal {-code}")
         return _crashed(f"exit code {code}")
+
+
+def _out_of_time(limit_s: float) -> str:
+    limit = f"{limit_s:g} seconds of processor time"
+    return f"reading it takes more than {limit}, the limit for a document of its size: {SAVE_AS_TEXT}"
 
 
 def _crashed(detail: str) -> str:

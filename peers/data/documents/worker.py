@@ -1,21 +1,17 @@
 """The parser process, which extracts the text of one file after another for its parent (`process.py`).
 
 It limits its own processor time with a timer whose signal ends the process, so the limit also holds inside native code,
-and neither a busy machine nor a suspend uses it up. Its parent watches its memory.
+and neither a busy machine nor a suspend uses it up. Its parent watches its memory, and on Windows also its time.
 
 A refusal never repeats a library's message, which may quote the content.
 """
 
 import io
 import os
-import resource
-import select
-import signal
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import lru_cache, partial
-from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO, cast
 
 from peers.data.documents import messages
@@ -25,7 +21,9 @@ from peers.data.documents.limits import RefusedError, out_of_memory
 from peers.data.documents.messages import BLOCK_BYTES
 from peers.data.formats.compressed import DecompressionError
 from peers.data.formats.remarks import MailPlace, Remark
+from swarm.platform.limits import limit_memory, limit_processor_time, prepare_limits
 from swarm.platform.processes import die_with_parent, ignore_stop_signals
+from swarm.platform.sockets import wait_for_pipe
 from swarm.sovereignty.files.formats import FileKind
 
 if TYPE_CHECKING:
@@ -48,7 +46,7 @@ class _Parent:
     """This process's ends of the two pipes. Methods raise EOFError or BrokenPipeError if the parent has gone."""
 
     def __init__(self) -> None:
-        self._requests = os.dup(0)
+        self._requests = io.FileIO(os.dup(0))
         self._replies = os.fdopen(os.dup(1), "wb")
         # Whatever a library prints must not get between the messages.
         null = os.open(os.devnull, os.O_RDWR)
@@ -56,8 +54,7 @@ class _Parent:
         os.dup2(null, 1)
 
     def has_request(self, limit_s: float) -> bool:
-        readable, _, _ = select.select([self._requests], [], [], limit_s)
-        return bool(readable)
+        return wait_for_pipe(self._requests.fileno(), limit_s)
 
     def receive(self) -> messages.Request:
         return messages.receive_request(partial(messages.read_exactly, self._read_into))
@@ -66,7 +63,7 @@ class _Parent:
         messages.send(self._replies, reply)
 
     def _read_into(self, buffer: memoryview) -> int:
-        return os.readv(self._requests, [buffer])
+        return self._requests.readinto(buffer)
 
 
 class _ParentsFile(io.RawIOBase):
@@ -116,11 +113,7 @@ def main(parent_pid: int) -> None:
     """Answer the requests on standard input, until the parent closes it or has no more work."""
     die_with_parent(parent_pid)
     ignore_stop_signals()
-    signal.signal(signal.SIGPROF, signal.SIG_DFL)
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGPROF])
-    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # a core dump would contain the document
-    with suppress(OSError):  # If the machine runs out of memory, Linux should end this process and not the peer.
-        Path("/proc/self/oom_score_adj").write_text("1000", encoding="utf-8")
+    prepare_limits()
 
     parent = _Parent()
     with suppress(EOFError, BrokenPipeError):
@@ -132,10 +125,7 @@ def main(parent_pid: int) -> None:
 
 def _serve_file(parent: _Parent, request: messages.Open) -> None:
     """Send the outcome of each document of a file, for as long as the parent asks for more."""
-    with suppress(ValueError, OSError):  # a lower limit is in force, or the system has none
-        _, hard_limit = resource.getrlimit(resource.RLIMIT_DATA)
-        resource.setrlimit(resource.RLIMIT_DATA, (_BACKSTOP_FACTOR * request.limits.memory_bytes, hard_limit))
-
+    limit_memory(_BACKSTOP_FACTOR * request.limits.memory_bytes)
     for outcome in _outcomes(parent, request):
         parent.send(outcome)
         del outcome  # the parent now needs memory for the same text
@@ -152,7 +142,7 @@ def _outcomes(parent: _Parent, request: messages.Open) -> Iterator[Outcome]:
 
     def start_timer(size_bytes: int, mail: MailPlace | None = None) -> None:
         limit_s = request.limits.seconds_for(kind, size_bytes)
-        signal.setitimer(signal.ITIMER_PROF, limit_s)
+        limit_processor_time(limit_s)
         parent.send(messages.Started(limit_s, mail))
 
     start_timer(request.size_bytes)

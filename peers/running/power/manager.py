@@ -25,10 +25,13 @@ from peers.running.pausing import Hours
 from peers.running.power import advice
 from peers.running.power.transition import Transition
 from peers.running.service_managers import Launchd
+from swarm.platform.session import hang_up_at_session_end
 
 TRAINER_LIMIT_S = 1.5
 """The time that a trainer gets before it is killed. Freeing the GPU must fit into the rest of logind's five seconds."""
 LAUNCHD_TRAINER_LIMIT_S = 10.0
+_EXIT_S = 1.0
+"""The time that this process needs after its node has been killed."""
 _JOIN_LIMIT_S = 1.0
 _POLL_INTERVAL_S = 1.0
 
@@ -80,9 +83,9 @@ class PowerManager:
 
     @contextmanager
     def watching(self) -> Generator[None]:
-        """Follow suspends and shutdowns during the block, also while the peer idles."""
+        """Follow suspends, shutdowns and sign-outs during the block, also while the peer idles."""
         self._warn_once(advice.for_hours(self._hours))
-        with _in_thread(self._watch):
+        with _in_thread(self._watch), hang_up_at_session_end(self._stop_within):
             yield
 
     @contextmanager
@@ -157,6 +160,12 @@ class PowerManager:
             self._shorten_stop_timeouts()
             if transition is not None:
                 self._changed.wait_for(lambda: self._peer is None, transition.delay_s)
+
+    def _stop_within(self, limit_s: float) -> None:
+        """Shorten the peer's timeouts, because the system will kill this process after `limit_s`."""
+        with self._changed:
+            if self._peer is not None:
+                self._peer.set_stop_timeouts(TRAINER_LIMIT_S, limit_s - _EXIT_S)
 
     def _shorten_stop_timeouts(self) -> None:
         """Shorten the peer's timeouts if there are both a peer and a transition, whichever came first."""

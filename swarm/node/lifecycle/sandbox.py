@@ -7,6 +7,7 @@ user's access, and says so.
 """
 
 import ssl
+import sys
 import tempfile
 from collections.abc import Sequence
 from contextlib import suppress
@@ -99,6 +100,8 @@ def build(settings: NodeConfig, temporary: Path, data: Sequence[Path]) -> Sandbo
     """Create the sandbox for a node whose peer trains on the folders `data`."""
     if landlock.abi() < landlock.MIN_ABI:
         cause = "this kernel has no Landlock (Linux 5.19 or later has)"
+        if sys.platform == "win32":
+            cause = "no sandbox is built for Windows"
         return Sandbox(
             None, hide_data=False, sentence=f"nothing but its program keeps the node process from the data: {cause}"
         )

@@ -10,7 +10,6 @@ replaced it as a voter.
 
 import os
 import queue
-import signal
 import socket
 import subprocess
 import sys
@@ -30,7 +29,7 @@ from swarm.node.lifecycle import driver_errors, sandbox
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.platform.files import nameless_file
 from swarm.platform.memory import make_shared_fd
-from swarm.platform.processes import start_child
+from swarm.platform.processes import signal_name, start_child
 from swarm.platform.program import Program
 from swarm.sandbox import landlock, levels
 from swarm.sandbox.spec import CAUSE
@@ -328,7 +327,7 @@ def read_error(stderr: bytes, code: int) -> str:
 def describe_exit(code: int) -> str:
     """Describe a return code of `subprocess` in words, such as "was killed (SIGKILL)"."""
     if code < 0:
-        return f"was killed ({signal.Signals(-code).name})"
+        return f"was killed ({signal_name(code)})"
     return f"ended with code {code}"
 
 

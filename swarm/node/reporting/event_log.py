@@ -6,17 +6,19 @@ A log that has reached `MAX_BYTES` is rotated. `swarm.events.tail` names the fil
 
 import sys
 from collections.abc import Callable
-from contextlib import suppress
 from pathlib import Path
 
 from swarm import events
 from swarm.clock import unix_s
 from swarm.errors import disk_errors
 from swarm.events.tail import LOG_NAME, older
+from swarm.platform.errors import FileHeldError
 from swarm.platform.files import open_removable, rename_path
 from swarm.sovereignty.statements import ends_inside_a_line
 
 MAX_BYTES = 16_000_000
+_RETRY_AFTER_BYTES = 1_000_000
+"""A log that could not be rotated grows by this much until the next attempt, because each one may take seconds."""
 
 
 def print_event(at: float, event: events.AnyEvent) -> None:
@@ -32,6 +34,7 @@ class EventLog:
         self._forward = forward
         self._path = folder / LOG_NAME
         self._node_started_line = b""
+        self._retry_at_bytes = 0
         with disk_errors(self._path, "write"):
             self._file = open_removable(self._path, "ab+", buffering=0)
             if ends_inside_a_line(self._file):
@@ -44,7 +47,7 @@ class EventLog:
         self._forward(at, event)
 
         with disk_errors(self._path, "write"):
-            if self._file.tell() >= MAX_BYTES:
+            if self._file.tell() >= max(MAX_BYTES, self._retry_at_bytes):
                 self._rotate()
             self._write(line)
         if isinstance(event, events.NodeStarted):
@@ -52,8 +55,15 @@ class EventLog:
 
     def _rotate(self) -> None:
         """Start a new file. It repeats the `NodeStarted` event, so that it can be read without the older one."""
-        with suppress(FileNotFoundError):  # A user may have deleted the log.
+        try:
             rename_path(self._path, older(self._path))
+        except FileNotFoundError:
+            pass  # A user has deleted the log.
+        except FileHeldError:
+            self._retry_at_bytes = self._file.tell() + _RETRY_AFTER_BYTES
+            return
+
+        self._retry_at_bytes = 0
         full_file = self._file
         self._file = open_removable(self._path, "ab+", buffering=0)
         full_file.close()

@@ -1,6 +1,6 @@
 """The metrics process, `python -m swarm.node.sinks.process`, which talks to all metrics services of one peer.
 
-The node starts it with a socket to itself as standard input, and sends it each round's metrics (*figures*). The process
+The node starts it with a socket to itself, and sends it each round's metrics (*figures*). The process
 has neither the peer's key nor its state, and cannot open them if the kernel has Landlock, Linux's sandbox for files.
 Each request waits until the node has recorded it in the ledger.
 """
@@ -25,7 +25,7 @@ from swarm.node.sinks.keys import is_space, key_of
 from swarm.node.sinks.reporter import Author, Client, Reporter
 from swarm.node.sinks.trackio import Trackio
 from swarm.node.sinks.wandb import Wandb
-from swarm.platform.processes import die_with_parent, ignore_stop_signals
+from swarm.platform.processes import die_with_parent, ignore_stop_signals, inherited_socket
 from swarm.sandbox import landlock
 
 
@@ -64,7 +64,7 @@ class NodeLink:
 
 async def forward_figures(settings: messages.Settings, control: socket.socket) -> None:
     """Forward the node's figures to the services, until the node sends `End` or goes away."""
-    reader, writer = await asyncio.open_unix_connection(sock=control, limit=messages.MAX_LINE_BYTES)
+    reader, writer = await asyncio.open_connection(sock=control, limit=messages.MAX_LINE_BYTES)
     node = NodeLink(writer)
     reporters: list[Reporter] = []
     for service in settings.services:
@@ -125,7 +125,7 @@ def main() -> None:
     # httpx2 would import this lazily inside the sandbox, which lacks the temporary folder that the import needs.
     import_module("httpcore2")
     confine(settings.readable)
-    asyncio.run(forward_figures(settings, socket.socket(fileno=0)))
+    asyncio.run(forward_figures(settings, inherited_socket(int(sys.argv[2]))))
 
 
 if __name__ == "__main__":

@@ -26,6 +26,8 @@ from swarm.node.sinks.keys import take_keys
 from swarm.node.sinks.messages import MAX_LINE_BYTES, Answer, Ask, End, FromNode, FromSinks, Say, Settings, Tell
 from swarm.node.sinks.reporter import END_LIMIT_S, Author
 from swarm.node.training.control import ControlSocket
+from swarm.platform.processes import start_child
+from swarm.platform.program import Program
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.permit import Denied, Kind, Permit
@@ -56,15 +58,17 @@ class MetricsProcess:
         self._record = record
         self._note = notify
         ours, theirs = socket.socketpair()
+        encoded_settings = msgspec.json.encode(settings).decode()
+        program = Program(
+            [sys.executable, "-P", "-m", "swarm.node.sinks.process", encoded_settings, str(theirs.fileno())],
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            env={**os.environ, **keys},
+            sockets=[theirs.fileno()],
+        )
         with theirs:
             try:
-                self._process = subprocess.Popen(
-                    [sys.executable, "-P", "-m", "swarm.node.sinks.process", msgspec.json.encode(settings).decode()],
-                    stdin=theirs.fileno(),
-                    stdout=subprocess.DEVNULL,
-                    stderr=subprocess.DEVNULL,
-                    env={**os.environ, **keys},
-                )
+                self._process = start_child(program)
             except OSError:
                 ours.close()
                 raise

@@ -85,6 +85,11 @@ def remove_file(path: Path, *, missing_ok: bool = False) -> None:
     path.unlink(missing_ok=missing_ok)
 
 
+def prune_file(path: Path) -> None:
+    """Remove an outdated file, if it exists. On Windows one that is in use stays, so callers must try again later."""
+    path.unlink(missing_ok=True)
+
+
 def remove_tree(folder: Path, *, ignore_errors: bool = False) -> None:
     """Remove a folder with everything in it."""
     shutil.rmtree(folder, ignore_errors=ignore_errors)

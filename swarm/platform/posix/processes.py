@@ -21,7 +21,7 @@ TERMINATED_CODE = -signal.SIGTERM
 
 
 def start_child(program: Program, confine: Confine | None = None) -> subprocess.Popen[bytes]:
-    """Start a child that shares this process's terminal. It should call `die_with_parent`."""
+    """Start a child that may share this process's terminal. It should call `die_with_parent`."""
     return _start(program, before_exec=confine)
 
 
@@ -69,6 +69,11 @@ def tie_to_parent() -> Callable[[], None] | None:
         set_parent_death_signal()
 
     return prepare
+
+
+def signal_name(code: int) -> str:
+    """Return the name of what has ended a child with this negative return code."""
+    return signal.Signals(-code).name
 
 
 def inherited_file(number: int) -> int:

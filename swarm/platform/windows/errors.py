@@ -11,6 +11,7 @@ import pywintypes
 import winerror
 
 from swarm.clock import pause_s, process_s
+from swarm.platform.errors import FileHeldError
 
 assert sys.platform == "win32"
 
@@ -47,7 +48,7 @@ def retry_while_held(action: Callable[[], T], path: Path | str) -> T:
     """Repeat an action while another program holds its file, as virus scanners briefly do with every new one.
 
     Raises:
-        PermissionError: The file is still held after `HELD_LIMIT_S`. The error's `strerror` names the remedy.
+        FileHeldError: The file is still held after `HELD_LIMIT_S`. The error's `strerror` names the remedy.
     """
     deadline_s = process_s() + HELD_LIMIT_S
     next_pause_s = _FIRST_PAUSE_S
@@ -59,6 +60,6 @@ def retry_while_held(action: Callable[[], T], path: Path | str) -> T:
             if error.winerror not in _HELD_CODES:
                 raise
             if process_s() >= deadline_s:
-                raise PermissionError(errno.EACCES, _REMEDY, str(path)) from error
+                raise FileHeldError(errno.EACCES, _REMEDY, str(path)) from error
         pause_s(next_pause_s)
         next_pause_s = min(2 * next_pause_s, _LONGEST_PAUSE_S)

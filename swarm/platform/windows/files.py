@@ -18,6 +18,7 @@ import win32security
 import winerror
 
 from swarm.platform.windows.errors import os_errors, retry_while_held
+from swarm.text.escaping import shell_word
 
 assert sys.platform == "win32"
 
@@ -172,6 +173,12 @@ def remove_file(path: Path, *, missing_ok: bool = False) -> None:
     retry_while_held(lambda: path.unlink(missing_ok=missing_ok), path)
 
 
+def prune_file(path: Path) -> None:
+    """Waiting would not help, because this process itself may have mapped the file."""
+    with suppress(PermissionError):
+        path.unlink(missing_ok=True)
+
+
 def remove_tree(folder: Path, *, ignore_errors: bool = False) -> None:
     try:
         retry_while_held(lambda: shutil.rmtree(folder), folder)
@@ -218,7 +225,7 @@ def is_owner_only(path: Path) -> bool:
 
 
 def owner_only_command(path: Path) -> str:
-    return f'icacls "{path}" /inheritance:r /grant:r *{user_id()}:F'
+    return f"icacls {shell_word(path)} /inheritance:r /grant:r *{user_id()}:F"
 
 
 def let_others_read(descriptor: int) -> None:

@@ -3,11 +3,14 @@
 Each child gets a *job object*, which contains its descendants too, and kills them all when the parent's handle closes.
 
 One process cannot send SIGTERM to another. The parent therefore sets a named event, on which a thread in the child
-waits in order to raise that signal. Nothing here relies on a child's process id, because the python.exe of a virtual
-environment only starts the real interpreter as another process.
+waits in order to raise that signal.
+
+Each child also gets an invisible console. Windows kills all processes of a console that is closed, so the parent could
+not stop children that shared its own. Without any console, a window would open for each program that a child starts.
 """
 
 import errno
+import io
 import json
 import msvcrt
 import os
@@ -19,7 +22,8 @@ import sys
 import threading
 from contextlib import ExitStack, suppress
 from functools import cache
-from typing import Any, cast
+from pathlib import Path
+from typing import IO, Any, cast
 
 import psutil
 import win32api
@@ -29,13 +33,15 @@ import win32job
 
 from swarm.platform.program import Confine, Program
 from swarm.platform.windows.errors import os_errors
+from swarm.platform.windows.streams import InterruptiblePipe, RedirectedFile
 
 assert sys.platform == "win32"
 
 HANG_UP = signal.SIGBREAK
-# Windows has no return codes for signals, so these are the ones that POSIX shells report.
-KILLED_CODE = 137
-TERMINATED_CODE = 143
+# Windows has no return codes for signals, so these are the ones that `subprocess` reports on POSIX.
+KILLED_CODE = -9
+TERMINATED_CODE = -15
+_CODE_RANGE = 2**32
 
 _STOP_VARIABLE = "TAPESTRY_STOP_EVENT"
 _HANDLES_VARIABLE = "TAPESTRY_FILE_HANDLES"
@@ -47,7 +53,7 @@ _CHILDREN: set[subprocess.Popen[bytes]] = set()
 class _Child(subprocess.Popen[bytes]):
     """A process in a job of its own, for which `terminate` is a request and `kill` includes its descendants."""
 
-    def __init__(self, program: Program, creation_flags: int) -> None:
+    def __init__(self, program: Program) -> None:
         stop_name = f"tapestry-stop-{secrets.token_hex(16)}"
         with os_errors():
             self._job = _create_job()
@@ -59,13 +65,21 @@ class _Child(subprocess.Popen[bytes]):
         environment[_STOP_VARIABLE] = stop_name
         environment[_HANDLES_VARIABLE] = json.dumps(file_handles)
         environment["PYTHONIOENCODING"] = "utf-8"  # Pipes would otherwise get a legacy code page.
+        environment["PYTHONUTF8"] = "1"  # So would the files that libraries open.
+
+        executable, *arguments = program.argv
+        if executable == sys.executable:
+            # The python.exe of a virtual environment only starts the real one. It would hide that process's id and keep
+            # its handles open, so we bypass it in the way that `multiprocessing` does.
+            executable = _with_console(cast(Any, sys)._base_executable)
+            environment["__PYVENV_LAUNCHER__"] = _with_console(sys.executable)
 
         with ExitStack() as stack:
             for handle in handles:
                 os.set_handle_inheritable(handle, True)
                 stack.callback(os.set_handle_inheritable, handle, False)
             super().__init__(
-                program.argv,
+                [executable, *arguments],
                 stdin=program.stdin,
                 stdout=program.stdout,
                 stderr=program.stderr,
@@ -73,9 +87,26 @@ class _Child(subprocess.Popen[bytes]):
                 cwd=program.cwd,
                 startupinfo=subprocess.STARTUPINFO(lpAttributeList={"handle_list": handles}),
                 # It must be in its job before it can start processes of its own.
-                creationflags=creation_flags | win32con.CREATE_SUSPENDED,
+                creationflags=subprocess.CREATE_NO_WINDOW | win32con.CREATE_SUSPENDED,
             )
         self._resume_in_job()
+
+        if self.stdin is not None:
+            self.stdin = io.BufferedWriter(RedirectedFile(_take_descriptor(self.stdin), "w"))
+        if self.stdout is not None:
+            self.stdout = io.BufferedReader(InterruptiblePipe(_take_descriptor(self.stdout)))
+
+    @property
+    def returncode(self) -> int | None:
+        """The exit code as a signed number, which is negative after a kill or a crash, as it is on POSIX."""
+        code = self._unsigned_code
+        if code is None or code < _CODE_RANGE // 2:
+            return code
+        return code - _CODE_RANGE
+
+    @returncode.setter
+    def returncode(self, code: int | None) -> None:  # pyright: ignore[reportIncompatibleVariableOverride]
+        self._unsigned_code = code
 
     def _resume_in_job(self) -> None:
         try:
@@ -97,6 +128,17 @@ class _Child(subprocess.Popen[bytes]):
             win32job.TerminateJobObject(self._job, KILLED_CODE)
 
 
+def _with_console(interpreter: str) -> str:
+    """Return python.exe in place of pythonw.exe, which never gets a console."""
+    path = Path(interpreter)
+    return str(path.with_name("python.exe")) if path.name.lower() == "pythonw.exe" else interpreter
+
+
+def _take_descriptor(pipe: IO[bytes]) -> int:
+    with pipe:
+        return os.dup(pipe.fileno())
+
+
 def _create_job() -> int:
     job = cast(int, win32job.CreateJobObject(_DEFAULT_SECURITY, ""))
     limits = win32job.QueryInformationJobObject(job, win32job.JobObjectExtendedLimitInformation)
@@ -105,10 +147,10 @@ def _create_job() -> int:
     return job
 
 
-def _start(program: Program, creation_flags: int) -> subprocess.Popen[bytes]:
+def start_detached(program: Program) -> subprocess.Popen[bytes]:
     ended = [child for child in list(_CHILDREN) if child.poll() is not None]
     _CHILDREN.difference_update(ended)
-    child = _Child(program, creation_flags)
+    child = _Child(program)
     _CHILDREN.add(child)
     return child
 
@@ -116,11 +158,7 @@ def _start(program: Program, creation_flags: int) -> subprocess.Popen[bytes]:
 def start_child(program: Program, confine: Confine | None = None) -> subprocess.Popen[bytes]:
     if confine is not None:
         raise OSError(errno.EOPNOTSUPP, "Windows cannot confine a process")
-    return _start(program, 0)
-
-
-def start_detached(program: Program) -> subprocess.Popen[bytes]:
-    return _start(program, subprocess.CREATE_NEW_PROCESS_GROUP)
+    return start_detached(program)
 
 
 start_group = start_detached
@@ -128,6 +166,12 @@ start_group = start_detached
 
 def kill_group(leader: subprocess.Popen[bytes]) -> None:
     leader.kill()
+
+
+def signal_name(code: int) -> str:
+    """A crash has a status in place of a signal, such as 0xC0000005 for an access violation."""
+    names = {KILLED_CODE: "SIGKILL", TERMINATED_CODE: "SIGTERM"}
+    return names.get(code, f"status 0x{code % _CODE_RANGE:08X}")
 
 
 @cache
@@ -140,6 +184,14 @@ def inherited_file(number: int) -> int:
 
 
 def inherited_socket(number: int) -> socket.socket:
+    connection = _adopt_socket(number)
+    # A socket pair is a TCP connection here, which would hold short messages back.
+    with suppress(OSError):  # The other end may be closed already.
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    return connection
+
+
+def _adopt_socket(number: int) -> socket.socket:
     try:
         return socket.socket(fileno=number)
     except OSError as error:

@@ -14,7 +14,8 @@ from swarm.platform.windows.errors import os_errors
 
 assert sys.platform == "win32"
 
-_POLL_INTERVAL_S = 0.01
+_FIRST_PAUSE_S = 0.0005
+_LONGEST_PAUSE_S = 0.02
 
 
 class SocketTransfer:
@@ -44,10 +45,12 @@ def writable_sockets(descriptors: Collection[int]) -> list[int]:
 
 def wait_for_pipe(descriptor: int, limit_s: float) -> bool:
     deadline_s = process_s() + limit_s
+    next_pause_s = _FIRST_PAUSE_S
     while not _is_readable(descriptor):
         if process_s() >= deadline_s:
             return False
-        pause_s(_POLL_INTERVAL_S)
+        pause_s(next_pause_s)
+        next_pause_s = min(2 * next_pause_s, _LONGEST_PAUSE_S)
     return True
 
 
