@@ -422,6 +422,7 @@ class Simulation:
             is_part_time=is_part_time,
             history=history,
             kept_bases=kept_bases,
+            may_defer_writes=trains and kept_bases is None,
         )
         peer.trains = trains
         peer.task = asyncio.create_task(self._live(peer, training_s or self.training_s))

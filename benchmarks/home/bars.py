@@ -24,6 +24,7 @@ _MAX_LEADER_BYTES = 20_000_000
 _MAX_DAILY_GROWTH_BYTES = 100e6
 _MAX_OWNER_DAILY_GROWTH_BYTES = 400e6
 _MAX_DAILY_WRITTEN_BYTES = 100e9
+_MAX_NON_VOTER_DAILY_WRITTEN_BYTES = 15e9
 
 # The bars of a rough run.
 _MAX_ROUGH_PAUSE_S = 15 * MINUTE_S
@@ -74,6 +75,11 @@ def _judge_disk_costs(figures: Document) -> list[Bar]:
         _at_most("other_disk_bytes_per_day", figures.other_disk_bytes_per_day, _MAX_DAILY_GROWTH_BYTES),
         _at_most("owner_disk_bytes_per_day", figures.owner_disk_bytes_per_day, _MAX_OWNER_DAILY_GROWTH_BYTES),
         _at_most("written_bytes_per_day", figures.written_bytes_per_day, _MAX_DAILY_WRITTEN_BYTES),
+        _at_most(
+            "non_voter_written_bytes_per_day",
+            figures.non_voter_written_bytes_per_day,
+            _MAX_NON_VOTER_DAILY_WRITTEN_BYTES,
+        ),
     ]
     if figures.setup.days < 1:  # downloads and final saves dominate a shorter time
         return [Bar(bar.name, bar.limit, met=None) for bar in bars]

@@ -109,6 +109,8 @@ class Host:
     speed: float = 0.0
     """Its training speed, in units of the gaming GPU that `tapestry found` plans for. It is 0 for a server."""
     stays: tuple[Stay, ...] = ()
+    has_own_text: bool = False
+    """Whether it trains on its own text instead of the run's, and therefore saves every round."""
     cores: int = 0
     """The cores that its node has for work on parts and means. With 0, that work takes no time."""
     household: int | None = None

@@ -52,6 +52,11 @@ class Disk(MemoryStore):
         self._inner_saves: SaveSchedule | None = None
         self._inner_saved_s = -math.inf
 
+    @property
+    def has_state_in_files(self) -> bool:
+        """Whether the PC lacks the memory for the Shared Base and its outer state."""
+        return self._state_file_bytes > 0
+
     async def save_acceptor(self, data: bytes) -> None:
         # This is the node's Paxos state, which does not grow with the model.
         await self._write(len(data))
@@ -91,19 +96,21 @@ class Disk(MemoryStore):
 
     def count_downloads(self, partials: DownloadStore) -> None:
         """Patch a node's downloads so that they count their writes, twice if the PC also keeps its state in files."""
-        copies = 2 if self._state_file_bytes else 1
+        copies = 2 if self.has_state_in_files else 1
 
         async def write(partial: PartialState, index: int, data: Buffer) -> None:
             self.written_bytes += len(data) * self._scale.element_factor * copies
 
         partials._write = write  # pyright: ignore[reportPrivateUsage]
 
-    def start_trainer(self) -> None:
+    def start_trainer(self, *, has_own_text: bool) -> None:
         """Start the schedule by which a new trainer process saves its inner optimizer's state."""
         now_s = monotonic_s()
         # The simulation has shrunk the daily budget for writes, so the size must shrink too.
         shrunken_bytes = self._inner_bytes / self._scale.element_factor
-        interval_s = write_budget.save_interval_s(self._scale.run.charter, shrunken_bytes)
+        interval_s = write_budget.inner_state_interval_s(
+            self._scale.run.charter, shrunken_bytes, has_own_text=has_own_text
+        )
         self._inner_saves = SaveSchedule(interval_s, now_s, now_s - self._inner_saved_s)
 
     def save_inner_state_if_due(self, *, is_last: bool = False) -> None:

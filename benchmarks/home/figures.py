@@ -108,6 +108,8 @@ class Document(msgspec.Struct, frozen=True, kw_only=True):
     """The same among the PCs that never have."""
     written_bytes_per_day: int
     """All writes of a PC, including results, checkpoints, residuals, downloads and optimizer state."""
+    non_voter_written_bytes_per_day: int | None = None
+    """The same among the PCs that never voted, or None if all did."""
     typical_costs: TypicalCosts | None = msgspec.field(default=None, name="usual")
     """The costs of an average PC instead, beside the estimates that `tapestry join` shows."""
     sent_bytes_per_day: int

@@ -131,6 +131,10 @@ class Machine:
                 await engine.leave()
                 if trainer is not None:
                     self.disk.end_trainer()
+            if stay.says_goodbye:
+                node_task.cancel()
+                await asyncio.wait([node_task])
+                await engine.save_download()
             has_left_cleanly = stay.says_goodbye
         finally:
             self._world.network.unplug(peer_id, is_silent=not has_left_cleanly)
@@ -166,7 +170,7 @@ class Machine:
         if self._world.is_rough:
             await self._has_text.wait()
         await asyncio.sleep(_TRAINER_START_S)
-        self.disk.start_trainer()
+        self.disk.start_trainer(has_own_text=self.link.host.has_own_text)
         await engine.catch_up()
         await engine.run(trainer, None)
 
@@ -239,6 +243,7 @@ class Machine:
         peer_id = self._identity.peer_id
         network = self._world.network
         own_passport = self._make_passport()
+        keeps_past_bases = self.link.host.kind == "server" or self.link.host.has_own_text
         return Engine(
             run=self._run,
             identity=self._identity,
@@ -253,10 +258,13 @@ class Machine:
             wall_clock=lambda: charters.CREATED_S + monotonic_s(),
             is_dialable=self.link.host.is_dialable,
             is_part_time=self.link.host.kind == "night",
+            may_defer_writes=not keeps_past_bases and not self.disk.has_state_in_files,
         )
 
     def _on_event(self, event: events.AnyEvent) -> None:
         self._world.on_event(self._number, event)
+        if isinstance(event, events.VotersChanged) and self._identity.peer_id in event.voters:
+            self._world.usage.voters.add(self._identity.peer_id)
         if self._world.conduct is not None:
             self._world.conduct.add_event(event)
 

@@ -97,6 +97,7 @@ class FinishedSimulation:
             owner_disk_bytes_per_day=self._max_daily_growth_bytes(owns_chunks=True),
             other_disk_bytes_per_day=self._max_daily_growth_bytes(owns_chunks=False),
             written_bytes_per_day=self._per_day(max(pc.costs().written_bytes for pc in usage.accounts.values())),
+            non_voter_written_bytes_per_day=self._max_daily_non_voter_written_bytes(),
             typical_costs=usage.typical_costs(charter),
             sent_bytes_per_day=self._per_day(max(sum(link.sent_bytes.values()) for link in self._pc_links)),
             server_bytes_per_day=self._per_day(sum(self._server_link.sent_bytes.values())),
@@ -176,6 +177,13 @@ class FinishedSimulation:
         if not accounts:
             return None
         return self._per_day(max(account.costs().growth_bytes for account in accounts))
+
+    def _max_daily_non_voter_written_bytes(self) -> int | None:
+        usage = self._world.usage
+        accounts = [account for peer, account in usage.accounts.items() if peer not in usage.voters]
+        if not accounts:
+            return None
+        return self._per_day(max(account.costs().written_bytes for account in accounts))
 
     def _per_day(self, size_bytes: float) -> int:
         return round(size_bytes / self._setup.days)

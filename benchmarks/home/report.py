@@ -55,6 +55,7 @@ FIGURES: dict[str, tuple[str, Callable[[Any], str]]] = {
     "other_disk_bytes_per_day": ("the same if it owns no chunks", format_size),
     "owner_disk_bytes_per_day": ("the same if it owns chunks", format_size),
     "written_bytes_per_day": ("a PC's disk writes, a day", format_size),
+    "non_voter_written_bytes_per_day": ("the same if it does not vote", format_size),
 }
 """The title and the formatter of each field of the result."""
 ROUGH_FIGURES: dict[str, tuple[str, Callable[[Any], str]]] = {

@@ -174,6 +174,8 @@ class Usage:
 
     def __init__(self) -> None:
         self.accounts: dict[PeerId, Account] = {}
+        self.voters: set[PeerId] = set()
+        """The machines that have been voters at any time."""
         self._totals_by_mix = defaultdict[RunPeers, _MixTotals](_MixTotals)
         self._previous_costs: dict[PeerId, Costs] = {}
         self._previous_mix = RunPeers(trainers=0)
@@ -226,9 +228,21 @@ class Usage:
         followers = [peer for peer in peers if peer not in totals.leaders]
         if followers:
             peers = followers
+        # Voters write several times as much as the others, so a mean over both would describe neither.
+        non_voters = [peer for peer in peers if peer not in self.voters]
+        if non_voters:
+            peers = non_voters
 
-        link_bps = self.accounts[peers[0]].link.host.up_bps
-        estimate = daily.PeerInRun(charter=charter, run_peers=mix, is_dialable=is_dialable, setup=PC, link_bps=link_bps)
+        host = self.accounts[peers[0]].link.host
+        estimate = daily.PeerInRun(
+            charter=charter,
+            run_peers=mix,
+            is_dialable=is_dialable,
+            setup=PC,
+            link_bps=host.up_bps,
+            is_voter=not non_voters,
+            has_own_text=host.has_own_text,
+        )
         round_s = charter.training.round_seconds
         if not round_s:  # rounds end after a number of steps, so take their mean length
             round_s = max(totals.seconds.values()) / totals.rounds

@@ -14,12 +14,12 @@ from dataclasses import dataclass
 
 import msgspec
 
-from peers.machine.accelerator import MemoryMode
 from peers.machine.frame_counts import FrameCounts, count_frames
-from peers.machine.needs import needs_of
+from peers.machine.needs import Needs, needs_of
 from peers.machine.peer_role import PeerRole
 from peers.machine.trainer_memory import inner_state_bytes
 from peers.terminal.figures import format_size
+from swarm.chain.committee import VOTERS
 from swarm.chain.compact_entries import COMPACT_ENTRY_BYTES, allows_compact_entries
 from swarm.reduce.group_tree import MAX_GROUP_PEERS
 from swarm.storage import write_budget
@@ -80,6 +80,11 @@ class DailyCosts(msgspec.Struct, frozen=True, kw_only=True):
 class PeerInRun(PeerRole):
     """Predicts the costs that follow from a peer's role in a run."""
 
+    has_own_text: bool | None = None
+    """Whether it trains on text of its own. By default, it does so only if the run provides none."""
+    is_archive: bool = False
+    """Whether it keeps the results of all rounds."""
+
     @property
     def peers_phrase(self) -> str:
         """A phrase that says for how many peers the figures are."""
@@ -115,7 +120,7 @@ class PeerInRun(PeerRole):
     def _written_bytes(self, frames: FrameCounts, round_s: float) -> float:
         """Return all bytes that one round writes, including those that are later overwritten or deleted."""
         needs = needs_of(self.charter, self.setup)
-        saved_bytes = self._saved_bytes(round_s, needs.memory_mode or "float32")
+        saved_bytes = self._saved_bytes(round_s, needs)
         synced_pages = _PAGES_PER_EXCHANGE * frames.notary_exchanges + _PAGES_PER_ROUND
         vector_bytes = needs.round_written_bytes + self._spilled_bytes(needs.placement)
         return self._growth_bytes(frames) + saved_bytes + PAGE_BYTES * synced_pages + vector_bytes
@@ -151,7 +156,7 @@ class PeerInRun(PeerRole):
         roster_bytes = full_entries * _JOIN_BYTES + (participants - full_entries) * COMPACT_ENTRY_BYTES
         return roster_bytes + self.run.grid.chunks * _CHUNK_DIGEST_BYTES
 
-    def _saved_bytes(self, round_s: float, memory_mode: MemoryMode) -> float:
+    def _saved_bytes(self, round_s: float, needs: Needs) -> float:
         """Return the average bytes of results, checkpoints, residuals and optimizer states that it saves per round."""
         charter = self.charter
         parameters = charter.model.parameters
@@ -160,14 +165,34 @@ class PeerInRun(PeerRole):
         if not self.setup.has_trainer:
             return result_bytes + state_bytes / default_interval_rounds(self.run)
 
-        budget_rounds = write_budget.checkpoint_rounds(charter, state_bytes, result_bytes)
+        has_own_text = not charter.data.corpora if self.has_own_text is None else self.has_own_text
+        may_defer = not has_own_text and not self.is_archive and needs.placement.state == "memory"
+        if may_defer and write_budget.allows_deferring(charter) and not self._votes:
+            budget_rounds = write_budget.deferred_checkpoint_rounds(charter, state_bytes)
+            every_round_bytes = 0
+        else:
+            budget_rounds = write_budget.checkpoint_rounds(charter, state_bytes, result_bytes)
+            residual_bytes = parameters if write_budget.fits_every_round(charter, parameters) else 0
+            every_round_bytes = result_bytes + residual_bytes
         checkpoint_bytes = state_bytes / max(default_interval_rounds(self.run), budget_rounds)
-        residual_bytes = parameters if write_budget.fits_every_round(charter, parameters) else 0
 
-        inner_bytes = inner_state_bytes(charter, self.setup, memory_mode) * parameters
-        inner_interval_s = max(write_budget.save_interval_s(charter, inner_bytes), inner_bytes / _INNER_BYTES_PER_S)
+        inner_bytes = inner_state_bytes(charter, self.setup, needs.memory_mode or "float32") * parameters
+        budget_interval_s = write_budget.inner_state_interval_s(charter, inner_bytes, has_own_text=has_own_text)
+        inner_interval_s = max(budget_interval_s, inner_bytes / _INNER_BYTES_PER_S)
         inner_interval_rounds = max(1, math.ceil(inner_interval_s / round_s))
         trainer_bytes = inner_bytes / inner_interval_rounds
-        if not charter.data.corpora and not self.setup.is_gateway:
+        if has_own_text and not self.setup.is_gateway:
             trainer_bytes += write_budget.recent_steps_bytes(charter)
-        return result_bytes + checkpoint_bytes + residual_bytes + trainer_bytes
+        return every_round_bytes + checkpoint_bytes + trainer_bytes
+
+    @property
+    def _votes(self) -> bool:
+        """Whether a trainer is in the committee, either for its long service or because that needs it."""
+        peers = self.run_peers
+        if self.is_voter:
+            return True
+        majority = VOTERS // 2 + 1
+        has_lone_voter = peers.participants < VOTERS or peers.dialable < majority
+        if self.charter.is_public or has_lone_voter:
+            return False
+        return peers.participants == VOTERS or (self.is_dialable and peers.dialable == majority)

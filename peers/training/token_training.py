@@ -281,7 +281,8 @@ def _load_optimizer_state(context: TrainerContext, step: InnerStep) -> StateKeep
     digest, *convertible = _usable_digests(context)
 
     bytes_per_parameter = inner_state_bytes(context.charter, context.options, step.memory_mode)
-    pause_s = write_budget.save_interval_s(context.charter, bytes_per_parameter * context.charter.model.parameters)
+    size_bytes = bytes_per_parameter * context.charter.model.parameters
+    pause_s = write_budget.inner_state_interval_s(context.charter, size_bytes, has_own_text=context.provided is None)
     if not context.is_sharded:
         return InnerState(
             context.scratch, context.model, step.inner, digest, context.ranks, pause_s, convertible_digests=convertible

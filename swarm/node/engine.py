@@ -104,6 +104,7 @@ class Engine:
         history: History | None = None,
         kept_bases: KeptBases | None = None,
         best_base: BestBase | None = None,
+        may_defer_writes: bool = False,
     ) -> None:
         """Assemble the peer's components. Nothing is sent before `start`.
 
@@ -118,6 +119,7 @@ class Engine:
             history: Keeps an auxiliary peer's older checkpoints. Without it, only the newest ones are kept.
             kept_bases: Keeps the bases from before this peer's data counted, for a withdrawal of that data.
             best_base: Keeps the base with the best scores.
+            may_defer_writes: Whether this peer may keep rounds off its disk while it does not vote.
         """
         self.run_info = run
         """The run as it was when this engine was created. `run_now` also reflects later amendments."""
@@ -184,8 +186,8 @@ class Engine:
         self._evidence = evidence
 
         # The state on disk, and catching up.
-        self._partials = DownloadStore(run, downloads, self._note, store.chunks)
-        self.checkpoints = Checkpoints(run, identity.peer_id, store, sink)
+        self.checkpoints = Checkpoints(run, identity.peer_id, store, sink, may_defer=may_defer_writes)
+        self._partials = DownloadStore(run, downloads, self._note, store.chunks, store.deferred)
         self.history = history
         self._kept_bases = kept_bases
         self._best_base = best_base
@@ -247,7 +249,7 @@ class Engine:
             is_part_time=self._is_part_time,
         )
         halting = Halting(self._store, self._sink, head.voter_set.term)
-        ctx = Context(peer, Replica(self._rulebook, self._store, acceptor, head, halting))
+        ctx = Context(peer, Replica(self._rulebook, self._store, acceptor, head, halting, self.checkpoints))
         self.ctx = ctx
         self._chain_switch = ChainSwitch(ctx, self.caller, self._partials, self.checkpoints, self.restorer, self._sink)
         self._loop = RoundLoop(
@@ -376,6 +378,10 @@ class Engine:
                 task.cancel()
         if self.ctx is not None:
             self.ctx.close()
+
+    async def save_download(self) -> None:
+        """Save an unfinished download for the next start. Call this last, even if `start` was cancelled."""
+        await self._partials.save_unfinished()
 
     def _request_last_checkpoint(self, ctx: Context) -> None:
         carried_tokens = 0

@@ -2,7 +2,7 @@
 
     every peer   verifies its state's checksums before it contributes an update, and as a leader before the outer step
     a follower   hashes its state and computes again if it gets another digest than its leader; so does a lone leader
-    a repair     loads the last checkpoint, and replays the rounds since
+    a repair     loads the last checkpoint, and replays the rounds since; a peer that has not saved them ends instead
 
 In addition, a leader votes only after another peer has computed the same digest (`lead.py`).
 """
@@ -61,7 +61,9 @@ class HardwareCheck:
         restored = await resume(replica.run.whole, replica.store, self._peer.note, until=replica.head.round)
         if restored is None or restored.state_digest != replica.head.state_digest:
             self.report_fault(self._peer.me, reason, is_repaired=False)
-            raise StateError("this peer's state is damaged in memory and on disk: start it again to download the state")
+            raise StateError(
+                "this peer's state is damaged in memory, and its disk has no good copy: start it again to download one"
+            )
         replica.move_head(replace(replica.head, vectors=restored.vectors, leaves=restored.leaves))
         self.report_fault(self._peer.me, reason, is_repaired=True)
         return False

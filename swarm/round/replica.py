@@ -26,6 +26,7 @@ from swarm.net.transport import Buffer
 from swarm.round.acceptor import Acceptor
 from swarm.round.claims import Claims
 from swarm.round.halting import Halting, HaltMarker
+from swarm.storage.checkpoints import Checkpoints
 from swarm.storage.documents import Rulebook
 from swarm.storage.head import Head, Successor, compute_successor, head_after
 from swarm.storage.residual import residual_store
@@ -144,6 +145,7 @@ class Replica:
     acceptor: Acceptor
     head: Head
     halting: Halting
+    checkpoints: Checkpoints
     inbox: Inbox = field(default_factory=Inbox)
     archive: Archive = field(init=False)
     step_cpu_s: float = 0.0

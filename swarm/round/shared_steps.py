@@ -30,7 +30,7 @@ from swarm.round.outcome import Committed, ComputedState, Offer
 from swarm.round.replica import Replica
 from swarm.round.undelivered import find_undelivered
 from swarm.storage.head import Successor, unchanged_successor
-from swarm.storage.stored_chain import Archive, save_decided
+from swarm.storage.stored_chain import Archive, keep_results, save_decided
 from swarm.sync.results import fetch_results
 from swarm.vector.threads import Yielder
 
@@ -307,9 +307,11 @@ async def collect_results(
 
 
 async def save_results(ctx: Context, candidate: Candidate) -> None:
-    """Save the results of a value to disk unless they are there already, and serve them to peers that ask."""
+    """Keep the results of a value for peers that ask. A voter then has them on disk, with the state before them."""
+    if ctx.is_voter:
+        await ctx.replica.checkpoints.prepare_to_vote(ctx.head)
     if not candidate.value.keeps_base and candidate.digest not in ctx.open_round.saved_values:
-        await ctx.replica.store.save_results(candidate.value.round, candidate.digest, candidate.results)
+        await keep_results(ctx.replica.store, candidate.value.round, candidate.digest, candidate.results)
     ctx.open_round.note_saved(candidate.digest, candidate.encoded)
 
 
@@ -385,7 +387,7 @@ async def commit(ctx: Context, record: bytes, candidate: Candidate | None, holde
         with suppress(ProtocolError):
             await ctx.means.check(candidate.encoded, candidate.results)
         if not candidate.value.keeps_base:
-            await ctx.replica.store.save_results(candidate.value.round, candidate.digest, candidate.results)
+            await keep_results(ctx.replica.store, candidate.value.round, candidate.digest, candidate.results)
 
     await ctx.verifier.check_before_adopting(decided)
     if ctx.replica.is_halted:

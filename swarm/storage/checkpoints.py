@@ -6,6 +6,9 @@ written only when the peer leaves, and shortly before the rounds since the last 
 peers keep results. A peer that trains also stays within the budget of `write_budget.py`. If the disk cannot keep up,
 the rounds wait for it.
 
+A peer that does not vote may instead *defer* its writes (`deferred_writes.py`). It then saves no results, and
+checkpoints only rarely, so it has to write one before its first vote.
+
 The residual, which is what rounds have not yet taken of this peer's updates, is in no record. It is saved after each
 round if the budget allows that, and otherwise only when the peer leaves. A crash before that write loses the residual,
 just as it loses the current inner steps.
@@ -22,6 +25,7 @@ from swarm.errors import ProtocolError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net.tasks import all_of
 from swarm.storage import write_budget
+from swarm.storage.deferred_writes import DeferredWrites
 from swarm.storage.head import Head
 from swarm.storage.residual import Residual, SavedResidual, read_saved_residual
 from swarm.storage.store import Store
@@ -41,6 +45,11 @@ T = TypeVar("T")
 def default_interval_rounds(run: Run) -> int:
     """Return the number of rounds between two checkpoints, unless the write budget requires more."""
     return run.kept_rounds - _MARGIN_ROUNDS
+
+
+def write_limit_s(size_bytes: int) -> float:
+    """Return how long to wait for writes of this size."""
+    return _MIN_EXIT_S + size_bytes / _SLOWEST_DISK_BYTES_PER_S
 
 
 class _LatestOnlyQueue(Generic[T]):
@@ -84,12 +93,21 @@ class _LatestOnlyQueue(Generic[T]):
 class Checkpoints:
     """Decides when one peer saves its state and residual. Writes are queued, and `run` performs them."""
 
-    def __init__(self, run: Run, me: PeerId, store: Store, sink: events.Sink) -> None:
+    def __init__(self, run: Run, me: PeerId, store: Store, sink: events.Sink, *, may_defer: bool = False) -> None:
+        """Take charge of a store. With `may_defer`, writes are deferred until the peer turns out to be a voter."""
         self._run = run
         self._own_peer = me
         self._store = store
         store.keeps_initial_state = run.charter.has_unique_initial_weights
         self._sink = sink
+        self._may_defer = may_defer
+        store.deferred = DeferredWrites(is_active=may_defer and write_budget.allows_deferring(run.charter))
+        self._deferred_rounds = 0
+        """The rounds that this process has deferred since it last queued a checkpoint."""
+        self._voted_round: int | None = None
+        """The round of the head at which this process was last a voter."""
+        self._last_failure = ""
+        """Why the disk last refused a checkpoint."""
         self._head_queue = _LatestOnlyQueue[Head](Head.release)
         self._residual_queue = _LatestOnlyQueue[Iterator[Buffer]]()
         self._last_residual_failed = False
@@ -107,7 +125,13 @@ class Checkpoints:
         `carried_tokens` counts the tokens of the updates that missed their rounds and now wait in the residual.
         """
         charter = head.rules.charter
-        if not write_budget.fits_every_round(charter, self._run.grid.elements):  # one byte for each element
+        if self._own_peer in head.voter_set.peers:
+            self._voted_round = head.round
+        is_deferring = self._should_defer(head)
+        self._store.deferred.is_active = is_deferring
+
+        residual_bytes = self._run.grid.elements  # one byte for each element
+        if is_deferring or not write_budget.fits_every_round(charter, residual_bytes):
             if self._deferred_residual is None:
                 # The coming rounds use up the saved residual, and no newer one will replace its file.
                 self._store.drop_residual()
@@ -116,26 +140,83 @@ class Checkpoints:
             self._deferred_residual = None
             self._residual_queue.put(residual.parts(head.round, carried_tokens))
 
+        if is_deferring:
+            await self._count_deferred_round(head)
+            return
+        # A new voter writes its checkpoint while the round trains, so that its vote rarely has to wait.
+        if not self.is_saved(head) and self._head_queue.idle.is_set():
+            self.queue_head(head)
+            return
         results_bytes = self._run.of_round(1).encoded_bytes_total
         await self.queue_head_if_due(
             head, write_budget.checkpoint_rounds(charter, self._run.state_bytes, results_bytes)
         )
 
+    def _should_defer(self, head: Head) -> bool:
+        if not self._may_defer or not write_budget.allows_deferring(head.rules.charter):
+            return False
+        # A voter that has missed a round soon votes again, and a checkpoint each time would cost more than the results.
+        return self._voted_round is None or head.round - self._voted_round > self._run.kept_rounds
+
+    async def _count_deferred_round(self, head: Head) -> None:
+        """Queue a checkpoint if one is due. Missed rounds do not count, or every start would write one."""
+        await self._wait_for_slow_write(head)
+        self._deferred_rounds += 1
+        budget_rounds = write_budget.deferred_checkpoint_rounds(head.rules.charter, self._run.state_bytes)
+        if self._deferred_rounds >= max(budget_rounds, default_interval_rounds(self._run)):
+            self.queue_head(head)
+
+    def is_saved(self, head: Head) -> bool:
+        """Return whether the disk leads to the head, because no round since the newest checkpoint was deferred."""
+        unsaved_round = self._store.deferred.unsaved_round
+        if unsaved_round is None:
+            return True
+        # Deferred results of the open round, or of an abandoned chain, play no part in the head.
+        needed_round = min(unsaved_round, head.round)
+        return any(number >= needed_round for number in self._store.snapshots())
+
+    async def ensure_saved(self, head: Head) -> None:
+        """Write a checkpoint unless the disk leads to the head already. A cancellation does not stop the write.
+
+        Raises:
+            StateError: The disk refuses it.
+        """
+        if self.is_saved(head):
+            return
+        writing = self._head_queue.writing
+        if writing is None or writing.round != head.round:
+            self.queue_head(head)
+        await self._head_queue.idle.wait()
+        if not self.is_saved(head):
+            raise StateError(f"the state of round {head.round} could not be saved: {self._last_failure}")
+
+    async def prepare_to_vote(self, head: Head) -> None:
+        """Stop deferring writes, and wait until the disk leads to the head. Raises as `ensure_saved`."""
+        self._voted_round = head.round
+        self._store.deferred.is_active = False
+        await self.ensure_saved(head)
+        self._store.deferred.unsaved_round = None
+
     async def queue_head_if_due(self, head: Head, min_rounds: int = 0) -> None:
         """Queue the head if a checkpoint is due, but at most every `min_rounds`. Wait if the disk has fallen behind."""
         interval_rounds = max(min_rounds, default_interval_rounds(self._run))
 
-        # A head that is being written keeps its chunks, so every later round takes space for one more fragment.
-        writing = self._head_queue.writing
-        is_write_slow = writing is not None and head.round - writing.round >= _MARGIN_ROUNDS
-        if is_write_slow or self._rounds_since_checkpoint(head) >= interval_rounds + _MARGIN_ROUNDS:
+        await self._wait_for_slow_write(head)
+        if self._rounds_since_checkpoint(head) >= interval_rounds + _MARGIN_ROUNDS:
             await self._head_queue.idle.wait()
 
         if self._rounds_since_checkpoint(head) >= interval_rounds and self._head_queue.idle.is_set():
             self.queue_head(head)
 
+    async def _wait_for_slow_write(self, head: Head) -> None:
+        # A head that is being written keeps its chunks, so every later round takes space for one more fragment.
+        writing = self._head_queue.writing
+        if writing is not None and head.round - writing.round >= _MARGIN_ROUNDS:
+            await self._head_queue.idle.wait()
+
     def queue_head(self, head: Head) -> None:
         """Queue a head, however recent the last checkpoint is. The queue takes its own pin."""
+        self._deferred_rounds = 0
         self._head_queue.put(head.pin())
 
     def queue_unsaved(self, head: Head | None, carried_tokens: int) -> None:
@@ -151,10 +232,10 @@ class Checkpoints:
     @property
     def exit_timeout_s(self) -> float:
         """How long a leaving peer waits for the writes of `queue_unsaved`. It is 0 if every round has saved enough."""
-        if self._deferred_residual is None:
+        if self._deferred_residual is None and self._store.deferred.unsaved_round is None:
             return 0.0
         size_bytes = self._run.state_bytes + self._run.grid.elements
-        return _MIN_EXIT_S + size_bytes / _SLOWEST_DISK_BYTES_PER_S
+        return write_limit_s(size_bytes)
 
     async def finish(self) -> None:
         """Wait until everything that was queued is on disk, or has been refused by the disk."""
@@ -211,7 +292,11 @@ class Checkpoints:
             if state.round not in self._store.snapshots():
                 await self._check_intact(state)
                 await self._store.save_snapshot(state.round, state.vectors)
+            # The next round's record may be on disk already, for example if the peer was stopped in its commit.
+            for (number, digest), results in self._store.deferred.results_after(state.round).items():
+                await self._store.save_results(number, digest, [results])
         except StateError as error:
+            self._last_failure = str(error)
             self._sink(events.CheckpointFailed(round=state.round, reason=str(error), newest=self._newest_snapshot))
             return
         self._sink(events.CheckpointSaved(round=state.round, seconds=monotonic_s() - began_s))

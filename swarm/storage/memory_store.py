@@ -6,6 +6,7 @@ import numpy as np
 
 from swarm.chain.run import KEPT_ROUNDS
 from swarm.storage.chunk_stores import ChunkStores
+from swarm.storage.deferred_writes import DeferredWrites
 from swarm.storage.evidence_folder import check_evidence_name, evidence_to_evict
 from swarm.storage.store import KEPT_SNAPSHOTS, is_pinned, oldest_kept, pinned_ranges
 from swarm.vector.grid import Buffer, Readable
@@ -19,6 +20,7 @@ class MemoryStore:
 
     def __init__(self) -> None:
         self.chunks = ChunkStores()
+        self.deferred = DeferredWrites()
         self.kept_rounds = KEPT_ROUNDS
         self.kept_snapshots = KEPT_SNAPSHOTS
         self.pinned: dict[str, tuple[range, ...]] = {}

@@ -12,6 +12,7 @@ import msgspec
 
 from swarm.charter.manifest import Charter, SecureSum
 from swarm.charter.sizes import FLOAT_BYTES, result_bytes, state_bytes, update_bytes
+from swarm.storage import write_budget
 from swarm.storage.input_space import input_memory_bytes, peak_input_bytes
 
 Medium = Literal["memory", "files"]
@@ -73,6 +74,8 @@ def footprint(charter: Charter, placement: Placement, *, has_trainer: bool) -> F
     if placement.state == "memory":
         own_bytes += (bytes_per_state_element - FLOAT_BYTES) * state_elements + results_bytes
         shared_bytes += FLOAT_BYTES * state_elements  # the base
+        if has_trainer and write_budget.allows_deferring(charter):
+            own_bytes += write_budget.RESULTS_IN_MEMORY * results_bytes
     else:
         file_bytes += bytes_per_state_element * state_elements + results_bytes
         written_bytes += bytes_per_state_element * fragment_elements + results_bytes

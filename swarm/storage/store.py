@@ -15,7 +15,8 @@ Results are kept for the last `kept_rounds` rounds and for all rounds since the 
 `tapestry join --archive`. The last two snapshots are kept, or as many as `--checkpoints` says, plus the initial state
 if the model came from a folder. An auxiliary peer keeps older ones as well (swarm.storage.history), and a
 peer with data of its own keeps the bases from before that data counted (swarm.storage.kept_bases). Both also keep the
-base with the best scores (swarm.storage.best_base).
+base with the best scores (swarm.storage.best_base). A peer that does not vote may write no results at all
+(swarm.storage.deferred_writes).
 
 No file is overwritten in place. Its new content is written beside it, synced and renamed. Records and snapshots that
 are damaged, or that belong to an abandoned chain, are *set aside*: renamed to NAME.damaged and never read again. All
@@ -36,6 +37,7 @@ from swarm.charter.epochs import MAX_DOCUMENT_BYTES
 from swarm.errors import StateError
 from swarm.platform.files import open_removable, prune_file, remove_file, rename_path
 from swarm.storage.chunk_stores import ChunkStores
+from swarm.storage.deferred_writes import DeferredWrites
 from swarm.storage.disk import (
     disk_errors,
     half_written,
@@ -69,7 +71,9 @@ class Store(Protocol):
     """
 
     chunks: ChunkStores
-    """Holds the peer's large vectors while it runs. Unlike everything else here, they end with the process."""
+    """Holds the peer's large vectors while it runs. They end with the process."""
+    deferred: DeferredWrites
+    """Holds what the peer does not write while it has no vote. That ends with the process too."""
     keeps_residual: bool
     """Whether `save_residual` keeps anything, and so is worth the work of encoding a residual."""
     kept_rounds: int
@@ -250,6 +254,7 @@ class DiskStore:
         assert kept_snapshots >= 1, kept_snapshots
         self.folder = folder
         self.chunks = ChunkStores() if chunks is None else chunks
+        self.deferred = DeferredWrites()
         self.kept_rounds = KEPT_ROUNDS
         self.kept_snapshots = kept_snapshots
         self.pinned: dict[str, tuple[range, ...]] = {}

@@ -44,6 +44,14 @@ async def save_decided(store: Store, decided: Decided) -> None:
     await store.save_record(decided.value.round, decided.record)
 
 
+async def keep_results(store: Store, round_number: int, digest: bytes, results: Sequence[Buffer]) -> None:
+    """Save the results of the value with this digest, or hold them in memory if the peer defers its writes."""
+    if store.deferred.is_active:
+        store.deferred.keep_results(round_number, digest, results)
+    else:
+        await store.save_results(round_number, digest, results)
+
+
 def encode_restarts(documents: Sequence[bytes]) -> bytes:
     """Return the content of the file `STATE/restarts` for these signed restarts."""
     return msgspec.msgpack.encode(tuple(documents))
@@ -237,15 +245,21 @@ class Archive:
     def result(self, value: Value, digest: bytes, chunk: int) -> bytes | None:
         """Return one chunk's encoded result for a value with this digest, or None if it is missing or damaged."""
         run = self._run.of_round(value.round)
-        data = self._store.load_result(value.round, digest, chunk * run.encoded_bytes(0), run.encoded_bytes(chunk))
+        offset = chunk * run.encoded_bytes(0)
+        length = run.encoded_bytes(chunk)
+        data = self._store.deferred.load_result(value.round, digest, offset, length)
+        if data is None:
+            data = self._store.load_result(value.round, digest, offset, length)
         if data is None or result_digest(value.contributors[chunk], data) != value.chunk_digests[chunk]:
             return None
         return data
 
     async def results(self, value: Value, digest: bytes) -> list[Buffer] | None:
-        """Return all encoded results of a value as views of their file, or None if any is missing or damaged."""
+        """Return all encoded results of a value without copying them, or None if any is missing or damaged."""
         run = self._run.of_round(value.round)
-        data = self._store.map_results(value.round, digest)
+        data = self._store.deferred.results(value.round, digest)
+        if data is None:
+            data = self._store.map_results(value.round, digest)
         if data is None:
             return None
 

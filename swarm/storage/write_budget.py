@@ -7,7 +7,10 @@ The budget applies if the charter sets `training.round_seconds`, so that the num
   if that fits into `BYTES_A_DAY`, and otherwise only when the peer leaves.
 - An adapter's recent steps, which a build uses, are kept only if saving them in every round fits into `BYTES_A_DAY`.
 
-Other runs have no budget. Their only limit is that a residual larger than `BYTES_A_DAY` is saved only on leaving.
+Where a committee votes, a peer that trains on the run's text has a *reduced budget* for its inner optimizer. While it
+does not vote, the same applies to its checkpoints, and it *defers* all other large writes (`deferred_writes.py`).
+
+Runs without `round_seconds` have no budget. There, only a residual larger than `BYTES_A_DAY` waits for the peer's end.
 
 The functions are pure, and this module does not import numpy.
 """
@@ -15,9 +18,15 @@ The functions are pure, and this module does not import numpy.
 import math
 
 from swarm.charter.manifest import Charter
+from swarm.charter.sizes import result_bytes
 
 BYTES_A_DAY = 16e9
 DAY_S = 86_400.0
+RESULTS_IN_MEMORY = 2
+"""A peer that defers its writes holds this many sets of results: usually the last round's and the open round's."""
+_REDUCED_SHARE = 1 / 8
+"""The reduced budget as a share of `BYTES_A_DAY`."""
+_RESIDUAL_BYTES = 1
 _FLOAT32_BYTES = 4
 _MAX_STATES_REPLAYED = 2
 """After a restart, a peer replays the results of all rounds since its last checkpoint. A checkpoint is due, even if it
@@ -29,6 +38,34 @@ def save_interval_s(charter: Charter, size_bytes: float) -> float:
     if not charter.training.round_seconds:
         return 0.0
     return DAY_S * size_bytes / BYTES_A_DAY
+
+
+def fits_reduced_budget(size_bytes: float) -> bool:
+    """Return whether the reduced budget allows for writing this much in a day."""
+    return size_bytes <= _REDUCED_SHARE * BYTES_A_DAY
+
+
+def allows_deferring(charter: Charter) -> bool:
+    """Return whether a run has peers that do not vote, and rounds so large that not saving them is worth a download."""
+    training = charter.training
+    if charter.quorum.kind != "committee" or not training.round_seconds:
+        return False
+    round_bytes = charter.model.parameters * (result_bytes(charter.reduce) / training.fragments + _RESIDUAL_BYTES)
+    return not fits_reduced_budget(round_bytes * DAY_S / training.round_seconds)
+
+
+def deferred_checkpoint_rounds(charter: Charter, state_bytes: float) -> int:
+    """Return how many rounds a peer that defers its writes leaves between two checkpoints."""
+    interval_s = save_interval_s(charter, state_bytes) / _REDUCED_SHARE
+    return math.ceil(interval_s / charter.training.round_seconds)
+
+
+def inner_state_interval_s(charter: Charter, size_bytes: float, *, has_own_text: bool) -> float:
+    """Return the shortest time between two saves of the inner optimizer's state, on which no vote depends."""
+    interval_s = save_interval_s(charter, size_bytes)
+    if has_own_text or not allows_deferring(charter):
+        return interval_s
+    return interval_s / _REDUCED_SHARE
 
 
 def fits_every_round(charter: Charter, size_bytes: float) -> bool:

@@ -31,7 +31,7 @@ from swarm.net.calls import Caller
 from swarm.net.tasks import first_of
 from swarm.storage.head import Head, replay_round
 from swarm.storage.store import Store
-from swarm.storage.stored_chain import StoredChain
+from swarm.storage.stored_chain import StoredChain, keep_results
 from swarm.sync.client import ChainClient
 from swarm.sync.collected_results import CollectedResults
 from swarm.sync.download import Download
@@ -240,7 +240,7 @@ class CatchUp:
     async def _replay(self) -> bool:
         """Apply the missed rounds in order, and return whether all of them could be applied.
 
-        No checkpoint is written, because a restart replays the saved results, as it does for any other round.
+        No checkpoint is written, because the results are kept like those of any other round.
         """
         run = self._run
         last_round = self.records.position.round
@@ -267,7 +267,7 @@ class CatchUp:
                 return False
             self._replace_head(new_head)
             if not decided.value.keeps_base:
-                await self._store.save_results(number, decided.digest, results)
+                await keep_results(self._store, number, decided.digest, results)
             if number < last_round:
                 self._report_progress(f"replaying missed rounds: round {number} of {last_round}")
 

@@ -8,6 +8,9 @@ are kept in the peer's chunk stores, and also in a file:
 Once the download is complete, the vectors become the head's without a copy, and the file becomes its snapshot. A
 newcomer therefore writes the state only once, or twice if its chunk stores are files too.
 
+A peer that defers its writes (`swarm.storage.deferred_writes`) writes a large download only if it is stopped in the
+middle of it.
+
 Only one download is kept at a time. When further rounds commit, its pieces take the same outer steps, and its file is
 renamed. A resumed download checks every piece against its Merkle leaf, and fetches damaged ones again. If the file
 cannot be written, the download continues without it, and tells the user so.
@@ -25,7 +28,9 @@ from swarm.chain.records import Decided
 from swarm.chain.run import Run
 from swarm.errors import StateError
 from swarm.identity.peer_id import PeerId
+from swarm.storage import write_budget
 from swarm.storage.chunk_stores import ChunkStores
+from swarm.storage.deferred_writes import DeferredWrites
 from swarm.storage.store import DiskStore, Store, open_snapshot
 from swarm.sync.download_file import DownloadFile, Target
 from swarm.vector.digest import Buffer, chunk_bytes, merkle_root_async, state_leaves_async
@@ -47,6 +52,8 @@ class PartialState:
     """The pieces that have been verified."""
     unchecked: set[int] = field(default_factory=set[int])
     """The pieces that were read from the file or computed here, and have yet to be checked against their leaves."""
+    is_deferred: bool = False
+    """Whether the pieces are kept only in the chunk stores."""
 
 
 class DownloadStore:
@@ -57,15 +64,22 @@ class DownloadStore:
     """
 
     def __init__(
-        self, run: Run, folder: Path | None, notify: Callable[[str], None], chunks: ChunkStores | None = None
+        self,
+        run: Run,
+        folder: Path | None,
+        notify: Callable[[str], None],
+        chunks: ChunkStores | None = None,
+        deferred: DeferredWrites | None = None,
     ) -> None:
         """Create a store whose file is in `folder`. If that is None, the download does not outlive the process.
 
-        `notify` reports a message to the user, and `chunks` provides the space for the vectors.
+        `notify` reports a message to the user, and `chunks` provides the space for the vectors. `deferred` tells
+        whether the peer defers its writes.
         """
         self._run = run
         self._file = None if folder is None else DownloadFile(folder, run.grid, run.outer_optimizer.dtypes)
         self._chunks = chunks or ChunkStores()
+        self._deferred = deferred or DeferredWrites()
         self._log = notify
         self._current: PartialState | None = None
         self._bad_sources: dict[PeerId, None] = {}
@@ -150,11 +164,13 @@ class DownloadStore:
         await self._put(partial, index, np.frombuffer(data, dtype))
 
     async def finish(self, store: Store) -> tuple[StoredVector, ...]:
-        """Save the complete download as a snapshot in `store`, and hand over its vectors. Raises StateError."""
+        """Hand over the complete vectors, and save them in `store` unless that is deferred. Raises StateError."""
         partial = self._current
         assert partial is not None, "nothing was downloaded"
         path = await self._verified_file(partial.target) if isinstance(store, DiskStore) else None
-        if isinstance(store, DiskStore) and path is not None:
+        if partial.is_deferred and store.deferred.is_active:
+            store.deferred.unsaved_round = partial.target.round
+        elif isinstance(store, DiskStore) and path is not None:
             await store.move_in_snapshot(partial.target.round, path)
         else:
             await store.save_snapshot(partial.target.round, partial.vectors)
@@ -162,6 +178,21 @@ class DownloadStore:
         vectors = pin_all(partial.vectors)
         await self.clear()
         return vectors
+
+    async def save_unfinished(self) -> None:
+        """Write a deferred download to its file for the next process. Nothing may be downloading any more."""
+        partial = self._current
+        if partial is None or not partial.is_deferred:
+            return
+        partial.is_deferred = False
+        if self._file is not None:
+            with self._drop_file_on_error():
+                await asyncio.to_thread(self._file.open, partial.target)
+        for index in sorted(partial.verified | partial.unchecked):
+            vector, chunk = divmod(index, self._run.grid.chunks)
+            piece_n = partial.vectors[vector].chunk(chunk).copy()
+            if not is_zeros(piece_n):
+                await self._write(partial, index, chunk_bytes(piece_n))
 
     async def clear(self) -> None:
         """Discard the download, releasing its vectors and removing its file."""
@@ -191,6 +222,12 @@ class DownloadStore:
         vectors = tuple(StoredVector.zeros(grid, store, dtype) for store, dtype in zip(stores, dtypes, strict=True))
         partial = PartialState(target, vectors)
 
+        is_large = not write_budget.fits_reduced_budget(self._run.state_bytes)
+        has_file = self.target() is not None
+        if self._deferred.is_active and is_large and not has_file:
+            partial.is_deferred = True
+            return partial
+
         file = self._file
         with self._drop_file_on_error():
             if file is not None and await asyncio.to_thread(file.open, target):
@@ -211,7 +248,8 @@ class DownloadStore:
             return
 
         vector_N.write(chunk, piece_n)
-        await self._write(partial, index, chunk_bytes(piece_n))
+        if not partial.is_deferred:
+            await self._write(partial, index, chunk_bytes(piece_n))
 
     async def _write(self, partial: PartialState, index: int, data: Buffer) -> None:
         """Write a piece to the download's file, if there is one."""
@@ -222,7 +260,7 @@ class DownloadStore:
     def _rename(self, partial: PartialState, target: Target) -> None:
         before = partial.target
         partial.target = target
-        if self._file is not None:
+        if self._file is not None and not partial.is_deferred:
             with self._drop_file_on_error():
                 self._file.rename(before, target)
 

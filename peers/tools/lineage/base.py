@@ -19,6 +19,7 @@ from peers.provenance.withdrawn import AssessedWithdrawal
 from peers.tools.lineage.affected import assess_model
 from peers.tools.lineage.evidence import Evidence, collect_evidence
 from peers.tools.lineage.history import read_run
+from peers.tools.lineage.newest_round import save_newest_round
 from peers.tools.lineage.replay import restore
 from peers.tools.lineage.weights import holds_base, write_model
 from swarm.chain.position import ChainPosition
@@ -104,6 +105,11 @@ def prove_base(
 
     A running peer may remove files meanwhile, so a failure counts only if the folder has not changed.
     """
+    if round_number is None:
+        round_number = save_newest_round(run, state, report)
+    elif round_number == last_record(state):
+        save_newest_round(run, state, report)
+
     # The last try's rounds stay referenced here. That keeps them in a weak cache, so no record is verified twice.
     verified_rounds: list[VerifiedRound] = []
     for tries_left in reversed(range(_MAX_TRIES)):
@@ -116,7 +122,10 @@ def prove_base(
             verified_rounds = verify_folder(run, state, wanted)
             restored = restore(run, state, verified_rounds, report)
             if restored is None or restored.base_N is None:
-                raise StateError(f"no checkpoint in {state} leads to round {wanted}: {_remedy(checkpoints)}")
+                remedy = _remedy(checkpoints)
+                if wanted == last_round:
+                    remedy += ". Or let this folder's peer run until it has fetched the model from the others"
+                raise StateError(f"no checkpoint in {state} leads to round {wanted}: {remedy}")
             position = end_of(run, verified_rounds)
             evidence = collect_evidence(run, state)
             return verified_rounds, VerifiedBase(run, position, restored.base_N, state, restored.leaves, evidence)

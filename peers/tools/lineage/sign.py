@@ -35,6 +35,7 @@ from peers.tools.lineage.base import prove_base, put_byte_tokenizer
 from peers.tools.lineage.evidence import EVIDENCE_NAME, Evidence, collect_evidence, read_evidence, write_evidence
 from peers.tools.lineage.history import base_at, read_run, spans_of
 from peers.tools.lineage.measures import vote_measures
+from peers.tools.lineage.newest_round import save_newest_round
 from peers.tools.lineage.notices import describe_withdrawn, update_card
 from peers.tools.lineage.replay import replay
 from peers.tools.lineage.weights import frozen_relation, has_buffers, holds_base, write_model
@@ -90,7 +91,7 @@ def sign_state(
         StateError: a file cannot be read or written.
     """
     run = read_run(state, None)
-    verified_rounds = verify_folder(run, state)
+    verified_rounds = verify_folder(run, state, save_newest_round(run, state))
     replayed = replay(run, state, verified_rounds)
     base_N = replayed.base_N
     if base_N is None:

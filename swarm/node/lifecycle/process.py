@@ -95,6 +95,7 @@ from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.ledger import LEDGER_NAME, Ledger
 from swarm.sovereignty.withdrawn import count_withdrawals
 from swarm.storage.passport_log import PassportLog
+from swarm.storage.save_requests import serve_save_requests
 from swarm.storage.store import DiskStore
 from swarm.storage.tokens import TOKENS_NAME, TokensOnRecord
 
@@ -314,6 +315,7 @@ class Node:
         engine.naming = Naming(run, self._identity, payload.jurisdiction, self._state, unix_s(), self._note)
         self._spawn(engine.naming.keep(engine.caller, lambda: engine.ctx))
 
+        self._stack.push_async_callback(engine.save_download)
         await engine.start(seeds, contacts.reconnect)
         self._apply_restart_file(engine)
         self._stack.push_async_callback(leave, engine, self._sink)
@@ -366,6 +368,8 @@ class Node:
             coroutines.append(self._serve_once_admitted(engine, admissions))
         else:
             coroutines += self._make_member_tasks(engine, admissions)
+        if session.may_defer_writes(self._config):
+            coroutines.append(serve_save_requests(self._state, lambda: engine.checkpoints.ensure_saved(engine.head)))
         if self._withdrawals.is_text_unread:
             coroutines.append(self._withdrawals.end_on_withdrawal())
         if not has_model_files:
@@ -474,6 +478,7 @@ class Node:
             ends=transport,
             history=session.make_history(self._config, self._current_run(), store, self._sink),
             best_base=session.make_best_base(self._config, run, store, self._sink),
+            may_defer_writes=session.may_defer_writes(self._config),
             kept_bases=session.make_kept_bases(self._config, run, self._identity.peer_id, store, self._sink),
         )
         engine.server.on_admitted = PassportLog(self._state).keep

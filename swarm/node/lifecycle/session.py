@@ -89,6 +89,13 @@ def make_best_base(config: NodeConfig, run: Run, store: DiskStore, sink: events.
     return BestBase(run, store, partial(_free_bytes, store), sink)
 
 
+def may_defer_writes(config: NodeConfig) -> bool:
+    """Return whether the peer may keep rounds off its disk while it does not vote."""
+    # Auxiliary peers, archives and peers with their own data keep past bases, which takes the results of every round.
+    keeps_past_bases = not config.has_trainer or config.archive or not config.corpora_bytes
+    return not keeps_past_bases and config.placement.state == "memory"
+
+
 def _free_bytes(store: DiskStore) -> int:
     with disk_errors(store.folder):
         return shutil.disk_usage(store.folder).free

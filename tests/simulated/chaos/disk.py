@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 import msgspec
 
 from swarm.round.acceptor import AcceptorState
+from swarm.storage.deferred_writes import DeferredWrites
 from swarm.storage.memory_store import MemoryStore
 from swarm.vector.grid import Readable
 from tests.simulated.chaos.strict_chunk_stores import StrictStores
@@ -41,6 +42,7 @@ class Mount:
 
     def __init__(self, disk: Disk, write_s: Callable[[], float], on_write: Callable[[], None]) -> None:
         self.chunks = StrictStores()
+        self.deferred = DeferredWrites()
         self._disk = disk
         self._write_s = write_s
         self._on_write = on_write

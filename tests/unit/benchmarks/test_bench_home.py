@@ -40,7 +40,13 @@ from tests.unit.benchmarks.home_runs import (
     run_bench_home,
 )
 
-BARS_THAT_NEED_A_DAY = ["other_disk_bytes_per_day", "owner_disk_bytes_per_day", "written_bytes_per_day", "decay_day"]
+BARS_THAT_NEED_A_DAY = [
+    "other_disk_bytes_per_day",
+    "owner_disk_bytes_per_day",
+    "written_bytes_per_day",
+    "non_voter_written_bytes_per_day",
+    "decay_day",
+]
 
 
 @pytest.mark.parametrize(
