@@ -1,0 +1,1 @@
+"""Tools for a clone, which are not part of the installed package."""
