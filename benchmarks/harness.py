@@ -73,14 +73,15 @@ def fingerprint() -> Machine:
     cpuinfo = Path("/proc/cpuinfo")
     description = cpuinfo.read_text(encoding="utf-8") if cpuinfo.exists() else ""  # macOS has no such file
     model = re.search(r"(?m)^(?:model name|Model|cpu model)\s*:(.*)", description)
+    packages = ("torch", "numpy") if sys.platform == "win32" else ("torch", "numpy", "hivemind", "uvloop")
     return Machine(
         cpu=model[1].strip() if model else platform.machine(),  # Arm kernels give no model name
         cores=os.cpu_count() or 1,
         memory_bytes=cgroup.memory().total_bytes,
         kernel=f"{platform.system()} {platform.release()} {platform.machine()}",
         python=platform.python_version(),
-        packages={name: metadata.version(name) for name in ("torch", "numpy", "hivemind", "uvloop")},
-        load_1m=os.getloadavg()[0],
+        packages={name: metadata.version(name) for name in packages},
+        load_1m=0.0 if sys.platform == "win32" else os.getloadavg()[0],  # Windows keeps no load average
     )
 
 

@@ -4,7 +4,6 @@ They provide random weights and tokens, time work on a device, limit the process
 between the host and an accelerator.
 """
 
-import resource
 import sys
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
@@ -100,6 +99,8 @@ def limit_memory(device: Device) -> None:
         return
     if sys.platform != "linux":  # only Linux applies this limit to mapped memory
         return
+
+    import resource  # Windows has no such module.
 
     used_bytes = psutil.Process().memory_info().data
     _, hard_limit = resource.getrlimit(resource.RLIMIT_DATA)

@@ -2,7 +2,7 @@
 
 Each check is a process of its own with a time limit, so that one that hangs or is killed leaves the others whole. The
 file is written again after each. Exits with 1 without an accelerator, and if a check fails. `--device cpu` runs the
-same list on the CPU with tiny sizes.
+same list on the CPU with tiny sizes. On Windows, scripts/gpu.cmd starts it.
 """
 
 import argparse
@@ -30,13 +30,15 @@ def main() -> None:
     }
     began_s = process_s()
     for check in CHECKS:
-        left_s = TOTAL_S - (process_s() - began_s)
-        figures = _run(check, options.device, min(check.limit_s, left_s))
+        if sys.platform == "win32" and not check.runs_on_windows:
+            continue
+        left_s = options.patience * TOTAL_S - (process_s() - began_s)
+        figures = _run(check, options.device, min(options.patience * check.limit_s, left_s))
         document["checks"][check.name] = figures
         document["passed"] = all(outcome["passed"] for outcome in document["checks"].values())
         document["seconds"] = round(process_s() - began_s, 1)
         options.out.parent.mkdir(parents=True, exist_ok=True)
-        options.out.write_text(to_json(document) + "\n")
+        options.out.write_text(to_json(document) + "\n", encoding="utf-8")
         print(f"{'ok    ' if figures['passed'] else 'failed'} {check.name}: {_line(figures)}", flush=True)
         if check.is_needed and not figures["passed"]:
             break  # without a device there is nothing to look at
@@ -68,6 +70,7 @@ def _line(figures: dict[str, Any]) -> str:
 def _arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m tests.lab.gpu", description=__doc__)
     parser.add_argument("--device", default="auto", help="auto: the accelerator; cpu: tiny sizes on the CPU")
+    parser.add_argument("--patience", type=float, default=1.0, help="a factor for all time limits, on a slow machine")
     parser.add_argument("--out", type=Path, default=Path("out/gpu.json"))
     return parser.parse_args()
 

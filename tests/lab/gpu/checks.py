@@ -8,6 +8,7 @@ import json
 import sys
 import tempfile
 from collections.abc import Callable
+from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, get_args
@@ -19,9 +20,11 @@ from msgspec.structs import replace
 from peers.machine.accelerator import Device, MemoryMode
 from peers.machine.device import DTYPES, peak_bytes, probe, release_memory, wait_for
 from peers.machine.discovery import LIMIT_S, find
+from peers.machine.nvml import Nvml
 from swarm.charter.manifest import Training
 from swarm.clock import process_s
 from swarm.errors import DeviceError
+from tests.lab.gpu.models import config_of
 from tests.simulated_device import KIND
 
 ON_CPU = (1, 3)
@@ -185,7 +188,7 @@ def adapter(target: Device) -> dict[str, Any]:
     is_slow = target.kind in _SLOW
     row, length = (dataclasses.replace(SMALL, layers=1, vocabulary_size=512), 32) if is_slow else (SMALL, LENGTH)
     results: dict[str, Any] = {"parameters": row.parameters}
-    with tempfile.TemporaryDirectory() as folder:
+    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:  # Windows keeps a file that is mapped.
         checkpoint = Path(folder, "model")
         write_checkpoint(row, checkpoint, torch.bfloat16)
         for form in ("bf16", "nf4"):
@@ -291,6 +294,7 @@ class Check:
     limit_s: float
     is_needed: bool = False
     """Whether the other checks are pointless without this one."""
+    runs_on_windows: bool = True
 
     @property
     def name(self) -> str:
@@ -307,7 +311,7 @@ CHECKS = (
     Check(adapter, 90),
     Check(link, 30),
     Check(rungs, 240),
-    Check(rounds, 300),
+    Check(rounds, 300, runs_on_windows=False),  # It needs a bootstrap node.
     Check(steps, 300),
 )
 
@@ -328,7 +332,6 @@ def _training(target: Device) -> Training:
 
 def _config(millions: int, length: int) -> dict[str, object]:
     from benchmarks.device.measure import VOCABULARY_SIZE
-    from tests.lab.gpu.large_run import config_of
 
     config = config_of(millions) | {"max_position_embeddings": length, "vocab_size": VOCABULARY_SIZE}
     return config | {"num_key_value_heads": 2}  # grouped queries, which need a kernel of their own on older cards
@@ -354,11 +357,13 @@ def _seconds(work: Callable[[], object], target: Device) -> float:
 
 
 def _driver() -> str:
-    """The driver's version, as NVIDIA's or AMD's kernel module gives it; empty for others."""
-    for path in (Path("/sys/module/nvidia/version"), Path("/sys/module/amdgpu/version")):
-        if path.exists():
-            return path.read_text().strip()
-    return ""
+    """The version of AMD's or NVIDIA's driver; empty for others."""
+    amd_version = Path("/sys/module/amdgpu/version")
+    with closing(Nvml()) as nvml:
+        nvidia_version = nvml.cards().version
+    if not nvidia_version and amd_version.exists():
+        return amd_version.read_text().strip()
+    return nvidia_version
 
 
 def main() -> None:
@@ -370,7 +375,7 @@ def main() -> None:
         sys.exit(str(error))
     if target.kind == "cpu" and choice != "cpu":
         sys.exit(
-            "this machine shows no accelerator: install its driver, and torch's build for it (README, Setup), or say "
+            "this machine shows no accelerator: install its driver, and torch's build for it (see the manual), or say "
             "--device cpu to try the list with tiny sizes"
         )
     print(json.dumps(next(check for check in CHECKS if check.name == name).look(target)), flush=True)
