@@ -24,7 +24,7 @@ listed = awk -F ':.* \#$(1) ' '/^[a-z_]+:/ && NF == 2 { printf "  %-11s %s\n", $
 NAME :=
 SUITES := $(shell $(call listed,:) | awk '{ print $$1 }')
 
-.PHONY: help setup check test processes newest reference docs demo bench gpu released clean lab $(SUITES)
+.PHONY: help setup check test processes newest reference docs demo bench gpu wheel released clean lab $(SUITES)
 
 setup: $(READY) ## installs Tapestry and its tools into .venv
 	@$(BIN)/python -m compileall -q swarm peers bootstrap benchmarks
@@ -88,6 +88,9 @@ bench: setup ## our all-reduce beside hivemind's and gloo's, in one run
 gpu: setup ## what only an accelerator can show, as one JSON file (ten minutes at most)
 	$(BIN)/python -m tests.lab.gpu
 
+wheel: setup ## builds the wheel for Windows into dist (needs MinGW and micromamba)
+	$(BIN)/python -m scripts.windows_wheel
+
 released: setup ## at a release: stores what it writes, offers and sends, for the tests of later ones (a few minutes)
 	$(BIN)/python -m tests.compat.released
 	$(BIN)/python -m tests.compat.released.write_runs
@@ -95,7 +98,7 @@ released: setup ## at a release: stores what it writes, offers and sends, for th
 	$(BIN)/python -m tests.compat.growing
 
 clean: ## removes what the targets made, except the cache of texts
-	rm -rf $(VENV) swarm/vector/_*.so out .pytest_cache .ruff_cache .hypothesis build *.egg-info
+	rm -rf $(VENV) swarm/vector/_*.so out .pytest_cache .ruff_cache .hypothesis build dist *.egg-info
 
 lab: $(filter $(SUITES) gpu,$(NAME)) ## NAME=suite runs a suite that is too long for CI; without NAME, lists them
 	@$(if $(NAME),,echo "make lab NAME=..."; $(call listed,:))
@@ -222,8 +225,8 @@ python: setup #: `make setup` in a fresh clone on Python 3.14, then real peers, 
 install: setup #: the README's install line with the newest allowed libraries, then its consortium example and the training tests (twenty minutes)
 	$(BIN)/python -m tests.lab.install --out benchmarks/results/systems/install.json
 
-windows: setup #: swarm.platform under Wine, and the cross-built kernels' bits beside Linux's (needs Wine and MinGW)
-	$(BIN)/python -m tests.lab.windows --folder .cache/windows
+windows: setup #: the Windows wheel under Wine: its kernels, its tests, and 200 rounds with kills beside Linux peers (needs Wine and MinGW)
+	$(BIN)/python -m tests.lab.windows --out benchmarks/results/systems/windows
 
 service: setup #: a new user's two lines from the page to a service, with kills, a reboot and an upgrade, in a container
 	$(BIN)/python -m tests.lab.service --out benchmarks/results/systems/service.json

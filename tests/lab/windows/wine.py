@@ -1,15 +1,26 @@
-"""Installs a Windows Python with Tapestry's libraries under Wine, and runs it without a network."""
+"""A Windows machine under Wine, on which uv installs Tapestry's wheel without a network, a compiler or git."""
 
 import os
 import shutil
 import subprocess
 import sys
-from pathlib import Path
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path, PureWindowsPath
+from subprocess import DEVNULL
+from zipfile import ZipFile
 
+from scripts.windows_wheel import COMPILER
 from tests.paths import ROOT
 
-COMPILER = "x86_64-w64-mingw32-gcc"
-_LIBRARIES = ("--requirement", ROOT / "pyproject.toml", "pytest", "pytest-timeout", "hypothesis")
+LIMIT_S = 900.0
+"""The longest wait for anything. Wine opens files slowly, so on a busy machine importing torch takes minutes."""
+PYTHON = r"C:\tools\tapestry-swarm\Scripts\python.exe"
+TAPESTRY = r"C:\bin\tapestry.exe"
+
+_TEST_TOOLS = ("pytest", "pytest-timeout", "hypothesis")
+_WITHOUT_WHEELS = ("varint", "python-baseconv")
+"""Dependencies in pure Python that publish only their sources."""
 _RANDOM_BYTES = b"""
 unsigned char SystemFunction036(void *, unsigned long);
 __declspec(dllexport) int ProcessPrng(void *to, unsigned long long size) { return SystemFunction036(to, size); }
@@ -28,68 +39,123 @@ class Wine:
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder.resolve()
-        self.python = self.folder / "python"
-        self._prefix = self.folder / "prefix"
+        self.drive = self.folder / "prefix/drive_c"
+        self.tree = self.drive / "tree"
+        """Has the tests but not Tapestry's sources, so that the tests import the installed wheel."""
+        self._python = self.folder / "python"
+        self._downloads = self.folder / "downloads"
+        self._dist = self.folder / "dist"
+
+    @property
+    def wheel(self) -> Path:
+        (path,) = self._dist.glob("*.whl")
+        return path
+
+    def build_and_download(self) -> None:
+        """Build the wheel and download its pinned dependencies. Only this step uses the network."""
+        shutil.rmtree(self._dist, ignore_errors=True)
+        build = [sys.executable, "-m", "scripts.windows_wheel", "--cache", self.folder, "--out", self._dist]
+        subprocess.run(build, cwd=ROOT, check=True)
+
+        # pip would evaluate the dependencies' markers for Linux, so uv lists the packages.
+        pins = self.folder / "pins.txt"
+        target = ["--python-platform", "windows", "--python-version", "3.11", "--constraint", ROOT / "constraints.txt"]
+        resolve = [sys.executable, "-m", "uv", "pip", "compile", "--quiet", *target, "--output-file", pins]
+        tools = "\n".join(("uv", *_TEST_TOOLS))
+        subprocess.run([*resolve, ROOT / "pyproject.toml", "-"], input=tools, text=True, check=True)
+
+        download = [sys.executable, "-m", "pip", "download", "-qq", "--no-deps", "--dest", self._downloads]
+        formats = ["--only-binary", ":all:", "--no-binary", ",".join(_WITHOUT_WHEELS)]
+        platform = ["--platform", "win_amd64", "--python-version", "3.11"]
+        subprocess.run([*download, *formats, *platform, "--requirement", pins], check=True)
+
+    @contextmanager
+    def booted(self) -> Iterator[None]:
+        """Keep Wine's server running. It owns all sockets, so call this inside the lab's network namespace."""
+        self._copy_tests()
+        is_set_up = self.drive / "set-up"
+        if not is_set_up.exists():
+            with self._server():  # Some settings apply only from the next start on.
+                self._set_up_windows()
+            is_set_up.touch()
+        with self._server():
+            yield
+
+    @contextmanager
+    def _server(self) -> Iterator[None]:
+        subprocess.run([*self._environment(), "wineserver", "--persistent"], check=True)
+        try:
+            # The services that this starts would keep a pipe for the output open.
+            subprocess.run(self.command("wineboot"), stdin=DEVNULL, stdout=DEVNULL, stderr=DEVNULL, check=True)
+            yield
+        finally:
+            subprocess.run([*self._environment(), "wineserver", "--kill"], check=False)
+            subprocess.run([*self._environment(), "wineserver", "--wait"], check=False)
 
     def install(self) -> None:
-        self.folder.mkdir(parents=True, exist_ok=True)
-        if not (self.python / "python.exe").exists():
-            create = ["micromamba", "create", "-qy", "-r", self.folder / "mamba", "-p", self.python]
-            source = ["--platform", "win-64", "--override-channels", "-c", "conda-forge"]
-            subprocess.run([*create, *source, "python=3.11"], check=True)
+        """Install the wheel as the manual says, but from the downloaded files and together with pytest."""
+        uv = self.drive / "bin/uv.exe"
+        uv.parent.mkdir(exist_ok=True)
+        with ZipFile(max(self._downloads.glob("uv-*.whl"))) as archive:
+            (name,) = (name for name in archive.namelist() if name.endswith("/uv.exe"))
+            uv.write_bytes(archive.read(name))
 
-        packages = self.python / "Lib/site-packages"
-        install = [sys.executable, "-m", "uv", "pip", "install", "--quiet", "--constraint", ROOT / "constraints.txt"]
-        target = ["--target", packages, "--python-platform", "windows", "--python-version", "3.11"]
-        subprocess.run([*install, *target, *_LIBRARIES], check=True)
+        self.output_of(
+            *("uv", "tool", "install", self.wheel, "--reinstall-package", "tapestry-swarm"),
+            *("--python", self._python / "python.exe", "--with", ",".join(_TEST_TOOLS)),
+            *("--offline", "--no-index", "--find-links", self._downloads, "--constraints", ROOT / "constraints.txt"),
+        )
 
-        library = self._prefix / "drive_c/windows/system32/bcryptprimitives.dll"
-        if not library.exists():
-            self._run("wineboot", "-i").check_returncode()
-            self._run("winecfg", "-v", "win10").check_returncode()
+    def command(self, *argv: object, label: str = "") -> list[str]:
+        """Return the Linux command that runs a Windows one. Its processes inherit `label` as LAB_LABEL."""
+        words = [self._windows_path(word) if isinstance(word, Path) else str(word) for word in argv]
+        return [*self._environment(), f"LAB_LABEL={label}", "wine", *words]
+
+    def run(self, *argv: object, limit_s: float = LIMIT_S) -> subprocess.CompletedProcess[str]:
+        """Run a Windows command to its end, and capture its output."""
+        command = self.command(*argv)
+        return subprocess.run(command, input="", capture_output=True, errors="replace", timeout=limit_s, check=False)
+
+    def output_of(self, *argv: object) -> str:
+        """Return the output of a Windows command, which must succeed."""
+        done = self.run(*argv)
+        assert done.returncode == 0, f"{argv} ended with {done.returncode}:\n{done.stdout}{done.stderr}"
+        return done.stdout
+
+    def _set_up_windows(self) -> None:
+        self.output_of("winecfg", "-v", "win10")
+        # This driver needs no display for the hidden window through which a peer learns of a sign-out.
+        self.output_of("reg", "add", r"HKCU\Software\Wine\Drivers", "/v", "Graphics", "/d", "null", "/f")
+        library = self.drive / "windows/system32/bcryptprimitives.dll"
         if not library.exists():  # Later versions of Wine bring their own.
             build = [COMPILER, "-shared", "-x", "c", "-", "-o", library, "-ladvapi32"]
             subprocess.run(build, input=_RANDOM_BYTES, check=True)
 
-    def run_python(self, *arguments: str) -> subprocess.CompletedProcess[str]:
-        """Run the Windows Python on the copy of the sources in `tree`, and capture its output."""
-        return self._run(str(self.python / "python.exe"), *arguments)
-
-    @property
-    def tree(self) -> Path:
-        return self.folder / "tree"
-
-    def copy_sources(self) -> None:
-        """Make a fresh copy of the sources, so that nothing built for Windows ends up in the checkout."""
-        shutil.rmtree(self.tree, ignore_errors=True)
-        ignored = shutil.ignore_patterns("__pycache__", "*.so", "results")
-        for name in ("swarm", "peers", "benchmarks", "tests"):
-            shutil.copytree(ROOT / name, self.tree / name, ignore=ignored)
+    def _copy_tests(self) -> None:
+        shutil.rmtree(self.tree / "tests", ignore_errors=True)
+        shutil.copytree(ROOT / "tests", self.tree / "tests", ignore=shutil.ignore_patterns("__pycache__"))
         shutil.copy(ROOT / "pyproject.toml", self.tree)
 
-    def _run(self, *command: str) -> subprocess.CompletedProcess[str]:
-        environment = {
+    def _windows_path(self, path: Path) -> str:
+        if path.is_relative_to(self.drive):
+            return str(PureWindowsPath("C:/", path.relative_to(self.drive)))
+        return str(PureWindowsPath("Z:", path))
+
+    def _environment(self) -> list[str]:
+        """Return the start of a command that runs a program in this installation."""
+        variables = {
             "PATH": os.environ["PATH"],
-            "HOME": str(self.folder),
+            "HOME": self.folder,
             "LANG": "C.UTF-8",  # This is for Wine's file names. Windows programs still default to cp1252.
-            "PYTHONHASHSEED": "0",
-            "PYTHONPATH": f"Z:{self.tree}",
-            "PYTHONPYCACHEPREFIX": f"Z:{self.folder}/bytecode",
-            "WINEPREFIX": str(self._prefix),
+            "OMP_NUM_THREADS": "1",
+            "KMP_AFFINITY": "disabled",  # Wine lacks a call with which torch's OpenMP examines the processors.
+            "UV_TOOL_DIR": r"C:\tools",
+            "UV_TOOL_BIN_DIR": r"C:\bin",
+            "WINEPREFIX": self.drive.parent,
             "WINEDEBUG": "-all",
             "WINEDLLOVERRIDES": _OVERRIDES,
-            "WINEPATH": f"Z:{self.python};Z:{self.python}/Library/bin",
+            "WINEPATH": rf"C:\bin;Z:{self._python};Z:{self._python}/Library/bin",
         }
-        # The server of this installation owns all sockets, so it must not outlive the namespace.
-        script = 'ip link set lo up && wine "$@"; code=$?; wineserver -k; wineserver -w; exit $code'
-        as_root = [] if os.geteuid() == 0 else ["--map-root-user"]
-        return subprocess.run(
-            ["unshare", "--net", *as_root, "sh", "-c", script, "sh", *command],
-            cwd=self.tree,
-            env=environment,
-            input="",
-            capture_output=True,
-            encoding="cp1252",
-            errors="replace",
-            check=False,
-        )
+        assignments = [f"{name}={value}" for name, value in variables.items()]
+        # From drive Z, a path such as /proc would lead to Linux's.
+        return ["env", "--ignore-environment", f"--chdir={self.tree}", *assignments]

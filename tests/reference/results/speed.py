@@ -3,6 +3,7 @@
 The result files are older than the term *memory mode*, for which their keys and folder say `rung`.
 """
 
+from statistics import median
 from typing import Any
 
 from benchmarks.report import with_quartiles
@@ -260,3 +261,42 @@ def installation() -> Rows:
     if "--torch-backend" not in document["install_line"]:
         yield "PyTorch's index could not be reached, so `--torch-backend auto` was left out and torch came from PyPI."
     yield Source(name)
+
+
+@table("Windows under Wine", "Measured")
+def windows() -> Rows:
+    """uv installs the Windows wheel under Wine, without a compiler or git. Two Windows peers and two Linux peers then
+    train a tiny model on the CPU. A program holds one Windows peer's files open for half of the time, as a virus
+    scanner would, and the other peer is killed at random moments. No real Windows PC has run this.
+
+    The logs begin nearly full, so that they rotate at their real limit. Wine has no event for a closed console, so the
+    lab calls the peer's handlers as Windows would. A peer's share of rounds includes the time after each kill, in which
+    it imports torch again.
+    """
+    names = [f"systems/windows/{part}.json" for part in ("kernels", "tests", "gpu", "run")]
+    kernels, tests, device, run = map(read, names)
+    failed_tests = tests["failures"] + tests["errors"]
+    passed_tests = tests["tests"] - tests["skipped"] - failed_tests
+    checks = len(device["checks"])
+    cases = kernels["cases"]
+    resume_s = [kill["seconds_to_count"] for kill in run["kills"]]
+    early_kills = sum("seconds_into_next_start" in kill for kill in run["kills"])
+
+    yield "figure", "result"
+    yield "kernel cases with Linux's bits, with and without AVX2", f"{cases - len(kernels['different'])} of {cases}"
+    yield "tests", f"{passed_tests} passed, {failed_tests} failed, {tests['skipped']} skipped"
+    yield "checks of `gpu.cmd` that pass on the CPU", f"{checks - len(device['failed'])} of {checks}"
+    for name, peer in run["peers"].items():
+        rounds = peer["rounds_since_first_counted"]
+        counted = f"{peer['counted_rounds']} of {rounds} ({100 * peer['counted_rounds'] / rounds:.0f} %)"
+        yield f"rounds of {name}", f"committed {peer['committed_rounds']}; its update counted in {counted}"
+    yield "kills", f"{len(resume_s)} during rounds, and {early_kills} more during a start"
+    yield (
+        "from a new start to a counted update",
+        f"{median(resume_s):.0f} s ({min(resume_s):.0f} to {max(resume_s):.0f})",
+    )
+    yield "from the server's restart to a round of all peers", f"{run['server_restart']['seconds_to_count_all']:.0f} s"
+    yield "a closed console", "stopped cleanly" if run["closed_console"]["stopped_cleanly"] else "ended like a kill"
+    for bar, is_met in run["bars"].items():
+        yield bar, format_verdict(is_met)
+    yield from map(Source, names)

@@ -1,0 +1,300 @@
+"""An open run with a server, two Linux peers and two Windows peers, which all use the built-in trainer.
+
+One Windows peer joins early enough to vote, and a virus scanner holds its files open. The server restarts, and a
+Windows user types the other commands. Then the second Windows peer is killed again and again, and finally the first
+one's console is closed.
+"""
+
+import json
+import random
+import re
+import shutil
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import psutil
+
+from benchmarks.harness import print_progress
+from benchmarks.python_reference import reference_pages
+from swarm import events
+from tests.lab.windows.machines import Machine
+from tests.lab.windows.wine import PYTHON, TAPESTRY, Wine
+from tests.processes.commands import COMMAND, run_in_process, run_json
+
+ROUND_S = 4
+STATE_NAME = "Łódź 日本"
+MODEL = {
+    "model_type": "llama",
+    "vocab_size": 512,
+    "hidden_size": 32,
+    "intermediate_size": 64,
+    "num_hidden_layers": 1,
+    "num_attention_heads": 2,
+    "num_key_value_heads": 2,
+    "max_position_embeddings": 64,
+}
+VICTIMS = ("tapestry.exe", "supervisor", "node", "all")
+_SURROUNDINGS = (PYTHON, "-m", "tests.lab.windows.surroundings")
+_LOG_ROOM_BYTES_PER_ROUND = 500
+"""Less than a round writes, so that the logs rotate during the run."""
+_EARLY_KILL_EVERY = 5
+"""After every fifth kill, the peer is killed once more while it starts."""
+
+
+def found_run(folder: Path) -> Path:
+    """Found the run, and return its charter."""
+    text = folder / "text"
+    text.mkdir()
+    for number, page in enumerate(reference_pages()):
+        (text / f"{number}.txt").write_text(page, encoding="utf-8")
+    corpus = folder / "corpus"
+    run_json("corpus", "pack", text, "--out", corpus, "--vocabulary", MODEL["vocab_size"], "--licence", "PSF-2.0")
+
+    config = folder / "config.json"
+    config.write_text(json.dumps(MODEL), encoding="utf-8")
+    run_json(
+        *("found", folder / "run", "--name", "mixed", "--open", "--corpus", corpus, "--config", config),
+        *("--sequence-length", 32, "--batch-size", 2, "--inner-steps", 4, "--round-seconds", ROUND_S),
+        *("--peers", 4, "--tflops", 0.01, "--tokens", "10M", "--keep-training"),
+    )
+    return folder / "run/charter.toml"
+
+
+def kill(peer: Machine, victim: str) -> None:
+    """End one of a Windows peer's processes, or all, without warning."""
+    # Each Python process comes after its launchers, which have the same arguments.
+    processes = {
+        "tapestry.exe": [psutil.Process(peer.process.pid)],
+        "supervisor": peer.processes(" join ")[-1:],
+        "node": peer.processes("swarm.node")[-1:],
+        "all": peer.processes(),
+    }[victim]
+    assert processes, f"{peer.name} has no {victim}"
+    for process in processes:
+        with suppress(psutil.NoSuchProcess):
+            process.kill()
+
+
+def ledger_verifies(peer: Machine) -> bool:
+    done = run_in_process("audit", "verify", peer.state)
+    if done.returncode:
+        print_progress(done.stdout + done.stderr)
+    return done.returncode == 0
+
+
+def resume(peer: Machine) -> dict[str, Any]:
+    """Start a peer again after its sudden end, and report what that end has left."""
+    remaining = peer.remaining_processes()
+    began_s = time.monotonic()
+    peer.start()
+    counted_round = peer.wait_until_counted()
+    return {
+        "remaining_processes": remaining,
+        "counted_in_round": counted_round,
+        "seconds_to_count": round(time.monotonic() - began_s, 1),
+        "state_from": peer.events_of(events.StateReady)[-1].source,
+        "ledger_verifies": ledger_verifies(peer),
+    }
+
+
+def kill_repeatedly(peer: Machine, count: int, seed: int) -> list[dict[str, Any]]:
+    """Kill a training peer at random moments of a round. After each, wait until its update counts again."""
+    chance = random.Random(seed)
+    reports: list[dict[str, Any]] = []
+    for number in range(1, count + 1):
+        victim = VICTIMS[number % len(VICTIMS)]
+        delay_s = round(chance.uniform(0, ROUND_S), 2)
+        time.sleep(delay_s)
+        kill(peer, victim)
+        report: dict[str, Any] = {"victim": victim, "seconds_into_round": delay_s}
+
+        if number % _EARLY_KILL_EVERY == 0:
+            assert not peer.remaining_processes()
+            peer.start()
+            peer.wait_for("its node", lambda: bool(peer.processes("swarm.node")))
+            report["seconds_into_next_start"] = round(chance.uniform(0, 2 * ROUND_S), 2)
+            time.sleep(report["seconds_into_next_start"])
+            kill(peer, "supervisor")
+
+        reports.append(report | resume(peer))
+        print_progress(f"kill {number} of {count}: {reports[-1]}")
+    return reports
+
+
+def describe(peer: Machine) -> dict[str, Any]:
+    """Return what a peer has committed, and what it has kept on its disk."""
+    committed = peer.digests()
+    counted = peer.counted_rounds()
+    return {
+        "committed_rounds": len(committed),
+        "counted_rounds": len(counted),
+        "rounds_since_first_counted": max(committed) - counted[0] + 1,
+        "node_starts": len(peer.events_of(events.NodeStarted)),
+        "identities": len({event.peer for event in peer.events_of(events.NodeStarted)}),
+        "has_rotated_log": peer.has_rotated_log,
+        "checkpoints_written": len(peer.events_of(events.CheckpointSaved)),
+        "checkpoints_failed": len(peer.events_of(events.CheckpointFailed)),
+        "checkpoints_kept": len(list(peer.state.glob("snapshots/*"))),
+        "results_kept": len(list(peer.state.glob("results/*"))),
+    }
+
+
+class MixedRun:
+    """The run's machines. Their processes end with the lab's namespace, and their folder stays until the next run."""
+
+    def __init__(self, wine: Wine) -> None:
+        self._wine = wine
+        self._folder = wine.drive / "run"
+        shutil.rmtree(self._folder, ignore_errors=True)
+        self._folder.mkdir()
+
+        charter = found_run(self._folder)
+        self.server = self._on_linux(
+            "server", "bootstrap", "--charter", charter, "--listen", "/ip4/127.0.0.1/tcp/31337"
+        )
+        self.server.start()
+        self.server.wait_for("its invite", lambda: bool(self._printed_invites()))
+        self._invite = self._printed_invites()[0]
+
+        join = ("join", self._invite, "--yes", "--verbose", "--jurisdiction", "PL", "--threads", 1)
+        self.linux = [self._on_linux(name, *join) for name in ("linux-1", "linux-2")]
+        self.scanned = self._on_windows("windows-scanned", STATE_NAME, *join)
+        self.killed = self._on_windows("windows-killed", f"{STATE_NAME} 2", *join)
+        self.peers = [self.linux[0], self.scanned, self.linux[1], self.killed]
+
+    def start_peers(self, rounds: int) -> None:
+        """Start the peers in pairs. The first pair then has the longest service, and votes with the server."""
+        for pair in (self.peers[:2], self.peers[2:]):
+            for peer in pair:
+                peer.fill_log(rounds * _LOG_ROOM_BYTES_PER_ROUND)
+                peer.start()
+            for peer in pair:
+                print_progress(f"{peer.name} counts in round {peer.wait_until_counted()}")
+
+    def start_scanner(self) -> Machine:
+        state = self.scanned.state
+        scanner = Machine("scanner", state, self._wine.command(*_SURROUNDINGS, "scan", state))
+        scanner.start()
+        return scanner
+
+    def restart_server(self) -> dict[str, Any]:
+        """Kill the server and start it again. Wait until it commits a round with tokens of all four peers."""
+        self.server.process.kill()
+        assert not self.server.remaining_processes()
+        last_round = max(self.server.digests())
+        began_s = time.monotonic()
+        self.server.start()
+
+        def counts_all() -> bool:
+            commits = self.server.events_of(events.RoundCommitted)
+            return any(event.round > last_round and len(event.trained) == len(self.peers) for event in commits)
+
+        self.server.wait_for("a round of all peers", counts_all)
+        return {"after_round": last_round, "seconds_to_count_all": round(time.monotonic() - began_s, 1)}
+
+    def try_commands(self) -> dict[str, bool]:
+        """Type a volunteer's other commands on Windows while the peers train, and return which of them work."""
+        state = self.killed.state
+        model = self._folder / f"{STATE_NAME} model"
+        works = {
+            "status": "mixed" in self._type("status", state),
+            "doctor": "compiled" in self._type("doctor", "--join", self._invite),
+            "watch": "mixed" in self._type("watch", self._invite, "--once"),
+            "export from the state folder": self._exports_committed_state(state, model),
+            "export from the invite": self._exports_committed_state(self._invite, self._folder / "model"),
+            "sample": bool(self._type("sample", model, "The class", "--max-tokens", 16).strip()),
+            "audit verify": bool(self._type("audit", "verify", state)),
+        }
+        self._wine.output_of(TAPESTRY, "pause", "--state", state)
+        self.killed.wait_for("the end of its trainer", lambda: not self.killed.processes("peers.training.trainer"))
+        works["pause"] = "paused" in self._type("status", state).lower()
+        self._wine.output_of(TAPESTRY, "resume", "--state", state)
+        works["resume"] = self.killed.wait_until_counted() > 0
+        return works
+
+    def wait_for_rounds(self, rounds: int) -> None:
+        """Wait until each peer has committed this many rounds."""
+        for goal in (*range(10, rounds, 10), rounds):
+            for peer in self.peers:
+                peer.wait_for(f"{goal} rounds", lambda peer=peer, goal=goal: len(peer.digests()) >= goal)
+            print_progress(f"every peer has committed {goal} rounds")
+
+    def close_console(self) -> dict[str, Any]:
+        peer = self.scanned
+        stops_before = len(peer.events_of(events.NodeStopped))
+        self._wine.output_of(*_SURROUNDINGS, "close", peer.state)
+        report = resume(peer)
+        return report | {"stopped_cleanly": len(peer.events_of(events.NodeStopped)) > stops_before}
+
+    def digests_by_round(self) -> dict[int, set[str]]:
+        digests: dict[int, set[str]] = {}
+        for machine in (self.server, *self.peers):
+            for commit in machine.events_of(events.RoundCommitted):
+                digests.setdefault(commit.round, set()).add(commit.state_digest)
+        return digests
+
+    def _exports_committed_state(self, source: Path | str, out: Path) -> bool:
+        output = self._type("export", source, "--out", out, "--json")
+        return bool(output) and json.loads(output)["state_digest"] in self.linux[0].digests().values()
+
+    def _type(self, *arguments: object) -> str:
+        """Run `tapestry` on Windows, and return its output, or nothing if it fails."""
+        done = self._wine.run(TAPESTRY, *arguments)
+        print_progress(f"> tapestry {arguments[0]}\n{done.stdout}{done.stderr}")
+        return done.stdout if done.returncode == 0 else ""
+
+    def _printed_invites(self) -> list[str]:
+        return re.findall(r"tapestry join (\w+)\s", self.server.output.read_text(encoding="utf-8"))
+
+    def _on_linux(self, name: str, *arguments: object) -> Machine:
+        state = self._folder / name
+        return Machine(name, state, [*COMMAND, *arguments, "--state", state])
+
+    def _on_windows(self, name: str, state_name: str, *arguments: object) -> Machine:
+        state = self._folder / state_name
+        return Machine(name, state, self._wine.command(TAPESTRY, *arguments, "--state", state, label=name))
+
+
+def bars(result: dict[str, Any]) -> dict[str, bool]:
+    """Judge the result. A peer that does not resume or reach its rounds has already ended the lab with an error."""
+    peers = result["peers"].values()
+    scanned = result["peers"]["windows-scanned"]
+    sudden_ends = [*result["kills"], result["closed_console"]]
+    return {
+        "all digests are equal": not result["rounds_with_different_digests"],
+        "every log was rotated": all(peer["has_rotated_log"] for peer in peers),
+        "checkpoints were pruned": scanned["checkpoints_kept"] < scanned["checkpoints_written"],
+        "results were pruned": 0 < scanned["results_kept"] < scanned["committed_rounds"] / 2,
+        "the scanner ended no node": result["files_held_by_scanner"] > 0 and scanned["node_starts"] == 1,
+        "no checkpoint failed": not any(peer["checkpoints_failed"] for peer in peers),
+        "every peer kept its key": all(peer["identities"] == 1 for peer in peers),
+        "no process remained": not any(end["remaining_processes"] for end in sudden_ends),
+        "the ledger always verified": all(end["ledger_verifies"] for end in sudden_ends),
+        "all commands work": all(result["commands"].values()),
+    }
+
+
+def run_mixed(wine: Wine, *, rounds: int, kills: int, seed: int) -> dict[str, Any]:
+    began_s = time.monotonic()
+    run = MixedRun(wine)
+    run.start_peers(rounds)
+    scanner = run.start_scanner()
+
+    result: dict[str, Any] = {"round_seconds": ROUND_S, "state_folder": STATE_NAME}
+    result["server_restart"] = run.restart_server()
+    print_progress(f"the server has restarted: {result['server_restart']}")
+    result["commands"] = run.try_commands()
+    result["kills"] = kill_repeatedly(run.killed, kills, seed)
+    run.wait_for_rounds(rounds)
+    result["peers"] = {peer.name: describe(peer) for peer in run.peers}
+    result["closed_console"] = run.close_console()
+
+    digests = run.digests_by_round()
+    result["rounds"] = len(digests)
+    result["rounds_with_different_digests"] = [number for number, values in digests.items() if len(values) > 1]
+    result["files_held_by_scanner"] = sum(map(int, scanner.output.read_bytes().split()))
+    result["seconds"] = round(time.monotonic() - began_s)
+    result["bars"] = bars(result)
+    return result | {"passed": all(result["bars"].values())}

@@ -1,0 +1,58 @@
+"""Imitates what Windows and its other programs do to a peer. It runs under Wine.
+
+python -m tests.lab.windows.surroundings scan|close STATE
+"""
+
+import os
+import sys
+import time
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+import psutil
+
+from tests.lab.windows.session_events import close_console
+
+_HOLD_S = 0.5
+_BETWEEN_SCANS_S = 0.5
+_NEWEST_FILES = 60
+_CLOSING_LIMIT_S = 5.0
+"""The time that Windows leaves a process whose console is closed."""
+
+
+def scan(state: Path) -> None:
+    """Hold a folder's files open for half of the time, as a virus scanner does. Print their number after each scan.
+
+    A file that Python has opened can be neither renamed, replaced nor deleted.
+    """
+    while True:
+        held = 0
+        with ExitStack() as stack:
+            for folder, _, names in os.walk(state):
+                for name in sorted(names)[-_NEWEST_FILES:]:  # The files of rounds are numbered.
+                    with suppress(OSError):
+                        stack.enter_context(open(Path(folder, name), "rb"))
+                        held += 1
+            time.sleep(_HOLD_S)
+        print(held, flush=True)
+        time.sleep(_BETWEEN_SCANS_S)
+
+
+def close(state: Path) -> None:
+    """Close a peer's console. Wine sends no event for that, so this calls the peer's handlers as Windows would."""
+    commands = [
+        process
+        for process in psutil.process_iter(["cmdline"])
+        if {"join", str(state)} <= set(process.info["cmdline"] or ())
+    ]
+    launchers = {process.ppid() for process in commands}
+    (supervisor,) = (process for process in commands if process.pid not in launchers)
+
+    close_console(supervisor.pid)
+    psutil.wait_procs([supervisor], _CLOSING_LIMIT_S)
+    with suppress(psutil.Error):
+        supervisor.kill()
+
+
+if __name__ == "__main__":
+    {"scan": scan, "close": close}[sys.argv[1]](Path(sys.argv[2]))
