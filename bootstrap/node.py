@@ -49,9 +49,9 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream, AuditedTransport
 from swarm.net.calls import Caller
-from swarm.net.dht.kademlia import KademliaDHT
 from swarm.net.nat.relay import Relay
 from swarm.net.server import Server
+from swarm.net.transport import NodeDHT
 from swarm.node.discovery.address_book import ADDRESSES_NAME, AddressBook
 from swarm.node.discovery.announcements import read_announcement
 from swarm.node.discovery.network import Network, open_network
@@ -166,7 +166,7 @@ class BootstrapNode:
         # These three exist once the node is listening.
         self._signed_addresses: wire.Sealed | None = None
         self._evidence: EvidenceExchange | None = None
-        self._dht: KademliaDHT | None = None
+        self._dht: NodeDHT | None = None
 
     def serve(self, corpus: CorpusFolder) -> None:
         """Serve a corpus to peers for as long as the charter names it."""
@@ -207,7 +207,7 @@ class BootstrapNode:
             self._report_finish()
             reporting = asyncio.create_task(self._keep_reporting_awaited())
             network.stack.callback(reporting.cancel)
-            await network.daemon.during(stopping.wait())
+            await network.during(stopping.wait())
 
     async def _start_serving(self, network: Network) -> AuditedTransport:
         """Open the ledger, begin to answer requests and join the DHT. Return the transport that writes the ledger."""
@@ -222,7 +222,9 @@ class BootstrapNode:
         )
         transport = AuditedTransport(network.transport, ledger, self._gate.protocol_permit)
         transport.follow_min_release(lambda: min_release(self._run_now.charter))
-        await transport.serve(self._build_server(transport).handle)
+        server = self._build_server(transport)
+        server.priorities = network.transport.priorities
+        await transport.serve(server.handle)
         self._dht = await network.join_dht(lambda: self._run_now, ())
 
         # All peers must be able to dial a bootstrap node, so it must not retreat behind a proxy.

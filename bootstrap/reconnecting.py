@@ -9,7 +9,7 @@ from swarm.chain.run import Run
 from swarm.clock import unix_s
 from swarm.errors import StateError
 from swarm.net.addresses import peer_of
-from swarm.net.dht.kademlia import KademliaDHT
+from swarm.net.transport import NodeDHT
 from swarm.node.discovery.address_book import AddressBook
 from swarm.node.discovery.announcements import read_announcement
 from swarm.node.discovery.entry import Dialler, dial_all, select_batch
@@ -17,9 +17,7 @@ from swarm.node.discovery.entry import Dialler, dial_all, select_batch
 _PAUSE_S = 5.0
 
 
-async def keep_reconnecting(
-    dialler: Dialler, dht: KademliaDHT, book: AddressBook, run_now: Callable[[], Run]
-) -> NoReturn:
+async def keep_reconnecting(dialler: Dialler, dht: NodeDHT, book: AddressBook, run_now: Callable[[], Run]) -> NoReturn:
     """Remember the addresses of the peers in the DHT, and keep dialling a few of those that are missing from it."""
     turn = 0
     while True:

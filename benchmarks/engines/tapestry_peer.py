@@ -35,10 +35,9 @@ from swarm.charter.signing import SignedCharter, sign_charter, verify_charter
 from swarm.clock import unix_s
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
-from swarm.net.dht.kademlia import KademliaDHT
-from swarm.net.libp2p import LibP2PTransport
-from swarm.net.transport import StreamLostError, Transport
+from swarm.net.transport import NodeDHT, StreamLostError, Transport
 from swarm.node.discovery.network import open_network
+from swarm.node.discovery.node_transport import NodeTransport
 from swarm.node.engine import Engine
 from swarm.node.lifecycle.heap import keep_freed_chunks, leave_imports_out_of_collections
 from swarm.platform.machine import schedule_as_batch
@@ -78,8 +77,8 @@ class PeerSetup:
 
     stack: AsyncExitStack
     """Closes the network."""
-    transport: LibP2PTransport
-    dht: KademliaDHT
+    transport: NodeTransport
+    dht: NodeDHT
     identity: Identity
     run: Run
     charter_bytes: bytes
@@ -206,7 +205,7 @@ def _with_state_digest(charter: Charter, base: Callable[[int], Vector]) -> Chart
     return replace(charter, model=replace(charter.model, state_digest=digest.hex()))
 
 
-async def _connect(transport: LibP2PTransport, introduction: Introduction) -> None:
+async def _connect(transport: NodeTransport, introduction: Introduction) -> None:
     """Dial a peer, with a few retries.
 
     Two peers that dial each other at the same moment may both fail, and libp2p then waits before it dials again.

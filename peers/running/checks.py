@@ -29,6 +29,7 @@ from swarm.errors import CharterError, IdentityError, PassportError, TapestryErr
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net.addresses import parse_join_address, parse_listen_address
+from swarm.net.daemon import require_daemon
 from swarm.net.offered import parse_announced
 from swarm.sovereignty.policy import POLICY_NAME
 from swarm.text.escaping import split_command
@@ -202,6 +203,8 @@ def _address_errors(options: PeerOptions) -> Iterator[TapestryError]:
     checks: list[Callable[[], object]] = [partial(parse_join_address, text) for text in options.addresses]
     checks += [partial(parse_listen_address, text) for text in options.listen or ()]
     checks.append(partial(parse_announced, options.announce or ()))
+    port_options = {"--listen": options.listen, "--announce": options.announce, "--forward-port": options.forward_port}
+    checks += [partial(require_daemon, name) for name, value in port_options.items() if value]
     for check in checks:
         try:
             check()

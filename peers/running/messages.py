@@ -36,6 +36,8 @@ def describe_reachability(event: events.Reachable) -> StyledLine:
     match event.how:
         case "unknown":
             return f"reachable: unknown, no other machine has dialled TCP port {event.port} yet", "dim"
+        case "behind NAT" if not event.port:
+            return f"reachable: this machine only dials out{where}; it takes part, and other peers do the averaging", ""
         case "behind NAT":
             return (
                 f"reachable: behind NAT or a firewall{where}; it takes part, and other peers do the averaging. To help "

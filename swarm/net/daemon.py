@@ -8,6 +8,7 @@ kept in a private folder, because any process that can open it can act as this p
 import asyncio
 import os
 import subprocess
+import sys
 from collections.abc import Callable, Coroutine, Sequence
 from importlib.util import find_spec
 from pathlib import Path
@@ -17,7 +18,7 @@ import psutil
 from multiaddr import Multiaddr
 
 from swarm.clock import monotonic_s
-from swarm.errors import NetworkError
+from swarm.errors import NetworkError, UsageError
 from swarm.net.private_folder import PrivateFolder
 from swarm.net.tasks import cancel_all
 from swarm.net.wire import MAX_PEERS
@@ -189,6 +190,20 @@ class Daemon:
         self._process.wait()
         self._log.close()
         self._folder.remove()
+
+
+def has_daemon() -> bool:
+    """Return whether this installation includes hivemind, and so p2pd. It has no build for Windows."""
+    return sys.platform != "win32" and find_spec("hivemind") is not None
+
+
+def require_daemon(purpose: str) -> None:
+    """Raise UsageError if this machine cannot accept connections. `purpose` names what would need them."""
+    if not has_daemon():
+        raise UsageError(
+            f"{purpose} needs an open port, and this machine only dials out, because it has no libp2p daemon: "
+            "for that, use Linux, macOS or WSL2, with hivemind installed"
+        )
 
 
 def _binary() -> Path:

@@ -1,10 +1,7 @@
 """Implements `Transport` on libp2p, by driving the p2pd daemon through hivemind's `P2P` client.
 
-Small messages use libp2p's own streams. Bulk data uses a *lane* (`tcp/lanes.py`), a direct encrypted TCP connection
-that bypasses the daemon, if the other end can be dialled, either directly or by a tunnel through a proxy
-(`tunnels.py`). Besides the run's protocol, the transport serves two small ones. One issues *tickets*, which hold the
-addresses and the secret for opening a lane. The other dials a peer back to test whether it is reachable
-(`nat/dialback.py`).
+Small messages use libp2p's own streams, and bulk data uses lanes (`base_transport.py`). The node's port also accepts
+sessions from peers that have no daemon, and streams to such a peer use its session.
 
 This module and `dht/node.py` are the only two adapters to hivemind.
 """
@@ -21,24 +18,18 @@ from typing import Any
 from base58 import b58decode, b58encode
 from multiaddr import Multiaddr
 
-from swarm.clock import monotonic_s
-from swarm.errors import NetworkError, ProtocolError
+from swarm.errors import NetworkError
+from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.net.addresses import peer_of, port_of, tcp_address, without_peer
+from swarm.net.addresses import peer_of, without_peer
+from swarm.net.base_transport import CONNECT_LIMIT_S, DIAL_BACK_PROTOCOL, RUN_PROTOCOL, TICKET_PROTOCOL, BaseTransport
 from swarm.net.dht.node import libp2p_id
 from swarm.net.dial_errors import describe_dial_error, error_line
-from swarm.net.interfaces import all_own_hosts
 from swarm.net.lean_hivemind import without_torch
 from swarm.net.libp2p_stream import LibP2PStream
-from swarm.net.nat.circuit import Circuit
-from swarm.net.nat.dialback import DIAL_LIMIT_S, MAX_PORTS, MAX_QUESTION_BYTES, AskDialBack, DialledBack, answers_libp2p
-from swarm.net.nat.punch import Arrange, give_lane, open_lane
-from swarm.net.tcp.lanes import MAX_TICKET_BYTES, Lanes, Ticket
 from swarm.net.tcp.port import Port
 from swarm.net.transport import Stream, StreamHandler, StreamLostError
-from swarm.net.tunnels import Tunnels
-from swarm.vector.threads import busy_s
 from swarm.versioning import serialization
 
 _CONTROL_CALLS = (
@@ -73,46 +64,27 @@ _RELEASE_BY_PROTOCOL = {
     for release in reversed(serialization.RELEASES)
 }
 """The Tapestry release of each libp2p protocol name, newest first. Two peers agree on the first name that both know."""
-TICKET_PROTOCOL = "/tapestry/lane/1"
-DIAL_BACK_PROTOCOL = "/tapestry/dial-back/1"
-_CONNECT_LIMIT_S = 10.0
 _IPV4_FIRST_S = 2.0
-_TICKET_LIMIT_S = 5.0
-_DIAL_BACK_LIMIT_S = 2 * DIAL_LIMIT_S + 2.0
-_MAX_DIAL_BACKS = 16
-"""The most dial-back questions that are answered at once; more are refused."""
-_MAX_TICKETS = 1024
-"""The most tickets of other peers that are kept. The ticket that was used longest ago is dropped first."""
 _MAX_REMEMBERED_RELEASES = 4096
 """The most peers whose release is remembered."""
-_NO_LANE_S = 60.0
-"""How long a peer that could not be dialled directly is reached over libp2p before a lane is tried again."""
 _GONE = (OSError, asyncio.IncompleteReadError, P2PDaemonError, RuntimeError)
 """Errors of a dead peer, stream or daemon. uvloop raises RuntimeError for a write on a closed transport."""
 
 
-class LibP2PTransport:
+class LibP2PTransport(BaseTransport):
     """Opens and accepts streams by peer id. Addresses come from p2pd's own search, or from a call to `connect`."""
 
-    def __init__(self, p2p: P2P, port: Port, notify: Callable[[str], None]) -> None:
+    def __init__(self, p2p: P2P, port: Port, identity: Identity, notify: Callable[[str], None]) -> None:
+        super().__init__(identity, notify)
         self.p2p = p2p
         self.port = port
-        self.outside: Sequence[Multiaddr] = ()
-        """Addresses that lead to the port and are not the machine's own, such as a router's."""
-        self._log = notify
-        self.lanes = Lanes()
-        self.tunnels = Tunnels(self)
-        self._tickets: dict[PeerId, Ticket] = {}
-        """The last ticket of each peer that worked, for opening further lanes."""
-        self._no_lane_until_s: dict[PeerId, float] = {}
         self._peer_releases: dict[PeerId, str] = {}
         """The newest release whose frames each peer can read."""
-        self._active_dial_backs = 0
-        assert p2p.peer_id is not None, "an attached P2P knows its id"
-        self.peer_id = PeerId(p2p.peer_id.to_base58())
 
     @classmethod
-    async def attach(cls, control: Path, port: Port, notify: Callable[[str], None]) -> "LibP2PTransport":
+    async def attach(
+        cls, control: Path, port: Port, identity: Identity, notify: Callable[[str], None]
+    ) -> "LibP2PTransport":
         """Attach to a running daemon's control socket, and start serving the node's port.
 
         Raises:
@@ -125,41 +97,16 @@ class LibP2PTransport:
                 f"the libp2p daemon (p2pd) ended as soon as it had started: {error_line(error)}"
             ) from None
         close_failed_calls(p2p._client.control)  # pyright: ignore
-        transport = cls(p2p, port, notify)
-        await transport.p2p.add_binary_stream_handler(TICKET_PROTOCOL, transport._give_ticket)
-        await transport.p2p.add_binary_stream_handler(DIAL_BACK_PROTOCOL, transport._answer_dial_back)
-        await port.serve(transport.lanes.accept)
+        transport = cls(p2p, port, identity, notify)
+        await transport._add_handler(TICKET_PROTOCOL, transport._give_ticket)
+        await transport._add_handler(DIAL_BACK_PROTOCOL, transport._answer_dial_back)
+        await port.serve(transport.accept)
         return transport
 
-    async def addresses(self) -> tuple[Multiaddr, ...]:
-        """Return the addresses that others can dial, each ending in /p2p/<peer id>."""
-        suffix = Multiaddr(f"/p2p/{self.peer_id}")
-        return tuple(tcp_address(host, port).encapsulate(suffix) for host, port in self.port.addresses())
+    def listening_on(self) -> list[tuple[str, int]]:
+        return self.port.addresses()
 
-    @property
-    def proxy(self) -> str:
-        """The proxy's HOST:PORT while this machine depends on one, and otherwise an empty string."""
-        return self.tunnels.proxy
-
-    @property
-    def tunnelled(self) -> Sequence[PeerId]:
-        """The peers that are connected through the proxy."""
-        return list(self.tunnels.open)
-
-    @property
-    def forwarders(self) -> Sequence[PeerId]:
-        """The peers that a stream can be opened to through the proxy."""
-        return self.tunnels.forwarders
-
-    def obstacle(self, addresses: Sequence[Multiaddr]) -> str:
-        """Explain why the proxy does not reach these addresses and what to do, or return "" if it was not tried."""
-        return self.tunnels.obstacle([peer_of(address) for address in addresses])
-
-    async def connect(self, addresses: Sequence[Multiaddr]) -> None:
-        """Connect to one peer at the given addresses, through a proxy if necessary. Raises StreamLostError."""
-        await self.tunnels.connect(addresses)
-
-    async def dial(self, addresses: Sequence[Multiaddr], limit_s: float = _CONNECT_LIMIT_S) -> None:
+    async def dial(self, addresses: Sequence[Multiaddr], limit_s: float = CONNECT_LIMIT_S) -> None:
         """Have the daemon dial one peer directly. Raises StreamLostError.
 
         IPv4 is tried first, because a dial-back tests only the IP version of the connection, and many peers lack IPv6.
@@ -182,7 +129,10 @@ class LibP2PTransport:
         except (*_GONE, TimeoutError, ValueError) as error:  # ValueError: a protocol hivemind does not know
             raise StreamLostError(f"{addresses[0]} does not answer: {describe_dial_error(error)}") from None
 
-    async def open(self, peer: PeerId) -> LibP2PStream:
+    async def open(self, peer: PeerId) -> Stream:
+        session = self.sessions.get(peer)
+        if session is not None:
+            return session.open(RUN_PROTOCOL)
         await self.tunnels.require(peer)
         try:
             # hivemind's own call takes one protocol; its client lets libp2p choose among several.
@@ -195,7 +145,8 @@ class LibP2PTransport:
         return LibP2PStream(peer, reader, writer)
 
     def reads(self, peer: PeerId) -> str:
-        """Return the newest release whose frames a peer can read."""
+        if self.sessions.get(peer) is not None:
+            return super().reads(peer)
         return self._peer_releases.get(peer, serialization.FIRST_RELEASE)
 
     def _note_release(self, peer: PeerId, info: StreamInfo) -> None:
@@ -205,123 +156,27 @@ class LibP2PTransport:
         if len(self._peer_releases) > _MAX_REMEMBERED_RELEASES:
             del self._peer_releases[next(iter(self._peer_releases))]
 
-    async def open_bulk(self, peer: PeerId) -> Stream:
-        """Open a lane to a peer, or fall back to a libp2p stream if none can be opened."""
-        if monotonic_s() < self._no_lane_until_s.get(peer, 0.0):
-            return await self.open(peer)
-        await self.tunnels.require(peer)
-
-        cached_ticket = self._tickets.pop(peer, None)
-        if cached_ticket is not None:
-            lane = await self._try_lane(peer, cached_ticket)
-            if lane is not None:
-                return lane
-
-        ticket = await self._ask_ticket(peer)
-        lane = await self._try_lane(peer, ticket)
-        if lane is not None:
-            return lane
-
-        if ticket.addresses:  # Bootstrap nodes of earlier releases offer no lanes, which deserves no message.
-            self._log(f"no direct lane to {peer}: its parts go over libp2p, at several times the processor time")
-        now_s = monotonic_s()
-        self._no_lane_until_s = {other: until_s for other, until_s in self._no_lane_until_s.items() if until_s > now_s}
-        self._no_lane_until_s[peer] = now_s + _NO_LANE_S
-        return await self.open(peer)
-
-    async def _try_lane(self, peer: PeerId, ticket: Ticket) -> Stream | None:
-        """Open a lane with a ticket, and keep the ticket for next time. Return None if that fails."""
+    async def open_protocol(self, peer: PeerId, protocol: str) -> Stream:
+        session = self.sessions.get(peer)
+        if session is not None:
+            return session.open(protocol)
         try:
-            if peer in self.tunnels.open:
-                lane = self.lanes.reuse_idle(peer)
-                if lane is None:
-                    lane = await self.lanes.dial_by(self.tunnels.open_another(peer), peer, ticket)
-            else:
-                lane = await self.lanes.dial(peer, ticket)
-        except StreamLostError:
-            return None
-
-        self._tickets[peer] = ticket
-        if len(self._tickets) > _MAX_TICKETS:
-            del self._tickets[next(iter(self._tickets))]
-        return lane
-
-    @property
-    def rates_bps(self) -> tuple[int, int]:
-        return self.lanes.meter.rates_bps
-
-    async def measure(self) -> None:
-        await self.lanes.meter.measure(monotonic_s, busy_s)
-
-    async def _open_side_stream(self, peer: PeerId, protocol: str) -> closing[LibP2PStream]:
-        """Open a stream of the ticket or dial-back protocol, for use in a `with` block."""
-        _, reader, writer = await self.p2p.call_binary_stream_handler(libp2p_id(peer), protocol)
-        return closing(LibP2PStream(peer, reader, writer))
-
-    async def _ask_ticket(self, peer: PeerId) -> Ticket:
-        try:
-            with await self._open_side_stream(peer, TICKET_PROTOCOL) as stream:
-                async with asyncio.timeout(_TICKET_LIMIT_S):
-                    return wire.decode(await stream.receive(MAX_TICKET_BYTES), Ticket)
-        except (*_GONE, TimeoutError, ProtocolError) as error:
+            _, reader, writer = await self.p2p.call_binary_stream_handler(libp2p_id(peer), protocol)
+        except _GONE as error:
             raise StreamLostError(f"{peer} cannot be reached: {describe_dial_error(error)}") from None
-
-    async def _give_ticket(self, info: StreamInfo, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Answer a request for a ticket, listing the outside addresses before this machine's own."""
-        with _wrap_incoming(info, reader, writer) as stream, suppress(StreamLostError):
-            outside = [(str(address).split("/")[2], port_of([address])) for address in self.outside]
-            ticket = self.lanes.ticket_for(stream.remote, (*outside, *self.port.addresses()))
-            await stream.send(serialization.to_msgpack(ticket))
+        return LibP2PStream(peer, reader, writer)
 
     async def is_connected(self, peer: PeerId) -> bool:
-        """Return whether the daemon has a connection to a peer, so that streams need no dialling."""
+        if await super().is_connected(peer):
+            return True
         return any(info.peer_id.to_base58() == peer for info in await self.p2p.list_peers())
 
-    async def connected(self) -> dict[PeerId, bool]:
-        """Return the connected peers, each with whether it is on another machine. A dead daemon contributes none."""
-        own_hosts = all_own_hosts()
-        is_remote: dict[PeerId, bool] = {}
-        with suppress(*_GONE):
+    async def _connected_hosts(self) -> dict[PeerId, str]:
+        hosts = await super()._connected_hosts()
+        with suppress(*_GONE):  # A dead daemon contributes none.
             for info in await self.p2p.list_peers():
-                host = self.port.remote_host(Multiaddr(str(info.addrs[0]))) or ""
-                is_remote[PeerId(info.peer_id.to_base58())] = host not in own_hosts and not host.startswith("127.")
-        # To the daemon, tunnelled peers seem to be on loopback.
-        return is_remote | dict.fromkeys(self.tunnelled, True)
-
-    def reuse_lane(self, peer: PeerId) -> Stream | None:
-        """Return a lane on an idle connection to a peer, or None if there is none."""
-        return self.lanes.reuse_idle(peer)
-
-    async def punch(self, arrange: Arrange, host: str) -> Stream:
-        """Open a lane to the other end of a relayed stream by hole punching. Raises StreamLostError."""
-        return await open_lane(self.lanes, arrange, host)
-
-    async def answer_punch(self, circuit: Circuit, host: str) -> None:
-        """Play the answering side of `punch`. Raises StreamLostError."""
-        await give_lane(self.lanes, circuit, host)
-
-    async def ask_dial_back(self, peer: PeerId, ports: Sequence[int] = ()) -> DialledBack:
-        """Ask a peer whether it can dial this one.
-
-        Args:
-            ports: A router's ports that lead to this peer. They are tried in addition to the node's own.
-
-        Raises:
-            StreamLostError: The peer does not answer.
-        """
-        own_ports = [port for _, port in self.port.addresses()]
-        asked_ports = tuple(dict.fromkeys((*ports, *own_ports)))[:MAX_PORTS]
-        ticket = self.lanes.ticket_for(peer, [("", port) for port in asked_ports])
-        question = AskDialBack(asked_ports, ticket)
-        try:
-            async with asyncio.timeout(_DIAL_BACK_LIMIT_S):
-                with await self._open_side_stream(peer, DIAL_BACK_PROTOCOL) as stream:
-                    await stream.send(serialization.to_msgpack(question))
-                    answer = wire.decode(await stream.receive(MAX_QUESTION_BYTES), DialledBack)
-                    answer.check()
-                    return answer
-        except (*_GONE, StreamLostError, TimeoutError, ProtocolError) as error:
-            raise StreamLostError(f"{peer} does not dial back: {describe_dial_error(error)}") from None
+                hosts[PeerId(info.peer_id.to_base58())] = self.port.remote_host(Multiaddr(str(info.addrs[0]))) or ""
+        return hosts
 
     def _host_of(self, peer: PeerId, info: StreamInfo) -> str:
         """Return the IP address of an incoming stream, or "" if a relay or tunnel hides the peer's true address."""
@@ -330,50 +185,24 @@ class LibP2PTransport:
             return ""
         return self.port.remote_host(Multiaddr(address)) or ""
 
-    async def _answer_dial_back(
-        self, info: StreamInfo, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
-    ) -> None:
-        """Answer `ask_dial_back`. Only the host that asked is dialled, so nobody can aim this node at another."""
-        with _wrap_incoming(info, reader, writer) as stream, suppress(StreamLostError, ProtocolError, TimeoutError):
-            host = self._host_of(stream.remote, info)
-            if not host or self._active_dial_backs >= _MAX_DIAL_BACKS:
-                return
-
-            self._active_dial_backs += 1
-            try:
-                async with asyncio.timeout(_DIAL_BACK_LIMIT_S):
-                    question = wire.decode(await stream.receive(MAX_QUESTION_BYTES), AskDialBack)
-                    question.check()
-                    has_lane, *has_libp2p = await asyncio.gather(
-                        self.lanes.is_dialable_at(stream.remote, question.lane, host),
-                        *(answers_libp2p(host, port) for port in question.ports),
-                    )
-                    await stream.send(serialization.to_msgpack(DialledBack(host, any(has_libp2p), has_lane)))
-            finally:
-                self._active_dial_backs -= 1
-
-    async def serve(self, handler: StreamHandler) -> None:
+    async def _add_handler(self, protocol: str, handler: StreamHandler) -> None:
         async def accept(info: StreamInfo, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            with _wrap_incoming(info, reader, writer) as stream:
-                self._note_release(stream.remote, info)
+            with closing(LibP2PStream(PeerId(info.peer_id.to_base58()), reader, writer)) as stream:
+                if protocol in _RELEASE_BY_PROTOCOL:
+                    self._note_release(stream.remote, info)
                 stream.find_host = partial(self._host_of, stream.remote, info)
                 await handler(stream)
 
-        self.lanes.serve(handler)
+        await self.p2p.add_binary_stream_handler(protocol, accept)
+
+    async def serve(self, handler: StreamHandler) -> None:
+        await super().serve(handler)
         for protocol in _RELEASE_BY_PROTOCOL:
-            await self.p2p.add_binary_stream_handler(protocol, accept)
+            await self._add_handler(protocol, handler)
 
     async def close(self) -> None:
-        await self.lanes.close()
-        await self.tunnels.close()
+        await super().close()
         await self.p2p.shutdown()
-
-
-def _wrap_incoming(
-    info: StreamInfo, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
-) -> closing[LibP2PStream]:
-    """Wrap an incoming libp2p connection as a stream, for use in a `with` block."""
-    return closing(LibP2PStream(PeerId(info.peer_id.to_base58()), reader, writer))
 
 
 def close_failed_calls(control: Any) -> None:

@@ -16,7 +16,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Protocol
 
 from swarm import events
@@ -31,6 +31,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream, AuditedTransport
 from swarm.net.link_trial import LinkTrials
+from swarm.net.slots import Priorities, Priority
 from swarm.net.transport import Stream, StreamLostError
 
 ASK_EVERY_S = 2.0
@@ -134,6 +135,8 @@ class Server:
     """Receives the valid passports that members' peers deliver, and returns whether one will reach its peer."""
     on_admitted: Callable[[SignedPassport], None] | None = None
     """Receives the passport of every admitted caller, before anything is sent to it."""
+    priorities: Priorities = field(default_factory=Priorities)
+    """Learns who is admitted, so that the transport keeps their sessions and tickets during a flood."""
 
     def __post_init__(self) -> None:
         self._open: Counter[PeerId] = Counter()
@@ -235,6 +238,8 @@ class Server:
         verdict = self._judge_passport(signed, remote)
         if isinstance(verdict, Refused):
             return verdict.reason.value
+        is_volunteer = verdict.passport.member == OPEN_MEMBER
+        self.priorities.note_admitted(remote, Priority.VOLUNTEER if is_volunteer else Priority.MEMBER)
         if self.on_admitted is not None:
             self.on_admitted(signed)
         return verdict.passport

@@ -1,8 +1,8 @@
 """Defines the interfaces of a network: streams of frames between authenticated peers, and a DHT to find the peers.
 
-A *frame* is one message, which always arrives whole. Protocol code sees only these types. They are implemented twice:
-for real networks by `libp2p.py` and `dht/kademlia.py`, and for simulations by `benchmarks.memory_network`, which has
-seeded latency, failing peers, partitions and virtual time.
+A *frame* is one message, which always arrives whole. Protocol code sees only these types. Real networks implement them
+in `libp2p.py` and `dht/kademlia.py`, or without the libp2p daemon in `dial_out.py` and `dht/delegated.py`. Simulations
+use `benchmarks.memory_network`, which has seeded latency, failing peers, partitions and virtual time.
 """
 
 from collections.abc import Awaitable, Callable, Collection, Generator, Sequence
@@ -16,6 +16,10 @@ Buffer = bytes | bytearray | memoryview
 
 class StreamLostError(Exception):
     """The other end is gone or cannot be reached, or the stream was closed. Every call to a peer may raise this."""
+
+
+class OldPeerError(StreamLostError):
+    """The peer's release accepts no connection from a machine without the libp2p daemon."""
 
 
 @contextmanager
@@ -122,4 +126,21 @@ class DHT(Protocol):
         The result also includes announcements found earlier that have not expired. In a small swarm, a sample contains
         every peer. Nodes of releases before 0.9 may not answer.
         """
+        ...
+
+
+class NodeDHT(DHT, Protocol):
+    """A `DHT` on a real network, with the operations that keep a node in it."""
+
+    @property
+    def records(self) -> int:
+        """The number of entries that this node stores."""
+        ...
+
+    async def enter(self, entry_points: Sequence[PeerId]) -> None:
+        """Enter the DHT through those of these nodes that answer."""
+        ...
+
+    async def pass_on(self, authors: Collection[PeerId]) -> None:
+        """Publish the new entries that these peers have stored here, because they can reach no other node."""
         ...

@@ -2,7 +2,7 @@
 
 p2pd, the libp2p daemon, does not support proxies. It therefore dials a loopback port instead, which accepts one
 connection and copies it into a *tunnel*, a TCP connection through the proxy. libp2p's encryption still runs from end to
-end.
+end. A machine without p2pd opens its sessions through the same tunnels (`dial_out.py`).
 
 A machine with a proxy is in one of three modes:
 
@@ -88,6 +88,7 @@ class Tunnels:
         """The addresses of the peers that a tunnel has reached, for reconnecting."""
         self._forbidden: dict[Target, tuple[float, ForbiddenError]] = {}
         """The targets that the proxy has refused, each with the time until which it is avoided."""
+        self._entrances: set[Multiaddr] = set()
         self._connecting: dict[PeerId, asyncio.Task[str]] = {}
         self._tasks: set[asyncio.Task[Any]] = set()
         self._last_warning = ""
@@ -115,6 +116,10 @@ class Tunnels:
             return self._config_error
         # A failure on port 443 is the most informative, because many proxies refuse all other ports anyway.
         return max(obstacles, key=lambda obstacle: obstacle.has_port_443).cause
+
+    def is_entrance(self, address: Multiaddr) -> bool:
+        """Return whether an address is the loopback end of a tunnel that is being opened."""
+        return address in self._entrances
 
     def stay_direct(self) -> None:
         """Stop using the proxy."""
@@ -281,7 +286,12 @@ class Tunnels:
         listener = await asyncio.start_server(accept, sock=socket.create_server((_LOOPBACK, 0)))
         with closing(listener):
             port: int = listener.sockets[0].getsockname()[1]
-            await self._daemon.dial([Multiaddr(f"/ip4/{_LOOPBACK}/tcp/{port}/p2p/{peer}")], _DAEMON_LIMIT_S)
+            entrance = Multiaddr(f"/ip4/{_LOOPBACK}/tcp/{port}/p2p/{peer}")
+            self._entrances.add(entrance)
+            try:
+                await self._daemon.dial([entrance], _DAEMON_LIMIT_S)
+            finally:
+                self._entrances.discard(entrance)
 
         # While p2pd dialled, `_carry` has added the peer to `open` if the tunnel works. This machine is then dependent.
         if peer in self.open:

@@ -31,7 +31,6 @@ from swarm.net import wire
 from swarm.net.addresses import parse_join_address, peer_of
 from swarm.net.calls import Caller
 from swarm.net.invite import Invite
-from swarm.net.libp2p import LibP2PTransport
 from swarm.net.nat.relayed import RelayedTransport
 from swarm.net.transport import DHT
 from swarm.node.discovery.address_book import addresses_of
@@ -40,6 +39,7 @@ from swarm.node.discovery.charters import apply_documents, ask_charter, ask_docu
 from swarm.node.discovery.entry import IF_MOVED, dial_or_fall_back, try_connect, unreachable_error
 from swarm.node.discovery.naming import keepers_of
 from swarm.node.discovery.network import Network, request_only_transport
+from swarm.node.discovery.node_transport import NodeTransport
 from swarm.node.finish_notices import Finish, FinishNotices, ask_notices
 from swarm.node.lifecycle.state_lock import StateLock
 from swarm.observer.visitor_chain import VisitorChain
@@ -85,7 +85,7 @@ class Entrance:
     """The peers that `read_dht` has found."""
     records: Store
     """The store for a `VisitorChain`, with the records that earlier visits from this machine have verified."""
-    _transport: LibP2PTransport
+    _transport: NodeTransport
     _dht: DHT
 
     async def read_dht(self) -> None:

@@ -47,7 +47,7 @@ async def serve_draft(
                 last_status = status
                 print_message(status)
 
-        await network.daemon.during(collect_signatures(draft, network.transport, report))
+        await network.during(collect_signatures(draft, network.transport, report))
     print_message("all members have signed: the run begins")
 
 

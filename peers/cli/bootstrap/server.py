@@ -42,6 +42,7 @@ from swarm.governance.draft import Draft, is_draft
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net.addresses import parse_listen_address
+from swarm.net.daemon import require_daemon
 from swarm.net.invite import expand_invites
 from swarm.net.offered import parse_announced
 from swarm.node.discovery.charters import apply_documents
@@ -82,6 +83,7 @@ class BootstrapOptions:
 
 def run_server(given: BootstrapOptions, final_model: FinalModel) -> None:
     """Run a bootstrap node until Ctrl+C or the run's end. `final_model` exports the model after that end."""
+    require_daemon("a bootstrap node")
     keep_freed_chunks()
     leave_imports_out_of_collections()
     settings = _Settings(given)

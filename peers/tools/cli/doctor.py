@@ -75,11 +75,12 @@ def doctor(
     from peers.tools.doctor import gateway, machine, needs, network, sandbox
     from peers.tools.doctor.finding import Verdict, good
     from peers.tools.doctor.report import Report
-    from swarm.net.addresses import parse_join_address, parse_listen_address
+    from swarm.net.addresses import parse_join_address
+    from swarm.node.discovery.network import listen_addresses
     from swarm.node.lifecycle.config import ANY_PORT
 
     joins = [parse_join_address(text) for text in _addresses_to_check(join or [])]
-    listens = [parse_listen_address(text) for text in listen or ANY_PORT]
+    listens = listen_addresses(listen or ANY_PORT)
     link_bps = None if link is None else 1e6 * link
     optimizer = inner_optimizer or "adamw"
     folder = state or default_state()

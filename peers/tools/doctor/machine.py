@@ -170,6 +170,8 @@ def check_clock_sync() -> Finding:
 
 def check_ports(listen: Sequence[Multiaddr]) -> Finding:
     """Check that a peer can listen on these addresses, by binding each for a moment. Reports the first fault."""
+    if not listen:
+        return good("ports", "none is needed")
     try:
         check_free(listen)
     except NetworkError as error:

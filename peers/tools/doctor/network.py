@@ -42,15 +42,15 @@ def check_network(
     """Report the findings one by one. Stops early if the remaining checks depend on something that is wrong."""
     with fresh_identity() as key:
         try:
-            asyncio.run(run_as_client(key, partial(_check_with_daemon, joins, report, predict_day), listen))
+            asyncio.run(run_as_client(key, partial(_check_on_network, joins, report, predict_day), listen))
         except NetworkError as error:
             report(wrong("p2pd", str(error), "mend what its log names"))
 
 
-async def _check_with_daemon(
+async def _check_on_network(
     joins: Sequence[Multiaddr], report: Report, predict_day: PredictDay, network: Network
 ) -> None:
-    report(good("p2pd", "starts"))
+    report(good("p2pd", "not needed: this machine only dials out" if network.daemon is None else "starts"))
     if not joins:
         report(note("reachability", "nobody to ask", "--join INVITE checks NAT and clock too"))
         return
@@ -131,6 +131,8 @@ def judge_reachability(dial_events: Sequence[events.AnyEvent]) -> Finding:
         if event.proxy:
             remedy = "it takes part through an auxiliary peer that the proxy lets it reach, and owns no chunk"
             return note("reachability", f"this machine goes through the proxy {event.proxy}", remedy)
+        if event.how == "behind NAT" and not event.port:
+            return good("reachability", "this machine only dials out: it takes part, and owns no chunk")
         if event.how == "behind NAT":
             remedy = "it takes part, and owns no chunk; `tapestry join --verbose` names the TCP port to open"
             return note("reachability", f"others cannot dial {event.host}", remedy)

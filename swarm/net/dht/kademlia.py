@@ -17,7 +17,8 @@ from swarm.clock import monotonic_s, unix_s
 from swarm.identity.peer_id import PeerId
 from swarm.net.dht.listing import Entry
 from swarm.net.dht.nearest import NearestNodes
-from swarm.net.dht.node import COPIES, Accept, Daemon, KademliaNode, Node, NodeAnswer
+from swarm.net.dht.node import COPIES, Daemon, KademliaNode, Node, NodeAnswer
+from swarm.net.dht.validation import Accept
 from swarm.net.tasks import spawn
 from swarm.net.transport import AnnouncementSample
 
@@ -107,9 +108,17 @@ class KademliaDHT:
         entries = {peer: entry for peer, entry in stored.items() if peer in authors}
         renewed = {peer: entry for peer, entry in entries.items() if entry.expires_s != self._republished.get(peer)}
         self._republished = {peer: entry.expires_s for peer, entry in entries.items()}
+        await asyncio.gather(*(self.publish(peer, entry) for peer, entry in renewed.items()))
+
+    def store_here(self, author: PeerId, entry: Entry) -> bool:
+        """Store another peer's entry at this node if it is valid and has not expired, and return whether it did."""
+        return entry.expires_s > unix_s() and self._node.store_here(author, entry)
+
+    async def publish(self, author: PeerId, entry: Entry) -> None:
+        """Store another peer's entry at the holders."""
         with suppress(TimeoutError):  # The author's next entry will follow before this one expires.
             async with asyncio.timeout(_LOOKUP_LIMIT_S):
-                await asyncio.gather(*(self._store_at_holders(peer, entry) for peer, entry in renewed.items()))
+                await self._store_at_holders(author, entry)
 
     async def _store_at_holders(self, author: PeerId, entry: Entry) -> None:
         """Store an entry at the holders, and then at any nodes that have become holders because others were silent."""
@@ -139,6 +148,18 @@ class KademliaDHT:
         self._discovery_query = partial(self._node.ask_for_sample, named=())
         entries = await self._look_up(partial(self._node.ask_for_sample, named=named), named)
         return AnnouncementSample(entries, total=max(*self._recent_totals, len(entries)))
+
+    async def look_up_for(self, asker: PeerId, named: Collection[PeerId] | None) -> NodeAnswer:
+        """Return one holder's answer for a peer that cannot ask it. `named` is as in `sample`, or None for all."""
+        if Node(self._node.position, self._node.me) not in self._holders():
+            query = self._node.ask if named is None else partial(self._node.ask_for_sample, named=named)
+            for node in self._choose_nodes():
+                answer = await query(node.peer)
+                if answer is not None:
+                    return answer
+        if named is None:
+            return NodeAnswer(self._node.stored_entries, ())
+        return self._node.sample_here(asker, named)
 
     async def _look_up(self, query: _Query, named: Collection[PeerId] = ()) -> Sequence[bytes]:
         """Refresh the known entries from other nodes, and return the announcements that have not expired."""

@@ -12,7 +12,7 @@ This module adds one call to the protocol, `some`, which asks for a sample of th
 """
 
 import asyncio
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache, partial
@@ -24,6 +24,7 @@ import msgspec
 from swarm.clock import unix_s
 from swarm.identity.peer_id import PeerId
 from swarm.net.dht.listing import MAX_SAMPLE_ENTRIES, Entry, EntryQuota, Listing
+from swarm.net.dht.validation import MAX_ANSWER_BYTES, MAX_BAD_ENTRIES, Accept, is_valid_entry
 from swarm.net.lean_hivemind import without_torch
 from swarm.net.wire import MAX_ANNOUNCEMENT_BYTES, MAX_PEERS
 
@@ -47,25 +48,16 @@ Daemon = P2P
 """hivemind's handle on a running p2pd."""
 libp2p_id = lru_cache(MAX_PEERS)(PeerID.from_base58)
 """Converts a peer id for hivemind. It is cached, because base58 in Python costs more than sending a small frame."""
-Accept = Callable[[PeerId, bytes], float | None]
-"""Returns the Unix time on its author's clock until which a signed announcement may be kept, or None to refuse it."""
 
 COPIES = 20
 """The number of nodes that keep each entry, which is also the number of neighbours named in an answer."""
 _DEPTH_MODULO = 5
 """Kademlia's parameter b, which decides when a bucket of the routing table is split."""
 _ANSWER_LIMIT_S = 3.0
-_MAX_LIFETIME_S = 600.0
 _MAX_SUBKEY_BYTES = 80
 _MAX_PEER_ID_BYTES = 64
-_MAX_BAD_ENTRIES = 64
-"""The most bad entries that are checked in one answer, because each check costs time."""
 _DICTIONARY_TYPE_CODE = 0x50
 """hivemind's msgpack type number for dictionaries."""
-_STORE_DELAY_S = 5.0
-"""How long an entry may outlast its announcement, because storing it takes time."""
-_MAX_ANSWER_BYTES = 3_900_000
-"""The most bytes of entries in one answer. p2pd carries at most 4 MiB, including the neighbours."""
 _ENTRY_OVERHEAD_BYTES = 16
 """The additional bytes of each entry in an answer, for its expiry time and lengths."""
 _SAMPLE_DECODER = msgspec.msgpack.Decoder(
@@ -91,7 +83,7 @@ class _Validator(RecordValidatorBase):
     def __init__(self, key: DHTID, accept: Accept) -> None:
         self._key = key.to_bytes()
         self._accept = accept
-        self._quota = EntryQuota(_MAX_ANSWER_BYTES, unix_s)
+        self._quota = EntryQuota(MAX_ANSWER_BYTES, unix_s)
 
     def validate(self, record: DHTRecord) -> bool:
         if record.key != self._key or len(record.subkey) > _MAX_SUBKEY_BYTES:
@@ -106,14 +98,7 @@ class _Validator(RecordValidatorBase):
             return False
         if not (isinstance(peer, str) and isinstance(sealed, bytes)):
             return False
-        until_s = self._accept(PeerId(peer), sealed)
-        if until_s is None:
-            return False
-
-        # Anyone can store a peer's old announcement again. If it could get a later expiry than the announcement itself
-        # allows, it would hide the peer's newer ones. The comparison is written so that NaN fails too.
-        latest_expiry_s = min(until_s + _STORE_DELAY_S, unix_s() + _MAX_LIFETIME_S)
-        if not record.expiration_time <= latest_expiry_s:
+        if not is_valid_entry(PeerId(peer), Entry(sealed, record.expiration_time), self._accept):
             return False
 
         size_bytes = len(record.subkey) + len(record.value) + _ENTRY_OVERHEAD_BYTES
@@ -211,6 +196,16 @@ class KademliaNode:
         """The entries that this node stores, including its own."""
         return _read_entries(self._protocol.storage.get(self._key))
 
+    def store_here(self, author: PeerId, entry: Entry) -> bool:
+        """Store an entry at this node if it is valid, and return whether it is."""
+        return self._protocol.store_locally(self._key, author, MSGPackSerializer.dumps(entry.sealed), entry.expires_s)
+
+    def sample_here(self, asker: PeerId, named: Collection[PeerId]) -> NodeAnswer:
+        """Return the entries with which this node would answer `ask_for_sample`."""
+        assert isinstance(self._protocol.storage, _SampledStorage)
+        entries, total = self._protocol.storage.listing.sample(asker, named, unix_s())
+        return NodeAnswer(entries, (), total)
+
     async def ping(self, peer: PeerId) -> int | None:
         """Introduce this node to another, and return the other's position, or None if it does not answer."""
         node = await self._protocol.call_ping(libp2p_id(peer))
@@ -235,10 +230,10 @@ class KademliaNode:
 
     async def store(self, peer: PeerId, author: PeerId, sealed: bytes, expires_s: float) -> bool:
         """Store an author's entry at the node `peer`, which may be this one. Return whether that node answered."""
-        value = MSGPackSerializer.dumps(sealed)
         if peer == self.me:
-            self._protocol.store_locally(self._key, author, value, expires_s)
+            self.store_here(author, Entry(sealed, expires_s))
             return True
+        value = MSGPackSerializer.dumps(sealed)
         answer = await self._protocol.call_store(libp2p_id(peer), [self._key], [value], [expires_s], subkeys=[author])
         return answer is not None
 
@@ -278,10 +273,10 @@ class _Protocol(DHTProtocol):
     _rpc_handlers = None
     """hivemind caches the handlers on the class, and this class must not inherit its parent's list."""
 
-    def store_locally(self, key: DHTID, subkey: str, value: bytes, expires_s: float) -> None:
-        """Store an entry at this node, if it passes the same validation as at other nodes."""
-        if self._validate_record(key.to_bytes(), self.serializer.dumps(subkey), value, expires_s):
-            self.storage.store_subkey(key, subkey, value, expires_s)
+    def store_locally(self, key: DHTID, subkey: str, value: bytes, expires_s: float) -> bool:
+        """Store an entry at this node if it passes the same validation as at other nodes, and return whether it did."""
+        is_valid = self._validate_record(key.to_bytes(), self.serializer.dumps(subkey), value, expires_s)
+        return is_valid and self.storage.store_subkey(key, subkey, value, expires_s)
 
     def get_stub(self, peer: PeerID) -> "_CheckedStub":  # pyright: ignore[reportIncompatibleMethodOverride]
         return _CheckedStub(super().get_stub(peer))
@@ -348,7 +343,7 @@ class _Protocol(DHTProtocol):
         with dictionary.freeze():
             for subkey, (value, expires_s) in list(dictionary.items()):
                 packed = self.serializer.dumps(subkey)
-                if refused >= _MAX_BAD_ENTRIES or not self._validate_record(key_bytes, packed, value, expires_s):
+                if refused >= MAX_BAD_ENTRIES or not self._validate_record(key_bytes, packed, value, expires_s):
                     refused += 1
                     del dictionary[subkey]
         return True

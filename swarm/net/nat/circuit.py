@@ -11,19 +11,17 @@ import struct
 from dataclasses import dataclass
 
 from cryptography.exceptions import InvalidTag
-from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
-from cryptography.hazmat.primitives.hashes import SHA256
-from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from swarm.errors import ProtocolError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
+from swarm.net.key_exchange import KEY_BYTES, derive_keys
 
 HANDSHAKE_LIMIT_S = 5.0
-_KEY_BYTES = 32
 _PIECE_BYTES = 512 * wire.KIB
 _MORE = b"\1"
 _LAST = b"\0"
@@ -140,16 +138,12 @@ def _verify_key(data: wire.RelayData, identity: Identity, run_id: str, peer: Pee
     signed = wire.decode(data.data, wire.Sealed)
     statement = wire.unseal(signed, wire.RelayKey)
     is_for_us = statement.run_id == run_id and statement.peer == identity.peer_id and statement.answers == answers
-    if signed.author != peer or not is_for_us or len(statement.key) != _KEY_BYTES:
+    if signed.author != peer or not is_for_us or len(statement.key) != KEY_BYTES:
         raise ProtocolError("the other end of a relayed stream is not who it should be")
     return statement
 
 
 def _derive_ciphers(private_key: X25519PrivateKey, their_key: bytes, salt: bytes) -> tuple[AESGCM, AESGCM]:
     """Return the caller's and the answerer's sending ciphers. Raises ProtocolError for an invalid public key."""
-    try:
-        secret = private_key.exchange(X25519PublicKey.from_public_bytes(their_key))
-    except ValueError:
-        raise ProtocolError("a relayed stream with an invalid key") from None
-    keys = HKDF(SHA256(), 2 * _KEY_BYTES, salt=salt, info=b"tapestry circuit 1").derive(secret)
-    return AESGCM(keys[:_KEY_BYTES]), AESGCM(keys[_KEY_BYTES:])
+    callers_key, answerers_key = derive_keys(private_key, their_key, salt, domain=b"tapestry circuit 1")
+    return AESGCM(callers_key), AESGCM(answerers_key)

@@ -6,7 +6,7 @@ The route to a peer depends on the two ends:
 - A peer that cannot be dialled is reached through one of the relays that it announces. Bulk data goes directly instead
   if hole punching works with both routers (`punch.py`).
 - If this peer is behind a proxy, it reaches unconnected peers through a peer that the proxy allows, which forwards the
-  stream.
+  stream. A peer without the libp2p daemon reaches those of releases before 0.11 in the same way.
 
 A peer that cannot be dialled keeps an idle stream open (*parked*) at each of its relays (`relay.py`), which join
 callers' streams to it. Once the caller has proved its identity (`circuit.py`), it is served as on any other incoming
@@ -31,7 +31,7 @@ from swarm.net.nat.punch import Arrange
 from swarm.net.nat.relay import FORWARDED_PATIENCE_S
 from swarm.net.proxy import ASK_FOR_443
 from swarm.net.tasks import cancel_all, spawn
-from swarm.net.transport import Stream, StreamHandler, StreamLostError, Transport
+from swarm.net.transport import OldPeerError, Stream, StreamHandler, StreamLostError, Transport
 
 PARK_LIMIT_S = 5.0
 RETRY_S = 2.0
@@ -117,14 +117,14 @@ class RelayedTransport:
         relays = self._relays_of(peer)
         if relays and not await self._direct_transport.is_connected(peer):
             return await self._open_through(relays, wire.RelayTo(peer))
-        return await self._open_or_dial(self._direct_transport.open, peer)
+        return await self._open_or_dial(peer, is_bulk=False)
 
     async def open_bulk(self, peer: PeerId) -> Stream:
         if await self._is_beyond_proxy(peer):
             return await self._open_forwarded(peer, is_bulk=True)
         relays = self._relays_of(peer)
         if not relays:
-            return await self._open_or_dial(self._direct_transport.open_bulk, peer)
+            return await self._open_or_dial(peer, is_bulk=True)
 
         if not self.announced()[peer].is_proxied:
             lane = await self._try_punch(relays, peer)
@@ -132,10 +132,15 @@ class RelayedTransport:
                 return lane
         return await self.open(peer)
 
-    async def _open_or_dial(self, open_stream: Callable[[PeerId], Awaitable[Stream]], peer: PeerId) -> Stream:
+    async def _open_or_dial(self, peer: PeerId, *, is_bulk: bool) -> Stream:
         """Open a direct stream. If that fails, connect to the peer with `dial` and try once more."""
+        open_stream = self._direct_transport.open_bulk if is_bulk else self._direct_transport.open
         try:
             return await open_stream(peer)
+        except OldPeerError:
+            with suppress(StreamLostError):  # The first error names the remedy.
+                return await self._open_forwarded(peer, is_bulk=is_bulk)
+            raise
         except StreamLostError:
             if not await self.dial(peer):
                 raise
@@ -147,7 +152,7 @@ class RelayedTransport:
         return bool(direct.proxy) and peer not in direct.forwarders and not await direct.is_connected(peer)
 
     async def _open_forwarded(self, peer: PeerId, *, is_bulk: bool) -> Circuit:
-        """Open a stream through a peer that the proxy allows this one to reach. Raises StreamLostError."""
+        """Open a stream through one of the peers that this one can reach. Raises StreamLostError."""
         if not self._caller.has_passport:
             raise StreamLostError(f"{peer} is beyond the proxy, and relays serve only those who show a passport")
         announcements = self.announced()

@@ -35,6 +35,12 @@ GONE = (OSError, asyncio.IncompleteReadError, RuntimeError)
 """The errors that mean that a connection is gone. uvloop raises RuntimeError for a closed one."""
 
 
+def remote_host(writer: asyncio.StreamWriter) -> str:
+    """Return the IP address of a connection's other end, or an empty string if it has been reset already."""
+    address = writer.get_extra_info("peername")
+    return address[0] if address else ""
+
+
 class Connection:
     """An encrypted connection to one peer, with its keys and frame counters. It carries one stream at a time."""
 
@@ -163,6 +169,11 @@ class Connection:
         self._writer.close()
         if self.stripes is not None:
             self.stripes.close()
+
+    def abort(self) -> None:
+        """Close without waiting for buffered bytes, which a peer that has stopped reading would never take."""
+        self._writer.transport.abort()
+        self.close()
 
     def _seal(self, frame: bytes, flag: int = 0) -> memoryview:
         """Encrypt a frame under the next nonce, and return it with its length in front."""

@@ -25,6 +25,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from itertools import takewhile
 from typing import NamedTuple
 
 import msgspec
@@ -34,8 +35,9 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
+from swarm.net.slots import Priorities, Slots
 from swarm.net.tasks import spawn
-from swarm.net.tcp.lane import GONE, Connection, Lane
+from swarm.net.tcp.lane import GONE, Connection, Lane, remote_host
 from swarm.net.tcp.rates import LinkMeter
 from swarm.net.tcp.stripes import OPEN_LIMIT_S, Stripes
 from swarm.net.transport import StreamHandler, StreamLostError, closed_on_error
@@ -45,8 +47,9 @@ KEY_BYTES = 32
 TICKET_LIFETIME_S = 3600.0
 MAX_TICKET_BYTES = 4096
 _MAX_TICKETS = 4096
+_MAX_TICKETS_OF_A_HOST = 1024
 _MAX_PENDING_HANDSHAKES = 256
-"""The most connections that have not shown a ticket yet; more are refused."""
+"""The most connections that have not shown a ticket yet."""
 _HANDSHAKE_LIMIT_S = 5.0
 _DIAL_LIMIT_S = 2.0
 _IDLE_LIMIT_S = 60.0
@@ -91,12 +94,15 @@ class _IdleConnection(NamedTuple):
 class Lanes:
     """All of a peer's lanes: incoming ones from the holders of its tickets, and outgoing ones to other issuers."""
 
-    def __init__(self) -> None:
+    def __init__(self, priorities: Priorities | None = None) -> None:
+        self._priorities = priorities or Priorities()
         self.meter = LinkMeter()
         self._issued: dict[bytes, _IssuedTicket] = {}
         """The tickets that this peer has issued, by id, oldest first."""
-        self._pending_handshakes = 0
-        """The number of incoming connections that have not completed their handshake."""
+        self._ticket_slots = Slots[bytes](
+            _MAX_TICKETS, _MAX_TICKETS_OF_A_HOST, lambda ticket_id: self._priorities.of(self._issued[ticket_id].peer)
+        )
+        self._pending_handshakes = Slots[asyncio.StreamWriter](_MAX_PENDING_HANDSHAKES, _MAX_PENDING_HANDSHAKES)
         self._closed_connection_bytes = 0
         """The bytes carried by connections that are now closed."""
         self._handler: StreamHandler | None = None
@@ -116,15 +122,22 @@ class Lanes:
         """Pass the streams on incoming lanes to `handler` from now on."""
         self._handler = handler
 
-    def ticket_for(self, peer: PeerId, addresses: Sequence[tuple[str, int]]) -> Ticket:
-        """Issue a fresh ticket to an authenticated peer. Its older tickets stay valid until they expire."""
+    def ticket_for(self, peer: PeerId, addresses: Sequence[tuple[str, int]], host: str = "") -> Ticket:
+        """Issue a fresh ticket to an authenticated peer at `host`.
+
+        A ticket is valid until it expires or is evicted, which happens to a stranger's before any admitted peer's.
+        """
         now_s = monotonic_s()
-        self._issued = {ticket_id: issued for ticket_id, issued in self._issued.items() if issued.until_s > now_s}
-        while len(self._issued) >= _MAX_TICKETS:
-            del self._issued[next(iter(self._issued))]
+        expired = list(takewhile(lambda issued: issued.until_s <= now_s, self._issued.values()))
+        for issued in expired:
+            del self._issued[issued.ticket.id]
+            self._ticket_slots.release(issued.ticket.id)
 
         ticket = Ticket(os.urandom(ID_BYTES), os.urandom(KEY_BYTES), tuple(dict.fromkeys(addresses)))
         self._issued[ticket.id] = _IssuedTicket(peer, ticket, now_s + TICKET_LIFETIME_S)
+        evicted = self._ticket_slots.take(ticket.id, host)
+        if evicted is not None:
+            del self._issued[evicted]
         return ticket
 
     async def close(self) -> None:
@@ -300,7 +313,7 @@ class Lanes:
     async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, first: bytes) -> None:
         """Play the listener's side of the handshake, and then serve the connection."""
         try:
-            handshake = await self._read_handshake(reader, first)
+            handshake = await self._read_handshake(reader, writer, first)
             # A stripe begins with its lane's nonce, where a new lane has its ticket's id.
             if handshake[:ID_BYTES] in self._stripes_by_nonce:
                 self._accept_stripe(handshake, reader, writer)
@@ -345,15 +358,15 @@ class Lanes:
         if self._handler is not None:
             await self._handler(lane)
 
-    async def _read_handshake(self, reader: asyncio.StreamReader, first: bytes) -> bytes:
-        if self._pending_handshakes >= _MAX_PENDING_HANDSHAKES:
-            raise ProtocolError("too many connections that have not said who they are")
-        self._pending_handshakes += 1
+    async def _read_handshake(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, first: bytes) -> bytes:
+        evicted = self._pending_handshakes.take(writer, remote_host(writer))
+        if evicted is not None:
+            evicted.close()
         try:
             async with asyncio.timeout(_HANDSHAKE_LIMIT_S):
                 return first + await reader.readexactly(2 * ID_BYTES - len(first))
         finally:
-            self._pending_handshakes -= 1
+            self._pending_handshakes.release(writer)
 
     def _check_ticket(self, ticket_id: bytes) -> _IssuedTicket:
         """Return the ticket with this id. Raises ProtocolError if it is not valid, or its peer has too many lanes."""

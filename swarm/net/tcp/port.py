@@ -3,12 +3,12 @@
 A *lane* is Tapestry's own encrypted connection for bulk data, and p2pd is the libp2p daemon. p2pd cannot share a port,
 so the node listens and p2pd stays on loopback. The first bytes of a connection show its kind. A lane is served directly
 on the accepted socket, while a libp2p connection is copied to p2pd, still encrypted. To p2pd, every connection
-therefore comes from loopback, and `remote_host` recovers the true host.
+therefore comes from loopback, and `remote_host` recovers the true host. A session (`swarm.net.session`) takes the
+same way as a lane.
 """
 
 import asyncio
 import errno
-import ipaddress
 import os
 import socket
 from collections import Counter
@@ -20,8 +20,9 @@ from multiaddr import Multiaddr
 from swarm.errors import NetworkError
 from swarm.net.addresses import host_of, port_of, tcp_address
 from swarm.net.interfaces import own_hosts
+from swarm.net.slots import Slots, site_of
 from swarm.net.tasks import cancel_all, spawn
-from swarm.net.tcp.lane import GONE
+from swarm.net.tcp.lane import GONE, remote_host
 from swarm.platform.machine import raise_open_file_limit
 from swarm.platform.sockets import drop_when_stalled
 
@@ -29,8 +30,8 @@ LIBP2P_GREETING = b"\x13/multistream/1.0.0\n"
 """The first bytes that every libp2p node sends, which name multistream-select. A lane's first bytes are random."""
 MAX_CONNECTIONS = 2048
 MAX_CONNECTIONS_OF_A_HOST = 256
-"""Both limits count libp2p's connections and those that have sent nothing yet. Lanes have their own limits."""
-_FILES = 4 * MAX_CONNECTIONS
+"""Both limits count libp2p's connections and those that have sent nothing yet. Lanes and sessions have their own."""
+_FILES = 6 * MAX_CONNECTIONS
 _GREETING_LIMIT_S = 10.0
 _STALLED_LIMIT_MS = 120_000
 _FLUSH_LIMIT_S = 0.2
@@ -59,7 +60,9 @@ class Port:
         self._servers: list[asyncio.Server] = []
         self._tasks: set[asyncio.Task[None]] = set()
         self._open: Counter[str] = Counter()
-        """The number of connections from each site (`_site_of`)."""
+        """The number of connections from each site (`site_of`)."""
+        self._silent = Slots[asyncio.StreamWriter](MAX_CONNECTIONS, MAX_CONNECTIONS_OF_A_HOST)
+        """The connections that have not sent a whole greeting yet."""
         self._hosts: dict[int, str] = {}
         """The true host of each copied connection, by the loopback port from which p2pd sees it come."""
 
@@ -114,10 +117,9 @@ class Port:
 
     async def _route(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, take_lane: LaneHandler) -> None:
         """Read a new connection's first bytes, and pass it to the lanes or to p2pd."""
-        peer_name = writer.get_extra_info("peername")  # A connection that was already reset has none.
-        host: str = peer_name[0] if peer_name else ""
-        site = _site_of(host)
-        if not host or self._open[site] >= MAX_CONNECTIONS_OF_A_HOST or self._open.total() >= MAX_CONNECTIONS:
+        host = remote_host(writer)
+        site = site_of(host)
+        if not host or self._open[site] >= MAX_CONNECTIONS_OF_A_HOST or not self._make_room():
             writer.close()
             return
 
@@ -125,8 +127,9 @@ class Port:
         is_lane = False
         try:
             with suppress(*GONE):
-                async with asyncio.timeout(_GREETING_LIMIT_S):
-                    first = await reader.readexactly(len(LIBP2P_GREETING))
+                first = await self._read_greeting(reader, writer, host)
+                if writer.is_closing():  # It was evicted just as its greeting arrived.
+                    return
                 is_lane = first != LIBP2P_GREETING
                 if is_lane:
                     take_lane(reader, writer, first)
@@ -136,6 +139,23 @@ class Port:
             self._open -= Counter((site,))  # Subtracting a Counter also removes a count that reaches zero.
             if not is_lane:
                 writer.close()
+
+    def _make_room(self) -> bool:
+        """Return whether one more connection fits. A full port closes a silent connection for it, if it has one."""
+        if self._open.total() < MAX_CONNECTIONS:
+            return True
+        evicted = self._silent.evict()
+        if evicted is not None:
+            evicted.close()
+        return evicted is not None
+
+    async def _read_greeting(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, host: str) -> bytes:
+        self._silent.take(writer, host)  # This evicts nobody, because `_route` has checked both limits.
+        try:
+            async with asyncio.timeout(_GREETING_LIMIT_S):
+                return await reader.readexactly(len(LIBP2P_GREETING))
+        finally:
+            self._silent.release(writer)
 
     async def _copy_to_daemon(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, host: str) -> None:
         outer: socket.socket = writer.get_extra_info("socket")
@@ -151,14 +171,6 @@ class Port:
         finally:
             self._hosts.pop(seen_port, None)
             to_daemon.close()
-
-
-def _site_of(host: str) -> str:
-    """Return the key under which a host's connections are counted. A home has one IPv4 address, or one IPv6 prefix."""
-    if ":" not in host:
-        return host
-    without_zone = host.partition("%")[0]
-    return str(ipaddress.ip_network(f"{without_zone}/56", strict=False))
 
 
 def bind(listen: Sequence[Multiaddr], preferred: Sequence[int] = ()) -> list[socket.socket]:

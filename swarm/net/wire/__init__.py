@@ -14,6 +14,7 @@ from swarm.net.wire.governance import *
 from swarm.net.wire.requests import *
 from swarm.net.wire.scores import *
 from swarm.net.wire.servers import *
+from swarm.net.wire.sessions import *
 from swarm.net.wire.spot_checks import *
 from swarm.net.wire.statements import *
 from swarm.net.wire.verification import *

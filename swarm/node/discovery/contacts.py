@@ -8,7 +8,7 @@ a run where only a small committee votes, the address book is the only way to re
 import asyncio
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, NoReturn
+from typing import NoReturn
 
 from multiaddr import Multiaddr
 
@@ -19,15 +19,12 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.addresses import parse_join_address, peer_of
 from swarm.net.dht.listing import MAX_SAMPLE_ENTRIES
-from swarm.net.transport import StreamLostError
+from swarm.net.transport import NodeDHT, StreamLostError
 from swarm.node.discovery.address_book import AddressBook
 from swarm.node.discovery.announcements import idle_period_s
 from swarm.node.discovery.entry import group_by_peer, select_batch, try_connect
+from swarm.node.discovery.node_transport import NodeTransport
 from swarm.node.engine import Engine
-
-if TYPE_CHECKING:
-    from swarm.net.dht.kademlia import KademliaDHT
-    from swarm.net.libp2p import LibP2PTransport
 
 _CONNECT_EVERY_S = 1.0
 _ENTER_EVERY_S = 5.0
@@ -44,8 +41,8 @@ _MAX_REDIALS = 4
 class Contacts:
     """The connections of one engine's peer, and the tasks that maintain them."""
 
-    transport: "LibP2PTransport"
-    dht: "KademliaDHT"
+    transport: NodeTransport
+    dht: NodeDHT
     engine: Engine
     book: AddressBook
     joins: Sequence[Multiaddr]

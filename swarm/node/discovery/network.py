@@ -1,5 +1,7 @@
 """Starts the real network (the libp2p daemon, the transport and the DHT) for peers, servers, observers and benchmarks.
 
+A machine without the daemon gets a transport that only dials out, and imports no module that needs hivemind.
+
 A program that takes no part in a run uses `run_as_client`. It dials other peers, and sends nothing but requests.
 """
 
@@ -7,8 +9,9 @@ import asyncio
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
-from typing import Any, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 from zlib import crc32
 
 from multiaddr import Multiaddr
@@ -21,9 +24,11 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.addresses import AddressScope, host_of, parse_listen_address, port_of, scope_of, tcp_address
 from swarm.net.audited import AuditedTransport
-from swarm.net.daemon import Daemon
-from swarm.net.dht.kademlia import KademliaDHT
-from swarm.net.libp2p import LibP2PTransport
+from swarm.net.base_transport import DHT_PROTOCOL
+from swarm.net.daemon import Daemon, has_daemon, require_daemon
+from swarm.net.dht.delegated import DelegatedDHT
+from swarm.net.dht.validation import Accept
+from swarm.net.dial_out import DialOutTransport
 from swarm.net.offered import parse_announced, with_ports
 from swarm.net.private_folder import PrivateFolder
 from swarm.net.proxy import HTTPS_PORT
@@ -31,15 +36,22 @@ from swarm.net.router.forwarding import Forwarding
 from swarm.net.router.gateway import default_router
 from swarm.net.tasks import cancel_all
 from swarm.net.tcp.port import Port
-from swarm.net.transport import Transport
-from swarm.node.discovery.announcements import kept_until_s
+from swarm.net.transport import NodeDHT, Transport
+from swarm.node.discovery.address_book import addresses_of
+from swarm.node.discovery.announcements import kept_until_s, read_announcement
 from swarm.node.discovery.charters import quiet
-from swarm.node.lifecycle.config import NodeConfig
+from swarm.node.discovery.node_transport import NodeTransport
+from swarm.node.lifecycle.config import ANY_PORT, NodeConfig
 from swarm.node.lifecycle.data_cap import DataCap
 from swarm.node.lifecycle.paths import IDENTITY_NAME
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import Ledger
+
+if TYPE_CHECKING or has_daemon():
+    from swarm.net.dht.kademlia import KademliaDHT
+    from swarm.net.dht.service import DHTService
+    from swarm.net.libp2p import LibP2PTransport
 
 _PORTS = range(20_000, 30_000)
 """The default ports. They are below Linux's range for outgoing connections, which could take an offline peer's port."""
@@ -51,10 +63,10 @@ T = TypeVar("T")
 
 @dataclass(frozen=True)
 class Network:
-    """A running libp2p daemon, and the transport that uses it."""
+    """A running transport, and its libp2p daemon if this machine has one."""
 
-    daemon: Daemon
-    transport: LibP2PTransport
+    daemon: Daemon | None
+    transport: NodeTransport
     stack: AsyncExitStack
     """The place to register anything that must be closed before the transport."""
     outside: Sequence[Multiaddr] = ()
@@ -62,8 +74,21 @@ class Network:
     forwarding: Forwarding | None = None
 
     def carried_bytes(self) -> int:
-        """Return the bytes sent and received so far, both on direct connections (lanes) and through the daemon."""
-        return self.transport.lanes.carried_bytes + self.daemon.carried_bytes
+        """Return the bytes sent and received so far, both on direct connections and through the daemon."""
+        daemon_bytes = 0 if self.daemon is None else self.daemon.carried_bytes
+        return self.transport.carried_bytes + daemon_bytes
+
+    async def watch(self) -> NoReturn:
+        """Raise NetworkError as soon as the daemon ends. Without a daemon, wait for ever."""
+        while self.daemon is None:
+            await asyncio.Event().wait()
+        await self.daemon.watch()
+
+    async def during(self, work: Coroutine[Any, Any, T]) -> T:
+        """Run `work` and return its result. Raises NetworkError if the daemon ends first."""
+        if self.daemon is None:
+            return await work
+        return await self.daemon.during(work)
 
     def router_port(self) -> int:
         """Return the port that the router has agreed to forward to this node, or 0 if there is none."""
@@ -73,18 +98,45 @@ class Network:
 
     async def join_dht(
         self, run_now: Callable[[], Run], seeds: Sequence[PeerId], *, is_dialable: bool = True
-    ) -> KademliaDHT:
+    ) -> NodeDHT:
         """Join the run's DHT through peers that are already connected. `run_now` supplies the rules for its entries."""
 
         def accept(peer: PeerId, data: bytes) -> float | None:
             return kept_until_s(data, peer, run_now(), unix_s())
 
-        transport = self.transport
-        dht = await KademliaDHT.create(transport.p2p, run_now().id, accept, (), is_dialable=is_dialable)
-        self.stack.push_async_callback(dht.close)
-        dht.may_ask = lambda peer: not transport.proxy or peer in transport.tunnelled
+        if isinstance(self.transport, DialOutTransport):
+            dht = DelegatedDHT(self.transport, accept)
+            self.stack.push_async_callback(dht.close)
+            self.transport.find_addresses = partial(_find_addresses, dht, run_now)
+        else:
+            dht = await self._start_dht_node(run_now().id, accept, is_dialable=is_dialable)
         await dht.enter(seeds)
         return dht
+
+    async def _start_dht_node(self, run_id: str, accept: Accept, *, is_dialable: bool) -> NodeDHT:
+        """Start a node of the DHT on the daemon, which also serves the peers that have none."""
+        transport = self.transport
+        assert isinstance(transport, LibP2PTransport)
+        dht = await KademliaDHT.create(transport.p2p, run_id, accept, (), is_dialable=is_dialable)
+        self.stack.push_async_callback(dht.close)
+
+        def may_ask(peer: PeerId) -> bool:
+            has_no_daemon = transport.sessions.get(peer) is not None
+            return not has_no_daemon and (not transport.proxy or peer in transport.tunnelled)
+
+        dht.may_ask = may_ask
+        service = DHTService(dht, transport.priorities)
+        self.stack.push_async_callback(service.close)
+        transport.sessions.handlers[DHT_PROTOCOL] = service.handle
+        self.stack.callback(transport.sessions.handlers.pop, DHT_PROTOCOL, None)
+        return dht
+
+
+async def _find_addresses(dht: DelegatedDHT, run_now: Callable[[], Run], peer: PeerId) -> Sequence[Multiaddr]:
+    """Return the addresses that a peer announces, which stands in for the daemon's own search."""
+    sealed = await dht.announcement_of(peer)
+    announcement = None if sealed is None else read_announcement(sealed, run_now(), unix_s())
+    return () if announcement is None else addresses_of(announcement)
 
 
 @asynccontextmanager
@@ -97,7 +149,7 @@ async def open_network(
     outside: Sequence[Multiaddr] = (),
     forward_port: bool = False,
 ) -> AsyncGenerator[Network]:
-    """Run p2pd and the transport for the duration of the block.
+    """Run the transport, and p2pd if this machine has it, for the duration of the block.
 
     Args:
         identity: The key file.
@@ -108,8 +160,18 @@ async def open_network(
 
     Raises:
         NetworkError: An address cannot be listened on, or the daemon does not start.
+        UsageError: The arguments ask for an open port, and this machine only dials out.
     """
+    if listen or outside or forward_port:
+        require_daemon("--listen, --announce or --forward-port")
+
     async with AsyncExitStack() as stack:
+        if not has_daemon():
+            dial_out = DialOutTransport(Identity.load(identity), notify)
+            stack.push_async_callback(dial_out.close)
+            yield Network(None, dial_out, stack)
+            return
+
         port = Port(listen, _preferred_ports(identity, usual_port))
         stack.push_async_callback(port.close)
         if usual_port and listen and not port_of(listen) and port.number != usual_port:
@@ -128,10 +190,22 @@ async def open_network(
         daemon = await Daemon.start(identity=identity, listen=[port.daemon_address], announce=announce, notify=notify)
         stack.callback(daemon.stop)
 
-        transport = await LibP2PTransport.attach(daemon.control, port, notify)
+        transport = await LibP2PTransport.attach(daemon.control, port, Identity.load(identity), notify)
         transport.outside = outside
         stack.push_async_callback(transport.close)
         yield Network(daemon, transport, stack, outside, forwarding)
+
+
+def listen_addresses(texts: Sequence[str]) -> list[Multiaddr]:
+    """Parse a peer's addresses to listen on. On a machine that only dials out, the default stands for none.
+
+    Raises:
+        UsageError: An address is malformed, or this machine cannot listen.
+    """
+    if tuple(texts) in (ANY_PORT, ()) and not has_daemon():
+        return []
+    require_daemon("--listen")
+    return [parse_listen_address(text) for text in texts]
 
 
 def _preferred_ports(identity: Path, usual_port: int) -> list[int]:
@@ -147,9 +221,9 @@ async def open_peer_network(
     identity: Path, config: NodeConfig, usual_port: int, notify: Callable[[str], None]
 ) -> AsyncGenerator[Network]:
     """Run `open_network` with a peer's settings, and count its traffic against the monthly cap if it has one."""
-    listen = [parse_listen_address(text) for text in config.listen]
+    listen = listen_addresses(config.listen)
     hosts = list(config.announce)
-    if not hosts and config.seen_host:
+    if listen and not hosts and config.seen_host:
         hosts = [config.seen_host]
 
     async with open_network(
@@ -211,7 +285,7 @@ def request_only_transport(transport: Transport, ledger: Ledger, needs: str = ""
 async def run_as_client(
     identity: Path, work: Callable[[Network], Coroutine[Any, Any, T]], listen: Sequence[Multiaddr] = ()
 ) -> T:
-    """Start a daemon with the key file `identity`, run `work` on its network, stop it again, and return the result.
+    """Start a network with the key file `identity`, run `work` on it, stop it again, and return the result.
 
     Args:
         listen: The addresses at which other peers can dial the daemon meanwhile. By default there are none.
@@ -220,7 +294,7 @@ async def run_as_client(
         NetworkError: The daemon does not start, or dies before `work` is done.
     """
     async with open_network(identity, listen) as network:
-        return await network.daemon.during(work(network))
+        return await network.during(work(network))
 
 
 @contextmanager

@@ -14,7 +14,7 @@ ends of its tunnels.
 import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import NoReturn, Protocol
 
 from multiaddr import Multiaddr
@@ -172,6 +172,10 @@ class ReachabilityCheck:
             self._verdict = verdict
 
         own_addresses = await self.transport.addresses()
+        if not own_addresses:
+            # A peer without a port needs the answers only for its host and its relays.
+            seen = self._verdict or DialBackVerdict(is_dialable=False, host="", asked=0)
+            self._verdict = replace(seen, is_dialable=False)
         self.reach = self._make_reach(own_addresses)
         has_changed = self._report(self._describe(port_of(own_addresses)))
         if has_changed and not self.reach.is_dialable:
@@ -341,7 +345,7 @@ class ReachabilityCheck:
 
         chosen = announced_addresses(self.chosen, port, me)
         external = chosen
-        if not chosen and host:
+        if not chosen and host and port:
             # Behind a router that forwards the port, only other peers know the external host.
             external = announced_addresses([tcp_address(host, port)], port, me)
         self.transport.outside = [Multiaddr(text) for text in external]

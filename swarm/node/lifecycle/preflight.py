@@ -85,7 +85,7 @@ class Preflight:
         with Ledger(self._state / LEDGER_NAME, unix_s) as ledger:
             opening = open_peer_network(self._key_path, self._config, self._address_book.port, self._notes.append)
             async with opening as network:
-                return await network.daemon.during(self._enter_then(self._inspect, ledger, network))
+                return await network.during(self._enter_then(self._inspect, ledger, network))
 
     async def wait_for_passport(self) -> Findings:
         """After an inspection, wait until a member has signed a passport for this peer. Errors are as in `inspect`."""

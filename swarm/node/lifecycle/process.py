@@ -38,10 +38,10 @@ from swarm.governance.board import BOARD_NAME, Board
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.net.addresses import parse_join_address, peer_of
+from swarm.net.addresses import parse_join_address, peer_of, port_of
 from swarm.net.audited import AuditedTransport
 from swarm.net.calls import Caller
-from swarm.net.libp2p import LibP2PTransport
+from swarm.net.daemon import has_daemon
 from swarm.net.nat.relayed import RelayedTransport
 from swarm.net.offered import parse_announced
 from swarm.net.tasks import first_of
@@ -57,6 +57,7 @@ from swarm.node.discovery.contacts import Contacts
 from swarm.node.discovery.entry import enter, group_by_peer
 from swarm.node.discovery.naming import Naming
 from swarm.node.discovery.network import Network, open_peer_network, report_traffic, request_only_transport
+from swarm.node.discovery.node_transport import NodeTransport
 from swarm.node.discovery.reachability import Reach, ReachabilityCheck
 from swarm.node.discovery.server_book import ServerBook
 from swarm.node.discovery.server_watch import ServerWatch
@@ -171,7 +172,7 @@ class Node:
             network = await self.stopping.unless_stopped(self._stack.enter_async_context(opening))
             if network is None:
                 return
-            daemon_watch = asyncio.create_task(network.daemon.watch())
+            daemon_watch = asyncio.create_task(network.watch())
             self._stack.callback(daemon_watch.cancel)
 
             with self._clock_check.explain_errors():
@@ -229,7 +230,7 @@ class Node:
         self._reports.engine = engine
         return engine, link
 
-    async def _reach_swarm(self, transport: LibP2PTransport) -> None:
+    async def _reach_swarm(self, transport: NodeTransport) -> None:
         """Make the first connections, at the addresses that the user gave and those that the folder remembers."""
         transport.tunnels.warn = lambda text: self._sink(events.Note(text=text, is_warning=True))
         if self._hosting is not None:
@@ -282,7 +283,7 @@ class Node:
         dht = await network.join_dht(self._current_run, seeds, is_dialable=reach.is_dialable)
         if not self._address_book.port:
             # Only the first port is remembered, because a router may still be forwarding it.
-            self._address_book.use_port(transport.port.number)
+            self._address_book.use_port(port_of(await transport.addresses()))
 
         gate = self._open_gate(run, payload, store)
         # Peers behind NAT reach each other through relays. This transport and the engine need each other, so the
@@ -295,6 +296,7 @@ class Node:
         self._stack.push_async_callback(relayed.close)
 
         engine = self._make_engine(run, passport, charter_bytes, store, gate, relayed, dht)
+        engine.server.priorities = transport.priorities
         has_model_files = False
         if self._hosting is not None:
             has_model_files = self._set_up_hosting(self._hosting, engine, store)
@@ -474,7 +476,8 @@ class Node:
             evidence=evidence,
             observer_service=observer_service,
             throttle=Throttle(self._config.upload_bps) if self._config.upload_bps else None,
-            is_part_time=self._config.is_part_time,
+            # Undialable peers can vote too, but a PC that its owner may switch off should be the last choice.
+            is_part_time=self._config.is_part_time or not has_daemon(),
             ends=transport,
             history=session.make_history(self._config, self._current_run(), store, self._sink),
             best_base=session.make_best_base(self._config, run, store, self._sink),

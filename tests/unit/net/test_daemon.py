@@ -15,6 +15,7 @@ from hivemind.p2p.p2p_daemon_bindings.utils import P2PDaemonError
 from multiaddr import Multiaddr
 
 from swarm.errors import NetworkError
+from swarm.identity.key import Identity
 from swarm.net import daemon as daemon_module
 from swarm.net.daemon import Daemon
 from swarm.net.dial_errors import describe_dial_error, error_line
@@ -166,7 +167,7 @@ async def test_daemon_that_exits_before_attaching_raises_a_clear_error(tmp_path:
         stale_socket.bind(str(control_path))
 
         with pytest.raises(NetworkError, match=r"\(p2pd\) ended as soon as it had started: .*refused"):
-            await LibP2PTransport.attach(control_path, port, lambda text: None)
+            await LibP2PTransport.attach(control_path, port, Identity.generate(), lambda text: None)
     await port.close()
 
 

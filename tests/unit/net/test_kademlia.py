@@ -37,7 +37,8 @@ from swarm.net.dht import node as node_module
 from swarm.net.dht.kademlia import KademliaDHT
 from swarm.net.dht.listing import MAX_SAMPLE_ENTRIES
 from swarm.net.dht.nearest import NearestNodes
-from swarm.net.dht.node import COPIES, Accept, KademliaNode
+from swarm.net.dht.node import COPIES, KademliaNode
+from swarm.net.dht.validation import Accept
 from tests.async_tests import in_real_time
 from tests.long import LONG
 

@@ -268,7 +268,7 @@ async def test_a_flood_of_unfinished_handshakes_is_bounded_and_ends(monkeypatch:
 
         outcomes = await asyncio.gather(*(reader.read() for reader, _ in flood), return_exceptions=True)
         assert all(outcome == b"" or isinstance(outcome, ConnectionResetError) for outcome in outcomes)
-        assert server.lanes._pending_handshakes == 0
+        assert len(server.lanes._pending_handshakes) == 0
         assert await send_and_receive(await server.dial(ticket), b"still here") == b"still here"
         for _, writer in flood:
             writer.close()

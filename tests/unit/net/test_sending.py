@@ -151,10 +151,12 @@ def test_every_frame_that_travels_has_a_kind_in_the_ledger() -> None:
     nested_types |= {"Proposed", "Endorsed", "Invited", "Reply"}
     nested_types |= {"ServerAddresses", "FinishNotice"}
     nested_types |= {"Endorsement", "PartSent", "InputList", "OwnerStatements", "SelfMasks"}
+    # These belong to the transport, like libp2p's handshake and DHT calls. `AuditedDHT` records announcements.
+    session_types = {"SessionProof", "StoreEntry", "EntryStored", "GetEntries", "EntriesAre"}
 
     all_types = {frame_type.__name__ for frame_type in FRAME_TYPES}
 
-    assert {frame_type.__name__ for frame_type in FRAME_KINDS} == all_types - nested_types
+    assert {frame_type.__name__ for frame_type in FRAME_KINDS} == all_types - nested_types - session_types
 
 
 def test_every_kind_in_the_ledger_is_used() -> None:

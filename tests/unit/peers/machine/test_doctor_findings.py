@@ -218,7 +218,7 @@ def test_clock_without_a_comparison_is_only_a_note() -> None:
     ("how", "verdict"), [("direct", Verdict.GOOD), ("behind NAT", Verdict.NOTE), ("unknown", Verdict.NOTE)]
 )
 def test_reachability_verdicts_have_a_remedy_unless_good(how: str, verdict: Verdict) -> None:
-    finding = network.judge_reachability([events.Reachable(how=how, host="192.0.2.1", relays=(), asked=1)])
+    finding = network.judge_reachability([events.Reachable(how=how, host="192.0.2.1", relays=(), asked=1, port=1)])
 
     assert finding.verdict is verdict
     assert bool(finding.remedy) == (verdict is not Verdict.GOOD)

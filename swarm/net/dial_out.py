@@ -1,0 +1,159 @@
+"""Implements `Transport` for a machine without the libp2p daemon, such as a Windows PC, which only dials out.
+
+It keeps a session (`session/`) with each dialable node that it talks to, and dials again when a stream finds none. To
+the rest of the run, it is a peer behind NAT.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
+
+import msgspec
+from multiaddr import Multiaddr
+
+from swarm.clock import monotonic_s
+from swarm.identity.key import Identity
+from swarm.identity.peer_id import PeerId
+from swarm.net import wire
+from swarm.net.addresses import peer_of
+from swarm.net.base_transport import CONNECT_LIMIT_S, RUN_PROTOCOL, BaseTransport
+from swarm.net.dial_errors import OLD_NODE
+from swarm.net.session.dialling import DIAL_ERRORS, OnlyLibP2PError, describe_failure, find_listener
+from swarm.net.session.handshake import NoGreetingError
+from swarm.net.tasks import cancel_all
+from swarm.net.tcp.lanes import Ticket
+from swarm.net.transport import OldPeerError, Stream, StreamLostError
+
+_MAX_SESSIONS = 96
+"""Enough for an all-reduce group and the run's servers. Windows' event loop takes 512 sockets, including lanes."""
+_TOO_OLD_S = 60.0
+"""How long streams to a node of an old release fail without a dial."""
+
+
+@dataclass
+class _KnownNode:
+    addresses: Sequence[Multiaddr]
+    too_old_until_s: float = 0.0
+
+
+async def _find_no_addresses(peer: PeerId) -> Sequence[Multiaddr]:
+    return ()
+
+
+class DialOutTransport(BaseTransport):
+    """Opens streams by peer id, and accepts those that connected nodes open. It has no port."""
+
+    def __init__(self, identity: Identity, notify: Callable[[str], None]) -> None:
+        super().__init__(identity, notify)
+        self.find_addresses: Callable[[PeerId], Awaitable[Sequence[Multiaddr]]] = _find_no_addresses
+        """Looks up a peer that was never passed to `connect`."""
+        self._known: dict[PeerId, _KnownNode] = {}
+        self._dials: dict[tuple[Multiaddr, ...], asyncio.Task[str]] = {}
+
+    def listening_on(self) -> list[tuple[str, int]]:
+        return []
+
+    @property
+    def forwarders(self) -> Sequence[PeerId]:
+        """The peers that could pass streams on to those beyond the proxy, or to those of an old release."""
+        if self.proxy:
+            return super().forwarders
+        return [session.remote for session in self.sessions.live()]
+
+    def _is_too_old(self, peer: PeerId) -> bool:
+        return peer in self._known and monotonic_s() < self._known[peer].too_old_until_s
+
+    def obstacle(self, addresses: Sequence[Multiaddr]) -> str:
+        if any(self._is_too_old(peer_of(address)) for address in addresses):
+            return OLD_NODE
+        return super().obstacle(addresses)
+
+    async def connect(self, addresses: Sequence[Multiaddr]) -> None:
+        peer = peer_of(addresses[0])
+        node = self._known.pop(peer, _KnownNode(addresses))
+        # The addresses of a live session are known to work, so they are kept for dialling again.
+        if self.sessions.get(peer) is None:
+            node.addresses = addresses
+        self._known[peer] = node
+        if len(self._known) > wire.MAX_PEERS:
+            del self._known[next(iter(self._known))]
+        await super().connect(addresses)
+
+    async def dial(self, addresses: Sequence[Multiaddr], limit_s: float = CONNECT_LIMIT_S) -> None:
+        if await self.is_connected(peer_of(addresses[0])):
+            return
+        # Simultaneous callers share one dial, which outlives an impatient one.
+        key = tuple(addresses)
+        if key not in self._dials:
+            self._dials[key] = asyncio.create_task(self._start_session(addresses, limit_s))
+            self._dials[key].add_done_callback(lambda _: self._dials.pop(key))
+        failure = await asyncio.shield(self._dials[key])
+        if failure:
+            raise StreamLostError(f"{addresses[0]} does not answer: {failure}")
+
+    async def _start_session(self, addresses: Sequence[Multiaddr], limit_s: float) -> str:
+        """Dial a node, and return the cause of a failure, or an empty string on success."""
+        peer = peer_of(addresses[0])
+        node = self._known.get(peer, _KnownNode(addresses))
+        # A tunnel takes only one connection, but `Tunnels` has already seen libp2p answer at its other end.
+        is_tunnel = self.tunnels.is_entrance(addresses[0])
+        old_node_error = NoGreetingError if is_tunnel else OnlyLibP2PError
+        try:
+            async with asyncio.timeout(limit_s):
+                listener = await find_listener(addresses)
+                self._make_room()
+                await self.sessions.join(listener)
+        except old_node_error:
+            node.too_old_until_s = monotonic_s() + _TOO_OLD_S
+            return OLD_NODE
+        except DIAL_ERRORS as error:
+            return describe_failure(error)
+        node.too_old_until_s = 0.0
+        if not is_tunnel:
+            node.addresses = addresses
+        return ""
+
+    def _make_room(self) -> None:
+        """Close the least useful sessions, so that one more stays within the limit."""
+        sessions = sorted(self.sessions.live(), key=lambda session: (session.has_streams, session.used_s), reverse=True)
+        for session in sessions[_MAX_SESSIONS - 1 :]:
+            session.close()
+
+    async def open(self, peer: PeerId) -> Stream:
+        return await self.open_protocol(peer, RUN_PROTOCOL)
+
+    async def open_protocol(self, peer: PeerId, protocol: str) -> Stream:
+        await self.tunnels.require(peer)
+        if self.sessions.get(peer) is None:
+            await self._connect_by_id(peer)
+
+        session = self.sessions.get(peer)
+        if session is None:
+            raise StreamLostError(f"{peer} cannot be reached: it has closed the connection")
+        return session.open(protocol)
+
+    async def _connect_by_id(self, peer: PeerId) -> None:
+        """Connect to a peer at its last or its announced addresses. Raises StreamLostError."""
+        addresses = self._known[peer].addresses if peer in self._known else await self.find_addresses(peer)
+        if not addresses:
+            raise StreamLostError(f"{peer} cannot be reached: no address of it is known")
+        try:
+            if not self._is_too_old(peer):
+                await self.connect(addresses)
+                return
+        except StreamLostError:
+            if not self._is_too_old(peer):
+                raise
+        raise OldPeerError(f"{peer} cannot be reached: {OLD_NODE}")
+
+    async def _ask_ticket(self, peer: PeerId) -> Ticket:
+        """Return a ticket for the address of the session, which works even if the node does not know it as its own."""
+        ticket = await super()._ask_ticket(peer)
+        session = self.sessions.get(peer)
+        if session is None:
+            return ticket
+        return msgspec.structs.replace(ticket, addresses=((session.host, session.port),))
+
+    async def close(self) -> None:
+        await cancel_all(*self._dials.values())
+        await super().close()
