@@ -11,6 +11,7 @@ member gets the charter from the bootstrap node, which it need not trust. So the
 
 import asyncio
 import hashlib
+import os
 import re
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import closing, suppress
@@ -125,7 +126,7 @@ def enrol(given_options: PeerOptions, invitation: Invitation) -> Enrolled:
     history = None
     with state_folders.lock(state), interrupt_on_signals():
         if not (state / PASSPORT_NAME).exists():
-            if given_options.member_key is None and state.is_mount():
+            if given_options.member_key is None and os.path.ismount(state.resolve()):
                 raise UsageError(f"{key_file} would lie outside the volume: give --member-key with a place that lasts")
             member = _load_member_key(key_file)
             write_document(invited_to, invitation_hash.encode(), CharterError)

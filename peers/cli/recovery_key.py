@@ -1,5 +1,6 @@
 """Makes a new member's recovery key during its enrolment, and tells the member where to keep its keys."""
 
+import os
 from pathlib import Path
 
 from swarm.charter.documents import write_document
@@ -16,7 +17,7 @@ _PUBLIC_KEY_NAME = "recovery-key-id"
 def recovery_key_file(state: Path, member_key_file: Path) -> Path:
     """Return where the recovery key is made: beside the state folder, or if that is a volume, beside the member key."""
     folder = state.resolve()
-    parent = member_key_file.parent if folder.is_mount() else folder.parent
+    parent = member_key_file.parent if os.path.ismount(folder) else folder.parent
     return parent / f"{folder.name}-recovery.key"
 
 

@@ -6,15 +6,17 @@ too slow during a *window* of time, because peers may be faster.
 """
 
 import os
+import sys
 from collections.abc import Callable
 from dataclasses import dataclass
+from itertools import takewhile
 from pathlib import Path
 
 from peers.models import hub
 from peers.models.hub import HubId
 from swarm.clock import process_s
 from swarm.corpora import frozen
-from swarm.corpora.contents import Count, File, ignore_count
+from swarm.corpora.contents import Count, File, ignore_count, pieces_of
 from swarm.corpora.folder import CorpusFolder
 from swarm.errors import ModelError
 from swarm.storage.disk import disk_errors, write_at
@@ -182,6 +184,8 @@ class _Download:
 def _unbroken_bytes(part: Path) -> int:
     """Return the length of an unfinished file up to its first hole. Pieces from peers leave holes."""
     try:
+        if sys.platform == "win32":  # It fills holes with zeros.
+            return sum(map(len, takewhile(any, pieces_of(part))))
         with part.open("rb") as file:
             return os.lseek(file.fileno(), 0, os.SEEK_HOLE)
     except OSError:  # missing or empty

@@ -5,6 +5,7 @@ header of every safetensors file, which survives copying the file. They do not s
 """
 
 import struct
+from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
 from itertools import chain
@@ -50,8 +51,14 @@ def mark_weights(folder: Path) -> None:
             header[_METADATA][DOMAIN_KEY] = SOVEREIGN
             encoded = msgspec.json.encode(header, order="deterministic")
             encoded += b" " * (-len(encoded) % _ALIGNMENT)
-            tensors = iter(partial(file.read, _PIECE_BYTES), b"")
+            tensors = _read_and_close(file)
             replace_file(path, chain([struct.pack("<Q", len(encoded)) + encoded], tensors))
+
+
+def _read_and_close(file: BinaryIO) -> Iterator[bytes]:
+    """Yield the rest of a file, and close it, because Windows cannot replace an open one."""
+    with file:
+        yield from iter(partial(file.read, _PIECE_BYTES), b"")
 
 
 def is_sovereign(path: Path) -> bool:

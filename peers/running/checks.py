@@ -31,6 +31,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net.addresses import parse_join_address, parse_listen_address
 from swarm.net.daemon import require_daemon
 from swarm.net.offered import parse_announced
+from swarm.platform.support import refuse_on_windows
 from swarm.sovereignty.policy import POLICY_NAME
 from swarm.text.escaping import split_command
 
@@ -55,6 +56,8 @@ def check_ready(options: PeerOptions) -> list[str]:
     Raises:
         TapestryError: It has the type of the first cause, and all causes in its message. Its notes hold text to paste.
     """
+    if options.cluster is not None:
+        refuse_on_windows("--cluster")
     _check_role(options)
     _check_exam_options(options)
     # These parsers are called only for their errors.

@@ -6,6 +6,7 @@ imports quickly.
 
 import os
 import subprocess
+import sys
 import threading
 from contextlib import suppress
 from pathlib import Path
@@ -124,6 +125,11 @@ def _process_tree(pid: int) -> list[int]:
     if _LISTS_CHILDREN:  # scanning all of a large host's processes, for each rank and second, would take a core
         for parent in tree:
             tree += _children(parent).difference(tree)
+        return tree
+
+    if sys.platform == "win32":  # the scan below would list all processes once for each of them
+        with suppress(psutil.Error, OSError):
+            tree += [child.pid for child in psutil.Process(pid).children(recursive=True)]
         return tree
 
     with suppress(OSError):

@@ -11,6 +11,7 @@ import errno
 import os
 import stat
 import struct
+import sys
 from collections.abc import Iterable
 from typing import NamedTuple
 
@@ -118,6 +119,7 @@ def restrict_self(ruleset: int) -> None:
 
 def _allow(ruleset: int, paths: Iterable[str], rights: int) -> None:
     """Add a rule that grants `rights` for each path and everything below it."""
+    assert sys.platform == "linux"
     for path in paths:
         try:
             descriptor = os.open(path, os.O_PATH | os.O_CLOEXEC)

@@ -6,6 +6,7 @@ those go along that belong to a model, so nothing else of a build or a training 
 
 import math
 import shutil
+import sys
 from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
@@ -99,7 +100,8 @@ def _write_whole(model: LocalModel, request: Export, folder: Path) -> str:
     request.require_space(size_bytes + (max(path.stat().st_size for path in paths) if is_rewritten else 0))
 
     for path in paths:
-        if request.form == "gguf":  # the folder is only read once more
+        # For GGUF the folder is only read once more, but on Windows only an administrator may create links.
+        if request.form == "gguf" and sys.platform != "win32":
             (folder / path.name).symlink_to(path.resolve())
         else:
             shutil.copyfile(path, folder / path.name)

@@ -22,7 +22,8 @@ def run_prompt_loop(loaded: LoadedModel, sampling: Sampling, show: Callable[[str
     """
     is_chat = should_chat(loaded, sampling.chat)
     invitation = "type a message" if is_chat else "type the beginning of a text, which the model continues"
-    print_message(f"{invitation}. Ctrl+D ends")
+    end_of_input = "Ctrl+Z with Enter" if sys.platform == "win32" else "Ctrl+D"
+    print_message(f"{invitation}. {end_of_input} ends")
 
     history: list[Turn] = []
     for number, line in enumerate(_read_lines()):

@@ -100,11 +100,13 @@ class RecentStepsWriter:
             return np.nan_to_num(sum_n / np.float32(all_steps[fragment]), posinf=0.0, neginf=0.0)
 
         def encode() -> Iterator[memoryview]:
+            nonlocal earlier
             metadata = _Metadata(made_with=self._digests[0], steps=tuple(all_steps))
             layout = {_TENSOR_NAME: torch.empty(self._fragments.whole.elements, dtype=torch.float32, device="meta")}
             header, _ = header_of(layout, {"about": msgspec.json.encode(metadata).decode()})
             yield memoryview(header)
             for chunk in range(self._fragments.whole.chunks):
                 yield chunk_of_mean(chunk).view(np.uint8).data
+            earlier = None  # Windows cannot replace the file while it is mapped.
 
         replace_file(self._path, encode(), mode=0o600)

@@ -2,16 +2,19 @@
 
 import ctypes
 import mmap
+import os
+import secrets
 import sys
-
-from swarm.platform.files import nameless_file
+import tempfile
+from pathlib import Path
 
 assert sys.platform == "win32"
 
 
 def make_shared_fd() -> int:
-    """Anonymous shared memory cannot grow, so this is a temporary file, which Windows may also write to the disk."""
-    return nameless_file(None)
+    """Anonymous shared memory cannot grow, so this is a file, which Windows is asked to keep in memory if it can."""
+    path = Path(tempfile.gettempdir(), f"tapestry-memory-{secrets.token_hex(8)}")
+    return os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_BINARY | os.O_TEMPORARY | os.O_SHORT_LIVED)
 
 
 def map_private_pages(size_bytes: int) -> mmap.mmap:

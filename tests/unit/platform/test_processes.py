@@ -37,13 +37,15 @@ def test_a_child_inherits_a_lock_memory_and_a_socket_and_stops_cleanly(tmp_path:
         theirs.close()
         try:
             assert ours.recv(10) == b"ready"
-            assert ours.recv(10) == b""
+            if sys.platform != "win32":  # Under Wine, the child's console has copies of its handles until it ends.
+                assert ours.recv(10) == b""
             assert read_at(shared, 4, 0) == b"BASE"
             assert is_locked(tmp_path / "lock")
         finally:
             child.terminate()
             os.close(shared)
         assert child.stdout.read().decode() == "Łódź 日本"
+        assert ours.recv(10) == b""
 
     assert child.returncode == 0
     assert not is_locked(tmp_path / "lock")
@@ -62,6 +64,15 @@ def test_a_request_to_stop_is_not_lost_while_the_child_starts() -> None:
         child.terminate()
 
         assert child.wait(LIMIT_S) == processes.TERMINATED_CODE
+
+
+def test_writing_to_a_killed_child_is_a_broken_pipe() -> None:
+    child = processes.start_child(Program(command("idle"), stdin=PIPE))
+    child.kill()
+
+    assert processes.signal_name(child.wait(LIMIT_S)) == "SIGKILL"
+    with pytest.raises(BrokenPipeError), child.stdin:
+        child.stdin.write(bytes(2**20))
 
 
 def test_a_missing_program_is_an_os_error(tmp_path: Path) -> None:
