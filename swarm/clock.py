@@ -38,13 +38,16 @@ def process_s() -> float:
 
     Use it in code without an event loop, and for spans that begin in another process.
     """
+    if sys.platform == "win32":
+        # Before Python 3.13, `monotonic` ticks only every 16 ms there, so a training step could take no time at all.
+        return time.perf_counter()
     return time.monotonic()
 
 
 def process_began_s() -> float:
     """The time at which this process started, on the clock of `process_s`. Without /proc, it is the current time."""
     if sys.platform != "linux":
-        return time.monotonic()
+        return process_s()
     try:
         stat = Path("/proc/self/stat").read_text(encoding="utf-8")
     except FileNotFoundError:

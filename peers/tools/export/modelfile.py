@@ -5,6 +5,7 @@ the bare text if none is close. It also has its own defaults for sampling. The M
 """
 
 import re
+import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -55,7 +56,9 @@ def write_modelfile(model_folder: Path, gguf_file: Path, summary: GgufSummary) -
     lines += [f"PARAMETER {name} {metadata.get(key, default)}" for name, (key, default) in _SAMPLING.items()]
 
     comments = [f"# Note: {warning}." for warning in warnings]
-    gguf_file.with_name(MODELFILE_NAME).write_text("\n".join([*comments, *lines, ""]), encoding="utf-8")
+    text = "\n".join([*comments, *lines, ""])
+    # Windows' own line ends would become part of the chat template.
+    gguf_file.with_name(MODELFILE_NAME).write_text(text, encoding="utf-8", newline="\n")
     return warnings
 
 
@@ -89,4 +92,5 @@ def serving_line(gguf_file: Path) -> str:
     if not re.search(r"^TEMPLATE ", modelfile.read_text(encoding="utf-8"), re.MULTILINE):
         return f"to serve it with llama.cpp: llama-server -m {shell_word(gguf_file)}"
     name = re.sub(r"[^a-z0-9]+", "-", gguf_file.stem.lower()).strip("-") or "model"
-    return f"to run it in Ollama: ollama create {name} -f {shell_word(modelfile)} && ollama run {name}"
+    then = ";" if sys.platform == "win32" else " &&"  # The PowerShell that comes with Windows has no `&&`.
+    return f"to run it in Ollama: ollama create {name} -f {shell_word(modelfile)}{then} ollama run {name}"

@@ -11,7 +11,10 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
+from swarm.clock import process_s
+
 _WAKEUP_BYTES = 4096
+_CLOCK_RESOLUTION_S = 1e-6
 
 
 class SignalLoop(asyncio.SelectorEventLoop):
@@ -19,6 +22,7 @@ class SignalLoop(asyncio.SelectorEventLoop):
 
     def __init__(self) -> None:
         super().__init__()
+        self._clock_resolution = _CLOCK_RESOLUTION_S  # asyncio runs timers up to this much too early.
         self._previous_handlers: dict[int, Any] = {}
         self._wakeup_sockets: tuple[socket.socket, ...] = ()
         if threading.current_thread() is threading.main_thread():
@@ -28,6 +32,10 @@ class SignalLoop(asyncio.SelectorEventLoop):
             signal.set_wakeup_fd(writer.fileno())
             self.add_reader(reader, reader.recv, _WAKEUP_BYTES)
             self._wakeup_sockets = (reader, writer)
+
+    def time(self) -> float:
+        """asyncio's own clock is too coarse for measuring a link."""
+        return process_s()
 
     def add_signal_handler(self, sig: int, callback: Callable[..., object], *args: Any) -> None:
         previous = signal.signal(sig, lambda number, frame: self.call_soon_threadsafe(callback, *args))

@@ -41,7 +41,6 @@ HANG_UP = signal.SIGBREAK
 # Windows has no return codes for signals, so these are the ones that `subprocess` reports on POSIX.
 KILLED_CODE = -9
 TERMINATED_CODE = -15
-_CODE_RANGE = 2**32
 
 _STOP_VARIABLE = "TAPESTRY_STOP_EVENT"
 _HANDLES_VARIABLE = "TAPESTRY_FILE_HANDLES"
@@ -100,9 +99,7 @@ class _Child(subprocess.Popen[bytes]):
     def returncode(self) -> int | None:
         """The exit code as a signed number, which is negative after a kill or a crash, as it is on POSIX."""
         code = self._unsigned_code
-        if code is None or code < _CODE_RANGE // 2:
-            return code
-        return code - _CODE_RANGE
+        return None if code is None else int.from_bytes(code.to_bytes(4), signed=True)
 
     @returncode.setter
     def returncode(self, code: int | None) -> None:  # pyright: ignore[reportIncompatibleVariableOverride]
@@ -171,7 +168,7 @@ def kill_group(leader: subprocess.Popen[bytes]) -> None:
 def signal_name(code: int) -> str:
     """A crash has a status in place of a signal, such as 0xC0000005 for an access violation."""
     names = {KILLED_CODE: "SIGKILL", TERMINATED_CODE: "SIGTERM"}
-    return names.get(code, f"status 0x{code % _CODE_RANGE:08X}")
+    return names.get(code, f"status 0x{code % 2**32:08X}")
 
 
 @cache
