@@ -22,3 +22,8 @@ def run_loop(work: Coroutine[Any, Any, T]) -> T:
     """Like `asyncio.run`, on a loop from `new_event_loop`."""
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
         return runner.run(work)
+
+
+def run_selector_loop(work: Coroutine[Any, Any, T]) -> T:
+    """Like `asyncio.run`, whose own loop on Windows would keep reading from a socket that a thread has taken over."""
+    return run_loop(work) if sys.platform == "win32" else asyncio.run(work)

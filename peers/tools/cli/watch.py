@@ -1,6 +1,5 @@
 """`tapestry watch` and `tapestry dashboard`: show a swarm, or the events in state folders, without taking part."""
 
-import asyncio
 import sys
 from pathlib import Path
 from typing import Annotated
@@ -41,17 +40,18 @@ def watch(
     """
     from peers.tools.watch.app import WatchApp, as_text
     from peers.tools.watch.source import Source
+    from swarm.platform.loop import run_selector_loop
 
     source = Source(address, log, run_id=run_id, passport=passport, identity=identity)
     is_terminal = sys.stdin.isatty() and sys.stdout.isatty()
     if once or as_json or not is_terminal:
-        asyncio.run(source.take_snapshot())
+        run_selector_loop(source.take_snapshot())
         view = source.scene.view
         text = msgspec.json.encode(view).decode() if as_json else as_text(view, source.name)
         print(text, flush=True)
         return
     app = WatchApp(source)
-    asyncio.run(app.run_async())
+    run_selector_loop(app.run_async())
     app.raise_failure()
 
 
@@ -71,9 +71,10 @@ def dashboard(
     from peers.machine.listening import url_of
     from peers.tools.dashboard.server import open_port, serve
     from peers.tools.watch.source import Source
+    from swarm.platform.loop import run_selector_loop
 
     source = Source(address, log, run_id=run_id, passport=passport, identity=identity)
     listening = open_port(port)
     url = url_of(listening)
     print_result({"url": url}, f"{url}  (Ctrl+C to stop)", as_json=as_json)
-    asyncio.run(serve(source.scene, listening, source.watch))
+    run_selector_loop(serve(source.scene, listening, source.watch))

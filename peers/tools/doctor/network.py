@@ -5,7 +5,6 @@ its charter is valid, that this machine's clock is right, and whether others can
 requests, under a throw-away identity, so the run learns nothing about this peer.
 """
 
-import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -29,6 +28,7 @@ from swarm.node.discovery.clocks import MAX_ERROR_S, ClockCheck
 from swarm.node.discovery.entry import group_by_peer, try_connect
 from swarm.node.discovery.network import Network, fresh_identity, request_only_transport, run_as_client
 from swarm.node.discovery.reachability import ReachabilityCheck
+from swarm.platform.loop import run_selector_loop
 from swarm.sovereignty.ledger import Ledger
 
 Report = Callable[[Finding], None]
@@ -42,7 +42,7 @@ def check_network(
     """Report the findings one by one. Stops early if the remaining checks depend on something that is wrong."""
     with fresh_identity() as key:
         try:
-            asyncio.run(run_as_client(key, partial(_check_on_network, joins, report, predict_day), listen))
+            run_selector_loop(run_as_client(key, partial(_check_on_network, joins, report, predict_day), listen))
         except NetworkError as error:
             report(wrong("p2pd", str(error), "mend what its log names"))
 

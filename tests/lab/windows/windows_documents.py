@@ -1,7 +1,9 @@
 """The process that parses documents, whose limits its parent enforces on Windows."""
 
 import io
+from types import SimpleNamespace
 
+import psutil
 import pytest
 
 from peers.data.documents import reading
@@ -9,6 +11,19 @@ from peers.data.documents.limits import ParserLimits
 from peers.data.gather import DataFile, documents_in
 from swarm.errors import DataError
 from tests.unit.peers.data.documents.parser_faults import faulty_parser  # noqa: F401
+
+
+@pytest.fixture
+def times_from_threads(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Wine 8 reports the caller's own processor time for every process, but knows that of each thread."""
+
+    def cpu_times(process: psutil.Process) -> SimpleNamespace:
+        threads = process.threads()
+        user_s = sum(thread.user_time for thread in threads)
+        system_s = sum(thread.system_time for thread in threads)
+        return SimpleNamespace(user=user_s, system=system_s)
+
+    monkeypatch.setattr(psutil.Process, "cpu_times", cpu_times)
 
 
 def read_page(text: str) -> list[str]:
@@ -19,7 +34,7 @@ def test_a_document_is_read() -> None:
     assert read_page("Łódź\r\n日本") == ["Łódź 日本"]
 
 
-@pytest.mark.usefixtures("faulty_parser")
+@pytest.mark.usefixtures("faulty_parser", "times_from_threads")
 @pytest.mark.parametrize(
     ("fault", "limits", "cause"),
     [

@@ -1,5 +1,6 @@
 """A peer's processes on Windows: how they start, what they print, how they are stopped, and what they refuse."""
 
+import asyncio
 import json
 import subprocess
 import sys
@@ -14,9 +15,12 @@ import pytest
 from peers.machine.accelerator import Device
 from peers.machine.sandbox_level import AllowedLevels, choose_level
 from swarm.errors import PolicyError
+from swarm.platform.loop import run_loop
 from swarm.platform.processes import start_child
 from swarm.platform.program import Program
+from tests.lab.ecosystem.stand_in import StandIn
 from tests.lab.windows import session_events
+from tests.unit.node.sinks.metrics_node import MetricsNode
 
 LIMIT_S = 120
 CPU = Device(kind="cpu", name="processor", memory_bytes=2**33, precisions=())
@@ -97,6 +101,22 @@ def test_pythonw_of_a_virtual_environment_starts_the_real_python_without_a_windo
     assert Path(executable) == environment / "Scripts/python.exe"
     assert console_code_page
     assert not console_window
+
+
+def test_the_metrics_process_reports_a_round(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("WANDB_API_KEY", "0" * 40)
+
+    async def report(service: StandIn) -> None:
+        async with MetricsNode(service.address, tmp_path) as node, asyncio.timeout(LIMIT_S):
+            node.commit_round(1)
+            while not (service.history() or node.notes):  # noqa: ASYNC110 - the server has no event
+                await asyncio.sleep(0.05)
+        assert node.notes == []
+
+    with StandIn() as service:
+        run_loop(report(service))
+
+    assert [row["round"] for row in service.history()] == [1]
 
 
 def test_redirected_output_is_utf8(tmp_path: Path) -> None:

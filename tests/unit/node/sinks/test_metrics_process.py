@@ -132,8 +132,8 @@ async def test_rounds_continue_with_one_note_after_the_process_dies(service: Sta
 
 # This replaces the metrics process. It sends the node one line, and repeats any answer to the user as a note.
 IMPOSTOR_SCRIPT = """#!{python}
-import json, socket, time
-node = socket.socket(fileno=0)
+import json, socket, sys, time
+node = socket.socket(fileno=int(sys.argv[-1]))
 node.sendall({line!r}.encode() + b"\\n")
 answer = node.recv(100).decode().strip()
 if answer:
