@@ -311,6 +311,9 @@ class SimPeer:
 class Simulation:
     """A network, a DHT and the peers of one run. With `rounds`, every peer stops after that round."""
 
+    may_defer_writes = False
+    """Whether trainers behave like those on a run's own text, which keep large rounds off their disks."""
+
     def __init__(self, charter: Charter, *, seed: int = 0, link: Link | None = None, rounds: int | None = None) -> None:
         self.charter = charter
         self.run_info = Run(charter)
@@ -422,7 +425,7 @@ class Simulation:
             is_part_time=is_part_time,
             history=history,
             kept_bases=kept_bases,
-            may_defer_writes=trains and kept_bases is None,
+            may_defer_writes=self.may_defer_writes and trains and kept_bases is None,
         )
         peer.trains = trains
         peer.task = asyncio.create_task(self._live(peer, training_s or self.training_s))

@@ -21,6 +21,7 @@ from peers.machine.trainer_memory import inner_state_bytes
 from peers.terminal.figures import format_size
 from swarm.chain.committee import VOTERS
 from swarm.chain.compact_entries import COMPACT_ENTRY_BYTES, allows_compact_entries
+from swarm.charter.sizes import FLOAT_BYTES
 from swarm.reduce.group_tree import MAX_GROUP_PEERS
 from swarm.storage import write_budget
 from swarm.storage.checkpoints import default_interval_rounds
@@ -45,6 +46,7 @@ _PAGES_PER_ROUND = 9
 _JOIN_BYTES = 1300
 """The space that a signed request to join, with its vote, takes in a commit record."""
 _CHUNK_DIGEST_BYTES = 36
+_RESIDUAL_BYTES = 1
 _INNER_BYTES_PER_S = 10e6
 """The highest average rate at which the inner optimizer's state is saved, which is a fiftieth of an SSD's."""
 
@@ -97,6 +99,13 @@ class PeerInRun(PeerRole):
         if not self.setup.has_trainer or not frozen_bytes:
             return ""
         return f"; on the first day the frozen weights add up to {format_size(frozen_bytes)} to each"
+
+    @property
+    def stop_written_bytes(self) -> float:
+        """What a trainer writes when it stops: a checkpoint, the residual, its optimizer's state and the model."""
+        memory_mode = needs_of(self.charter, self.setup).memory_mode or "float32"
+        bytes_per_parameter = _RESIDUAL_BYTES + inner_state_bytes(self.charter, self.setup, memory_mode) + FLOAT_BYTES
+        return self.run.whole.state_bytes + bytes_per_parameter * self.charter.model.parameters
 
     def daily(self, round_s: float) -> DailyCosts:
         """Return the costs of a day of rounds of this length."""

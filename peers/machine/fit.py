@@ -42,6 +42,10 @@ class PlannedPeer:
     """Whether to start even if the run is too large."""
     is_returning: bool = False
     """Whether this machine has joined the run before. A bad measurement of its link then only causes a warning."""
+    has_own_text: bool | None = None
+    """Whether the peer trains on text of its own, or None if that is unknown."""
+    is_archive: bool = False
+    """Whether it keeps the results of all rounds."""
     local_frozen_bytes: Callable[[Model], tuple[int, int]] = lambda _: (0, 0)
     """Returns two sizes of a model's frozen weights: the part on this machine, and the part on the state's disk."""
 

@@ -93,10 +93,12 @@ def quote_costs(
     is_whole_run = may_rest and run_s < active_days * DAY_S
     days = run_s / DAY_S if is_whole_run else active_days
     final_bytes = _FINAL_COPIES * state_bytes if is_whole_run else 0
+    daily_stops = math.floor(days / share_of_day) if 0 < share_of_day < 1 else 0
+    stop_bytes = daily_stops * peer.stop_written_bytes
     return Quote(
         run_s=run_s if is_whole_run else None,
         traffic_bytes=round(download_bytes + days * day.traffic_bytes),
-        written_bytes=round(download_bytes + days * day.written_bytes + final_bytes),
+        written_bytes=round(download_bytes + days * day.written_bytes + stop_bytes + final_bytes),
         disk_bytes=round(disk_bytes + days * day.growth_bytes),
     )
 

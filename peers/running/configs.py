@@ -122,6 +122,8 @@ def trainer_config(
         setup=setup,
         upload_bps=options.upload_bps,
         anyway=options.anyway,
+        has_own_text=not options.takes_corpora,
+        is_archive=options.archive,
         local_frozen_bytes=partial(estimate_local_bytes, options.folder, adopted),
     )
     return training, device, planned

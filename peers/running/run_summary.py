@@ -215,7 +215,13 @@ def _predict_peer(charter: Charter, findings: Findings, planned: PlannedPeer) ->
     all_peers = others.with_new_peer(trains=planned.setup.has_trainer, is_dialable=is_dialable)
     link_bps = max(planned.resources.link_bps or HOME_BPS, _MIN_BPS)
     peer = PeerInRun(
-        charter=charter, run_peers=all_peers, is_dialable=is_dialable, setup=planned.setup, link_bps=link_bps
+        charter=charter,
+        run_peers=all_peers,
+        is_dialable=is_dialable,
+        setup=planned.setup,
+        link_bps=link_bps,
+        has_own_text=planned.has_own_text,
+        is_archive=planned.is_archive,
     )
 
     training = charter.training

@@ -67,7 +67,8 @@ def _compare_simulations(folder: str, figures: dict[str, Any]) -> Rows:
     for field, (title, _) in figures.items():
         if all(field not in run for run in runs):
             continue
-        target = _find_target(runs[-1], field)
+        measured = [run for run in runs if field in run]
+        target = _find_target(measured[-1], field)
         limit = "" if target is None else format_figure(field, target["limit"])
         yield title, limit, *(_format_judged_figure(run, field) for run in runs)
     for name in names:

@@ -27,9 +27,10 @@ STATE_BYTES = 2 * 4 * ELEMENTS
 
 
 @pytest.fixture(autouse=True)
-def small_budget(monkeypatch: pytest.MonkeyPatch) -> None:
+def deferred_writes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make the state as large for the budget as that of a billion parameters is."""
     monkeypatch.setattr(write_budget, "BYTES_A_DAY", 3 * STATE_BYTES)
+    monkeypatch.setattr(Simulation, "may_defer_writes", True)
 
 
 async def start_with_a_non_voter() -> tuple[Simulation, SimPeer]:

@@ -18,7 +18,9 @@ from unittest.mock import Mock
 import pytest
 
 from swarm.identity.peer_id import PeerId
+from swarm.storage import write_budget
 from swarm.storage.chunk_stores import ChunkStores
+from swarm.storage.deferred_writes import DeferredWrites
 from swarm.storage.placement import IN_FILES, IN_MEMORY, Placement
 from swarm.storage.store import DiskStore
 from swarm.sync.download_file import Target
@@ -240,3 +242,33 @@ def test_list_of_bad_sources_is_bounded_and_keeps_the_newest() -> None:
 
     downloads.distrust(peers[-1])
     assert set(downloads.bad_sources) == set(peers[1:])
+
+
+@pytest.mark.parametrize(("budget_bytes", "snapshots"), [(1, []), (16e9, [1])], ids=["large", "small"])
+def test_a_peer_that_defers_its_writes_saves_only_a_small_download(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, budget_bytes: float, snapshots: list[int]
+) -> None:
+    monkeypatch.setattr(write_budget, "BYTES_A_DAY", budget_bytes)
+    store = DiskStore(tmp_path)
+    store.deferred.is_active = True
+    downloads = DownloadStore(RUN, tmp_path / "download", notify=pytest.fail, deferred=store.deferred)
+
+    asyncio.run(keep_pieces(downloads, HEAD, ALL_INDICES))
+    assert_is_target_state(asyncio.run(downloads.finish(store)))
+
+    assert store.snapshots() == snapshots
+    assert store.deferred.unsaved_round == (None if snapshots else 1)
+
+
+def test_a_deferred_download_resumes_after_an_orderly_stop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(write_budget, "BYTES_A_DAY", 1)
+    stopped = DownloadStore(RUN, tmp_path, notify=pytest.fail, deferred=DeferredWrites(is_active=True))
+    asyncio.run(keep_pieces(stopped, HEAD, [0, 1]))
+    assert not list(tmp_path.iterdir())
+
+    asyncio.run(stopped.save_unfinished())
+
+    restarted = DownloadStore(RUN, tmp_path, notify=pytest.fail, deferred=DeferredWrites(is_active=True))
+    partial = asyncio.run(restarted.open(TARGET))
+    assert has_piece(partial, 0)
+    assert has_piece(partial, 1)

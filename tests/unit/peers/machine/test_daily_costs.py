@@ -4,6 +4,8 @@ They depend on whether the peer is *dialable*, which means that others can conne
 chunks of the update, whose means it then computes for everybody. An *auxiliary* peer is a server that does not train.
 """
 
+from dataclasses import replace
+
 import pytest
 
 from benchmarks.home import charters
@@ -63,6 +65,27 @@ def test_daily_disk_growth_and_writes_in_the_public_run_stay_within_limits(
     assert peer.owned_share == pytest.approx(owned_share)
     assert costs.growth_bytes < max_growth_bytes
     assert costs.written_bytes < 100e9
+
+
+@pytest.mark.parametrize("change", [{"is_voter": True}, {"has_own_text": True}, {"is_archive": True}])
+def test_only_a_non_voter_on_the_runs_text_is_quoted_few_writes(change: dict[str, bool]) -> None:
+    run_peers = RunPeers(trainers=50, auxiliary=1, dialable=11)
+    volunteer = PeerInRun(charter=PUBLIC_RUN, run_peers=run_peers, is_dialable=False, has_own_text=False)
+    round_s = PUBLIC_RUN.training.round_seconds
+
+    assert volunteer.daily(round_s).written_bytes < 5e9
+    assert replace(volunteer, **change).daily(round_s).written_bytes > 40e9
+
+
+@LAB
+def test_predicted_writes_of_a_non_voter_are_within_a_fifth_of_the_simulation() -> None:
+    charter = change_training(charters.founded_charter(parameters=14 * 10**6, link_mbit=LINK_MBIT), round_seconds=120.0)
+
+    typical = simulate_typical_costs(charter, pcs=2, dialable=0, seconds=4 * 3600, has_own_text=False)
+
+    assert typical.behind_nat is not None
+    predicted_over_simulated = cost_ratios(typical.behind_nat.stated, typical.behind_nat.simulated)
+    assert predicted_over_simulated["written_bytes"] == pytest.approx(1, abs=TOLERANCE)
 
 
 @pytest.mark.parametrize(("servers", "owns_chunks"), [(8, False), (1, True)])
