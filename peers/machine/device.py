@@ -185,7 +185,7 @@ def peak_bytes(device: Device) -> int | None:
 
 
 _OUT_OF_MEMORY = re.compile(
-    r"can't allocate memory|(error:|\]:|backend) out of memory|OUT_OF_(DEVICE_)?MEMORY"
+    r"can't allocate memory|CPUAllocator: not enough memory|(error:|\]:|backend) out of memory|OUT_OF_(DEVICE_)?MEMORY"
     r"|(BLAS|CUDNN)_STATUS_\w*(ALLOC\w*_FAILED|NOT_INITIALIZED)"
     # Torch's allocator asks NVML who holds the memory, for its error message. A MIG slice refuses to answer.
     r"|NVML_SUCCESS == r INTERNAL ASSERT FAILED at .*CUDACachingAllocator"

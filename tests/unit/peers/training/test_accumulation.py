@@ -180,6 +180,7 @@ def allocate_model_with_error(text: str) -> None:
         "CUDA error: CUBLAS_STATUS_ALLOC_FAILED when calling `cublasCreate(handle)`",
         "CUDA error: out of memory\nCUDA kernel errors might be asynchronously reported",
         "cuDNN error: CUDNN_STATUS_ALLOC_FAILED",
+        "DefaultCPUAllocator: not enough memory: you tried to allocate 101094129664 bytes.",  # on Windows
         "MPS backend out of memory (MPS allocated: 17.9 GiB, other allocations: 384 KiB, max allowed: 18.1 GiB)",
     ],
 )
