@@ -13,6 +13,8 @@ behaviour of NTFS or of Windows' defences, nor any speed.
 import argparse
 import json
 import os
+import shutil
+import subprocess
 import sys
 from functools import partial
 from pathlib import Path
@@ -55,9 +57,13 @@ def run_tests(wine: Wine) -> dict[str, Any]:
 
 
 def check_device(wine: Wine) -> dict[str, Any]:
+    """Run the counterpart of `make gpu` in a copy of the files in git's index."""
     report = wine.drive / "gpu.json"
     report.unlink(missing_ok=True)
-    script = ("cmd", "/c", ROOT / "scripts/gpu.cmd")
+    clone = wine.drive / "clone"
+    shutil.rmtree(clone, ignore_errors=True)
+    subprocess.run(["git", "checkout-index", "--all", f"--prefix={clone}/"], cwd=ROOT, check=True)
+    script = ("cmd", "/c", clone / "scripts/gpu.cmd")
     done = wine.run(*script, "--device", "cpu", "--patience", 5, "--out", report, limit_s=4 * LIMIT_S)
     print_progress(done.stdout + done.stderr)
     checks = json.loads(report.read_bytes())["checks"]

@@ -1,6 +1,6 @@
 """An open run with a server, two Linux peers and two Windows peers, which all use the built-in trainer.
 
-One Windows peer joins early enough to vote, and a virus scanner holds its files open. The server restarts, and a
+One Windows peer is trusted, so it votes, and a virus scanner holds its files open. The server restarts, and a
 Windows user types the other commands. Then the second Windows peer is killed again and again, and finally the first
 one's console is closed.
 """
@@ -21,7 +21,7 @@ from benchmarks.python_reference import reference_pages
 from swarm import events
 from tests.lab.windows.machines import Machine
 from tests.lab.windows.wine import PYTHON, TAPESTRY, Wine
-from tests.processes.commands import COMMAND, run_in_process, run_json
+from tests.processes.commands import COMMAND, run_as_process, run_in_process, run_json
 
 ROUND_S = 4
 STATE_NAME = "Łódź 日本"
@@ -36,6 +36,7 @@ MODEL = {
     "max_position_embeddings": 64,
 }
 VICTIMS = ("tapestry.exe", "supervisor", "node", "all")
+_FOUNDER_KEY = "founder.key"
 _SURROUNDINGS = (PYTHON, "-m", "tests.lab.windows.surroundings")
 _LOG_ROOM_BYTES_PER_ROUND = 500
 """Less than a round writes, so that the logs rotate during the run."""
@@ -52,12 +53,14 @@ def found_run(folder: Path) -> Path:
     corpus = folder / "corpus"
     run_json("corpus", "pack", text, "--out", corpus, "--vocabulary", MODEL["vocab_size"], "--licence", "PSF-2.0")
 
+    key = folder / _FOUNDER_KEY
+    run_json("keys", "new", key)
     config = folder / "config.json"
     config.write_text(json.dumps(MODEL), encoding="utf-8")
     run_json(
         *("found", folder / "run", "--name", "mixed", "--open", "--corpus", corpus, "--config", config),
         *("--sequence-length", 32, "--batch-size", 2, "--inner-steps", 4, "--round-seconds", ROUND_S),
-        *("--peers", 4, "--tflops", 0.01, "--tokens", "10M", "--keep-training"),
+        *("--peers", 4, "--tflops", 0.01, "--tokens", "10M", "--keep-training", "--identity", key),
     )
     return folder / "run/charter.toml"
 
@@ -162,16 +165,23 @@ class MixedRun:
         self.linux = [self._on_linux(name, *join) for name in ("linux-1", "linux-2")]
         self.scanned = self._on_windows("windows-scanned", STATE_NAME, *join)
         self.killed = self._on_windows("windows-killed", f"{STATE_NAME} 2", *join)
-        self.peers = [self.linux[0], self.scanned, self.linux[1], self.killed]
+        self.peers = [*self.linux, self.scanned, self.killed]
 
     def start_peers(self, rounds: int) -> None:
-        """Start the peers in pairs. The first pair then has the longest service, and votes with the server."""
-        for pair in (self.peers[:2], self.peers[2:]):
-            for peer in pair:
-                peer.fill_log(rounds * _LOG_ROOM_BYTES_PER_ROUND)
-                peer.start()
-            for peer in pair:
-                print_progress(f"{peer.name} counts in round {peer.wait_until_counted()}")
+        for peer in self.peers:
+            peer.fill_log(rounds * _LOG_ROOM_BYTES_PER_ROUND)
+            peer.start()
+        for peer in self.peers:
+            print_progress(f"{peer.name} counts in round {peer.wait_until_counted()}")
+
+    def make_voter(self, peer: Machine) -> None:
+        """Admit a peer so that it votes, because only a voter writes and prunes files in every round."""
+        peer_id = peer.events_of(events.NodeStarted)[-1].peer
+        key = self._folder / _FOUNDER_KEY
+        done = run_as_process("run", "trust", self._invite, peer_id, "--identity", key, "--yes")
+        assert done.returncode == 0, done.stderr
+        peer.wait_for("its vote", lambda: peer_id in self.server.events_of(events.VotersChanged)[-1].voters)
+        print_progress(f"{peer.name} votes, and counts in round {peer.wait_until_counted()}")
 
     def start_scanner(self) -> Machine:
         state = self.scanned.state
@@ -267,7 +277,7 @@ def bars(result: dict[str, Any]) -> dict[str, bool]:
         "every log was rotated": all(peer["has_rotated_log"] for peer in peers),
         "checkpoints were pruned": scanned["checkpoints_kept"] < scanned["checkpoints_written"],
         "results were pruned": 0 < scanned["results_kept"] < scanned["committed_rounds"] / 2,
-        "the scanner ended no node": result["files_held_by_scanner"] > 0 and scanned["node_starts"] == 1,
+        "the scanner ended no node": result["files_held_by_scanner"] > 0 and not result["restarts_during_scans"],
         "no checkpoint failed": not any(peer["checkpoints_failed"] for peer in peers),
         "every peer kept its key": all(peer["identities"] == 1 for peer in peers),
         "no process remained": not any(end["remaining_processes"] for end in sudden_ends),
@@ -280,6 +290,8 @@ def run_mixed(wine: Wine, *, rounds: int, kills: int, seed: int) -> dict[str, An
     began_s = time.monotonic()
     run = MixedRun(wine)
     run.start_peers(rounds)
+    run.make_voter(run.scanned)
+    starts_before_scans = len(run.scanned.events_of(events.NodeStarted))
     scanner = run.start_scanner()
 
     result: dict[str, Any] = {"round_seconds": ROUND_S, "state_folder": STATE_NAME}
@@ -289,6 +301,7 @@ def run_mixed(wine: Wine, *, rounds: int, kills: int, seed: int) -> dict[str, An
     result["kills"] = kill_repeatedly(run.killed, kills, seed)
     run.wait_for_rounds(rounds)
     result["peers"] = {peer.name: describe(peer) for peer in run.peers}
+    result["restarts_during_scans"] = len(run.scanned.events_of(events.NodeStarted)) - starts_before_scans
     result["closed_console"] = run.close_console()
 
     digests = run.digests_by_round()
