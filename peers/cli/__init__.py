@@ -6,6 +6,7 @@ import os
 import sys
 
 from peers.cli.name_clashes import describe_name_clash
+from peers.machine import windows_errors
 
 
 def main() -> None:
@@ -17,7 +18,18 @@ def main() -> None:
     if clash:
         sys.exit(f"tapestry: {clash}")
 
-    # These are imported here, after the check and so that `import peers.cli` stays fast.
+    try:
+        _run_command()
+    except (ImportError, OSError) as error:
+        remedy = windows_errors.find_remedy(str(error))
+        if not remedy:
+            raise
+        cause = str(error).strip().splitlines()[-1]  # numpy puts a page of advice before it
+        sys.exit(f"tapestry: {cause.rstrip('.')}; {remedy}")
+
+
+def _run_command() -> None:
+    # These are imported here, after the check of names and so that `import peers.cli` stays fast.
     from swarm.platform.streams import prepare_standard_streams
     from swarm.runtime.hub_code import forbid_hub_kernels
 

@@ -23,6 +23,7 @@ import typer
 from typer.core import TyperGroup
 from typer.exceptions import Abort, TyperException
 
+from peers.machine import windows_errors
 from peers.terminal.wrapping import wrap_for_terminal
 from swarm.errors import FULL_DISK_CODES, TapestryError, UsageError
 from swarm.text.escaping import one_line, printable
@@ -166,5 +167,6 @@ def _fail(cause: str, code: int) -> NoReturn:
     # Any write may be the first to meet a full disk. Only its message arrives here if it failed in another process.
     if cause.endswith(_FULL_DISK_MESSAGES):
         cause += ". Free some space on that disk, and type the command again"
+    cause = windows_errors.with_remedy(cause)
     print_message(f"tapestry: {one_line(cause)}")
     sys.exit(code)

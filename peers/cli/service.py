@@ -1,7 +1,7 @@
 """`tapestry service`: a volunteer's peer in the background.
 
-Each user has at most one service. `install` asks all questions in the terminal, and then has systemd or launchd execute
-the hidden command `service run` with the same options.
+Each user has at most one service. `install` asks all questions in the terminal, and then has the service manager
+execute the hidden command `service run` with the same options.
 """
 
 import inspect
@@ -21,6 +21,7 @@ from platformdirs.unix import Unix
 from peers.cli import peer
 from peers.cli.long_work import FinalModel, interrupt_on_signals
 from peers.cli.output import JsonFlag, print_message, print_result
+from peers.machine import windows_errors
 from peers.running import state_folders
 from peers.running.options import HOOK_VARIABLE, PeerOptions
 from peers.running.pausing import parse_hours
@@ -166,7 +167,7 @@ def run(final_model: FinalModel, **typed: Any) -> None:
         has_contributed = Totals(options.folder).contribution.rounds != rounds_before
         earlier_failures = _count_failure(failures_file, reset=has_contributed)
         wait_s = RESTART_S * 2**earlier_failures
-        reason = f"tries again within {wait_s} s: {error}"
+        reason = f"tries again within {wait_s} s: {windows_errors.with_remedy(str(error))}"
         print_message(reason)
         save_idle_reason(options.folder, reason)
 
@@ -242,6 +243,6 @@ def remove(
     lines += [f"deleted: {folder}" for folder in deleted]
     lines += [f"kept: {folder}" for folder in kept]
     if Path(sys.prefix, "uv-receipt.toml").exists():
-        lines.append("`uv tool uninstall tapestry-swarm && uv cache clean` removes Tapestry itself.")
+        lines.append("`uv tool uninstall tapestry-swarm; uv cache clean` removes Tapestry itself.")
     document = {"deleted": list(map(str, deleted)), "kept": list(map(str, kept))}
     print_result(document, "\n".join(lines), as_json=as_json)

@@ -11,7 +11,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
+from peers.machine.windows_errors import USE_WSL2
 from swarm.errors import DeviceError
+from swarm.platform import desktop
 from swarm.platform.machine import physical_memory_bytes
 
 Kind = str
@@ -60,7 +62,7 @@ class Device:
     uuids: tuple[str, ...] = ()
     """The UUIDs of NVIDIA's cards, in the order in which ranks take them. Other devices have none."""
     warning: str = ""
-    """Why the CPU trains although the machine has a GPU, with the remedy, if that is the case."""
+    """Why a GPU of this machine stays idle, with the remedy, if that is the case."""
 
     @property
     def precision(self) -> Precision:
@@ -98,6 +100,8 @@ def devices_to_use(device: Device, wanted: int | None, *, is_own_script: bool = 
     """
     if wanted is None:
         return 1 if is_own_script else device.count
+    if desktop.IS_WINDOWS and wanted > 1:
+        raise DeviceError(f"--devices {wanted}: only one device trains on Windows. For several, {USE_WSL2}")
     if device.kind != "cpu" and wanted > device.count:
         raise DeviceError(f"--devices {wanted}: this machine has {device.count} of {device.name}")
     return wanted

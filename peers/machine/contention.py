@@ -1,8 +1,9 @@
 """Detects when a shared machine's owner needs it, because it runs on battery or another program wants the GPU.
 
 Such a program is typically a game. It shows either in the GPU's utilisation, or as growth of the memory that is not the
-trainer's. Under WSL2 the driver does not attribute memory to processes, so the trainer reports its own through files,
-and the rest must be other programs'. This module does not import torch.
+trainer's. Windows' driver, which WSL2 uses too, does not attribute memory to processes, so the trainer reports its own
+through files, and the rest must be other programs'. On Windows, a full-screen program also counts as a game, even if
+the CPU trains. This module does not import torch.
 
 `Contention.watch` polls the machine about once a second. The supervisor reads `Contention.reason`, and pauses the peer
 while that is not empty. A *rank* is one of the trainer's processes, of which there is one for each GPU.
@@ -24,6 +25,7 @@ from pathlib import Path
 
 from peers.machine import drivers
 from peers.machine.battery import is_on_battery
+from peers.machine.full_screen import full_screen_program
 from peers.machine.nvml import Load, Nvml
 from peers.machine.trainer_memory import DRIVER_BYTES
 from swarm.clock import pause_s, process_s
@@ -37,6 +39,7 @@ PAUSE_AFTER_GAME_S = 60.0
 """How long the peer stays paused after a game has ended."""
 MAX_IDLE_GAME_S = 900.0
 """How long it stays paused for a program that has become idle, but keeps its memory."""
+_GPU_IN_USE = "resting while another program uses the GPU"
 _POLL_INTERVAL_S = 1.0
 _POLLS_TO_DECIDE = 2
 """A game has to show in this many polls in a row."""
@@ -50,7 +53,7 @@ _NOISE_SHARE = 1 / 64
 
 
 class Contention:
-    """A watcher of the battery and the GPU. Run `watch` in a thread, since a driver may take seconds to answer."""
+    """A watcher of the battery, the screen and the GPU. Run `watch` in a thread, since a driver may answer slowly."""
 
     def __init__(
         self,
@@ -78,6 +81,7 @@ class Contention:
 
         # The state of polling, which `_poll` keeps.
         self._is_on_battery = False
+        self._is_full_screen = False
         self._stale_reports: set[Path] = set()
         """The reports that a killed trainer has left behind."""
         self._timeouts = 0
@@ -102,6 +106,7 @@ class Contention:
         """The time until which the peer stays paused."""
         self._pause_length_s = PAUSE_AFTER_GAME_S
         """How long the current pause lasts after the last sign of a game."""
+        self._pause_reason = _GPU_IN_USE
 
     @property
     def reason(self) -> str:
@@ -111,7 +116,7 @@ class Contention:
         if self._timeouts >= _MAX_TIMEOUTS:
             return "resting because NVIDIA's driver has stopped answering: restart the machine"
         if process_s() < self._paused_until_s:
-            return "resting while another program uses the GPU"
+            return self._pause_reason
         if self._polls_before_start and not self._has_other_reason_to_pause():
             return "checking whether another program uses the GPU"
         return ""
@@ -128,14 +133,16 @@ class Contention:
                 self._poll(reports, pause_file, is_amd=is_amd)
 
     def _poll(self, reports: Path, pause_file: Path, *, is_amd: bool) -> None:
-        """Check the battery and the GPU once. This takes at least `_POLL_INTERVAL_S`."""
+        """Check the battery, the screen and the GPU once. This takes at least `_POLL_INTERVAL_S`."""
         self._is_on_battery = is_on_battery(self._root)
+        self._observe_screen()
         reports_before = _read_reports(reports)
         has_trainer = not pause_file.exists()
         if not has_trainer:
             self._stale_reports = set(reports_before)
             self._forget_trainer()
-        if not self._card_bytes or self._is_on_battery or self._has_other_reason_to_pause():
+        # A full screen decides by itself, so a slow driver cannot delay that pause.
+        if not self._card_bytes or self._is_on_battery or self._is_full_screen or self._has_other_reason_to_pause():
             self._skip_poll(has_trainer=has_trainer)
             pause_s(_POLL_INTERVAL_S)
             return
@@ -152,6 +159,14 @@ class Contention:
         elif cards:
             self.observe_paused(cards)
         self._polls_before_start = max(0, self._polls_before_start - 1)
+
+    def _observe_screen(self) -> None:
+        """Begin or extend the pause if a program has filled the screen in this poll and the previous one."""
+        program = full_screen_program()
+        if program and self._is_full_screen:
+            # This is in the past tense, because the user has left the game by the time that they read it.
+            self._pause_for(f"resting because {program} was in full screen", PAUSE_AFTER_GAME_S)
+        self._is_full_screen = bool(program)
 
     def observe_paused(self, cards: list[Load]) -> None:
         """Take one poll into account while no trainer runs."""
@@ -227,10 +242,14 @@ class Contention:
         """Begin or extend the pause if another program has wanted the GPU in this poll and the previous one."""
         is_wanted = has_grown or any(card.busy_percent >= _BUSY_PERCENT for card in cards)
         if is_wanted and self._was_wanted:
-            self._pause_length_s = self._choose_pause_length_s()
-            self._last_wanted_s = process_s()
-            self._extend_pause()
+            self._pause_for(_GPU_IN_USE, self._choose_pause_length_s())
         self._was_wanted = is_wanted
+
+    def _pause_for(self, reason: str, length_s: float) -> None:
+        self._pause_reason = reason
+        self._pause_length_s = length_s
+        self._last_wanted_s = process_s()
+        self._extend_pause()
 
     def _choose_pause_length_s(self) -> float:
         """Return the length of the pause that begins or continues now."""

@@ -27,6 +27,7 @@ from peers.machine.contention import REPORT_PREFIX
 from swarm.clock import pause_s
 from swarm.errors import DeviceError
 from swarm.node.lifecycle.spawn import write_cause
+from swarm.platform import desktop
 
 DTYPES: dict[Precision, torch.dtype] = {"fp32": torch.float32, "bf16": torch.bfloat16, "fp16": torch.float16}
 
@@ -61,14 +62,16 @@ def main() -> None:
         accelerator = torch.accelerator.current_accelerator()
         choice = "cuda" if accelerator is None else accelerator.type
 
+    # Several cards would need NCCL, which Windows lacks. CUDA counts the fastest card first.
+    card_count = 1 if desktop.IS_WINDOWS else torch.accelerator.device_count()
     try:
-        for index in range(max(1, torch.accelerator.device_count())):  # a build may have code for only some cards
+        for index in range(max(1, card_count)):  # a build may have code for only some cards
             with suppress(NoMemoryError):  # the driver works, and a trainer can wait for memory
                 probe(choice, index)
         if choice == "cpu":
             device = cpu()
         else:
-            cards = [_describe_card(choice, index) for index in range(torch.accelerator.device_count())]
+            cards = [_describe_card(choice, index) for index in range(card_count)]
             device = combine_devices(cards)
     except DeviceError as error:
         write_cause(error)
@@ -254,7 +257,7 @@ class MemoryShortage:
 def keep_within_free(device: Device) -> None:
     """Make allocations fail beyond the memory that is free now, less the device's headroom.
 
-    Otherwise WSL2 and macOS would spill into host memory, which is many times slower than using smaller micro-batches.
+    Otherwise Windows, WSL2 and macOS would spill into host memory, which is far slower than smaller micro-batches.
     """
     module: Any = torch.get_device_module(device.kind)
     if not hasattr(module, "set_per_process_memory_fraction"):

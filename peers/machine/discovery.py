@@ -5,7 +5,7 @@ an accelerator. A throwaway process then tests whether it starts, and at which *
 levels go from `none` up to `confined`, the strictest (`swarm.sandbox.levels`).
 
 An accelerator that starts at no level is an error, which names the cause and a remedy. We fall back to the CPU only for
-integrated graphics and for a card without a driver, and never without a warning.
+integrated graphics, for a card without a driver, and on Windows for one that is not NVIDIA's, always with a warning.
 """
 
 import sys
@@ -16,7 +16,7 @@ from pathlib import Path
 
 import msgspec
 
-from peers.machine import nvidia
+from peers.machine import nvidia, windows_cards
 from peers.machine.accelerator import Device, DeviceChoice, cpu
 from peers.machine.drivers import (
     NO_DRIVER_REMEDY,
@@ -74,12 +74,12 @@ def find(
     if choice == "cpu":
         return cpu()
     if choice == "auto" and accelerator is None:
-        return _cpu_by_default(root)
+        return _cpu_by_default(root, windows_cards.cpu_warning())
 
     hide_integrated(root)
     result = attempt(choice) if attempt else try_start(choice, tuple(visible_paths)).result
     if result.code == 0:
-        return _parse_device(result)
+        return replace(_parse_device(result), warning=windows_cards.several_cards_warning())
     if choice == "auto" and accelerator is not None and accelerator.is_integrated:
         return _cpu_by_default(root, f"the CPU trains, because {accelerator.name} does not start: {accelerator.remedy}")
     raise explain_start_failure(choice, accelerator, built_for, result, root)

@@ -13,12 +13,13 @@ from dataclasses import dataclass
 from importlib.metadata import entry_points
 from pathlib import Path
 
-from peers.machine import nvidia, torch_builds
+from peers.machine import nvidia, torch_builds, windows_cards, windows_errors
 from peers.machine.accelerator import DeviceChoice
 from peers.machine.nvml import Load
 from peers.machine.sandboxed import SandboxResult
 from swarm.errors import DeviceError
 from swarm.node.lifecycle.driver_errors import is_driver_error, reset_remedy
+from swarm.platform import desktop
 
 _MIN_AMD_BYTES = 4 * 2**30
 """A chip with less memory of its own is integrated graphics, which torch's usual build may not support."""
@@ -70,6 +71,9 @@ def detect_accelerator(root: Path, built_for: Set[str]) -> DetectedAccelerator |
     backend = min(_third_party_backends(), default=None)
     if backend:  # torch prefers it to its own
         return DetectedAccelerator(f"the backend {backend} of torch", backend, "see its maker's instructions")
+
+    if windows_cards.has_cuda_card():
+        return DetectedAccelerator("an NVIDIA GPU", "CUDA", windows_cards.DRIVER_REMEDY)
 
     dev = root / "dev"
     has_wsl_gpu = (dev / "dxg").exists()
@@ -134,6 +138,9 @@ def explain_start_failure(
     root: Path,
 ) -> AcceleratorError:
     """Return the error, with its remedy, for an attempt in which the accelerator did not start."""
+    blocked_remedy = windows_errors.find_remedy(result.errors)
+    if blocked_remedy:  # `--device cpu` would load the same libraries.
+        return AcceleratorError(f"torch does not load ({result.cause})", blocked_remedy)
     if accelerator is None:
         finding = f"this machine shows no device for --device {choice} ({result.cause})"
         return AcceleratorError(finding, "leave it out, or say cpu")
@@ -171,7 +178,8 @@ def _find_remedy(accelerator: DetectedAccelerator, built_for: Set[str], result: 
     # Device files are missing.
     if (root / "dev/nvidiactl").exists() and not (root / "dev/nvidia-uvm").exists():
         return "run `nvidia-modprobe -u -c 0` as root, which makes the missing /dev/nvidia-uvm"
-    if driver.cards and not _nvidia_device_files(root) and not (root / "dev/dxg").exists():
+    has_windows_driver = desktop.IS_WINDOWS or (root / "dev/dxg").exists()
+    if driver.cards and not _nvidia_device_files(root) and not has_windows_driver:
         return "run `nvidia-modprobe -u -c 0` as root, which makes its device files"
 
     # The driver needs a reset.

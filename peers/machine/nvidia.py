@@ -14,6 +14,7 @@ from pathlib import Path
 
 from peers.machine import torch_builds
 from peers.machine.nvml import Card, Nvml, Problem
+from swarm.platform import desktop
 
 COMPILED_FOR: dict[str, dict[str, set[int]]] = {
     "13.0": {"x86_64": {75, 80, 86, 90, 100, 120}, "aarch64": {80, 90, 100, 110, 120}},
@@ -21,7 +22,7 @@ COMPILED_FOR: dict[str, dict[str, set[int]]] = {
 }
 """The compute capabilities in torch's stable CUDA builds, with the preferred build first. 75 means 7.5."""
 USUAL_CUDA = "13.0"
-"""The CUDA version of the build on PyPI."""
+"""The CUDA version of PyPI's build for Linux. That for Windows has no CUDA."""
 _JETSONS = frozenset({53, 62, 72, 87, 101})
 """The capabilities of Jetson chips, which do not run the code for other cards of their generation."""
 _MIN_DRIVER = {"12": 525, "13": 580}
@@ -96,7 +97,8 @@ def remedy(driver: Driver, installed: str | None) -> str:
     if needs_new_driver:
         are_recent = bool(supported) and all((card.capability or 0) >= _TURING for card in supported)
         wanted = f"{BEST_DRIVER} or newer" if are_recent else f"{BEST_DRIVER}"
-        steps.append(f"install NVIDIA's driver {wanted} (under WSL2, in Windows), since {driver.series} is too old")
+        where = "" if desktop.IS_WINDOWS else " (under WSL2, in Windows)"
+        steps.append(f"install NVIDIA's driver {wanted}{where}, since {driver.series} is too old")
     if needs_new_driver and any(card.capability is None for card in supported):
         steps.append("let `tapestry doctor` name the build of torch")
     elif cuda != installed:
@@ -107,9 +109,10 @@ def remedy(driver: Driver, installed: str | None) -> str:
     unsupported = [card for card in cards if card not in supported]
     if unsupported:
         uuids = ",".join(card.uuid for card in supported)
-        steps.append(
-            f"hide {unsupported[0]}, for which that build has no code, with `export CUDA_VISIBLE_DEVICES={uuids}`"
+        setting = (
+            f"$env:CUDA_VISIBLE_DEVICES='{uuids}'" if desktop.IS_WINDOWS else f"export CUDA_VISIBLE_DEVICES={uuids}"
         )
+        steps.append(f"hide {unsupported[0]}, for which that build has no code, with `{setting}`")
     return "; then ".join(steps)
 
 
@@ -140,6 +143,7 @@ def has_code(cuda: str, card: Card) -> bool:
         return True
     if card.capability in _JETSONS:
         return False
+    processor = platform.machine().replace("AMD64", "x86_64")  # Windows has its own name for it.
     # Code also runs on the later cards of its own generation, which is the major version.
-    compiled = COMPILED_FOR[cuda].get(platform.machine(), ())
+    compiled = COMPILED_FOR[cuda].get(processor, ())
     return any(target // 10 == card.capability // 10 and target <= card.capability for target in compiled)

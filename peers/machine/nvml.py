@@ -14,8 +14,12 @@ from pathlib import Path
 from typing import Literal
 
 import msgspec
+import psutil
 
 from swarm.clock import unix_s
+from swarm.platform import desktop
+from swarm.platform.processes import start_child
+from swarm.platform.program import Program
 from swarm.platform.sockets import wait_for_pipe
 
 TIMEOUT_S = 10.0
@@ -84,7 +88,10 @@ class Nvml:
             has_trainer: Whether a trainer keeps the cards busy. Only programs that draw graphics count then.
         """
         since_us = round((unix_s() - _SAMPLE_WINDOW_S) * 1e6) if has_trainer else None
-        return self._ask({"query": "loads", "uuids": uuids, "graphics_since_us": since_us})
+        # Under Windows' driver model, a process that only computes may be listed among those that draw graphics.
+        own_processes = psutil.Process().children(recursive=True) if desktop.IS_WINDOWS else []
+        own_pids = [process.pid for process in own_processes]
+        return self._ask({"query": "loads", "uuids": uuids, "graphics_since_us": since_us, "own_pids": own_pids})
 
     def close(self) -> None:
         """End the child process, without waiting for one that is stuck in the driver."""
@@ -109,7 +116,7 @@ class Nvml:
                 self._worker = self._start()
             worker = self._worker
             assert worker.stdin is not None and worker.stdout is not None
-            worker.stdin.write(msgspec.json.encode(request) + b"\n")
+            os.write(worker.stdin.fileno(), msgspec.json.encode(request) + b"\n")
             if not wait_for_pipe(worker.stdout.fileno(), TIMEOUT_S):
                 self.close()
                 return timed_out
@@ -125,11 +132,11 @@ class Nvml:
         if wsl_libraries.is_dir():
             folders = (str(wsl_libraries), environment.get("LD_LIBRARY_PATH"))
             environment["LD_LIBRARY_PATH"] = os.pathsep.join(filter(None, folders))
-        return subprocess.Popen(
+        program = Program(
             (sys.executable, "-P", str(Path(__file__).with_name("nvml_worker.py"))),
-            bufsize=0,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.DEVNULL,
             env=environment,
         )
+        return start_child(program)

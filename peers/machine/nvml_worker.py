@@ -31,7 +31,7 @@ def answer(request: Json) -> Json:
             if request["query"] == "cards":
                 cards = [_describe(handle) for handle in _all_handles()]
                 return {"version": pynvml.nvmlSystemGetDriverVersion(), "cards": cards}
-            return {"loads": _loads(request["uuids"], request["graphics_since_us"])}
+            return {"loads": _loads(request["uuids"], request["graphics_since_us"], request["own_pids"])}
         finally:
             pynvml.nvmlShutdown()
     except pynvml.NVMLError as error:
@@ -73,14 +73,14 @@ def _describe(handle: Handle) -> Json:
     return {"name": name, "capability": capability, "uuid": pynvml.nvmlDeviceGetUUID(handle)}
 
 
-def _loads(uuids: list[str], graphics_since_us: int | None) -> list[Json]:
+def _loads(uuids: list[str], graphics_since_us: int | None, own_pids: list[int]) -> list[Json]:
     handles = [_handle_of(uuid) for uuid in uuids] or _all_handles()
     loads: list[Json] = []
     for handle in handles:
         if _is_partitioned(handle):
             continue  # its figures would include other users' slices, which take nothing from ours
         memory = pynvml.nvmlDeviceGetMemoryInfo(handle)
-        busy_percent = _busy_percent(handle, graphics_since_us)
+        busy_percent = _busy_percent(handle, graphics_since_us, own_pids)
         loads.append({"used_bytes": memory.used, "free_bytes": memory.free, "busy_percent": busy_percent})
     return loads
 
@@ -102,8 +102,8 @@ def _is_partitioned(handle: Handle) -> bool:
     return mode == pynvml.NVML_DEVICE_MIG_ENABLE
 
 
-def _busy_percent(handle: Handle, graphics_since_us: int | None) -> int:
-    """Return the utilisation by all programs or, given a time, by those that have drawn graphics since."""
+def _busy_percent(handle: Handle, graphics_since_us: int | None, own_pids: list[int]) -> int:
+    """Return the utilisation by all programs or, given a time, by the other ones that have drawn graphics since."""
     try:
         if graphics_since_us is None:
             return int(pynvml.nvmlDeviceGetUtilizationRates(handle).gpu)
@@ -113,7 +113,7 @@ def _busy_percent(handle: Handle, graphics_since_us: int | None) -> int:
         return 0
     percents_by_pid: defaultdict[int, list[int]] = defaultdict(list)
     for sample in samples:
-        if sample.pid in drawing:
+        if sample.pid in drawing and sample.pid not in own_pids:
             percents_by_pid[sample.pid].append(sample.smUtil)
     return round(sum(mean(percents) for percents in percents_by_pid.values()))
 

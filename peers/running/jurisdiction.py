@@ -7,6 +7,7 @@ from pathlib import Path
 
 from swarm.charter.manifest import Charter
 from swarm.charter.rules import UNNAMED_JURISDICTION
+from swarm.platform import desktop
 
 _ZONES = "usr/share/zoneinfo"
 
@@ -34,6 +35,7 @@ def guess_jurisdiction(
     signs_by_strength = (
         (residency[0] if len(set(residency)) == 1 else "", "the data has to stay there"),
         (_time_zone_country(root), "so says this machine's time zone"),
+        (desktop.user_country(), "so says this machine's region"),
         (_locale_country(env), "so says this machine's language"),
         (UNNAMED_JURISDICTION, "nothing on this machine tells its country, and this run takes such peers"),
     )

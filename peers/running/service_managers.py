@@ -1,7 +1,7 @@
-"""Keeps a command running for one user, without root: as a systemd user unit, or as a launchd agent on macOS.
+"""Keeps a command running for one user, without root: as a systemd user unit, a launchd agent or a Windows task.
 
 The manager's file is the only place where the service is recorded. Its working directory is the peer's state folder.
-`Systemd` and `Launchd` have the same methods, which are documented in the first.
+`Systemd`, `Launchd` and `TaskScheduler` have the same methods, which are documented in the first.
 """
 
 import os
@@ -14,12 +14,17 @@ from contextlib import suppress
 from pathlib import Path
 from xml.parsers.expat import ExpatError
 
+import msgspec
 from platformdirs.unix import Unix
 
+from peers.running import service_loop
 from peers.running.power.advice import is_wsl
 from swarm.clock import pause_s, process_s
 from swarm.errors import StateError
-from swarm.platform.files import user_id
+from swarm.platform import desktop
+from swarm.platform.files import remove_file, user_id
+from swarm.platform.locks import is_locked
+from swarm.storage.disk import replace_file
 from swarm.text.escaping import shell_word
 
 RESTART_S = 10
@@ -27,6 +32,9 @@ START_AGAIN = 75  # EX_TEMPFAIL in sysexits.h
 """The exit code of a peer that a signal has stopped. The manager restarts the peer unless it sent the signal itself."""
 _STOP_S = 900
 """A voter needs its libp2p daemon, and up to a round, to hand its vote over. A shutdown allows less: see `power`."""
+_TASK_START_S = 60
+_TASK_POLL_S = 0.1
+_CONSOLE_ENCODING = "oem" if sys.platform == "win32" else None
 _WSL_ADVICE = """\
 Windows ends WSL2 when its last terminal closes. To keep it running, put this into %UserProfile%\\.wslconfig:
   [general]
@@ -171,8 +179,85 @@ class Launchd:
         return "It starts whenever you log in. macOS ends it when you log out, so lock the screen instead."
 
 
-def local_service_manager() -> Systemd | Launchd:
+class TaskScheduler:
+    """The peer's service as a task that Windows starts at sign-in. The task runs `service_loop.py`."""
+
+    log = f"{service_loop.LOG_NAME} in its state folder"
+
+    def __init__(self) -> None:
+        self.file = Unix("tapestry").user_config_path / "service.json"
+        self._script = self.file.with_suffix(".pyw")
+        self._task_file = self.file.with_suffix(".xml")
+        self._lock_file = self.file.with_suffix(service_loop.LOCK_SUFFIX)
+        self._stop_file = self.file.with_suffix(service_loop.STOP_SUFFIX)
+        self._name = f"Tapestry-{user_id()}"  # All users' tasks share one list.
+
+    def check(self) -> None:
+        failure = _try_command("schtasks", "/Query")
+        if failure:
+            raise StateError(f"Task Scheduler does not answer ({failure}): run `tapestry join INVITE` in a terminal")
+
+    def definition(self, command: Sequence[str], environment: Mapping[str, str], state: Path) -> bytes:
+        service = service_loop.ServiceDefinition(
+            command=list(command), environment=dict(environment), state=str(state), restart_s=RESTART_S, stop_s=_STOP_S
+        )
+        return msgspec.json.encode(service)
+
+    def state(self) -> Path | None:
+        with suppress(FileNotFoundError, msgspec.DecodeError):
+            return Path(service_loop.read_definition(self.file).state)
+        return None
+
+    def is_active(self) -> bool:
+        return is_locked(self._lock_file)  # schtasks would answer in the user's language
+
+    def enable(self) -> None:
+        from peers.running.scheduled_task import task_script, task_xml  # xml.sax loads slowly
+
+        log = Path(service_loop.read_definition(self.file).state, service_loop.LOG_NAME)
+        replace_file(self._script, [task_script(self.file, log)], mode=0o600)
+        replace_file(self._task_file, [task_xml(str(user_id()), self._script)])
+        failure = _try_command("schtasks", "/Create", "/TN", self._name, "/XML", str(self._task_file), "/F")
+        if failure:
+            raise StateError(
+                f"Task Scheduler refuses the task ({failure}). If you have installed it as an administrator before, "
+                "remove it as one. Otherwise, run `tapestry join INVITE` in a terminal"
+            )
+
+        _run_command("schtasks", "/Run", "/TN", self._name)  # This succeeds even if the program does not start.
+        deadline_s = process_s() + _TASK_START_S
+        while not self.is_active():
+            if process_s() > deadline_s:
+                raise StateError(f"the task is installed, but has not started: sign in at the PC itself, or see {log}")
+            pause_s(_TASK_POLL_S)
+
+    def stop(self) -> None:
+        deadline_s = process_s() + _STOP_S + RESTART_S  # The loop kills its peer before this.
+        while self.is_active():
+            if process_s() > deadline_s:
+                raise StateError(f"the service does not stop: end the task {self._name} in Task Scheduler")
+            self._stop_file.touch()
+            pause_s(_TASK_POLL_S)
+
+    def disable(self) -> None:
+        self.stop()
+        is_registered = not _try_command("schtasks", "/Query", "/TN", self._name)
+        if is_registered:
+            _run_command("schtasks", "/Delete", "/TN", self._name, "/F")
+        for file in (self._script, self._task_file, self._lock_file, self._stop_file):
+            remove_file(file, missing_ok=True)
+
+    def outlast_logout(self) -> str:
+        return "It starts whenever you sign in. Windows ends it when you sign out, so lock the screen instead."
+
+
+ServiceManager = Systemd | Launchd | TaskScheduler
+
+
+def local_service_manager() -> ServiceManager:
     """Return the service manager of this operating system."""
+    if desktop.IS_WINDOWS:
+        return TaskScheduler()
     return Launchd() if sys.platform == "darwin" else Systemd()
 
 
@@ -184,7 +269,7 @@ def _quote_for_systemd(argument: str) -> str:
 def _try_command(*command: str) -> str:
     """Run a command, and return why it failed, or an empty string if it succeeded."""
     try:
-        result = subprocess.run(command, capture_output=True, errors="replace", check=False)
+        result = subprocess.run(command, capture_output=True, encoding=_CONSOLE_ENCODING, errors="replace", check=False)
     except OSError as error:
         return f"{command[0]}: {error.strerror}"
     if result.returncode == 0:

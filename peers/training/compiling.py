@@ -22,6 +22,7 @@ from peers.models.loss import Loss
 from peers.training.accumulation import Accumulator, Setting
 from peers.training.attempts import Failed, clean_up
 from swarm.clock import process_s, thread_cpu_s
+from swarm.platform import desktop
 
 COMPILE_INTERVAL_S = 1800.0
 """The seconds of work before a CPU compiles, and before any device compiles for another micro-batch."""
@@ -34,6 +35,7 @@ _TRIAL_MICRO_BATCHES = 2
 """Two micro-batches behave like a whole batch: the first allocates the gradients, and the second adds to them."""
 _MISSING_COMPILER = r"C(\+\+)? compiler|Python\.h"
 _INSTALL_HINT = "; for faster steps, install g++ and Python's headers (python3-dev)"
+_WINDOWS_HINT = "; for faster steps, a GPU needs triton-windows and a CPU needs MSVC (docs/guides/windows.md)"
 
 
 @dataclass(frozen=True)
@@ -189,4 +191,6 @@ class StepCompiler:
 def _describe_failure(failure: Failed) -> str:
     reason = "that needs more memory" if failure.is_out_of_memory else "torch cannot do that here"
     hint = _INSTALL_HINT if re.search(_MISSING_COMPILER, failure.cause) else ""
+    if desktop.IS_WINDOWS and not failure.is_out_of_memory:
+        hint = _WINDOWS_HINT
     return f"steps are not compiled, for {reason} ({failure.cause}){hint}"

@@ -4,6 +4,7 @@ import platform
 import sys
 
 from peers.running.pausing import Hours
+from swarm.platform import desktop
 from swarm.text.escaping import shell_word
 
 
@@ -47,7 +48,7 @@ def for_service(hours: Hours | None) -> list[str]:
 
 def _how_to_disable_sleep() -> str | None:
     """Return the remedy, or None if nothing suggests that this machine sleeps when idle."""
-    if is_wsl():
+    if desktop.IS_WINDOWS or is_wsl():
         return "turn off sleep in Windows: type `powercfg /change standby-timeout-ac 0` in PowerShell"
     if sys.platform == "darwin":
         return "turn off sleep with `sudo pmset -c sleep 0`"

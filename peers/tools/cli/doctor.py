@@ -72,12 +72,13 @@ def doctor(
 
     from peers.founding.default_model import planned_llama_runs, planned_run_for_config
     from peers.machine.fit import hypothetical_peer
-    from peers.tools.doctor import gateway, machine, needs, network, sandbox
+    from peers.tools.doctor import gateway, machine, needs, network, sandbox, windows
     from peers.tools.doctor.finding import Verdict, good
     from peers.tools.doctor.report import Report
     from swarm.net.addresses import parse_join_address
     from swarm.node.discovery.network import listen_addresses
     from swarm.node.lifecycle.config import ANY_PORT
+    from swarm.platform import desktop
 
     joins = [parse_join_address(text) for text in _addresses_to_check(join or [])]
     listens = listen_addresses(listen or ANY_PORT)
@@ -115,13 +116,18 @@ def doctor(
 
     # Run the checks, which are possible only on this machine, and print each finding as it comes.
     report = Report(on_stderr=json)
-    if is_here:
+    predict_day = partial(needs.daily_findings, setup=planned.setup, link_bps=link_bps)
+    if is_here and desktop.IS_WINDOWS:  # It has no sandbox to check, and opening a port would make its firewall ask.
+        report.add(*machine.all_findings(folder, device), *predictions)
+        network.check_network((), joins, report.add, predict_day)
+        if not report.is_ready:
+            report.add(*windows.check_firewall(joins))
+    elif is_here:
         report.add(*machine.all_findings(folder, device), *predictions)
         report.add(sandbox.check_trainer(), *sandbox.check_accelerator_isolation(device), sandbox.check_node())
         ports = machine.check_ports(listens)
         report.add(ports)
         if ports.verdict is not Verdict.WRONG:
-            predict_day = partial(needs.daily_findings, setup=planned.setup, link_bps=link_bps)
             network.check_network(listens, joins, report.add, predict_day)
     else:
         report.add(*predictions)

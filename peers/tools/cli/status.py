@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from peers.cli.output import JsonFlag, print_result
 from peers.cli.pause import StateOption
 from peers.running import state_folders
-from peers.running.service_managers import Launchd, Systemd, local_service_manager
+from peers.running.service_managers import ServiceManager, local_service_manager
 from swarm.errors import StateError, TapestryError, UsageError
 from swarm.text.escaping import printable, shell_word
 
@@ -139,7 +139,7 @@ def _describe_final_model(state: Path) -> list[str]:
     return [f"the model is in {model}", *chat_lines(model)]
 
 
-def _describe_activity(folder: Path, manager: Systemd | Launchd, *, is_running: bool, is_service: bool) -> str:
+def _describe_activity(folder: Path, manager: ServiceManager, *, is_running: bool, is_service: bool) -> str:
     """Return what the peer with this state folder is doing. A full disk takes precedence over everything else."""
     from peers.running.status import full_disk_warning, read_activity, read_idle_reason
 

@@ -1,8 +1,8 @@
 """The checks of `tapestry doctor` that need no network: libraries, memory, disk, clock, accelerator and ports."""
 
+import secrets
 import shutil
 import sys
-import tempfile
 from collections.abc import Sequence
 from importlib.machinery import EXTENSION_SUFFIXES
 from importlib.metadata import PackageNotFoundError, version
@@ -15,10 +15,13 @@ from peers.machine import nvidia, torch_builds
 from peers.machine.accelerator import DeviceChoice
 from peers.machine.discovery import find
 from peers.machine.drivers import NO_DRIVER_REMEDY, NVIDIA_REMEDY, AcceleratorError, has_nvidia_card
+from peers.tools.doctor import windows
 from peers.tools.doctor.finding import Finding, good, note, wrong
 from swarm.errors import NetworkError
 from swarm.net.tcp.port import check_free
 from swarm.node.lifecycle import cgroup
+from swarm.platform import desktop
+from swarm.platform.files import remove_file
 from swarm.platform.machine import is_clock_synchronised, open_file_limits
 
 _ACCELERATOR = "accelerator"
@@ -31,13 +34,13 @@ _SUGGESTED_DESCRIPTORS = 65536
 
 def all_findings(state: Path, choice: DeviceChoice = "auto") -> list[Finding]:
     """Run the checks of this machine, in the order in which a person would fix their problems."""
+    system_findings = windows.all_findings(state) if desktop.IS_WINDOWS else (check_descriptors(), check_clock_sync())
     return [
         check_libraries(),
-        check_codec_loops(),
+        windows.check_kernels() if desktop.IS_WINDOWS else check_codec_loops(),
         check_memory(),
         check_disk(state),
-        check_descriptors(),
-        check_clock_sync(),
+        *system_findings,
         check_accelerator(choice),
     ]
 
@@ -53,16 +56,17 @@ def check_accelerator(choice: DeviceChoice = "auto", root: Path = Path("/")) -> 
     except AcceleratorError as error:
         return wrong(_ACCELERATOR, error.found, error.remedy)
     description = f"{device.name}, {device.memory_bytes / 1e9:.0f} GB, {device.precision}"
-    if device.kind != "cpu" or choice == "cpu":
-        return good(_ACCELERATOR, description)
     if device.warning and not has_nvidia_card(root):
         return note(_ACCELERATOR, description, device.warning)
+    if device.kind != "cpu" or choice == "cpu":
+        return good(_ACCELERATOR, description)
     return _explain_cpu_fallback(description, root)
 
 
 def _explain_cpu_fallback(cpu_description: str, root: Path) -> Finding:
     """Explain why the CPU would train. The machine may still have a card whose driver is missing or broken."""
-    driver = nvidia.query_driver(root)
+    # On Windows, `find` has reported any card, so a driver can only be left over from a former one.
+    driver = nvidia.Driver() if desktop.IS_WINDOWS else nvidia.query_driver(root)
     installed = torch_builds.installed()
     # A container without a GPU sees its host's kernel module and lacks the library, which is no fault.
     if driver.problem not in (None, "no_library"):
@@ -89,13 +93,15 @@ def _explain_cpu_fallback(cpu_description: str, root: Path) -> Finding:
 
 
 def check_libraries() -> Finding:
-    """Check that torch is installed, and hivemind, which brings the libp2p daemon."""
+    """Check that torch is installed, and hivemind, which brings the libp2p daemon to all systems but Windows."""
     versions: list[str] = []
-    for name in ("torch", "hivemind"):
+    names = ("torch",) if desktop.IS_WINDOWS else ("torch", "hivemind")
+    remedy = "install Tapestry again" if desktop.IS_WINDOWS else "run `make setup` in Tapestry's folder"
+    for name in names:
         try:
             versions.append(f"{name} {version(name)}")
         except PackageNotFoundError:
-            return wrong("libraries", f"{name} is not installed", "run `make setup` in Tapestry's folder")
+            return wrong("libraries", f"{name} is not installed", remedy)
     return good("libraries", ", ".join(versions))
 
 
@@ -135,11 +141,17 @@ def judge_memory(available_bytes: int, total_bytes: int, left_bytes: int | None 
 def check_disk(state: Path) -> Finding:
     """Check that the state folder, or its nearest existing parent, is writable and has enough free space."""
     folder = next(path for path in (state, *state.absolute().parents) if path.is_dir())
+    # On Windows, `tempfile` takes a refusal for a name that is in use, and tries billions of others.
+    trial_file = folder / f".tapestry-{secrets.token_hex(4)}"
     try:
-        with tempfile.TemporaryFile(dir=folder):
-            free_bytes = shutil.disk_usage(folder).free
+        trial_file.touch(exist_ok=False)
+        remove_file(trial_file)
+        free_bytes = shutil.disk_usage(folder).free
     except OSError as error:
-        return wrong("disk", f"{folder} cannot be written: {error.strerror}", "choose another folder with --state")
+        remedy = "choose another folder with --state"
+        if windows.has_controlled_folders():
+            remedy = f"Windows' controlled folder access is on, and protects folders such as Documents: {remedy}"
+        return wrong("disk", f"{folder} cannot be written: {error.strerror}", remedy)
     summary = f"{free_bytes / 1e9:.1f} GB are free in {folder}"
     if free_bytes >= MIN_FREE_DISK_BYTES:
         return good("disk", summary)
