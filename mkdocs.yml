@@ -40,6 +40,7 @@ nav:
       - start/own-loop.md
   - Guides:
       - guides/installing.md
+      - guides/windows.md
       - guides/hardware.md
       - guides/data.md
       - guides/documents.md

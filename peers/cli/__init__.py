@@ -18,14 +18,8 @@ def main() -> None:
     if clash:
         sys.exit(f"tapestry: {clash}")
 
-    try:
+    with windows_errors.exit_if_blocked():
         _run_command()
-    except (ImportError, OSError) as error:
-        remedy = windows_errors.find_remedy(str(error))
-        if not remedy:
-            raise
-        cause = str(error).strip().splitlines()[-1]  # numpy puts a page of advice before it
-        sys.exit(f"tapestry: {cause.rstrip('.')}; {remedy}")
 
 
 def _run_command() -> None:

@@ -20,7 +20,6 @@ from peers.machine import discovery
 from peers.machine.accelerator import Device
 from peers.machine.sandboxed import SandboxResult, run_inside
 from swarm.errors import DeviceError, PolicyError, UsageError
-from swarm.platform.support import refuse_on_windows
 from swarm.sandbox import levels
 from swarm.sandbox.levels import CONFINED, FILTERED, LEVELS, NONE, SITE, is_enough
 from swarm.sovereignty.reasons import Reason
@@ -191,10 +190,6 @@ def _adapt_to_ranks(
     choice: SandboxChoice, ranks: int, allowed: AllowedLevels, visible_paths: Sequence[Path], *, needs_all: bool
 ) -> SandboxChoice:
     """If the ranks cannot connect, give up the sandbox where that is allowed, and otherwise all ranks but one."""
-    if sys.platform == "win32":  # PyTorch has no NCCL there.
-        if needs_all:
-            refuse_on_windows("training on several devices")
-        return replace(choice, rank_warning=f"only one of {ranks} devices trains: Windows needs WSL2 for several")
     if ranks_can_connect(choice.requested_level, visible_paths, has_driver=choice.has_driver):
         return replace(choice, ranks=ranks)
     # No level between the chosen one and `none` allows more sockets, so only `none` is worth trying.

@@ -6,6 +6,8 @@ It works on text, because most such errors happen in another process. It imports
 
 import ctypes
 import sys
+from collections.abc import Generator
+from contextlib import contextmanager
 
 USE_WSL2 = "use Tapestry in WSL2, which `wsl --install` sets up (docs/guides/windows.md)"
 FIREWALL_REMEDY = "a firewall blocks this Python: allow its outgoing connections in your firewall or security suite"
@@ -45,6 +47,19 @@ def with_remedy(cause: str) -> str:
     if not remedy or remedy in cause:
         return cause
     return f"{cause.rstrip('.')}; {remedy}"
+
+
+@contextmanager
+def exit_if_blocked() -> Generator[None]:
+    """End the program with one line, instead of a traceback, if Windows does not let a library load in the block."""
+    try:
+        yield
+    except (ImportError, OSError) as error:
+        remedy = find_remedy(str(error))
+        if not remedy:
+            raise
+        cause = str(error).strip().splitlines()[-1]  # numpy puts a page of advice before it
+        sys.exit(f"tapestry: {cause.rstrip('.')}; {remedy}")
 
 
 def _mentions(errors: str, code: int) -> bool:

@@ -223,6 +223,8 @@ Add <code>--name TEXT</code> to be named on this page. <code>tapestry status</co
         if not figures.has_text:
             command += " --data FOLDER"
             text += " FOLDER holds your own text, which stays on your machine."
+        else:
+            text += " Windows can also take part without WSL2, which is experimental: ask the founder for the wheel."
         if not figures.is_open:
             text += " A member must admit your machine."
         if figures.needs is not None:

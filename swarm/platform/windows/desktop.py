@@ -4,11 +4,11 @@ import ctypes
 import re
 import sys
 import winreg
-from contextlib import suppress
+from contextlib import closing, suppress
 from ctypes import wintypes
 from pathlib import Path
+from typing import Any, cast
 
-import psutil
 import pywintypes
 import win32api
 import win32con
@@ -31,6 +31,8 @@ _DISPLAY_HARDWARE_ID = re.compile(r"PCI\\VEN_([0-9A-F]{4})&DEV_[0-9A-F]{4}&CC_03
 # From shellapi.h.
 _QUNS_NOT_PRESENT = 1
 _QUNS_RUNNING_D3D_FULL_SCREEN = 3
+
+_MAX_PATH_CHARACTERS = 32768
 
 
 class _DeviceInfo(ctypes.Structure):
@@ -95,9 +97,16 @@ def foreground() -> Foreground | None:
 def _program_of(window: int) -> str:
     _, process_id = win32process.GetWindowThreadProcessId(window)
     try:
-        return psutil.Process(process_id).name()
-    except (psutil.Error, OSError, ValueError):  # Anti-cheat software may hide a game's process.
+        process = win32api.OpenProcess(win32con.PROCESS_QUERY_LIMITED_INFORMATION, False, process_id)
+    except pywintypes.error:  # Anti-cheat software may hide a game's process.
         return ""
+
+    # psutil's way to the name fails under Wine, so it could not be tested.
+    path = ctypes.create_unicode_buffer(_MAX_PATH_CHARACTERS)
+    length = wintypes.DWORD(len(path))
+    with closing(cast(Any, process)):
+        ctypes.windll.kernel32.QueryFullProcessImageNameW(wintypes.HANDLE(int(process)), 0, path, ctypes.byref(length))
+    return Path(path.value).name
 
 
 def _fills_monitor(window: int) -> bool:
