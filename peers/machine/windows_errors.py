@@ -11,7 +11,7 @@ from contextlib import contextmanager
 
 USE_WSL2 = "use Tapestry in WSL2, which `wsl --install` sets up (docs/guides/windows.md)"
 FIREWALL_REMEDY = "a firewall blocks this Python: allow its outgoing connections in your firewall or security suite"
-LONG_PATH_REMEDY = "choose a shorter folder with --state, or have an administrator turn on Windows' LongPathsEnabled"
+LONG_PATH_REMEDY = "choose a folder with a shorter path, or have an administrator turn on Windows' LongPathsEnabled"
 _RUNTIME_REMEDY = (
     "Microsoft's Visual C++ runtime may be missing or too old: install it with "
     f"`winget install Microsoft.VCRedist.2015+.x64`. If that does not help, {USE_WSL2}"

@@ -66,7 +66,8 @@ def read_activity(state: Path) -> str:
     if pausing.is_paused(state):
         return read_idle_reason(state) or "paused"
     if pausing.is_idle(state):
-        return read_idle_reason(state) or "starting"
+        # While a voter's node still hands its vote over, only the cause has been saved.
+        return read_idle_reason(state) or pausing.read_idle_cause(state).reason or "starting"
 
     activity = "starting"
     waits = WaitCauses()

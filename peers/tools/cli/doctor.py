@@ -117,9 +117,9 @@ def doctor(
     # Run the checks, which are possible only on this machine, and print each finding as it comes.
     report = Report(on_stderr=json)
     predict_day = partial(needs.daily_findings, setup=planned.setup, link_bps=link_bps)
-    if is_here and desktop.IS_WINDOWS:  # It has no sandbox to check, and opening a port would make its firewall ask.
+    if is_here and desktop.IS_WINDOWS:  # It has neither a sandbox nor a port to check.
         report.add(*machine.all_findings(folder, device), *predictions)
-        network.check_network((), joins, report.add, predict_day)
+        network.check_network(listens, joins, report.add, predict_day)
         if not report.is_ready:
             report.add(*windows.check_firewall(joins))
     elif is_here:

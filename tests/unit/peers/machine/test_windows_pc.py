@@ -20,6 +20,7 @@ from peers.machine.discovery import find
 from peers.machine.drivers import AcceleratorError
 from peers.machine.full_screen import full_screen_program
 from peers.machine.nvml import Card, Nvml
+from peers.running import pausing, status
 from peers.tools.doctor import machine, windows
 from peers.tools.doctor.finding import Verdict
 from swarm.errors import DeviceError
@@ -151,6 +152,13 @@ def test_peer_rests_from_a_games_second_poll_until_a_minute_after_it(
 
     assert [second for second, reason in enumerate(reasons) if reason] == list(range(11, 19 + int(PAUSE_AFTER_GAME_S)))
     assert set(reasons) == {"", "resting because game.exe was in full screen"}
+
+
+def test_status_names_the_game_while_the_node_still_hands_its_vote_over(tmp_path: Path) -> None:
+    pausing.save_idle_cause(tmp_path, pausing.IdleCause("resting because game.exe was in full screen"))
+    pausing.save_idle(tmp_path, idle=True)
+
+    assert "game.exe" in status.read_activity(tmp_path)
 
 
 def test_a_trainer_that_the_driver_lists_as_drawing_is_no_game(nvml: SimulatedNvml, tmp_path: Path) -> None:
