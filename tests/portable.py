@@ -13,6 +13,7 @@ from tests.paths import ROOT
 
 EVERYWHERE = (
     "tests/unit/platform",
+    "tests/unit/peers/running/test_task_scheduler.py",
     "tests/unit/vector/test_codec.py",
     "tests/unit/vector/test_digest.py",
     "tests/unit/vector/test_few_bit_codecs.py",
