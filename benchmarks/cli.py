@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from benchmarks.harness import make_out_folder, print_progress, save, show
 from swarm.errors import UsageError
 from swarm.platform.support import refuse_on_windows
+from swarm.text.escaping import shell_word
 
 app = typer.Typer(name="bench")
 
@@ -60,7 +61,7 @@ def speed(
     With the default model, it takes under a minute and downloads nothing.
     """
     if context.invoked_subcommand in ("allreduce", "wan", "overlap"):  # They need the daemon or network namespaces.
-        refuse_on_windows(f"`tapestry bench {context.invoked_subcommand}`")
+        refuse_on_windows(f"`tapestry bench {shell_word(context.invoked_subcommand)}`")
     if context.invoked_subcommand is not None:
         if model is not None or device_choice != "auto" or threads is not None or json:
             raise UsageError(f"write the options of `{context.invoked_subcommand}` after its name")

@@ -29,6 +29,7 @@ EVERYWHERE = (
     "tests/unit/sovereignty/test_gate.py",
     "tests/unit/sovereignty/test_startup_verification.py",
     "tests/unit/text/test_decoding.py",
+    "tests/unit/text/test_windows_commands.py",
     "tests/simulated/test_diloco.py",
 )
 ONLY_ON_WINDOWS = ("tests/lab/windows/windows_*.py",)

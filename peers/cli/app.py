@@ -39,6 +39,7 @@ from peers.tools.cli import (
 from peers.tools.cli.export import final_model
 from swarm.errors import TapestryError, first_line
 from swarm.platform.support import refuse_on_windows
+from swarm.text.escaping import shell_word
 
 MAIN_COMMANDS = {
     "demo": "watch a whole run on this machine",
@@ -189,7 +190,7 @@ def options(
     version: Annotated[bool, typer.Option("--version", callback=_print_version, help="Show the version.")] = False,
 ) -> None:
     if context.invoked_subcommand in _NOT_ON_WINDOWS:
-        refuse_on_windows(f"`tapestry {context.invoked_subcommand}`")
+        refuse_on_windows(f"`tapestry {shell_word(context.invoked_subcommand)}`")
     if context.invoked_subcommand == "bench":
         pin_benchmarks_for_workers()
 

@@ -145,7 +145,7 @@ def _expand_home(argument: str) -> str:
         option, equals, path = argument.partition("=")
         prefix = option + equals
 
-    if path == "~" or path.startswith("~/"):
+    if path == "~" or path.startswith(("~/", f"~{os.sep}")):
         return prefix + os.path.expanduser(path)  # noqa: PTH111
     return argument
 

@@ -7,6 +7,7 @@ host allows, and reports that as a *level*, from `none` up to `confined` (`swarm
 import os
 import socket
 import subprocess
+import sys
 import tempfile
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -71,7 +72,9 @@ def run_inside(
         has_driver: whether the command starts an accelerator's driver.
     """
     our_end, launcher_end = socket.socketpair()
-    with our_end, launcher_end, tempfile.TemporaryDirectory(prefix="tapestry-inside-") as folder:
+    # On Windows, a virus scanner or a stuck program may still hold a file at the end.
+    temporary = tempfile.TemporaryDirectory(prefix="tapestry-inside-", ignore_cleanup_errors=True)
+    with our_end, launcher_end, temporary as folder:
         shared_fd = make_shared_fd()
         try:
             process = start_sandboxed(
@@ -126,6 +129,7 @@ def _communicate(process: subprocess.Popen[bytes], limit_s: float) -> tuple[byte
         # A program that is stuck in a driver survives SIGKILL, and keeps its pipes open.
         output, errors = expired.stdout or b"", expired.stderr or b""
         process.poll()
-        for pipe in filter(None, (process.stdout, process.stderr)):
-            pipe.close()
+        if sys.platform != "win32":  # There, closing would wait for the threads in which `communicate` reads.
+            for pipe in filter(None, (process.stdout, process.stderr)):
+                pipe.close()
     return output, errors, True

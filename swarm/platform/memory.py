@@ -10,6 +10,7 @@ if sys.platform == "win32":
 else:
     from swarm.platform.posix import memory as _system
 
+MEMORY_NAME = _system.MEMORY_NAME
 make_shared_fd = _system.make_shared_fd
 map_private_pages = _system.map_private_pages
 map_copy_on_write = _system.map_copy_on_write

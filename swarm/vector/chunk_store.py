@@ -37,7 +37,7 @@ import numpy.typing as npt
 
 from swarm.errors import StateError
 from swarm.platform.files import nameless_file, resize_file, write_all
-from swarm.platform.memory import drop_private_pages, drop_shared_pages, map_private_pages
+from swarm.platform.memory import MEMORY_NAME, drop_private_pages, drop_shared_pages, map_private_pages
 from swarm.vector.grid import Buffer
 
 Bytes = npt.NDArray[np.uint8]
@@ -174,7 +174,7 @@ def slot_errors(folder: Path | None) -> Generator[None]:
     try:
         yield
     except OSError as error:
-        raise StateError(f"cannot write the model's chunks to {folder or 'memory'}: {error.strerror}") from error
+        raise StateError(f"cannot write the model's chunks to {folder or MEMORY_NAME}: {error.strerror}") from error
 
 
 def _round_up(size: int, unit: int) -> int:

@@ -9,6 +9,8 @@ from swarm.platform.libc import LIBC, check_result
 
 assert sys.platform != "win32"
 
+MEMORY_NAME = "memory"
+"""What an error message calls the place of private and shared pages."""
 _MFD_CLOEXEC = 1
 _NO_RESERVE = 0x4000 if sys.platform == "linux" else 0
 """MAP_NORESERVE, which Python names from 3.13 on."""

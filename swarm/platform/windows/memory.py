@@ -10,6 +10,8 @@ from pathlib import Path
 
 assert sys.platform == "win32"
 
+MEMORY_NAME = "memory, which also takes space on the disk of the folder that the variable TEMP names"
+
 
 def make_shared_fd() -> int:
     """Anonymous shared memory cannot grow, so this is a file, which Windows is asked to keep in memory if it can."""

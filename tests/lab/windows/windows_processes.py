@@ -123,6 +123,10 @@ def test_redirected_output_is_utf8(tmp_path: Path) -> None:
     assert "Łódź 日本" in tapestry("status", "--state", tmp_path / "Łódź 日本").stderr
 
 
+def test_a_tilde_is_the_home_folder() -> None:
+    assert str(Path.home() / "missing") in tapestry("status", "--state", r"~\missing").stderr
+
+
 @pytest.mark.parametrize("command", ["bootstrap", "build", "demo", "bench wan"])
 def test_a_command_that_cannot_work_points_to_wsl(command: str) -> None:
     result = tapestry(*command.split())
