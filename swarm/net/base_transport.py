@@ -46,6 +46,8 @@ _MAX_DIAL_BACKS = 16
 """The most dial-back questions that are answered at once; more are refused."""
 _MAX_TICKETS = 1024
 """The most tickets of other peers that are kept. The ticket that was used longest ago is dropped first."""
+_MAX_REMEMBERED_RELEASES = 4096
+"""The most peers whose release is remembered."""
 _NO_LANE_S = 60.0
 """How long a peer that could not be dialled directly gets ordinary streams before a lane is tried again."""
 
@@ -64,8 +66,10 @@ class BaseTransport(ABC):
         self._tickets: dict[PeerId, Ticket] = {}
         """The last ticket of each peer that worked, for opening further lanes."""
         self._no_lane_until_s: dict[PeerId, float] = {}
+        self._peer_releases: dict[PeerId, str] = {}
+        """The newest release whose frames each peer can read."""
         self._active_dial_backs = 0
-        self.sessions = Sessions(identity, self.priorities)
+        self.sessions = Sessions(identity, self.priorities, self._note_release)
         self.sessions.handlers[TICKET_PROTOCOL] = self._give_ticket
         self.sessions.handlers[DIAL_BACK_PROTOCOL] = self._answer_dial_back
 
@@ -137,7 +141,16 @@ class BaseTransport(ABC):
     def reads(self, peer: PeerId) -> str:
         """Return the newest release whose frames a peer can read."""
         session = self.sessions.get(peer)
-        return serialization.FIRST_RELEASE if session is None else session.release
+        if session is not None:
+            return session.release
+        return self._peer_releases.get(peer, serialization.FIRST_RELEASE)
+
+    def _note_release(self, peer: PeerId, release: str) -> None:
+        """Remember which release a peer reads. Lanes need that even after the connection that showed it has ended."""
+        self._peer_releases.pop(peer, None)
+        self._peer_releases[peer] = release
+        if len(self._peer_releases) > _MAX_REMEMBERED_RELEASES:
+            del self._peer_releases[next(iter(self._peer_releases))]
 
     async def is_connected(self, peer: PeerId) -> bool:
         """Return whether there is a connection to a peer, so that streams need no dialling."""

@@ -65,8 +65,6 @@ _RELEASE_BY_PROTOCOL = {
 }
 """The Tapestry release of each libp2p protocol name, newest first. Two peers agree on the first name that both know."""
 _IPV4_FIRST_S = 2.0
-_MAX_REMEMBERED_RELEASES = 4096
-"""The most peers whose release is remembered."""
 _GONE = (OSError, asyncio.IncompleteReadError, P2PDaemonError, RuntimeError)
 """Errors of a dead peer, stream or daemon. uvloop raises RuntimeError for a write on a closed transport."""
 
@@ -78,8 +76,6 @@ class LibP2PTransport(BaseTransport):
         super().__init__(identity, notify)
         self.p2p = p2p
         self.port = port
-        self._peer_releases: dict[PeerId, str] = {}
-        """The newest release whose frames each peer can read."""
 
     @classmethod
     async def attach(
@@ -141,20 +137,8 @@ class LibP2PTransport(BaseTransport):
             )
         except _GONE as error:
             raise StreamLostError(f"{peer} cannot be reached: {describe_dial_error(error)}") from None
-        self._note_release(peer, info)
+        self._note_release(peer, _RELEASE_BY_PROTOCOL[info.proto])
         return LibP2PStream(peer, reader, writer)
-
-    def reads(self, peer: PeerId) -> str:
-        if self.sessions.get(peer) is not None:
-            return super().reads(peer)
-        return self._peer_releases.get(peer, serialization.FIRST_RELEASE)
-
-    def _note_release(self, peer: PeerId, info: StreamInfo) -> None:
-        """Remember which release a peer reads, as shown by the protocol that libp2p negotiated for a stream."""
-        self._peer_releases.pop(peer, None)
-        self._peer_releases[peer] = _RELEASE_BY_PROTOCOL[info.proto]
-        if len(self._peer_releases) > _MAX_REMEMBERED_RELEASES:
-            del self._peer_releases[next(iter(self._peer_releases))]
 
     async def open_protocol(self, peer: PeerId, protocol: str) -> Stream:
         session = self.sessions.get(peer)
@@ -189,7 +173,7 @@ class LibP2PTransport(BaseTransport):
         async def accept(info: StreamInfo, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             with closing(LibP2PStream(PeerId(info.peer_id.to_base58()), reader, writer)) as stream:
                 if protocol in _RELEASE_BY_PROTOCOL:
-                    self._note_release(stream.remote, info)
+                    self._note_release(stream.remote, _RELEASE_BY_PROTOCOL[protocol])
                 stream.find_host = partial(self._host_of, stream.remote, info)
                 await handler(stream)
 

@@ -84,7 +84,8 @@ async def prove_to_listener(listener: Authenticated, identity: Identity) -> None
     theirs = listener.proof
     proof = wire.SessionProof(theirs.other_key, theirs.own_key, theirs.listener, serialization.RELEASES)
     await _send_proof(listener.connection, identity, proof)
-    if await listener.connection.receive(len(ACCEPTED)) != ACCEPTED:
+    verdict = bytes(await listener.connection.receive(len(ACCEPTED)))
+    if verdict != ACCEPTED:
         raise ProtocolError("it has too many connections: try again later, or ask the founder for another server")
 
 

@@ -1,6 +1,7 @@
 """Keeps a node's sessions, whether it dialled or accepted them, and limits those that it accepts."""
 
 import asyncio
+from collections.abc import Callable
 from contextlib import suppress
 
 from swarm.errors import ProtocolError
@@ -22,7 +23,8 @@ _HANDSHAKE_LIMIT_S = 10.0
 class Sessions:
     """All sessions of one node."""
 
-    def __init__(self, identity: Identity, priorities: Priorities) -> None:
+    def __init__(self, identity: Identity, priorities: Priorities, note_release: Callable[[PeerId, str], None]) -> None:
+        self._note_release = note_release
         self.handlers: dict[str, StreamHandler] = {}
         """The handlers of incoming streams, by the name of their protocol."""
         self._identity = identity
@@ -99,6 +101,7 @@ class Sessions:
 
     def _start(self, session: Session) -> None:
         self._by_peer.setdefault(session.remote, []).append(session)
+        self._note_release(session.remote, session.release)
         running = spawn(self._tasks, session.run())
         running.add_done_callback(lambda _: self._forget(session))
 

@@ -14,6 +14,8 @@ know the secret, so a connection that uses the ticket's keys must come from the 
 Both ends derive a key for each direction from the secret and both nonces, by HKDF-SHA256. `lane.py` defines the frames
 that follow. When a stream ends, its connection stays open for a while to carry the next one.
 
+A peer without libp2p obtains its tickets over a session (`swarm.net.session`) instead.
+
 A lane may spread its data over extra connections, called *stripes* (`stripes.py`). An end that supports them begins its
 nonce with a marker, which releases before 0.10 simply ignore.
 """
@@ -35,7 +37,7 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
-from swarm.net.slots import Priorities, Slots
+from swarm.net.slots import Priorities, Priority, Slots
 from swarm.net.tasks import spawn
 from swarm.net.tcp.lane import GONE, Connection, Lane, remote_host
 from swarm.net.tcp.rates import LinkMeter
@@ -84,6 +86,7 @@ class _IssuedTicket:
     peer: PeerId
     ticket: Ticket
     until_s: float
+    min_priority: Priority
 
 
 class _IdleConnection(NamedTuple):
@@ -99,9 +102,8 @@ class Lanes:
         self.meter = LinkMeter()
         self._issued: dict[bytes, _IssuedTicket] = {}
         """The tickets that this peer has issued, by id, oldest first."""
-        self._ticket_slots = Slots[bytes](
-            _MAX_TICKETS, _MAX_TICKETS_OF_A_HOST, lambda ticket_id: self._priorities.of(self._issued[ticket_id].peer)
-        )
+        self._newest_ticket_ids: dict[PeerId, bytes] = {}
+        self._ticket_slots = Slots[bytes](_MAX_TICKETS, _MAX_TICKETS_OF_A_HOST, self._priority_of_ticket)
         self._pending_handshakes = Slots[asyncio.StreamWriter](_MAX_PENDING_HANDSHAKES, _MAX_PENDING_HANDSHAKES)
         self._closed_connection_bytes = 0
         """The bytes carried by connections that are now closed."""
@@ -123,22 +125,38 @@ class Lanes:
         self._handler = handler
 
     def ticket_for(self, peer: PeerId, addresses: Sequence[tuple[str, int]], host: str = "") -> Ticket:
-        """Issue a fresh ticket to an authenticated peer at `host`.
+        """Issue a fresh ticket to an authenticated peer. It stays valid until it expires or is evicted.
 
-        A ticket is valid until it expires or is evicted, which happens to a stranger's before any admitted peer's.
+        Args:
+            host: Where the peer's request came from. There is none for a dial-back, which this node asks for, or for
+                hole punching, which a relay has admitted. Such a ticket therefore never ranks as a stranger's.
         """
         now_s = monotonic_s()
         expired = list(takewhile(lambda issued: issued.until_s <= now_s, self._issued.values()))
         for issued in expired:
-            del self._issued[issued.ticket.id]
-            self._ticket_slots.release(issued.ticket.id)
+            self._revoke(issued.ticket.id)
 
         ticket = Ticket(os.urandom(ID_BYTES), os.urandom(KEY_BYTES), tuple(dict.fromkeys(addresses)))
-        self._issued[ticket.id] = _IssuedTicket(peer, ticket, now_s + TICKET_LIFETIME_S)
+        min_priority = Priority.STRANGER if host else Priority.VOLUNTEER
+        self._issued[ticket.id] = _IssuedTicket(peer, ticket, now_s + TICKET_LIFETIME_S, min_priority)
+        self._newest_ticket_ids[peer] = ticket.id
         evicted = self._ticket_slots.take(ticket.id, host)
         if evicted is not None:
-            del self._issued[evicted]
+            self._revoke(evicted)
         return ticket
+
+    def _priority_of_ticket(self, ticket_id: bytes) -> Priority:
+        issued = self._issued[ticket_id]
+        # One ticket is enough for a peer. If its older ones were protected too, they could crowd out all newcomers.
+        if self._newest_ticket_ids.get(issued.peer) != ticket_id:
+            return Priority.STRANGER
+        return max(issued.min_priority, self._priorities.of(issued.peer))
+
+    def _revoke(self, ticket_id: bytes) -> None:
+        peer = self._issued.pop(ticket_id).peer
+        self._ticket_slots.release(ticket_id)
+        if self._newest_ticket_ids.get(peer) == ticket_id:
+            del self._newest_ticket_ids[peer]
 
     async def close(self) -> None:
         for task in self._tasks:

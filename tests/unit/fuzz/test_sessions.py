@@ -6,6 +6,8 @@ from contextlib import suppress
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from swarm.identity.key import Identity
+from swarm.net import wire
 from swarm.net.base_transport import DIAL_BACK_PROTOCOL, TICKET_PROTOCOL
 from swarm.net.session.handshake import GREETING
 from swarm.net.session.multiplexer import HEADER
@@ -13,7 +15,7 @@ from swarm.net.session.stream import Packet
 from swarm.net.tcp.lane import GONE
 from tests.async_tests import in_real_time
 from tests.long import example_count
-from tests.unit.fuzz.frame_strategies import damaged_frames
+from tests.unit.fuzz.frame_strategies import instances_of
 from tests.unit.net.session_server import start_session_server, wait_until, wait_until_closed
 
 payloads = st.one_of(
@@ -21,6 +23,9 @@ payloads = st.one_of(
     st.binary(min_size=8, max_size=8),
     st.binary(max_size=20).map(lambda frame: len(frame).to_bytes(4, "little") + frame),
     st.just(TICKET_PROTOCOL.encode()),
+)
+signed_proofs = instances_of(wire.SessionProof).map(
+    lambda proof: wire.encode_sealed(wire.seal(Identity.from_seed(bytes(32)), proof))
 )
 packets = st.tuples(st.sampled_from([*Packet, 0]), st.sampled_from([0, 2, 4, 1, 2**63]), payloads)
 
@@ -42,9 +47,9 @@ async def test_bytes_after_the_greeting_start_no_session(key: bytes, rest: bytes
 
 
 @settings(max_examples=example_count(100), deadline=None)
-@given(proof=damaged_frames() | st.binary(max_size=200))
+@given(proof=instances_of(wire.Sealed).map(wire.encode_sealed) | signed_proofs | st.binary(max_size=200))
 @in_real_time
-async def test_a_damaged_proof_starts_no_session(proof: bytes) -> None:
+async def test_a_made_up_proof_starts_no_session(proof: bytes) -> None:
     async with start_session_server() as server:
         listener = await server.begin_handshake()
 

@@ -18,6 +18,7 @@ from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream, AuditedTransport
+from swarm.net.base_transport import BaseTransport
 from swarm.net.calls import Caller
 from swarm.net.nat.circuit import Circuit
 from swarm.net.nat.punch import Arrange
@@ -84,8 +85,9 @@ class EchoPeer:
     """A peer that echoes frames, serves as a relay, and can itself be reached through one."""
 
     def __init__(
-        self, network: MemoryNetwork, identity: Identity, *, dialable: bool, relay: Relay | None = None
+        self, network: MemoryNetwork | BaseTransport, identity: Identity, *, dialable: bool, relay: Relay | None = None
     ) -> None:
+        """Create a peer on the in-memory network, or on a real transport."""
         self.ledger = Ledger(path=None, clock=lambda: 0.0)
         self.served_peers: list[PeerId] = []
         permit = Gate(region="eu", label=Label.OPEN, min_contributors=1).protocol_permit
@@ -95,8 +97,11 @@ class EchoPeer:
         self.hello = wire.Hello(RUN.id, passports.encode(passport))
 
         # The layers, from the bottom: direct streams, then relayed ones, then the ledger.
-        network.transport(identity.peer_id, dialable=dialable)
-        self.direct = DirectTransport(network, identity.peer_id)
+        if isinstance(network, MemoryNetwork):
+            network.transport(identity.peer_id, dialable=dialable)
+            self.direct = DirectTransport(network, identity.peer_id)
+        else:
+            self.direct = network
         self.direct_caller = Caller(AuditedTransport(self.direct, self.ledger, permit), self.hello)
         self.relayed = RelayedTransport(self.direct, self.direct_caller, identity, RUN.id)
         self.relayed.announced = lambda: ANNOUNCEMENTS

@@ -156,6 +156,7 @@ async def test_a_peer_closes_sessions_beyond_its_limit_and_dials_again(monkeypat
         await peer.connect([second.address])
 
         assert list(await peer.connected()) == [second.peer_id]
+        assert peer.reads(first.peer_id) == serialization.CURRENT_RELEASE
         assert await is_echoed(await peer.open(first.peer_id))
 
 
@@ -268,6 +269,20 @@ async def test_strangers_evict_neither_the_session_nor_the_ticket_of_a_member(mo
         server.transport.priorities.note_admitted(stranger.peer_id, Priority.VOLUNTEER)
         with pytest.raises(StreamLostError, match="too many connections: try again later"):
             await server.connect_peer()
+
+
+@in_real_time
+async def test_a_members_spare_tickets_leave_room_for_a_newcomer(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lanes, "_MAX_TICKETS", 2)
+    async with start_session_server() as server:
+        member = await server.connect_peer()
+        server.transport.priorities.note_admitted(member.peer_id, Priority.MEMBER)
+        for _ in range(3):
+            await member._ask_ticket(server.peer_id)
+
+        newcomer = await server.connect_peer()
+
+        assert isinstance(await newcomer.open_bulk(server.peer_id), Lane)
 
 
 def test_the_busiest_site_loses_its_oldest_slot() -> None:

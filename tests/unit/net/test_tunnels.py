@@ -76,7 +76,7 @@ async def is_echoed(stream: Stream) -> bool:
 
 @asynccontextmanager
 async def start_peer_behind_proxy(
-    folder: Path, monkeypatch: pytest.MonkeyPatch
+    folder: Path, monkeypatch: pytest.MonkeyPatch, *, has_daemon: bool
 ) -> AsyncIterator[tuple[LibP2PTransport, StandInProxy]]:
     """Start an echoing server, a proxy, and a peer that can reach the server only through that proxy."""
 
@@ -98,7 +98,9 @@ async def start_peer_behind_proxy(
         async with await asyncio.start_server(proxy.serve, LOOPBACK, 0) as proxy_listener:
             _, proxy_port = proxy_listener.sockets[0].getsockname()
             monkeypatch.setenv("HTTPS_PROXY", f"{LOOPBACK}:{proxy_port}")
-            async with open_network(make_key_file(folder / "peer"), listen) as peer, asyncio.timeout(120):
+            monkeypatch.setattr(network, "has_daemon", lambda: has_daemon)
+            peer_listen = listen if has_daemon else []
+            async with open_network(make_key_file(folder / "peer"), peer_listen) as peer, asyncio.timeout(120):
                 yield peer.transport, proxy
 
 
@@ -140,11 +142,12 @@ async def check_that_a_refusal_is_remembered(peer: LibP2PTransport, proxy: Stand
         await peer.open_bulk(OTHER_PEER)
 
 
+@pytest.mark.parametrize("has_daemon", [True, False])
 @in_real_time
 async def test_streams_and_lanes_pass_and_a_cut_tunnel_opens_again(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    has_daemon: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with start_peer_behind_proxy(tmp_path, monkeypatch) as (peer, proxy):
+    async with start_peer_behind_proxy(tmp_path, monkeypatch, has_daemon=has_daemon) as (peer, proxy):
         warnings = asyncio.Queue[str]()
         peer.tunnels.warn = warnings.put_nowait
 
