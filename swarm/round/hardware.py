@@ -2,7 +2,7 @@
 
     every peer   verifies its state's checksums before it contributes an update, and as a leader before the outer step
     a follower   hashes its state and computes again if it gets another digest than its leader; so does a lone leader
-    a repair     loads the last checkpoint, and replays the rounds since; a peer that has not saved them ends instead
+    a repair     loads the last checkpoint, and replays the rounds since, or else gets the damaged pieces from voters
 
 In addition, a leader votes only after another peer has computed the same digest (`lead.py`).
 """
@@ -19,8 +19,9 @@ from swarm.net.transport import Buffer
 from swarm.round.aggregation import Aggregator
 from swarm.round.local_peer import LocalPeer
 from swarm.round.replica import Replica
-from swarm.storage.head import Successor, is_intact, matches_checksums
+from swarm.storage.head import Head, Successor, is_intact, matches_checksums
 from swarm.storage.resume import resume
+from swarm.sync.repair import fetch_repaired
 from swarm.vector.threads import map_chunks
 
 
@@ -48,7 +49,7 @@ class HardwareCheck:
             True if no repair was needed.
 
         Raises:
-            StateError: The state is damaged, and the state folder cannot restore it.
+            StateError: The state is damaged, and neither the state folder nor a voter can restore it.
         """
         replica = self._replica
         run = replica.run
@@ -58,8 +59,8 @@ class HardwareCheck:
             return True
 
         reason = "a bit of the Shared Base has flipped in its memory"
-        restored = await resume(replica.run.whole, replica.store, self._peer.note, until=replica.head.round)
-        if restored is None or restored.state_digest != replica.head.state_digest:
+        restored = await self._restore_head()
+        if restored is None:
             self.report_fault(self._peer.me, reason, is_repaired=False)
             raise StateError(
                 "this peer's state is damaged in memory, and its disk has no good copy: start it again to download one"
@@ -67,6 +68,18 @@ class HardwareCheck:
         replica.move_head(replace(replica.head, vectors=restored.vectors, leaves=restored.leaves))
         self.report_fault(self._peer.me, reason, is_repaired=True)
         return False
+
+    async def _restore_head(self) -> Head | None:
+        """Return an intact version of the head, from the disk if that leads to it and otherwise from the voters."""
+        replica = self._replica
+        if replica.checkpoints.is_saved(replica.head):
+            from_disk = await resume(replica.run.whole, replica.store, self._peer.note, until=replica.head.round)
+            if from_disk is not None:
+                if from_disk.state_digest == replica.head.state_digest:
+                    return from_disk
+                from_disk.release()
+        voters = sorted(replica.voter_set.peers - {self._peer.me})
+        return await fetch_repaired(replica.run.whole, replica.head, self._peer.caller, voters)
 
     async def compute_again(self, value: Value, results: Sequence[Buffer], first: Successor) -> Successor:
         """Check the inputs of an outer step and take it again. Report this peer if the outcome differs from `first`.

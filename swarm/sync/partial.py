@@ -17,7 +17,7 @@ cannot be written, the download continues without it, and tells the user so.
 """
 
 import asyncio
-from collections.abc import Callable, Generator, Mapping, Set
+from collections.abc import Callable, Generator, Mapping, Sequence, Set
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -112,6 +112,12 @@ class DownloadStore:
             self._current.verified.clear()
             self._rename(self._current, target)
         return self._current
+
+    def begin_from(self, target: Target, vectors: Sequence[StoredVector]) -> None:
+        """Begin a download with vectors of which most pieces are right. They are pinned, and stay as they are."""
+        assert self._current is None
+        all_pieces = set(range(len(vectors) * self._run.grid.chunks))
+        self._current = PartialState(target, pin_all(vectors), unchecked=all_pieces, is_deferred=True)
 
     def steppable_chunks(self, partial: PartialState) -> list[int]:
         """Return the chunks that can take the next outer step, because they are present in all vectors.

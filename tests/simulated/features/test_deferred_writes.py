@@ -17,6 +17,7 @@ from tests.simulated.swarm_helpers import (
     ROUND_S,
     counted_peers,
     finish_and_check,
+    flip_bit,
     run_more_rounds,
     start_timed_run,
     wait_until,
@@ -164,6 +165,21 @@ def test_a_peer_whose_checkpoint_is_refused_cannot_vote(monkeypatch: pytest.Monk
 
         with pytest.raises(StateError, match="could not be saved: No space left"):
             await volunteer.engine.checkpoints.prepare_to_vote(volunteer.engine.head)
+        await finish_and_check(sim)
+
+    run_virtual(main())
+
+
+def test_a_non_voter_repairs_a_flipped_bit_from_a_voter() -> None:
+    async def main() -> None:
+        sim, volunteer = await start_with_a_non_voter()
+
+        flip_bit(sim, 1)
+        await run_more_rounds(sim, 3)
+
+        (fault,) = volunteer.events_of(events.HardwareFault)
+        assert fault.is_repaired
+        assert 1 in counted_peers(sim, 0)
         await finish_and_check(sim)
 
     run_virtual(main())
