@@ -84,8 +84,8 @@ def public_run() -> Rows:
     links to its plot, and `benchmarks/home/figures.py` defines the figures. The decay meets its target if it begins
     between days 72 and 90.
 
-    Seeds 1 and 2 have one server and the open charter of release 0.10, without verified means. The column `rules-0.8`
-    has one server and the charter that release 0.8 wrote.
+    Seeds 1 and 2 have one server and the open charter of release 0.10, without verified means, and their PCs saved
+    every round. The column `rules-0.8` has one server and the charter that release 0.8 wrote.
 
     The simulation rests on these assumptions, which no real home network has confirmed:
 
@@ -96,6 +96,7 @@ def public_run() -> Rows:
     - Nodes take outer steps and use their disks at 500 MB/s, and their other work takes no time.
     - A round has 32 chunks instead of 239, so two time limits for single messages and the rate limits are lifted.
       Voters draw five times as many of these chunks, and each costs a fifth.
+    - PCs train on the run's text. A night PC stops once a day, which accounts for most of its writes.
     - The sizes of ledgers and receipts are calculated from [real ones](#a-volunteers-disk).
     - Text downloads, the file system's journal, validity checks of chunks and the model's quality are left out.
     """
@@ -195,7 +196,8 @@ def thousand_pcs() -> Rows:
 def disk() -> Rows:
     """This table checks the estimates of `join` and of the simulation against real peers. A server and six PCs train
     4.3 million parameters at 20 Mbit/s with rounds of 6 seconds, and 31 rounds are scaled up to a day. The PC behind
-    NAT runs the built-in trainer, while the dialable one runs a stand-in that saves no optimizer state.
+    NAT runs the built-in trainer, while the dialable one runs a stand-in that saves no optimizer state. Both train
+    on their own text, so they save every round.
     """
     name = "home/disk.json"
     labels = {"growth_bytes": "growth", "written_bytes": "writes", "traffic_bytes": "traffic"}
