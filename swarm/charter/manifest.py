@@ -144,7 +144,7 @@ class Training(_Part, frozen=True, kw_only=True):
     cluster's job has to hand over only a few tensors in each round."""
     min_round_tokens: int = 0
     """If all peers together are too slow for this many tokens in `round_seconds`, rounds are extended to fit them, up
-    to eight times that length or five minutes. The plan then takes no more rounds, and hardly more traffic, than its
+    to eight times that length or five minutes. The plan then takes hardly more rounds and traffic than its
     founder expected. With 0, rounds are never extended. This needs `run.rests_after_plan`."""
 
     @property
