@@ -1,11 +1,11 @@
 """Decorators that let pytest run a test which is written as an `async def`."""
 
-import asyncio
 from collections.abc import Callable, Coroutine
 from functools import wraps
 from typing import Any, ParamSpec
 
 from benchmarks.memory_network import run_virtual
+from swarm.platform.loop import run_selector_loop
 
 P = ParamSpec("P")
 
@@ -25,6 +25,6 @@ def in_real_time(test: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, No
 
     @wraps(test)
     def run(*args: P.args, **kwargs: P.kwargs) -> None:
-        asyncio.run(test(*args, **kwargs))
+        run_selector_loop(test(*args, **kwargs))
 
     return run

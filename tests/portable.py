@@ -21,6 +21,7 @@ EVERYWHERE = (
     "tests/unit/vector/test_masked_bytes.py",
     "tests/unit/vector/test_outer*.py",
     "tests/unit/chain/test_records.py",
+    "tests/unit/net/test_sessions.py",
     "tests/unit/round/test_acceptor.py",
     "tests/unit/storage/test_resume.py",
     "tests/unit/storage/test_retention.py",

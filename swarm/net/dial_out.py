@@ -5,7 +5,8 @@ the rest of the run, it is a peer behind NAT.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Generator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 
 import msgspec
@@ -18,6 +19,8 @@ from swarm.net import wire
 from swarm.net.addresses import peer_of
 from swarm.net.base_transport import CONNECT_LIMIT_S, RUN_PROTOCOL, BaseTransport
 from swarm.net.dial_errors import OLD_NODE
+from swarm.net.nat.circuit import Circuit
+from swarm.net.nat.punch import Arrange
 from swarm.net.session.dialling import DIAL_ERRORS, OnlyLibP2PError, describe_failure, find_listener
 from swarm.net.session.handshake import NoGreetingError
 from swarm.net.tasks import cancel_all
@@ -25,7 +28,9 @@ from swarm.net.tcp.lanes import Ticket
 from swarm.net.transport import OldPeerError, Stream, StreamLostError
 
 _MAX_SESSIONS = 96
-"""Enough for an all-reduce group and the run's servers. Windows' event loop takes 512 sockets, including lanes."""
+"""Enough for an all-reduce group and the run's servers."""
+_MAX_LANE_SOCKETS = 160
+"""No lane is begun beyond this. Windows' event loop takes 512 sockets, and open lanes may still add stripes."""
 _TOO_OLD_S = 60.0
 """How long streams to a node of an old release fail without a dial."""
 
@@ -48,6 +53,7 @@ class DialOutTransport(BaseTransport):
         self.find_addresses: Callable[[PeerId], Awaitable[Sequence[Multiaddr]]] = _find_no_addresses
         """Looks up a peer that was never passed to `connect`."""
         self._known: dict[PeerId, _KnownNode] = {}
+        self._opening_lanes = 0
         self._dials: dict[tuple[Multiaddr, ...], asyncio.Task[str]] = {}
 
     def listening_on(self) -> list[tuple[str, int]]:
@@ -121,6 +127,34 @@ class DialOutTransport(BaseTransport):
 
     async def open(self, peer: PeerId) -> Stream:
         return await self.open_protocol(peer, RUN_PROTOCOL)
+
+    async def open_bulk(self, peer: PeerId) -> Stream:
+        if not self._has_room_for_lane():
+            return await self.open(peer)
+        with self._opening_lane():
+            return await super().open_bulk(peer)
+
+    async def punch(self, arrange: Arrange, host: str) -> Stream:
+        with self._opening_lane():
+            return await super().punch(arrange, host)
+
+    async def answer_punch(self, circuit: Circuit, host: str) -> None:
+        with self._opening_lane():
+            await super().answer_punch(circuit, host)
+
+    def _has_room_for_lane(self) -> bool:
+        return self.lanes.make_room(_MAX_LANE_SOCKETS - self._opening_lanes)
+
+    @contextmanager
+    def _opening_lane(self) -> Generator[None]:
+        """Reserve a socket while a lane is being opened. Raises StreamLostError if there is none to spare."""
+        if not self._has_room_for_lane():
+            raise StreamLostError("this machine has too many connections for another lane")
+        self._opening_lanes += 1
+        try:
+            yield
+        finally:
+            self._opening_lanes -= 1
 
     async def open_protocol(self, peer: PeerId, protocol: str) -> Stream:
         await self.tunnels.require(peer)

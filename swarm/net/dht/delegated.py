@@ -92,6 +92,8 @@ class DelegatedDHT:
             knows_others = any(peer != self._transport.peer_id for peer in self._entries)
             if has_answered and knows_others and all(peer in self._entries for peer in request.named or ()):
                 break
+        if not self._entries and self._requests:  # A late answer is better than none.
+            await asyncio.wait(self._requests, timeout=2 * _PATIENCE_S, return_when=asyncio.FIRST_COMPLETED)
 
         now_s = unix_s()
         self._entries = {peer: entry for peer, entry in self._entries.items() if entry.expires_s > now_s}

@@ -157,6 +157,7 @@ class KademliaDHT:
                 answer = await query(node.peer)
                 if answer is not None:
                     return answer
+                self._nearest.mark_silent(node.position)
         if named is None:
             return NodeAnswer(self._node.stored_entries, ())
         return self._node.sample_here(asker, named)

@@ -166,6 +166,8 @@ class Session:
             packet = await self.connection.receive(HEADER.size + MAX_PAYLOAD_BYTES)
             self._missed_heartbeats = 0
             self._take_packet(packet)
+            if packet[0] == Packet.OPEN:
+                await asyncio.sleep(0)  # A burst of new streams must take turns with the node's other work.
 
     def _take_packet(self, packet: memoryview) -> None:
         if len(packet) < HEADER.size:

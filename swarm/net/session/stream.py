@@ -76,7 +76,7 @@ class SessionStream:
         self._unsent += frame
         end_offset = self._sent_bytes + len(self._unsent)
         self._wake_sender()
-        while end_offset - self._sent_bytes > _SEND_BUFFER_BYTES:
+        while end_offset > self._sent_bytes + self._bufferable_bytes:
             self._check_open()
             await self._changed.wait()
 
@@ -100,9 +100,14 @@ class SessionStream:
     def close(self) -> None:
         self.is_closed = True
         self._unread.clear()
-        del self._unsent[_SEND_BUFFER_BYTES:]  # The rest belongs to a `send` that has not returned.
+        del self._unsent[self._bufferable_bytes :]  # The rest belongs to a `send` that has not returned.
         self._changed.fire()
         self._wake_sender()
+
+    @property
+    def _bufferable_bytes(self) -> int:
+        """How much may be unsent when `send` returns. It all has credit, so a closed stream never waits for more."""
+        return min(_SEND_BUFFER_BYTES, self._send_credit - self._sent_bytes)
 
     async def _wait_for_bytes(self, count: int) -> None:
         while len(self._unread) < count:

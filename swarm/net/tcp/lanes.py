@@ -47,6 +47,8 @@ from swarm.net.transport import StreamHandler, StreamLostError, closed_on_error
 ID_BYTES = 16
 KEY_BYTES = 32
 TICKET_LIFETIME_S = 3600.0
+_TICKET_REUSE_S = 60.0
+"""For this long, a peer that asks again gets the same ticket, so that a burst of requests evicts nothing."""
 MAX_TICKET_BYTES = 4096
 _MAX_TICKETS = 4096
 _MAX_TICKETS_OF_A_HOST = 1024
@@ -125,18 +127,25 @@ class Lanes:
         self._handler = handler
 
     def ticket_for(self, peer: PeerId, addresses: Sequence[tuple[str, int]], host: str = "") -> Ticket:
-        """Issue a fresh ticket to an authenticated peer. It stays valid until it expires or is evicted.
+        """Issue a ticket to an authenticated peer. It stays valid until it expires or is evicted.
 
         Args:
             host: Where the peer's request came from. There is none for a dial-back, which this node asks for, or for
                 hole punching, which a relay has admitted. Such a ticket therefore never ranks as a stranger's.
         """
         now_s = monotonic_s()
+        addresses = tuple(dict.fromkeys(addresses))
+        if host and peer in self._newest_ticket_ids:
+            newest = self._issued[self._newest_ticket_ids[peer]]
+            age_s = now_s - (newest.until_s - TICKET_LIFETIME_S)
+            if age_s < _TICKET_REUSE_S:
+                return msgspec.structs.replace(newest.ticket, addresses=addresses)
+
         expired = list(takewhile(lambda issued: issued.until_s <= now_s, self._issued.values()))
         for issued in expired:
             self._revoke(issued.ticket.id)
 
-        ticket = Ticket(os.urandom(ID_BYTES), os.urandom(KEY_BYTES), tuple(dict.fromkeys(addresses)))
+        ticket = Ticket(os.urandom(ID_BYTES), os.urandom(KEY_BYTES), addresses)
         min_priority = Priority.STRANGER if host else Priority.VOLUNTEER
         self._issued[ticket.id] = _IssuedTicket(peer, ticket, now_s + TICKET_LIFETIME_S, min_priority)
         self._newest_ticket_ids[peer] = ticket.id
@@ -163,6 +172,17 @@ class Lanes:
             task.cancel()
         for connection in list(self._open):
             self._drop(connection)
+
+    def make_room(self, max_sockets: int) -> bool:
+        """Close idle connections until lanes and stripes have fewer sockets than this, and return whether they do."""
+        for idle in self._idle.values():
+            while idle and self._count_sockets() >= max_sockets:
+                self._drop(idle.pop().connection)
+        return self._count_sockets() < max_sockets
+
+    def _count_sockets(self) -> int:
+        stripes = sum(len(connection.stripes.open) for connection in self._open if connection.stripes)
+        return len(self._open) + stripes
 
     def _track(self, connection: Connection) -> Connection:
         self.meter.watch(connection.socket)

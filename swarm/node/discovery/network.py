@@ -163,7 +163,7 @@ async def open_network(
         UsageError: The arguments ask for an open port, and this machine only dials out.
     """
     if listen or outside or forward_port:
-        require_daemon("--listen, --announce or --forward-port")
+        require_daemon("accepting connections")
 
     async with AsyncExitStack() as stack:
         if not has_daemon():
@@ -204,7 +204,7 @@ def listen_addresses(texts: Sequence[str]) -> list[Multiaddr]:
     """
     if tuple(texts) in (ANY_PORT, ()) and not has_daemon():
         return []
-    require_daemon("--listen")
+    require_daemon("accepting connections")
     return [parse_listen_address(text) for text in texts]
 
 

@@ -29,6 +29,7 @@ from tests.unit.net.session_server import (
     echo,
     is_echoed,
     start_session_server,
+    wait_until,
     wait_until_closed,
 )
 
@@ -84,6 +85,7 @@ async def test_an_unread_stream_holds_up_only_its_own_sender() -> None:
         unread.close()
         with pytest.raises(StreamLostError):
             await sending
+        await wait_until(lambda: not peer.sessions.get(server.peer_id).has_streams)
 
 
 @in_real_time
@@ -278,11 +280,33 @@ async def test_a_members_spare_tickets_leave_room_for_a_newcomer(monkeypatch: py
         member = await server.connect_peer()
         server.transport.priorities.note_admitted(member.peer_id, Priority.MEMBER)
         for _ in range(3):
-            await member._ask_ticket(server.peer_id)
+            server.transport.lanes.ticket_for(member.peer_id, ())
 
         newcomer = await server.connect_peer()
 
         assert isinstance(await newcomer.open_bulk(server.peer_id), Lane)
+
+
+@in_real_time
+async def test_a_burst_of_requests_gets_one_ticket() -> None:
+    async with start_session_server() as server:
+        peer = await server.connect_peer()
+
+        tickets = await asyncio.gather(*(peer._ask_ticket(server.peer_id) for _ in range(20)))
+
+        assert len(set(tickets)) == 1
+
+
+@in_real_time
+async def test_bulk_data_uses_the_session_when_sockets_run_short(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(dial_out, "_MAX_LANE_SOCKETS", 2)
+    async with start_session_server() as server:
+        peer = await server.connect_peer()
+
+        streams = await asyncio.gather(*(peer.open_bulk(server.peer_id) for _ in range(4)))
+
+        assert [isinstance(stream, Lane) for stream in streams] == [True, True, False, False]
+        assert all(await asyncio.gather(*map(is_echoed, streams)))
 
 
 def test_the_busiest_site_loses_its_oldest_slot() -> None:
