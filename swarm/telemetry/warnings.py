@@ -4,6 +4,7 @@ In the names of functions, an *owner* is the peer that averages a chunk of the m
 the person who runs the machine.
 """
 
+import sys
 from collections.abc import Sequence
 
 _MAX_NAMED = 8
@@ -14,7 +15,11 @@ RUN_RESTS = "the run rests, because it has trained on its planned tokens"
 TRAINS_PAST_PLAN = "the run has trained on its planned tokens. This peer continues, while others may rest"
 HOW_TO_END_REST = "Its founders end it with `tapestry run finish`, or plan more with `tapestry run set --tokens N`"
 CLOCK_AGREES = "this machine's clock agrees with the others' again"
-SET_CLOCK = "set it (with NTP: `timedatectl set-ntp true`)"
+SET_CLOCK = (
+    'set it (with "Sync now" in the settings for date and time)'
+    if sys.platform == "win32"
+    else "set it (with NTP: `timedatectl set-ntp true`)"
+)
 
 
 def clock_error(ahead_s: float, whose: str = "other peers'") -> str:

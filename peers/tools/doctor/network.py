@@ -30,6 +30,7 @@ from swarm.node.discovery.network import Network, fresh_identity, request_only_t
 from swarm.node.discovery.reachability import ReachabilityCheck
 from swarm.platform.loop import run_selector_loop
 from swarm.sovereignty.ledger import Ledger
+from swarm.telemetry.warnings import SET_CLOCK
 
 Report = Callable[[Finding], None]
 PredictDay = Callable[[Charter, RunPeers], Sequence[Finding]]
@@ -117,7 +118,7 @@ def judge_clock(clock_events: Sequence[events.AnyEvent], answers: int) -> Findin
             problem = f"{abs(event.ahead_s):.0f} s {direction} theirs"
             if answers == 1:
                 problem += ", or theirs is wrong"
-            return wrong("clock", problem, "`timedatectl set-ntp true`, or set it by hand (`date -s`)")
+            return wrong("clock", problem, SET_CLOCK)
     return good("clock", f"within {MAX_ERROR_S:.0f} s of theirs")
 
 
