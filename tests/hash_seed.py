@@ -13,7 +13,7 @@ def hold_hash_seed(before: Callable[[], None] = lambda: None) -> None:
         command = [sys.executable, *sys.orig_argv[1:]]
         environment = {**os.environ, "PYTHONHASHSEED": "0"}
         if sys.platform == "win32":  # Its `execve` would report success at once, and leave the command running.
-            sys.exit(subprocess.call(command, env=environment))
+            os._exit(subprocess.call(command, env=environment))
         os.execve(sys.executable, command, environment)
 
 

@@ -4,6 +4,7 @@
     kernels   compares the bits of the kernels with Linux's
     tests     runs the tests that apply to Windows
     gpu       runs scripts/gpu.cmd on the CPU
+    service   installs the background service, and starts a game
     run       trains with two Windows peers and two Linux peers, through kills and other disruptions
 
 It needs micromamba, and Debian's wine, wine64, gcc-mingw-w64-x86-64-win32 and iproute2. Wine cannot show a GPU, the
@@ -23,11 +24,11 @@ from xml.etree import ElementTree
 
 from benchmarks.harness import fingerprint, print_progress, save, to_json
 from tests.lab.windows.kernel_bits import all_digests
-from tests.lab.windows.mixed_run import run_mixed
+from tests.lab.windows.mixed_run import run_mixed, run_service
 from tests.lab.windows.wine import LIMIT_S, PYTHON, TAPESTRY, Wine, missing_programs
 from tests.paths import ROOT
 
-PARTS = ("install", "kernels", "tests", "gpu", "run")
+PARTS = ("install", "kernels", "tests", "gpu", "service", "run")
 
 
 def install(wine: Wine) -> dict[str, Any]:
@@ -78,10 +79,11 @@ def run_parts(wine: Wine, options: argparse.Namespace) -> bool:
         "kernels": compare_kernels,
         "tests": run_tests,
         "gpu": check_device,
+        "service": run_service,
         "run": partial(run_mixed, rounds=options.rounds, kills=options.kills, seed=options.seed),
     }
     verdicts = []
-    for part in options.parts:
+    for part in sorted(options.parts, key=PARTS.index):
         print_progress(f"== {part}")
         command = f"python -m tests.lab.windows --parts {part}"
         if part == "run":

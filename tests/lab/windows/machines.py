@@ -19,7 +19,9 @@ from tests.processes.commands import ENVIRONMENT, wait_for
 E = TypeVar("E", bound=events.Event)
 
 _POLL_INTERVAL_S = 0.3
-_ENDING_LIMIT_S = 60.0
+_COMMAND_END_LIMIT_S = 180.0
+"""A supervisor whose node has died first lets its trainer save."""
+_CHILDREN_END_LIMIT_S = 20.0
 _TRAINER_NICENESS = 12
 
 
@@ -102,6 +104,6 @@ class Machine:
     def remaining_processes(self) -> list[str]:
         """Wait for the node's processes to end, and return the command lines of those that do not."""
         with suppress(subprocess.TimeoutExpired, AssertionError):
-            self.process.wait(_ENDING_LIMIT_S)
-            wait_for("the end", lambda: not self.processes(), _ENDING_LIMIT_S, _POLL_INTERVAL_S)
+            self.process.wait(_COMMAND_END_LIMIT_S)
+            wait_for("the end", lambda: not self.processes(), _CHILDREN_END_LIMIT_S, _POLL_INTERVAL_S)
         return [" ".join(process.cmdline()) for process in self.processes()]

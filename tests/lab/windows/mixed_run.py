@@ -147,21 +147,21 @@ def describe(peer: Machine) -> dict[str, Any]:
 class MixedRun:
     """The run's machines. Their processes end with the lab's namespace, and their folder stays until the next run."""
 
-    def __init__(self, wine: Wine) -> None:
+    def __init__(self, wine: Wine, folder_name: str) -> None:
         self._wine = wine
-        self._folder = wine.drive / "run"
-        shutil.rmtree(self._folder, ignore_errors=True)
-        self._folder.mkdir()
+        self.folder = wine.drive / folder_name
+        shutil.rmtree(self.folder, ignore_errors=True)
+        self.folder.mkdir()
 
-        charter = found_run(self._folder)
+        charter = found_run(self.folder)
         self.server = self._on_linux(
             "server", "bootstrap", "--charter", charter, "--listen", "/ip4/127.0.0.1/tcp/31337"
         )
         self.server.start()
         self.server.wait_for("its invite", lambda: bool(self._printed_invites()))
-        self._invite = self._printed_invites()[0]
+        self.invite = self._printed_invites()[0]
 
-        join = ("join", self._invite, "--yes", "--verbose", "--jurisdiction", "PL", "--threads", 1)
+        join = ("join", self.invite, "--yes", "--verbose", "--jurisdiction", "PL", "--threads", 1)
         self.linux = [self._on_linux(name, *join) for name in ("linux-1", "linux-2")]
         self.scanned = self._on_windows("windows-scanned", STATE_NAME, *join)
         self.killed = self._on_windows("windows-killed", f"{STATE_NAME} 2", *join)
@@ -177,8 +177,8 @@ class MixedRun:
     def make_voter(self, peer: Machine) -> None:
         """Admit a peer so that it votes, because only a voter writes and prunes files in every round."""
         peer_id = peer.events_of(events.NodeStarted)[-1].peer
-        key = self._folder / _FOUNDER_KEY
-        done = run_as_process("run", "trust", self._invite, peer_id, "--identity", key, "--yes")
+        key = self.folder / _FOUNDER_KEY
+        done = run_as_process("run", "trust", self.invite, peer_id, "--identity", key, "--yes")
         assert done.returncode == 0, done.stderr
         peer.wait_for("its vote", lambda: peer_id in self.server.events_of(events.VotersChanged)[-1].voters)
         print_progress(f"{peer.name} votes, and counts in round {peer.wait_until_counted()}")
@@ -207,13 +207,13 @@ class MixedRun:
     def try_commands(self) -> dict[str, bool]:
         """Type a volunteer's other commands on Windows while the peers train, and return which of them work."""
         state = self.killed.state
-        model = self._folder / f"{STATE_NAME} model"
+        model = self.folder / f"{STATE_NAME} model"
         works = {
             "status": "mixed" in self._type("status", state),
-            "doctor": "compiled" in self._type("doctor", "--join", self._invite),
-            "watch": "mixed" in self._type("watch", self._invite, "--once"),
+            "doctor": "compiled" in self._type("doctor", "--join", self.invite),
+            "watch": "mixed" in self._type("watch", self.invite, "--once"),
             "export from the state folder": self._exports_committed_state(state, model),
-            "export from the invite": self._exports_committed_state(self._invite, self._folder / "model"),
+            "export from the invite": self._exports_committed_state(self.invite, self.folder / "model"),
             "sample": bool(self._type("sample", model, "The class", "--max-tokens", 16).strip()),
             "audit verify": bool(self._type("audit", "verify", state)),
         }
@@ -259,11 +259,11 @@ class MixedRun:
         return re.findall(r"tapestry join (\w+)\s", self.server.output.read_text(encoding="utf-8"))
 
     def _on_linux(self, name: str, *arguments: object) -> Machine:
-        state = self._folder / name
+        state = self.folder / name
         return Machine(name, state, [*COMMAND, *arguments, "--state", state])
 
     def _on_windows(self, name: str, state_name: str, *arguments: object) -> Machine:
-        state = self._folder / state_name
+        state = self.folder / state_name
         return Machine(name, state, self._wine.command(TAPESTRY, *arguments, "--state", state, label=name))
 
 
@@ -288,7 +288,7 @@ def bars(result: dict[str, Any]) -> dict[str, bool]:
 
 def run_mixed(wine: Wine, *, rounds: int, kills: int, seed: int) -> dict[str, Any]:
     began_s = time.monotonic()
-    run = MixedRun(wine)
+    run = MixedRun(wine, "run")
     run.start_peers(rounds)
     run.make_voter(run.scanned)
     starts_before_scans = len(run.scanned.events_of(events.NodeStarted))
@@ -298,6 +298,7 @@ def run_mixed(wine: Wine, *, rounds: int, kills: int, seed: int) -> dict[str, An
     result["server_restart"] = run.restart_server()
     print_progress(f"the server has restarted: {result['server_restart']}")
     result["commands"] = run.try_commands()
+    print_progress(f"commands that work: {result['commands']}")
     result["kills"] = kill_repeatedly(run.killed, kills, seed)
     run.wait_for_rounds(rounds)
     result["peers"] = {peer.name: describe(peer) for peer in run.peers}
@@ -310,4 +311,14 @@ def run_mixed(wine: Wine, *, rounds: int, kills: int, seed: int) -> dict[str, An
     result["files_held_by_scanner"] = sum(map(int, scanner.output.read_bytes().split()))
     result["seconds"] = round(time.monotonic() - began_s)
     result["bars"] = bars(result)
+    return result | {"passed": all(result["bars"].values())}
+
+
+def run_service(wine: Wine) -> dict[str, Any]:
+    """Let the user of `service_user.py` join a run that has only its server."""
+    run = MixedRun(wine, "service")
+    output = wine.output_of(PYTHON, "-m", "tests.lab.windows.service_user", run.invite, run.folder / STATE_NAME)
+    run.server.process.kill()
+    assert not run.server.remaining_processes()
+    result = json.loads(output)
     return result | {"passed": all(result["bars"].values())}

@@ -1,5 +1,6 @@
 """Tests of what happens only on Windows. Python's own `open` holds a file in the way that a virus scanner does."""
 
+import sysconfig
 import threading
 import venv
 from collections.abc import Callable
@@ -91,7 +92,9 @@ def test_a_key_that_everyone_can_read_is_refused(tmp_path: Path) -> None:
 
 
 def test_a_request_to_stop_passes_the_launcher_of_a_virtual_environment(tmp_path: Path) -> None:
-    venv.create(tmp_path, system_site_packages=True)
+    venv.create(tmp_path)
+    use_our_packages = f"import site; site.addsitedir({sysconfig.get_path('purelib')!a})"
+    (tmp_path / "Lib/site-packages/outer.pth").write_text(use_our_packages, encoding="ascii")
     _, *arguments = command("idle")
     with start_child(Program([str(tmp_path / "Scripts/python.exe"), *arguments], stdin=PIPE)) as child:
         child.terminate()

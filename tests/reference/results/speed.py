@@ -273,8 +273,8 @@ def windows() -> Rows:
     lab calls the peer's handlers as Windows would. A peer's share of rounds includes the time after each kill, in which
     it imports torch again.
     """
-    names = [f"systems/windows/{part}.json" for part in ("kernels", "tests", "gpu", "run")]
-    kernels, tests, device, run = map(read, names)
+    names = [f"systems/windows/{part}.json" for part in ("kernels", "tests", "gpu", "service", "run")]
+    kernels, tests, device, service, run = map(read, names)
     failed_tests = tests["failures"] + tests["errors"]
     passed_tests = tests["tests"] - tests["skipped"] - failed_tests
     checks = len(device["checks"])
@@ -299,4 +299,6 @@ def windows() -> Rows:
     yield "a closed console", "stopped cleanly" if run["closed_console"]["stopped_cleanly"] else "ended like a kill"
     for bar, is_met in run["bars"].items():
         yield bar, format_verdict(is_met)
+    for bar, is_met in service["bars"].items():
+        yield f"the service, with a game: {bar}", format_verdict(is_met)
     yield from map(Source, names)
