@@ -397,6 +397,7 @@ class ChainSwitch:
             await ctx.aggregator.masks.forget_spent()
 
         async with self.restorer.lock:
+            store.deferred.clear()
             await self._replace_stored_chain(shared, head, staged)
             if is_rollback:
                 await self._erase_if_retraining(shared.round)

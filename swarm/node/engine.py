@@ -59,7 +59,7 @@ from swarm.round.service import serve_round
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.ledger import Ledger
 from swarm.storage.best_base import BestBase
-from swarm.storage.checkpoints import Checkpoints
+from swarm.storage.checkpoints import Checkpoints, write_limit_s
 from swarm.storage.documents import DocumentStore, Rulebook
 from swarm.storage.head import Head
 from swarm.storage.history import History
@@ -382,7 +382,9 @@ class Engine:
 
     async def save_download(self) -> None:
         """Save an unfinished download for the next start. Call this last, even if `start` was cancelled."""
-        await self._partials.save_unfinished()
+        if self._partials.has_unsaved_pieces:
+            self._sink(events.LastSaveBegan(limit_s=write_limit_s(self.run_info.state_bytes)))
+            await self._partials.save_unfinished()
 
     def _request_last_checkpoint(self, ctx: Context) -> None:
         carried_tokens = 0

@@ -102,8 +102,6 @@ class Checkpoints:
         self._sink = sink
         self._may_defer = may_defer
         store.deferred = DeferredWrites(is_active=may_defer and write_budget.allows_deferring(run.charter))
-        self._deferred_rounds = 0
-        """The rounds that this process has deferred since it last queued a checkpoint."""
         self._voted_round: int | None = None
         """The round of the head at which this process was last a voter."""
         self._last_failure = ""
@@ -141,7 +139,7 @@ class Checkpoints:
             self._residual_queue.put(residual.parts(head.round, carried_tokens))
 
         if is_deferring:
-            await self._count_deferred_round(head)
+            await self.queue_head_if_due(head, write_budget.deferred_checkpoint_rounds(charter, self._run.state_bytes))
             return
         # A new voter writes its checkpoint while the round trains, so that its vote rarely has to wait.
         if not self.is_saved(head) and self._head_queue.idle.is_set():
@@ -158,20 +156,12 @@ class Checkpoints:
         # A voter that has missed a round soon votes again, and a checkpoint each time would cost more than the results.
         return self._voted_round is None or head.round - self._voted_round > self._run.kept_rounds
 
-    async def _count_deferred_round(self, head: Head) -> None:
-        """Queue a checkpoint if one is due. Missed rounds do not count, or every start would write one."""
-        await self._wait_for_slow_write(head)
-        self._deferred_rounds += 1
-        budget_rounds = write_budget.deferred_checkpoint_rounds(head.rules.charter, self._run.state_bytes)
-        if self._deferred_rounds >= max(budget_rounds, default_interval_rounds(self._run)):
-            self.queue_head(head)
-
     def is_saved(self, head: Head) -> bool:
         """Return whether the disk leads to the head, because no round since the newest checkpoint was deferred."""
         unsaved_round = self._store.deferred.unsaved_round
         if unsaved_round is None:
             return True
-        # Deferred results of the open round, or of an abandoned chain, play no part in the head.
+        # Deferred results of the open round play no part in the head.
         needed_round = min(unsaved_round, head.round)
         return any(number >= needed_round for number in self._store.snapshots())
 
@@ -201,22 +191,17 @@ class Checkpoints:
         """Queue the head if a checkpoint is due, but at most every `min_rounds`. Wait if the disk has fallen behind."""
         interval_rounds = max(min_rounds, default_interval_rounds(self._run))
 
-        await self._wait_for_slow_write(head)
-        if self._rounds_since_checkpoint(head) >= interval_rounds + _MARGIN_ROUNDS:
+        # A head that is being written keeps its chunks, so every later round takes space for one more fragment.
+        writing = self._head_queue.writing
+        is_write_slow = writing is not None and head.round - writing.round >= _MARGIN_ROUNDS
+        if is_write_slow or self._rounds_since_checkpoint(head) >= interval_rounds + _MARGIN_ROUNDS:
             await self._head_queue.idle.wait()
 
         if self._rounds_since_checkpoint(head) >= interval_rounds and self._head_queue.idle.is_set():
             self.queue_head(head)
 
-    async def _wait_for_slow_write(self, head: Head) -> None:
-        # A head that is being written keeps its chunks, so every later round takes space for one more fragment.
-        writing = self._head_queue.writing
-        if writing is not None and head.round - writing.round >= _MARGIN_ROUNDS:
-            await self._head_queue.idle.wait()
-
     def queue_head(self, head: Head) -> None:
         """Queue a head, however recent the last checkpoint is. The queue takes its own pin."""
-        self._deferred_rounds = 0
         self._head_queue.put(head.pin())
 
     def queue_unsaved(self, head: Head | None, carried_tokens: int) -> None:

@@ -29,6 +29,11 @@ class DeferredWrites:
             del self._results[next(iter(self._results))]
         self._results[round_number, digest] = b"".join(results)
 
+    def clear(self) -> None:
+        """Forget everything, because its chain is abandoned, perhaps for having seen withdrawn data."""
+        self.unsaved_round = None
+        self._results.clear()
+
     def results(self, round_number: int, digest: bytes) -> bytes | None:
         """Return all results of a value, or None if they are not here."""
         return self._results.get((round_number, digest))

@@ -185,6 +185,11 @@ class DownloadStore:
         await self.clear()
         return vectors
 
+    @property
+    def has_unsaved_pieces(self) -> bool:
+        """Whether `save_unfinished` has anything to write."""
+        return self._current is not None and self._current.is_deferred
+
     async def save_unfinished(self) -> None:
         """Write a deferred download to its file for the next process. Nothing may be downloading any more."""
         partial = self._current

@@ -33,12 +33,17 @@ def test_folder_of_a_non_voter_while_it_runs_after_a_crash_and_after_a_stop(clea
     exported_round = run_json("export", state, "--out", tmp_path / "running")["round"]
     assert exported_round >= counted_round + 2
 
-    ada.wait_for_round(exported_round + 4)
+    ada.wait_for_round(exported_round + 3)
+    run_json("exit", state, "--out", tmp_path / "running.tar")
+    assert snapshot_rounds(state)[0] > exported_round
+
+    ada.wait_for_round(last_record(state) + 4)
     ada.kill()
     refused = run_in_process("export", state, "--out", tmp_path / "crashed")
     assert refused.returncode == 1
     assert f"take round {snapshot_rounds(state)[0]}" in refused.stderr
     assert run_in_process("audit", "verify", state).returncode == 0
+    run_json("exit", state, "--out", tmp_path / "crashed.tar")
 
     restarted = start_join(cleanup, state, invite)
     restarted.wait_for_round(last_record(state) + 3)

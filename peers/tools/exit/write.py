@@ -27,6 +27,7 @@ from peers.tools.exit.manifest import Leaving, Manifest
 from peers.tools.lineage.affected import assess_model
 from peers.tools.lineage.evidence import collect_evidence
 from peers.tools.lineage.history import base_at, read_run
+from peers.tools.lineage.newest_round import save_newest_round
 from peers.tools.lineage.sign import sign_state
 from peers.tools.lineage.verify import verify
 from swarm.chain.run import Run
@@ -34,13 +35,14 @@ from swarm.charter.documents import read_document
 from swarm.charter.passport import MAX_PASSPORT_BYTES
 from swarm.errors import LineageError, PassportError, UsageError
 from swarm.identity.key import Identity
-from swarm.platform.files import rename_path
+from swarm.platform.files import remove_file, rename_path
 from swarm.sovereignty.entry import Tier
 from swarm.sovereignty.ledger import LEDGER_NAME
 from swarm.sovereignty.policy import read_policy
+from swarm.storage.past_rounds import restorable_rounds
 from swarm.storage.policies import policy_path
 from swarm.storage.shared_base import EXPORT
-from swarm.sync.folder import end_of, verify_folder
+from swarm.sync.folder import end_of, last_record, verify_folder
 from swarm.versioning import serialization
 
 _MAX_TRIES = 3
@@ -103,7 +105,9 @@ def _write_once(
     state: Path, scratch: Path, out: Path, identity: Identity, extras: Extras, at: float, report: Callable[[str], None]
 ) -> BundleReport:
     empty_folder(scratch)  # an earlier try may have left files
-    model = read_run(state, None).charter.model
+    run = read_run(state, None)
+    model = run.charter.model
+    save_newest_round(run, state, report)
     report("copying the state folder")
     model_files = [*contents.model_pieces(state, model), *contents.tokenizer_pieces(state, model.tokenizer_digest)]
     pieces = contents.copy_pieces([*contents.state_pieces(state), *model_files], scratch)
@@ -111,6 +115,8 @@ def _write_once(
     # The head is derived from the copy, which a running peer cannot change.
     state_copy = scratch / manifests.STATE_FOLDER
     run = read_run(state_copy, None)
+    if run.charter.quorum.kind == "committee":
+        pieces = _drop_unsaved_rounds(pieces, state_copy)
     verified_rounds = verify_folder(run, state_copy, on_progress=report)
     head = base_at(run, end_of(run, verified_rounds))
     report(f"signing the Shared Base of round {head.round}")
@@ -141,6 +147,19 @@ def _write_once(
     bundle_report = check_bundle(bundle, run.id, (), unpacked)
     rename_path(bundle, out)
     return bundle_report
+
+
+def _drop_unsaved_rounds(pieces: Sequence[contents.BundleFile], state_copy: Path) -> list[contents.BundleFile]:
+    """Remove the records after the newest state that the copy leads to, and return the remaining pieces.
+
+    A peer that does not vote saves every record but only some states, and a bundle has to end with a state.
+    """
+    last_round = last_record(state_copy)
+    saved_round = max(restorable_rounds(state_copy), default=last_round)
+    unsaved = {state_copy / "records" / f"{number:09d}" for number in range(saved_round + 1, last_round + 1)}
+    for path in unsaved:
+        remove_file(path, missing_ok=True)
+    return [piece for piece in pieces if piece.path not in unsaved]
 
 
 def _write_archive(bundle: Path, pieces: Sequence[contents.BundleFile], leaving: Leaving, identity: Identity) -> None:
