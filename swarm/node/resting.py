@@ -19,6 +19,10 @@ from swarm.telemetry.warnings import HOW_TO_END_REST, RUN_RESTS, TRAINS_PAST_PLA
 
 TRAINER_WAIT_S = 60.0
 """How long a peer with `--max-rounds` waits in a resting run for trainers, which a script may have started with it."""
+COST_OF_WAITING = (
+    "waiting online takes about 10 GB a month beyond the quoted traffic. `tapestry pause` takes this peer offline"
+)
+"""`make lab NAME=quote` measures that rate."""
 _CHECK_EVERY_S = 5.0
 
 
@@ -57,6 +61,8 @@ class RestWatch:
         if is_resting:
             ctx.sink(events.RestBegan(round=head.round, tokens=tokens))
             ctx.peer.warn(f"{RUN_RESTS}. {HOW_TO_END_REST}")
+            if not ctx.peer.is_auxiliary:
+                ctx.peer.warn(COST_OF_WAITING)
         else:
             ctx.sink(events.RestEnded(round=head.round))
 

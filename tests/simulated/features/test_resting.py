@@ -11,7 +11,7 @@ from peers.cli.run.set_ import SetOptions
 from swarm import events
 from swarm.charter.manifest import Charter
 from swarm.charter.needs import with_needs
-from swarm.node.resting import TRAINER_WAIT_S
+from swarm.node.resting import COST_OF_WAITING, TRAINER_WAIT_S
 from swarm.storage.tokens import TokensOnRecord
 from tests.governing import change_charter
 from tests.simulated.chaos.interrupt import say_goodbye
@@ -76,6 +76,7 @@ async def test_all_peers_rest_after_the_same_round_and_so_does_a_newcomer(fragme
     assert rest.tokens >= PLANNED_TOKENS
     assert all(rests_of(sim, number) == [rest] for number in (1, 2, 3))
     assert sim.committed(0) == rest.round
+    assert COST_OF_WAITING in [note.text for note in sim.peers[1].events_of(events.Note)]
     await finish_and_check(sim)
 
 
