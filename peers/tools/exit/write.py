@@ -116,7 +116,7 @@ def _write_once(
     state_copy = scratch / manifests.STATE_FOLDER
     run = read_run(state_copy, None)
     if run.charter.quorum.kind == "committee":
-        pieces = _drop_unsaved_rounds(pieces, state_copy)
+        pieces = _drop_unsaved_rounds(pieces, state_copy, report)
     verified_rounds = verify_folder(run, state_copy, on_progress=report)
     head = base_at(run, end_of(run, verified_rounds))
     report(f"signing the Shared Base of round {head.round}")
@@ -149,13 +149,20 @@ def _write_once(
     return bundle_report
 
 
-def _drop_unsaved_rounds(pieces: Sequence[contents.BundleFile], state_copy: Path) -> list[contents.BundleFile]:
+def _drop_unsaved_rounds(
+    pieces: Sequence[contents.BundleFile], state_copy: Path, report: Callable[[str], None]
+) -> list[contents.BundleFile]:
     """Remove the records after the newest state that the copy leads to, and return the remaining pieces.
 
     A peer that does not vote saves every record but only some states, and a bundle has to end with a state.
     """
     last_round = last_record(state_copy)
     saved_round = max(restorable_rounds(state_copy), default=last_round)
+    if saved_round < last_round:
+        report(
+            f"the bundle ends with round {saved_round} of {last_round}, the newest whose model is saved. "
+            "For a later one, let the peer catch up and stop it first"
+        )
     unsaved = {state_copy / "records" / f"{number:09d}" for number in range(saved_round + 1, last_round + 1)}
     for path in unsaved:
         remove_file(path, missing_ok=True)

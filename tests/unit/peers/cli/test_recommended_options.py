@@ -108,6 +108,10 @@ NEVER_PRINTED: dict[str, tuple[str, ...]] = {
         "service remove",
     ),  # caught; a service has a home
     "swarm.node.lifecycle.state_lock.StateLock": (
+        "build new",
+        "build rebase",
+        "exit write",
+        "successor",
         "service remove",
         "watch",
         "dashboard",
@@ -115,7 +119,7 @@ NEVER_PRINTED: dict[str, tuple[str, ...]] = {
         "run recover",
         "run rollback",
         *_AMENDING,
-    ),  # they replace the message
+    ),  # they replace the message, or only ask whether a peer is running
     "swarm.sovereignty.auditing.stored_heads.collect_heads": (
         "demo",
         "exit write",
