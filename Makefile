@@ -206,7 +206,7 @@ cuda: setup .cache/cuda/.ready #: all memory modes and adapters on fake CUDA ten
 nodes: setup #: real nodes with 2 B parameters beside doctor's prediction, and with 56,051 chunks a round (23 GB, 60 GB of disk)
 	for part in nodes chunks; do $(BIN)/python -m tests.lab.cluster.$$part --out benchmarks/results/cluster/$$part.json || exit; done
 
-regression: setup #: whole rounds beside the last commit before the port to Windows (a quarter of an hour; needs a quiet machine)
+regression: setup #: whole rounds beside the last commit before the port to Windows (six minutes; needs a quiet machine)
 	$(BIN)/python -m tests.lab.regression 4df8e5e9 --out benchmarks/results/systems/regression.json
 
 floor: setup #: a round's native loops alone, beside the whole round, release 0.9 and hivemind (four minutes, 18 GB)

@@ -1,6 +1,6 @@
 """Times whole rounds of HEAD beside those of an earlier commit, to find out whether a change has made them slower.
 
-Four whole nodes average 128 MB each over loopback, and the two commits take turns round by round. Both come from the
+Four whole nodes average 32 MB each over loopback, and the two commits take turns round by round. Both come from the
 git history and are built in the same way. Each repetition starts new processes and gives one ratio, so the spread of
 the ratios shows the machine's noise.
 """
@@ -17,10 +17,11 @@ from benchmarks.allreduce.rounds import WARM_UP_ROUNDS
 from benchmarks.allreduce.run import ENGINES
 from benchmarks.harness import fingerprint, median_of, print_progress, take_turns
 from tests.extensions import compile_into
-from tests.lab.verification.round_time import CODECS, MB, PEERS, start_engine
+from tests.lab.verification.round_time import CODECS, PEERS, start_engine
 from tests.processes.old_release import KERNELS, install_release
 from tests.summary import report_bars
 
+MB = 32
 MAX_RATIO = 1.02
 _ROUNDS = 9
 _REPETITIONS = 4
@@ -42,7 +43,7 @@ def compare(folder: Path, codec: str) -> dict[str, Any]:
     for _ in range(_REPETITIONS):
         order.reverse()  # neither may gain from always going first
         with ExitStack() as stack:
-            plays = {name: stack.enter_context(start_engine(folder / name, worker, codec)) for name in order}
+            plays = {name: stack.enter_context(start_engine(folder / name, worker, codec, MB)) for name in order}
             progress = codec + ", {whole_s:.2f} s"
             results = take_turns(plays, progress, rounds=_ROUNDS, warm_up=WARM_UP_ROUNDS, notify=print_progress)
         for figure in _FIGURES:
