@@ -1,5 +1,6 @@
 """A node of the lab's run, on Linux or under Wine, whose events are followed across restarts and log rotations."""
 
+import os
 import subprocess
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -22,7 +23,15 @@ _POLL_INTERVAL_S = 0.3
 _COMMAND_END_LIMIT_S = 180.0
 """A supervisor whose node has died first lets its trainer save."""
 _CHILDREN_END_LIMIT_S = 20.0
-_TRAINER_NICENESS = 12
+_TRAINER_NICENESS = 8
+
+
+def lower_priority(trainer: psutil.Process) -> None:
+    trainer.nice(max(trainer.nice(), _TRAINER_NICENESS))
+    # Many kernels share the processors between sessions first, and a trainer has a session of its own.
+    if os.getsid(trainer.pid) != os.getsid(0):
+        with suppress(OSError):
+            Path(f"/proc/{trainer.pid}/autogroup").write_text(str(_TRAINER_NICENESS), encoding="ascii")
 
 
 class Machine:
@@ -85,7 +94,7 @@ class Machine:
         self.wait_for("a counted update", lambda: len(self.counted_rounds()) > before)
         # Trainers never idle, and would leave little of a small machine to the nodes and to a peer that starts.
         for trainer in self.processes("peers.training.trainer"):
-            trainer.nice(max(trainer.nice(), _TRAINER_NICENESS))
+            lower_priority(trainer)
         return self.counted_rounds()[-1]
 
     def processes(self, word: str = "") -> list[psutil.Process]:
