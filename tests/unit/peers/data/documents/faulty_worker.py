@@ -6,9 +6,11 @@ import signal
 import sys
 import threading
 from collections import Counter
+from importlib.util import find_spec
 from pathlib import Path
 
-runpy.run_path(str(Path(__file__).parents[5] / "peers/data/documents/__main__.py"))  # without running its `main`
+PEERS = Path(find_spec("peers").origin).parent  # may be an installed wheel
+runpy.run_path(str(PEERS / "data/documents/__main__.py"))  # without running its `main`
 
 from peers.data.documents import worker  # noqa: E402 - loads faster after the line above
 from peers.data.formats.remarks import Remark  # noqa: E402
