@@ -228,7 +228,7 @@ python: setup #: `make setup` in a fresh clone on Python 3.14, then real peers, 
 install: setup #: the README's install line with the newest allowed libraries, then its consortium example and the training tests (twenty minutes)
 	$(BIN)/python -m tests.lab.install --out benchmarks/results/systems/install.json
 
-windows: setup #: the Windows wheel under Wine: its kernels, its tests, and 200 rounds with kills beside Linux peers (needs Wine and MinGW)
+windows: setup #: the Windows wheel under Wine: its kernels, its tests, and 200 rounds with kills beside Linux peers (needs Wine, MinGW and a quiet machine)
 	$(BIN)/python -m tests.lab.windows --out benchmarks/results/systems/windows
 
 service: setup #: a new user's two lines from the page to a service, with kills, a reboot and an upgrade, in a container

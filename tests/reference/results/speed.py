@@ -9,6 +9,7 @@ from typing import Any
 from benchmarks.report import with_quartiles
 from tests.lab.gpu import predicted
 from tests.lab.sizes.rows import LENGTH, MODELS
+from tests.paths import RESULTS
 from tests.reference.results.table import RESULTS_LINK, Rows, Source, format_percent, format_verdict, read, table
 
 _TARGET_SHARE_OF_BARE_LOOP = 0.97
@@ -263,29 +264,30 @@ def installation() -> Rows:
     yield Source(name)
 
 
-@table("Windows under Wine", "Measured")
-def windows() -> Rows:
-    """uv installs the Windows wheel under Wine, without a compiler or git. Two Windows peers and two Linux peers then
-    train a tiny model on the CPU. A program holds one Windows peer's files open for half of the time, as a virus
-    scanner would, and the other peer is killed at random moments. No real Windows PC has run this.
-
-    The logs begin nearly full, so that they rotate at their real limit. Wine has no event for a closed console, so the
-    lab calls the peer's handlers as Windows would. A peer's share of rounds includes the time after each kill, in which
-    it imports torch again.
-    """
-    names = [f"systems/windows/{part}.json" for part in ("kernels", "tests", "gpu", "service", "run")]
-    kernels, tests, device, service, run = map(read, names)
-    failed_tests = tests["failures"] + tests["errors"]
-    passed_tests = tests["tests"] - tests["skipped"] - failed_tests
-    checks = len(device["checks"])
+def _windows_kernel_rows(kernels: Any) -> Rows:
     cases = kernels["cases"]
+    yield "kernel cases with Linux's bits, with and without AVX2", f"{cases - len(kernels['different'])} of {cases}"
+
+
+def _windows_test_rows(tests: Any) -> Rows:
+    failed = tests["failures"] + tests["errors"]
+    passed = tests["tests"] - tests["skipped"] - failed
+    yield "tests", f"{passed} passed, {failed} failed, {tests['skipped']} skipped"
+
+
+def _windows_device_rows(device: Any) -> Rows:
+    checks = len(device["checks"])
+    yield "checks of `gpu.cmd` that pass on the CPU", f"{checks - len(device['failed'])} of {checks}"
+
+
+def _windows_service_rows(service: Any) -> Rows:
+    for bar, is_met in service["bars"].items():
+        yield f"the service, with a game: {bar}", format_verdict(is_met)
+
+
+def _windows_run_rows(run: Any) -> Rows:
     resume_s = [kill["seconds_to_count"] for kill in run["kills"]]
     early_kills = sum("seconds_into_next_start" in kill for kill in run["kills"])
-
-    yield "figure", "result"
-    yield "kernel cases with Linux's bits, with and without AVX2", f"{cases - len(kernels['different'])} of {cases}"
-    yield "tests", f"{passed_tests} passed, {failed_tests} failed, {tests['skipped']} skipped"
-    yield "checks of `gpu.cmd` that pass on the CPU", f"{checks - len(device['failed'])} of {checks}"
     for name, peer in run["peers"].items():
         rounds = peer["rounds_since_first_counted"]
         counted = f"{peer['counted_rounds']} of {rounds} ({100 * peer['counted_rounds'] / rounds:.0f} %)"
@@ -299,6 +301,30 @@ def windows() -> Rows:
     yield "a closed console", "stopped cleanly" if run["closed_console"]["stopped_cleanly"] else "ended like a kill"
     for bar, is_met in run["bars"].items():
         yield bar, format_verdict(is_met)
-    for bar, is_met in service["bars"].items():
-        yield f"the service, with a game: {bar}", format_verdict(is_met)
-    yield from map(Source, names)
+
+
+@table("Windows under Wine", "Measured")
+def windows() -> Rows:
+    """uv installs the Windows wheel under Wine, without a compiler or git. In the part `run`, two Windows peers and two
+    Linux peers train a tiny model on the CPU. A program holds one Windows peer's files open for half of the time, as a
+    virus scanner would, and the other peer is killed at random moments. No real Windows PC has run this.
+
+    The logs begin nearly full, so that they rotate at their real limit. Wine has no event for a closed console, so the
+    lab calls the peer's handlers as Windows would. A peer's share of rounds includes the time after each kill, in which
+    it imports torch again.
+    """
+    rows_by_part = {
+        "kernels": _windows_kernel_rows,
+        "tests": _windows_test_rows,
+        "gpu": _windows_device_rows,
+        "service": _windows_service_rows,
+        "run": _windows_run_rows,
+    }
+    yield "figure", "result"
+    for part, rows_of in rows_by_part.items():
+        name = f"systems/windows/{part}.json"
+        if (RESULTS / name).exists():
+            yield from rows_of(read(name))
+            yield Source(name)
+        else:
+            yield f"No result is committed for the part `{part}`."
