@@ -79,11 +79,14 @@ class Machine:
         own_ids = {event.peer for event in self.events_of(events.NodeStarted)}
         return [event.round for event in self.events_of(events.RoundCommitted) if own_ids & set(event.trained)]
 
+    def assert_running(self) -> None:
+        assert self.process.poll() is None, f"{self.name} ended with {self.process.returncode}: see {self.output}"
+
     def wait_for(self, what: str, is_there: Callable[[], bool]) -> None:
         """Wait for a condition, and fail at once if the command ends."""
 
         def check() -> bool:
-            assert self.process.poll() is None, f"{self.name} ended with {self.process.returncode}: see {self.output}"
+            self.assert_running()
             return is_there()
 
         wait_for(f"{self.name}: {what}", check, LIMIT_S, _POLL_INTERVAL_S)

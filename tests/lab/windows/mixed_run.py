@@ -102,11 +102,14 @@ def resume(peer: Machine) -> dict[str, Any]:
     }
 
 
-def kill_repeatedly(peer: Machine, count: int, seed: int) -> list[dict[str, Any]]:
+def kill_repeatedly(run: "MixedRun", count: int, seed: int) -> list[dict[str, Any]]:
     """Kill a training peer at random moments of a round. After each, wait until its update counts again."""
+    peer = run.killed
     chance = random.Random(seed)
     reports: list[dict[str, Any]] = []
     for number in range(1, count + 1):
+        for machine in (run.server, *run.peers):
+            machine.assert_running()
         victim = VICTIMS[number % len(VICTIMS)]
         delay_s = round(chance.uniform(0, ROUND_S), 2)
         time.sleep(delay_s)
@@ -299,7 +302,7 @@ def run_mixed(wine: Wine, *, rounds: int, kills: int, seed: int) -> dict[str, An
     print_progress(f"the server has restarted: {result['server_restart']}")
     result["commands"] = run.try_commands()
     print_progress(f"commands that work: {result['commands']}")
-    result["kills"] = kill_repeatedly(run.killed, kills, seed)
+    result["kills"] = kill_repeatedly(run, kills, seed)
     run.wait_for_rounds(rounds)
     result["peers"] = {peer.name: describe(peer) for peer in run.peers}
     result["restarts_during_scans"] = len(run.scanned.events_of(events.NodeStarted)) - starts_before_scans

@@ -4,6 +4,7 @@ python -m tests.lab.windows.surroundings scan|close STATE
 """
 
 import os
+import random
 import sys
 import time
 from contextlib import ExitStack, suppress
@@ -15,25 +16,29 @@ from tests.lab.windows.session_events import close_console
 
 _HOLD_S = 0.5
 _BETWEEN_SCANS_S = 0.5
-_NEWEST_FILES = 60
+_NEWEST_FILES = 16
 _CLOSING_LIMIT_S = 5.0
 """The time that Windows leaves a process whose console is closed."""
 
 
 def scan(state: Path) -> None:
-    """Hold a folder's files open for half of the time, as a virus scanner does. Print their number after each scan.
+    """Hold a folder's files open for half a second at a time, as a virus scanner does. Print their number each time.
 
     A file that Python has opened can be neither renamed, replaced nor deleted.
     """
     while True:
+        # The files of rounds are numbered, so the newest come last.
+        paths = [Path(folder, name) for folder, _, names in os.walk(state) for name in sorted(names)[-_NEWEST_FILES:]]
+        random.shuffle(paths)
         held = 0
+        # Opening counts towards the time, because on a busy machine it alone can outlast a peer's `HELD_LIMIT_S`.
+        release_s = time.monotonic() + _HOLD_S
         with ExitStack() as stack:
-            for folder, _, names in os.walk(state):
-                for name in sorted(names)[-_NEWEST_FILES:]:  # The files of rounds are numbered.
-                    with suppress(OSError):
-                        stack.enter_context(open(Path(folder, name), "rb"))
-                        held += 1
-            time.sleep(_HOLD_S)
+            while paths and time.monotonic() < release_s:
+                with suppress(OSError):
+                    stack.enter_context(paths.pop().open("rb"))
+                    held += 1
+            time.sleep(max(0, release_s - time.monotonic()))
         print(held, flush=True)
         time.sleep(_BETWEEN_SCANS_S)
 

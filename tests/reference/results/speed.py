@@ -306,12 +306,12 @@ def _windows_run_rows(run: Any) -> Rows:
 @table("Windows under Wine", "Measured")
 def windows() -> Rows:
     """uv installs the Windows wheel under Wine, without a compiler or git. In the part `run`, two Windows peers and two
-    Linux peers train a tiny model on the CPU. A program holds one Windows peer's files open for half of the time, as a
+    Linux peers train a tiny model on the CPU. A program holds one Windows peer's files open for 0.5 s at a time, as a
     virus scanner would, and the other peer is killed at random moments. No real Windows PC has run this.
 
     The logs begin nearly full, so that they rotate at their real limit. Wine has no event for a closed console, so the
     lab calls the peer's handlers as Windows would. A peer's share of rounds includes the time after each kill, in which
-    it imports torch again.
+    it imports torch again. A file that stays held for five seconds can stop the peer, which then names the remedy.
     """
     rows_by_part = {
         "kernels": _windows_kernel_rows,
