@@ -266,6 +266,11 @@ steering: setup #: with real peers, the founder bans a faulty owner, rolls a rui
 friends: setup #: a server with one open port and three PCs behind NAT take turns on pythia-14m; the founder exports one model
 	$(BIN)/python -m tests.lab.friends --out benchmarks/results/home/friends.json
 
+quote: setup #: the quotes of the founder's tutorial, a real volunteer's traffic, and the loss with extended rounds (a quarter of an hour)
+	$(BIN)/python -m tests.lab.quote.quotes > benchmarks/results/quote/quotes.json
+	$(BIN)/python -m tests.lab.quote.real --tokens 40k > benchmarks/results/quote/real.json
+	$(BIN)/python -m tests.lab.quote.loss > benchmarks/results/quote/loss.json
+
 life: setup #: a consortium on separate hosts loses a disk and a key, moves its server, withdraws data, retrains and finishes (twelve minutes)
 	$(BIN)/python -m tests.lab.life --out benchmarks/results/consortium/life.json
 

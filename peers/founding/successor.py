@@ -34,6 +34,8 @@ def draft_successor(
     placeholder_keys = {name: (Identity.generate().peer_id, Identity.generate().peer_id) for name in names}
     members, founders, genesis = membership_tables(placeholder_keys)
 
+    # With a plan that is spent already, the new run would rest as soon as it has begun.
+    rests_after_plan = old.run.rests_after_plan and tokens < old.lr_decay.tokens
     run = replace(
         old.run,
         created=now_s,
@@ -41,11 +43,13 @@ def draft_successor(
         final_rounds=0,
         scoring_seconds=0,
         page="",
+        rests_after_plan=rests_after_plan,
         predecessor=Predecessor(run_id=rules.run_id, round=position.round, record=position.digest.hex()),
     )
     charter = replace(
         old,
         run=run,
+        training=replace(old.training, min_round_tokens=0),
         model=replace(old.model, state_digest=state_digest),
         lr_decay=_remaining_decay(old.lr_decay, position.round, tokens),
         quorum=replace(old.quorum, faults=min(old.quorum.faults, max_faults(len(members)))),

@@ -134,14 +134,15 @@ def _judge_speed(charter: Charter, findings: Findings, planned: PlannedPeer) -> 
 
     # The limits below apply only to rounds that begin after a fixed time, and not after a number of steps.
     has_timed_rounds = training.round_seconds > 0
-    max_step_s = (max_missed_rounds(Run(charter)) - 1) * training.round_seconds
+    round_s = training.round_s_at(findings.peers * findings.tokens_per_s + step_tokens / step_s)
+    max_step_s = (max_missed_rounds(Run(charter)) - 1) * round_s
     if has_timed_rounds and 0 < max_step_s < step_s:
         return "is probably too slow for this run", False
     if setup.on_accelerator:
         return "can help", True
 
     # A CPU adds little if its steps for one round take over two rounds, or if the others are over ten times as fast.
-    misses_rounds = has_timed_rounds and 2 * training.round_seconds < step_s * training.round_steps
+    misses_rounds = has_timed_rounds and 2 * round_s < step_s * training.round_steps
     is_much_slower_than_peers = step_s * findings.tokens_per_s > 10 * step_tokens
     verdict = "adds little" if misses_rounds or is_much_slower_than_peers else "can help"
     return f"{verdict}, at {format_percent(tflops / GPU_TFLOPS)} of a GPU's speed", True

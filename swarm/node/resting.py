@@ -47,6 +47,8 @@ class RestWatch:
         is_resting = await asyncio.to_thread(self._tokens.is_run_resting, head.rules, head.round, tokens)
         if is_resting and not self._is_run_resting and not may_rest:
             ctx.peer.warn(TRAINS_PAST_PLAN)
+            if ctx.run.secure is not None:
+                ctx.peer.warn(f"the run's secure sums wait unless three members continue. {HOW_TO_END_REST}")
         self._is_run_resting = is_resting
         if not may_rest or is_resting == ctx.peer.is_resting:
             return
@@ -73,9 +75,10 @@ class RestWatch:
             if self._expects_rounds():
                 last_expected_s = monotonic_s()
 
-        ctx.peer.warn(f"this peer stops before round {ctx.last_round}: {RUN_RESTS}. {HOW_TO_END_REST}")
+        reason = f"this peer stops before round {ctx.last_round}: {RUN_RESTS}. {HOW_TO_END_REST}"
         await handover.hand_over(ctx)
         ctx.stop_after(ctx.head.round)
+        ctx.sink(events.RunEnded(round=ctx.head.round, is_final=False, reason=reason))
 
     def _expects_rounds(self) -> bool:
         """Return whether the run is awake, or has enough trainers that continue, or a peer that may become one."""

@@ -34,6 +34,7 @@ async def start_run(monkeypatch: pytest.MonkeyPatch, speed_share: float) -> Simu
             self._seconds = lambda: seconds or 0.0
             self._began_s = monotonic_s()
             self.is_prompt = True
+            self.overlaps_rounds = False
             return super().begin(head, seconds)
 
         def make_update(self, head: Head) -> Update:

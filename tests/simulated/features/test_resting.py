@@ -212,7 +212,7 @@ async def test_new_text_needs_more_tokens(monkeypatch: pytest.MonkeyPatch, token
 def has_stopped_early(sim: Simulation, number: int) -> bool:
     """Return whether a peer has ended, and has said that the rest keeps it from its last round."""
     peer = sim.peers[number]
-    return peer.task.done() and any("stops before round" in note.text for note in peer.events_of(events.Note))
+    return peer.task.done() and any("stops before round" in end.reason for end in peer.events_of(events.RunEnded))
 
 
 @in_virtual_time
