@@ -2,7 +2,8 @@
 
 A round's traffic and writes do not depend on its length, so longer rounds are cheaper. But they leave the run fewer
 outer steps, and that costs loss. Rounds are therefore lengthened only in runs with very many outer steps, or to meet
-the founder's budget.
+the founder's budget. The rounds of a short run are also extended while its peers are slower than expected, which leaves
+it the planned number of outer steps.
 """
 
 import math
@@ -16,7 +17,7 @@ from peers.founding.options import RunOptions
 from peers.founding.presets import Preset
 from peers.machine.quote import Quote, quote_typical_pc
 from peers.terminal.figures import format_count, format_size
-from swarm.charter.manifest import Charter
+from swarm.charter.manifest import MAX_USUAL_ROUND_S, Charter
 from swarm.charter.needs import with_needs
 from swarm.charter.rules import MAX_ROUND_S
 from swarm.errors import UsageError
@@ -25,8 +26,6 @@ AMPLE_OUTER_STEPS = 4000
 """In `tapestry bench scaling`, 120 outer steps cost 1.7 % of loss against 480, and those only 1 % against 3,840."""
 _MAX_STEPS_BETWEEN_SYNCS = 128
 """Replicas drift apart between two syncs, however many outer steps the run has."""
-_MAX_USUAL_ROUND_S = 300.0
-"""A newcomer waits for about a round until its work counts, and a pause discards up to a round's steps."""
 _BUDGET_SEARCH_FACTOR = 1.1
 
 
@@ -43,7 +42,7 @@ def preset_for_volunteers(preset: Preset) -> Preset:
         charter = _with_longest_useful_rounds(charter, options)
         if options.monthly_gb:
             charter = _within_budget(charter, options, options.monthly_gb * 1e9)
-        return with_needs(charter)
+        return with_needs(_with_min_round_tokens(charter, options))
 
     return preset._replace(complete=complete)
 
@@ -78,12 +77,26 @@ def _longest_useful_round_s(charter: Charter, options: RunOptions) -> float:
     return round_to_two_digits(min(for_outer_steps_s, for_drift_s) / charter.training.fragments)
 
 
-def _with_longest_useful_rounds(charter: Charter, options: RunOptions) -> Charter:
-    """Return the draft with longer rounds, unless the founder has set their length, or is trying out a toy model."""
+def _keeps_round_length(charter: Charter, options: RunOptions) -> bool:
+    """Return whether the founder has set the length of a round, or is trying out a toy model."""
     is_toy = charter.model.all_parameters < TINY_MODEL_PARAMETERS
-    if options.round_seconds or options.inner_steps or is_toy:
+    return bool(options.round_seconds or options.inner_steps or is_toy)
+
+
+def _with_min_round_tokens(charter: Charter, options: RunOptions) -> Charter:
+    """Return the draft with rounds that slow peers extend. A quote for a month holds at any speed without that."""
+    if _keeps_round_length(charter, options) or quote_volunteer(charter, options).run_s is None:
         return charter
-    useful_s = min(_MAX_USUAL_ROUND_S, _longest_useful_round_s(charter, options))
+    expected_tokens = int(throughput.tokens_per_s(charter, options) * charter.training.round_seconds)
+    training = replace(charter.training, min_round_tokens=min(expected_tokens, charter.lr_decay.tokens))
+    return replace(charter, training=training)
+
+
+def _with_longest_useful_rounds(charter: Charter, options: RunOptions) -> Charter:
+    """Return the draft with the longest rounds that cost little progress."""
+    if _keeps_round_length(charter, options):
+        return charter
+    useful_s = min(MAX_USUAL_ROUND_S, _longest_useful_round_s(charter, options))
     return _with_round_seconds(charter, options, max(charter.training.round_seconds, useful_s))
 
 

@@ -71,6 +71,9 @@ class Recipe(_Part, frozen=True, kw_only=True):
     """Muon's momentum coefficient."""
 
 
+MAX_USUAL_ROUND_S = 300.0
+"""A newcomer waits for about a round until its work counts, and a pause discards up to a round's steps."""
+_MAX_EXTENSION_FACTOR = 8
 WARM_UP_SHARE = 0.1
 """The largest share of a run's planned tokens that the warm-up may take."""
 DECAY_SHARE = 0.2
@@ -139,6 +142,10 @@ class Training(_Part, frozen=True, kw_only=True):
     fragment_layout: Literal["strided", "contiguous"] = "strided"
     """`strided` assigns the chunks to the fragments in turn. `contiguous` keeps neighbouring chunks together, so a
     cluster's job has to hand over only a few tensors in each round."""
+    min_round_tokens: int = 0
+    """If all peers together are too slow for this many tokens in `round_seconds`, rounds are extended to fit them, up to
+    eight times that length or five minutes. The plan then takes no more rounds, and hardly more traffic, than its
+    founder expected. With 0, rounds are never extended. This needs `run.rests_after_plan`."""
 
     @property
     def due(self) -> Literal["seconds", "tokens", "steps"]:
@@ -153,6 +160,18 @@ class Training(_Part, frozen=True, kw_only=True):
     def round_steps(self) -> int:
         """The number of inner steps between two rounds, which is `inner_steps / fragments` rounded up."""
         return (self.inner_steps + self.fragments - 1) // self.fragments
+
+    @property
+    def longest_round_s(self) -> float:
+        """The length of a timed round that is extended as far as `min_round_tokens` allows."""
+        if not self.min_round_tokens:
+            return self.round_seconds
+        return max(self.round_seconds, min(_MAX_EXTENSION_FACTOR * self.round_seconds, MAX_USUAL_ROUND_S))
+
+    def round_s_at(self, tokens_per_s: float) -> float:
+        """Return the length of a timed round for peers with this speed together, where 0 means unknown."""
+        needed_s = self.min_round_tokens / tokens_per_s if tokens_per_s else 0.0
+        return min(max(self.round_seconds, needed_s), self.longest_round_s)
 
 
 class Nesterov(_Part, frozen=True, kw_only=True, tag="nesterov", tag_field="kind"):

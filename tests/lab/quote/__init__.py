@@ -1,0 +1,1 @@
+"""Checks the costs that the founder's tutorial is quoted: `make lab NAME=quote`."""
