@@ -79,6 +79,7 @@ def quote_costs(
         cap_bytes: The limit on its traffic in a month, if it has one.
         may_rest: Whether it stops training while the run rests.
     """
+    round_s = max(round_s, peer.charter.training.round_s_at(tokens_per_s))
     day = peer.daily(round_s)
     state_bytes = peer.run.whole.state_bytes
     download_bytes = file_bytes + state_bytes

@@ -160,7 +160,7 @@ def check_charter(charter: manifest.Charter) -> None:
     _check_founders(charter.founders)
     _check_genesis(charter)
 
-    _check_round_timing(charter.training)
+    _check_round_timing(charter)
     _check_quorum(charter)
     _check_public_run(charter)
     _check_privacy(charter.privacy)
@@ -401,7 +401,11 @@ def check_voter_members(what: str, peers: Sequence[PeerId], members: Sequence[st
             raise CharterError(f"{what} counts a peer as {name[:MAX_NAME_CHARACTERS]!r}'s, which is no member")
 
 
-def _check_round_timing(training: manifest.Training) -> None:
+def _check_round_timing(charter: manifest.Charter) -> None:
+    training = charter.training
+    check_number("training.min_round_tokens", training.min_round_tokens, 0, MAX_RUN_TOKENS)
+    if training.min_round_tokens and not (training.round_seconds and charter.run.rests_after_plan):
+        raise CharterError("training.min_round_tokens needs training.round_seconds and run.rests_after_plan = true")
     if training.round_seconds:
         check_number("training.round_seconds", training.round_seconds, MIN_ROUND_S, MAX_ROUND_S)
         if training.target_tokens:

@@ -35,6 +35,9 @@ class RestWatch:
 
         # Count in a thread, because a newcomer's first count reads all records.
         tokens = await asyncio.to_thread(self._tokens.at, head.round, head.record_digest)
+        if head.rules.last_round or head.rules.rests_at(tokens):
+            ctx.due.cancel_extension()  # the number of remaining rounds no longer depends on their tokens
+
         is_resting = await asyncio.to_thread(self._tokens.is_run_resting, head.rules, head.round, tokens)
         if is_resting and not self._is_run_resting and not may_rest:
             ctx.peer.warn(TRAINS_PAST_PLAN)

@@ -5,7 +5,7 @@
 
 `AfterSeconds` and `AfterSteps` implement the two rules behind the interface `DueRule`. Rounds under the first are
 called *timed*, and the others *untimed*. With a token target, trainers plan their steps so that they finish together
-(`swarm.node.training.round_length`).
+(`swarm.node.training.round_length`). A timed round is *extended* if the peers are too slow for `min_round_tokens`.
 
 While it waits, a peer *polls* the leader for its status, which shows whether the round has begun or is over.
 """
@@ -131,6 +131,10 @@ class DueRule(Protocol):
         """Learn another peer's `reported_left_s`."""
         ...
 
+    def cancel_extension(self) -> None:
+        """Let the open round be due without regard to `min_round_tokens`."""
+        ...
+
     def wait_for_steps(self, ballot: wire.Ballot, joined: Set[PeerId], dead: Set[PeerId]) -> StepsWait | None:
         """Return a leader's wait for the remaining trainers, or None if rounds never wait for inner steps."""
         ...
@@ -162,6 +166,7 @@ class AfterSeconds:
         self._run = run
         self._knows_time = False
         self._due_s = monotonic_s() + run.charter.training.round_seconds
+        self._unextended_due_s = self._due_s
 
     @property
     def left_s(self) -> float:
@@ -191,7 +196,11 @@ class AfterSeconds:
         round_s = run.charter.training.round_seconds
         self._knows_time = was_in_roster
         began_s = now_s if roster_s is None else roster_s
-        self._due_s = max(began_s + round_s, now_s + _QUIET_SHARE * round_s)
+        self._unextended_due_s = max(began_s + round_s, now_s + _QUIET_SHARE * round_s)
+        self._due_s = max(self._unextended_due_s, began_s + _extended_round_s(run, last_roster))
+
+    def cancel_extension(self) -> None:
+        self._due_s = min(self._due_s, self._unextended_due_s)
 
     def receive_time_left(self, left_s: float) -> None:
         self._knows_time = True
@@ -204,6 +213,20 @@ class AfterSeconds:
 
     def needs_training(self, dead: Set[PeerId]) -> bool:
         return False
+
+
+def _extended_round_s(run: Run, last_roster: Roster | None) -> float:
+    """Return the length of a timed round at the speeds in the last roster, which are the same for every peer.
+
+    The speeds are mere claims, but no claim takes the length out of the charter's range.
+    """
+    training = run.charter.training
+    if last_roster is None:
+        return training.round_seconds
+    if not last_roster.has_updates:
+        return training.longest_round_s  # the leader can correct this guess only towards an earlier time
+    speeds = (participant.tokens_per_s for participant in last_roster.participants if participant.contributes)
+    return training.round_s_at(sum(speeds))
 
 
 @dataclass
@@ -298,6 +321,9 @@ class AfterSteps:
 
     def receive_time_left(self, left_s: float) -> None:
         return None
+
+    def cancel_extension(self) -> None:
+        """Do nothing, because only timed rounds are extended."""
 
     def wait_for_steps(self, ballot: wire.Ballot, joined: Set[PeerId], dead: Set[PeerId]) -> StepsWait:
         needed = self._needed_trainers(joined, dead)

@@ -111,7 +111,7 @@ class Notices:
                 is_paused = False
                 continue
 
-            round_s = head.rules.charter.training.round_seconds or last_interval_s
+            round_s = head.rules.charter.training.longest_round_s or last_interval_s
             is_overdue = unchanged_s >= max(_MIN_PAUSE_S, _PAUSED_ROUNDS * round_s)
             is_under_way = 0 < head.round < (head.rules.last_round or math.inf) and not self._is_resting
             if is_overdue and is_under_way and not is_paused:

@@ -283,6 +283,8 @@ def _describe_round(charter: Charter) -> str:
     training = charter.training
     if training.due == "seconds":
         end = f"after {training.round_seconds:g} s or more"
+        if training.longest_round_s > training.round_seconds:
+            end += f" (up to {training.longest_round_s:g} s, to reach {training.min_round_tokens:,} tokens)"
     elif training.target_tokens:
         end = f"at {training.target_tokens:,} tokens of the swarm"
     else:

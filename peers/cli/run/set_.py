@@ -386,7 +386,8 @@ def _with_round_seconds(charter: Charter, seconds: float) -> Charter:
     """Return the charter with this length of a round, and with the round's planned tokens in proportion."""
     round_tokens = math.ceil(charter.weights.round_tokens * (seconds / charter.training.round_seconds))
     weights = replace(charter.weights, round_tokens=min(round_tokens, rules.MAX_RUN_TOKENS))
-    return replace(charter, training=replace(charter.training, round_seconds=seconds), weights=weights)
+    training = replace(charter.training, round_seconds=seconds, min_round_tokens=0)  # a typed length is never extended
+    return replace(charter, training=training, weights=weights)
 
 
 def _with_votes(charter: Charter, *, has_votes: bool) -> Charter:

@@ -270,6 +270,8 @@ def _predict_costs(charter: Charter, totals: Totals, trainers: int) -> Quote | N
     round_s = charter.training.round_seconds
     if not (round_s and charter.model.config_json):
         return None
+    if charter.training.min_round_tokens and totals.tokens_per_s:  # the tokens of extended rounds reveal no pace
+        return quote_typical_pc(charter, trainers + 1, totals.tokens_per_s)
     round_tokens = totals.tokens / totals.trained_round if totals.trained_round else charter.weights.round_tokens
     return quote_typical_pc(charter, trainers + 1, round_tokens / round_s)
 

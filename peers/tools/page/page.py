@@ -164,7 +164,7 @@ class FigureTracker:
         if self._is_resting(rules) and not self._has_trained_during_rest(rules):
             return "paused"
 
-        round_s = rules.charter.training.round_seconds
+        round_s = rules.charter.training.longest_round_s
         pause_s = max(_PAUSE_ROUNDS * round_s, _MIN_PAUSE_S) if round_s else _UNTIMED_PAUSE_S
         # Records have no time, so the age of the file stands in for it.
         saved_s = self._records.saved_s(trained_round)

@@ -57,6 +57,8 @@ class Round:
     shares: tuple[Share, ...]
     restart: Restart | None
     """The founders' restart that this round follows."""
+    tokens_per_s: float = 0.0
+    """The speed that the round's contributors claim together."""
 
 
 class Records:
@@ -158,7 +160,8 @@ class Records:
                 credit = min(roster.credited_tokens[peer], tokens * weights[index] // total_weight)
             shares.append(Share(peer, credit, participant.member, country, roster.standing[peer]))
         restart = read_restart(record.restarts[-1], self.run) if record.restarts else None
-        return Round(decided.value.round, decided.digest, tokens, loss_in(roster), tuple(shares), restart)
+        speed = sum(participants[index].tokens_per_s for index in claims)
+        return Round(decided.value.round, decided.digest, tokens, loss_in(roster), tuple(shares), restart, speed)
 
     def _path(self, number: int, suffix: str) -> Path:
         return self.store.folder / "records" / f"{number:09d}{suffix}"

@@ -54,6 +54,8 @@ class Totals(msgspec.Struct):
     trained_round: int = 0
     """The last round that counted an update."""
     credit: dict[PeerId, Credit] = {}
+    tokens_per_s: float = 0.0
+    """The swarm's speed in the last round that states one."""
 
     def ranking(self) -> list[PeerId]:
         """Return the peers that have credit, beginning with the one that has the most tokens."""
@@ -120,6 +122,7 @@ class Sums(msgspec.Struct):
         totals.round = summary.number
         totals.digest = summary.digest
         totals.tokens += summary.tokens
+        totals.tokens_per_s = summary.tokens_per_s or totals.tokens_per_s
         for share in summary.shares:
             totals.credit[share.peer] = _add_share(totals.credit.get(share.peer, _NO_CREDIT), share, totals.round)
             totals.trained_round = totals.round

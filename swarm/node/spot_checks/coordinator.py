@@ -436,7 +436,7 @@ class SpotCheckCoordinator:
         allowed_rounds = _CHECKER_ROUNDS * max(1, len(rows) * training.sequence_length / sample.tokens[checker])
 
         try:
-            async with asyncio.timeout(TRANSFER_LIMIT_S + allowed_rounds * training.round_seconds):
+            async with asyncio.timeout(TRANSFER_LIMIT_S + allowed_rounds * training.longest_round_s):
                 answer = await self._ask_cosines(sample, checker, request, texts.keys(), [rows[row] for row in order])
         except (StreamLostError, ProtocolError, TimeoutError):
             return []

@@ -44,9 +44,11 @@ class Machines:
 
     def export(self, out: str, *more: object) -> dict[str, Any]:
         """The founder takes the model home."""
-        running = RunningCommand(
-            "export", self.invite, "--out", out, *more, "--json", command=(*self._on("founder"), *COMMAND)
-        )
+        return self.run_as_founder("export", self.invite, "--out", out, *more)
+
+    def run_as_founder(self, *argv: object) -> dict[str, Any]:
+        """Run a command that must succeed on the founder's machine, and return its JSON document."""
+        running = RunningCommand(*argv, "--json", command=(*self._on("founder"), *COMMAND))
         self._stack.callback(running.kill)
         assert running.end() == 0, running.stderr
         return json.loads(running.stdout)
