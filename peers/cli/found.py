@@ -166,6 +166,7 @@ def found(
     from peers.founding import members, own_model
     from peers.founding.charter import write_charter
     from peers.founding.presets import HOME_LINKS
+    from peers.founding.resting import preset_with_rest
     from peers.founding.volunteer_costs import preset_for_volunteers
     from swarm.governance.draft import Invitee, save_invitees
 
@@ -270,9 +271,8 @@ def found(
     if invited:
         options = members.with_members(options, invited, [arguments.parse_region(text) for text in region or ()])
         preset = members.preset_for_members(preset)
-    elif not is_own_model:
-        preset = preset_for_volunteers(preset)
     if not is_own_model:
+        preset = preset_with_rest(preset) if invited else preset_for_volunteers(preset)
         options = expected_swarm.ask_for_expected_swarm(options)
 
     # The folder gets its name only when it is complete. The next attempt removes what a killed one has left.

@@ -41,7 +41,6 @@ def draft_successor(
         final_rounds=0,
         scoring_seconds=0,
         page="",
-        rests_after_plan=False,
         predecessor=Predecessor(run_id=rules.run_id, round=position.round, record=position.digest.hex()),
     )
     charter = replace(

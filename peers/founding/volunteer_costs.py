@@ -15,6 +15,7 @@ from peers.founding.claims import with_bounded_claims
 from peers.founding.hyperparameters import TINY_MODEL_PARAMETERS, round_to_two_digits
 from peers.founding.options import RunOptions
 from peers.founding.presets import Preset
+from peers.founding.resting import preset_with_rest
 from peers.machine.quote import Quote, quote_typical_pc
 from peers.terminal.figures import format_count, format_size
 from swarm.charter.manifest import MAX_USUAL_ROUND_S, Charter
@@ -33,12 +34,11 @@ def preset_for_volunteers(preset: Preset) -> Preset:
     """Return a preset like the given one, with cheaper rounds and a rest after the plan, unless it is for clusters."""
 
     def complete(draft: Charter, options: RunOptions) -> Charter:
-        charter = preset.complete(draft, options)
+        charter = preset_with_rest(preset).complete(draft, options)
         if throughput.is_for_clusters(charter.model, options):
             if options.monthly_gb:
                 raise UsageError("--monthly-gb plans for PCs, and this run is for clusters: leave it out")
             return charter
-        charter = replace(charter, run=replace(charter.run, rests_after_plan=not options.keeps_training))
         charter = _with_longest_useful_rounds(charter, options)
         if options.monthly_gb:
             charter = _within_budget(charter, options, options.monthly_gb * 1e9)

@@ -20,6 +20,8 @@ from swarm.charter.rules import UNNAMED_JURISDICTION
 from swarm.storage.disk import replace_file
 from swarm.text import display_names
 
+_LIMITS = "limits: --monthly-gb, --hours"
+
 
 def report_disk_wear(charter: Charter, planned: PlannedPeer, screen: Screen) -> None:
     """Show how much the run will write to this disk, and tell the screen how the trainer will hold the model."""
@@ -61,13 +63,12 @@ def ask_for_consent(
     missing = [path for path in agreements if not path.exists()]
 
     if wears_disk:
-        question = (
-            f"Take part, and write up to {format_size(wear.file_bytes_per_day(needs, round_s))} a day to this disk?"
-        )
+        written = format_size(wear.file_bytes_per_day(needs, round_s))
+        question = f"Take part ({_LIMITS}), and write up to {written} a day to this disk?"
     elif screen.is_detailed:
-        question = "Take part?"
+        question = f"Take part ({_LIMITS})?"
     else:
-        question = "Take part (limits: --monthly-gb, --hours; details: --verbose)?"
+        question = f"Take part ({_LIMITS}; details: --verbose)?"
     default = is_useful and not wears_disk
     if missing and screen.can_ask and not typer.confirm(question, default=default, err=options.as_json):
         raise typer.Exit

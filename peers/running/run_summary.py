@@ -228,7 +228,7 @@ def _predict_peer(charter: Charter, findings: Findings, planned: PlannedPeer) ->
     if training.target_tokens:
         tokens = training.target_tokens / max(1, findings.peers)
     else:
-        tokens = training.inner_steps * training.batch_size * training.sequence_length
+        tokens = training.round_steps * training.batch_size * training.sequence_length
     return peer, tokens / findings.tokens_per_s + transfer_s
 
 

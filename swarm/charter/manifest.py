@@ -143,8 +143,8 @@ class Training(_Part, frozen=True, kw_only=True):
     """`strided` assigns the chunks to the fragments in turn. `contiguous` keeps neighbouring chunks together, so a
     cluster's job has to hand over only a few tensors in each round."""
     min_round_tokens: int = 0
-    """If all peers together are too slow for this many tokens in `round_seconds`, rounds are extended to fit them, up to
-    eight times that length or five minutes. The plan then takes no more rounds, and hardly more traffic, than its
+    """If all peers together are too slow for this many tokens in `round_seconds`, rounds are extended to fit them, up
+    to eight times that length or five minutes. The plan then takes no more rounds, and hardly more traffic, than its
     founder expected. With 0, rounds are never extended. This needs `run.rests_after_plan`."""
 
     @property

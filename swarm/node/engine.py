@@ -313,11 +313,12 @@ class Engine:
         ctx.stop_after(max_rounds)
         self._is_running = True
         try:
+            stopped_by_rest = self._loop.rest.until_last_round_is_unreachable()
             if trainer is None:
-                await first_of(self._loop.assist(self._report_round), keep_polling(ctx))
+                await first_of(self._loop.assist(self._report_round), keep_polling(ctx), stopped_by_rest)
             else:
                 rounds = self._loop.train(trainer, self._report_round, may_rest=may_rest)
-                await first_of(rounds, keep_polling(ctx), handover.until_alone(ctx))
+                await first_of(rounds, keep_polling(ctx), handover.until_alone(ctx), stopped_by_rest)
             if handover.is_over(ctx) or handover.ends_as_planned(ctx):
                 self._presence.set_phase("finished")
         finally:

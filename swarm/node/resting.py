@@ -4,16 +4,22 @@ Every peer counts the same records, so all of them begin to rest after the same 
 online and still vote, as in a run without trainers. An amendment or a rollback can therefore wake the run.
 
 A user's own loop, a cluster's job and a trainer with `--max-rounds` continue, because a program waits for their end.
-Resting peers take part in those rounds like auxiliary ones.
+Resting peers take part in those rounds like auxiliary ones. If no rounds can come, a peer with `--max-rounds` stops.
 """
 
 import asyncio
 
 from swarm import events
+from swarm.clock import monotonic_s
+from swarm.round import handover
 from swarm.round.context import Context
 from swarm.storage.store import DiskStore
 from swarm.storage.tokens import TOKENS_NAME, TokensOnRecord
 from swarm.telemetry.warnings import HOW_TO_END_REST, RUN_RESTS, TRAINS_PAST_PLAN
+
+TRAINER_WAIT_S = 60.0
+"""How long a peer with `--max-rounds` waits in a resting run for trainers, which a script may have started with it."""
+_CHECK_EVERY_S = 5.0
 
 
 class RestWatch:
@@ -51,3 +57,31 @@ class RestWatch:
             ctx.peer.warn(f"{RUN_RESTS}. {HOW_TO_END_REST}")
         else:
             ctx.sink(events.RestEnded(round=head.round))
+
+    async def until_last_round_is_unreachable(self) -> None:
+        """Wait until the rest keeps this peer from reaching its `--max-rounds`, and then hand over its vote.
+
+        Rounds must keep running meanwhile. Without that option, or in a run that never rests, this waits for ever.
+        """
+        ctx = self._ctx
+        if ctx.last_round is None or not ctx.run.charter.run.rests_after_plan:
+            await asyncio.Event().wait()
+
+        last_expected_s = monotonic_s()
+        while monotonic_s() - last_expected_s < TRAINER_WAIT_S:
+            await asyncio.sleep(_CHECK_EVERY_S)
+            if self._expects_rounds():
+                last_expected_s = monotonic_s()
+
+        ctx.peer.warn(f"this peer stops before round {ctx.last_round}: {RUN_RESTS}. {HOW_TO_END_REST}")
+        await handover.hand_over(ctx)
+        ctx.stop_after(ctx.head.round)
+
+    def _expects_rounds(self) -> bool:
+        """Return whether the run is awake, or has enough trainers that continue, or a peer that may become one."""
+        ctx = self._ctx
+        phases = {announcement.phase for announcement in ctx.peer.announced().values()}
+        if not self._is_run_resting or "joining" in phases:
+            return True
+        has_trainer = ctx.peer.makes_steps or ctx.attendance.have_trainer()
+        return has_trainer and not ctx.attendance.lack_trainers()

@@ -60,7 +60,7 @@ class RoundLoop:
     def __post_init__(self) -> None:
         self._alarm = LossAlarm(self.ctx.run.genesis, self.ctx.replica.archive, self.ctx.sink)
         self._token_alarm = TokenAlarm(self.ctx.me, self.ctx.sink)
-        self._rest = RestWatch(self.ctx)
+        self.rest = RestWatch(self.ctx)
 
     async def assist(self, on_round_end: Callable[[], None]) -> None:
         """Take part in rounds as an auxiliary peer."""
@@ -70,7 +70,7 @@ class RoundLoop:
             await self._wait_while_halted()
             read_documents(ctx)
             self.presence.set_phase("auxiliary")
-            await self._rest.update(may_rest=True)
+            await self.rest.update(may_rest=True)
             if self.best_base is not None:
                 await self.best_base.update(ctx.head.round)
             await self.checkpoints.queue_head_if_due(ctx.head)
@@ -95,7 +95,7 @@ class RoundLoop:
                 await self.best_base.update(ctx.head.round)
             if self.kept_bases is not None:
                 await self.kept_bases.update(ctx.head)
-            await self._rest.update(may_rest=may_rest)
+            await self.rest.update(may_rest=may_rest)
             await training.begin()
             try:
                 submitted = await self._advance(training, trainer.pause)

@@ -117,7 +117,9 @@ class TrainerRounds:
         ctx = self._ctx
         # The update has to go out, and the results have to come back.
         transfer_s = 2 * ctx.run.vector_transfer_s
-        limit_s = handover.handover_limit_s(ctx.run) + transfer_s
+        training = ctx.run.charter.training
+        max_extension_s = training.longest_round_s - training.round_seconds
+        limit_s = handover.handover_limit_s(ctx.run) + max_extension_s + transfer_s
         return Account(
             counted_round=self.updates.counted_round,
             carried_tokens=self.updates.carried_into(ctx.round),

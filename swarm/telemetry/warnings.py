@@ -12,7 +12,7 @@ ALARM = "alarm:"
 """The prefix of a warning that screens show in red."""
 RUN_RESTS = "the run rests, because it has trained on its planned tokens"
 TRAINS_PAST_PLAN = "the run has trained on its planned tokens. This peer continues, while others may rest"
-HOW_TO_END_REST = "Its founder ends it with `tapestry run finish`, or plans more with `tapestry run set --tokens N`"
+HOW_TO_END_REST = "Its founders end it with `tapestry run finish`, or plan more with `tapestry run set --tokens N`"
 CLOCK_AGREES = "this machine's clock agrees with the others' again"
 SET_CLOCK = "set it (with NTP: `timedatectl set-ntp true`)"
 

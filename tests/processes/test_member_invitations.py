@@ -24,7 +24,7 @@ from swarm.sovereignty.ledger import read_totals
 from swarm.sovereignty.permit import Kind
 from tests.long import LAB
 from tests.processes.charters import write_model_config
-from tests.processes.commands import Peer, run_in_process, run_json, wait_for, wait_for_bootstrap
+from tests.processes.commands import Peer, arguments_of, run_in_process, run_json, wait_for, wait_for_bootstrap
 from tests.processes.credentials import TINY_MODEL
 from tests.processes.examples import VISION_EXAMPLE
 from tests.processes.member_texts import COUNTRIES, write_member_text
@@ -230,3 +230,28 @@ def test_members_train_a_vision_net_of_their_own(cleanup: ExitStack, found_optio
                 assert tensor.equal(weights[name]), name
     model.load_state_dict(exported)
     assert example["accuracy"](model) > 0.95
+
+
+@LAB
+def test_members_rest_after_their_plan_until_they_plan_more_or_finish(cleanup: ExitStack) -> None:
+    found_tiny_run("--tokens=5000")
+    invitations = wait_for_bootstrap(start_server(cleanup))["invitations"]
+    peers = [
+        start_member(cleanup, name, invitations[name], "--data", write_member_text(name), "--yes") for name in COUNTRIES
+    ]
+    (rest,) = {peer.wait_for(events.RestBegan) for peer in peers}
+
+    def agree_on(command: str, *options: str) -> None:
+        invite = Path("berlin/invite").read_text().strip()
+        proposal = run_json("run", command, invite, "--identity=berlin-member.key", *options)
+        for name in ("paris", "madrid"):
+            proposal = run_json(*arguments_of(proposal["next"], KEY=f"{name}-member.key"))
+
+    agree_on("set", f"--tokens={2 * rest.tokens}")
+    for peer in peers:
+        peer.wait_for(events.RestBegan, lambda later: later.tokens >= 2 * rest.tokens)
+
+    agree_on("finish")
+    for peer in peers:
+        assert peer.end() == 0, peer.stderr
+        assert (peer.state / "final-model").is_dir()

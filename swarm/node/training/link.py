@@ -283,6 +283,8 @@ class NodeEnd:
         )
         if self._round == head.rules.scoring_round:  # the run's last round, which only scores the final model
             order = msgspec.structs.replace(order, seconds=0.0, is_final=True)
+        if charter.run.rests_after_plan:
+            self._reported_plan_tokens = charter.lr_decay.tokens  # `RestWatch` reports the end of such a plan
         self._sending_base = asyncio.create_task(self._send_base(order, head.record_digest, head.base_N.pin()))
         return self._update
 

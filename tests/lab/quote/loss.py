@@ -2,7 +2,7 @@
 
 At the planned speed both have the same length (`quotes.py`), so this trains a CPU of half that speed, whose rounds are
 extended. It runs DiLoCo in one process, with the charter's optimizers, schedule, fragments and codecs. Both trainings
-get the same batches. The whole plans take hours on a CPU, so they are scaled down by `SCALES` unless `--whole` is given.
+get the same batches. The whole plans take hours on a CPU, so `SCALES` shrinks them unless `--whole` is given.
 
 Shapes: T tokens of a text; B sequences of L tokens, plus the token to predict.
 """

@@ -1,8 +1,8 @@
 """Follows the tutorial with a real server and a volunteer behind NAT, and compares its traffic with the quotes.
 
-The volunteer has no copy of the model. Its traffic is counted on its link, with all headers, from before `join` until it
-has exited after the finish. On the way, the run must rest, and `status` must agree with the page. Exit code 1 if a bar
-is missed.
+The volunteer has no copy of the model. Its traffic is counted on its link, with all headers, from before `join` until
+it has exited after the finish. On the way, the run must rest, and `status` must agree with the page. Exit code 1 if a
+bar is missed.
 """
 
 import argparse

@@ -9,17 +9,21 @@ import pytest
 from peers.cli.run import set_
 from peers.cli.run.set_ import SetOptions
 from swarm import events
+from swarm.charter.manifest import Charter
 from swarm.charter.needs import with_needs
+from swarm.node.resting import TRAINER_WAIT_S
 from swarm.storage.tokens import TokensOnRecord
 from tests.governing import change_charter
 from tests.simulated.chaos.interrupt import say_goodbye
-from tests.simulated.features.commands import run_finish, run_rollback, run_set
+from tests.simulated.faulty.charters import founded_charter, shrink_charter
+from tests.simulated.features.commands import run_finish, run_rollback, run_set, run_sign_open
 from tests.simulated.features.public_page import PublicPage
 from tests.simulated.swarm_helpers import (
     ROUND_S,
     finish_and_check,
     in_virtual_time,
     run_more_rounds,
+    start_swarm,
     start_timed_run,
     wait_until,
 )
@@ -202,4 +206,79 @@ async def test_new_text_needs_more_tokens(monkeypatch: pytest.MonkeyPatch, token
     outcome = await run_set(sim, SetOptions(text=Mock(), days=1, tokens=tokens))
 
     assert any("the run rests" in line for line in outcome.lines) == warns
+    await finish_and_check(sim)
+
+
+def has_stopped_early(sim: Simulation, number: int) -> bool:
+    """Return whether a peer has ended, and has said that the rest keeps it from its last round."""
+    peer = sim.peers[number]
+    return peer.task.done() and any("stops before round" in note.text for note in peer.events_of(events.Note))
+
+
+@in_virtual_time
+async def test_auxiliary_peer_does_not_wait_for_ever_for_its_last_round() -> None:
+    sim = await train_past_the_plan()
+    sim.rounds = 1000
+
+    await sim.start(3, trains=False)
+
+    await wait_until(lambda: has_stopped_early(sim, 3), within_s=2 * TRAINER_WAIT_S)
+    await finish_and_check(sim)
+
+
+@in_virtual_time
+async def test_auxiliary_peer_reaches_its_last_round_beside_a_trainer_that_continues() -> None:
+    sim = await train_past_the_plan()
+    sim.rounds = sim.committed(0) + round(2 * TRAINER_WAIT_S / ROUND_S)
+    await sim.start(3, trains=False)
+    await asyncio.sleep(TRAINER_WAIT_S / 2)
+
+    sim.never_resting.add(4)
+    await sim.start(4)
+    await wait_until(sim.peers[3].task.done, within_s=4 * TRAINER_WAIT_S)
+
+    assert sim.committed(3) == sim.rounds
+    await finish_and_check(sim)
+
+
+def consortium_charter(kind: str) -> Charter:
+    """Return the charter of four members that tolerate a faulty one, with a short plan."""
+    charter = change_charter(founded_charter(kind), run={"rests_after_plan": True}, lr_decay={"tokens": PLANNED_TOKENS})
+    return shrink_charter(charter)
+
+
+@pytest.mark.parametrize("kind", ["plain", "secure"])
+@in_virtual_time
+async def test_consortium_rests_wakes_and_finishes(kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    sim = await start_swarm(consortium_charter(kind))
+    await wait_until(lambda: all(rests_of(sim, number) for number in sim.peers))
+    await asyncio.sleep(TRAINER_WAIT_S)
+    (rest,) = rests_of(sim, 0)
+    assert sim.committed(0) == rest.round
+
+    await run_set(sim, SetOptions(tokens=rest.tokens + 1))
+    for member in (1, 2):
+        await run_sign_open(sim, member=member)
+    await wait_until(lambda: all(len(rests_of(sim, number)) == 2 for number in sim.peers))
+    assert rests_of(sim, 0)[-1].tokens > rest.tokens
+
+    await run_finish(sim, rounds=None)
+    for member in (1, 2):
+        await run_sign_open(sim, member=member)
+    await wait_until(lambda: all(peer.task.done() for peer in sim.peers.values()))
+    await finish_and_check(sim)
+
+
+@in_virtual_time
+async def test_trainer_with_a_last_round_stops_if_a_secure_sum_lacks_the_resting_members() -> None:
+    sim = await start_swarm(consortium_charter("secure"))
+    await wait_until(lambda: rests_of(sim, 3))
+    sim.kill(3)
+    sim.rounds = 1000
+    sim.never_resting.add(3)
+
+    await sim.start(3)
+
+    await wait_until(lambda: has_stopped_early(sim, 3), within_s=4 * TRAINER_WAIT_S)
     await finish_and_check(sim)

@@ -219,3 +219,10 @@ def test_expiry_is_extended_only_if_the_plan_fills_the_days(plan_option: str, va
     run = found_draft(f"{THREE_MEMBERS} --days 10 {plan_option}").run
 
     assert run.expires - run.created == valid_days * 86_400
+
+
+@pytest.mark.parametrize(
+    ("options", "rests"), [("", True), ("--keep-training", False), ("--rounds 8", False), ("--tflops 1000", False)]
+)
+def test_consortium_of_built_in_trainers_rests_after_its_planned_tokens(options: str, rests: bool) -> None:
+    assert found_draft(f"{THREE_MEMBERS} {options}").run.rests_after_plan == rests

@@ -87,7 +87,9 @@ def test_long_run_gets_longer_rounds_with_more_tokens_each() -> None:
     ],
 )
 def test_other_runs_keep_their_rounds(parameters: float, options: RunOptions) -> None:
-    assert found(options, parameters).training == make_home_run_charter(parameters, options).training
+    charter = change_charter(found(options, parameters), training={"min_round_tokens": 0})
+
+    assert charter.training == make_home_run_charter(parameters, options).training
 
 
 @pytest.mark.parametrize("monthly_gb", [20, 100])
@@ -120,3 +122,20 @@ def test_only_the_built_in_trainer_without_a_last_round_rests(tmp_path: Path, ch
     assert node_config(usual, lock_fd=-1).may_rest
     assert not node_config(options, lock_fd=-1).may_rest
     assert cost_line_of_join(found(SHORT_RUN), 24, options).startswith("A month")
+
+
+def test_slower_machine_is_quoted_more_time_but_hardly_more_traffic() -> None:
+    charter = found(SHORT_RUN)
+    planned = quote_volunteer(charter, SHORT_RUN)
+
+    slow = quote_volunteer(charter, dataclasses.replace(SHORT_RUN, tflops=2.5))
+
+    assert slow.run_s == pytest.approx(4 * planned.run_s, rel=0.01)
+    assert slow.traffic_bytes == pytest.approx(planned.traffic_bytes, rel=0.05)
+
+
+@pytest.mark.parametrize("change", [{"round_seconds": 50}, {"keeps_training": True}, {"tokens": 10**12}])
+def test_typed_rounds_and_those_of_runs_with_a_monthly_quote_are_never_extended(change: dict[str, object]) -> None:
+    training = found(dataclasses.replace(SHORT_RUN, **change)).training
+
+    assert training.longest_round_s == training.round_seconds
