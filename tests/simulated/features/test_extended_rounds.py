@@ -30,12 +30,15 @@ async def start_run(monkeypatch: pytest.MonkeyPatch, speed_share: float) -> Simu
     class SteadyTrainer(FakeTrainer):
         """Trains for all the time that it is given."""
 
-        def begin(self, head: Head, seconds: float | None = None, **flags: bool) -> "asyncio.Future[Update]":
+        def begin(self, head: Head, seconds: float | None = None, **_flags: bool) -> "asyncio.Future[Update]":
             self._seconds = lambda: seconds or 0.0
-            return super().begin(head, seconds, **flags)
+            self._began_s = monotonic_s()
+            self.is_prompt = True
+            return super().begin(head, seconds)
 
         def make_update(self, head: Head) -> Update:
-            return Update(super().make_update(head).update_N, round(tokens_per_s * self._step_s), tokens_per_s)
+            tokens = round(tokens_per_s * (monotonic_s() - self._began_s))
+            return Update(super().make_update(head).update_N, tokens, tokens_per_s)
 
     monkeypatch.setattr(simulation, "FakeTrainer", SteadyTrainer)
     charter = change_charter(
@@ -81,7 +84,7 @@ async def test_newcomer_is_counted_and_shortens_the_rounds(monkeypatch: pytest.M
     await asyncio.sleep(ROUND_S)
 
     await sim.start(3, dialable=False)
-    await sim.until_round(2)
+    await wait_until(lambda: 3 in counted_peers(sim, 0), within_s=6 * ROUND_S)
 
     assert await time_next_round(sim) == pytest.approx(2 * ROUND_S, rel=0.1)
     assert counted_peers(sim, 0) == {1, 2, 3}

@@ -16,7 +16,7 @@ from swarm.storage.tokens import TokensOnRecord
 from tests.governing import change_charter
 from tests.simulated.chaos.interrupt import say_goodbye
 from tests.simulated.faulty.charters import founded_charter, shrink_charter
-from tests.simulated.features.commands import run_finish, run_rollback, run_set, run_sign_open
+from tests.simulated.features.commands import run_finish, run_rollback, run_set, run_sign_file
 from tests.simulated.features.public_page import PublicPage
 from tests.simulated.swarm_helpers import (
     ROUND_S,
@@ -229,7 +229,7 @@ async def test_auxiliary_peer_does_not_wait_for_ever_for_its_last_round() -> Non
 @in_virtual_time
 async def test_auxiliary_peer_reaches_its_last_round_beside_a_trainer_that_continues() -> None:
     sim = await train_past_the_plan()
-    sim.rounds = sim.committed(0) + round(2 * TRAINER_WAIT_S / ROUND_S)
+    sim.rounds = sim.committed(0) + round(TRAINER_WAIT_S / ROUND_S)
     await sim.start(3, trains=False)
     await asyncio.sleep(TRAINER_WAIT_S / 2)
 
@@ -247,25 +247,25 @@ def consortium_charter(kind: str) -> Charter:
     return shrink_charter(charter)
 
 
+@pytest.mark.usefixtures("in_temporary_folder", "simulated_date")
 @pytest.mark.parametrize("kind", ["plain", "secure"])
 @in_virtual_time
-async def test_consortium_rests_wakes_and_finishes(kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.chdir(tmp_path)
+async def test_consortium_rests_wakes_and_finishes(kind: str) -> None:
     sim = await start_swarm(consortium_charter(kind))
     await wait_until(lambda: all(rests_of(sim, number) for number in sim.peers))
     await asyncio.sleep(TRAINER_WAIT_S)
     (rest,) = rests_of(sim, 0)
     assert sim.committed(0) == rest.round
 
-    await run_set(sim, SetOptions(tokens=rest.tokens + 1))
+    proposed = await run_set(sim, SetOptions(tokens=rest.tokens + 1))
     for member in (1, 2):
-        await run_sign_open(sim, member=member)
+        await run_sign_file(sim, proposed.fields["file"], member=member)
     await wait_until(lambda: all(len(rests_of(sim, number)) == 2 for number in sim.peers))
     assert rests_of(sim, 0)[-1].tokens > rest.tokens
 
-    await run_finish(sim, rounds=None)
+    proposed = await run_finish(sim, rounds=None)
     for member in (1, 2):
-        await run_sign_open(sim, member=member)
+        await run_sign_file(sim, proposed.fields["file"], member=member)
     await wait_until(lambda: all(peer.task.done() for peer in sim.peers.values()))
     await finish_and_check(sim)
 
