@@ -114,9 +114,7 @@ def test_no_callback_of_a_round_grows_with_the_vector() -> None:
 def make_head(base_N: StoredVector) -> Head:
     """Return a stand-in for a head, with only the fields that `NodeEnd` reads."""
     charter = SimpleNamespace(lr_decay=RateDecay(), run=SimpleNamespace(rests_after_plan=False), aggregation=Mean())
-    rules = SimpleNamespace(
-        charter=charter, lr_decay=RateDecay(), run=SimpleNamespace(rests_after_plan=False), epoch=0, scoring_round=0
-    )
+    rules = SimpleNamespace(charter=charter, lr_decay=RateDecay(), epoch=0, scoring_round=0)
     return cast(Head, SimpleNamespace(step_settings=None, round=1, record_digest=b"", base_N=base_N, rules=rules))
 
 
