@@ -328,3 +328,24 @@ def windows() -> Rows:
             yield Source(name)
         else:
             yield f"No result is committed for the part `{part}`."
+
+
+@table("What Windows support costs on Linux", "Measured")
+def linux_regression() -> Rows:
+    """Whole rounds on Linux take turns with those of the last commit before `swarm.platform`, and should take less than
+    2 % longer. The repetitions differ by more than that, so the table can only rule out a larger loss.
+    """
+    name = "systems/regression.json"
+    run = read(name)
+    yield "updates", "time of a round, as a multiple", "in each repetition", "CPU time, as a multiple", "target"
+    for case in run["cases"]:
+        round_ratios = case["ratios"]["whole_s"]
+        yield (
+            case["codec"],
+            f"{median(round_ratios):.3f}",
+            ", ".join(f"{ratio:.3f}" for ratio in round_ratios),
+            f"{median(case['ratios']['cpu_s_per_peer']):.3f}",
+            format_verdict(run["bars"][case["codec"]]),
+        )
+    yield f"{run['peers']} peers with {run['mb']} MB each."
+    yield Source(name)
