@@ -87,14 +87,22 @@ def ledger_verifies(peer: Machine) -> bool:
     return done.returncode == 0
 
 
-def resume(peer: Machine) -> dict[str, Any]:
-    """Start a peer again after its sudden end, and report what that end has left."""
+def inspect_after_kill(peer: Machine, wine: Wine) -> dict[str, Any]:
+    """Report the processes that a kill has left, and only then reboot the peer's machine if Wine needs that."""
     remaining = peer.remaining_processes()
+    # Wine 8's server may keep a dead process's sockets and poll them without pause, which slows everything down.
+    has_leaked_sockets = wine.has_open_connections()
+    if has_leaked_sockets:
+        wine.reboot()
+    return {"remaining_processes": remaining, "wine_rebooted": has_leaked_sockets}
+
+
+def resume(peer: Machine) -> dict[str, Any]:
+    """Start a peer again after its sudden end, and report how it has come back."""
     began_s = time.monotonic()
     peer.start()
     counted_round = peer.wait_until_counted()
     return {
-        "remaining_processes": remaining,
         "counted_in_round": counted_round,
         "seconds_to_count": round(time.monotonic() - began_s, 1),
         "state_from": peer.events_of(events.StateReady)[-1].source,
@@ -115,14 +123,17 @@ def kill_repeatedly(run: "MixedRun", count: int, seed: int) -> list[dict[str, An
         time.sleep(delay_s)
         kill(peer, victim)
         report: dict[str, Any] = {"victim": victim, "seconds_into_round": delay_s}
+        report |= inspect_after_kill(peer, run.wine_of_killed)
 
         if number % _EARLY_KILL_EVERY == 0:
-            assert not peer.remaining_processes()
             peer.start()
             peer.wait_for("its node", lambda: bool(peer.processes("swarm.node")))
             report["seconds_into_next_start"] = round(chance.uniform(0, 2 * ROUND_S), 2)
             time.sleep(report["seconds_into_next_start"])
             kill(peer, "supervisor")
+            second_report = inspect_after_kill(peer, run.wine_of_killed)
+            report["remaining_processes"] += second_report["remaining_processes"]
+            report["wine_rebooted"] |= second_report["wine_rebooted"]
 
         reports.append(report | resume(peer))
         print_progress(f"kill {number} of {count}: {reports[-1]}")
@@ -147,27 +158,42 @@ def describe(peer: Machine) -> dict[str, Any]:
     }
 
 
+def on_linux(state: Path, *arguments: object) -> Machine:
+    return Machine(state.name, state, [*COMMAND, *arguments, "--state", state])
+
+
+def on_windows(wine: Wine, name: str, state: Path, *arguments: object) -> Machine:
+    return Machine(name, state, wine.command(TAPESTRY, *arguments, "--state", state, label=name))
+
+
+def start_server(folder: Path) -> tuple[Machine, str]:
+    """Found a run in an emptied folder, and return its running server and its invite."""
+    shutil.rmtree(folder, ignore_errors=True)
+    folder.mkdir()
+    charter = found_run(folder)
+    server = on_linux(folder / "server", "bootstrap", "--charter", charter, "--listen", "/ip4/127.0.0.1/tcp/31337")
+    server.start()
+
+    def printed_invites() -> list[str]:
+        return re.findall(r"tapestry join (\w+)\s", server.output.read_text(encoding="utf-8"))
+
+    server.wait_for("its invite", lambda: bool(printed_invites()))
+    return server, printed_invites()[0]
+
+
 class MixedRun:
     """The run's machines. Their processes end with the lab's namespace, and their folder stays until the next run."""
 
-    def __init__(self, wine: Wine, folder_name: str) -> None:
+    def __init__(self, wine: Wine, wine_of_killed: Wine) -> None:
         self._wine = wine
-        self.folder = wine.drive / folder_name
-        shutil.rmtree(self.folder, ignore_errors=True)
-        self.folder.mkdir()
-
-        charter = found_run(self.folder)
-        self.server = self._on_linux(
-            "server", "bootstrap", "--charter", charter, "--listen", "/ip4/127.0.0.1/tcp/31337"
-        )
-        self.server.start()
-        self.server.wait_for("its invite", lambda: bool(self._printed_invites()))
-        self.invite = self._printed_invites()[0]
+        self.wine_of_killed = wine_of_killed
+        self.folder = wine.drive / "run"
+        self.server, self.invite = start_server(self.folder)
 
         join = ("join", self.invite, "--yes", "--verbose", "--jurisdiction", "PL", "--threads", 1)
-        self.linux = [self._on_linux(name, *join) for name in ("linux-1", "linux-2")]
-        self.scanned = self._on_windows("windows-scanned", STATE_NAME, *join)
-        self.killed = self._on_windows("windows-killed", f"{STATE_NAME} 2", *join)
+        self.linux = [on_linux(self.folder / name, *join) for name in ("linux-1", "linux-2")]
+        self.scanned = on_windows(wine, "windows-scanned", self.folder / STATE_NAME, *join)
+        self.killed = on_windows(wine_of_killed, "windows-killed", self.folder / f"{STATE_NAME} 2", *join)
         self.peers = [*self.linux, self.scanned, self.killed]
 
     def start_peers(self, rounds: int) -> None:
@@ -220,10 +246,10 @@ class MixedRun:
             "sample": bool(self._type("sample", model, "The class", "--max-tokens", 16).strip()),
             "audit verify": bool(self._type("audit", "verify", state)),
         }
-        self._wine.output_of(TAPESTRY, "pause", "--state", state)
+        self.wine_of_killed.output_of(TAPESTRY, "pause", "--state", state)
         self.killed.wait_for("the end of its trainer", lambda: not self.killed.processes("peers.training.trainer"))
         works["pause"] = "paused" in self._type("status", state).lower()
-        self._wine.output_of(TAPESTRY, "resume", "--state", state)
+        self.wine_of_killed.output_of(TAPESTRY, "resume", "--state", state)
         works["resume"] = self.killed.wait_until_counted() > 0
         return works
 
@@ -238,8 +264,9 @@ class MixedRun:
         peer = self.scanned
         stops_before = len(peer.events_of(events.NodeStopped))
         self._wine.output_of(*_SURROUNDINGS, "close", peer.state)
-        report = resume(peer)
-        return report | {"stopped_cleanly": len(peer.events_of(events.NodeStopped)) > stops_before}
+        remaining = peer.remaining_processes()
+        stopped_cleanly = len(peer.events_of(events.NodeStopped)) > stops_before
+        return {"remaining_processes": remaining, "stopped_cleanly": stopped_cleanly} | resume(peer)
 
     def digests_by_round(self) -> dict[int, set[str]]:
         digests: dict[int, set[str]] = {}
@@ -254,20 +281,9 @@ class MixedRun:
 
     def _type(self, *arguments: object) -> str:
         """Run `tapestry` on Windows, and return its output, or nothing if it fails."""
-        done = self._wine.run(TAPESTRY, *arguments)
+        done = self.wine_of_killed.run(TAPESTRY, *arguments)
         print_progress(f"> tapestry {arguments[0]}\n{done.stdout}{done.stderr}")
         return done.stdout if done.returncode == 0 else ""
-
-    def _printed_invites(self) -> list[str]:
-        return re.findall(r"tapestry join (\w+)\s", self.server.output.read_text(encoding="utf-8"))
-
-    def _on_linux(self, name: str, *arguments: object) -> Machine:
-        state = self.folder / name
-        return Machine(name, state, [*COMMAND, *arguments, "--state", state])
-
-    def _on_windows(self, name: str, state_name: str, *arguments: object) -> Machine:
-        state = self.folder / state_name
-        return Machine(name, state, self._wine.command(TAPESTRY, *arguments, "--state", state, label=name))
 
 
 def bars(result: dict[str, Any]) -> dict[str, bool]:
@@ -290,8 +306,12 @@ def bars(result: dict[str, Any]) -> dict[str, bool]:
 
 
 def run_mixed(wine: Wine, *, rounds: int, kills: int, seed: int) -> dict[str, Any]:
+    with wine.second_machine() as wine_of_killed:
+        return train_through_disruptions(MixedRun(wine, wine_of_killed), rounds=rounds, kills=kills, seed=seed)
+
+
+def train_through_disruptions(run: MixedRun, *, rounds: int, kills: int, seed: int) -> dict[str, Any]:
     began_s = time.monotonic()
-    run = MixedRun(wine, "run")
     run.start_peers(rounds)
     run.make_voter(run.scanned)
     starts_before_scans = len(run.scanned.events_of(events.NodeStarted))
@@ -319,9 +339,10 @@ def run_mixed(wine: Wine, *, rounds: int, kills: int, seed: int) -> dict[str, An
 
 def run_service(wine: Wine) -> dict[str, Any]:
     """Let the user of `service_user.py` join a run that has only its server."""
-    run = MixedRun(wine, "service")
-    output = wine.output_of(PYTHON, "-m", "tests.lab.windows.service_user", run.invite, run.folder / STATE_NAME)
-    run.server.process.kill()
-    assert not run.server.remaining_processes()
+    folder = wine.drive / "service"
+    server, invite = start_server(folder)
+    output = wine.output_of(PYTHON, "-m", "tests.lab.windows.service_user", invite, folder / STATE_NAME)
+    server.process.kill()
+    assert not server.remaining_processes()
     result = json.loads(output)
     return result | {"passed": all(result["bars"].values())}

@@ -5,10 +5,12 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path, PureWindowsPath
 from subprocess import DEVNULL
 from zipfile import ZipFile
+
+import psutil
 
 from scripts.windows_wheel import COMPILER
 from tests.paths import ROOT
@@ -37,8 +39,9 @@ def missing_programs() -> list[str]:
 class Wine:
     """A Windows installation in one folder, which later runs reuse."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, prefix_name: str = "prefix") -> None:
         self.folder = folder.resolve()
+        self._prefix = self.folder / prefix_name
         self.drive = self.folder / "prefix/drive_c"
         self.tree = self.drive / "tree"
         """Has the tests but not Tapestry's sources, so that the tests import the installed wheel."""
@@ -82,15 +85,45 @@ class Wine:
             yield
 
     @contextmanager
+    def second_machine(self) -> Iterator["Wine"]:
+        """Boot the same drive under a server of its own, which can restart without ending this machine's programs."""
+        second = Wine(self.folder, "second-prefix")
+        shutil.rmtree(second._prefix, ignore_errors=True)
+        # In the file `wineserver`, Debian's Wine names the folder of its server's socket.
+        not_copied = shutil.ignore_patterns(self.drive.name, "wineserver")
+        shutil.copytree(self._prefix, second._prefix, symlinks=True, ignore=not_copied)
+        (second._prefix / self.drive.name).symlink_to(self.drive)
+        with second._server():
+            yield second
+
+    def has_open_connections(self) -> bool:
+        """Return whether the server holds any TCP socket."""
+        for process in psutil.process_iter():
+            with suppress(psutil.Error):
+                if process.name().startswith("wineserver") and process.environ()["WINEPREFIX"] == str(self._prefix):
+                    return bool(process.net_connections("tcp"))
+        raise AssertionError(f"Wine's server for {self._prefix} has ended")
+
+    def reboot(self) -> None:
+        self._stop_server()
+        self._start_server()
+
+    @contextmanager
     def _server(self) -> Iterator[None]:
-        subprocess.run([*self._environment(), "wineserver", "--persistent"], check=True)
         try:
-            # The services that this starts would keep a pipe for the output open.
-            subprocess.run(self.command("wineboot"), stdin=DEVNULL, stdout=DEVNULL, stderr=DEVNULL, check=True)
+            self._start_server()
             yield
         finally:
-            subprocess.run([*self._environment(), "wineserver", "--kill"], check=False)
-            subprocess.run([*self._environment(), "wineserver", "--wait"], check=False)
+            self._stop_server()
+
+    def _start_server(self) -> None:
+        subprocess.run([*self._environment(), "wineserver", "--persistent"], check=True)
+        # The services that this starts would keep a pipe for the output open.
+        subprocess.run(self.command("wineboot"), stdin=DEVNULL, stdout=DEVNULL, stderr=DEVNULL, check=True)
+
+    def _stop_server(self) -> None:
+        subprocess.run([*self._environment(), "wineserver", "--kill"], check=False)
+        subprocess.run([*self._environment(), "wineserver", "--wait"], check=False)
 
     def install(self) -> None:
         """Install the wheel as the manual says, but from the downloaded files and together with pytest."""
@@ -151,7 +184,7 @@ class Wine:
             "KMP_AFFINITY": "disabled",  # Wine lacks a call with which torch's OpenMP examines the processors.
             "UV_TOOL_DIR": r"C:\tools",
             "UV_TOOL_BIN_DIR": r"C:\bin",
-            "WINEPREFIX": self.drive.parent,
+            "WINEPREFIX": self._prefix,
             "WINEDEBUG": "-all",
             "WINEDLLOVERRIDES": _OVERRIDES,
             "WINEPATH": rf"C:\bin;Z:{self._python};Z:{self._python}/Library/bin",

@@ -293,6 +293,8 @@ def _windows_run_rows(run: Any) -> Rows:
         counted = f"{peer['counted_rounds']} of {rounds} ({100 * peer['counted_rounds'] / rounds:.0f} %)"
         yield f"rounds of {name}", f"committed {peer['committed_rounds']}; its update counted in {counted}"
     yield "kills", f"{len(resume_s)} during rounds, and {early_kills} more during a start"
+    reboots = sum(kill["wine_rebooted"] for kill in run["kills"])
+    yield "kills after which Wine kept dead sockets, and was restarted", str(reboots)
     yield (
         "from a new start to a counted update",
         f"{median(resume_s):.0f} s ({min(resume_s):.0f} to {max(resume_s):.0f})",
