@@ -129,9 +129,19 @@ class CatchUp:
         self._head = head
         try:
             return await self._catch_up(start)
+        except asyncio.CancelledError:
+            if self._head is not None and self._head is not head:
+                self._keep_unsaved_download(self._head)
+            raise
         finally:
             if self._head is not head:
                 self._replace_head(None)
+
+    def _keep_unsaved_download(self, head: Head) -> None:
+        """Turn a downloaded state that is only in memory back into a download, which a stopping peer saves."""
+        is_unsaved = self._has_downloaded and self._store.deferred.unsaved_round is not None
+        if is_unsaved and self._partials.target() is None:
+            self._partials.begin_from(Target(head.round, head.state_digest), head.vectors)
 
     async def _catch_up(self, start: ChainPosition | None) -> CaughtUp:
         initial_head = self._head

@@ -8,8 +8,8 @@ are kept in the peer's chunk stores, and also in a file:
 Once the download is complete, the vectors become the head's without a copy, and the file becomes its snapshot. A
 newcomer therefore writes the state only once, or twice if its chunk stores are files too.
 
-A peer that defers its writes (`swarm.storage.deferred_writes`) writes a large download only if it is stopped in the
-middle of it.
+A peer that defers its writes (`swarm.storage.deferred_writes`) writes a large download only if it is stopped before it
+has caught up.
 
 Only one download is kept at a time. When further rounds commit, its pieces take the same outer steps, and its file is
 renamed. A resumed download checks every piece against its Merkle leaf, and fetches damaged ones again. If the file

@@ -22,6 +22,7 @@ from swarm.errors import NetworkError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
+from swarm.storage import write_budget
 from swarm.storage.memory_store import MemoryStore
 from swarm.storage.stored_chain import StoredChain
 from swarm.sync.catchup import CaughtUp
@@ -562,3 +563,35 @@ def test_source_with_only_later_records_does_not_cost_downloaded_pieces() -> Non
         assert progress_events(sources)[0].pieces == len(first_chunk_of_both_vectors)
 
     run_virtual(main())
+
+
+def test_a_stop_just_after_a_deferred_download_does_not_lose_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(write_budget, "BYTES_A_DAY", 1)
+
+    async def main() -> None:
+        peers = SourcePeers(RUN, CHAIN)
+        deferred = peers.newcomer_store.deferred
+        deferred.is_active = True
+        peers.downloads = DownloadStore(RUN, tmp_path, notify=pytest.fail, deferred=deferred)
+
+        async def stop_newcomer_after_its_download(stream: AuditedStream, request: wire.Request) -> bool:
+            if deferred.unsaved_round is None:
+                return False
+            catching_up.cancel()
+            return await hang_up(stream, request)
+
+        source = await peers.add(0, stop_newcomer_after_its_download)
+        catching_up = asyncio.create_task(peers.catch_up([source]))
+        with pytest.raises(asyncio.CancelledError):
+            await catching_up
+        await peers.downloads.save_unfinished()
+
+        restarted = SourcePeers(RUN, CHAIN)
+        restarted.downloads = DownloadStore(RUN, tmp_path, notify=pytest.fail)
+        caught_up = await restarted.catch_up([await restarted.add(0)])
+        assert_same_head(caught_up.head, NEWEST_HEAD)
+        assert caught_up.bytes_received == sum(len(sample.record) for sample in CHAIN)
+
+    asyncio.run(main())  # Virtual time cannot wait for the threads that write the file.
