@@ -37,6 +37,7 @@ from swarm.chain.withdrawals import trace_withdrawals
 from swarm.charter import passport as passports
 from swarm.charter.admission import Admitted, may_vote
 from swarm.charter.epochs import Rules
+from swarm.charter.manifest import Training
 from swarm.charter.restart import Restart, Retraining, new_restart
 from swarm.charter.rules import OPEN_MEMBER
 from swarm.charter.withdrawal import MAX_LISTED, Withdrawal
@@ -98,6 +99,17 @@ class _OfferOutcome(Enum):
     TAKEN = auto()
     NO_STATE = auto()
     NO_ANSWER = auto()
+
+
+def estimate_retraining_s(training: Training, rounds: int, age_s: float) -> float:
+    """Estimate the time to repeat the last `rounds` rounds, of which the first began `age_s` ago."""
+    if not training.round_seconds:
+        return age_s  # They will take as long as they did the first time, which includes any pauses.
+    planned_s = rounds * training.round_seconds
+    # Slow peers extend timed rounds. A greater age includes a rest or a pause, and says nothing about the pace.
+    if planned_s < age_s <= rounds * training.longest_round_s:
+        return age_s
+    return planned_s
 
 
 class Rollback:
@@ -264,11 +276,9 @@ class Rollback:
         figures = self.figures([round_number, self.head])
         tokens = figures[self.head].tokens - figures[round_number].tokens
         charter = self._run.charter
-        if charter.training.round_seconds:
-            return tokens, round((self.head - round_number) * charter.training.round_seconds)
-        # Otherwise the rounds will take as long as they did the first time, which includes any pauses.
         run_age_s = max(0.0, unix_s() - charter.run.created)
-        return tokens, round(self._ages_s.get(round_number, run_age_s))
+        age_s = self._ages_s.get(round_number, run_age_s)
+        return tokens, round(estimate_retraining_s(charter.training, self.head - round_number, age_s))
 
     async def plan(self, wanted: int, *, or_earlier: bool = False) -> Restart:
         """Return the unsigned restart from round `wanted`, or with `or_earlier`, from the newest state up to it.
