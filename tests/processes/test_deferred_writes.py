@@ -1,5 +1,6 @@
 """Tests what a real volunteer without a vote writes, and what commands get from its state folder."""
 
+import shutil
 import signal
 from contextlib import ExitStack
 from pathlib import Path
@@ -44,6 +45,14 @@ def test_folder_of_a_non_voter_while_it_runs_after_a_crash_and_after_a_stop(clea
     assert f"take round {snapshot_rounds(state)[0]}" in refused.stderr
     assert run_in_process("audit", "verify", state).returncode == 0
     run_json("exit", state, "--out", tmp_path / "crashed.tar")
+
+    # A large model's first checkpoint comes only after days. Before that, the bundle has just the evidence.
+    shutil.rmtree(state / "snapshots")
+    bundle = run_json("exit", state, "--out", tmp_path / "evidence.tar", "--with-private-key")
+    assert not bundle["has_shared_base"]
+    run_json("exit", "restore", bundle["bundle"], "--run-id", bundle["run_id"], "--out", tmp_path / "restored")
+    shutil.rmtree(state)
+    (tmp_path / "restored/state").rename(state)
 
     restarted = start_join(cleanup, state, invite)
     restarted.wait_for_round(last_record(state) + 3)

@@ -10,7 +10,7 @@ The checks are:
     bytes       each byte of the file, headers and padding included, follows from the signed manifest
     run         the genesis charter has the given run id and its founders' signatures
     chain       every record follows from the charter by its quorum's votes, up to the head that the manifest names
-    state       checkpoints and means lead to the state of that head, bit for bit
+    state       checkpoints and means lead to the state of that head, bit for bit (but see `may_lack_shared_base`)
     models      the statements of the Shared Base and of each build are valid, and agree with that chain
     evidence    the signed heads match the ledger; sessions, receipts and other peers' heads are valid
     policies    each policy, including those in builds, has the digest that it is named after
@@ -95,6 +95,8 @@ class BundleReport:
     """The number of such policies whose files are missing."""
     models: tuple[str, ...]
     """The model folders that have a valid statement."""
+    has_shared_base: bool
+    """Whether the bundle holds the model of `round`, and not only its record."""
     has_private_key: bool
     frozen: str
     """In an adapter run, the name of the frozen model, whose weights are not in the bundle."""
@@ -113,9 +115,16 @@ class BundleReport:
         if self.policies_missing:
             policies += f", {self.policies_missing} missing (`tapestry exit --policy` adds them)"
 
+        shared_base = f"Shared Base of round {self.round}, state {self.state_digest}"
+        if not self.has_shared_base:
+            shared_base = (
+                f"it lacks the Shared Base of round {self.round}, because the peer had saved no checkpoint: "
+                "`tapestry export INVITE --out FOLDER` fetches the model from the run"
+            )
+
         lines = [
             f"verified: {self.files} files of {self.peer} ({self.peer_is}), run {self.run_name} ({self.run_id})",
-            f"Shared Base of round {self.round}, state {self.state_digest}",
+            shared_base,
             f"records {self.records} of {self.round} rounds; means replayed {self.means} of {self.round}",
             ledger,
             policies,
@@ -162,7 +171,9 @@ def _check(bundle: Path, run_id: str, notaries: Sequence[Path], into: Path) -> B
     if base_at(run, head) != leaving.base:
         raise LineageError(f"{manifests.MANIFEST_NAME} names another head than the records lead to")
     replayed = replay(run, state, verified_rounds)
-    if replayed.base_N is None:
+    has_shared_base = manifests.has_shared_base(subject.name for subject in manifest.subject)
+    needs_state = has_shared_base or not may_lack_shared_base(run)
+    if needs_state and replayed.base_N is None:
         raise LineageError(f"no checkpoint and no means in {bundle} lead to the state of round {head.round}")
 
     _check_keys(into, keys_of(run, verified_rounds, peer))
@@ -197,10 +208,16 @@ def _check(bundle: Path, run_id: str, notaries: Sequence[Path], into: Path) -> B
         policies_missing=len(needed_policies - included_policies),
         models=tuple(verdicts),
         frozen=printable(leaving.base.origin) if leaving.base.frozen else "",
+        has_shared_base=has_shared_base,
         has_private_key=leaving.has_private_key,
         withdrawals=assess_model(collect_evidence(run, state), head.round, head.state_digest.hex()),
         affected_models=tuple(name for name, verdict in verdicts.items() if is_affected(verdict.withdrawals)),
     )
+
+
+def may_lack_shared_base(run: Run) -> bool:
+    """Return whether a run has peers that do not vote. One that crashes before its first checkpoint has no model."""
+    return run.charter.quorum.kind == "committee"
 
 
 def unpack(bundle: Path, into: Path) -> tuple[PeerId, Manifest]:

@@ -87,10 +87,15 @@ These weights are not in the bundle. A restored peer fetches them from the Huggi
 To need neither, keep the folder `frozen` of the peer's state folder, and put it into FOLDER/state.
 Then `tapestry export FOLDER/state --out DIR` writes the merged model.
 """
+_WITHOUT_SHARED_BASE = """\
+**It lacks the Shared Base** (`state/snapshots/` and `state/shared-base/`), because the peer had saved no checkpoint.
+A restored peer fetches the model from the run, and so does `tapestry export INVITE --out FOLDER`."""
 _TOKENIZER_ROW = f"| `state/{TOKENIZER_FOLDER}/` | the tokenizer of the checkpoint that the run began from |\n"
 
 
-def format_guide(leaving: Leaving, model: Model, withdrawals: Sequence[AssessedWithdrawal] = ()) -> bytes:
+def format_guide(
+    leaving: Leaving, model: Model, withdrawals: Sequence[AssessedWithdrawal] = (), *, has_shared_base: bool = True
+) -> bytes:
     """Return the instructions that go into a bundle, for the model that the charter describes."""
     completeness = "It is complete: nothing has to be fetched from anybody."
     frozen = ""
@@ -102,6 +107,8 @@ def format_guide(leaving: Leaving, model: Model, withdrawals: Sequence[AssessedW
             size=format_size(model.adapter.frozen_bytes),
             digest=model.adapter.frozen_digest,
         )
+    if not has_shared_base:
+        completeness = _WITHOUT_SHARED_BASE
 
     if leaving.has_private_key:
         key = "It holds the peer's private key (`state/identity.key`): whoever has this file can act as that peer."

@@ -4,6 +4,7 @@ The manifest is the bundle's first file, and names every other file with its siz
 who made the bundle and proves nothing about the run, which `check.py` verifies from the run id.
 """
 
+from collections.abc import Iterable
 from pathlib import PurePosixPath
 from typing import Literal
 
@@ -12,6 +13,7 @@ import msgspec
 from peers.provenance.statement import Base, Code, InToto
 from swarm.errors import LineageError
 from swarm.identity.peer_id import PeerId
+from swarm.storage.shared_base import EXPORT
 from swarm.text.escaping import is_printable
 
 MANIFEST_NAME = "manifest.dsse.json"
@@ -70,6 +72,12 @@ def decode(payload: bytes, bundle_name: str) -> Manifest:
     if any(size < 0 for size in manifest.predicate.sizes_bytes):
         raise LineageError(f"{bundle_name}: the manifest names a file of less than no bytes")
     return manifest
+
+
+def has_shared_base(names: Iterable[str]) -> bool:
+    """Return whether the files of a bundle include a checkpoint, or the Shared Base as a model folder."""
+    folders = (f"{STATE_FOLDER}/snapshots/", f"{STATE_FOLDER}/{EXPORT}/")
+    return any(name.startswith(folders) for name in names)
 
 
 def is_inside(name: str) -> bool:

@@ -21,7 +21,7 @@ from peers.provenance.statement import Base, installed_code
 from peers.provenance.subjects import STATEMENT_NAME, Subject
 from peers.tools.exit import contents, tarball
 from peers.tools.exit import manifest as manifests
-from peers.tools.exit.check import BundleReport, check_bundle, keys_of
+from peers.tools.exit.check import BundleReport, check_bundle, keys_of, may_lack_shared_base
 from peers.tools.exit.guide import format_guide
 from peers.tools.exit.manifest import Leaving, Manifest
 from peers.tools.lineage.affected import assess_model
@@ -115,13 +115,15 @@ def _write_once(
     # The head is derived from the copy, which a running peer cannot change.
     state_copy = scratch / manifests.STATE_FOLDER
     run = read_run(state_copy, None)
-    if run.charter.quorum.kind == "committee":
+    if may_lack_shared_base(run):
         pieces = _drop_unsaved_rounds(pieces, state_copy, report)
     verified_rounds = verify_folder(run, state_copy, on_progress=report)
     head = base_at(run, end_of(run, verified_rounds))
-    report(f"signing the Shared Base of round {head.round}")
-    model_folder = _signed_model_folder(state, run, head, scratch, identity, at)
-    pieces += contents.folder_pieces(model_folder, f"{manifests.STATE_FOLDER}/{EXPORT}")
+    has_shared_base = manifests.has_shared_base(piece.name for piece in pieces)
+    if has_shared_base or not may_lack_shared_base(run):
+        report(f"signing the Shared Base of round {head.round}")
+        model_folder = _signed_model_folder(state, run, head, scratch, identity, at)
+        pieces += contents.folder_pieces(model_folder, f"{manifests.STATE_FOLDER}/{EXPORT}")
     pieces += _extra_pieces(extras, {piece.name for piece in pieces})
 
     report(f"writing {len(pieces):,} files, {sum(piece.size_bytes for piece in pieces):,} bytes")
@@ -136,7 +138,8 @@ def _write_once(
         code=installed_code(),
     )
     withdrawals = assess_model(collect_evidence(run, state_copy), head.round, head.state)
-    pieces.append(contents.BundleFile.of(manifests.GUIDE_NAME, format_guide(leaving, run.charter.model, withdrawals)))
+    guide = format_guide(leaving, model, withdrawals, has_shared_base=has_shared_base)
+    pieces.append(contents.BundleFile.of(manifests.GUIDE_NAME, guide))
     pieces.sort(key=lambda piece: piece.name)
     bundle = scratch / "bundle"
     _write_archive(bundle, pieces, leaving, identity)
@@ -154,7 +157,7 @@ def _drop_unsaved_rounds(
 ) -> list[contents.BundleFile]:
     """Remove the records after the newest state that the copy leads to, and return the remaining pieces.
 
-    A peer that does not vote saves every record but only some states, and a bundle has to end with a state.
+    A peer that does not vote saves every record but only some states, and a bundle with a state has to end there.
     """
     last_round = last_record(state_copy)
     saved_round = max(restorable_rounds(state_copy), default=last_round)

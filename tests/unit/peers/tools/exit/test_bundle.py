@@ -7,6 +7,7 @@ The fixtures are the `state_folder` of a peer after two rounds, its `bundle`, an
 
 import asyncio
 import json
+import shutil
 import signal
 import stat
 import tarfile
@@ -14,6 +15,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from peers.provenance.dsse import read_statement
 from peers.provenance.statement import Lineage
@@ -23,6 +25,7 @@ from peers.tools.exit.write import Extras, write_bundle
 from peers.tools.lineage.sign import sign_state
 from swarm.charter import passport as passports
 from swarm.charter.documents import write_document
+from swarm.charter.needs import with_needs
 from swarm.errors import LineageError, PassportError, StateError, TapestryError
 from swarm.identity.peer_id import PeerId
 from swarm.sovereignty import statements
@@ -31,9 +34,9 @@ from swarm.sovereignty.sessions import read_sessions
 from swarm.storage.resume import resume
 from swarm.storage.store import DiskStore
 from tests.command_line import tapestry
-from tests.simulation import CREATED_S, MEMBER_KEYS, peer_identity
+from tests.simulation import CREATED_S, MEMBER_KEYS, make_charter, peer_identity
 from tests.unit.peers.tools.exit.bundles import BUNDLE_ROUNDS, BUNDLE_TIME_S, read_run
-from tests.unit.peers.tools.lineage.state_folders import OWN_IDENTITY, SECRET_NAME, write_policy
+from tests.unit.peers.tools.lineage.state_folders import OWN_IDENTITY, SECRET_NAME, write_policy, write_state_folder
 from tests.unit.peers.tools.lineage.statements import flip_bit
 
 WRONG_USAGE = 2
@@ -198,6 +201,32 @@ def test_a_running_peer_is_copied_up_to_its_last_whole_line(state_copy: Path, tm
     assert files["state/ledger.jsonl"].size_bytes == whole_lines_bytes
     assert "state/snapshots/000000002.7.new" not in files
     assert make_bundle(state_copy, tmp_path / "bundle.tar").round == BUNDLE_ROUNDS
+
+
+def test_a_volunteer_without_a_checkpoint_still_leaves_with_its_evidence(tmp_path: Path) -> None:
+    charter = make_charter(3, members=1, elements=600)
+    state = tmp_path / "state"
+    with_committee = replace(charter, quorum=replace(charter.quorum, kind="committee"))
+    write_state_folder(state, rounds=BUNDLE_ROUNDS, charter=with_needs(with_committee))
+    shutil.rmtree(state / "snapshots")
+    shutil.rmtree(state / "results")
+
+    report = make_bundle(state, tmp_path / "bundle.tar")
+    restored = tmp_path / "restored"
+    output = tapestry("exit", "restore", tmp_path / "bundle.tar", "--run-id", report.run_id, "--out", restored)
+
+    assert not report.has_shared_base
+    assert report.records == BUNDLE_ROUNDS
+    assert (restored / "state/ledger.jsonl").read_bytes() == (state / "ledger.jsonl").read_bytes()
+    assert "lacks the Shared Base" in output
+    assert "lacks the Shared Base" in (restored / "HOW_TO_RESTORE.md").read_text(encoding="utf-8")
+
+
+def test_missing_checkpoints_are_a_fault_where_every_peer_saves_them(state_copy: Path, tmp_path: Path) -> None:
+    shutil.rmtree(state_copy / "snapshots")
+
+    with pytest.raises(LineageError, match="checkpoint"):
+        make_bundle(state_copy, tmp_path / "bundle.tar")
 
 
 def test_private_key_is_included_only_on_request(
