@@ -100,6 +100,7 @@ class ShardSupply:
         self._warned_corpus = ""
         """The name of the corpus, while the user has been warned that its text is being repeated."""
         self._last_warning = ""
+        self._has_failed_to_delete = False
         self._reported_failures = set[tuple[PeerId, str]]()
 
     async def run(self) -> None:
@@ -121,7 +122,7 @@ class ShardSupply:
             DataError: Two shards do not fit into the allowed space.
         """
         corpora = self.node.corpora()
-        await asyncio.to_thread(self._cache.delete_withdrawn, {corpus.digest for corpus in corpora})
+        await self._delete_withdrawn({corpus.digest for corpus in corpora})
         if not corpora:
             self._warn("the charter names no corpus any more: this peer needs --data to train on", holds_up="files")
         corpora = [corpus for corpus in corpora if self.only_corpus in (None, corpus.digest)]
@@ -134,6 +135,20 @@ class ShardSupply:
             self._warn_if_overdue(f"corpus {corpora[0].name}")
             return _TRY_AGAIN_S
         return await self._offer_and_fetch()
+
+    async def _delete_withdrawn(self, current_digests: set[str]) -> None:
+        """Try to delete all other corpora. A failure must not hold up the offer, and the next step tries again.
+
+        Windows refuses to delete a shard that the trainer has mapped, and only a new offer makes the trainer let go.
+        """
+        try:
+            await asyncio.to_thread(self._cache.delete_withdrawn, current_digests)
+        except StateError as error:
+            if not self._has_failed_to_delete:
+                self.sink(events.Note(text=f"withdrawn text is not deleted yet, and this peer keeps trying: {error}"))
+            self._has_failed_to_delete = True
+        else:
+            self._has_failed_to_delete = False
 
     async def _offer_and_fetch(self) -> float:
         """Do the rest of a step, once at least one corpus is open."""

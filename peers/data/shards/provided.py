@@ -109,6 +109,8 @@ class ProvidedText:
             is_repeat = not new_turns
             if new_turns:
                 turns = new_turns
+            elif mailbox.read_offer(self._scratch).is_withdrawn:
+                turns = ()  # On Windows, the files outlast the withdrawal for as long as this process maps them.
             if not turns:
                 raise NoShardError(NO_TEXT)
 

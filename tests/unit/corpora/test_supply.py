@@ -6,6 +6,7 @@ choice. The trainer reports which shards it has `done`, and which it reads `now`
 """
 
 import asyncio
+import errno
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -13,7 +14,7 @@ import pytest
 from msgspec.structs import replace
 
 from swarm import events
-from swarm.corpora import mailbox
+from swarm.corpora import mailbox, shard_cache
 from swarm.corpora.folder import CorpusFolder
 from swarm.corpora.giving import CorpusServer
 from swarm.corpora.mailbox import TrainerProgress
@@ -21,6 +22,7 @@ from swarm.corpora.portions import ShardQueue, shuffled
 from swarm.corpora.supply import PATIENCE_S, NodeView, ShardSupply
 from swarm.errors import DataError
 from swarm.identity.peer_id import PeerId
+from swarm.platform.errors import FileHeldError
 from swarm.storage.tokens import Claims
 from swarm.sync.upload import unlimited_upload
 from tests.unit.corpora.corpus_swarm import (
@@ -297,6 +299,28 @@ async def test_a_corpus_that_members_withdraw_is_deleted(corpus: CorpusFolder) -
     assert not peer.downloads.exists()
     assert not peer.offered_shards()
     assert "names no corpus any more" in peer.notes()[-1]
+
+
+@in_virtual_time
+async def test_a_withdrawn_corpus_that_is_in_use_is_no_longer_offered_and_is_deleted_later(
+    corpus: CorpusFolder, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(folder: Path) -> None:
+        raise FileHeldError(errno.EACCES, "another program holds it open", str(folder))
+
+    peer = await start_peer_and_source(corpus)
+    await peer.fetch_until_idle()
+    peer.corpora.clear()
+
+    with monkeypatch.context() as patch:
+        patch.setattr(shard_cache, "remove_tree", refuse)
+        await peer.supply.step()
+        await peer.supply.step()
+    assert not peer.offered_shards()
+    assert sum("not deleted yet" in note for note in peer.notes()) == 1
+
+    await peer.supply.step()
+    assert not peer.downloads.exists()
 
 
 @in_virtual_time

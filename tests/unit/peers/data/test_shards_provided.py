@@ -14,7 +14,7 @@ import pytest
 from msgspec.structs import replace
 
 from peers.data.shards import provided
-from peers.data.shards.provided import ProvidedText
+from peers.data.shards.provided import NoShardError, ProvidedText
 from swarm.charter.manifest import Training
 from swarm.corpora import mailbox
 from swarm.corpora.mailbox import Portion, ShardOffer, Turn
@@ -143,3 +143,14 @@ def test_assigned_portion_interrupts_a_spare_shard_and_survives_a_restart(tmp_pa
     # The portion has twenty sequences, so eight remain after the restart.
     assert run_trainer() == [2] * 12
     assert run_trainer() == [2] * 8 + [1] * 4
+
+
+def test_withdrawn_shards_are_not_repeated_even_if_their_files_remain(tmp_path: Path) -> None:
+    offer(tmp_path, make_shard_turn(tmp_path, 1))
+    batches = start_trainer(tmp_path).batches()
+    next(batches)
+
+    mailbox.write_offer(tmp_path, mailbox.ShardOffer(is_withdrawn=True))
+
+    with pytest.raises(NoShardError):
+        draw_shard_numbers(batches, 100)
