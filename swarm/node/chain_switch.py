@@ -436,7 +436,13 @@ class ChainSwitch:
         ctx = self.ctx
         if not ctx.inbox.restarts or read_restarts(ctx.inbox.restarts, ctx.run).retraining is None:
             return
-        await ctx.replica.store.remove_abandoned(fork_round)
+        try:
+            await ctx.replica.store.remove_abandoned(fork_round)
+        except StateError as error:
+            # Stopping would not help, because the disk has the new chain already, and no later start tries again.
+            text = f"files that have seen withdrawn data remain, and are yours to delete: {error}"
+            self.sink(events.Note(text=text, is_warning=True))
+            return
         self._note(
             f"this peer has deleted its checkpoints after round {fork_round}, because of withdrawn data. Exports, "
             "builds and backups of those rounds remain, and are yours to delete"

@@ -173,7 +173,11 @@ class Store(Protocol):
         ...
 
     async def remove_abandoned(self, fork_round: int) -> None:
-        """Delete all that could rebuild an abandoned chain's bases: set-aside snapshots, and results after the fork."""
+        """Delete all that could rebuild an abandoned chain's bases: set-aside snapshots, and results after the fork.
+
+        Raises:
+            StateError: Some files remain, which it names. All others have been deleted.
+        """
         ...
 
     def written_at(self, round_number: int) -> Sequence[float]:
@@ -398,16 +402,25 @@ class DiskStore:
         _remove_old_aside(self.folder / "snapshots", 0)
 
     async def remove_abandoned(self, fork_round: int) -> None:
-        await asyncio.to_thread(self.remove_aside)
-        await asyncio.to_thread(self._remove_results_after, fork_round)
+        await asyncio.to_thread(self._remove_abandoned, fork_round)
 
-    def _remove_results_after(self, round_number: int) -> None:
-        folder = self.folder / "results"
-        with disk_errors(folder):
-            for path in folder.iterdir():
+    def _remove_abandoned(self, fork_round: int) -> None:
+        with disk_errors(self.folder):
+            paths = _aside_snapshots(self.folder / "snapshots")
+            for path in (self.folder / "results").iterdir():
                 round_name = path.name.partition("-")[0]
-                if round_name.isdecimal() and int(round_name) > round_number:
-                    prune_file(path)
+                if round_name.isdecimal() and int(round_name) > fork_round:
+                    paths.append(path)
+
+        # Pruning would silently skip a file that another program holds, and these may have seen withdrawn data.
+        failures: list[str] = []
+        for path in paths:
+            try:
+                remove_file(path, missing_ok=True)
+            except OSError as error:
+                failures.append(f"{path} ({error.strerror})")
+        if failures:
+            raise StateError(f"cannot delete {', '.join(failures)}")
 
     def written_at(self, round_number: int) -> Sequence[float]:
         times: list[float] = []
@@ -534,10 +547,14 @@ def _set_aside(path: Path) -> None:
             rename_path(path, path.with_name(f"{path.name}{_ASIDE_SUFFIX}"))
 
 
+def _aside_snapshots(folder: Path) -> list[Path]:
+    return [path for path in folder.glob(f"*{_ASIDE_SUFFIX}") if path.stem.isdecimal()]
+
+
 def _remove_old_aside(folder: Path, kept_count: int) -> None:
     """Delete the set-aside snapshots in a folder, except for the `kept_count` that were written last."""
     with disk_errors(folder):
-        paths = [path for path in folder.glob(f"*{_ASIDE_SUFFIX}") if path.stem.isdecimal()]
+        paths = _aside_snapshots(folder)
         paths.sort(key=lambda path: (path.stat().st_mtime, path.name), reverse=True)
         for path in paths[kept_count:]:
             prune_file(path)

@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 
 from swarm import events
+from swarm.errors import StateError
 from swarm.events.tail import LOG_NAME, older
 from swarm.node.reporting import event_log
 from swarm.platform.windows import errors
@@ -68,3 +69,17 @@ def test_held_and_open_snapshots_are_pruned_later(tmp_path: Path) -> None:
     save(6)
 
     assert store.snapshots() == [6, 5]
+
+
+def test_a_held_file_of_an_abandoned_chain_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(errors, "HELD_LIMIT_S", 0.1)
+    store = DiskStore(tmp_path)
+    asyncio.run(store.save_results(2, DIGEST, [b"results"]))
+    asyncio.run(store.save_snapshot(2, [np.ones(2, np.float32)]))
+    store.set_aside_snapshot(2)
+    (snapshot,) = (tmp_path / "snapshots").iterdir()
+
+    with snapshot.open("rb"), pytest.raises(StateError, match=snapshot.name):
+        asyncio.run(store.remove_abandoned(1))
+
+    assert not result_rounds(tmp_path)
