@@ -21,7 +21,7 @@ def source_version(root: Path) -> str:
         with suppress(OSError, subprocess.CalledProcessError):
             # The commit's time orders the versions, since a shallow clone cannot count its commits.
             command = ("git", "-C", root, "rev-list", "--timestamp", "-1", "HEAD")
-            output = subprocess.run(command, capture_output=True, text=True, check=True).stdout
+            output = subprocess.run(command, capture_output=True, encoding="utf-8", check=True).stdout
             timestamp, commit = output.split()
             committed_at = datetime.fromtimestamp(int(timestamp), UTC)
             return f"{RELEASE}+{committed_at:%Y%m%d%H%M%S}.g{commit[:8]}"

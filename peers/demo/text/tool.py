@@ -22,7 +22,7 @@ def run_tool(command: Sequence[str], *, folder: Path, timeout_s: float) -> str:
             env=environment,
             stdin=subprocess.DEVNULL,
             capture_output=True,
-            text=True,
+            encoding="utf-8",
             errors="replace",
             timeout=timeout_s,
             check=False,

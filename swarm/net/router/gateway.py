@@ -57,7 +57,7 @@ def default_router(routes: Path = Path("/proc/net/route")) -> Gateway:
     if sys.platform == "darwin":
         with suppress(OSError, subprocess.SubprocessError, IndexError):
             command = ["/sbin/route", "-n", "get", "default"]
-            output = subprocess.check_output(command, text=True, timeout=_ROUTE_COMMAND_LIMIT_S)
+            output = subprocess.check_output(command, encoding="utf-8", timeout=_ROUTE_COMMAND_LIMIT_S)
             return Gateway(re.findall(r"gateway: (\d+(?:\.\d+){3})\s", output)[0])
 
     rows: list[list[str]] = []
