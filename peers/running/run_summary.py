@@ -250,7 +250,8 @@ def _describe_traffic(peer: PeerInRun, round_s: float) -> list[str]:
         line = day.sentence + peer.first_day_note
         if voting_day != day:
             line += (
-                f"; if it comes to vote, the disk grows by {format_size(voting_day.growth_bytes)}, and its traffic "
+                f"; if it comes to vote, the disk grows by {format_size(voting_day.growth_bytes)} and takes "
+                f"{format_size(voting_day.written_bytes)} of writes, and its traffic "
                 f"is {format_size(voting_day.traffic_bytes)}"
             )
         lines.append(line)

@@ -165,6 +165,8 @@ def test_a_private_adapter_takes_the_plain_mean(tmp_path: Path, privacy_option: 
         pytest.param(f"{THREE_MEMBERS} --member d=QQ", "country", id="unknown country"),
         pytest.param(f"{THREE_MEMBERS} --open", "leave out --open", id="members and volunteers"),
         pytest.param(f"{THREE_MEMBERS} --epsilon 8 --tokens 1M", "leave out --tokens", id="privacy planned by tokens"),
+        pytest.param(f"{THREE_MEMBERS} --monthly-gb 50", "for a lone founder", id="members with a PC's budget"),
+        pytest.param("--monthly-gb 50 --round-seconds 60", "--round-seconds out", id="a budget and a round's length"),
     ],
 )
 def test_impossible_member_options_are_refused_with_a_remedy(options: str, remedy: str) -> None:

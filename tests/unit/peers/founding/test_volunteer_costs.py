@@ -14,6 +14,7 @@ from peers.running.configs import node_config
 from peers.running.options import PeerOptions
 from peers.running.run_summary import summarise_run
 from peers.tools.page.figures import figures_of
+from peers.tools.page.markup import render_files
 from peers.tools.page.sums import Sums
 from swarm import events
 from swarm.charter.epochs import Rules
@@ -48,7 +49,9 @@ def test_found_join_and_the_page_quote_the_same_for_a_short_run() -> None:
     assert quote.run_s == pytest.approx(6 * 135e6 * 10**9 / 10e12 + last_pass_s, rel=0.01)
     assert f"  {quote.sentence}" in summary.report(charter, SHORT_RUN)[1]
     assert cost_line_of_join(charter, gpu_gb=24) == quote.sentence
-    assert figures_of(Sums(rules.run_id), rules, {}, state="waiting", invite=None, now_s=0).costs == quote
+    figures = figures_of(Sums(rules.run_id), rules, {}, state="waiting", invite=None, now_s=0)
+    assert figures.costs == quote
+    assert quote.sentence in render_files(figures)["index.html"].decode()
 
 
 def test_lone_cpu_is_not_promised_the_duration_that_was_planned_for_a_gpu() -> None:

@@ -171,7 +171,7 @@ def test_consent_is_asked_again_only_for_new_terms(pc: MembersMachine) -> None:
         first_output = pc.run(f"{INVITE} {terms}", terminal_input="y\n").stdout
         second_output = pc.run(f"{INVITE} {terms}", terminal_input="").stdout
 
-        assert QUESTION in first_output
+        assert f"{QUESTION} (limits: --monthly-gb, --hours" in first_output
         assert QUESTION not in second_output
         assert "A month" not in second_output  # the summary's line about the costs
 
