@@ -1,8 +1,8 @@
 """An open run with a server, two Linux peers and two Windows peers, which all use the built-in trainer.
 
-One Windows peer is trusted, so it votes, and a virus scanner holds its files open. The server restarts, and a
-Windows user types the other commands. Then the second Windows peer is killed again and again, and finally the first
-one's console is closed.
+One Windows peer is trusted, so it votes. Its console is closed, its user signs out, and from then on a virus scanner
+holds its files open. The server restarts, and a Windows user types the other commands. Then the second Windows peer is
+killed again and again.
 """
 
 import json
@@ -260,10 +260,11 @@ class MixedRun:
                 peer.wait_for(f"{goal} rounds", lambda peer=peer, goal=goal: len(peer.digests()) >= goal)
             print_progress(f"every peer has committed {goal} rounds")
 
-    def close_console(self) -> dict[str, Any]:
+    def end_session(self, action: str) -> dict[str, Any]:
+        """End the voter in the middle of a round with an action of `surroundings.py`, and start it again."""
         peer = self.scanned
         stops_before = len(peer.events_of(events.NodeStopped))
-        self._wine.output_of(*_SURROUNDINGS, "close", peer.state)
+        self._wine.output_of(*_SURROUNDINGS, action, peer.state)
         remaining = peer.remaining_processes()
         stopped_cleanly = len(peer.events_of(events.NodeStopped)) > stops_before
         return {"remaining_processes": remaining, "stopped_cleanly": stopped_cleanly} | resume(peer)
@@ -290,7 +291,8 @@ def bars(result: dict[str, Any]) -> dict[str, bool]:
     """Judge the result. A peer that does not resume or reach its rounds has already ended the lab with an error."""
     peers = result["peers"].values()
     scanned = result["peers"]["windows-scanned"]
-    sudden_ends = [*result["kills"], result["closed_console"]]
+    session_ends = [result["closed_console"], result["signed_out"]]
+    sudden_ends = [*result["kills"], *session_ends]
     return {
         "all digests are equal": not result["rounds_with_different_digests"],
         "every log was rotated": all(peer["has_rotated_log"] for peer in peers),
@@ -301,6 +303,7 @@ def bars(result: dict[str, Any]) -> dict[str, bool]:
         "every peer kept its key": all(peer["identities"] == 1 for peer in peers),
         "no process remained": not any(end["remaining_processes"] for end in sudden_ends),
         "the ledger always verified": all(end["ledger_verifies"] for end in sudden_ends),
+        "a closed console and a sign-out stopped the peer cleanly": all(end["stopped_cleanly"] for end in session_ends),
         "all commands work": all(result["commands"].values()),
     }
 
@@ -314,10 +317,14 @@ def train_through_disruptions(run: MixedRun, *, rounds: int, kills: int, seed: i
     began_s = time.monotonic()
     run.start_peers(rounds)
     run.make_voter(run.scanned)
-    starts_before_scans = len(run.scanned.events_of(events.NodeStarted))
-    scanner = run.start_scanner()
 
     result: dict[str, Any] = {"round_seconds": ROUND_S, "state_folder": STATE_NAME}
+    for name, action in (("closed_console", "close"), ("signed_out", "sign-out")):
+        result[name] = run.end_session(action)
+        print_progress(f"{name}: {result[name]}")
+
+    starts_before_scans = len(run.scanned.events_of(events.NodeStarted))
+    scanner = run.start_scanner()
     result["server_restart"] = run.restart_server()
     print_progress(f"the server has restarted: {result['server_restart']}")
     result["commands"] = run.try_commands()
@@ -326,7 +333,6 @@ def train_through_disruptions(run: MixedRun, *, rounds: int, kills: int, seed: i
     run.wait_for_rounds(rounds)
     result["peers"] = {peer.name: describe(peer) for peer in run.peers}
     result["restarts_during_scans"] = len(run.scanned.events_of(events.NodeStarted)) - starts_before_scans
-    result["closed_console"] = run.close_console()
 
     digests = run.digests_by_round()
     result["rounds"] = len(digests)

@@ -1,24 +1,27 @@
 """Imitates what Windows and its other programs do to a peer. It runs under Wine.
 
-python -m tests.lab.windows.surroundings scan|close STATE
+python -m tests.lab.windows.surroundings scan|close|sign-out STATE
 """
 
 import os
 import random
 import sys
+import threading
 import time
+from collections.abc import Callable
 from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 
 import psutil
 
-from tests.lab.windows.session_events import close_console
+from tests.lab.windows.session_events import close_console, sign_out
 
 _HOLD_S = 0.5
 _BETWEEN_SCANS_S = 0.5
 _NEWEST_FILES = 16
 _CLOSING_LIMIT_S = 5.0
-"""The time that Windows leaves a process whose console is closed."""
+"""The time that Windows leaves a process whose console is closed or whose user signs out."""
 
 
 def scan(state: Path) -> None:
@@ -43,8 +46,8 @@ def scan(state: Path) -> None:
         time.sleep(_BETWEEN_SCANS_S)
 
 
-def close(state: Path) -> None:
-    """Close a peer's console. Wine sends no event for that, so this calls the peer's handlers as Windows would."""
+def end_session(state: Path, notify: Callable[[int], None]) -> None:
+    """Close a peer's console or sign out. Wine can do neither, so this calls the peer's handlers as Windows would."""
     commands = [
         process
         for process in psutil.process_iter(["cmdline"])
@@ -53,11 +56,17 @@ def close(state: Path) -> None:
     launchers = {process.ppid() for process in commands}
     (supervisor,) = (process for process in commands if process.pid not in launchers)
 
-    close_console(supervisor.pid)
+    # A sign-out waits for the peer's answer, which must not extend the limit.
+    threading.Thread(target=notify, args=(supervisor.pid,), daemon=True).start()
     psutil.wait_procs([supervisor], _CLOSING_LIMIT_S)
     with suppress(psutil.Error):
         supervisor.kill()
 
 
 if __name__ == "__main__":
-    {"scan": scan, "close": close}[sys.argv[1]](Path(sys.argv[2]))
+    actions = {
+        "scan": scan,
+        "close": partial(end_session, notify=close_console),
+        "sign-out": partial(end_session, notify=sign_out),
+    }
+    actions[sys.argv[1]](Path(sys.argv[2]))

@@ -300,7 +300,6 @@ def _windows_run_rows(run: Any) -> Rows:
         f"{median(resume_s):.0f} s ({min(resume_s):.0f} to {max(resume_s):.0f})",
     )
     yield "from the server's restart to a round of all peers", f"{run['server_restart']['seconds_to_count_all']:.0f} s"
-    yield "a closed console", "stopped cleanly" if run["closed_console"]["stopped_cleanly"] else "ended like a kill"
     for bar, is_met in run["bars"].items():
         yield bar, format_verdict(is_met)
 
@@ -311,7 +310,7 @@ def windows() -> Rows:
     Linux peers train a tiny model on the CPU. A program holds one Windows peer's files open for 0.5 s at a time, as a
     virus scanner would, and the other peer is killed at random moments. No real Windows PC has run this.
 
-    The logs begin nearly full, so that they rotate at their real limit. Wine has no event for a closed console, so the
+    The logs begin nearly full, so that they rotate at their real limit. Wine cannot close a console or sign out, so the
     lab calls the peer's handlers as Windows would. A peer's share of rounds includes the time after each kill, in which
     it imports torch again. A file that stays held for five seconds can stop the peer, which then names the remedy.
     """
