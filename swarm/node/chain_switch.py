@@ -438,9 +438,13 @@ class ChainSwitch:
             return
         try:
             await ctx.replica.store.remove_abandoned(fork_round)
-        except StateError as error:
+            await self.partials.clear()  # An interrupted download may hold a whole base of the old chain.
+        except (StateError, OSError) as error:
             # Stopping would not help, because the disk has the new chain already, and no later start tries again.
-            text = f"files that have seen withdrawn data remain, and are yours to delete: {error}"
+            text = (
+                f"files that have seen withdrawn data remain: {error}. They are yours to delete, as are exports, "
+                f"builds and backups of the rounds after {fork_round}"
+            )
             self.sink(events.Note(text=text, is_warning=True))
             return
         self._note(

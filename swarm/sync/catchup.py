@@ -106,6 +106,7 @@ class CatchUp:
         self._head: Head | None = None
         self._has_loaded_records = False
         self._has_downloaded = False
+        self._is_download_unsaved = False
         self._piece_bytes = 0
         self._reported_s = monotonic_s()
 
@@ -139,8 +140,7 @@ class CatchUp:
 
     def _keep_unsaved_download(self, head: Head) -> None:
         """Turn a downloaded state that is only in memory back into a download, which a stopping peer saves."""
-        is_unsaved = self._has_downloaded and self._store.deferred.unsaved_round is not None
-        if is_unsaved and self._partials.target() is None:
+        if self._is_download_unsaved and self._partials.target() is None:
             self._partials.begin_from(Target(head.round, head.state_digest), head.vectors)
 
     async def _catch_up(self, start: ChainPosition | None) -> CaughtUp:
@@ -360,6 +360,7 @@ class CatchUp:
             vectors = await self._partials.finish(self._store)
             self._replace_head(Head.at(wanted, vectors, download.leaves))
             self._has_downloaded = True
+            self._is_download_unsaved = self._store.deferred.unsaved_round == wanted.round
         return download
 
     async def _until_outdated(self, download: Download) -> None:

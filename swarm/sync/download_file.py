@@ -5,7 +5,6 @@ index `vector * chunks + chunk`. The file has the format of a checkpoint (a *sna
 missing or zero, so a finished download can simply be renamed. `partial.py` decides what is written.
 """
 
-import os
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -14,7 +13,7 @@ from pathlib import Path
 
 import numpy as np
 
-from swarm.platform.files import remove_file, rename_path
+from swarm.platform.files import remove_file, rename_path, resize_file
 from swarm.storage.disk import write_at
 from swarm.storage.store import snapshot_header
 from swarm.vector.digest import Buffer, chunk_bytes
@@ -72,7 +71,8 @@ class DownloadFile:
         existed = path.exists()
         if not existed:
             write_at(path, header, 0, mode=_OWNER_ONLY)
-            os.truncate(path, size_bytes)
+            with path.open("r+b") as file:
+                resize_file(file.fileno(), size_bytes)
         with path.open("rb") as file:
             # Either the header or the size may be damaged, so one of the two is enough.
             has_header = file.read(len(header)) == header or path.stat().st_size == size_bytes
