@@ -139,7 +139,7 @@ class ShardSupply:
     async def _delete_withdrawn(self, current_digests: set[str]) -> None:
         """Try to delete all other corpora. A failure must not hold up the offer, and the next step tries again.
 
-        Windows refuses to delete a shard that the trainer has mapped, and only a new offer makes the trainer let go.
+        Windows may refuse while the trainer or a virus scanner has a shard open.
         """
         try:
             await asyncio.to_thread(self._cache.delete_withdrawn, current_digests)

@@ -110,8 +110,9 @@ class ProvidedText:
             if new_turns:
                 turns = new_turns
             elif mailbox.read_offer(self._scratch).is_withdrawn:
-                turns = ()  # On Windows, the files outlast the withdrawal for as long as this process maps them.
+                turns = ()  # The node may have been unable to delete their files.
             if not turns:
+                self._current = None  # Its sampler keeps the shards open.
                 raise NoShardError(NO_TEXT)
 
             try:

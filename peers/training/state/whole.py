@@ -30,7 +30,7 @@ from peers.training.state.files import (
 from peers.training.state.forms import Source, fill
 from swarm.clock import process_s
 from swarm.diloco.ranks import ALONE, Ranks
-from swarm.platform.files import read_at, read_into_at
+from swarm.platform.files import open_removable, read_at, read_into_at
 from swarm.storage.save_schedule import SaveSchedule
 
 _HEADER_LENGTH = struct.Struct("<Q")
@@ -64,8 +64,8 @@ def load_whole(
         UnusableError: The file is damaged or does not fit. Some states may already be overwritten.
     """
     try:
-        # `safe_open` validates the header, on which `_file_sources` relies.
-        with safe_open(path, "pt", backend="pread") as validated, path.open("rb") as file:
+        # `safe_open` validates the header, on which `_file_sources` relies. A rollback may remove the file meanwhile.
+        with safe_open(path, "pt", backend="pread") as validated, open_removable(path) as file:
             metadata = msgspec.json.decode(validated.metadata()["about"], type=StateMetadata)
             if metadata.made_with.removesuffix(LEAN_SUFFIX) not in digests:
                 raise UnusableError("was made with another model, other hyperparameters or other data")
