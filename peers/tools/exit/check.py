@@ -118,7 +118,7 @@ class BundleReport:
         shared_base = f"Shared Base of round {self.round}, state {self.state_digest}"
         if not self.has_shared_base:
             shared_base = (
-                f"it lacks the Shared Base of round {self.round}, because the peer had saved no checkpoint: "
+                f"it lacks the Shared Base of round {self.round}, because the state folder had no checkpoint: "
                 "`tapestry export INVITE --out FOLDER` fetches the model from the run"
             )
 
@@ -216,7 +216,7 @@ def _check(bundle: Path, run_id: str, notaries: Sequence[Path], into: Path) -> B
 
 
 def may_lack_shared_base(run: Run) -> bool:
-    """Return whether a run has peers that do not vote. One that crashes before its first checkpoint has no model."""
+    """Return whether a run has peers that do not vote, and so may crash before they have saved any model."""
     return run.charter.quorum.kind == "committee"
 
 

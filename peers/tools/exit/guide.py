@@ -88,7 +88,8 @@ To need neither, keep the folder `frozen` of the peer's state folder, and put it
 Then `tapestry export FOLDER/state --out DIR` writes the merged model.
 """
 _WITHOUT_SHARED_BASE = """\
-**It lacks the Shared Base** (`state/snapshots/` and `state/shared-base/`), because the peer had saved no checkpoint.
+**It lacks the Shared Base** (`state/snapshots/` and `state/shared-base/`), because the state folder had no checkpoint.
+What this file says about checking, exporting or using that model therefore does not apply.
 A restored peer fetches the model from the run, and so does `tapestry export INVITE --out FOLDER`."""
 _TOKENIZER_ROW = f"| `state/{TOKENIZER_FOLDER}/` | the tokenizer of the checkpoint that the run began from |\n"
 

@@ -120,7 +120,7 @@ def _write_once(
     verified_rounds = verify_folder(run, state_copy, on_progress=report)
     head = base_at(run, end_of(run, verified_rounds))
     has_shared_base = manifests.has_shared_base(piece.name for piece in pieces)
-    if has_shared_base or not may_lack_shared_base(run):
+    if has_shared_base or _should_have_checkpoint(run, state):
         report(f"signing the Shared Base of round {head.round}")
         model_folder = _signed_model_folder(state, run, head, scratch, identity, at)
         pieces += contents.folder_pieces(model_folder, f"{manifests.STATE_FOLDER}/{EXPORT}")
@@ -150,6 +150,11 @@ def _write_once(
     bundle_report = check_bundle(bundle, run.id, (), unpacked)
     rename_path(bundle, out)
     return bundle_report
+
+
+def _should_have_checkpoint(run: Run, state: Path) -> bool:
+    """Return whether the lack of a checkpoint is a fault. A peer that has exported its model had also saved one."""
+    return not may_lack_shared_base(run) or (state / EXPORT).exists()
 
 
 def _drop_unsaved_rounds(
