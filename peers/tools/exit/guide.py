@@ -95,7 +95,7 @@ _TOKENIZER_ROW = f"| `state/{TOKENIZER_FOLDER}/` | the tokenizer of the checkpoi
 
 
 def format_guide(
-    leaving: Leaving, model: Model, withdrawals: Sequence[AssessedWithdrawal] = (), *, has_shared_base: bool = True
+    leaving: Leaving, model: Model, withdrawals: Sequence[AssessedWithdrawal], *, has_shared_base: bool
 ) -> bytes:
     """Return the instructions that go into a bundle, for the model that the charter describes."""
     completeness = "It is complete: nothing has to be fetched from anybody."
