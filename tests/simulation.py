@@ -1,8 +1,8 @@
 """Runs a whole swarm in one process: real engines and fake trainers on the in-memory network, in virtual time.
 
 Virtual time jumps ahead whenever all tasks wait, so a test may sleep for minutes at no cost, and a seed reproduces a
-run exactly. A test makes a charter, starts peers in a `Simulation`, and injects faults. At the end, `Simulation.check`
-verifies the invariants that tests/simulated/chaos/invariants.py lists.
+run exactly. A test takes a charter from `tests.charters`, starts peers in a `Simulation`, and injects faults. At the
+end, `Simulation.check` verifies the invariants that tests/simulated/chaos/invariants.py lists.
 
 Peers are known by their *number*, from which their key follows. The *genesis peers* are those that the charter names
 as the first voters: numbers 0, 1 and so on. Peer n belongs to member n modulo the number of members.
@@ -18,40 +18,27 @@ import msgspec
 import numpy as np
 
 from benchmarks.memory_network import Link, MemoryDHT, MemoryNetwork
-from peers.founding.presets import FROM_SCRATCH_OUTER
 from swarm import events
 from swarm.chain.records import Decided
 from swarm.chain.run import Run
+from swarm.charter.admission import Refused
 from swarm.charter.manifest import (
-    CROSSING_MEMBERS,
-    Admission,
-    Aggregation,
     Charter,
-    Deadlines,
-    Founders,
-    Genesis,
-    Mean,
-    Member,
-    Nesterov,
-    Quorum,
-    RateDecay,
-    Reduce,
     Region,
-    RunTable,
-    Weights,
 )
-from swarm.charter.model import Model
-from swarm.charter.needs import with_needs
 from swarm.charter.passport import Passport, SignedPassport, issue, volunteer
+from swarm.charter.passport import decode as decode_passport
+from swarm.charter.signing import check_not_expired
 from swarm.charter.sizes import fragments_of
 from swarm.compat.charters import min_release
-from swarm.errors import NetworkError
+from swarm.errors import NetworkError, PassportError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream, AuditedTransport
 from swarm.net.server import Server
 from swarm.net.transport import DHT, Transport
+from swarm.node.discovery.charters import apply_documents
 from swarm.node.engine import Engine
 from swarm.node.training.interface import Update
 from swarm.round.acceptor import Acceptor
@@ -67,7 +54,7 @@ from swarm.storage.placement import IN_MEMORY
 from swarm.storage.resume import initial_outer_state, initial_state_leaves
 from swarm.storage.stored_chain import Archive, StoredChain
 from swarm.vector.digest import state_digest
-from swarm.vector.grid import Grid, Readable
+from swarm.vector.grid import Readable
 from tests.simulated.chaos.disk import Disk, Mount
 from tests.simulated.chaos.invariants import check_all
 from tests.simulated.chaos.strict_chunk_stores import StrictStores
@@ -83,75 +70,11 @@ UPDATE_TOKENS = 1000
 MEMBER_KEYS = tuple(Identity.from_seed(bytes([200, n]) + bytes(30)) for n in range(200))
 """The members' keys. Member 0 is also the founder."""
 REGIONS = (Region(name="eu", jurisdictions=("DE",)), Region(name="asia", jurisdictions=("JP",)))
-PLAIN_MEAN = Mean()
 
 
 def peer_identity(number: int) -> Identity:
     """Return the key of the peer with this number."""
     return Identity.from_seed(bytes([100, number % 256, number // 256]) + bytes(29))
-
-
-def make_charter(
-    genesis: int,
-    *,
-    members: int = 12,
-    witnesses: tuple[PeerId, ...] = (),
-    elements: int = ELEMENTS,
-    chunk_elements: int = 512,
-    codec: str = "int8",
-    min_contributors: int = 1,
-    ceiling_s: float = 30.0,
-    regions: tuple[Region, ...] = REGIONS,
-    aggregation: Aggregation = PLAIN_MEAN,
-) -> Charter:
-    """Return a charter with `genesis` genesis peers, a majority quorum, and rounds that end after a number of steps."""
-    grid = Grid(elements, chunk_elements)
-    zeros = np.zeros(elements, np.float32)
-    digest = state_digest(grid, initial_weights(elements), (zeros,)).hex()
-    return Charter(
-        run=RunTable(name="simulation", created=CREATED_S, expires=CREATED_S + 10**8),
-        model=Model(parameters=elements, schema_digest="a" * 64, state_digest=digest),
-        outer=Nesterov(lr=0.7, momentum=0.9),
-        reduce=Reduce(
-            codec=codec,
-            block_elements=64,
-            chunk_elements=chunk_elements,
-            min_contributors=min_contributors,
-            single_update_may_cross=min_contributors < CROSSING_MEMBERS,
-        ),
-        aggregation=aggregation,
-        weights=Weights(policy="uniform", cap_percent=100),
-        deadlines=Deadlines(floor_s=1.0, ceiling_s=ceiling_s, mad_factor=6.0),
-        regions=regions,
-        members=tuple(Member(name=f"m{n}", key=key.peer_id) for n, key in enumerate(MEMBER_KEYS[:members])),
-        founders=Founders(keys=(MEMBER_KEYS[0].peer_id,), threshold=1),
-        genesis=Genesis(peers=tuple(peer_identity(n).peer_id for n in range(genesis)), witnesses=witnesses),
-    )
-
-
-def with_timed_rounds(
-    charter: Charter, round_seconds: float = 5.0, *, kind: str = "committee", is_guarded: bool = False
-) -> Charter:
-    """Return the charter with rounds that are due after `round_seconds`, and with a quorum of the given `kind`.
-
-    Under a "committee", the genesis peers belong to the only member, and all later peers are volunteers.
-    """
-    replace = msgspec.structs.replace
-    training = replace(charter.training, round_seconds=round_seconds, waits=False)
-    charter = replace(charter, training=training, weights=Weights(policy="tokens"), quorum=Quorum(kind=kind))
-    if isinstance(charter.outer, Nesterov):
-        charter = replace(charter, outer=replace(charter.outer, full_lr_peers=4))
-    if is_guarded:
-        charter = replace(charter, aggregation=Mean(guarded=True))
-    if kind == "committee":
-        charter = replace(charter, members=charter.members[:1], admission=Admission(kind="mixed"))
-    return with_needs(charter)
-
-
-def with_adaptive_outer_step(charter: Charter, decay: RateDecay | None = None) -> Charter:
-    """Return the charter with the outer step that `tapestry found` chooses."""
-    charter = msgspec.structs.replace(charter, outer=FROM_SCRATCH_OUTER, lr_decay=decay or charter.lr_decay)
-    return with_needs(with_initial_state_digest(charter))
 
 
 def with_initial_state_digest(charter: Charter) -> Charter:
@@ -326,6 +249,8 @@ class Simulation:
         """Peers in whose memory a test has flipped a bit. It stays there until a round reads it."""
         self.never_resting: set[int] = set()
         """Peers whose trainers continue while the run rests, as a user's own loop does."""
+        self.ignoring_refusal: set[int] = set()
+        """Peers that start although the rules do not admit them, which unmodified software would not do."""
         self.may_give_up = False
         """Whether a newcomer may end because no peer could give it a state, as after half a minute of trying."""
         self.errors: list[BaseException] = []
@@ -506,6 +431,7 @@ class Simulation:
         """Run a peer's process from its first contact to its last round."""
         assert peer.engine is not None
         seeds = [other.id for other in self.peers.values() if other is not peer]
+        await self._load_rules(peer)
         try:
             await peer.engine.start(seeds)
         except NetworkError:
@@ -528,6 +454,31 @@ class Simulation:
         trainer.overlaps_rounds = self.trainers_overlap_rounds
         self.trainers[peer.number] = trainer
         await peer.engine.run(trainer, self.rounds, may_rest=peer.number not in self.never_resting)
+
+    async def _load_rules(self, peer: SimPeer) -> None:
+        """Derive the rules as a starting node does: from the founding charter, its disk and other peers' documents.
+
+        Raises:
+            CharterError: By those rules, the run has expired.
+            PassportError: They do not admit this peer.
+        """
+        assert peer.engine is not None
+        assert peer.mount is not None
+        documents: list[bytes] = []
+        for other in self.peers.values():
+            is_reachable = other.id in self.network.handlers and self.network.connected(peer.id, other.id)
+            if is_reachable and other.engine is not None:
+                documents += other.engine.server.documents()
+        run = await apply_documents(self.run_info, tuple(dict.fromkeys(documents)), peer.mount)
+        if peer.number in self.ignoring_refusal:
+            return
+
+        now_s = peer.engine.server.wall_clock()
+        if peer.trains:  # A server also starts after the run's end, to serve its model.
+            check_not_expired(run.charter, now_s)
+        verdict = run.rules.admit(decode_passport(peer.engine.passport.encoded()), peer.id, now_s)
+        if isinstance(verdict, Refused):
+            raise PassportError(f"the charter refuses this passport: {verdict.reason.value}")
 
     def initial_weights(self) -> np.ndarray:
         """Return a fresh copy of the initial weights."""

@@ -20,16 +20,13 @@ from peers.founding.options import ChatTemplateOption, LoraOption, LoraTargetsOp
 from peers.machine.scratch import hidden_beside
 from swarm.charter import files, passport, rules
 from swarm.charter.checks import check_unique, fold_name
-from swarm.charter.countries import all_codes
 from swarm.charter.documents import write_document
-from swarm.charter.manifest import Charter, Codec, Genesis, Member, Region
+from swarm.charter.manifest import Charter, Codec
 from swarm.charter.signing import sign_charter
 from swarm.errors import PassportError, UsageError
 from swarm.identity.key import Identity
 from swarm.node.lifecycle.paths import BOOTSTRAP_KEY_NAME, BOOTSTRAP_PASSPORT_NAME, CHARTER_NAME, OPENING_KEY_NAME
 from swarm.platform.files import rename_path
-
-_FOUNDER_MEMBER_NAME = "founder"
 
 # Each of these declares an option in one panel of `--help`.
 _members = partial(option, "Several members")
@@ -163,11 +160,8 @@ def found(
 
     With --member the charter is a draft, which the members sign when they join. `tapestry charter new` has all rules.
     """
-    from peers.founding import members, own_model
+    from peers.founding import families, members
     from peers.founding.charter import write_charter
-    from peers.founding.presets import HOME_LINKS
-    from peers.founding.resting import preset_with_rest
-    from peers.founding.volunteer_costs import preset_for_volunteers
     from swarm.governance.draft import Invitee, save_invitees
 
     # Check the options.
@@ -219,19 +213,12 @@ def found(
     node = Identity.generate()
     opening = Identity.generate()
 
-    # These are the options of a lone founder's run. `with_members` below adapts them to a run of invited members.
-    all_jurisdictions = (*all_codes(), rules.UNNAMED_JURISDICTION)  # The bootstrap node's country is not known yet.
     options = RunOptions(
         name=name,
         description=description,
         contact=contact,
         install_from=install_from,
         page=page,
-        regions=(Region(name="world", jurisdictions=all_jurisdictions),),
-        members=(Member(name=_FOUNDER_MEMBER_NAME, key=founder.peer_id),),
-        founders=(founder.peer_id, opening.peer_id),
-        threshold=1,
-        genesis=Genesis(peers=(node.peer_id,), members=(_FOUNDER_MEMBER_NAME,)),
         is_open=open_ or public,
         is_public=public,
         valid_days=valid_days,
@@ -267,13 +254,15 @@ def found(
         tflops=tflops,
     )
 
-    preset = own_model.PRESET if is_own_model else HOME_LINKS
     if invited:
         options = members.with_members(options, invited, [arguments.parse_region(text) for text in region or ()])
-        preset = members.preset_for_members(preset)
+    else:
+        options = families.with_lone_founder(
+            options, founder=founder.peer_id, opening_key=opening.peer_id, server=node.peer_id
+        )
     if not is_own_model:
-        preset = preset_with_rest(preset) if invited else preset_for_volunteers(preset)
         options = expected_swarm.ask_for_expected_swarm(options)
+    preset = families.choose_preset(options, is_own_model=is_own_model)
 
     # The folder gets its name only when it is complete. The next attempt removes what a killed one has left.
     with interrupt_on_signals(), hidden_beside(folder, "tapestry found") as staging, ProgressReporter() as progress:

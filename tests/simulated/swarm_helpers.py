@@ -16,7 +16,8 @@ from swarm.chain.records import Decided
 from swarm.charter.manifest import Charter
 from swarm.identity.peer_id import PeerId
 from swarm.round.context import Context
-from tests.simulation import REGIONS, Simulation, make_charter, peer_identity, with_timed_rounds
+from tests.legacy_charters import legacy_charter, with_timed_rounds
+from tests.simulation import REGIONS, Simulation, peer_identity
 
 ROUND_S = 6.0
 """The length of a timed round."""
@@ -57,7 +58,7 @@ async def start_timed_run(
     Peer 0 is the member's server, which does not train. Peers 1 to `trainers` are volunteers that train.
     """
     if charter is None:
-        charter = with_timed_rounds(make_charter(1, ceiling_s=10.0, regions=REGIONS[:1]), ROUND_S)
+        charter = with_timed_rounds(legacy_charter(1, ceiling_s=10.0, regions=REGIONS[:1]), ROUND_S)
     sim = Simulation(charter)
     await sim.start(0, trains=False)
     for number in range(1, trainers + 1):

@@ -25,8 +25,9 @@ from swarm.node.training.interface import Update
 from swarm.storage.head import Head
 from swarm.vector.flatten import named_parameters, tensor_spans, write_spans
 from tests.governing import change_charter
+from tests.legacy_charters import legacy_charter
 from tests.simulated.swarm_helpers import finish_and_check, start_peers
-from tests.simulation import ELEMENTS, FakeTrainer, Simulation, initial_weights, make_charter
+from tests.simulation import ELEMENTS, FakeTrainer, Simulation, initial_weights
 
 ROUNDS = 6
 STEPS_PER_ROUND = 3
@@ -124,7 +125,7 @@ def test_a_swarm_computes_the_base_of_the_algorithm(
 ) -> None:
     tokens_per_round = sum(SPEEDS) * STEPS_PER_ROUND * BATCH_TOKENS
     charter = change_charter(
-        make_charter(len(SPEEDS), codec=codec, chunk_elements=64),
+        legacy_charter(len(SPEEDS), codec=codec, chunk_elements=64),
         training=Training(
             inner_steps=STEPS_PER_ROUND * fragments, fragments=fragments, fragment_layout=layout, waits=delay_steps == 0
         ),

@@ -38,9 +38,10 @@ from swarm.storage.head import Head
 from swarm.vector.digest import state_digest
 from swarm.vector.grid import Grid, Vector
 from tests.governing import change_charter, make_amendment
+from tests.legacy_charters import legacy_charter, with_timed_rounds
 from tests.simulated.steering import sign_as_founder
 from tests.simulated.swarm_helpers import ROUND_S, counted_peers, round_context, swarm_events, wait_until
-from tests.simulation import MEMBER_KEYS, FakeTrainer, Simulation, make_charter, with_timed_rounds
+from tests.simulation import MEMBER_KEYS, FakeTrainer, Simulation
 
 SERVERS = 3
 """The member's auxiliary peers. They hold all votes, so trainers may come and go at once."""
@@ -86,7 +87,7 @@ class ModelFreeLearner:
 
 def charter_for(base_N: Vector, chunk_elements: int, warmup_steps: int, servers: int, outer: Outer) -> Charter:
     """Return a charter with the settings of `tapestry found` for home links, for these initial weights."""
-    charter = make_charter(servers, elements=base_N.size, chunk_elements=chunk_elements, ceiling_s=10.0)
+    charter = legacy_charter(servers, elements=base_N.size, chunk_elements=chunk_elements, ceiling_s=10.0)
     charter = with_codec(with_timed_rounds(charter, ROUND_S), "int2")
     charter = change_charter(charter, outer=outer, aggregation=Mean(guarded=True, checked=True))
 

@@ -35,8 +35,8 @@ from swarm.net import wire
 from swarm.node.training.interface import Update
 from swarm.reduce import sampling
 from swarm.storage.head import Head
+from tests.charters import ROUND_S, members_charter
 from tests.governing import change_charter
-from tests.simulated.faulty.charters import ROUND_S, members_charter
 from tests.simulation import FakeTrainer, Simulation, with_initial_state_digest
 from tests.summary import report_bars
 

@@ -28,6 +28,7 @@ from swarm.sovereignty.reasons import Reason
 from swarm.sovereignty.uses import Use
 from tests.command_line import tapestry
 from tests.governing import change_charter
+from tests.legacy_charters import legacy_charter
 from tests.simulated.acceptance.gated_peer import (
     FOREIGN_PEER,
     NOW_S,
@@ -39,9 +40,8 @@ from tests.simulated.acceptance.gated_peer import (
     open_gated_peer,
     write_data_folder,
 )
-from tests.simulation import make_charter
 
-CHARTER = make_charter(3)
+CHARTER = legacy_charter(3)
 
 
 def code_of(verdict: Permit | Denied | None) -> str:

@@ -25,8 +25,9 @@ from swarm.sovereignty.uses import Privacy, Use
 from swarm.storage.disk import replace_file
 from swarm.storage.tensors import safetensors_parts
 from tests.command_line import tapestry
+from tests.legacy_charters import legacy_charter
 from tests.simulated.swarm_helpers import contributors_by_chunk, id_of, in_virtual_time, start_peers, wait_until
-from tests.simulation import MEMBER_KEYS, Simulation, make_charter
+from tests.simulation import MEMBER_KEYS, Simulation
 
 POLICY_DIGEST = "ab" * 32
 FOUNDER_KEY = MEMBER_KEYS[0]
@@ -103,7 +104,7 @@ async def test_withdrawal_impact_report(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
 ) -> None:
     monkeypatch.setattr("swarm.storage.store.KEPT_SNAPSHOTS", 99)  # as `tapestry peer --checkpoints 99` does
-    sim = Simulation(make_charter(3))
+    sim = Simulation(legacy_charter(3))
     member = MemberPeer(sim, tmp_path / MEMBER_PEER_ID)
     request.addfinalizer(member.close)
 

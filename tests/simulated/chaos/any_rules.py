@@ -29,12 +29,13 @@ from swarm.reduce.secure.driver import SecureSumDriver
 from swarm.round.masking import Masking
 from swarm.round.outcome import Offer
 from tests.governing import change_charter
+from tests.legacy_charters import with_adaptive_outer_step
 from tests.simulated.chaos import invariants
 from tests.simulated.chaos.faults import MORE_ROUNDS, WITNESS, Fault, TimedSchedule
 from tests.simulated.chaos.seeds import Outcome
 from tests.simulated.chaos.shapes import Shape
 from tests.simulated.steering import roll_back
-from tests.simulation import Simulation, with_adaptive_outer_step
+from tests.simulation import Simulation
 
 _ROUND_TOKENS = 3000
 _FIRST_FOUNDER = 90

@@ -28,12 +28,13 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.storage.placement import IN_FILES, IN_MEMORY
 from tests.faulty_owner import faulty_owners
+from tests.legacy_charters import with_timed_rounds
 from tests.simulated.chaos.interrupt import interrupt, say_goodbye
 from tests.simulated.chaos.invariants import check_bugs, check_slots
 from tests.simulated.chaos.seeds import Outcome, extend_digest
 from tests.simulated.chaos.shapes import JURISDICTIONS, Shape
 from tests.simulated.swarm_helpers import flip_bit, id_of, ids_of, narrow_broadcast_tree, partition, swarm_events
-from tests.simulation import Simulation, with_timed_rounds
+from tests.simulation import Simulation
 
 WITNESS = 9
 """The peer number of the witness, a voter without a model. All other peers have lower numbers."""

@@ -11,6 +11,7 @@ from swarm.charter.manifest import Charter, SecureSum
 from swarm.charter.needs import with_needs
 from swarm.reduce.grouping import divide_roster
 from tests.governing import change_charter
+from tests.legacy_charters import legacy_charter
 from tests.simulated.chaos.secure_tap import SecureSumTap, committed_mean, record_quantised_parts, track_spent_updates
 from tests.simulated.swarm_helpers import (
     contributors_by_chunk,
@@ -19,7 +20,7 @@ from tests.simulated.swarm_helpers import (
     round_context,
     swarm_events,
 )
-from tests.simulation import Simulation, make_charter
+from tests.simulation import Simulation
 
 CHUNKS = 10
 CHUNK_ELEMENTS = 128
@@ -31,7 +32,7 @@ TWO_GROUPS = (8, 4)
 
 def grouped_charter(peers: int, group_size: int, *, across_regions: bool = True) -> Charter:
     rule = SecureSum(block_elements=64, initial_rms=0.1, across_regions=across_regions, group_size=group_size)
-    charter = make_charter(
+    charter = legacy_charter(
         peers,
         elements=CHUNKS * CHUNK_ELEMENTS,
         chunk_elements=CHUNK_ELEMENTS,

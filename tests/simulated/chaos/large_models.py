@@ -19,8 +19,9 @@ from swarm.round.checks import MeanChecks
 from swarm.storage.head import Head, Successor, compute_successor
 from swarm.vector.grid import Buffer
 from swarm.vector.outer import OuterStep
+from tests.legacy_charters import legacy_charter
 from tests.simulated.swarm_helpers import contributors_by_chunk
-from tests.simulation import REGIONS, Simulation, make_charter
+from tests.simulation import REGIONS, Simulation
 
 CHUNK_ELEMENTS = 1024
 ELEMENTS = 160 * CHUNK_ELEMENTS
@@ -41,7 +42,7 @@ class LargeModelSimulation(Simulation):
         self.scale = parameters / ELEMENTS
         """How many parameters of the model one simulated element stands for."""
         charter = msgspec.structs.replace(
-            make_charter(peers, elements=ELEMENTS, chunk_elements=CHUNK_ELEMENTS, regions=REGIONS[:1]),
+            legacy_charter(peers, elements=ELEMENTS, chunk_elements=CHUNK_ELEMENTS, regions=REGIONS[:1]),
             reduce=Reduce(chunk_elements=CHUNK_ELEMENTS),
             deadlines=msgspec.structs.replace(deadlines, slowest_bps=round(deadlines.slowest_bps / self.scale)),
         )

@@ -16,7 +16,8 @@ from swarm.identity.peer_id import PeerId
 from swarm.reduce.attempt import WINDOW_CHUNKS
 from swarm.reduce.group_tree import MAX_GROUP_PEERS
 from tests.governing import change_charter
-from tests.simulation import make_charter, with_initial_state_digest
+from tests.legacy_charters import legacy_charter
+from tests.simulation import with_initial_state_digest
 
 JURISDICTIONS = ("DE", "JP", "US")
 REGIONS = tuple(Region(name=code.lower(), jurisdictions=(code,)) for code in JURISDICTIONS)
@@ -96,7 +97,7 @@ class Shape:
         return self.fragments * MIN_CHUNKS_PER_FRAGMENT * self.chunk_elements + 70
 
     def make_charter(self, genesis_peers: int, witnesses: tuple[PeerId, ...]) -> Charter:
-        charter = make_charter(
+        charter = legacy_charter(
             genesis_peers,
             witnesses=witnesses,
             elements=self.elements,

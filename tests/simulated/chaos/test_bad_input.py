@@ -19,6 +19,7 @@ from swarm.reduce import exchange
 from swarm.reduce.attempt import Attempt
 from swarm.storage.head import Head
 from tests.governing import change_charter
+from tests.legacy_charters import legacy_charter
 from tests.simulated.chaos.rogue import (
     HONEST,
     NAN_BFLOAT16,
@@ -43,7 +44,7 @@ from tests.simulated.swarm_helpers import (
     swarm_events,
     wait_until,
 )
-from tests.simulation import FakeTrainer, Simulation, make_charter
+from tests.simulation import FakeTrainer, Simulation
 
 INFINITE_BFLOAT16 = 0x7F80
 HUGE_BFLOAT16 = 0x7E96
@@ -165,7 +166,7 @@ async def test_invalid_part_is_refused_and_the_round_continues_without_it(
 
 @in_virtual_time
 async def test_peer_that_joins_twice_appears_once_in_the_roster() -> None:
-    sim = await start_swarm(make_charter(3), seed=1, until_round=2)
+    sim = await start_swarm(legacy_charter(3), seed=1, until_round=2)
     rogue = RogueNewcomer(sim)
 
     # A join may come too late for its round, so the rogue keeps trying until it is in a roster.
@@ -186,7 +187,7 @@ async def test_peer_that_joins_twice_appears_once_in_the_roster() -> None:
 
 @in_virtual_time
 async def test_frames_of_another_round_change_nothing() -> None:
-    sim = await start_swarm(make_charter(3), seed=1, until_round=3)
+    sim = await start_swarm(legacy_charter(3), seed=1, until_round=3)
     rogue = RogueNewcomer(sim)
     ctx = round_context(sim, 0)
     part = wire.encode(wire.Part(0, memoryview(bytes(100))))
@@ -245,7 +246,7 @@ async def test_diverged_update_is_stopped_by_its_own_gate(
 async def test_claim_of_a_billion_tokens_gets_no_more_weight_than_the_cap(
     policy: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    sim = Simulation(change_charter(make_charter(4), weights={"policy": policy, "cap_percent": 40}), seed=1)
+    sim = Simulation(change_charter(legacy_charter(4), weights={"policy": policy, "cap_percent": 40}), seed=1)
     real_make_update = FakeTrainer.make_update
 
     def inflate_claim(trainer: FakeTrainer, head: Head) -> Update:

@@ -14,6 +14,7 @@ from swarm import events
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.reduce.reduction import Reduction
+from tests.legacy_charters import legacy_charter
 from tests.simulated.chaos.rogue import (
     HONEST,
     NAN_BFLOAT16,
@@ -35,7 +36,7 @@ from tests.simulated.swarm_helpers import (
     swarm_events,
     wait_until,
 )
-from tests.simulation import Simulation, make_charter
+from tests.simulation import Simulation
 
 
 def check_refusals(sim: Simulation, *, of_peer: str, reason: str) -> None:
@@ -122,7 +123,7 @@ async def test_an_owner_that_gives_a_bad_result_is_refused_and_its_chunks_are_ta
 
 @in_virtual_time
 async def test_lane_for_a_past_round_is_tolerated_only_from_its_participants() -> None:
-    sim = await start_swarm(make_charter(3), seed=1, until_round=3)
+    sim = await start_swarm(legacy_charter(3), seed=1, until_round=3)
     lane_of_round_1 = wire.OpenReduce(1, sim.decided(0, 1).roster.ballot)
 
     # Peer 1 took part in that round.

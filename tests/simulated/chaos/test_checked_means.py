@@ -22,6 +22,7 @@ from swarm.reduce.inspector import Inspector
 from swarm.reduce.reduction import Reduction
 from tests.faulty_owner import OwnerFault
 from tests.governing import change_charter
+from tests.legacy_charters import legacy_charter, with_timed_rounds
 from tests.long import LONG
 from tests.simulated.chaos.owner_reports import count_owned_chunks, has_warned, refused_owners
 from tests.simulated.swarm_helpers import (
@@ -36,14 +37,14 @@ from tests.simulated.swarm_helpers import (
     start_timed_run,
     swarm_events,
 )
-from tests.simulation import Simulation, make_charter, with_timed_rounds
+from tests.simulation import Simulation
 
 TRAINERS = {1, 2, 3}
 DISPUTE_WARNING = "averaged another update"
 
 
 def checked_charter(genesis_peers: int = 1, quorum: str = "committee") -> Charter:
-    charter = with_timed_rounds(make_charter(genesis_peers, ceiling_s=10.0, chunk_elements=256), ROUND_S, kind=quorum)
+    charter = with_timed_rounds(legacy_charter(genesis_peers, ceiling_s=10.0, chunk_elements=256), ROUND_S, kind=quorum)
     return with_needs(change_charter(charter, aggregation=Mean(guarded=True, checked=True)))
 
 

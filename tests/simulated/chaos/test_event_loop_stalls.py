@@ -31,8 +31,9 @@ from swarm.storage.head import Head
 from swarm.vector.grid import Buffer, Fragments, Grid
 from swarm.vector.stored import StoredVector
 from swarm.vector.threads import Job
+from tests.legacy_charters import legacy_charter
 from tests.long import LONG
-from tests.simulation import REGIONS, UPDATE_TOKENS, FakeTrainer, Simulation, make_charter
+from tests.simulation import REGIONS, UPDATE_TOKENS, FakeTrainer, Simulation
 
 ROUNDS = 10
 ELEMENTS = 64 * 2**20
@@ -91,7 +92,7 @@ def run_job_untimed(loop: VirtualTimeLoop, job: Job[object]) -> None:
 @patch.object(VirtualTimeLoop, "do_job", run_job_untimed)
 @patch("tests.simulation.FakeTrainer", ConstantTrainer)
 def test_no_callback_of_a_round_grows_with_the_vector() -> None:
-    charter = make_charter(2, elements=ELEMENTS, chunk_elements=CHUNK_ELEMENTS, regions=REGIONS[:1])
+    charter = legacy_charter(2, elements=ELEMENTS, chunk_elements=CHUNK_ELEMENTS, regions=REGIONS[:1])
     charter = msgspec.structs.replace(charter, reduce=Reduce(chunk_elements=CHUNK_ELEMENTS))
     sim = Simulation(charter, rounds=ROUNDS, link=Link(window_bytes=CHUNK_ELEMENTS))
 

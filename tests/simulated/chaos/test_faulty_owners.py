@@ -23,6 +23,7 @@ from swarm.reduce.guarded_sum import GuardedSum, Merged
 from swarm.reduce.inspector import Inspector, Mean
 from swarm.round.checks import MeanChecks
 from tests.faulty_owner import OwnerFault
+from tests.legacy_charters import legacy_charter, with_timed_rounds
 from tests.long import LAB
 from tests.simulated.chaos.owner_reports import count_owned_chunks, has_warned, refused_owners, result_lengths
 from tests.simulated.swarm_helpers import (
@@ -39,7 +40,7 @@ from tests.simulated.swarm_helpers import (
     voting_peers,
     wait_until,
 )
-from tests.simulation import Simulation, make_charter, with_timed_rounds
+from tests.simulation import Simulation
 
 SERVER_ID = id_of(0)
 # The mean of the fake trainers' updates has a length between these two.
@@ -113,7 +114,7 @@ async def test_a_wrong_result_is_refused_and_its_owner_barred(
 @in_virtual_time
 async def test_a_fault_before_the_scaling_is_found_too() -> None:
     """An owner scales a mean down if it is too long. That must not hide a fault in computing the mean."""
-    charter = with_timed_rounds(make_charter(1, ceiling_s=10.0), ROUND_S, is_guarded=True)
+    charter = with_timed_rounds(legacy_charter(1, ceiling_s=10.0), ROUND_S, is_guarded=True)
     sim = await start_timed_run(trainers=3, charter=charter)
     faulty = 3
     real_merge = GuardedSum.merge
@@ -216,7 +217,7 @@ async def test_a_wrong_mean_blames_no_owner_above_or_below(
 ) -> None:
     """Four peers form two groups: two regions, or two cohorts of one region. The groups' sums make the results."""
     monkeypatch.setattr("swarm.reduce.group_tree.MAX_GROUP_PEERS", 2 if groups == "cohorts" else 64)
-    sim = Simulation(with_timed_rounds(make_charter(4, ceiling_s=10.0, chunk_elements=256), ROUND_S, kind="majority"))
+    sim = Simulation(with_timed_rounds(legacy_charter(4, ceiling_s=10.0, chunk_elements=256), ROUND_S, kind="majority"))
     for number in range(4):
         await sim.start(number, jurisdiction="JP" if groups == "regions" and number % 2 else "DE")
     await sim.until_round(2)

@@ -20,6 +20,7 @@ from swarm.charter.signing import run_id
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
+from tests.legacy_charters import legacy_charter
 from tests.long import LONG
 from tests.simulated.chaos.invariants import check_records
 from tests.simulated.swarm_helpers import (
@@ -35,7 +36,7 @@ from tests.simulated.swarm_helpers import (
     start_swarm,
     wait_until,
 )
-from tests.simulation import MEMBER_KEYS, Simulation, make_charter
+from tests.simulation import MEMBER_KEYS, Simulation
 
 FOUNDERS = MEMBER_KEYS[:3]
 PEERS = (0, 1, 2, 3, 4)
@@ -46,7 +47,7 @@ WITNESS = 7
 
 def founders_charter(genesis_peers: int = len(PEERS), *, witnesses: tuple[PeerId, ...] = ()) -> Charter:
     """Return a charter under which two of three founders can sign a restart."""
-    charter = make_charter(genesis_peers, witnesses=witnesses, ceiling_s=6.0)
+    charter = legacy_charter(genesis_peers, witnesses=witnesses, ceiling_s=6.0)
     founders = Founders(keys=tuple(key.peer_id for key in FOUNDERS), threshold=2)
     return msgspec.structs.replace(charter, founders=founders)
 

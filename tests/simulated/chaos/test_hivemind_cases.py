@@ -19,6 +19,7 @@ from swarm.reduce import group_tree
 from swarm.sovereignty.labels import Label
 from swarm.storage.head import Head
 from tests.governing import change_charter
+from tests.legacy_charters import legacy_charter
 from tests.long import LONG
 from tests.simulated.swarm_helpers import (
     contributors_by_chunk,
@@ -29,7 +30,7 @@ from tests.simulated.swarm_helpers import (
     start_peers,
     swarm_events,
 )
-from tests.simulation import ELEMENTS, FakeTrainer, Simulation, make_charter
+from tests.simulation import ELEMENTS, FakeTrainer, Simulation
 
 NODE = "node"
 CLIENT = "client"
@@ -71,7 +72,7 @@ def update_of(number: int) -> np.ndarray:
 
 async def start_case(case: Case, monkeypatch: pytest.MonkeyPatch) -> Simulation:
     """Start the case's peers. They send float32, so the result differs from the exact mean only by rounding."""
-    charter = make_charter(len(case.kinds), codec="float32", chunk_elements=case.chunk_elements, ceiling_s=10.0)
+    charter = legacy_charter(len(case.kinds), codec="float32", chunk_elements=case.chunk_elements, ceiling_s=10.0)
     sim = Simulation(change_charter(charter, weights={"policy": "tokens"}), seed=2, rounds=ROUNDS)
     sim.training_s = lambda: 1.0
 
@@ -131,7 +132,7 @@ async def test_overcrowded(monkeypatch: pytest.MonkeyPatch) -> None:
     peers = 16
     rounds = 5
     monkeypatch.setattr(group_tree, "MAX_GROUP_PEERS", 3)
-    sim = Simulation(make_charter(peers, members=peers, chunk_elements=100), seed=2, rounds=rounds)
+    sim = Simulation(legacy_charter(peers, members=peers, chunk_elements=100), seed=2, rounds=rounds)
 
     await start_peers(sim, range(peers))
     await sim.until_round(rounds, within_s=120)

@@ -22,6 +22,7 @@ from swarm.reduce.attempt import ChunkResults
 from swarm.reduce.reduction import Reduction
 from swarm.round import shared_steps
 from swarm.round.acceptor import AcceptorState
+from tests.legacy_charters import legacy_charter
 from tests.long import LONG
 from tests.simulated.chaos.invariants import (
     check_agreement,
@@ -32,7 +33,7 @@ from tests.simulated.chaos.invariants import (
     check_replay,
 )
 from tests.simulated.swarm_helpers import finish_and_check, in_virtual_time, partition, start_peers
-from tests.simulation import Simulation, make_charter
+from tests.simulation import Simulation
 
 PEERS = 3
 FIRST_BALLOT = wire.Ballot(1, PeerId("a"))
@@ -40,7 +41,7 @@ SECOND_BALLOT = wire.Ballot(2, PeerId("b"))
 
 
 def make_simulation(peers: int = PEERS, seed: int = 1) -> Simulation:
-    return Simulation(make_charter(peers, ceiling_s=5.0), seed=seed)
+    return Simulation(legacy_charter(peers, ceiling_s=5.0), seed=seed)
 
 
 async def run_swarm(*, seconds: float) -> Simulation:

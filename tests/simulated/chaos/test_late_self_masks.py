@@ -19,8 +19,9 @@ from swarm.round.context import Context
 from swarm.round.outcome import AttemptError
 from swarm.vector.codec_base import Encoded
 from tests.governing import change_charter
+from tests.legacy_charters import legacy_charter
 from tests.simulated.swarm_helpers import in_virtual_time, start_peers
-from tests.simulation import Simulation, make_charter
+from tests.simulation import Simulation
 
 PEERS = 4
 
@@ -32,7 +33,7 @@ async def test_peer_masks_nothing_more_once_its_trainer_replaces_the_update(
 ) -> None:
     """The leader ends the first attempt when all have signed, and reveals its self-mask when all train again."""
     rule = SecureSum(block_elements=64, initial_rms=0.1, across_regions=True, group_size=group_size)
-    charter = make_charter(PEERS, aggregation=rule, min_contributors=3)
+    charter = legacy_charter(PEERS, aggregation=rule, min_contributors=3)
     sim = Simulation(with_needs(change_charter(charter, reduce={"verified": True})), seed=5, rounds=1)
     first_drivers: list[SecureSumDriver] = []
     all_reveal = asyncio.Event()

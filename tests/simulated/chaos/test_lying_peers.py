@@ -22,6 +22,7 @@ from swarm.round.context import Context
 from swarm.round.joining import check_accepted
 from swarm.round.replica import DOUBT_S, MAX_ATTEMPT, MAX_ATTEMPT_SKIP
 from swarm.sovereignty.labels import Label
+from tests.legacy_charters import legacy_charter
 from tests.simulated.chaos.rogue import HONEST, NEWCOMER_ID, NEWCOMER_KEY, RogueNewcomer
 from tests.simulated.swarm_helpers import (
     choose_peer,
@@ -38,7 +39,7 @@ from tests.simulated.swarm_helpers import (
     swarm_events,
     wait_until,
 )
-from tests.simulation import Simulation, make_charter
+from tests.simulation import Simulation
 
 WITNESS = 9
 """The number of a voter without a model."""
@@ -46,7 +47,7 @@ FAR_ROUND = 10**6
 
 
 async def start_honest_swarm(link: Link | None = None) -> Simulation:
-    sim = Simulation(make_charter(len(HONEST)), seed=1, link=link)
+    sim = Simulation(legacy_charter(len(HONEST)), seed=1, link=link)
     await start_peers(sim, HONEST)
     await sim.until_round(2)
     return sim
@@ -114,7 +115,7 @@ async def test_impossible_reported_vote_is_refused() -> None:
 
 @in_virtual_time
 async def test_only_the_leader_can_call_an_attempt_and_the_jump_is_bounded() -> None:
-    sim = Simulation(make_charter(len(HONEST)), seed=1)
+    sim = Simulation(legacy_charter(len(HONEST)), seed=1)
     sim.training_s = lambda: 1000.0  # so round 1 stays open
     await start_peers(sim, HONEST)
     await asyncio.sleep(5)
@@ -175,7 +176,7 @@ async def test_live_but_hanging_leader_is_abandoned(monkeypatch: pytest.MonkeyPa
 async def test_non_contributors_do_not_stop_the_rounds(peers: int) -> None:
     """All peers but the first have private data, so their gates let no update out."""
     private_peers = range(1, peers)
-    sim = await start_swarm(make_charter(peers), seed=1)
+    sim = await start_swarm(legacy_charter(peers), seed=1)
     for number in private_peers:
         engine = sim.peers[number].engine
         assert engine is not None
@@ -224,7 +225,7 @@ async def test_a_flood_of_claims_does_not_stop_the_rounds(
 
 @in_virtual_time
 async def test_a_mean_of_too_few_members_is_not_committed_where_states_cross_borders() -> None:
-    sim = Simulation(make_charter(3, min_contributors=3), seed=1)
+    sim = Simulation(legacy_charter(3, min_contributors=3), seed=1)
 
     # Owners make no mean of only two members' updates.
     await start_peers(sim, (0, 1))
@@ -239,7 +240,7 @@ async def test_a_mean_of_too_few_members_is_not_committed_where_states_cross_bor
 
 @in_virtual_time
 async def test_witness_still_votes_after_requests_for_far_future_rounds() -> None:
-    sim = Simulation(make_charter(2, witnesses=(id_of(WITNESS),)), seed=1)
+    sim = Simulation(legacy_charter(2, witnesses=(id_of(WITNESS),)), seed=1)
     await sim.start_witness(WITNESS)
     rogue = RogueNewcomer(sim)
 
@@ -257,7 +258,7 @@ async def test_witness_still_votes_after_requests_for_far_future_rounds() -> Non
 
 @in_virtual_time
 async def test_a_witness_that_was_away_is_given_what_it_missed() -> None:
-    sim = await start_swarm(make_charter(2, witnesses=(id_of(WITNESS),), ceiling_s=10.0), seed=1, until_round=5)
+    sim = await start_swarm(legacy_charter(2, witnesses=(id_of(WITNESS),), ceiling_s=10.0), seed=1, until_round=5)
     witness = await sim.start_witness(WITNESS)
     assert witness.store.load_record(1) is None
 

@@ -17,6 +17,7 @@ from swarm.chain.position import last_position
 from swarm.charter.manifest import Admission, Charter, Quorum
 from swarm.node.training.update_states import PARTITIONED
 from tests.governing import change_charter
+from tests.legacy_charters import legacy_charter
 from tests.long import LAB, LONG
 from tests.simulated.chaos.invariants import check_bugs
 from tests.simulated.swarm_helpers import (
@@ -30,7 +31,7 @@ from tests.simulated.swarm_helpers import (
     swarm_events,
     wait_until,
 )
-from tests.simulation import AGE_AT_START_S, Simulation, make_charter
+from tests.simulation import AGE_AT_START_S, Simulation
 
 SMALL_SIDE = (0, 1)
 LARGE_SIDE = (2, 3, 4)
@@ -48,7 +49,7 @@ def shuffled_peers(rng: random.Random, peers: int) -> list[int]:
 async def run_random_partitions_under_majority(seed: int) -> None:
     rng = random.Random(seed)
     peers = rng.randint(3, 6)
-    sim = await start_swarm(make_charter(peers, ceiling_s=6.0), seed=seed, until_round=2)
+    sim = await start_swarm(legacy_charter(peers, ceiling_s=6.0), seed=seed, until_round=2)
 
     for _ in range(rng.randint(2, 4)):
         # Cut the peers into two or three sides.
@@ -78,7 +79,7 @@ def test_no_round_ever_has_two_results_whatever_is_cut_off_from_what(seeds: rang
 
 @in_virtual_time
 async def test_side_without_a_quorum_commits_nothing_and_reports_the_partition() -> None:
-    sim = await start_swarm(make_charter(5, ceiling_s=6.0), until_round=2)
+    sim = await start_swarm(legacy_charter(5, ceiling_s=6.0), until_round=2)
 
     partition(sim, SMALL_SIDE, LARGE_SIDE)
     await asyncio.sleep(40)
@@ -108,7 +109,7 @@ async def test_side_without_a_quorum_commits_nothing_and_reports_the_partition()
 @LONG
 @in_virtual_time
 async def test_peer_cut_off_after_joining_a_roster_keeps_training() -> None:
-    sim = await start_swarm(make_charter(4, ceiling_s=6.0), until_round=2)
+    sim = await start_swarm(legacy_charter(4, ceiling_s=6.0), until_round=2)
     isolated = sim.peers[0]
     has_joined = asyncio.Event()
 
@@ -148,7 +149,7 @@ async def test_peer_cut_off_after_joining_a_roster_keeps_training() -> None:
 
 @in_virtual_time
 async def test_undialable_voting_peers_are_reported_missing_once_they_stop_announcing() -> None:
-    sim = Simulation(make_charter(5, ceiling_s=6.0), seed=2)
+    sim = Simulation(legacy_charter(5, ceiling_s=6.0), seed=2)
     for number in range(5):
         await sim.start(number, dialable=number not in (3, 4))
     await sim.until_round(2)
@@ -173,7 +174,7 @@ async def test_undialable_voting_peers_are_reported_missing_once_they_stop_annou
 
 
 def available_charter(genesis_peers: int, members: int = 12) -> Charter:
-    charter = make_charter(genesis_peers, members=members, ceiling_s=6.0)
+    charter = legacy_charter(genesis_peers, members=members, ceiling_s=6.0)
     return change_charter(charter, quorum=Quorum(kind="available"), admission=Admission(kind="open"))
 
 

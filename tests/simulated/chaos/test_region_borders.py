@@ -24,6 +24,7 @@ from swarm.reduce import group_tree
 from swarm.round.outcome import Offer
 from swarm.vector.stored import INT8_CODEC, Int8Chunks
 from tests.governing import change_charter
+from tests.legacy_charters import legacy_charter
 from tests.simulated.swarm_helpers import (
     contributors_by_chunk,
     finish_and_check,
@@ -34,7 +35,7 @@ from tests.simulated.swarm_helpers import (
     refusal_reasons,
     wait_until,
 )
-from tests.simulation import Simulation, make_charter
+from tests.simulation import Simulation
 
 COUNTRIES = ("DE", "JP", "US")
 REGIONS = tuple(Region(name=country.lower(), jurisdictions=(country,)) for country in COUNTRIES)
@@ -100,7 +101,7 @@ async def start_in_countries(sim: Simulation, countries: Sequence[str]) -> Borde
 
 def make_simulation(countries: Sequence[str], *, chunks: int, min_contributors: int = 3) -> Simulation:
     """Return a simulation of `ROUNDS` rounds, in which each of these countries is a region."""
-    charter = make_charter(
+    charter = legacy_charter(
         len(countries),
         elements=chunks * CHUNK_ELEMENTS,
         chunk_elements=CHUNK_ELEMENTS,
@@ -158,7 +159,9 @@ async def test_a_region_of_too_few_members_sends_no_sum_and_keeps_its_updates() 
 @in_virtual_time
 async def test_two_peers_of_one_member_are_one_member_at_the_border() -> None:
     """With five members, peers 0 and 5 belong to the same one. So Japan has three peers, but only two members."""
-    charter = make_charter(6, members=5, elements=6 * CHUNK_ELEMENTS, chunk_elements=CHUNK_ELEMENTS, min_contributors=3)
+    charter = legacy_charter(
+        6, members=5, elements=6 * CHUNK_ELEMENTS, chunk_elements=CHUNK_ELEMENTS, min_contributors=3
+    )
     sim = Simulation(charter, seed=4, rounds=ROUNDS)
 
     tap = await start_in_countries(sim, ("JP", "DE", "DE", "DE", "JP", "JP"))
@@ -179,7 +182,9 @@ async def test_two_peers_of_one_member_are_one_member_at_the_border() -> None:
 async def test_commit_event_reports_when_the_charter_let_a_small_sum_cross(
     countries: tuple[str, ...], crossed: str
 ) -> None:
-    charter = change_charter(make_charter(len(countries), min_contributors=3), reduce={"single_update_may_cross": True})
+    charter = change_charter(
+        legacy_charter(len(countries), min_contributors=3), reduce={"single_update_may_cross": True}
+    )
     sim = Simulation(charter, seed=4, rounds=2)
 
     await start_in_countries(sim, countries)
@@ -268,7 +273,7 @@ async def test_cohorts_pass_on_sums_and_single_updates_stay_in_their_cohort(monk
 async def test_no_chunk_is_sent_twice_on_one_lane_however_unevenly_frames_arrive() -> None:
     """A sum whose result comes back while later sums still wait for a part must not be asked for again."""
     uneven_link = Link(min_latency_s=0.001, max_latency_s=0.3)
-    sim = Simulation(make_charter(4, chunk_elements=150), seed=1, rounds=6, link=uneven_link)
+    sim = Simulation(legacy_charter(4, chunk_elements=150), seed=1, rounds=6, link=uneven_link)
 
     await start_in_countries(sim, ("DE", "DE", "DE", "JP"))
     await sim.until_round(6)

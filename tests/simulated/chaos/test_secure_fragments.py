@@ -29,10 +29,11 @@ from swarm.round.masking import Masking
 from swarm.round.outcome import Offer
 from swarm.storage.head import Head
 from swarm.vector.flatten import tensor_spans
+from tests.legacy_charters import legacy_charter
 from tests.long import LAB, long_after
 from tests.simulated.steering import roll_back
 from tests.simulated.swarm_helpers import has_noted, in_virtual_time, number_of, start_peers, wait_until
-from tests.simulation import UPDATE_TOKENS, FakeTrainer, Simulation, make_charter
+from tests.simulation import UPDATE_TOKENS, FakeTrainer, Simulation
 
 FRAGMENTS = 3
 MAX_BATCHES = 64
@@ -83,7 +84,7 @@ class SecureSimulation(Simulation):
 
     def __init__(self, peers: int, layout: Layout = "contiguous") -> None:
         rule = SecureSum(block_elements=64, initial_rms=STEP_SIZE, floor_rms=STEP_SIZE / 4)
-        charter = make_charter(
+        charter = legacy_charter(
             peers, elements=ELEMENTS, chunk_elements=CHUNK_ELEMENTS, codec="float32", aggregation=rule
         )
         training = Training(inner_steps=FRAGMENTS, fragments=FRAGMENTS, fragment_layout=layout)

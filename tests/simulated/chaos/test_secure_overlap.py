@@ -29,6 +29,7 @@ from swarm.storage.head import Head
 from swarm.vector.flatten import tensor_spans
 from swarm.vector.grid import Readable
 from tests.governing import change_charter
+from tests.legacy_charters import legacy_charter
 from tests.long import LAB, lab_after
 from tests.simulated.steering import roll_back
 from tests.simulated.swarm_helpers import (
@@ -43,7 +44,7 @@ from tests.simulated.swarm_helpers import (
     swarm_events,
     wait_until,
 )
-from tests.simulation import Simulation, make_charter
+from tests.simulation import Simulation
 
 MAX_BATCHES = 1024
 """The elements of a chunk."""
@@ -154,7 +155,7 @@ class OverlapSimulation(Simulation):
         seed: int = 0,
     ) -> None:
         rule = SecureSum(block_elements=64, initial_rms=STEP_SIZE, floor_rms=STEP_SIZE / 2, group_size=group_size)
-        charter = make_charter(peers, elements=ELEMENTS, chunk_elements=MAX_BATCHES, aggregation=rule, ceiling_s=6.0)
+        charter = legacy_charter(peers, elements=ELEMENTS, chunk_elements=MAX_BATCHES, aggregation=rule, ceiling_s=6.0)
         training = Training(
             inner_steps=ROUND_STEPS * fragments, fragments=fragments, waits=False, round_seconds=round_seconds
         )

@@ -23,6 +23,7 @@ from swarm.sovereignty.permit import Denied
 from swarm.sovereignty.privacy import Receipt
 from swarm.sovereignty.reasons import Reason
 from swarm.vector.secure_codes import Uint16Vector
+from tests.legacy_charters import legacy_charter
 from tests.long import LONG, long_after
 from tests.simulated.chaos.rogue import omit_one_join
 from tests.simulated.chaos.secure_tap import SecureSumTap, committed_mean, track_spent_updates
@@ -34,7 +35,7 @@ from tests.simulated.swarm_helpers import (
     round_context,
     swarm_events,
 )
-from tests.simulation import Simulation, make_charter
+from tests.simulation import Simulation
 
 MIN_CONTRIBUTORS = 3
 BYTES_PER_CODE = 2
@@ -44,13 +45,13 @@ BOTH_MASKING_SCOPES = pytest.mark.parametrize("across_regions", [False, True], i
 def six_peer_charter(*, across_regions: bool, codec: str = "int8") -> Charter:
     """Return a charter whose two regions each have just enough peers for a sum."""
     rule = SecureSum(block_elements=64, initial_rms=0.1, across_regions=across_regions)
-    return make_charter(6, aggregation=rule, min_contributors=MIN_CONTRIBUTORS, codec=codec)
+    return legacy_charter(6, aggregation=rule, min_contributors=MIN_CONTRIBUTORS, codec=codec)
 
 
 def eight_peer_charter(*, across_regions: bool) -> Charter:
     """Return a charter whose two regions can each lose one peer."""
     rule = SecureSum(block_elements=64, initial_rms=0.1, across_regions=across_regions)
-    return make_charter(8, elements=700, chunk_elements=192, aggregation=rule, min_contributors=MIN_CONTRIBUTORS)
+    return legacy_charter(8, elements=700, chunk_elements=192, aggregation=rule, min_contributors=MIN_CONTRIBUTORS)
 
 
 async def start_peer(sim: Simulation, number: int) -> None:
@@ -324,7 +325,7 @@ async def test_clipped_part_of_an_update_is_carried_into_later_rounds() -> None:
     """The range of the codes is far too small at first. It grows with the mean, and the clipped rest follows."""
     rule = SecureSum(block_elements=64, initial_rms=1e-4, floor_rms=1e-5, kappa=4.0)
     first_range = rule.kappa * rule.initial_rms
-    charter = make_charter(6, aggregation=rule, min_contributors=MIN_CONTRIBUTORS, codec="float32")
+    charter = legacy_charter(6, aggregation=rule, min_contributors=MIN_CONTRIBUTORS, codec="float32")
     sim = Simulation(charter, seed=9, rounds=4)
 
     await start_all_peers(sim)

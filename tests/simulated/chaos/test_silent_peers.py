@@ -20,6 +20,7 @@ from swarm.reduce.attempt import Attempt
 from swarm.reduce.reduction import Reduction
 from swarm.round.deadlines import AdaptiveDeadlines, Phase
 from tests.governing import change_charter
+from tests.legacy_charters import legacy_charter
 from tests.long import LAB, LONG
 from tests.simulated.chaos.rogue import (
     HONEST,
@@ -44,7 +45,7 @@ from tests.simulated.swarm_helpers import (
     start_peers,
     swarm_events,
 )
-from tests.simulation import AGE_AT_START_S, CREATED_S, Simulation, make_charter
+from tests.simulation import AGE_AT_START_S, CREATED_S, Simulation
 
 EVERYBODY = (*HONEST, ROGUE)
 FOR_EVER_S = 10_000
@@ -81,7 +82,7 @@ def silence(monkeypatch: pytest.MonkeyPatch) -> Silence:
 
 async def start_two_regions(*, levels: int, chunk_elements: int, link: Link | None = None, seed: int = 1) -> Simulation:
     """Start four peers in two regions. With two `levels`, each region sums its parts before they cross the border."""
-    charter = make_charter(4, chunk_elements=chunk_elements, ceiling_s=60.0)
+    charter = legacy_charter(4, chunk_elements=chunk_elements, ceiling_s=60.0)
     sim = Simulation(change_charter(charter, reduce={"levels": levels}), seed=seed, link=link)
     for number in EVERYBODY:
         await sim.start(number, jurisdiction="JP" if number % 2 else "DE", training_s=lambda: 10.0)
@@ -224,7 +225,7 @@ async def keep_announcing_readiness(sim: Simulation, passport: bytes) -> None:
 @pytest.mark.parametrize("floor_s", [1.0, 5.0])
 @in_virtual_time
 async def test_announced_peer_that_never_joins_costs_a_deadline_and_is_reported(floor_s: float) -> None:
-    sim = Simulation(change_charter(make_charter(3), deadlines={"floor_s": floor_s}), seed=1)
+    sim = Simulation(change_charter(legacy_charter(3), deadlines={"floor_s": floor_s}), seed=1)
     sim.training_s = lambda: 1.0
     await start_peers(sim, HONEST)
     await sim.until_round(5)

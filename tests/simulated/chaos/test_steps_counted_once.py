@@ -25,6 +25,7 @@ from swarm.round import shared_steps
 from swarm.storage import write_budget
 from swarm.storage.head import Head
 from tests.governing import change_charter
+from tests.legacy_charters import legacy_charter, with_timed_rounds
 from tests.long import LONG, lab_after
 from tests.simulated.chaos.interrupt import interrupt
 from tests.simulated.swarm_helpers import (
@@ -36,7 +37,7 @@ from tests.simulated.swarm_helpers import (
     partition,
     start_peers,
 )
-from tests.simulation import ELEMENTS, Simulation, make_charter, with_timed_rounds
+from tests.simulation import ELEMENTS, Simulation
 
 PEERS = 4
 STEPS_PER_ROUND = 5
@@ -168,7 +169,7 @@ class CountingSimulation(Simulation):
 
 
 def counting_charter(*, waits: bool, fragments: int) -> Charter:
-    charter = make_charter(PEERS, codec="float32", chunk_elements=128, ceiling_s=6.0)
+    charter = legacy_charter(PEERS, codec="float32", chunk_elements=128, ceiling_s=6.0)
     training = Training(inner_steps=STEPS_PER_ROUND * fragments, waits=waits, fragments=fragments)
     return with_needs(change_charter(charter, training=training))
 

@@ -32,9 +32,7 @@ from swarm.round.context import Context
 from swarm.round.examination import examine_evidence
 from swarm.round.lead import Leader
 from swarm.storage.head import Head
-from tests.governing import change_charter
-from tests.simulated.chaos.invariants import check_bugs
-from tests.simulated.faulty.charters import (
+from tests.charters import (
     CHUNK_ELEMENTS,
     CHUNKS,
     FOUR_MEMBERS,
@@ -42,6 +40,8 @@ from tests.simulated.faulty.charters import (
     founded_charter,
     shrink_charter,
 )
+from tests.governing import change_charter
+from tests.simulated.chaos.invariants import check_bugs
 from tests.simulated.swarm_helpers import id_of, number_of, round_context, swarm_events
 from tests.simulation import FakeTrainer, Simulation
 

@@ -14,9 +14,9 @@ from swarm import events
 from swarm.chain.records import Decided
 from swarm.chain.token_limit import MAX_TIMES_PLANNED
 from swarm.storage.tokens import TokensOnRecord, limit_claims
+from tests.charters import CHUNKS, founded_charter
 from tests.governing import change_charter, make_amendment
 from tests.simulated.faulty import scenario as scenarios
-from tests.simulated.faulty.charters import CHUNKS, founded_charter
 from tests.simulated.faulty.scenario import KINDS, Layout, Scenario, running_scenario
 from tests.simulated.swarm_helpers import in_virtual_time, round_context, run_more_rounds, wait_until
 from tests.simulation import MEMBER_KEYS

@@ -20,9 +20,9 @@ from swarm.round.context import Context
 from swarm.round.followers import FollowerConnection
 from swarm.round.lead import Leader
 from swarm.round.verification import Verifier
+from tests.charters import CHUNK_ELEMENTS, CHUNKS, founded_charter, shrink_charter
 from tests.governing import change_charter
 from tests.simulated.chaos.interrupt import say_goodbye
-from tests.simulated.faulty.charters import CHUNK_ELEMENTS, CHUNKS, founded_charter, shrink_charter
 from tests.simulated.faulty.scenario import (
     DIRECTION_N,
     MEMBERS,

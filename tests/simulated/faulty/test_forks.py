@@ -22,6 +22,7 @@ from swarm.round.examination import examine_evidence
 from swarm.round.lead import Leader
 from swarm.round.outcome import AttemptError
 from swarm.sync.state_server import StateServer
+from tests.legacy_charters import legacy_charter, with_timed_rounds
 from tests.simulated.chaos import invariants
 from tests.simulated.chaos.disk import Disk
 from tests.simulated.faulty.other_records import sign_other_record, signers_of
@@ -46,13 +47,13 @@ from tests.simulated.swarm_helpers import (
     voting_peers,
     wait_until,
 )
-from tests.simulation import REGIONS, Simulation, make_charter, with_timed_rounds
+from tests.simulation import REGIONS, Simulation
 
 VOTERS = {0, 1, 2, 3}
 
 
 async def start_four_voters(until_round: int = 2) -> Simulation:
-    charter = make_charter(len(VOTERS), members=1, ceiling_s=10.0, regions=REGIONS[:1])
+    charter = legacy_charter(len(VOTERS), members=1, ceiling_s=10.0, regions=REGIONS[:1])
     return await start_swarm(with_timed_rounds(charter, ROUND_S, kind="majority"), until_round=until_round)
 
 
@@ -161,7 +162,7 @@ async def test_a_fork_by_a_leader_halts_all_peers_until_the_founders_repair_it(
 @in_virtual_time
 async def test_one_pushed_record_halts_all_peers_and_names_those_that_signed_twice() -> None:
     witness = 3
-    sim = Simulation(make_charter(3, witnesses=(id_of(witness),)))
+    sim = Simulation(legacy_charter(3, witnesses=(id_of(witness),)))
     await sim.start_witness(witness)
     await start_peers(sim, range(3))
     await sim.until_round(4)
@@ -243,7 +244,7 @@ async def test_evidence_that_is_replayed_after_a_restart_only_warns() -> None:
 
 @in_virtual_time
 async def test_a_second_record_is_no_fault_under_the_available_quorum() -> None:
-    charter = replace(make_charter(3), quorum=Quorum(kind="available"), admission=Admission(kind="mixed"))
+    charter = replace(legacy_charter(3), quorum=Quorum(kind="available"), admission=Admission(kind="mixed"))
     sim = await start_swarm(charter, until_round=3)
 
     await push_record(sim, sign_other_record(sim, 3, range(3)), sender=1, recipient=0)

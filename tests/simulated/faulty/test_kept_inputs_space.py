@@ -14,7 +14,7 @@ from swarm.storage import input_space
 from swarm.storage.chunk_stores import ChunkStores, Kind
 from swarm.storage.placement import IN_FILES
 from swarm.vector.chunk_store import ChunkStore
-from tests.simulated.faulty.charters import CHUNKS
+from tests.charters import CHUNKS
 from tests.simulated.faulty.scenario import OPEN_RUN_PEERS, SERVER, Layout, Scenario
 from tests.simulated.swarm_helpers import round_context
 

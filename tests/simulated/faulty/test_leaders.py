@@ -31,8 +31,8 @@ from swarm.round.outcome import AttemptError
 from swarm.round.shared_steps import Candidate
 from swarm.round.verification import Verifier
 from swarm.storage.tokens import count_tokens, limit_claims
+from tests.charters import CHUNK_ELEMENTS, CHUNKS, ROUND_S, founded_charter
 from tests.long import LAB
-from tests.simulated.faulty.charters import CHUNK_ELEMENTS, CHUNKS, ROUND_S, founded_charter
 from tests.simulated.faulty.forgeries import skip_own_checks
 from tests.simulated.faulty.scenario import (
     DIALABLE_PEERS,

@@ -13,7 +13,7 @@ from swarm.reduce.owner import Owner
 from swarm.reduce.reduction import Reduction
 from swarm.round.verification import Verifier
 from swarm.round.vote_collection import VoteCollection
-from tests.simulated.faulty.charters import CHUNK_ELEMENTS
+from tests.charters import CHUNK_ELEMENTS
 from tests.simulated.faulty.forgeries import is_faulty_owner, skip_own_checks
 from tests.simulated.faulty.scenario import Layout, Scenario, running_scenario
 from tests.simulated.swarm_helpers import id_of, in_virtual_time, refusal_reasons, wait_until

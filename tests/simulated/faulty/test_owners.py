@@ -22,8 +22,8 @@ from swarm.reduce.guarded_sum import GuardedSum
 from swarm.reduce.inspector import Inspector
 from swarm.reduce.open_sums import ClosedSum, GuardedOpenSums
 from swarm.reduce.recomputation import Recomputation
+from tests.charters import CHUNKS
 from tests.faulty_owner import faulty_owners
-from tests.simulated.faulty.charters import CHUNKS
 from tests.simulated.faulty.forgeries import hide_inputs, skip_own_checks
 from tests.simulated.faulty.scenario import (
     DIRECTION_N,

@@ -29,6 +29,7 @@ from swarm.storage import name_registry
 from swarm.storage.disk import replace_file
 from swarm.text.display_names import NAME_FILE
 from tests.governing import change_charter
+from tests.legacy_charters import legacy_charter, with_timed_rounds
 from tests.simulated.features.commands import run_ban, run_set
 from tests.simulated.steering import begin_rollback, run_as_member
 from tests.simulated.swarm_helpers import (
@@ -47,10 +48,10 @@ from tests.simulated.swarm_helpers import (
     voting_peers,
     wait_until,
 )
-from tests.simulation import CREATED_S, MEMBER_KEYS, REGIONS, Simulation, make_charter, with_timed_rounds
+from tests.simulation import CREATED_S, MEMBER_KEYS, REGIONS, Simulation
 
 SERVER = 0
-OPEN_CHARTER = with_timed_rounds(make_charter(1, ceiling_s=10.0, regions=REGIONS[:1]), ROUND_S)
+OPEN_CHARTER = with_timed_rounds(legacy_charter(1, ceiling_s=10.0, regions=REGIONS[:1]), ROUND_S)
 
 
 @pytest.fixture(autouse=True)

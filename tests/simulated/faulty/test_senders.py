@@ -18,7 +18,7 @@ from swarm.reduce.secure.driver import SecureSumDriver
 from swarm.reduce.secure.parts import MaskedParts
 from swarm.round import follow
 from swarm.round.context import Context
-from tests.simulated.faulty.charters import CHUNK_ELEMENTS, CHUNKS
+from tests.charters import CHUNK_ELEMENTS, CHUNKS
 from tests.simulated.faulty.forgeries import is_faulty_owner
 from tests.simulated.faulty.scenario import (
     DIRECTION_N,

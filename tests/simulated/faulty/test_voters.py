@@ -9,9 +9,9 @@ from swarm import events
 from swarm.net import wire
 from swarm.round.followers import FollowerConnection
 from swarm.round.leader_connection import LeaderConnection
+from tests.charters import ROUND_S
 from tests.governing import make_revocation
 from tests.simulated.chaos.interrupt import say_goodbye
-from tests.simulated.faulty.charters import ROUND_S
 from tests.simulated.faulty.other_records import signers_of
 from tests.simulated.faulty.scenario import MEMBERS, MIN_ROUNDS, THREE_AND_A_WITNESS, WITNESS, Layout, running_scenario
 from tests.simulated.swarm_helpers import (

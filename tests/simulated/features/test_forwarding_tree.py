@@ -23,6 +23,7 @@ from swarm.clock import monotonic_s
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
+from tests.legacy_charters import legacy_charter, with_timed_rounds
 from tests.long import LAB, LONG
 from tests.simulated.features.helpers import events_of_all_peers, number_of
 from tests.simulated.swarm_helpers import (
@@ -36,7 +37,7 @@ from tests.simulated.swarm_helpers import (
     voting_peers,
     wait_until,
 )
-from tests.simulation import REGIONS, Simulation, make_charter, with_timed_rounds
+from tests.simulation import REGIONS, Simulation
 
 LONG_MESSAGES = {"RosterClosed", "Propose", "Committed", "PushRecord", "RecordIs", "PassedIs", "FetchFrom", "JoinRound"}
 DIRECT_COPIES = 4
@@ -67,7 +68,7 @@ class TrafficMeter:
 
 async def start_large_run(trainers: int, *, dialable_every: int = 3, quorum: str = "committee") -> Simulation:
     """Start a run, and wait until a round has counted all trainers."""
-    plain = make_charter(genesis=1, elements=512, ceiling_s=10.0, regions=REGIONS[:1])
+    plain = legacy_charter(genesis=1, elements=512, ceiling_s=10.0, regions=REGIONS[:1])
     charter = with_timed_rounds(plain, ROUND_S, kind=quorum)
     behind_nat = {number for number in range(trainers + 1) if number % dialable_every != 0}
     sim = await start_timed_run(trainers, behind_nat=behind_nat, rounds=2, charter=charter)

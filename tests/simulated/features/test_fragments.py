@@ -19,9 +19,10 @@ from swarm.charter.needs import with_needs
 from swarm.node.training.interface import Update
 from swarm.storage.head import Head
 from swarm.storage.stored_chain import Archive
+from tests.legacy_charters import legacy_charter
 from tests.simulated.features.helpers import events_of_all_peers
 from tests.simulated.swarm_helpers import finish_and_check, round_context, wait_until
-from tests.simulation import FakeTrainer, Simulation, make_charter
+from tests.simulation import FakeTrainer, Simulation
 
 CHUNK_ELEMENTS = 256
 GUARDED = Mean(guarded=True)
@@ -37,7 +38,7 @@ def committed_mean_sizes(
     All updates have the same random signs, and the magnitude `update_size(round_number, peer)`.
     """
     elements = (2 * fragments - 1) * CHUNK_ELEMENTS
-    charter = make_charter(
+    charter = legacy_charter(
         3, elements=elements, chunk_elements=CHUNK_ELEMENTS, codec="float32", aggregation=aggregation
     )
     charter = with_needs(replace(charter, training=Training(fragments=fragments, fragment_layout="contiguous")))
@@ -112,7 +113,9 @@ def test_round_of_many_chunks_survives_an_owners_death_with_few_events(
     monkeypatch.setattr("swarm.vector.threads._MIN_PIECE_ELEMENTS", 2**20)
 
     async def main() -> None:
-        charter = make_charter(4, elements=48 * CHUNK_ELEMENTS, chunk_elements=CHUNK_ELEMENTS, aggregation=aggregation)
+        charter = legacy_charter(
+            4, elements=48 * CHUNK_ELEMENTS, chunk_elements=CHUNK_ELEMENTS, aggregation=aggregation
+        )
         sim = Simulation(with_needs(charter), rounds=2)
         peers = [await sim.start(number) for number in range(4)]
         engine = peers[0].engine

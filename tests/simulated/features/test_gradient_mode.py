@@ -14,8 +14,9 @@ from swarm.storage.head import Head
 from swarm.vector.digest import state_digest
 from swarm.vector.grid import Grid
 from tests import simulation
+from tests.legacy_charters import legacy_charter
 from tests.simulated.swarm_helpers import finish_and_check, round_context
-from tests.simulation import FakeTrainer, Simulation, initial_weights, make_charter
+from tests.simulation import FakeTrainer, Simulation, initial_weights
 
 ELEMENTS = 600
 CHUNK_ELEMENTS = 256
@@ -41,7 +42,7 @@ class GradientTrainer(FakeTrainer):
 
 
 async def train_in_swarm(codec: str) -> np.ndarray:
-    charter = make_charter(genesis=2, elements=ELEMENTS, chunk_elements=CHUNK_ELEMENTS, codec=codec)
+    charter = legacy_charter(genesis=2, elements=ELEMENTS, chunk_elements=CHUNK_ELEMENTS, codec=codec)
     initial_moments = [np.zeros(ELEMENTS, np.float32)] * 2
     digest = state_digest(Grid(ELEMENTS, CHUNK_ELEMENTS), initial_weights(ELEMENTS), initial_moments).hex()
     charter = msgspec.structs.replace(

@@ -9,9 +9,10 @@ from swarm.errors import StateError
 from swarm.storage import kept_bases
 from swarm.storage.disk import replace_file
 from swarm.storage.kept_bases import FOR_WITHDRAWAL, KEPT_BASES_NAME, KeptBases, read_kept_bases
+from tests.legacy_charters import legacy_charter
 from tests.simulated.steering import roll_back
 from tests.simulated.swarm_helpers import id_of, in_virtual_time, round_context, start_swarm
-from tests.simulation import Simulation, make_charter
+from tests.simulation import Simulation
 
 LARGE_DISK_BYTES = 10**12
 
@@ -27,7 +28,7 @@ def write_without_threads(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def start_peer(*, rounds: int) -> Simulation:
-    return await start_swarm(make_charter(1, elements=600), until_round=rounds)
+    return await start_swarm(legacy_charter(1, elements=600), until_round=rounds)
 
 
 def open_bases(

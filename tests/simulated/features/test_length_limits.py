@@ -24,12 +24,13 @@ from swarm.node.training.interface import Update
 from swarm.storage.head import Head
 from swarm.vector.grid import Vector
 from tests.faulty_owner import faulty_owners
+from tests.legacy_charters import legacy_charter
 from tests.long import LAB, LONG
 from tests.simulated.chaos.owner_reports import count_owned_chunks, has_warned, refused_owners, result_lengths
 from tests.simulated.features.helpers import events_of_all_peers
 from tests.simulated.swarm_helpers import counted_peers, finish_and_check, round_context
 from tests.simulated.update_lengths import FRAGMENTS, INNER_LR, EventfulRun, Fleet, ModelFreeLearner, Phase
-from tests.simulation import FakeTrainer, Simulation, make_charter
+from tests.simulation import FakeTrainer, Simulation
 
 ELEMENTS = 4096
 CHUNK_ELEMENTS = 256
@@ -225,7 +226,7 @@ def test_a_groups_mean_that_int4_rounds_up_is_not_refused(monkeypatch: pytest.Mo
     monkeypatch.setattr(FakeTrainer, "make_update", make_update)
 
     async def main() -> None:
-        charter = make_charter(genesis=2, codec="int4", aggregation=Mean(guarded=True))
+        charter = legacy_charter(genesis=2, codec="int4", aggregation=Mean(guarded=True))
         sim = Simulation(with_needs(replace(charter, reduce=replace(charter.reduce, levels=2))))
         await sim.start(0, jurisdiction="DE")
         await sim.start(1, jurisdiction="JP")

@@ -19,6 +19,7 @@ from swarm.storage.head import Head
 from swarm.storage.tokens import TokensOnRecord
 from swarm.vector.outer import OuterStep
 from tests.governing import make_amendment
+from tests.legacy_charters import legacy_charter, with_adaptive_outer_step, with_timed_rounds
 from tests.long import LONG
 from tests.simulated.chaos.invariants import check_bugs, check_replay
 from tests.simulated.chaos.quality_votes import falling_loss, quality_charter, start_scoring_swarm
@@ -33,15 +34,7 @@ from tests.simulated.swarm_helpers import (
     start_timed_run,
     wait_until,
 )
-from tests.simulation import (
-    MEMBER_KEYS,
-    REGIONS,
-    FakeTrainer,
-    Simulation,
-    make_charter,
-    with_adaptive_outer_step,
-    with_timed_rounds,
-)
+from tests.simulation import MEMBER_KEYS, REGIONS, FakeTrainer, Simulation
 
 PLANNED_TOKENS = 240_000
 """120 rounds of two trainers."""
@@ -95,7 +88,7 @@ def test_pauses_restarts_and_rollbacks_during_the_fade_cause_no_fork_or_loss_jum
         return update
 
     monkeypatch.setattr(FakeTrainer, "make_update", make_decayed_update)
-    plain = make_charter(genesis=1, ceiling_s=10.0, regions=REGIONS[:1], chunk_elements=2048)
+    plain = legacy_charter(genesis=1, ceiling_s=10.0, regions=REGIONS[:1], chunk_elements=2048)
     timed = with_timed_rounds(plain, ROUND_S, is_guarded=True)
     charter = with_adaptive_outer_step(timed, RateDecay(tokens=PLANNED_TOKENS))
 
@@ -182,7 +175,7 @@ def has_refused_outer_step(sim: Simulation, number: int) -> bool:
 
 def test_outer_step_chosen_by_the_leader_itself_is_not_committed(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
-        sim = await start_scoring_swarm({}, with_adaptive_outer_step(make_charter(genesis=3)))
+        sim = await start_scoring_swarm({}, with_adaptive_outer_step(legacy_charter(genesis=3)))
         await sim.until_round(2)
         next_leader = number_of(sim, round_context(sim, 0).replica.ballot(1).leader)
         honest = sorted(sim.peers.keys() - {next_leader})
@@ -201,7 +194,7 @@ def test_outer_step_chosen_by_the_leader_itself_is_not_committed(monkeypatch: py
 
 def test_round_that_carries_an_order_to_finish_also_has_updates_and_begins_the_fade() -> None:
     async def main() -> None:
-        charter = with_adaptive_outer_step(make_charter(genesis=3, members=1, regions=REGIONS[:1]))
+        charter = with_adaptive_outer_step(legacy_charter(genesis=3, members=1, regions=REGIONS[:1]))
         sim = await start_scoring_swarm({}, charter)
         await sim.until_round(2)
 

@@ -16,8 +16,9 @@ from swarm.charter.needs import with_needs
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.node.chain_sync import CATCH_UP_TRIES, MAX_SOURCES, choose_sources
+from tests.legacy_charters import legacy_charter, with_timed_rounds
 from tests.simulated.swarm_helpers import counted_peers, finish_and_check, round_context, start_timed_run, wait_until
-from tests.simulation import FakeTrainer, Simulation, make_charter, peer_identity, with_timed_rounds
+from tests.simulation import FakeTrainer, Simulation, peer_identity
 
 CHUNKS = 32
 CHUNK_ELEMENTS = 1024
@@ -25,7 +26,7 @@ PIECES = 2 * CHUNKS
 
 
 def one_peer_charter(newcomer_bytes_per_s: int) -> Charter:
-    charter = make_charter(genesis=1, elements=CHUNKS * CHUNK_ELEMENTS, chunk_elements=CHUNK_ELEMENTS)
+    charter = legacy_charter(genesis=1, elements=CHUNKS * CHUNK_ELEMENTS, chunk_elements=CHUNK_ELEMENTS)
     training = replace(charter.training, fragments=4)
     deadlines = replace(charter.deadlines, slowest_bps=6 * newcomer_bytes_per_s)
     return with_needs(replace(charter, training=training, deadlines=deadlines))

@@ -24,9 +24,10 @@ from swarm.telemetry.facts import Facts, apply
 from swarm.telemetry.seen import ChainSwitch, RecordSeen, Seen
 from swarm.telemetry.view import View, view
 from tests.governing import make_amendment
+from tests.legacy_charters import legacy_charter
 from tests.simulated.steering import sign_as_founder
 from tests.simulated.swarm_helpers import round_context
-from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation, make_charter, peer_identity
+from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation, peer_identity
 
 PEER_IDS = tuple(peer_identity(number).peer_id for number in range(5))
 RECORDS_PER_ANSWER = 16
@@ -95,7 +96,7 @@ def sign_restart(sim: Simulation, *, after_round: int, voters: tuple[PeerId, ...
 
 def test_amended_rules_are_followed() -> None:
     async def main() -> None:
-        sim = await start_genesis_peers(Simulation(make_charter(genesis=3)))
+        sim = await start_genesis_peers(Simulation(legacy_charter(genesis=3)))
         amendment = make_amendment(sim.run_info.rules, MEMBER_KEYS[:9], from_round=4, reduce={"min_contributors": 2})
         await sim.peers[1].store.save_document("dropped.json", amendment)
         await sim.until_round(6)
@@ -116,7 +117,7 @@ def test_rejected_round_is_shown_with_its_votes_and_no_contributors() -> None:
         return 1.0 / float(np.dot(base_N, base_N))
 
     async def main() -> None:
-        sim = Simulation(msgspec.structs.replace(make_charter(genesis=3), quality=QualityVotes()))
+        sim = Simulation(msgspec.structs.replace(legacy_charter(genesis=3), quality=QualityVotes()))
         sim.scores.update(dict.fromkeys(range(3), worsening_loss))
         await start_genesis_peers(sim)
         observer = Observer(sim.charter)
@@ -136,7 +137,7 @@ def test_rejected_round_is_shown_with_its_votes_and_no_contributors() -> None:
 def test_observer_switches_to_a_founders_restart_whatever_it_saw_before() -> None:
     async def main() -> None:
         # The observer first follows the majority side of a partition.
-        sim = await start_genesis_peers(Simulation(make_charter(genesis=5)))
+        sim = await start_genesis_peers(Simulation(legacy_charter(genesis=5)))
         sim.network.partition(PEER_IDS[:2], PEER_IDS[2:])
         await asyncio.sleep(12)
         fork_round = sim.committed(0)
@@ -169,7 +170,7 @@ def test_observer_switches_to_a_founders_restart_whatever_it_saw_before() -> Non
 
 def test_a_fork_is_found_further_back_than_one_answer_reaches() -> None:
     async def main() -> None:
-        sim = await start_genesis_peers(Simulation(make_charter(genesis=3)))
+        sim = await start_genesis_peers(Simulation(legacy_charter(genesis=3)))
         await sim.until_round(3)
         sim.network.partition(PEER_IDS[:1], PEER_IDS[1:3])
         fork_round = sim.committed(0)
@@ -195,7 +196,7 @@ def test_observer_follows_the_heavier_side_of_a_partition() -> None:
     """With the quorum "available", both sides keep committing."""
 
     async def main() -> None:
-        charter = msgspec.structs.replace(make_charter(genesis=5), quorum=Quorum(kind="available"))
+        charter = msgspec.structs.replace(legacy_charter(genesis=5), quorum=Quorum(kind="available"))
         sim = await start_genesis_peers(Simulation(charter))
         sim.network.partition(PEER_IDS[:2], PEER_IDS[2:])
         await asyncio.sleep(20)
@@ -226,7 +227,7 @@ def with_broken_signature(record: bytes) -> bytes:
 
 def test_records_that_extend_no_known_record_are_refused() -> None:
     async def main() -> None:
-        sim = await start_genesis_peers(Simulation(make_charter(genesis=3)))
+        sim = await start_genesis_peers(Simulation(legacy_charter(genesis=3)))
         await sim.until_round(4)
         observer = Observer(sim.charter)
         await observer.catch_up_with(sim, 0)
@@ -256,7 +257,7 @@ def test_old_records_are_discarded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("swarm.observer.observed_chain.KEPT_ROUNDS", 3)
 
     async def main() -> None:
-        sim = await start_genesis_peers(Simulation(make_charter(genesis=3)))
+        sim = await start_genesis_peers(Simulation(legacy_charter(genesis=3)))
         await sim.until_round(6)
         observer = Observer(sim.charter)
 

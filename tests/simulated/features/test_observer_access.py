@@ -29,9 +29,10 @@ from swarm.observer.peer_claims import summary_to_seen
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.permit import Kind, Permit
+from tests.legacy_charters import legacy_charter
 from tests.simulated.features.observed_swarm import HOST, NOW_S, OBSERVER, ObservedServer
 from tests.simulated.swarm_helpers import finish_and_check, start_timed_run
-from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation, make_charter, peer_identity
+from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation, peer_identity
 
 LIMIT_S = 5.0
 MAX_BYTES = 10**6
@@ -53,7 +54,7 @@ def make_passport(charter: Charter, *, role: Literal["peer", "observer"] = "obse
     return passports.encode(issue(MEMBER_KEYS[0], charter, OBSERVER.peer_id, "DE", expires_s, CREATED_S, role))
 
 
-MEMBERS_CHARTER = make_charter(genesis=3)
+MEMBERS_CHARTER = legacy_charter(genesis=3)
 OBSERVER_PASSPORT = make_passport(MEMBERS_CHARTER)
 
 

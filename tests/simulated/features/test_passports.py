@@ -14,6 +14,7 @@ from swarm.node.membership import OVERTIME_S
 from swarm.round.local_peer import VOLUNTEER_S
 from swarm.round.polling import receive_documents
 from tests.governing import change_charter, make_amendment, make_revocation
+from tests.legacy_charters import legacy_charter, with_timed_rounds
 from tests.simulated.swarm_helpers import (
     ROUND_S,
     counted_peers,
@@ -22,7 +23,7 @@ from tests.simulated.swarm_helpers import (
     run_more_rounds,
     wait_until,
 )
-from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation, make_charter, with_timed_rounds
+from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation
 
 DAY_S = 86_400
 SERVER = 0
@@ -31,7 +32,7 @@ ALL_PEERS = range(4)
 
 async def start_run(*, days: int, round_s: float = ROUND_S) -> Simulation:
     """Start a server and three volunteers, with the passports that `found` and `join` make."""
-    charter = with_timed_rounds(make_charter(genesis=1, ceiling_s=10.0), round_s)
+    charter = with_timed_rounds(legacy_charter(genesis=1, ceiling_s=10.0), round_s)
     sim = Simulation(change_charter(charter, run={"expires": CREATED_S + days * DAY_S}))
     await sim.start(SERVER, trains=False, expires_in_s=RUN_END - CREATED_S)
     for number in (1, 2, 3):

@@ -23,6 +23,7 @@ from swarm.errors import CharterError, StateError, UsageError
 from swarm.node import proposals
 from swarm.versioning import serialization
 from tests.governing import change_charter
+from tests.legacy_charters import legacy_charter, with_timed_rounds
 from tests.long import LAB, LONG
 from tests.simulated.features.commands import (
     run_recover,
@@ -34,13 +35,13 @@ from tests.simulated.features.commands import (
 )
 from tests.simulated.steering import run_as_member
 from tests.simulated.swarm_helpers import counted_peers, finish_and_check, round_context, run_more_rounds, wait_until
-from tests.simulation import MEMBER_KEYS, Simulation, make_charter, with_timed_rounds
+from tests.simulation import MEMBER_KEYS, Simulation
 
 pytestmark = pytest.mark.usefixtures("simulated_date", "in_temporary_folder")
 
-THREE_MEMBERS = make_charter(genesis=3, members=3)
+THREE_MEMBERS = legacy_charter(genesis=3, members=3)
 THREE_FOUNDERS = replace(THREE_MEMBERS, founders=unanimous_founders(3))
-FOUR_WITH_SECURE_SUMS = make_charter(genesis=4, members=4, aggregation=SecureSum(block_elements=512))
+FOUR_WITH_SECURE_SUMS = legacy_charter(genesis=4, members=4, aggregation=SecureSum(block_elements=512))
 NO_PROPOSALS = "proposals=()"
 
 
@@ -78,7 +79,7 @@ async def run_invite(sim: Simulation, name: str) -> Outcome:
 @pytest.mark.parametrize(("member_count", "round_s"), [(6, 20), pytest.param(200, 300, marks=LAB)])
 def test_proposal_reaches_every_peer_and_the_last_signature_enacts_it(member_count: int, round_s: int) -> None:
     async def main() -> None:
-        charter = with_timed_rounds(make_charter(member_count, members=member_count), round_s, kind="majority")
+        charter = with_timed_rounds(legacy_charter(member_count, members=member_count), round_s, kind="majority")
         sim = await start_members(charter, behind_nat=member_count - 1)
         needed = 2 * member_count // 3 + 1
 
@@ -102,7 +103,7 @@ def test_proposal_reaches_every_peer_and_the_last_signature_enacts_it(member_cou
 
 def test_a_run_of_0_10_adopts_faults_by_amendment_and_survives_a_crash(capsys: pytest.CaptureFixture[str]) -> None:
     async def main() -> None:
-        charter = with_timed_rounds(make_charter(4, members=4), kind="majority")
+        charter = with_timed_rounds(legacy_charter(4, members=4), kind="majority")
         sim = Simulation(change_charter(charter, needs="0.10", aggregation=Mean(guarded=True, checked=True)))
         for number in range(4):
             await sim.start(number)
@@ -248,7 +249,7 @@ def test_a_member_that_leaves_does_not_report_the_others_as_missing(leaving: int
 
 def test_a_rollback_keeps_an_amendment_whose_signer_has_left() -> None:
     async def main() -> None:
-        sim = await start_members(make_charter(genesis=4, members=4))
+        sim = await start_members(legacy_charter(genesis=4, members=4))
         await sim.until_round(2)
         await run_set(sim, SetOptions(days=5))
         await run_sign_open(sim, member=1)

@@ -25,6 +25,7 @@ from swarm.node import lost_votes
 from swarm.node.discovery.network import request_only_transport
 from swarm.observer.recovery import Recovery, RecoveryPlan
 from swarm.sovereignty.ledger import Ledger
+from tests.legacy_charters import legacy_charter, with_timed_rounds
 from tests.long import LAB
 from tests.simulated.chaos import invariants
 from tests.simulated.chaos.disk import Disk
@@ -39,7 +40,7 @@ from tests.simulated.swarm_helpers import (
     voting_peers,
     wait_until,
 )
-from tests.simulation import CREATED_S, Simulation, make_charter, peer_identity, with_timed_rounds
+from tests.simulation import CREATED_S, Simulation, peer_identity
 
 FOUNDERS_CLIENT = peer_identity(99)
 
@@ -67,7 +68,7 @@ async def recover(sim: Simulation, *, through: int, anyway: bool = False) -> Rec
     ledger = Ledger(path=None, clock=lambda: 0.0)
     transport = request_only_transport(sim.network.transport(FOUNDERS_CLIENT.peer_id), ledger, min_release(sim.charter))
     caller = Caller(transport, wire.Hello(sim.run_info.id, passports.encode(passport)))
-    recovery = Recovery(make_entrance(sim, caller, through), report=lambda text: None)
+    recovery = Recovery(await make_entrance(sim, caller, through), report=lambda text: None)
     try:
         plan = await recovery.plan(anyway=anyway)
         confirming_peers = await recovery.deliver(sign_as_founder(sim, plan.restart))
@@ -227,7 +228,7 @@ def test_position_long_after_a_restart_is_read_from_few_records(quorum: str, max
     """A position is what a peer knows after a record, including the voters and their term."""
 
     async def main() -> None:
-        sim = Simulation(with_timed_rounds(make_charter(genesis=1), round_seconds=2.0, kind=quorum))
+        sim = Simulation(with_timed_rounds(legacy_charter(genesis=1), round_seconds=2.0, kind=quorum))
         store = (await sim.start(0)).store
         for term in (1, 2):
             await run_more_rounds(sim, 2)

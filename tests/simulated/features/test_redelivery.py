@@ -65,7 +65,7 @@ async def test_an_amendment_that_only_a_bootstrap_node_has_taken_reaches_the_pee
     sim = await start_timed_run(trainers=1, rounds=1)
     at_bootstrap_node = await start_plain_bootstrap_node(sim)
     partition(sim, [FOUNDER, BOOTSTRAP_NODE], sim.peers)
-    entrance = make_entrance(sim, make_caller(sim, FOUNDER))
+    entrance = await make_entrance(sim, make_caller(sim, FOUNDER))
     steering = Steering(replace(entrance, seeds=[id_of(BOOTSTRAP_NODE)], announcements={}), lambda text: None)
     await steering.refresh()
     amendment = make_amendment(steering.rules, [MEMBER_KEYS[0]], training={"inner_lr": NEW_RATE})

@@ -13,9 +13,10 @@ from swarm.charter.manifest import Charter
 from swarm.charter.needs import with_needs
 from swarm.node.resting import COST_OF_WAITING, TRAINER_WAIT_S
 from swarm.storage.tokens import TokensOnRecord
+from tests.charters import founded_charter, shrink_charter
 from tests.governing import change_charter
+from tests.legacy_charters import legacy_charter, with_timed_rounds
 from tests.simulated.chaos.interrupt import say_goodbye
-from tests.simulated.faulty.charters import founded_charter, shrink_charter
 from tests.simulated.features.commands import run_finish, run_rollback, run_set, run_sign_file
 from tests.simulated.features.public_page import PublicPage
 from tests.simulated.swarm_helpers import (
@@ -27,7 +28,7 @@ from tests.simulated.swarm_helpers import (
     start_timed_run,
     wait_until,
 )
-from tests.simulation import REGIONS, Simulation, make_charter, with_timed_rounds
+from tests.simulation import REGIONS, Simulation
 
 pytestmark = pytest.mark.usefixtures("without_threads")
 
@@ -36,7 +37,7 @@ PLANNED_TOKENS = 8000
 
 async def start_run(*, rests: bool = True, fragments: int = 1) -> Simulation:
     charter = with_timed_rounds(
-        make_charter(1, elements=16 * 512 * fragments, ceiling_s=10.0, regions=REGIONS[:1]), ROUND_S
+        legacy_charter(1, elements=16 * 512 * fragments, ceiling_s=10.0, regions=REGIONS[:1]), ROUND_S
     )
     charter = change_charter(charter, run={"rests_after_plan": rests}, lr_decay={"tokens": PLANNED_TOKENS})
     charter = change_charter(charter, training={"fragments": fragments})

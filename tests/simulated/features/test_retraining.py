@@ -29,10 +29,11 @@ from swarm.node.finish_watch import FinishWatch
 from swarm.node.retraining import wait_for_retraining
 from swarm.observer.steering import Steering
 from swarm.round import handover
+from tests.legacy_charters import legacy_charter
 from tests.simulated.features.commands import run_finish, run_rollback, run_sign_file, unanimous_founders
 from tests.simulated.steering import run_as_member
 from tests.simulated.swarm_helpers import has_noted, in_virtual_time, round_context, start_peers, wait_until
-from tests.simulation import FakeTrainer, SimPeer, Simulation, make_charter
+from tests.simulation import FakeTrainer, SimPeer, Simulation
 
 PEERS = range(3)
 FIRST_AFFECTED = 3
@@ -48,7 +49,7 @@ class Consortium(Simulation):
     """A run whose peers start as a node does. One without a trainer stays after the finish."""
 
     def __init__(self, *, planned_rounds: int | None = None, needs: str = "0.11") -> None:
-        charter = make_charter(len(PEERS), members=len(PEERS), elements=600)
+        charter = legacy_charter(len(PEERS), members=len(PEERS), elements=600)
         governance = replace(charter.governance, amend_threshold=1)
         charter = replace(charter, founders=unanimous_founders(2), governance=governance, needs=needs)
         super().__init__(charter, rounds=planned_rounds)

@@ -30,17 +30,18 @@ from swarm.storage.head import Head
 from swarm.storage.history import bytes_needed_to_vote
 from swarm.storage.restorer import Restorer
 from swarm.sync.download_file import Target
+from tests.legacy_charters import legacy_charter, with_timed_rounds
 from tests.long import LAB, LONG
 from tests.simulated.chaos import invariants
 from tests.simulated.chaos.interrupt import say_goodbye
 from tests.simulated.features.helpers import assert_all_follow_restart, start_auxiliary
 from tests.simulated.steering import FOUNDER, OTHER_FOUNDER, begin_rollback, make_caller, roll_back, sign_as_founder
 from tests.simulated.swarm_helpers import ROUND_S, counted_peers, round_context, run_more_rounds, voting_peers
-from tests.simulation import MEMBER_KEYS, FakeTrainer, Simulation, make_charter, peer_identity, with_timed_rounds
+from tests.simulation import MEMBER_KEYS, FakeTrainer, Simulation, peer_identity
 
 
 def public_charter(round_s: float = ROUND_S) -> Charter:
-    return with_timed_rounds(make_charter(genesis=1, ceiling_s=10.0), round_s)
+    return with_timed_rounds(legacy_charter(genesis=1, ceiling_s=10.0), round_s)
 
 
 async def start_run(*, trainers: int, rounds: int, round_s: float = ROUND_S) -> Simulation:
@@ -500,7 +501,7 @@ def test_run_of_members_with_a_witness_rolls_back() -> None:
 
     async def main() -> None:
         witness = peer_identity(9).peer_id
-        sim = Simulation(with_timed_rounds(make_charter(genesis=3, witnesses=(witness,)), ROUND_S, kind="majority"))
+        sim = Simulation(with_timed_rounds(legacy_charter(genesis=3, witnesses=(witness,)), ROUND_S, kind="majority"))
         await sim.start_witness(9)
         for number in range(3):
             await sim.start(number)

@@ -21,6 +21,7 @@ from swarm.node import rollbacks
 from swarm.observer.entrance import Entrance
 from swarm.observer.rollback import GoneError, Rollback
 from swarm.storage.kept_bases import FOR_WITHDRAWAL
+from tests.legacy_charters import legacy_charter, with_timed_rounds
 from tests.simulated.chaos import invariants
 from tests.simulated.chaos.interrupt import say_goodbye
 from tests.simulated.relayed import RelayedSimulation
@@ -44,7 +45,7 @@ from tests.simulated.swarm_helpers import (
     start_peers,
     wait_until,
 )
-from tests.simulation import REGIONS, Simulation, make_charter, with_timed_rounds
+from tests.simulation import REGIONS, Simulation
 
 HOLDER = 0
 OLD_ROUND = 6
@@ -55,7 +56,7 @@ _LAST_ROUND = 19
 def members_charter(*, faults: int = 0, needs: str = "0.11") -> Charter:
     """Return a charter of three members, or of four if it tolerates a fault."""
     members = 3 + faults
-    charter = make_charter(members, members=members, elements=600, regions=REGIONS[:1])
+    charter = legacy_charter(members, members=members, elements=600, regions=REGIONS[:1])
     quorum = replace(charter.quorum, faults=faults)
     return replace(charter, needs=needs, quorum=quorum, reduce=replace(charter.reduce, verified=faults > 0))
 
@@ -117,7 +118,7 @@ async def test_stopped_holder_changes_nothing_and_serves_the_second_attempt() ->
 async def test_plan_waits_for_a_preferred_holder_that_is_being_restarted() -> None:
     sim = await start_run(members_charter())
     await say_goodbye(sim, HOLDER)
-    entrance = make_entrance(sim, make_caller(sim, FOUNDER), through=1)
+    entrance = await make_entrance(sim, make_caller(sim, FOUNDER), through=1)
     client = Rollback(entrance, lambda text: None, first_holders=[id_of(HOLDER)])
 
     refreshing = asyncio.create_task(client.refresh())
@@ -164,7 +165,7 @@ async def test_peer_behind_nat_is_no_holder_if_it_may_run_an_older_release() -> 
 async def test_only_admitted_peers_behind_nat_are_asked_and_only_a_few_at_once(
     is_admitted: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    sim = RelayedSimulation(replace(with_timed_rounds(make_charter(1, elements=600)), needs="0.11"))
+    sim = RelayedSimulation(replace(with_timed_rounds(legacy_charter(1, elements=600)), needs="0.11"))
     behind_nat = range(1, MAX_JOINED_PER_PEER + 2)
     await sim.start(0, trains=False)
     for number in behind_nat:

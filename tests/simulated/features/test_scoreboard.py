@@ -30,14 +30,15 @@ from swarm.sovereignty.sessions import begin_session
 from swarm.storage.scoreboard import read_scoreboard
 from swarm.telemetry.seen import ScoreboardSeen, Seen
 from swarm.versioning.serialization import CURRENT_RELEASE
+from tests.legacy_charters import legacy_charter
 from tests.simulated.features.commands import run_rollback, unanimous_founders
 from tests.simulated.steering import run_as_member
 from tests.simulated.swarm_helpers import finish_and_check, id_of, in_virtual_time, swarm_events, wait_until
-from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation, make_charter
+from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation
 
 pytestmark = pytest.mark.usefixtures("simulated_date", "in_temporary_folder")
 
-CHARTER = replace(make_charter(genesis=3, members=3), founders=unanimous_founders(1))
+CHARTER = replace(legacy_charter(genesis=3, members=3), founders=unanimous_founders(1))
 NAMES = [member.name for member in CHARTER.members]
 FORBIDDING = ActivePolicy("", Restrictions(), score_rules=None)
 SPREAD_S = 4 * MIN_PAUSE_S

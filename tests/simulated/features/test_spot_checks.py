@@ -34,10 +34,11 @@ from swarm.node.spot_checks.trainer_side import SpotCheck
 from swarm.node.training.interface import Update
 from swarm.storage.head import Head
 from swarm.storage.tokens import read_claims
+from tests.legacy_charters import legacy_charter, with_timed_rounds
 from tests.long import LONG
 from tests.simulated.features.helpers import number_of
 from tests.simulated.swarm_helpers import voting_peers, wait_until
-from tests.simulation import REGIONS, Simulation, make_charter, with_timed_rounds
+from tests.simulation import REGIONS, Simulation
 
 ELEMENTS = 3072
 SEQUENCE_LENGTH = 7
@@ -80,7 +81,7 @@ def generous_budget(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def spot_checked_charter() -> Charter:
-    plain = make_charter(genesis=1, elements=ELEMENTS, ceiling_s=10.0, regions=REGIONS[:1])
+    plain = legacy_charter(genesis=1, elements=ELEMENTS, ceiling_s=10.0, regions=REGIONS[:1])
     timed = with_timed_rounds(plain, ROUND_S, is_guarded=True)
     charter = replace(
         timed,

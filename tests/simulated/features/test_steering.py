@@ -21,6 +21,7 @@ from swarm.observer.steering import ConflictError
 from swarm.round import handover
 from swarm.round.polling import receive_documents
 from tests.governing import change_charter, make_amendment
+from tests.legacy_charters import legacy_charter, with_timed_rounds
 from tests.long import LAB, LONG
 from tests.simulated.features.commands import (
     run_ban,
@@ -42,7 +43,7 @@ from tests.simulated.swarm_helpers import (
     voting_peers,
     wait_until,
 )
-from tests.simulation import MEMBER_KEYS, Simulation, make_charter, with_timed_rounds
+from tests.simulation import MEMBER_KEYS, Simulation
 
 pytestmark = pytest.mark.usefixtures("simulated_date", "in_temporary_folder")
 
@@ -325,7 +326,7 @@ def test_a_peer_that_wakes_after_all_have_ended_ends_too() -> None:
 @pytest.mark.parametrize("has_timed_rounds", [True, pytest.param(False, marks=LONG)])
 def test_members_sign_one_after_the_other(has_timed_rounds: bool) -> None:
     async def main() -> None:
-        charter = make_charter(genesis=3, members=3)
+        charter = legacy_charter(genesis=3, members=3)
         sim = Simulation(with_timed_rounds(charter, ROUND_S, kind="majority") if has_timed_rounds else charter)
         for number in range(3):
             await sim.start(number)
@@ -356,7 +357,7 @@ def test_members_sign_one_after_the_other(has_timed_rounds: bool) -> None:
 def test_a_ban_by_several_members_collects_the_founders_restart_too() -> None:
     async def main() -> None:
         charter = change_charter(
-            make_charter(genesis=4, members=3), founders=unanimous_founders(2), governance={"amend_threshold": 2}
+            legacy_charter(genesis=4, members=3), founders=unanimous_founders(2), governance={"amend_threshold": 2}
         )
         sim = Simulation(with_timed_rounds(charter, ROUND_S, kind="majority"))
         for number in range(4):
@@ -386,7 +387,7 @@ def test_a_ban_by_several_members_collects_the_founders_restart_too() -> None:
 async def start_finishing_run() -> tuple[Simulation, int]:
     """Start a run with two founders, and order it to finish in four rounds. Return it and the first of these."""
     charter = change_charter(
-        make_charter(genesis=3, members=3), founders=unanimous_founders(2), governance={"amend_threshold": 1}
+        legacy_charter(genesis=3, members=3), founders=unanimous_founders(2), governance={"amend_threshold": 1}
     )
     sim = await start_timed_run(trainers=2, rounds=2, charter=with_timed_rounds(charter, ROUND_S, kind="majority"))
     return sim, (await run_finish(sim, rounds=4)).fields["from_round"]

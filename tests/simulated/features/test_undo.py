@@ -22,6 +22,7 @@ from swarm.node.training.updates import UpdateTracker
 from swarm.storage.head import Head
 from swarm.storage.tokens import TokensOnRecord
 from tests.governing import change_charter
+from tests.legacy_charters import legacy_charter, with_timed_rounds
 from tests.long import LONG
 from tests.simulated.features.commands import run_finish, run_rollback, run_set, run_sign_file, unanimous_founders
 from tests.simulated.features.helpers import HELD_OUT_CORPUS, has_finished, secure_charter
@@ -33,7 +34,7 @@ from tests.simulated.swarm_helpers import (
     start_timed_run,
     wait_until,
 )
-from tests.simulation import Simulation, make_charter, with_timed_rounds
+from tests.simulation import Simulation
 
 pytestmark = pytest.mark.usefixtures("simulated_date", "in_temporary_folder")
 
@@ -49,7 +50,7 @@ def with_shared_text(charter: Charter) -> Charter:
 
 
 def public_charter(round_s: float = ROUND_S) -> Charter:
-    return with_shared_text(with_timed_rounds(make_charter(genesis=1, ceiling_s=10.0), round_s))
+    return with_shared_text(with_timed_rounds(legacy_charter(genesis=1, ceiling_s=10.0), round_s))
 
 
 def rate_on_record(sim: Simulation) -> float:
@@ -91,7 +92,7 @@ def file_in(suggested_command: str) -> str:
 def test_members_sign_the_lower_rate_and_then_the_rollback() -> None:
     async def main() -> None:
         charter = change_charter(
-            make_charter(genesis=3, members=3), founders=unanimous_founders(2), governance={"amend_threshold": 2}
+            legacy_charter(genesis=3, members=3), founders=unanimous_founders(2), governance={"amend_threshold": 2}
         )
         sim = await start_timed_run(trainers=2, rounds=2, charter=with_timed_rounds(charter, ROUND_S, kind="majority"))
         raising = await run_set(sim, SetOptions(inner_lr=0.01))

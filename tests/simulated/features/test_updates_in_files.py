@@ -15,9 +15,10 @@ from swarm.node.training.interface import Update
 from swarm.storage.head import Head
 from swarm.storage.placement import IN_FILES, IN_MEMORY, Placement
 from swarm.vector.bfloat16 import Bfloat16FileVector
+from tests.legacy_charters import legacy_charter, with_timed_rounds
 from tests.simulated.chaos.invariants import check_all
 from tests.simulated.swarm_helpers import round_context
-from tests.simulation import FakeTrainer, Simulation, make_charter, with_timed_rounds
+from tests.simulation import FakeTrainer, Simulation
 
 ROUNDS = 5
 
@@ -28,9 +29,9 @@ def with_two_fragments(charter: Charter) -> Charter:
 
 
 CHARTERS = {
-    "plain": make_charter(genesis=3),
-    "secure": make_charter(genesis=3, aggregation=SecureSum(block_elements=64, initial_rms=0.1), min_contributors=3),
-    "public": with_two_fragments(with_timed_rounds(make_charter(genesis=3), is_guarded=True)),
+    "plain": legacy_charter(genesis=3),
+    "secure": legacy_charter(genesis=3, aggregation=SecureSum(block_elements=64, initial_rms=0.1), min_contributors=3),
+    "public": with_two_fragments(with_timed_rounds(legacy_charter(genesis=3), is_guarded=True)),
 }
 
 

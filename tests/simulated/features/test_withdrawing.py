@@ -26,6 +26,7 @@ from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import Restrictions
 from swarm.sovereignty.ledger import LEDGER_NAME, Ledger
 from swarm.storage.kept_bases import FOR_WITHDRAWAL, MAX_KEPT_BASES, KeptBases, pinned_rounds
+from tests.legacy_charters import legacy_charter
 from tests.simulated.features.commands import run_rollback, run_sign_file, unanimous_founders
 from tests.simulated.relayed import RelayedSimulation
 from tests.simulated.steering import run_as_member
@@ -38,7 +39,7 @@ from tests.simulated.swarm_helpers import (
     start_peers,
     wait_until,
 )
-from tests.simulation import MEMBER_KEYS, make_charter
+from tests.simulation import MEMBER_KEYS
 from tests.unit.peers.tools.lineage.state_folders import make_data_used
 
 POLICY = ActivePolicy("ab" * 32, Restrictions())
@@ -59,7 +60,7 @@ class Consortium:
     async def begin(self, *, needs: str = "0.11", faults: int = 0) -> None:
         """Train a few rounds, of which none sees the letters. To tolerate a fault, the run gets a fourth member."""
         members = 3 + faults
-        charter = make_charter(members, members=members, elements=600)
+        charter = legacy_charter(members, members=members, elements=600)
         quorum = replace(charter.quorum, faults=faults)
         reduce = replace(charter.reduce, verified=True) if faults else charter.reduce
         charter = replace(charter, founders=unanimous_founders(3), needs=needs, quorum=quorum, reduce=reduce)

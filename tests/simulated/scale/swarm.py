@@ -11,8 +11,9 @@ from benchmarks.memory_network import Link
 from swarm import events
 from swarm.charter.manifest import Charter, Region
 from swarm.storage.memory_store import MemoryStore
+from tests.legacy_charters import legacy_charter
 from tests.simulated.chaos.disk import Disk, Mount
-from tests.simulation import SimPeer, Simulation, make_charter, peer_identity
+from tests.simulation import SimPeer, Simulation, peer_identity
 
 REGIONS = (
     Region(name="africa", jurisdictions=("KE",)),
@@ -30,7 +31,7 @@ _WRITE_S = 0.005
 
 def scale_charter(peers: int, regions: int) -> Charter:
     """Return a charter for a model of four small chunks, under which only sums of three members cross a border."""
-    return make_charter(
+    return legacy_charter(
         peers,
         members=MEMBERS,
         elements=256,

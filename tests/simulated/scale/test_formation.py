@@ -17,6 +17,7 @@ from swarm.net import wire
 from swarm.node.discovery.announcements import ANNOUNCEMENT_LIFETIME_S, MAX_CLOCK_SKEW_S
 from swarm.round.deadlines import Phase
 from swarm.round.joining import make_signed_join
+from tests.legacy_charters import legacy_charter
 from tests.long import LONG, long_after
 from tests.simulated.swarm_helpers import (
     choose_peer,
@@ -30,7 +31,7 @@ from tests.simulated.swarm_helpers import (
     swarm_events,
     wait_until,
 )
-from tests.simulation import AGE_AT_START_S, CREATED_S, SimPeer, Simulation, make_charter
+from tests.simulation import AGE_AT_START_S, CREATED_S, SimPeer, Simulation
 
 PEERS = 8
 NEWCOMER = PEERS
@@ -45,7 +46,7 @@ TRAINING_SPREAD_S = 0.2
 
 async def start_warm_swarm() -> Simulation:
     """Run the peers for `WARM_ROUNDS` rounds. Up to here, all tests' runs are identical."""
-    sim = Simulation(make_charter(PEERS), link=LINK)
+    sim = Simulation(legacy_charter(PEERS), link=LINK)
     sim.training_s = lambda: sim.random.uniform(TRAINING_S, TRAINING_S + TRAINING_SPREAD_S)
     await start_peers(sim, range(PEERS))
     await sim.until_round(WARM_ROUNDS)
@@ -263,7 +264,7 @@ async def test_peer_that_joins_and_leaves_is_reported_and_not_waited_for() -> No
 @in_virtual_time
 async def test_peer_with_a_wrong_clock_takes_part_and_warns_if_the_skew_is_large(skew_s: float) -> None:
     skewed_peer = 3
-    sim = Simulation(make_charter(PEERS), link=LINK)
+    sim = Simulation(legacy_charter(PEERS), link=LINK)
     sim.training_s = lambda: TRAINING_S
 
     for number in range(PEERS):

@@ -15,11 +15,12 @@ from swarm.chain.run import Run
 from swarm.chain.voter_set import build_roster
 from swarm.charter import passport as passports
 from swarm.net import wire
-from tests.simulation import CREATED_S, REGIONS, make_charter, peer_identity, with_timed_rounds
+from tests.legacy_charters import legacy_charter, with_timed_rounds
+from tests.simulation import CREATED_S, REGIONS, peer_identity
 from tests.unit.chain.samples import issue_passport, make_record
 
 CHUNKS = 240
-RUN = Run(with_timed_rounds(make_charter(genesis=1, elements=CHUNKS * 64, chunk_elements=64, regions=REGIONS[:1])))
+RUN = Run(with_timed_rounds(legacy_charter(genesis=1, elements=CHUNKS * 64, chunk_elements=64, regions=REGIONS[:1])))
 
 
 class SignedJoin(NamedTuple):

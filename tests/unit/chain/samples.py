@@ -29,7 +29,8 @@ from swarm.storage.head import Head, compute_successor, head_after
 from swarm.storage.resume import initial_outer_state, initial_state_leaves
 from swarm.storage.store import Store
 from swarm.vector.stored import StoredVector
-from tests.simulation import CREATED_S, MEMBER_KEYS, initial_weights, make_charter, peer_identity
+from tests.legacy_charters import legacy_charter
+from tests.simulation import CREATED_S, MEMBER_KEYS, initial_weights, peer_identity
 
 ELEMENTS = 700
 CHUNK_ELEMENTS = 256
@@ -40,7 +41,7 @@ STRANGER = peer_identity(77)
 def small_charter(genesis: int = 3, *, witnesses: int = 0) -> Charter:
     """Return a charter with three chunks, the last one shorter. The witnesses are `peer_identity(90)` and up."""
     keys = tuple(peer_identity(90 + number).peer_id for number in range(witnesses))
-    return make_charter(genesis, elements=ELEMENTS, chunk_elements=CHUNK_ELEMENTS, witnesses=keys)
+    return legacy_charter(genesis, elements=ELEMENTS, chunk_elements=CHUNK_ELEMENTS, witnesses=keys)
 
 
 def initial_head(run: Run) -> Head:

@@ -24,8 +24,8 @@ from swarm.reduce.guarded_sum import GuardedSum
 from swarm.reduce.judge import Judge
 from swarm.reduce.length_guard import max_length_ratio
 from swarm.storage.tokens import count_tokens
+from tests.charters import founded_charter, shrink_charter
 from tests.governing import change_charter
-from tests.simulated.faulty.charters import founded_charter, shrink_charter
 from tests.unit.reduce.guarded_sums import CODEC, LENGTH, random_part
 
 CHARTER = founded_charter("plain", parameters=10**9, round_s=None)

@@ -19,7 +19,7 @@ from swarm.reduce.plan import ReducePlan
 from swarm.reduce.shares import OwnerLimits
 from swarm.vector.codec import make_codec
 from swarm.vector.grid import Fragments, Grid
-from tests.simulation import make_charter, with_timed_rounds
+from tests.legacy_charters import legacy_charter, with_timed_rounds
 from tests.unit.chain.committee_rosters import roster_with_traits
 
 SERVER = "member auxiliary"
@@ -142,11 +142,11 @@ def test_auxiliary_peers_rounding_does_not_add_up_if_only_every_other_mean_is_co
 @pytest.mark.parametrize("round_seconds", [-1.0, 0.01, 1e9, float("nan")])
 def test_a_committee_needs_rounds_of_a_sensible_length(round_seconds: float) -> None:
     with pytest.raises(CharterError, match="round_seconds"):
-        check_charter(with_timed_rounds(make_charter(genesis=1), round_seconds))
+        check_charter(with_timed_rounds(legacy_charter(genesis=1), round_seconds))
 
 
 def test_committee_is_refused_in_a_run_with_several_members() -> None:
-    charter = with_timed_rounds(make_charter(genesis=1, members=12), kind="majority")
+    charter = with_timed_rounds(legacy_charter(genesis=1, members=12), kind="majority")
 
     with pytest.raises(CharterError, match="one member"):
         check_charter(msgspec.structs.replace(charter, quorum=Quorum(kind="committee")))

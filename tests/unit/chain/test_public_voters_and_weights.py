@@ -21,12 +21,13 @@ from swarm.net import wire
 from swarm.reduce.input_limits import InputLimits
 from swarm.vector.weights import MAX_WEIGHT
 from tests.governing import change_charter
-from tests.simulation import REGIONS, make_charter, peer_identity, with_timed_rounds
+from tests.legacy_charters import legacy_charter, with_timed_rounds
+from tests.simulation import REGIONS, peer_identity
 from tests.unit.chain.committee_rosters import roster_with_traits
 
 PUBLIC = with_needs(
     change_charter(
-        with_timed_rounds(make_charter(1, regions=REGIONS[:1])),
+        with_timed_rounds(legacy_charter(1, regions=REGIONS[:1])),
         admission={"volunteers": "train"},
         aggregation=Mean(guarded=True),
         weights={"audited": True},

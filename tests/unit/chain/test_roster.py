@@ -23,7 +23,8 @@ from swarm.errors import ProtocolError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from tests.simulation import CREATED_S, MEMBER_KEYS, make_charter, peer_identity
+from tests.legacy_charters import legacy_charter
+from tests.simulation import CREATED_S, MEMBER_KEYS, peer_identity
 from tests.unit.chain.samples import (
     STRANGER,
     ballot_led_by,
@@ -300,7 +301,7 @@ def test_cached_roster_is_reused_but_still_checked_against_base_run_and_signatur
     with pytest.raises(ProtocolError, match="base"):
         read_roster(signed, RUN, base_digest=bytes(32))
     with pytest.raises(ProtocolError, match="another run"):
-        read_roster(signed, Run(make_charter(genesis=3, members=7)), HEAD.state_digest)
+        read_roster(signed, Run(legacy_charter(genesis=3, members=7)), HEAD.state_digest)
     with pytest.raises(ProtocolError, match="signature"):
         read_roster(replace(signed, signature=bytes(64)), RUN, HEAD.state_digest)
 

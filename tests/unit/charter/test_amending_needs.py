@@ -11,10 +11,11 @@ from swarm.compat.charters import min_release, restart_ranks
 from swarm.errors import CharterError
 from swarm.governance.wording import effects
 from tests.governing import change_charter, make_amendment
-from tests.simulation import MEMBER_KEYS, make_charter
+from tests.legacy_charters import legacy_charter
+from tests.simulation import MEMBER_KEYS
 
 SIGNERS = MEMBER_KEYS[:4]
-OLD_UNTIMED = make_charter(4, members=4)
+OLD_UNTIMED = legacy_charter(4, members=4)
 """A charter as releases before 0.10 wrote it, whose rounds end after a number of steps."""
 OF_0_10 = change_charter(OLD_UNTIMED, needs="0.10", aggregation=Mean(guarded=True, checked=True))
 TIMED_OF_0_9 = change_charter(OLD_UNTIMED, needs="0.9", training={"round_seconds": 5.0, "waits": False})

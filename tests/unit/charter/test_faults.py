@@ -7,12 +7,13 @@ import pytest
 from swarm.charter.faults import FaultTolerance, describe_faults, fault_tolerance, max_faults
 from swarm.charter.manifest import Charter, SecureSum
 from tests.governing import change_charter
-from tests.simulation import make_charter, peer_identity
+from tests.legacy_charters import legacy_charter
+from tests.simulation import peer_identity
 
 
 def verified_charter(members: int, faults: int, witnesses: int = 0, **tables: Any) -> Charter:
     witness_ids = tuple(peer_identity(100 + number).peer_id for number in range(witnesses))
-    charter = make_charter(members, members=members, witnesses=witness_ids)
+    charter = legacy_charter(members, members=members, witnesses=witness_ids)
     charter = change_charter(charter, quorum={"faults": faults}, reduce={"verified": True})
     return change_charter(charter, **tables)
 
@@ -55,7 +56,7 @@ def test_any_two_quorums_share_an_honest_vote_and_the_honest_votes_are_a_quorum(
         (verified_charter(7, 2, aggregation=SecureSum(group_size=16)), "several can stop them"),
         (verified_charter(3, 0), "2 of 3 votes; one dishonest member can stop the run, or fork or forge it until"),
         (verified_charter(3, 0, aggregation=SecureSum()), "needs 2 of 3 votes and 3 updates; one dishonest member"),
-        (make_charter(4, members=4), "one dishonest member can stop, fork or forge the run"),
+        (legacy_charter(4, members=4), "one dishonest member can stop, fork or forge the run"),
         (verified_charter(1, 0, quorum={"kind": "committee"}), "one dishonest voter can stop the run"),
     ],
 )

@@ -35,7 +35,8 @@ from swarm.identity.peer_id import PeerId
 from swarm.storage.documents import DocumentStore
 from swarm.storage.memory_store import MemoryStore
 from tests.governing import change_charter, make_amendment, make_revocation
-from tests.simulation import CREATED_S, MEMBER_KEYS, make_charter, peer_identity
+from tests.legacy_charters import legacy_charter
+from tests.simulation import CREATED_S, MEMBER_KEYS, peer_identity
 
 OLD, *OTHERS = MEMBER_KEYS[:4]
 RECOVERY, NEW, NEWER, THIEF, NEW_RECOVERY = (peer_identity(500 + number) for number in range(5))
@@ -45,7 +46,7 @@ THIEFS_PEER = peer_identity(50).peer_id
 
 def charter_of(*, recovery_key: PeerId = RECOVERY.peer_id, needs: str = "0.11") -> Charter:
     """Return a charter of four founding members, any three of which can amend it. All four must sign a restart."""
-    charter = make_charter(4, members=4)
+    charter = legacy_charter(4, members=4)
     members = (replace(charter.members[0], recovery_key=recovery_key), *charter.members[1:])
     founders = Founders(keys=tuple(member.key for member in members), threshold=4)
     return change_charter(charter, needs=needs, members=members, founders=founders)

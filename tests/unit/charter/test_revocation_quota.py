@@ -12,7 +12,8 @@ from swarm.charter.holdings import Accepted, Rejected, judge, newest_of
 from swarm.charter.proposal import count_signatures
 from swarm.errors import UsageError
 from tests.governing import change_charter, make_revocation
-from tests.simulation import MEMBER_KEYS, make_charter, peer_identity
+from tests.legacy_charters import legacy_charter
+from tests.simulation import MEMBER_KEYS, peer_identity
 
 MEMBERS = MEMBER_KEYS[:4]
 FLOODER = MEMBERS[0]
@@ -25,7 +26,7 @@ def small_quota(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def rules_with(faults: int) -> Rules:
-    charter = change_charter(make_charter(4, members=4), quorum={"faults": faults}, reduce={"verified": True})
+    charter = change_charter(legacy_charter(4, members=4), quorum={"faults": faults}, reduce={"verified": True})
     return Run(charter).rules
 
 

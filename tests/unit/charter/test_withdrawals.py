@@ -9,9 +9,10 @@ from swarm.charter.epochs import Rules, apply_document
 from swarm.charter.revocation import LEAVES, REVOCATION_DOMAIN, Revocation, SignedRevocation, revocation_bytes
 from swarm.charter.withdrawal import MAX_LISTED, Withdrawal
 from swarm.errors import CharterError
-from tests.simulation import MEMBER_KEYS, make_charter
+from tests.legacy_charters import legacy_charter
+from tests.simulation import MEMBER_KEYS
 
-RULES = Rules.genesis(replace(make_charter(3, members=3), needs="0.11"))
+RULES = Rules.genesis(replace(legacy_charter(3, members=3), needs="0.11"))
 OF_M0 = Withdrawal(id="ab" * 32, member="m0", kind="dataset", first_round=5)
 
 

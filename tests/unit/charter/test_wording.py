@@ -10,9 +10,10 @@ from swarm.charter.manifest import Corpus, Mean, NoFloor, QualityVotes, SecureSu
 from swarm.charter.revocation import LEAVES, Revocation
 from swarm.charter.wording import describe_change, describe_revocation, format_reason
 from tests.governing import change_charter
-from tests.simulation import MEMBER_KEYS, make_charter, peer_identity
+from tests.legacy_charters import legacy_charter
+from tests.simulation import MEMBER_KEYS, peer_identity
 
-CHARTER = make_charter(3, members=3)
+CHARTER = legacy_charter(3, members=3)
 PEER = peer_identity(7).peer_id
 LAWS = Corpus(name="laws", digest="a" * 64, bytes=10, tokens=5000, licences=("CC0-1.0",), share=1.0)
 

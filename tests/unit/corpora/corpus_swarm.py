@@ -29,7 +29,8 @@ from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.permit import Permit
 from swarm.sync.upload import unlimited_upload
 from swarm.versioning import serialization
-from tests.simulation import CREATED_S, MEMBER_KEYS, make_charter, peer_identity
+from tests.legacy_charters import legacy_charter
+from tests.simulation import CREATED_S, MEMBER_KEYS, peer_identity
 
 NOW_S = CREATED_S + 1000.0
 DOWNLOADER = peer_identity(40)
@@ -77,7 +78,7 @@ class CorpusSwarm:
 
     def __init__(self, corpus: CorpusFolder, *, link: Link | None = None) -> None:
         entry = Corpus(name="laws", digest=corpus.digest, bytes=corpus.contents.bytes, tokens=9, licences=("CC0-1.0",))
-        charter = make_charter(3)
+        charter = legacy_charter(3)
         model = msgspec.structs.replace(charter.model, tokenizer_digest="e" * 64)
         charter = msgspec.structs.replace(
             charter, model=model, data=Data(corpora=(entry,)), needs=serialization.CURRENT_RELEASE

@@ -43,7 +43,7 @@ from swarm.platform.memory import make_shared_fd
 from swarm.vector.flatten import elements, gather, named_parameters, schema
 from swarm.vector.grid import Fragments, Grid
 from swarm.vector.stored import StoredVector
-from tests.simulation import make_charter
+from tests.legacy_charters import legacy_charter
 from tests.unit.charter.samples import signed_charter
 
 _FROM_TRAINER = msgspec.json.Decoder(FromTrainer)
@@ -128,7 +128,7 @@ class FakeNode:
         chunk_elements: int = _CHUNK_ELEMENTS,
     ) -> Swarm:
         """Return what `swarm.join` would give a script that this node serves."""
-        charter = make_charter(2, elements=self.elements, chunk_elements=chunk_elements, aggregation=aggregation)
+        charter = legacy_charter(2, elements=self.elements, chunk_elements=chunk_elements, aggregation=aggregation)
         charter = msgspec.structs.replace(charter, training=training)
         control = self._trainer_socket
         node_process = SimpleNamespace(control=control, shared_fd=self._shared_fd, file_fd=-1, close=control.close)

@@ -28,8 +28,8 @@ from swarm.diloco.parameters import find_vector
 from swarm.diloco.sketch import SKETCH_NAME, check_frozen
 from swarm.errors import ModelError
 from swarm.vector.flatten import elements, schema, schema_digest
+from tests.legacy_charters import legacy_charter
 from tests.long import LAB
-from tests.simulation import make_charter
 from tests.unit.peers.models.checkpoints import write_llama_checkpoint
 from tests.unit.peers.tools.export.adopted_run import make_model_table
 
@@ -42,7 +42,7 @@ class AdapterRun:
     """An adapter run that has adopted the checkpoint in `folder`, and the ways in which a user may load its model."""
 
     def __init__(self, folder: Path) -> None:
-        charter = make_charter(1)
+        charter = legacy_charter(1)
         adopted = adopt(folder, charter.outer, charter.reduce, Lora(RANK))
         self.folder = folder
         self.charter_model = make_model_table(adopted)

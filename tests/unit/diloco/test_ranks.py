@@ -26,8 +26,8 @@ from swarm.node.training.messages import Base, Begin
 from swarm.sandbox.start import CONTROL_VARIABLE, SCRATCH_NAME, SCRATCH_VARIABLE, SHARED_VARIABLE
 from swarm.storage.local_folder import PARAMETERS_NAME, local_folder
 from swarm.vector.grid import Fragments, Grid
+from tests.legacy_charters import legacy_charter
 from tests.long import LAB, LONG
-from tests.simulation import make_charter
 from tests.unit.charter import samples
 from tests.unit.diloco.fake_node import FakeNode, flatten_weights
 from tests.unit.diloco.rank_loop import BATCH_ROWS, make_model
@@ -40,7 +40,7 @@ ROUND_STEPS = 3
 
 
 def encode_charter(training: Training, elements: int) -> str:
-    charter = make_charter(2, elements=elements, chunk_elements=CHUNK_ELEMENTS)
+    charter = legacy_charter(2, elements=elements, chunk_elements=CHUNK_ELEMENTS)
     charter = with_needs(msgspec.structs.replace(charter, training=training))
     return files.encode_toml(samples.signed_charter(charter))
 

@@ -22,11 +22,11 @@ from swarm.diloco.algorithm import DiLoCo, Replica
 from swarm.diloco.hyperparameters import apply_outer_step_limits
 from swarm.vector.outer import OuterStep
 from swarm.vector.weights import effective_peers
-from tests.simulation import make_charter, with_adaptive_outer_step, with_timed_rounds
+from tests.legacy_charters import legacy_charter, with_adaptive_outer_step, with_timed_rounds
 
 ELEMENTS = 1024
 CHARTER = with_adaptive_outer_step(
-    with_timed_rounds(make_charter(1, elements=ELEMENTS, chunk_elements=256), is_guarded=True)
+    with_timed_rounds(legacy_charter(1, elements=ELEMENTS, chunk_elements=256), is_guarded=True)
 )
 ENDLESS_RUN = Run(CHARTER)
 TOKENS_PER_PEER = 100

@@ -22,7 +22,8 @@ from swarm.governance.draft import Draft, Invitee, membership_tables, save_invit
 from swarm.governance.wording import who_is_missing
 from swarm.identity.key import Identity
 from swarm.net import invite, wire
-from tests.simulation import CREATED_S, make_charter, peer_identity
+from tests.legacy_charters import legacy_charter
+from tests.simulation import CREATED_S, peer_identity
 
 ANY_INVITE = invite.Invite("0" * 64, (f"/ip4/127.0.0.1/tcp/1/p2p/{peer_identity(0).peer_id}",))
 STRANGER = peer_identity(999)
@@ -106,7 +107,7 @@ def _write_draft(path: Path, member_count: int, needs: str) -> None:
         placeholder_keys[f"m{number}"] = (member_key, peer_key)
     members, founders, genesis = membership_tables(placeholder_keys)
 
-    charter = make_charter(1, aggregation=SecureSum(across_regions=True, block_elements=512))
+    charter = legacy_charter(1, aggregation=SecureSum(across_regions=True, block_elements=512))
     charter = replace(charter, needs=needs, members=members, founders=founders, genesis=genesis)
     files.write(path, SignedCharter(charter=charter))
     save_invitees(path, [Invitee(name=name, country="DE") for name in placeholder_keys])

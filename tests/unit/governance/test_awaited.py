@@ -13,9 +13,10 @@ from swarm.governance.awaited import AWAITED_NAME, NOTHING_AWAITED, AwaitedRepor
 from swarm.net import wire
 from swarm.telemetry.waiting import describe_awaited, describe_news
 from tests.governing import change_charter
-from tests.simulation import CREATED_S, MEMBER_KEYS, make_charter, peer_identity
+from tests.legacy_charters import legacy_charter
+from tests.simulation import CREATED_S, MEMBER_KEYS, peer_identity
 
-SECURE = make_charter(genesis=3, members=3, aggregation=SecureSum(block_elements=512))
+SECURE = legacy_charter(genesis=3, members=3, aggregation=SecureSum(block_elements=512))
 WITHOUT_M2 = replace(NOTHING_AWAITED, absent=("m2",), pauses=True)
 
 

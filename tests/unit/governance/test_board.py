@@ -28,9 +28,10 @@ from swarm.governance.statements import MAX_OPEN_PER_MEMBER, id_of
 from swarm.governance.wording import describe_invitations, describe_proposal
 from swarm.identity.key import Identity
 from swarm.net import wire
-from tests.simulation import CREATED_S, MEMBER_KEYS, make_charter, peer_identity
+from tests.legacy_charters import legacy_charter
+from tests.simulation import CREATED_S, MEMBER_KEYS, peer_identity
 
-RULES = Rules.genesis(make_charter(3, members=3))
+RULES = Rules.genesis(legacy_charter(3, members=3))
 M0, M1, M2, STRANGER, OTHER_STRANGER = MEMBER_KEYS[:5]
 DAY_S = 86_400
 INVITATION_SECRET = bytes(16)

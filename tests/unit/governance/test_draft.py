@@ -26,8 +26,9 @@ from swarm.governance.applicant import Applicant
 from swarm.governance.draft import is_draft
 from swarm.governance.invitations import VALID_S, admission_amendment, reply_to
 from swarm.net import invite, wire
+from tests.legacy_charters import legacy_charter
 from tests.long import LAB
-from tests.simulation import MEMBER_KEYS, make_charter, peer_identity
+from tests.simulation import MEMBER_KEYS, peer_identity
 from tests.unit.governance.draft_node import ANY_INVITE, STRANGER, DraftNode
 
 INVITATION = invite.Invitation(ANY_INVITE, name="Université de Lyon", country="FR", secret=bytes(range(16)))
@@ -201,7 +202,7 @@ def test_a_threshold_of_signatures_does_not_begin_the_run(tmp_path: Path) -> Non
 
 def test_being_named_in_an_amendment_is_not_consent() -> None:
     founder = MEMBER_KEYS[0]
-    signed_charter = sign_charter(SignedCharter(charter=make_charter(1, members=1)), founder)
+    signed_charter = sign_charter(SignedCharter(charter=legacy_charter(1, members=1)), founder)
     rules = Rules.genesis(signed_charter.charter)
     admission = proposal.add_signature(admission_amendment(rules, "rome", "IT", STRANGER.peer_id), rules, founder)
     invitation = invite.Invitation(invite.Invite(rules.run_id, addresses=()), "rome", "IT", secret=bytes(16))

@@ -12,10 +12,11 @@ from swarm.charter.epochs import Rules
 from swarm.errors import CharterError, UsageError
 from swarm.governance.invitations import admission_amendment
 from swarm.net import invite
-from tests.simulation import MEMBER_KEYS, make_charter
+from tests.legacy_charters import legacy_charter
+from tests.simulation import MEMBER_KEYS
 from tests.unit.governance.draft_node import ANY_INVITE, STRANGER, DraftNode
 
-RULES = Rules.genesis(make_charter(3, members=3))
+RULES = Rules.genesis(legacy_charter(3, members=3))
 ADMIT_BERN = admission_amendment(RULES, "bern", "CH", STRANGER.peer_id)
 PROPOSAL_FILE = proposal.encode(proposal.add_signature(ADMIT_BERN, RULES, MEMBER_KEYS[0]))
 

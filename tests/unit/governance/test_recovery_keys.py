@@ -13,7 +13,8 @@ from swarm.governance.board import Board
 from swarm.governance.invitations import admission_amendment, reply_to, ticket_of
 from swarm.net import wire
 from tests.governing import change_charter
-from tests.simulation import CREATED_S, MEMBER_KEYS, make_charter, peer_identity
+from tests.legacy_charters import legacy_charter
+from tests.simulation import CREATED_S, MEMBER_KEYS, peer_identity
 from tests.unit.governance.draft_node import STRANGER, DraftNode
 
 
@@ -59,7 +60,7 @@ def test_both_joining_again_and_inviting_again_name_the_command_that_replaces_a_
 
 
 def test_a_later_member_is_admitted_with_its_recovery_key() -> None:
-    rules = Rules.genesis(change_charter(make_charter(1, members=1), needs="0.11"))
+    rules = Rules.genesis(change_charter(legacy_charter(1, members=1), needs="0.11"))
     secret = bytes(16)
     recovery_key = peer_identity(998).peer_id
     board = Board(lambda: (rules, 1), lambda: CREATED_S)

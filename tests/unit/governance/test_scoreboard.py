@@ -12,10 +12,11 @@ from swarm.events import SharedScore
 from swarm.governance.scoreboard import MAX_FRAME_BYTES, MAX_POINTS, MAX_REPORTS_PER_MEMBER, MAX_SCORES, Scoreboard
 from swarm.net import wire
 from swarm.storage.scoreboard import SCOREBOARD_NAME, read_scoreboard
+from tests.legacy_charters import legacy_charter
 from tests.scoreboards import shared_loss
-from tests.simulation import CREATED_S, MEMBER_KEYS, make_charter, peer_identity
+from tests.simulation import CREATED_S, MEMBER_KEYS, peer_identity
 
-RUN = Run(make_charter(genesis=3, members=3))
+RUN = Run(legacy_charter(genesis=3, members=3))
 STATE = b"a state of this chain"
 LOSS = shared_loss({0: 3.0, 4: 2.0})
 

@@ -21,9 +21,10 @@ from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import Ledger
 from swarm.versioning import serialization
-from tests.simulation import CREATED_S, MEMBER_KEYS, make_charter, peer_identity
+from tests.legacy_charters import legacy_charter
+from tests.simulation import CREATED_S, MEMBER_KEYS, peer_identity
 
-RUN = Run(make_charter(3))
+RUN = Run(legacy_charter(3))
 SERVER_PEER = peer_identity(0)
 HONEST_PEER = peer_identity(1)
 ROGUE_PEER = peer_identity(2)

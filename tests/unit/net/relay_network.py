@@ -31,9 +31,10 @@ from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import Ledger
 from swarm.versioning import serialization
-from tests.simulation import CREATED_S, MEMBER_KEYS, make_charter, peer_identity
+from tests.legacy_charters import legacy_charter
+from tests.simulation import CREATED_S, MEMBER_KEYS, peer_identity
 
-RUN = Run(make_charter(4))
+RUN = Run(legacy_charter(4))
 HUB = peer_identity(0)
 BO = peer_identity(1)
 CY = peer_identity(2)

@@ -13,9 +13,10 @@ from swarm.charter.rules import OPEN_MEMBER
 from swarm.net import wire
 from swarm.node.finish_notices import Finish, FinishNotices
 from swarm.node.finish_watch import is_confirmed
-from tests.simulation import CREATED_S, MEMBER_KEYS, make_charter, peer_identity
+from tests.legacy_charters import legacy_charter
+from tests.simulation import CREATED_S, MEMBER_KEYS, peer_identity
 
-RUN = Run(make_charter(4))
+RUN = Run(legacy_charter(4))
 NAMES = [member.name for member in RUN.charter.members]
 
 

@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from swarm.observer.rollback import estimate_retraining_s
-from tests.simulation import make_charter
+from tests.legacy_charters import legacy_charter
 
 
 @pytest.mark.parametrize(
@@ -18,6 +18,6 @@ from tests.simulation import make_charter
     ],
 )
 def test_time_for_ten_rounds(round_s: float, min_round_tokens: int, age_s: float, expected_s: float) -> None:
-    training = replace(make_charter(3).training, round_seconds=round_s, min_round_tokens=min_round_tokens)
+    training = replace(legacy_charter(3).training, round_seconds=round_s, min_round_tokens=min_round_tokens)
 
     assert estimate_retraining_s(training, rounds=10, age_s=age_s) == expected_s

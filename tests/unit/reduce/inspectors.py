@@ -6,12 +6,13 @@ from swarm.chain.run import Run
 from swarm.net import wire
 from swarm.reduce.inspector import Inspector
 from swarm.reduce.plan import ReducePlan
-from tests.simulation import make_charter, peer_identity, with_timed_rounds
+from tests.legacy_charters import legacy_charter, with_timed_rounds
+from tests.simulation import peer_identity
 
 KEYS = tuple(peer_identity(number) for number in range(4))
 PEER_IDS = tuple(key.peer_id for key in KEYS)
 CHUNKS = 4
-RUN = Run(with_timed_rounds(make_charter(genesis=1, elements=2048)))
+RUN = Run(with_timed_rounds(legacy_charter(genesis=1, elements=2048)))
 USUAL_LENGTHS = (0.01, 0.01, 0.01, 1e-7)
 """The root mean square of each chunk's mean in the previous round. Nobody trained the last chunk."""
 

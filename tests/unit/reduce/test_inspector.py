@@ -24,7 +24,7 @@ from swarm.reduce.open_sums import ClosedSum
 from swarm.reduce.plan import ReducePlan
 from swarm.reduce.shares import OwnerLimits
 from swarm.round.suspects import Suspects
-from tests.simulation import make_charter
+from tests.legacy_charters import legacy_charter
 from tests.unit.reduce.inspectors import (
     ALL_CONTRIBUTORS,
     CHUNKS,
@@ -298,7 +298,7 @@ def test_fallback_owners_are_proven_and_not_refused_unless_nobody_else_is_left(
 def test_a_sums_stated_length_covers_rounding_and_no_fault(
     mean_factor: float, encoding_factor: float, is_raised: bool
 ) -> None:
-    codec = Run(make_charter(genesis=1, codec="int4")).codec
+    codec = Run(legacy_charter(genesis=1, codec="int4")).codec
     # In a block whose largest value is 7, int4 rounds to whole numbers, so each 0.6 becomes 1.
     update_n = np.array([7.0] + [0.6] * 63, np.float32)
     rounded_length = math.sqrt(7**2 + 63)

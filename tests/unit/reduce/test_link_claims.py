@@ -18,8 +18,8 @@ from swarm.reduce.link_claims import LinkClaimLimits
 from swarm.reduce.plan import ReducePlan
 from swarm.reduce.shares import OwnerLimits
 from swarm.round.deadlines import reduce_limit_s
+from tests.charters import founded_charter
 from tests.long import example_count
-from tests.simulated.faulty.charters import founded_charter
 
 MEMBERS_RUN = Run(founded_charter("plain", parameters=10**9, round_s=None)).of_round(1)
 SECURE_RUN = Run(founded_charter("secure", parameters=10**9)).of_round(1)

@@ -14,7 +14,7 @@ from swarm.charter.sizes import CHECKED_SHARE
 from swarm.reduce.plan import ReducePlan
 from swarm.reduce.sampling import Sampling
 from tests.governing import change_charter
-from tests.simulation import make_charter, with_timed_rounds
+from tests.legacy_charters import legacy_charter, with_timed_rounds
 from tests.unit.reduce.rosters import roster_in_regions
 
 ROUNDS = 120
@@ -35,7 +35,7 @@ def make_sampling(
 
     Without `members`, each voter is a member of its own, and the other peers are volunteers.
     """
-    charter = with_timed_rounds(make_charter(len(regions), min_contributors=3))
+    charter = with_timed_rounds(legacy_charter(len(regions), min_contributors=3))
     run = Run(
         change_charter(
             charter, model={"parameters": chunks * chunk_elements}, reduce={"chunk_elements": chunk_elements}

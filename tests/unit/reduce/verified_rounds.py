@@ -48,8 +48,8 @@ from swarm.vector.grid import Vector
 from swarm.vector.secure_codes import pack_ranges, unpack_ranges
 from swarm.vector.stored import Int8Chunks, int8_slot_bytes
 from swarm.vector.threads import JobGroup
+from tests.charters import CHUNK_ELEMENTS, CHUNKS, FOUR_MEMBERS, founded_charter, shrink_charter
 from tests.governing import change_charter
-from tests.simulated.faulty.charters import CHUNK_ELEMENTS, CHUNKS, FOUR_MEMBERS, founded_charter, shrink_charter
 from tests.simulation import CREATED_S, MEMBER_KEYS, peer_identity
 from tests.unit.round.hand_reduction import HandReduction, make_decided, make_permit
 

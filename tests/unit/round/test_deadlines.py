@@ -15,7 +15,7 @@ from swarm.chain.run import Run
 from swarm.charter.manifest import MEASURED_DEADLINES, Deadlines
 from swarm.reduce.plan import ReducePlan
 from swarm.round.deadlines import HEADROOM, Phase, reduce_limit_s, scaled_deadlines
-from tests.simulation import make_charter
+from tests.legacy_charters import legacy_charter
 from tests.unit.reduce.rosters import MBIT, roster_in_regions
 
 PEERS = 4
@@ -24,7 +24,7 @@ VECTORS_PER_LINK = 1.5
 
 
 def run_with(deadlines: Deadlines) -> Run:
-    charter = make_charter(PEERS, elements=10_000_000, chunk_elements=62_500)
+    charter = legacy_charter(PEERS, elements=10_000_000, chunk_elements=62_500)
     return Run(msgspec.structs.replace(charter, deadlines=deadlines))
 
 

@@ -18,10 +18,10 @@ from swarm.sovereignty.permit import Decision, Denied, basis_of, read_decision
 from swarm.sovereignty.reasons import Reason
 from swarm.sovereignty.uses import Privacy, Use
 from swarm.vector.grid import Grid
+from tests.legacy_charters import legacy_charter
 from tests.paths import ROOT
-from tests.simulation import make_charter
 
-PLAIN_RUN = make_charter(3)
+PLAIN_RUN = legacy_charter(3)
 GRADIENT_RUN = msgspec.structs.replace(PLAIN_RUN, training=Training(mode="gradient"))
 RUN_WITHOUT_MAJORITY = msgspec.structs.replace(PLAIN_RUN, quorum=Quorum(kind="available"))
 SECURE_RUN = msgspec.structs.replace(PLAIN_RUN, aggregation=SecureSum())

@@ -30,10 +30,11 @@ from swarm.sync.download_file import Target
 from swarm.sync.partial import DownloadStore
 from swarm.vector.bfloat16 import from_bfloat16
 from swarm.vector.digest import chunk_bytes, state_digest
+from tests.legacy_charters import legacy_charter, with_timed_rounds
 from tests.simulated.chaos import invariants
 from tests.simulated.features.helpers import assert_all_follow_restart, start_auxiliary
 from tests.simulated.steering import roll_back
-from tests.simulation import Simulation, initial_weights, make_charter, with_timed_rounds
+from tests.simulation import Simulation, initial_weights
 from tests.unit.chain.samples import make_chain, save_round
 
 ELEMENTS = 701
@@ -44,7 +45,7 @@ STATE_BYTES = (4 + 2) * ELEMENTS
 
 
 def bfloat16_charter(genesis_peers: int) -> Charter:
-    plain = make_charter(genesis_peers, elements=ELEMENTS, chunk_elements=CHUNK_ELEMENTS, ceiling_s=10.0)
+    plain = legacy_charter(genesis_peers, elements=ELEMENTS, chunk_elements=CHUNK_ELEMENTS, ceiling_s=10.0)
     run = Run(replace(plain, outer=BFLOAT16_NESTEROV))
     digest = state_digest(run.grid, initial_weights(ELEMENTS), run.outer_optimizer.zero_state(ELEMENTS)).hex()
     return with_needs(replace(run.charter, model=replace(run.charter.model, state_digest=digest)))

@@ -26,7 +26,7 @@ from swarm.vector import chunk_store
 from swarm.vector.digest import state_digest
 from swarm.vector.grid import Grid
 from swarm.vector.stored import StoredVector
-from tests.simulation import make_charter
+from tests.legacy_charters import legacy_charter
 from tests.unit.chain.samples import make_chain, save_round, small_charter
 
 RUN = Run(small_charter())
@@ -123,7 +123,7 @@ def test_stalled_disk_blocks_no_other_task(tmp_path: Path, monkeypatch: pytest.M
 def test_a_restart_on_files_holds_no_whole_vector(tmp_path: Path) -> None:
     elements = 2**20
     vector_bytes = 4 * elements
-    run = Run(make_charter(genesis=3, elements=elements, chunk_elements=2**14))
+    run = Run(legacy_charter(genesis=3, elements=elements, chunk_elements=2**14))
     first, second = make_chain(run, rounds=2)
 
     async def main() -> None:

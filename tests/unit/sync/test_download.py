@@ -27,8 +27,9 @@ from swarm.sync.download_slots import BUSY, KEEP_ALIVE_EVERY_S
 from swarm.sync.partial import DownloadStore
 from swarm.sync.state_server import MAX_NEWCOMERS
 from swarm.vector.digest import state_leaves
+from tests.legacy_charters import legacy_charter
 from tests.long import long_after
-from tests.simulation import make_charter, peer_identity
+from tests.simulation import peer_identity
 from tests.unit.chain.samples import make_chain
 from tests.unit.sync.faulty_answers import only_for, reply_with, serve_changed_pieces
 from tests.unit.sync.pieces import pieces_of, target_of, throttled_upload
@@ -36,7 +37,7 @@ from tests.unit.sync.source_peers import NEWCOMER, Answer, SourcePeers
 
 CHUNK_ELEMENTS = 256
 PIECE_BYTES = 4 * CHUNK_ELEMENTS
-RUN = Run(make_charter(genesis=3, elements=64 * CHUNK_ELEMENTS, chunk_elements=CHUNK_ELEMENTS))
+RUN = Run(legacy_charter(genesis=3, elements=64 * CHUNK_ELEMENTS, chunk_elements=CHUNK_ELEMENTS))
 CHAIN = make_chain(RUN, rounds=1)
 HEAD = CHAIN[0].after
 PIECES = pieces_of(HEAD)
@@ -47,7 +48,7 @@ PIECES_PER_S = 10.0
 """The usual rate of an honest source."""
 ONE_SOURCE_S = PIECE_COUNT / PIECES_PER_S
 
-TINY_RUN = Run(make_charter(genesis=3, elements=2 * CHUNK_ELEMENTS, chunk_elements=CHUNK_ELEMENTS))
+TINY_RUN = Run(legacy_charter(genesis=3, elements=2 * CHUNK_ELEMENTS, chunk_elements=CHUNK_ELEMENTS))
 """A run with four pieces, for sources that take a long time over each."""
 TINY_CHAIN = make_chain(TINY_RUN, rounds=1)
 

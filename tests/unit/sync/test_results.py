@@ -19,7 +19,7 @@ from swarm.storage.memory_store import MemoryStore
 from swarm.storage.placement import IN_FILES
 from swarm.storage.stored_chain import Archive
 from swarm.sync.results import MAX_ASKED, fetch_results
-from tests.simulation import make_charter
+from tests.legacy_charters import legacy_charter
 from tests.unit.chain.samples import make_chain, small_charter
 from tests.unit.sync.faulty_answers import result_of, send_result, stall
 from tests.unit.sync.source_peers import SourcePeers, assert_same_head
@@ -152,7 +152,7 @@ def test_a_large_model_is_asked_for_in_several_requests(monkeypatch: pytest.Monk
 
 def test_the_uplinks_of_several_holders_add_up() -> None:
     chunks = 96
-    run = Run(make_charter(genesis=3, elements=chunks * 256, chunk_elements=256))
+    run = Run(legacy_charter(genesis=3, elements=chunks * 256, chunk_elements=256))
     (sample,) = make_chain(run, rounds=1)
     sent_chunks = list[int]()
 

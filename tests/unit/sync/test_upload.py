@@ -15,7 +15,7 @@ from swarm.chain.run import Run
 from swarm.charter.manifest import MEASURED_DEADLINES
 from swarm.clock import monotonic_s
 from swarm.sync.upload import SHARE, Upload, unlimited_upload
-from tests.simulation import make_charter
+from tests.legacy_charters import legacy_charter
 
 PIECE_BYTES = 1_000_000
 PIECE_BITS = 8 * PIECE_BYTES
@@ -121,7 +121,7 @@ def test_downloads_get_the_uplink_that_a_round_leaves(share_of_round: float, sha
     """A round reserves one and a half times the rate that the previous round needed."""
 
     async def main() -> None:
-        run = Run(make_charter(genesis=2))
+        run = Run(legacy_charter(genesis=2))
         upload = make_upload(pieces_per_s=1, run=run)
         round_bytes = run.encoded_bytes_total + run.part_bytes_total
         reduce_s = round_bytes / (share_of_round * PIECE_BYTES)
@@ -136,7 +136,7 @@ def test_downloads_get_the_uplink_that_a_round_leaves(share_of_round: float, sha
 
 def test_fast_measured_uplink_allows_more_concurrent_downloads() -> None:
     async def main() -> None:
-        run = Run(replace(make_charter(genesis=2), deadlines=MEASURED_DEADLINES))
+        run = Run(replace(legacy_charter(genesis=2), deadlines=MEASURED_DEADLINES))
         upload = make_upload(pieces_per_s=0, run=run)
         assert upload.slot_count == 0
 

@@ -7,9 +7,9 @@ from functools import lru_cache
 from peers.founding.options import RunOptions
 from swarm.charter.manifest import Charter
 from swarm.charter.rules import SECURE_MEMBERS
+from tests.charters import members_charter, shrink_charter
 from tests.governing import change_charter
 from tests.simulated.chaos.faults import WITNESS
-from tests.simulated.faulty.charters import members_charter, shrink_charter
 from tests.simulated.swarm_helpers import id_of
 
 ROUND_S = 2.0

@@ -16,11 +16,12 @@ from swarm.net import wire
 from swarm.node.discovery.charters import ask_charter
 from tests.async_tests import in_virtual_time
 from tests.governing import change_charter
-from tests.simulation import make_charter, peer_identity
+from tests.legacy_charters import legacy_charter
+from tests.simulation import peer_identity
 from tests.unit.node.discovery.bootstrap_stand_in import BootstrapStandIn, make_request_only_caller
 from tests.unit.node.discovery.sample_announcements import address_of
 
-OUR_CHARTER = make_charter(3)
+OUR_CHARTER = legacy_charter(3)
 OTHER_CHARTER = change_charter(OUR_CHARTER, run={"name": "another run"})
 OUR_RUN_ID = Run(OUR_CHARTER).id
 OFFLINE = None

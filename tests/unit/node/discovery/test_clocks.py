@@ -24,9 +24,10 @@ from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import Ledger
 from tests.async_tests import in_virtual_time
-from tests.simulation import CREATED_S, make_charter, peer_identity
+from tests.legacy_charters import legacy_charter
+from tests.simulation import CREATED_S, peer_identity
 
-CHARTER = make_charter(3)
+CHARTER = legacy_charter(3)
 FIVE_MINUTES = 300.0
 SLOW_LINK = Link(min_latency_s=0.4, max_latency_s=0.5)
 UNREACHABLE_PEER = peer_identity(40).peer_id

@@ -14,9 +14,10 @@ from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.lifecycle.credentials import Credentials
 from swarm.node.lifecycle.preflight_process import PASSPORT_NAME
 from tests.governing import change_charter, make_revocation
-from tests.simulation import CREATED_S, MEMBER_KEYS, make_charter, peer_identity, with_timed_rounds
+from tests.legacy_charters import legacy_charter, with_timed_rounds
+from tests.simulation import CREATED_S, MEMBER_KEYS, peer_identity
 
-RUN = Run(change_charter(with_timed_rounds(make_charter(1)), run={"expires": MAX_UNIX_S}))
+RUN = Run(change_charter(with_timed_rounds(legacy_charter(1)), run={"expires": MAX_UNIX_S}))
 FOUNDER = MEMBER_KEYS[0]
 VOLUNTEER = peer_identity(1)
 TRUSTED = passports.issue(FOUNDER, RUN.charter, VOLUNTEER.peer_id, "DE", passports.RUN_END, CREATED_S)

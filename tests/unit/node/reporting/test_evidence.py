@@ -38,9 +38,10 @@ from swarm.sovereignty.permit import Kind
 from swarm.sovereignty.signed import FrameReceipt, TreeHead
 from swarm.versioning.serialization import CURRENT_RELEASE
 from tests.async_tests import in_real_time
-from tests.simulation import CREATED_S, MEMBER_KEYS, make_charter, peer_identity
+from tests.legacy_charters import legacy_charter
+from tests.simulation import CREATED_S, MEMBER_KEYS, peer_identity
 
-RUN = Run(make_charter(3))
+RUN = Run(legacy_charter(3))
 ADA = peer_identity(0)
 BO = peer_identity(1)
 CY = peer_identity(2)

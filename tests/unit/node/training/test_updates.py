@@ -52,7 +52,8 @@ from swarm.storage.memory_store import MemoryStore
 from swarm.storage.residual import Residual
 from swarm.vector.stored import int8_slot_bytes
 from tests.async_tests import in_virtual_time
-from tests.simulation import make_charter, peer_identity
+from tests.legacy_charters import legacy_charter
+from tests.simulation import peer_identity
 from tests.unit.chain.samples import initial_head
 from tests.unit.vector.full_store import make_full_store
 
@@ -183,7 +184,7 @@ class Peer:
         carried_tokens: int = 0,
         masks_in_groups: bool = False,
     ) -> None:
-        charter = make_charter(2, elements=ELEMENTS, chunk_elements=256)
+        charter = legacy_charter(2, elements=ELEMENTS, chunk_elements=256)
         if masks_in_groups:
             charter = replace(charter, aggregation=SecureSum(block_elements=64, group_size=16))
         self.run = Run(replace(charter, training=Training(late=late, target_tokens=target_tokens)))
@@ -378,7 +379,7 @@ async def test_update_is_kept_while_its_whole_region_is_left_out() -> None:
 
 
 def test_each_fragment_may_be_missed_three_times() -> None:
-    charter = make_charter(1)
+    charter = legacy_charter(1)
     with_four_fragments = replace(charter, training=Training(fragments=4, waits=False))
 
     assert max_missed_rounds(Run(charter)) == MAX_MISSED

@@ -15,7 +15,7 @@ from peers.machine.resources import Resources
 from swarm.errors import DeviceError, StateError, UsageError
 from swarm.net.offered import offer_addresses
 from tests.governing import change_charter
-from tests.simulation import make_charter
+from tests.legacy_charters import legacy_charter
 
 
 @pytest.fixture
@@ -23,7 +23,7 @@ def node(tmp_path: Path) -> StartingNode:
     """The first voter of a new run with timed rounds, with the files that `tapestry found` writes."""
     for name in ("bootstrap.key", "opening.key", "bootstrap.passport", "charter.state0.safetensors"):
         (tmp_path / name).touch()
-    charter = change_charter(make_charter(1), training={"round_seconds": 1.0})
+    charter = change_charter(legacy_charter(1), training={"round_seconds": 1.0})
     return StartingNode(
         path=tmp_path / "charter.toml", charter=charter, peer_id=charter.genesis.peers[0], state=tmp_path / "state"
     )
@@ -35,7 +35,7 @@ def small_server(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_only_the_first_voter_of_a_run_with_timed_rounds_is_a_peer(node: StartingNode) -> None:
-    without_timed_rounds = replace(node, charter=make_charter(1))
+    without_timed_rounds = replace(node, charter=legacy_charter(1))
     with_another_key = replace(node, peer_id="another")
 
     assert is_auxiliary(node, warn=print)

@@ -28,10 +28,11 @@ from swarm.node.discovery.charters import apply_documents
 from swarm.storage.memory_store import MemoryStore
 from tests.command_line import tapestry
 from tests.governing import change_charter, make_amendment
-from tests.simulation import MEMBER_KEYS, make_charter, with_timed_rounds
+from tests.legacy_charters import legacy_charter, with_timed_rounds
+from tests.simulation import MEMBER_KEYS
 from tests.unit.peers.cli.invoking import USAGE_ERROR
 
-CHARTER = with_timed_rounds(make_charter(1))
+CHARTER = with_timed_rounds(legacy_charter(1))
 FIRST_RULES = Rules.genesis(CHARTER)
 FOUNDERS = MEMBER_KEYS[:1]
 INVITE = encode(Invite("ab" * 32, (f"/ip4/127.0.0.1/tcp/1/p2p/{FOUNDERS[0].peer_id}",)))
@@ -54,7 +55,7 @@ def test_only_a_tight_limit_on_updates_rises_with_the_rate(limit: float, new_rat
 
 
 def consortium(members: int) -> Charter:
-    return with_timed_rounds(make_charter(members, members=members), kind="majority")
+    return with_timed_rounds(legacy_charter(members, members=members), kind="majority")
 
 
 def test_no_faults_only_replaces_the_check_by_inner_products_and_suits_a_committee() -> None:
@@ -82,7 +83,7 @@ def test_faults_that_the_run_cannot_tolerate_are_refused(charter: Charter, fault
 
 
 def secure_consortium(members: int) -> Charter:
-    return make_charter(members, members=members, aggregation=SecureSum(block_elements=512))
+    return legacy_charter(members, members=members, aggregation=SecureSum(block_elements=512))
 
 
 def test_groups_bring_verification_and_need_the_new_release() -> None:
@@ -140,7 +141,7 @@ def test_a_member_that_has_left_is_no_fourth_vote_but_volunteers_are() -> None:
         pytest.param(consortium(2), False, id="a third member"),
         pytest.param(consortium(3), True, id="a fourth member"),
         pytest.param(consortium(4), False, id="a fifth member"),
-        pytest.param(make_charter(3, members=3), False, id="a run that cannot require a newer release"),
+        pytest.param(legacy_charter(3, members=3), False, id="a run that cannot require a newer release"),
     ],
 )
 def test_those_who_admit_a_fourth_member_are_told_of_faults(charter: Charter, is_suggested: bool) -> None:

@@ -40,12 +40,13 @@ from swarm.sovereignty.reasons import Reason
 from swarm.sovereignty.sessions import begin_session, read_sessions
 from swarm.sovereignty.withdrawn import WithdrawnData, has_unstated, read_withdrawn
 from swarm.vector.grid import Grid
-from tests.simulation import MEMBER_KEYS, make_charter, peer_identity
+from tests.legacy_charters import legacy_charter
+from tests.simulation import MEMBER_KEYS, peer_identity
 from tests.unit.peers.data.policies import write_policy
 
 DATA = Path("data")
 STATE = Path("state")
-RULES = Rules.genesis(make_charter(3))
+RULES = Rules.genesis(legacy_charter(3))
 PEER = peer_identity(0).peer_id
 STATEMENT = Withdrawal(id="ab" * 32, member="m0", kind="dataset", first_round=1)
 TABLE = """[[dataset]]

@@ -27,10 +27,10 @@ from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.lifecycle.credentials import Credentials
 from swarm.sovereignty.lattice import Restrictions
 from swarm.sovereignty.policy import DpRules, read_policy
+from tests.legacy_charters import legacy_charter
 from tests.processes.commands import run_in_process, run_json
 from tests.processes.credentials import TINY_MODEL
 from tests.processes.member_texts import write_member_text
-from tests.simulation import make_charter
 from tests.unit.peers.models.architectures import write_tiny_checkpoint
 
 FOUND_COMMAND = ("found", "run", "--name=r", "--config=model.json", "--sequence-length=32")
@@ -38,7 +38,7 @@ TWO_MEMBERS = "--member a=DE --member b=frankreich"  # A country may be given by
 THREE_MEMBERS = f"{TWO_MEMBERS} --member c=es"
 FOUR_MEMBERS = f"{THREE_MEMBERS} --member d=IT"
 SEVEN_MEMBERS = f"{FOUR_MEMBERS} --member e=AT --member f=BE --member g=NL"
-PRIVATE_CHARTER = replace(make_charter(1), privacy=Privacy(epsilon=3.0, noise_multiplier=2.0))
+PRIVATE_CHARTER = replace(legacy_charter(1), privacy=Privacy(epsilon=3.0, noise_multiplier=2.0))
 
 
 @pytest.fixture(autouse=True)

@@ -9,8 +9,8 @@ from swarm.chain.position import ChainPosition
 from swarm.chain.run import Run
 from swarm.charter.amendment import changes
 from swarm.charter.manifest import Charter, Predecessor, RateDecay
+from tests.charters import founded_charter
 from tests.governing import change_charter
-from tests.simulated.faulty.charters import founded_charter
 
 RECORD = bytes(range(32))
 

@@ -23,7 +23,8 @@ from swarm.node.lifecycle import cgroup
 from swarm.node.lifecycle.paths import default_state
 from swarm.sandbox import levels
 from tests.governing import change_charter, make_amendment
-from tests.simulation import CREATED_S, MEMBER_KEYS, make_charter, peer_identity
+from tests.legacy_charters import legacy_charter
+from tests.simulation import CREATED_S, MEMBER_KEYS, peer_identity
 from tests.unit.node.discovery.bootstrap_stand_in import BootstrapStandIn, make_request_only_caller
 from tests.unit.peers.machine.fake_machine import write_file
 
@@ -226,7 +227,7 @@ def test_reachability_verdicts_have_a_remedy_unless_good(how: str, verdict: Verd
 
 def test_expiry_is_judged_by_the_newest_charter() -> None:
     # The sample charter was created so long ago that a million seconds have passed since, but not a billion.
-    charter = change_charter(make_charter(3), run={"expires": CREATED_S + 10**6})
+    charter = change_charter(legacy_charter(3), run={"expires": CREATED_S + 10**6})
     enough_signers = MEMBER_KEYS[:9]
     extension = make_amendment(Run(charter).rules, enough_signers, run={"expires": CREATED_S + 10**9})
     server = BootstrapStandIn(MemoryNetwork(0), peer_identity(50), charter)

@@ -9,7 +9,7 @@ from swarm.charter.manifest import Aggregation, Mean, SecureSum
 from swarm.charter.sizes import part_bytes
 from swarm.reduce.group_tree import MAX_GROUP_PEERS
 from tests.governing import change_charter
-from tests.simulation import make_charter, with_timed_rounds
+from tests.legacy_charters import legacy_charter, with_timed_rounds
 
 PARAMETERS = 10**8
 
@@ -18,7 +18,7 @@ PARAMETERS = 10**8
     ("aggregation", "upload_factor"), [(Mean(), 1.10), (SecureSum(), 1.13)], ids=["plain", "secure"]
 )
 def test_four_members_upload_more(aggregation: Aggregation, upload_factor: float) -> None:
-    charter = change_charter(make_charter(4, members=4, aggregation=aggregation), model={"parameters": PARAMETERS})
+    charter = change_charter(legacy_charter(4, members=4, aggregation=aggregation), model={"parameters": PARAMETERS})
 
     before = needs_of(charter)
     after = needs_of(change_charter(charter, reduce={"verified": True}))
@@ -28,7 +28,7 @@ def test_four_members_upload_more(aggregation: Aggregation, upload_factor: float
 
 @pytest.mark.parametrize(("parameters", "memory_bytes"), [(10**6, 66e6), (10**8, 256e6), (10**9, 1.03e9)])
 def test_a_server_has_room_for_the_inputs_of_a_whole_group_of_volunteers(parameters: int, memory_bytes: float) -> None:
-    charter = change_charter(with_timed_rounds(make_charter(1)), model={"parameters": parameters})
+    charter = change_charter(with_timed_rounds(legacy_charter(1)), model={"parameters": parameters})
     server = TrainerSetup(has_trainer=False)
 
     before = needs_of(charter, server)
@@ -43,7 +43,7 @@ def test_a_server_has_room_for_the_inputs_of_a_whole_group_of_volunteers(paramet
 
 @pytest.mark.parametrize("is_voter", [False, True])
 def test_a_pc_that_owns_no_chunks_pays_only_if_it_votes(is_voter: bool) -> None:
-    charter = with_timed_rounds(make_charter(1))
+    charter = with_timed_rounds(legacy_charter(1))
     verified = change_charter(charter, reduce={"verified": True})
     run_peers = RunPeers(trainers=8, auxiliary=1, dialable=3)
 

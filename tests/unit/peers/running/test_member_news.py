@@ -12,13 +12,14 @@ from swarm.charter.signing import SignedCharter, sign_charter
 from swarm.charter.withdrawal import Withdrawal
 from swarm.storage.documents import DocumentStore
 from swarm.storage.store import DiskStore
+from tests.legacy_charters import legacy_charter
 from tests.processes.commands import run_json
-from tests.simulation import MEMBER_KEYS, make_charter, peer_identity
+from tests.simulation import MEMBER_KEYS, peer_identity
 from tests.unit.peers.running.recorded_screen import RecordedScreen
 from tests.unit.peers.running.samples import NODE_STARTED
 from tests.unit.peers.tools.lineage.withdrawn_run import sign_withdrawal
 
-RUN = Run(replace(make_charter(3), needs="0.11"))
+RUN = Run(replace(legacy_charter(3), needs="0.11"))
 
 
 @pytest.fixture

@@ -28,7 +28,7 @@ from swarm.node.lifecycle.spawn import CUT_OFF
 from swarm.node.lifecycle.state_lock import StateLock
 from swarm.storage.local_folder import LOCAL_MODEL, local_folder
 from tests.governing import change_charter
-from tests.simulation import make_charter
+from tests.legacy_charters import legacy_charter
 from tests.unit.peers.running.recorded_screen import RecordedScreen
 
 WEIGHTS = "model.safetensors"
@@ -145,7 +145,7 @@ def test_an_adopted_tokenizer_is_kept_as_soon_as_the_charter_confirms_it(
     adopted.mkdir()
     (adopted / "tokenizer.json").write_text('{"of": "the run"}')
     runs_digest = tokenizer_digest_of(adopted)
-    charter = change_charter(make_charter(3), model={"tokenizer_digest": runs_digest})
+    charter = change_charter(legacy_charter(3), model={"tokenizer_digest": runs_digest})
     files.write(state / "charter.toml", SignedCharter(charter=charter))
     if not matches_charter:
         (adopted / "tokenizer.json").write_text('{"of": "another"}')

@@ -29,7 +29,8 @@ from swarm.sovereignty.reasons import Reason
 from swarm.sovereignty.withdrawn import WITHDRAWAL_ENTRY, WithdrawnData, add_withdrawn
 from swarm.storage import passport_log
 from swarm.storage.passport_log import PASSPORTS_NAME, PassportLog, read_passports
-from tests.simulation import CREATED_S, MEMBER_KEYS, make_charter, peer_identity
+from tests.legacy_charters import legacy_charter
+from tests.simulation import CREATED_S, MEMBER_KEYS, peer_identity
 from tests.unit.peers.cli.audit_command import run_audit
 from tests.unit.peers.cli.invoking import expect_usage_error, run_for_json
 from tests.unit.peers.tools.lineage.state_folders import SECRET_NAME, write_state_folder
@@ -293,7 +294,7 @@ def test_a_public_export_reveals_no_recipient_and_no_data_set(state: Path) -> No
 
 def test_one_member_cannot_fill_the_file_of_passports(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(passport_log, "MAX_PER_MEMBER", 2)
-    charter = make_charter(3)
+    charter = legacy_charter(3)
 
     for member, peer in ((0, 10), (0, 10), (0, 11), (0, 12), (1, 13)):
         signed = passports.issue(MEMBER_KEYS[member], charter, peer_identity(peer).peer_id, "DE", 10**10, CREATED_S)

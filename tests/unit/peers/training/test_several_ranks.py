@@ -30,8 +30,8 @@ from swarm.charter.needs import with_needs
 from swarm.errors import DeviceError
 from swarm.node.training.messages import Begin, FromTrainer, HeldOut, Imported, Measured, SetUp
 from swarm.sandbox.start import CONTROL_VARIABLE, SHARED_VARIABLE
+from tests.legacy_charters import legacy_charter
 from tests.long import LAB, LONG, lab_after
-from tests.simulation import make_charter
 from tests.unit.charter import samples
 from tests.unit.diloco.fake_node import FakeNode, flatten_weights, play_rounds
 from tests.unit.peers.data.own_text import PRIVATE_TEXT_POLICY, make_trainer_data
@@ -66,7 +66,7 @@ class TrainingResult:
 
 
 def make_charter_toml() -> str:
-    charter = make_charter(2, elements=100, chunk_elements=1024)
+    charter = legacy_charter(2, elements=100, chunk_elements=1024)
     state = initial_state(CONFIG_JSON, seed=0, outer=charter.outer, reduce=charter.reduce)
     model = Model(
         parameters=state.parameters,

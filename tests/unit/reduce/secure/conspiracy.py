@@ -45,7 +45,8 @@ from swarm.storage.memory_store import MemoryStore
 from swarm.storage.stored_chain import Archive
 from swarm.vector.masks import KEY_BYTES, SEED_BYTES, chunk_key, pair_secret
 from tests.governing import change_charter
-from tests.simulation import make_charter, peer_identity
+from tests.legacy_charters import legacy_charter
+from tests.simulation import peer_identity
 from tests.unit.reduce.secure.equations import CHUNK, Equation, Update, equation_of_part, without_unknowns
 
 ROUND = 1
@@ -68,7 +69,7 @@ def secure_run(group_size: int) -> Run:
     """Return a run that masks across regions, in groups of this size or with 0 in none."""
     rule = SecureSum(block_elements=CHUNK_ELEMENTS, initial_rms=0.1, across_regions=True, group_size=group_size)
     elements = CHUNKS * CHUNK_ELEMENTS
-    charter = make_charter(3, elements=elements, chunk_elements=CHUNK_ELEMENTS, aggregation=rule, min_contributors=3)
+    charter = legacy_charter(3, elements=elements, chunk_elements=CHUNK_ELEMENTS, aggregation=rule, min_contributors=3)
     return Run(with_needs(change_charter(charter, reduce={"verified": True})))
 
 

@@ -9,13 +9,13 @@ from swarm.chain.run import Run
 from swarm.charter.manifest import SecureSum
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from tests.simulation import make_charter
+from tests.legacy_charters import legacy_charter
 
 
 def grouped_run(group_size: int = 16, *, across_regions: bool = True) -> Run:
     """Return a run whose vector has 16 chunks."""
     rule = SecureSum(block_elements=64, across_regions=across_regions, group_size=group_size)
-    return Run(make_charter(4, elements=1024, chunk_elements=64, aggregation=rule, min_contributors=3))
+    return Run(legacy_charter(4, elements=1024, chunk_elements=64, aggregation=rule, min_contributors=3))
 
 
 def roster_of(members: Sequence[str], round_number: int = 1, attempt: int = 1, leave_out: str = "") -> Roster:

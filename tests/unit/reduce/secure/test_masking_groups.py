@@ -24,7 +24,8 @@ from swarm.net import wire
 from swarm.reduce.plan import ReducePlan
 from swarm.reduce.secure.masking_groups import form_masking_groups
 from swarm.vector.secure_codes import SecureCodes
-from tests.simulation import Simulation, make_charter
+from tests.legacy_charters import legacy_charter
+from tests.simulation import Simulation
 
 PEER_COUNT = 4
 THREE_MEMBERS = ("ada", "bob", "cy")
@@ -43,7 +44,7 @@ def make_secure_sum(*, across_regions: bool) -> SecureSum:
 
 def make_run(*, across_regions: bool) -> Run:
     aggregation = make_secure_sum(across_regions=across_regions)
-    return Run(make_charter(PEER_COUNT, aggregation=aggregation, min_contributors=3))
+    return Run(legacy_charter(PEER_COUNT, aggregation=aggregation, min_contributors=3))
 
 
 def make_roster(
@@ -149,7 +150,7 @@ async def simulate_until_aborted(charter: Charter) -> AbortedRound:
 
 def test_leader_does_not_announce_a_roster_with_too_few_members() -> None:
     aggregation = make_secure_sum(across_regions=True)
-    charter = make_charter(PEER_COUNT, members=2, aggregation=aggregation, min_contributors=3)
+    charter = legacy_charter(PEER_COUNT, members=2, aggregation=aggregation, min_contributors=3)
 
     aborted = run_virtual(simulate_until_aborted(charter))
 
@@ -160,7 +161,7 @@ def test_leader_does_not_announce_a_roster_with_too_few_members() -> None:
 
 def test_leader_does_not_announce_a_roster_whose_weights_could_overflow(monkeypatch: pytest.MonkeyPatch) -> None:
     aggregation = make_secure_sum(across_regions=True)
-    charter = make_charter(PEER_COUNT, members=4, aggregation=aggregation, min_contributors=3)
+    charter = legacy_charter(PEER_COUNT, members=4, aggregation=aggregation, min_contributors=3)
     monkeypatch.setattr(SecureCodes, "fits", lambda codes, weight: False)
 
     aborted = run_virtual(simulate_until_aborted(charter))

@@ -20,8 +20,9 @@ from swarm.charter import files
 from swarm.charter.manifest import Charter
 from swarm.charter.model import Model
 from swarm.charter.signing import SignedCharter, sign_charter
+from tests.legacy_charters import legacy_charter
 from tests.processes.credentials import TINY_MODEL
-from tests.simulation import MEMBER_KEYS, Simulation, make_charter
+from tests.simulation import MEMBER_KEYS, Simulation
 from tests.unit.peers.data.own_text import make_trainer_data
 from tests.unit.peers.tools.lineage.state_folders import save_first_peers_store
 
@@ -65,7 +66,7 @@ def make_model_charter(state: Path, checkpoint: Path | None = None) -> tuple[Cha
     from peers.models.checkpoint import adopt
     from peers.models.initial_state import initial_state
 
-    charter = make_charter(_PEERS)
+    charter = legacy_charter(_PEERS)
     if checkpoint is None:
         config_json = json.dumps({**TINY_MODEL, "max_position_embeddings": CONTEXT_LENGTH})
         seed = 0

@@ -34,7 +34,8 @@ from swarm.sovereignty.sessions import read_sessions
 from swarm.storage.resume import resume
 from swarm.storage.store import DiskStore
 from tests.command_line import tapestry
-from tests.simulation import CREATED_S, MEMBER_KEYS, make_charter, peer_identity
+from tests.legacy_charters import legacy_charter
+from tests.simulation import CREATED_S, MEMBER_KEYS, peer_identity
 from tests.unit.peers.tools.exit.bundles import BUNDLE_ROUNDS, BUNDLE_TIME_S, read_run
 from tests.unit.peers.tools.lineage.state_folders import OWN_IDENTITY, SECRET_NAME, write_policy, write_state_folder
 from tests.unit.peers.tools.lineage.statements import flip_bit
@@ -204,7 +205,7 @@ def test_a_running_peer_is_copied_up_to_its_last_whole_line(state_copy: Path, tm
 
 
 def test_a_volunteer_without_a_checkpoint_still_leaves_with_its_evidence(tmp_path: Path) -> None:
-    charter = make_charter(3, members=1, elements=600)
+    charter = legacy_charter(3, members=1, elements=600)
     state = tmp_path / "state"
     with_committee = replace(charter, quorum=replace(charter.quorum, kind="committee"))
     write_state_folder(state, rounds=BUNDLE_ROUNDS, charter=with_needs(with_committee))

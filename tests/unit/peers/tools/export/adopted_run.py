@@ -17,7 +17,7 @@ from peers.models.lora.options import Lora
 from swarm.charter.model import Model
 from swarm.corpora import frozen, model_files
 from tests.command_line import tapestry
-from tests.simulation import make_charter
+from tests.legacy_charters import legacy_charter
 from tests.unit.peers.models.checkpoints import write_llama_checkpoint
 from tests.unit.peers.tools.build.inputs import ROUNDS, simulate_run_into
 
@@ -66,7 +66,7 @@ def write_adopted_state_folder(state: Path, checkpoint: Path, lora: Lora | None 
     The founder's file of initial weights, `charter.state0.safetensors`, is written beside the folder. With `lora`, the
     run trains only an adapter, and the folder also gets a copy of the frozen weights.
     """
-    charter = make_charter(3)
+    charter = legacy_charter(3)
     adopted = adopt(checkpoint, charter.outer, charter.reduce, lora)
     model = make_model_table(adopted)
     state.mkdir()

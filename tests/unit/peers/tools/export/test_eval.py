@@ -21,7 +21,7 @@ from swarm.errors import ModelError
 from swarm.storage.checkpoints import Checkpoints
 from swarm.storage.store import DiskStore
 from tests.command_line import tapestry
-from tests.simulation import make_charter
+from tests.legacy_charters import legacy_charter
 from tests.unit.peers.tools.build.inputs import HELD_OUT_FRENCH, MemberData
 from tests.unit.peers.tools.export.adopted_run import ORIGIN, tapestry_json
 from tests.unit.peers.tools.export.reference_loss import DOCUMENTS, compute_reference_loss
@@ -114,7 +114,7 @@ def test_missing_initial_weights_are_explained(
 def test_peers_keep_initial_weights_that_have_no_other_source(
     origin: str, kept_rounds: list[int], tmp_path: Path
 ) -> None:
-    charter = make_charter(3)
+    charter = legacy_charter(3)
     model = msgspec.structs.replace(charter.model, origin=origin)
     run = Run(msgspec.structs.replace(charter, model=model))
     store = DiskStore(tmp_path)

@@ -40,7 +40,7 @@ from swarm.errors import StateError
 from swarm.node.lifecycle import cgroup
 from swarm.vector.stored import StoredVector
 from tests.command_line import tapestry
-from tests.simulation import make_charter
+from tests.legacy_charters import legacy_charter
 from tests.unit.peers.tools.build.inputs import ROUNDS
 from tests.unit.peers.tools.build.manifests import make_manifest, make_stage
 from tests.unit.peers.tools.export.adopted_run import ORIGIN, tapestry_json
@@ -233,7 +233,7 @@ def test_a_signal_ends_a_download_whose_transport_swallows_exceptions() -> None:
 def test_untrusted_charter_text_is_escaped_in_the_model_card(tmp_path: Path) -> None:
     # This text tries to end a code span, add metadata, insert HTML and clear the terminal.
     hostile_text = 'x"`\n---\ngated: true\n<script>\x1b[2J'
-    charter = make_charter(3)
+    charter = legacy_charter(3)
     model = msgspec.structs.replace(charter.model, origin=hostile_text, licence=hostile_text)
     run_table = msgspec.structs.replace(charter.run, name=hostile_text)
     run = Run(msgspec.structs.replace(charter, model=model, run=run_table))

@@ -19,8 +19,9 @@ from swarm.observer.model_download import DownloadedBase, ModelDownload
 from swarm.storage.resume import resume
 from swarm.storage.stored_chain import encode_restarts
 from swarm.vector.digest import merkle_root
+from tests.legacy_charters import legacy_charter
 from tests.simulated.swarm_helpers import wait_until
-from tests.simulation import MEMBER_KEYS, REGIONS, Simulation, make_charter, peer_identity
+from tests.simulation import MEMBER_KEYS, REGIONS, Simulation, peer_identity
 from tests.unit.peers.tools.export.visitor import VISITOR_ID, make_visitor_download, simulate_rounds
 
 NEWEST_ROUND = None
@@ -29,7 +30,7 @@ SERVER_NUMBER = 7
 
 
 def make_one_region_charter() -> Charter:
-    return make_charter(3, regions=REGIONS[:1])
+    return legacy_charter(3, regions=REGIONS[:1])
 
 
 async def fetch_from_all_peers(
@@ -74,7 +75,7 @@ def test_an_earlier_round_is_unavailable_in_a_run_of_several_regions() -> None:
     """It would have to be recomputed from that round's means, and those are not requested across regions."""
 
     async def scenario() -> None:
-        sim = await simulate_rounds(make_charter(3), rounds=2)
+        sim = await simulate_rounds(legacy_charter(3), rounds=2)
 
         with pytest.raises(NetworkError, match="round 1"):
             await fetch_from_all_peers(sim, make_visitor_download(sim), round_number=1)
@@ -105,7 +106,7 @@ def test_rounds_that_founders_rolled_back_are_ignored() -> None:
 def test_download_picks_the_better_of_two_forks() -> None:
     async def scenario() -> None:
         # With this quorum, both sides of a partition keep committing rounds.
-        charter = msgspec.structs.replace(make_charter(3), quorum=Quorum(kind="available"))
+        charter = msgspec.structs.replace(legacy_charter(3), quorum=Quorum(kind="available"))
         sim = await simulate_rounds(charter, rounds=5, until=1)
         download = make_visitor_download(sim)
         sim.network.partition([sim.peers[0].id, VISITOR_ID], [sim.peers[1].id, sim.peers[2].id])

@@ -31,7 +31,8 @@ from swarm.storage.disk import replace_file
 from swarm.storage.policies import keep_policy
 from swarm.storage.stored_chain import Archive
 from swarm.storage.tensors import safetensors_parts
-from tests.simulation import MEMBER_KEYS, Simulation, make_charter, peer_identity
+from tests.legacy_charters import legacy_charter
+from tests.simulation import MEMBER_KEYS, Simulation, peer_identity
 
 SECRET_NAME = "letters of the cabinet"
 """The name of a data set that must not appear in anything which leaves the member."""
@@ -101,7 +102,7 @@ def write_state_folder(
         scores: How each peer, by its number, scores the Shared Base for its quality votes.
         scenario: What happens in the run, in place of `rounds` undisturbed rounds.
     """
-    charter = charter or make_charter(3, elements=elements)
+    charter = charter or legacy_charter(3, elements=elements)
     state.mkdir(parents=True)
     files.write(state / "charter.toml", sign_charter(SignedCharter(charter=charter), MEMBER_KEYS[0]))
     policy = read_policy(write_policy(state.parent / "policy.toml"))

@@ -15,13 +15,13 @@ from swarm.errors import LineageError
 from swarm.storage.disk import replace_file
 from swarm.storage.tensors import safetensors_parts
 from swarm.vector.digest import merkle_root, state_leaves
-from tests.simulation import make_charter
+from tests.legacy_charters import legacy_charter
 from tests.unit.peers.models.architectures import write_tiny_checkpoint
 
 
 def compare(folder: Path, base_N: np.ndarray, **model_fields: object) -> bool:
     """Compare a folder with the state of a run that has this base, and some momentum."""
-    charter = make_charter(3, elements=base_N.size)
+    charter = legacy_charter(3, elements=base_N.size)
     run = Run(replace(charter, model=replace(charter.model, **model_fields)))
     leaves = state_leaves(run.grid, base_N, (np.ones_like(base_N),))
     return compare_with_digest(folder, run, merkle_root(leaves), leaves[run.grid.chunks :])

@@ -23,7 +23,8 @@ from swarm.charter.restart import Restart, SignedRestart
 from swarm.charter.signing import run_id
 from tests.command_line import tapestry
 from tests.governing import make_amendment
-from tests.simulation import MEMBER_KEYS, Simulation, make_charter, peer_identity
+from tests.legacy_charters import legacy_charter
+from tests.simulation import MEMBER_KEYS, Simulation, peer_identity
 from tests.unit.peers.tools.lineage.state_folders import OWN_IDENTITY, Scenario, write_state_folder
 from tests.unit.peers.tools.lineage.statements import read_lineage, resign_statement, sign_lineage
 
@@ -94,7 +95,7 @@ def rising_loss(weights_N: np.ndarray) -> float:
 
 
 def make_charter_with_quality_votes() -> Charter:
-    return replace(make_charter(3, elements=MODEL_WEIGHTS), quality=QualityVotes())
+    return replace(legacy_charter(3, elements=MODEL_WEIGHTS), quality=QualityVotes())
 
 
 def test_statement_has_exactly_the_members_quality_votes(tmp_path: Path, key: Path) -> None:

@@ -19,8 +19,8 @@ from swarm.chain.run import Run
 from swarm.charter.manifest import Charter, Nesterov, Reduce
 from swarm.charter.model import Model
 from swarm.errors import DataError, UsageError
+from tests.legacy_charters import legacy_charter
 from tests.processes.credentials import TINY_MODEL
-from tests.simulation import make_charter
 from tests.unit.peers.data.conversation_files import conversation_row, numbered_conversations, write_json_lines
 from tests.unit.peers.tools.lineage.labelled_data import DataSet, write_labelled_data
 
@@ -44,7 +44,7 @@ def charter(untrained: InitialState) -> Charter:
         schema_digest=untrained.schema_digest,
         state_digest=untrained.state_digest,
     )
-    return replace(make_charter(3), model=model)
+    return replace(legacy_charter(3), model=model)
 
 
 def score(charter: Charter, untrained: InitialState, data: Path) -> Sequence[Measure]:
@@ -82,7 +82,7 @@ def test_scoring_without_held_out_text_is_refused(tmp_path: Path) -> None:
 
 
 def test_scoring_is_refused_if_the_charter_does_not_describe_the_model(untrained: InitialState, tmp_path: Path) -> None:
-    run_without_config = Run(make_charter(3))
+    run_without_config = Run(legacy_charter(3))
 
     with pytest.raises(UsageError, match="bring the model themselves"):
         score_held_out(run_without_config, untrained.base, tmp_path, state=tmp_path, files=(), remarks=Remarks())

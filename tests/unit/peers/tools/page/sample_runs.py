@@ -23,7 +23,8 @@ from swarm.charter.restart import Restart
 from swarm.identity.peer_id import PeerId, peer_id_of
 from swarm.net import wire
 from swarm.net.invite import Invite, encode
-from tests.simulation import CREATED_S, make_charter, with_timed_rounds
+from tests.legacy_charters import legacy_charter, with_timed_rounds
+from tests.simulation import CREATED_S
 
 DAY_S = 86_400
 HOSTILE_NAMES = (
@@ -135,7 +136,7 @@ def make_figures(
     """
     rng = random.Random(0)
     charter = replace(
-        with_timed_rounds(make_charter(1, elements=3000), 300.0),
+        with_timed_rounds(legacy_charter(1, elements=3000), 300.0),
         run=RunTable(name=run_name, created=CREATED_S, expires=CREATED_S + 90 * DAY_S),
         lr_decay=RateDecay(tokens=120 * 10**9),
         weights=Weights(audited=True),

@@ -15,11 +15,12 @@ from swarm.charter.signing import SignedCharter, run_id, sign_charter
 from swarm.net.invite import Invite, encode
 from swarm.node.lifecycle.paths import BOOTSTRAP_KEY_NAME, INVITE_NAME
 from tests.governing import change_charter
+from tests.legacy_charters import legacy_charter, with_timed_rounds
 from tests.processes.commands import run_in_process, run_json
-from tests.simulation import MEMBER_KEYS, make_charter, with_timed_rounds
+from tests.simulation import MEMBER_KEYS
 
 WRONG_USAGE = 2
-OPEN_CHARTER = with_timed_rounds(make_charter(1))
+OPEN_CHARTER = with_timed_rounds(legacy_charter(1))
 CHARTER = with_needs(change_charter(OPEN_CHARTER, admission={"volunteers": "train"}))
 
 

@@ -21,7 +21,8 @@ from peers.tools.page.markup import TOP_PEERS, render_files
 from peers.tools.page.records import Share
 from peers.tools.page.sums import Sums
 from swarm.charter.epochs import Rules
-from tests.simulation import CREATED_S, make_charter
+from tests.legacy_charters import legacy_charter
+from tests.simulation import CREATED_S
 from tests.unit.peers.tools.page.sample_runs import HOSTILE_NAMES, FakeRecords, make_figures, peer_id
 
 HTML_FILES = ("index.html", "credit.html")
@@ -183,7 +184,7 @@ def test_loss_is_shown_with_its_round_and_warnings(losses: list[float | None], s
     sums = Sums(run_id="")
     sums.extend(chain.as_records(), max_records=100)
 
-    figures = figures_of(sums, Rules.genesis(make_charter(1)), {}, state=state, invite=None, now_s=CREATED_S)
+    figures = figures_of(sums, Rules.genesis(legacy_charter(1)), {}, state=state, invite=None, now_s=CREATED_S)
 
     assert expected in render_front_page(figures).decode()
 
