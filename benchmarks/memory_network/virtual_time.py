@@ -83,6 +83,14 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
         deliver_result = job.run()
         deliver_result()
 
+    def run_in_executor(self, executor: Any, func: Callable[..., T], *args: Any) -> "asyncio.Future[T]":
+        """Do the work of `asyncio.to_thread` in the next iteration, because the clock would not wait for a thread."""
+
+        async def work() -> T:
+            return func(*args)
+
+        return self.create_task(work())
+
     def call_soon(self, callback: Callable[..., object], *args: Any, context: Context | None = None) -> Any:
         call = _Call(0.0, callback, args, context)
         self._calls.append(call)
