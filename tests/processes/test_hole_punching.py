@@ -21,9 +21,11 @@ from swarm.net.nat.punch import Punch, give_lane, open_lane
 from swarm.net.tcp.lanes import Lanes
 from swarm.net.transport import Stream, StreamLostError
 from swarm.versioning import serialization
+from tests.needs import NEEDS_EMULATED_NAT
 from tests.processes.commands import LIMIT_S
-from tests.processes.namespace_support import refusal_expected_where_impossible
 from tests.unit.net.lossy_link import lossy  # noqa: F401
+
+pytestmark = NEEDS_EMULATED_NAT
 
 # The two hosts, by their index in the lab.
 OPENER = 0
@@ -100,7 +102,7 @@ def run_behind_two_nats(opener: Side, answerer: Side, *, silent: bool = True, ro
 
     host_behind_nat = Host(rate_bps=50_000_000, nat=True, silent=silent)
     topology = Topology(hosts=(host_behind_nat, host_behind_nat), round_trip_s=round_trip_s)
-    with refusal_expected_where_impossible(nat=True), lab.start_lab(topology) as network:
+    with lab.start_lab(topology) as network:
         threads = [
             threading.Thread(target=run_in_host, args=(network, OPENER, opener)),
             threading.Thread(target=run_in_host, args=(network, ANSWERER, answerer)),

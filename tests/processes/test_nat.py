@@ -1,7 +1,6 @@
 """Tests that real peers behind real NATs contribute, report how they are reached, and hold the same Shared Base.
 
 tests/lab/nat.py builds the network: a bootstrap node, one public peer, and two peers behind different NAT routers.
-If this user cannot create network namespaces, the test asserts that the lab reports that in one line.
 """
 
 import json
@@ -25,9 +24,11 @@ from tests.lab.nat import (
     start_nat_fleet,
 )
 from tests.long import LAB
+from tests.needs import NEEDS_EMULATED_NAT
 from tests.processes.commands import STAND_IN_TRAINER, Peer, RunningCommand, wait_for, wait_for_bootstrap
 from tests.processes.founded_run import FoundedRun
-from tests.processes.namespace_support import refusal_expected_where_impossible
+
+pytestmark = NEEDS_EMULATED_NAT
 
 ROUNDS = 3
 
@@ -63,7 +64,7 @@ def assert_observer_sees_all_peers(fleet: NatFleet) -> None:
 
 
 def test_two_peers_behind_two_nats_and_a_public_one_train_together(tmp_path: Path) -> None:
-    with refusal_expected_where_impossible(nat=True), start_nat_fleet(tmp_path, *STAND_IN_TRAINER) as fleet:
+    with start_nat_fleet(tmp_path, *STAND_IN_TRAINER) as fleet:
         public_peer = fleet.peers[PUBLIC]
         peers_behind_nat = [fleet.peers[host] for host in BEHIND_NAT]
         for peer in fleet.peers.values():
@@ -92,7 +93,7 @@ def test_two_peers_behind_two_nats_and_a_public_one_train_together(tmp_path: Pat
 
 @LAB
 def test_founder_trusts_a_volunteer_behind_nat(cleanup: ExitStack, tmp_path: Path) -> None:
-    with refusal_expected_where_impossible(nat=True), lab.start_lab(TOPOLOGY) as network:
+    with lab.start_lab(TOPOLOGY) as network:
 
         def on_host(host: int) -> tuple[str, ...]:
             return (

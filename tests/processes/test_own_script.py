@@ -83,8 +83,9 @@ def test_a_script_trains_in_the_sandbox_and_logs_as_much_as_it_likes(run: OwnScr
 
     # At the highest level of the sandbox, it cannot open the peer's key or ledger either.
     (ready,) = peer.events_of(events.TrainerReady)
-    if ready.isolation == levels.CONFINED:
-        assert {outcomes["key"], outcomes["state"]} <= {"PermissionError", "FileNotFoundError"}, outcomes
+    if ready.isolation != levels.CONFINED:
+        pytest.skip(f"only the highest sandbox level hides the key and the ledger: {ready.detail}")
+    assert {outcomes["key"], outcomes["state"]} <= {"PermissionError", "FileNotFoundError"}, outcomes
 
 
 def test_script_that_floods_its_control_socket_ends_the_peer(run: OwnScriptRun, address: str) -> None:

@@ -1,7 +1,6 @@
 """Tests that a peer can take part if its only way out is a squid proxy that allows just port 443.
 
-The network comes from tests/lab/proxy, and `make lab NAME=proxy` runs a larger scenario on it. If this user cannot
-create network namespaces, the test asserts that the lab reports that in one line.
+The network comes from tests/lab/proxy, and `make lab NAME=proxy` runs a larger scenario on it.
 """
 
 from contextlib import ExitStack
@@ -12,8 +11,10 @@ from swarm import events
 from swarm.sandbox.start import SHARED_VARIABLE
 from tests.lab.proxy.squid import has_password
 from tests.lab.proxy.world import CAMPUS, NAME, OPEN, PROXY_AT, WITH_LOGIN, World, leave, screen_of, sent_bytes
+from tests.needs import NEEDS_EMULATED_NETWORK
 from tests.processes.commands import Peer, assert_same_states, descendants, wait_for
-from tests.processes.namespace_support import refusal_expected_where_impossible
+
+pytestmark = NEEDS_EMULATED_NETWORK
 
 HTTP_FORBIDDEN = 403
 
@@ -26,7 +27,7 @@ def trainer_environments(peer: Peer) -> list[bytes]:
 
 def test_a_peer_behind_squid_trains_with_an_owner_that_the_proxy_refuses(tmp_path: Path) -> None:
     """Ada can reach only the server's port 443, so the server relays the updates that she sends to bo for averaging."""
-    with refusal_expected_where_impossible(), ExitStack() as stack:
+    with ExitStack() as stack:
         # Both peers are told the proxy's address and password, but only ada's campus network blocks other ways out.
         world = World(tmp_path, stack, hosts=OPEN + 1)
         world.open_server()

@@ -4,8 +4,7 @@ The lab emulates hosts, which tests name by their index, and the links between t
 of a region share for their traffic abroad.
 
 A busy machine only makes links slower, so these bounds hold on any machine. `make lab NAME=timing` checks the
-opposite bounds. If this user cannot create network namespaces, each test asserts that the lab reports that in one
-line.
+opposite bounds.
 """
 
 import os
@@ -23,8 +22,11 @@ from benchmarks.wan.scenarios import Scenario
 from benchmarks.wan.topology import Border, Host, Topology
 from swarm.errors import NetworkError
 from swarm.sandbox.kernel import system_call
+from tests.needs import NEEDS_EMULATED_NAT, NEEDS_EMULATED_NETWORK
 from tests.processes.commands import LIMIT_S
-from tests.processes.namespace_support import can_build_network, refusal_expected_where_impossible, used_capacity_share
+from tests.processes.namespace_support import used_capacity_share
+
+pytestmark = NEEDS_EMULATED_NETWORK
 
 MBIT = 1_000_000
 ROUND_TRIP_S = 0.04
@@ -48,7 +50,7 @@ def test_no_link_exceeds_its_configured_rate() -> None:
     hosts = (Host(rate_bps=fast_bps), Host(rate_bps=fast_bps), Host(rate_bps=slow_bps))
     topology = Topology(hosts=hosts, round_trip_s=ROUND_TRIP_S)
 
-    with refusal_expected_where_impossible(), lab.start_lab(topology) as network:
+    with lab.start_lab(topology) as network:
         assert probe.round_trip_s(network, 0, 1) >= ROUND_TRIP_S
 
         transfer = probe.transfer(network, [(0, 1), (0, 2)], seconds=1.0)  # host 0 sends to both others at once
@@ -68,7 +70,7 @@ def test_a_border_is_shared_and_traffic_at_home_does_not_cross_it() -> None:
         round_trip_s=ROUND_TRIP_S,
     )
 
-    with refusal_expected_where_impossible(), lab.start_lab(topology) as network:
+    with lab.start_lab(topology) as network:
         assert probe.round_trip_s(network, 0, 2) > ROUND_TRIP_S / 2
 
         # Both German hosts send to Japan, and together get no more than the border's rate.
@@ -83,20 +85,22 @@ def test_a_border_is_shared_and_traffic_at_home_does_not_cross_it() -> None:
         assert at_home.traffic.borders[0].out_bytes < 0.01 * at_home.traffic.hosts[0].out_bytes
 
 
+@NEEDS_EMULATED_NAT
 def test_a_host_behind_nat_dials_and_is_not_dialled() -> None:
     topology = Topology(hosts=(Host(rate_bps=20 * MBIT), Host(rate_bps=20 * MBIT, nat=True)), round_trip_s=0.01)
 
-    with refusal_expected_where_impossible(nat=True), lab.start_lab(topology) as network:
+    with lab.start_lab(topology) as network:
         assert probe.round_trip_s(network, HOST_BEHIND_NAT, PUBLIC_HOST) >= topology.round_trip_s
         with pytest.raises(NetworkError, match="refused"):
             probe.round_trip_s(network, PUBLIC_HOST, HOST_BEHIND_NAT)
 
 
+@NEEDS_EMULATED_NAT
 def test_a_silent_nat_answers_nobody_and_lets_its_host_dial(monkeypatch: pytest.MonkeyPatch) -> None:
     hosts = (Host(rate_bps=20 * MBIT), Host(rate_bps=20 * MBIT, nat=True, silent=True))
     topology = Topology(hosts=hosts, round_trip_s=0.01)
 
-    with refusal_expected_where_impossible(nat=True), lab.start_lab(topology) as network:
+    with lab.start_lab(topology) as network:
         assert probe.round_trip_s(network, HOST_BEHIND_NAT, PUBLIC_HOST) >= topology.round_trip_s
         monkeypatch.setattr(probe, "_SOCKET_TIMEOUT_S", 0.5)
         with pytest.raises(NetworkError, match="timed out"):
@@ -108,27 +112,22 @@ def test_the_engine_averages_between_hosts() -> None:
     scenario = Scenario(name="pair", about="2 hosts", topology=topology)
     messages: list[str] = []
 
-    with refusal_expected_where_impossible():
-        result = measure.measure(scenario, mb=1, rounds=1, codec="int8", rest_s=0.0, notify=messages.append)
+    result = measure.measure(scenario, mb=1, rounds=1, codec="int8", rest_s=0.0, notify=messages.append)
 
-        assert result.rounds == 1
-        # Each host sends half of its update and half of the result. On a busy machine, TCP repeats some of that.
-        assert result.encoded_bytes < result.host_bytes < 3 * result.encoded_bytes
-        assert result.seconds > result.ideal_s
-        assert 0.001 < result.rms_error < 0.03, "quantising twice to int8 costs about 1.4 %"
-        assert len([line for line in messages if line.startswith("pair: round")]) == 1
+    assert result.rounds == 1
+    # Each host sends half of its update and half of the result. On a busy machine, TCP repeats some of that.
+    assert result.encoded_bytes < result.host_bytes < 3 * result.encoded_bytes
+    assert result.seconds > result.ideal_s
+    assert 0.001 < result.rms_error < 0.03, "quantising twice to int8 costs about 1.4 %"
+    assert len([line for line in messages if line.startswith("pair: round")]) == 1
 
 
 def test_a_killed_parent_leaves_nothing_behind() -> None:
     """The lab's namespaces belong to a helper process, which must end when the program that built them is killed."""
     command = [sys.executable, "-c", BUILD_NETWORK_AND_WAIT]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as parent:
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as parent:
         assert parent.stdout is not None
-        assert parent.stderr is not None
         first_line = parent.stdout.readline().decode().strip()
-        if not can_build_network():
-            assert b"no network can be built here" in parent.stderr.read()
-            return
         namespace = Path(first_line)  # /proc/HELPER_PID/fd/NUMBER
         helper_pid = int(namespace.parts[2])
         helper_fd = system_call("pidfd_open", helper_pid, 0)  # conda-forge's Python has no `os.pidfd_open`
@@ -142,10 +141,9 @@ def test_a_killed_parent_leaves_nothing_behind() -> None:
 
 
 def test_nothing_is_left_when_the_block_ends() -> None:
-    with refusal_expected_where_impossible():
-        with lab.start_lab(Topology(hosts=(Host(rate_bps=MBIT),))) as network:
-            pass
+    with lab.start_lab(Topology(hosts=(Host(rate_bps=MBIT),))) as network:
+        pass
 
-        assert not network.namespace_of(0).exists()
-        with pytest.raises(BenchError, match="ended"):
-            network.check()
+    assert not network.namespace_of(0).exists()
+    with pytest.raises(BenchError, match="ended"):
+        network.check()

@@ -66,3 +66,17 @@ def test_a_missing_tool_names_its_package(tmp_path: Path, monkeypatch: pytest.Mo
         lab.start_lab(Topology(hosts=(Host(rate_bps=1),))),
     ):
         pytest.fail("the network was built without `ip`")
+
+
+def test_a_network_that_cannot_be_built_is_reported_in_one_line(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An ordinary user is refused the first namespace, and root gets as far as the failing tools."""
+    refusing_script = "echo 'Operation not permitted' >&2; exit 1"
+    pretend_user_with_programs(tmp_path, monkeypatch, ip=refusing_script, tc=refusing_script)
+
+    with (
+        pytest.raises(TapestryError, match=r"^no network can be built here: .+$"),
+        lab.start_lab(Topology(hosts=(Host(rate_bps=1_000_000),))),
+    ):
+        pytest.fail("the network was built with tools that fail")

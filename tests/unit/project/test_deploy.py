@@ -18,6 +18,7 @@ import yaml
 from typer.main import get_command
 
 from peers.cli.app import app
+from tests.needs import needs_program
 from tests.paths import ROOT
 
 DEPLOY = ROOT / "deploy"
@@ -124,22 +125,26 @@ def test_container_copies_only_files_that_exist() -> None:
             assert [source for source in sources if not (ROOT / source).exists()] == []
 
 
-def test_containers_last_stage_has_the_compilers_that_torch_calls() -> None:
+def last_stage_set_up() -> str:
+    """Return the instructions that the container's last stage runs as root."""
     last_stage = (DEPLOY / "container" / "Containerfile").read_text().rpartition("\nFROM ")[2]
-    set_up = last_stage.partition("\nUSER ")[0]
-    packages = re.findall(r"apt-get install (.*)", set_up)[0].split()
+    return last_stage.partition("\nUSER ")[0]
+
+
+def test_containers_last_stage_has_the_compilers_that_torch_calls() -> None:
+    packages = re.findall(r"apt-get install (.*)", last_stage_set_up())[0].split()
     assert {"gcc", "g++", "libc6-dev", "openssl"} <= set(packages)
 
-    # The stage checks that Python's headers compile. That check must itself work, wherever there is a compiler.
-    (header_check,) = re.findall(r"&& (echo '#include <Python.h>'.*)", set_up)
+
+@needs_program("g++", package="g++")
+def test_containers_check_of_pythons_headers_works() -> None:
+    (header_check,) = re.findall(r"&& (echo '#include <Python.h>'.*)", last_stage_set_up())
     environment = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
-    if shutil.which("g++") is not None:
-        subprocess.run(header_check, shell=True, env=environment, check=True)
+    assert subprocess.run(header_check, shell=True, env=environment, check=False).returncode == 0
 
 
+@needs_program("systemd-analyze", package="systemd")
 def test_systemd_itself_finds_nothing_wrong(tmp_path: Path) -> None:
-    """Only a machine with systemd can verify the units. Elsewhere, the tests above are all that checks them."""
-    analyze = shutil.which("systemd-analyze")
     drop_ins = tmp_path / "tapestry-peer@.service.d"
     drop_ins.mkdir()
     shutil.copy(DEPLOY / "systemd" / "gateway.conf.example", drop_ins / "gateway.conf")
@@ -149,11 +154,10 @@ def test_systemd_itself_finds_nothing_wrong(tmp_path: Path) -> None:
         text = unit.read_text().replace("/opt/tapestry/bin/tapestry", "/bin/true")
         assert "\nExecStart=/bin/true " in text
         (tmp_path / unit.name).write_text(text)
-        if analyze is not None:
-            command = [analyze, "verify", tmp_path / unit.name]
-            verification = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
-            assert verification.stderr == ""
-            assert verification.returncode == 0
+        command = ["systemd-analyze", "verify", tmp_path / unit.name]
+        verification = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+        assert verification.stderr == ""
+        assert verification.returncode == 0
 
 
 def read_manifest(kind: str) -> dict[str, Any]:

@@ -12,6 +12,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+import pytest
+
 from swarm.sandbox import levels
 
 PROGRAMS_FOLDER = Path(__file__).parent
@@ -102,3 +104,9 @@ def build_mount_wrapper(mount_point: Path) -> list[str]:
     """Return a wrapper that mounts an empty file system at `mount_point`, in a mount namespace of its own."""
     script = f'mount -t tmpfs none "{mount_point}" && exec "$@"'
     return ["unshare", "--map-root-user", "--mount", "sh", "-c", script, "sh"]
+
+
+def skip_below(level: str, result: SandboxResult) -> None:
+    """Skip the rest of a test if this machine has not let the sandbox reach `level`."""
+    if not levels.is_enough(result.isolation, level):
+        pytest.skip(f"needs the sandbox level {level}, and this machine reaches {result.isolation}: {result.detail}")

@@ -22,12 +22,14 @@ import pytest
 
 from swarm.sandbox import landlock, levels
 from tests.long import LONG
+from tests.needs import NEEDS_LANDLOCK, NEEDS_USER_NAMESPACES
 from tests.unit.sandbox.launch import (
     PROGRAM_LIMIT_S,
     PROGRAMS_FOLDER,
     SandboxResult,
     build_mount_wrapper,
     run_in_sandbox,
+    skip_below,
 )
 
 ESCAPE_PROGRAM = str(PROGRAMS_FOLDER / "try_escapes.py")
@@ -224,9 +226,9 @@ def test_without_landlock_the_level_is_lower_and_nothing_gets_out(host: Host, fa
 
     assert attempt.sandbox.isolation in (levels.NAMESPACES, levels.FILTERED)
     assert "no Landlock" in attempt.sandbox.detail
-    if attempt.sandbox.isolation == levels.NAMESPACES:
-        assert attempt.successful_escapes == set(), attempt.outcomes
-        assert attempt.can_read_data
+    skip_below(levels.NAMESPACES, attempt.sandbox)
+    assert attempt.successful_escapes == set(), attempt.outcomes
+    assert attempt.can_read_data
 
 
 def test_without_a_file_system_of_its_own_nothing_gets_out(host: Host) -> None:
@@ -237,6 +239,7 @@ def test_without_a_file_system_of_its_own_nothing_gets_out(host: Host) -> None:
     assert attempt.successful_escapes <= {"sight of host sockets", "sight of other processes"}, attempt.outcomes
 
 
+@NEEDS_LANDLOCK
 def test_without_namespaces_the_filters_remain(host: Host) -> None:
     tolerated = {"sight of host sockets", "sight of connections", "sight of other processes"}
     if landlock.abi() < FIRST_LANDLOCK_ABI_THAT_BLOCKS_SIGNALS:
@@ -246,8 +249,7 @@ def test_without_namespaces_the_filters_remain(host: Host) -> None:
 
     assert attempt.sandbox.isolation == levels.FILTERED
     assert "unshare: Operation not permitted" in attempt.sandbox.detail
-    if landlock.abi() >= landlock.MIN_ABI:
-        assert attempt.successful_escapes <= tolerated, attempt.outcomes
+    assert attempt.successful_escapes <= tolerated, attempt.outcomes
 
 
 def test_remedy_is_reported_if_a_policy_demands_namespaces_that_the_host_refuses(tmp_path: Path) -> None:
@@ -258,6 +260,7 @@ def test_remedy_is_reported_if_a_policy_demands_namespaces_that_the_host_refuses
     assert "kernel.apparmor_restrict_unprivileged_userns" in result.stderr
 
 
+@NEEDS_USER_NAMESPACES
 def test_an_old_kernel_makes_mounts_inside_the_data_read_only_too(tmp_path: Path) -> None:
     mount_point = tmp_path / "data" / "with space"
     mount_point.mkdir(parents=True)
@@ -295,10 +298,11 @@ def test_sandbox_with_the_hosts_proc_exposes_only_other_processes(host: Host, fa
         f"old-proc-{len(failing_calls)}", failing_calls=failing_calls, highest=levels.NETWORK_NAMESPACE, has_driver=True
     )
 
-    if attempt.sandbox.isolation == levels.NETWORK_NAMESPACE:
-        assert attempt.successful_escapes <= tolerated, attempt.outcomes
+    skip_below(levels.NETWORK_NAMESPACE, attempt.sandbox)
+    assert attempt.successful_escapes <= tolerated, attempt.outcomes
 
 
+@NEEDS_LANDLOCK
 def test_a_state_folder_in_shared_memory_stays_closed_to_a_driver() -> None:
     with tempfile.TemporaryDirectory(dir="/dev/shm") as folder:
         key_file = Path(folder) / "identity.key"
@@ -306,9 +310,8 @@ def test_a_state_folder_in_shared_memory_stays_closed_to_a_driver() -> None:
 
         result = run_in_sandbox(Path(folder), ["/bin/cat", str(key_file)], failing_calls=NO_NAMESPACES, has_driver=True)
 
-    if landlock.abi() >= landlock.MIN_ABI:
-        assert result.exit_code == 1
-        assert "Permission denied" in result.stderr
+    assert result.exit_code == 1
+    assert "Permission denied" in result.stderr
 
 
 def test_a_level_that_a_policy_demands_is_reached_or_nothing_runs(tmp_path: Path) -> None:

@@ -7,7 +7,6 @@ has no private file system, and without `unshare` it has no namespaces at all.
 
 import errno
 import json
-import shutil
 import sys
 from dataclasses import dataclass
 from pathlib import Path
@@ -15,7 +14,8 @@ from pathlib import Path
 import pytest
 
 from swarm.sandbox import levels, view
-from tests.unit.sandbox.launch import PROGRAMS_FOLDER, SandboxResult, build_mount_wrapper, run_in_sandbox
+from tests.needs import NEEDS_USER_NAMESPACES
+from tests.unit.sandbox.launch import PROGRAMS_FOLDER, SandboxResult, build_mount_wrapper, run_in_sandbox, skip_below
 
 ALWAYS_WORKING = {"name this thread", "localhost"}
 NEED_PRIVATE_NETWORK = {"tcp", "tcp6", "udp", "interfaces"}
@@ -88,25 +88,24 @@ def test_sandbox_shows_the_devices_of_a_gpu_but_no_disk_or_camera(tmp_path: Path
 def test_system_calls_that_libraries_need_work_in_the_sandbox(folder: Path) -> None:
     checks = run_checks(folder)
 
-    if levels.is_enough(checks.sandbox.isolation, levels.NAMESPACES):
-        assert checks.working == set(checks.outcomes), checks.outcomes
-    else:
-        assert checks.working >= ALWAYS_WORKING
+    assert checks.working >= ALWAYS_WORKING
+    skip_below(levels.NAMESPACES, checks.sandbox)
+    assert checks.working == set(checks.outcomes), checks.outcomes
 
 
 def test_same_calls_work_without_landlock(folder: Path) -> None:
     checks = run_checks(folder, failing_calls={"landlock_create_ruleset": errno.ENOSYS})
 
-    if checks.sandbox.isolation == levels.NAMESPACES:
-        assert checks.working == set(checks.outcomes), checks.outcomes
+    skip_below(levels.NAMESPACES, checks.sandbox)
+    assert checks.working == set(checks.outcomes), checks.outcomes
 
 
 def test_only_network_sockets_work_without_a_private_file_system(folder: Path) -> None:
     checks = run_checks(folder, failing_calls={"mount": errno.EPERM})
 
-    if checks.sandbox.isolation == levels.NETWORK_NAMESPACE:
-        assert checks.working >= ALWAYS_WORKING | NEED_PRIVATE_NETWORK, checks.outcomes
-        assert checks.working.isdisjoint(NEED_PRIVATE_FILE_SYSTEM), checks.outcomes
+    skip_below(levels.NETWORK_NAMESPACE, checks.sandbox)
+    assert checks.working >= ALWAYS_WORKING | NEED_PRIVATE_NETWORK, checks.outcomes
+    assert checks.working.isdisjoint(NEED_PRIVATE_FILE_SYSTEM), checks.outcomes
 
 
 def test_no_socket_works_without_a_network_namespace(folder: Path) -> None:
@@ -126,7 +125,7 @@ def test_gpu_driver_without_a_private_file_system_can_name_threads_but_not_conne
     assert checks.working - may_or_may_not_work == ALWAYS_WORKING | {"name another thread"}, checks.outcomes
 
 
-@pytest.mark.skipif(shutil.which("unshare") is None, reason="mounts something in a namespace of its own")
+@NEEDS_USER_NAMESPACES
 def test_nested_mount_in_the_data_folder_disables_unix_sockets(folder: Path) -> None:
     """No overlay can cover such a folder, and other programs may have sockets there."""
     mount_point = folder / "data" / "inner"
@@ -134,7 +133,7 @@ def test_nested_mount_in_the_data_folder_disables_unix_sockets(folder: Path) -> 
 
     checks = run_checks(folder, wrapper=build_mount_wrapper(mount_point))
 
-    if levels.is_enough(checks.sandbox.isolation, levels.NAMESPACES):
-        assert f"no overlay can be put over {folder / 'data'}" in checks.sandbox.detail
-        assert checks.working >= NEED_PRIVATE_NETWORK | {"name another thread"}, checks.outcomes
-        assert "abstract unix socket" not in checks.working, checks.outcomes
+    skip_below(levels.NAMESPACES, checks.sandbox)
+    assert f"no overlay can be put over {folder / 'data'}" in checks.sandbox.detail
+    assert checks.working >= NEED_PRIVATE_NETWORK | {"name another thread"}, checks.outcomes
+    assert "abstract unix socket" not in checks.working, checks.outcomes

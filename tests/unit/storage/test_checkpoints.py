@@ -28,6 +28,7 @@ from swarm.storage.memory_store import MemoryStore
 from swarm.storage.resume import resume
 from swarm.storage.store import KEPT_SNAPSHOTS, DiskStore, Store
 from tests.long import LONG
+from tests.needs import NEEDS_USER_NAMESPACES
 from tests.paths import ROOT
 from tests.simulation import peer_identity
 from tests.unit.chain.samples import ELEMENTS, save_round
@@ -397,6 +398,7 @@ def test_last_committed_round_survives_a_kill_at_any_disk_operation(
 
 
 @LONG
+@NEEDS_USER_NAMESPACES
 def test_previous_checkpoint_survives_a_really_full_disk(tmp_path: Path) -> None:
     """`full_disk.py` saves round 1 on a tiny file system, fills that, and tries to save round 2."""
     in_own_mount_namespace = ["unshare", "--user", "--map-root-user", "--mount"]

@@ -17,6 +17,7 @@ from swarm.node.lifecycle import sandbox
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.lifecycle.spawn import NodeProcess
 from swarm.sandbox import landlock, levels
+from tests.needs import NEEDS_LANDLOCK
 
 # Each script defines a dict of accesses, and this ending prints the outcome of each as JSON.
 PRINT_OUTCOMES = """
@@ -104,12 +105,9 @@ def files(tmp_path: Path) -> PeerFiles:
     return PeerFiles(tmp_path)
 
 
+@NEEDS_LANDLOCK
 def test_node_can_open_its_own_files_but_not_the_data(files: PeerFiles) -> None:
     confinement = sandbox.build(files.config, files.temporary, [files.data])
-    if landlock.abi() < landlock.MIN_ABI:
-        assert not confinement.hide_data
-        assert "no Landlock" in confinement.sentence
-        return
 
     arguments = [files.data_file, files.state, files.key_file]
     outcomes = files.try_accesses(ACCESS_FILES, arguments, ruleset=confinement.ruleset)
@@ -126,6 +124,7 @@ def test_all_accesses_succeed_without_a_sandbox(files: PeerFiles) -> None:
 
 
 @pytest.mark.parametrize("is_confined", [True, False])
+@NEEDS_LANDLOCK
 def test_the_data_cannot_be_reached_through_a_process_that_holds_it(files: PeerFiles, is_confined: bool) -> None:
     """The other process has the same user, holds the data open and works in its folder, as a trainer may."""
     ruleset = None

@@ -28,6 +28,7 @@ from swarm.identity.key import Identity
 from swarm.net.invite import Invite, encode
 from tests.command_line import tapestry
 from tests.mock_bus import MockBus
+from tests.needs import needs_program
 from tests.unit.peers.cli.invoking import USAGE_ERROR, run_command, run_for_json
 
 RUN_ID = "a" * 64
@@ -157,19 +158,23 @@ def test_install_says_when_a_desktop_will_fall_asleep(short_folder: Path, monkey
     assert "lock the screen instead of logging out" in on_desktop
 
 
+ODD_NAME = 'ä 5%h $HOME "x"\\'
+
+
 def test_systemd_unit_escapes_special_characters_in_paths() -> None:
-    odd_name = 'ä 5%h $HOME "x"\\'
+    tapestry("service", "install", INVITE, "--state", ODD_NAME)
 
-    tapestry("service", "install", INVITE, "--state", odd_name)
-
-    assert Systemd().state() == Path(odd_name).absolute()
+    assert Systemd().state() == Path(ODD_NAME).absolute()
     assert r'ä 5%%h $$HOME \"x\"\\"' in Systemd().file.read_text()
-    if SYSTEMD_ANALYZE:
-        process = subprocess.run(
-            [SYSTEMD_ANALYZE, "verify", Systemd().file], capture_output=True, text=True, check=False
-        )
-        assert process.stderr == ""
-        assert process.returncode == 0
+
+
+@needs_program("systemd-analyze", package="systemd")
+def test_systemd_accepts_the_escaped_unit() -> None:
+    tapestry("service", "install", INVITE, "--state", ODD_NAME)
+
+    process = subprocess.run([SYSTEMD_ANALYZE, "verify", Systemd().file], capture_output=True, text=True, check=False)
+    assert process.stderr == ""
+    assert process.returncode == 0
 
 
 def test_a_path_with_a_line_end_is_refused() -> None:

@@ -25,6 +25,7 @@ from swarm.sandbox import levels
 from swarm.sandbox.levels import CONFINED, FILTERED, NAMESPACES, NETWORK_NAMESPACE, NONE
 from tests.hosts.table import HOSTS, STAND_IN_DRIVER, Host, imitation_prefix
 from tests.long import LONG, long_after
+from tests.needs import NEEDS_USER_NAMESPACES
 
 # This runs after STAND_IN_DRIVER, which imports `sys` and `discovery`.
 ANSWER_REQUESTS_SCRIPT = """
@@ -67,6 +68,7 @@ def choose_on_host(host: str, home: Path, *requests: dict[str, Any], **variables
 
 
 @pytest.mark.parametrize("host", long_after(1, HOSTS), ids=lambda host: host.name)
+@NEEDS_USER_NAMESPACES
 def test_non_open_text_requires_a_trainer_without_network(host: Host, tmp_path: Path) -> None:
     one_gpu_level = host.one_card_level
     two_gpus_need_no_sandbox = host.two_cards_level == NONE
@@ -92,6 +94,7 @@ def test_non_open_text_requires_a_trainer_without_network(host: Host, tmp_path: 
 
 
 @LONG
+@NEEDS_USER_NAMESPACES
 def test_sandbox_level_never_goes_below_what_the_policy_requires(tmp_path: Path) -> None:
     """In Docker, the filter is the strictest level that works, and two ranks work only without a sandbox."""
     policy_demands_filter = OPEN_TEXT | {"policy_level": FILTERED, "ranks": 2}
@@ -122,6 +125,7 @@ def test_sandbox_level_never_goes_below_what_the_policy_requires(tmp_path: Path)
 
 
 @LONG
+@NEEDS_USER_NAMESPACES
 def test_a_typed_level_is_the_one_that_the_trainer_gets(tmp_path: Path) -> None:
     requests = [PRIVATE_TEXT | {"user_level": level} for level in levels.LADDER]
 
@@ -132,6 +136,7 @@ def test_a_typed_level_is_the_one_that_the_trainer_gets(tmp_path: Path) -> None:
 
 
 @LONG
+@NEEDS_USER_NAMESPACES
 def test_driver_that_starts_in_no_sandbox_needs_open_text_or_consent(tmp_path: Path) -> None:
     # The driver needs a file that every sandbox hides, and fails with CUDA's error 304 without it.
     firmware = tmp_path / "firmware"
@@ -158,6 +163,7 @@ def test_driver_that_starts_in_no_sandbox_needs_open_text_or_consent(tmp_path: P
 
 
 @LONG
+@NEEDS_USER_NAMESPACES
 def test_a_driver_that_only_landlock_stops_keeps_the_namespaces(tmp_path: Path) -> None:
     """The confined level adds Landlock to the namespaces, which forbids this driver to list the root folder."""
     (sandbox,) = choose_on_host("plain", tmp_path, PRIVATE_TEXT | {"ranks": 2}, DRIVER_LISTS="/")
@@ -168,6 +174,7 @@ def test_a_driver_that_only_landlock_stops_keeps_the_namespaces(tmp_path: Path) 
 
 
 @LONG
+@NEEDS_USER_NAMESPACES
 def test_a_broken_driver_is_not_blamed_on_the_sandbox(tmp_path: Path) -> None:
     (error,) = choose_on_host("docker", tmp_path, OPEN_TEXT, DRIVER_READS="/no/such/firmware")
 
@@ -175,6 +182,7 @@ def test_a_broken_driver_is_not_blamed_on_the_sandbox(tmp_path: Path) -> None:
     assert "--sandbox" not in error
 
 
+@NEEDS_USER_NAMESPACES
 def test_host_without_a_sandbox_trains_non_open_text_only_with_consent(tmp_path: Path) -> None:
     open_text, private_text, with_consent = choose_on_host(
         "no-seccomp", tmp_path, OPEN_TEXT | {"ranks": 2}, PRIVATE_TEXT, PRIVATE_TEXT | {"user_level": NONE}
@@ -186,6 +194,7 @@ def test_host_without_a_sandbox_trains_non_open_text_only_with_consent(tmp_path:
     assert with_consent["level"] == NONE
 
 
+@NEEDS_USER_NAMESPACES
 def test_a_user_namespace_without_ids_is_left_to_the_trial(tmp_path: Path) -> None:
     """This host lets a process make a user namespace, but not map any ids in it, which only a real trial shows."""
     (sandbox,) = choose_on_host("unmapped", tmp_path, PRIVATE_TEXT | {"device": "cpu"})
@@ -196,6 +205,7 @@ def test_a_user_namespace_without_ids_is_left_to_the_trial(tmp_path: Path) -> No
 
 @LONG
 @pytest.mark.parametrize(("host", "level"), [("no-mounts", NETWORK_NAMESPACE), ("no-overlay", CONFINED)])
+@NEEDS_USER_NAMESPACES
 def test_only_cpu_ranks_train_together_if_foreign_sockets_are_visible(tmp_path: Path, host: str, level: str) -> None:
     """These hosts cannot hide other programs' sockets in the data folder from the trainer."""
     two_ranks = PRIVATE_TEXT | {"ranks": 2, "visible_paths": ["/tmp/data"]}

@@ -12,6 +12,7 @@ import pytest
 
 from tests.hosts.table import imitation_prefix
 from tests.long import LAB, LONG
+from tests.needs import NEEDS_USER_NAMESPACES
 from tests.processes.commands import COMMAND, run_json
 from tests.simulated_device import Card, Machine
 from tests.unit.peers.tools.build.inputs import PRIVATE_NOTES, MemberData
@@ -34,6 +35,7 @@ def train_in_container(build: Path, *options: str, **environment: str) -> subpro
 
 
 @LONG
+@NEEDS_USER_NAMESPACES
 def test_ranks_that_would_need_the_network_are_refused(build: Path) -> None:
     result = train_in_container(build, *TWO_CPU_RANKS)
 
@@ -42,6 +44,7 @@ def test_ranks_that_would_need_the_network_are_refused(build: Path) -> None:
 
 
 @LAB
+@NEEDS_USER_NAMESPACES
 def test_one_of_two_accelerators_trains_without_network(build: Path, tmp_path: Path) -> None:
     machine = Machine(tmp_path, [Card(), Card()], starts_like_cuda=True)
 
@@ -53,6 +56,7 @@ def test_one_of_two_accelerators_trains_without_network(build: Path, tmp_path: P
 
 
 @LAB
+@NEEDS_USER_NAMESPACES
 def test_several_ranks_train_if_the_sandbox_is_turned_off(build: Path) -> None:
     result = train_in_container(build, *TWO_CPU_RANKS, "--sandbox", "none")
 
