@@ -21,6 +21,22 @@ _INCOMPLETE = ("Search not completed", "max search depth too small", "out of mem
 """Spin's warnings that it has not visited every state. It may report no errors all the same."""
 _MEMORY_LIMIT_MB = 4096
 _TIME_LIMIT_S = 300
+# All steps use global variables, so partial order reduction would save nothing. Compressing states costs time.
+_COMPILER_OPTIONS = ("-w", "-DSAFETY", "-DNOREDUCE", "-DNOFAIR", "-DNOCOMP", f"-DMEMLIM={_MEMORY_LIMIT_MB}")
+
+
+@dataclass(frozen=True)
+class Strategy:
+    """How a verifier is built and run. Each stores whole states, so the choice affects the time but not the verdict."""
+
+    compiler_options: tuple[str, ...]
+    hash_table_bits: int
+
+
+PROVE = Strategy(("-O1",), hash_table_bits=23)
+"""Depth first, which is the quicker way to visit millions of states."""
+REFUTE = Strategy(("-O0", "-DBFS"), hash_table_bits=20)
+"""Breadth first, which finds a shortest counterexample. That usually takes less time than optimising would."""
 
 
 @dataclass(frozen=True)
@@ -46,8 +62,8 @@ def find_version() -> str | None:
     return version[1] if version else None
 
 
-def search(model: str, switches: Sequence[str]) -> Search:
-    """Search a model's states breadth first, so that a counterexample is a shortest one.
+def search(model: str, switches: Sequence[str], strategy: Strategy) -> Search:
+    """Search a model's states for a violation.
 
     Args:
         model: The name of a file in `spec/`.
@@ -62,10 +78,8 @@ def search(model: str, switches: Sequence[str]) -> Search:
         folder = Path(name)
         shutil.copytree(MODELS, folder, dirs_exist_ok=True)
         _run(folder, "spin", *definitions, "-a", model)
-        # All steps use global variables, so partial order reduction would save nothing.
-        options = ("-DBFS", "-DSAFETY", "-DNOREDUCE", f"-DMEMLIM={_MEMORY_LIMIT_MB}")
-        _run(folder, "gcc", "-O1", "-w", *options, "-o", "pan", "pan.c")
-        report = _run(folder, "./pan")
+        _run(folder, "gcc", *_COMPILER_OPTIONS, *strategy.compiler_options, "-o", "pan", "pan.c")
+        report = _run(folder, "./pan", f"-w{strategy.hash_table_bits}")
 
         violated = None
         steps: list[str] = []

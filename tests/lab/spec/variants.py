@@ -2,6 +2,8 @@
 
 from dataclasses import dataclass
 
+from tests.lab.spec import spin
+
 VOTING = "voting.pml"
 ATTEMPTS = "attempts.pml"
 
@@ -16,6 +18,11 @@ class Variant:
     switches: tuple[str, ...] = ()
     violates: str | None = None
     """The property for which the checker must find a counterexample, or None if all must hold."""
+
+    def search(self) -> spin.Search:
+        """Let Spin search this variant, in the way that is quickest for the expected verdict."""
+        strategy = spin.PROVE if self.violates is None else spin.REFUTE
+        return spin.search(self.model, [f"ATTEMPTS={self.attempts}", *self.switches], strategy)
 
 
 VARIANTS = (
