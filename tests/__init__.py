@@ -18,8 +18,6 @@ install_aliases(
         "tests.languages": "tests.lab.languages",
         "tests.memo": "benchmarks.shared_work",
         "tests.memory_network": "benchmarks.memory_network",
-        "tests.scale": "tests.simulated.scale",
-        "tests.scale.shared": "benchmarks.shared_work",
         "tests.soak": "tests.lab.soak",
     }
 )

@@ -1,4 +1,4 @@
-"""Tests of how long eight peers with 100 ms round trips take to form a roster, and of what an absent peer costs.
+"""Tests of how long five peers with 100 ms round trips take to form a roster, and of what an absent peer costs.
 
 Peers announce in the DHT when their update is ready. A round's leader *expects* those peers, and closes the roster once
 they have all joined it, or at a deadline that it has learnt from earlier rounds. `form_s` is the time until then.
@@ -17,7 +17,7 @@ from swarm.net import wire
 from swarm.node.discovery.announcements import ANNOUNCEMENT_LIFETIME_S, MAX_CLOCK_SKEW_S
 from swarm.round.deadlines import Phase
 from swarm.round.joining import make_signed_join
-from tests.legacy_charters import legacy_charter
+from tests.charters import consortium_charter
 from tests.long import LONG, long_after
 from tests.simulated.swarm_helpers import (
     choose_peer,
@@ -33,7 +33,7 @@ from tests.simulated.swarm_helpers import (
 )
 from tests.simulation import AGE_AT_START_S, CREATED_S, SimPeer, Simulation
 
-PEERS = 8
+PEERS = 5
 NEWCOMER = PEERS
 WARM_ROUNDS = 6
 """Rounds before anything happens, from which the peers learn their deadlines."""
@@ -44,9 +44,14 @@ TRAINING_S = 1.0
 TRAINING_SPREAD_S = 0.2
 
 
-async def start_warm_swarm() -> Simulation:
-    """Run the peers for `WARM_ROUNDS` rounds. Up to here, all tests' runs are identical."""
-    sim = Simulation(legacy_charter(PEERS), link=LINK)
+def make_simulation(faults: int | None = None) -> Simulation:
+    """Return a consortium whose model is a single chunk, since these tests are not about averaging."""
+    return Simulation(consortium_charter(PEERS, faults=faults, elements=256), link=LINK)
+
+
+async def start_warm_swarm(faults: int | None = None) -> Simulation:
+    """Run the peers for `WARM_ROUNDS` rounds. Up to here, all runs of one charter are identical."""
+    sim = make_simulation(faults)
     sim.training_s = lambda: sim.random.uniform(TRAINING_S, TRAINING_S + TRAINING_SPREAD_S)
     await start_peers(sim, range(PEERS))
     await sim.until_round(WARM_ROUNDS)
@@ -136,7 +141,7 @@ async def test_a_peer_killed_right_before_forming_costs_at_most_the_learnt_deadl
     await asyncio.sleep(TRAINING_S - 0.3)
     deadline_s = round_context(sim, leader).limit_s(Phase.JOIN, attempt=1)
     sim.kill(victim)
-    await sim.until_round(NEXT_ROUND + 1)
+    await sim.until_round(NEXT_ROUND)
     await finish_and_check(sim)
 
     usual = roster_of(undisturbed, NEXT_ROUND)
@@ -145,7 +150,23 @@ async def test_a_peer_killed_right_before_forming_costs_at_most_the_learnt_deadl
     assert len(disturbed.peers) == PEERS - 1
     assert deadline_s < sim.charter.deadlines.ceiling_s / 10, "the deadline was learnt, and is far below its ceiling"
     assert disturbed.form_s - usual.form_s <= deadline_s + 0.1  # a leader checks its deadline every 0.1 s
-    assert roster_of(sim, NEXT_ROUND + 1).form_s <= usual.form_s + 0.5, "the dead peer is not expected again"
+
+
+@pytest.mark.parametrize(("faults", "expected_for_s"), [(0, 0.0), (1, ANNOUNCEMENT_LIFETIME_S)])
+@in_virtual_time
+async def test_a_dead_peer_is_not_expected_again(faults: int, expected_for_s: float) -> None:
+    """Where a leader may lie, a missing member keeps its vote, and is expected until its announcement expires."""
+    sim = await start_warm_swarm(faults)
+    survivor = choose_peer(sim, leads=True)
+    sim.kill(choose_peer(sim, leads=False))
+    await sim.until_round(NEXT_ROUND)
+
+    await asyncio.sleep(expected_for_s)
+    later_round = sim.committed(survivor) + 1
+    await sim.until_round(later_round)
+    await finish_and_check(sim)
+
+    assert roster_of(sim, later_round).form_s <= roster_of(sim, WARM_ROUNDS).form_s + 0.5
 
 
 @in_virtual_time
@@ -264,7 +285,7 @@ async def test_peer_that_joins_and_leaves_is_reported_and_not_waited_for() -> No
 @in_virtual_time
 async def test_peer_with_a_wrong_clock_takes_part_and_warns_if_the_skew_is_large(skew_s: float) -> None:
     skewed_peer = 3
-    sim = Simulation(legacy_charter(PEERS), link=LINK)
+    sim = make_simulation()
     sim.training_s = lambda: TRAINING_S
 
     for number in range(PEERS):
