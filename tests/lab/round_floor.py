@@ -2,16 +2,12 @@
 
 The native loops quantise, check, sum, encrypt, send, hash, sign and take the outer step. Here they run without any
 protocol: no peer waits for another, and nothing is voted on. So no change to the Python code of a round can beat them.
-Release 0.9 runs too, from the git history: the ratio to hivemind depends on the processor, and not only on the code.
 Much of a round's work is per chunk, so it also runs with the larger chunks that `found` gives to real models.
 All take turns round by round, because the speed of a shared machine changes within minutes.
 """
 
 import argparse
 import socket
-import subprocess
-import sys
-import tempfile
 import time
 from collections.abc import Callable, Generator
 from contextlib import ExitStack, contextmanager
@@ -35,8 +31,6 @@ from swarm.vector.codec import make_codec
 from swarm.vector.digest import Buffer, chunk_bytes, chunk_digest
 from swarm.vector.kernels import kernels
 from swarm.vector.outer import NesterovRule
-from tests.extensions import compile_into
-from tests.processes.old_release import RELEASE_0_9, install_release
 from tests.summary import write_summary
 
 PEERS = 4
@@ -47,19 +41,6 @@ WORKERS |= {name: ENGINES[name].worker for name in ("tapestry", "hivemind")}
 CHUNK = Reduce().chunk_elements
 LARGER = {"1 B on PCs": usual_chunk_elements(10**9), "twice that size": 2**21}
 TAG_BYTES = 16
-ROUNDS_OF_0_9 = f"""
-import sys
-from benchmarks.workers import Command, ask, started
-
-shape = dict(codec="int8", world={PEERS}, elements={MB * ELEMENTS_PER_MB}, threads=1)
-with started(module="benchmarks.tapestry_worker", **shape) as peers:
-    ask(peers, Command("prepare"), 300)
-    for index in sys.stdin:
-        ask(peers, Command("fill", int(index)), 300)
-        figures = ask(peers, Command("go"), 300)
-        assert all(one.group_size == {PEERS} for one in figures)
-        print(max(one.form_s + one.data_s + one.commit_s for one in figures), flush=True)
-"""
 
 Play = Callable[[int], float | None]
 """Plays the round with this number. Returns the seconds of its slowest peer; None if it was incomplete."""
@@ -151,30 +132,11 @@ def engine(name: str, chunk_elements: int = CHUNK) -> Generator[Play]:
         workers.ask("close")
 
 
-@contextmanager
-def release_0_9() -> Generator[Play]:
-    """The worker of that release's own bench, which neither signs nor measures its means."""
-    with tempfile.TemporaryDirectory() as folder:
-        install_release(RELEASE_0_9, Path(folder))
-        for source in Path(folder).glob("swarm/vector/*.c"):
-            compile_into(source.parent, source, "-ffp-contract=off")
-        command = ("env", f"PYTHONPATH={folder}", sys.executable, "-c", ROUNDS_OF_0_9)
-        with subprocess.Popen(command, cwd=folder, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as old:
-
-            def play(index: int) -> float:
-                assert old.stdout is not None
-                print(index, file=old.stdin, flush=True)
-                return float(old.stdout.readline())
-
-            yield play
-
-
 def seconds_by_turns(rounds: int) -> dict[str, list[float]]:
     """The seconds of each engine's complete rounds."""
     seconds: dict[str, list[float]] = {}
     with ExitStack() as stack:
         engines = {name: stack.enter_context(engine(name)) for name in WORKERS}
-        engines["tapestry 0.9"] = stack.enter_context(release_0_9())
         for model, elements in LARGER.items():
             larger = engine("tapestry", elements)
             engines[f"tapestry, chunks of {model}"] = stack.enter_context(larger)

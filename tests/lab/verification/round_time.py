@@ -87,9 +87,9 @@ def install_old_release(packages: Path) -> None:
 
 
 @contextmanager
-def start_engine(packages: Path, worker: str, codec: str, mb: int = MB) -> Generator[RunRound]:
+def start_engine(packages: Path, worker: str, codec: str) -> Generator[RunRound]:
     """Start the workers of the release in the folder `packages`, and yield a function that plays one round on them."""
-    elements = mb * ELEMENTS_PER_MB
+    elements = MB * ELEMENTS_PER_MB
     settings = {
         "worker": worker,
         "peers": PEERS,

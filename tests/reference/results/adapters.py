@@ -1,6 +1,5 @@
 """Result tables on LoRA adapters. Each docstring is printed with its table, as `table.py` explains."""
 
-from statistics import mean
 from typing import Any
 
 from peers.machine.needs import needs_of
@@ -10,7 +9,6 @@ from tests.lab.adapter_memory import cases as adapter_cases
 from tests.reference.results.table import Rows, Source, format_gb, format_percent, format_verdict, read, table
 
 _WEIGHT_FORMAT_LABELS = {"bf16": "bf16", "nf4": "NF4"}
-_NEGLIGIBLE_ERROR = 1e-4
 _BF16_BYTES = 2
 
 
@@ -100,35 +98,6 @@ def memory_of_builds() -> Rows:
         peer = format_peak(document["run"]["peers"][member]["used"], "trainer")
         builds = [format_peak(result["used"][job], "worker") for job in ("build", "alone")]
         yield member, peer, *builds, format_verdict(document["bars"][member]["memory"])
-    yield Source(name)
-
-
-@table("Factors or products", "Simulated")
-def factors_or_products() -> Rows:
-    """A LoRA adapter is the product of two factors, and Tapestry averages the factors, which is not the same as
-    averaging their products. To find out whether that matters, three members with different languages adapt pythia-14m
-    and average every ten steps (or 50, where stated), without quantisation or delay. The error is relative to the
-    change of the products in one round. The recipe's learning rate is too high for pooled text on this small model, so
-    the last two rows lower it, but no lower rate was tried for the members.
-    """
-    name = "adapters/factors.json"
-    document = read(name)
-    initial_loss = document["before"]
-    rows = document["results"]
-    best_pooled_loss = min(mean(row["losses"]) for row in rows if row["is_pooled"])
-
-    yield "training", "held-out loss, by seed", "share of the best pooled fall", "error of the mean of factors"
-    for row in rows:
-        losses = ", ".join(f"{loss:.3f}" for loss in row["losses"])
-        share_of_fall = (initial_loss - mean(row["losses"])) / (initial_loss - best_pooled_loss)
-        error = mean(row["errors"])
-        error_text = f"{error:.1%}" if error > _NEGLIGIBLE_ERROR else "none"
-        yield row["name"], losses, f"{share_of_fall:.0%}", error_text
-
-    yield (
-        f"The loss starts at {initial_loss:.3f} nats per answer token. The runs use rank {document['rank']}, "
-        f"rate {document['rate']:g}, {document['steps']} steps of {document['batch']} conversations a member."
-    )
     yield Source(name)
 
 

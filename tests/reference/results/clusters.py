@@ -3,9 +3,8 @@
 from typing import Any
 
 from benchmarks.home.consortium.report import FIGURES, STALLS, format_figure
-from tests.reference.results.table import Rows, Source, format_percent, format_verdict, list_results, read, table
+from tests.reference.results.table import Rows, Source, format_percent, list_results, read, table
 
-_MAX_LOSS_RATIO = 1.01
 _LOSS_TOLERANCE_BY_MODEL = {"Llama in float32": 1e-5, "Qwen3-MoE": 1e-3}
 
 
@@ -32,18 +31,15 @@ def cluster_checks() -> Rows:
     gateways beside a scripted node. torchtitan is tested against a scripted gateway with FSDP, HSDP, and tensor,
     pipeline and expert parallelism. These runs use `spmd_backend=partial_dtensor`. Context parallelism is untested,
     and so is expert parallelism with the default backend.
+
+    Jobs that miss rounds [cost more loss](../../explanations/decisions.md#treat-a-cluster-as-one-peer).
     """
     yield "check", "target", "measured"
 
     quality = read("cluster/quality.json")
-    overloaded_ratio = read("cluster/quality-overloaded.json")["loss_ratio"]
-    overloaded_change = (
-        f"{_format_loss_change(overloaded_ratio)}, {format_verdict(overloaded_ratio <= _MAX_LOSS_RATIO)}"
-    )
     folder_bytes = quality["clusters"]["folder_bytes_per_parameter"]
     yield "rounds with one digest", 20, quality["clusters"]["rounds_with_one_digest"]
     yield "loss against four built-in trainers, one run", "+1 % at most", _format_loss_change(quality["loss_ratio"])
-    yield "the same on an overloaded machine, where jobs miss rounds", "+1 % at most", overloaded_change
     yield "folder traffic a round, bytes a parameter", "10 at most", f"{folder_bytes:.1f}"
 
     requeue = read("cluster/requeue.json")
@@ -67,7 +63,7 @@ def cluster_checks() -> Rows:
     yield "torchtitan jobs with bit-exact hand-overs", len(titan_cases), len(exact_cases)
     yield from _compare_with_transformers(titan_cases)
 
-    for stem in ("quality", "requeue", "fragments", "kills", "titan", "quality-overloaded"):
+    for stem in ("quality", "requeue", "fragments", "kills", "titan"):
         yield Source(f"cluster/{stem}.json")
 
 

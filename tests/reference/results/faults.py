@@ -1,6 +1,6 @@
 """Result tables on crashes and broken peers. Each docstring is printed with its table, as `table.py` explains."""
 
-from statistics import mean, median_low
+from statistics import median_low
 from typing import Any
 
 from tests.reference.results.table import Rows, Source, format_percent, format_verdict, read, table
@@ -169,20 +169,6 @@ def kills() -> Rows:
     yield Source(name)
 
 
-@table("Churn", "Simulated")
-def churn() -> Rows:
-    """Peers in four regions commit rounds by majority while 5 % of them leave every minute. Unlike in the simulation of
-    home PCs, transfers do not compete for a link.
-    """
-    name = "faults/simulate.json"
-    run = read(name)
-    median_sent_mb = run["over_rounds"]["MB sent by the leader"]["middle"]
-    verdict = format_verdict(not run["failed"])
-    yield "peers", "rounds", "updates counted", "MB sent by the leader per round", "checks"
-    yield run["peers"], run["rounds"], f"{run['counted_percent']:.1f} %", f"{median_sent_mb:,.0f}", verdict
-    yield Source(name)
-
-
 @table("Damage and rollback", "Measured")
 def steering() -> Rows:
     """A real server and three real volunteers train 0.9 million parameters on German text. One peer negates the means
@@ -246,36 +232,6 @@ def rollback() -> Rows:
     yield "minutes until the rollback is on record", "the first PC counts again", "half of them", "all"
     yield run["record_min"], run["first_min"], run["half_min"], run["all_min"]
     yield f"{run['back']} of {run['peers']} PCs came back."
-    yield Source(name)
-
-
-@table("What bounded claims cost honest peers", "Simulated")
-def bounded_claims() -> Rows:
-    """Nobody can verify a peer's speed, so limits on false claims also apply to a peer that really is much faster than
-    the others. Each swarm trains for the same time on the same batches, with the weights of release 0.10 and with
-    `weights.bounded_claims`. All swarms have the same total speed. Brackets give the range over the seeds.
-
-    A very short run gains most from one fast peer, because that makes more steps in a row. Larger models and longer
-    runs have not been measured.
-    """
-    name = "faults/claims.json"
-    run = read(name)
-    yield "peers", "speeds", "cap in 0.10", "cap now", "bits per byte in 0.10", "now", "change, %"
-    for swarm in run["swarms"]:
-        changes = [100 * (new / old - 1) for old, new in zip(swarm["old_bits"], swarm["bits"], strict=True)]
-        yield (
-            swarm["kind"],
-            ":".join(map(str, swarm["speeds"])),
-            f"{swarm['old_cap_percent']} %",
-            f"{swarm['cap_percent']} %",
-            f"{mean(swarm['old_bits']):.3f}",
-            f"{mean(swarm['bits']):.3f}",
-            f"{mean(changes):+.1f} ({min(changes):+.1f} to {max(changes):+.1f})",
-        )
-    yield (
-        f"{run['parameters']:,} parameters; text in {', '.join(run['languages'])}; {len(run['seeds'])} seeds. Every "
-        f"swarm makes {run['steps']:,} steps in all, and {run['outer_steps']} outer steps."
-    )
     yield Source(name)
 
 

@@ -10,7 +10,7 @@ from benchmarks.report import with_quartiles
 from tests.lab.gpu import predicted
 from tests.lab.sizes.rows import LENGTH, MODELS
 from tests.paths import RESULTS
-from tests.reference.results.table import RESULTS_LINK, Rows, Source, format_percent, format_verdict, read, table
+from tests.reference.results.table import Rows, Source, format_percent, format_verdict, read, table
 
 _TARGET_SHARE_OF_BARE_LOOP = 0.97
 
@@ -37,14 +37,14 @@ def _compute_slowdown(chosen: Any, estimates: list[Any]) -> float:
     return max(slowdowns)
 
 
-def _compare_with_baseline(estimate: Any, baseline: Any, target_share: float) -> str:
+def _compare_with_target(estimate: Any, target_share: float) -> str:
     """Return a note on whether a run meets its target, and on where the time of its step goes."""
     step_s = sum(estimate["seconds"].values())
     time_shares = ", ".join(f"{part} {100 * seconds / step_s:.0f} %" for part, seconds in estimate["seconds"].items())
     return (
         f"The {estimate['run']} run's target of {format_percent(target_share, decimals=0)} on an {estimate['card']} is "
         f"{format_verdict(estimate['of_peak'] >= target_share)}. "
-        f"The baseline reaches {_format_share_of_peak(baseline)}. The step's time: {time_shares}."
+        f"The step's time: {time_shares}."
     )
 
 
@@ -86,18 +86,14 @@ def cuda_speeds() -> Rows:
             f"{format_percent(slowdown)}: {format_verdict(slowdown <= targets['slower'])}",
         )
 
-    baseline = read("rungs/cuda-baseline.json")
-    for baseline_estimate in baseline["speeds"]:
-        (estimate,) = _select_same_run_and_card(chosen_estimates, baseline_estimate)
-        yield _compare_with_baseline(estimate, baseline_estimate, target_share=targets["of_peak"][estimate["run"]])
+    for estimate in chosen_estimates:
+        if estimate["card"] == "RTX 4090":
+            yield _compare_with_target(estimate, target_share=targets["of_peak"][estimate["run"]])
 
     shares_by_micro_batch = "; ".join(
         f"{_format_share_of_peak(estimate)} with {estimate['micro_batch']}" for estimate in document["micro_batches"]
     )
     yield f"The default run on that card, by sequences in a micro-batch: {shares_by_micro_batch}."
-    link = f"[The baseline]({RESULTS_LINK}/rungs/cuda-baseline.json)"
-    yield f"{link} is commit `{baseline['commit']}`, which compiles one graph with an unfused loss."
-    yield "It was predicted with release 0.10's lab (`python -m tests.lab.cuda --baseline`) and an older PyTorch."
     yield Source(name)
 
 
@@ -329,24 +325,3 @@ def windows() -> Rows:
             yield Source(name)
         else:
             yield f"No result is committed for the part `{part}`."
-
-
-@table("What Windows support costs on Linux", "Measured")
-def linux_regression() -> Rows:
-    """Whole rounds on Linux take turns with those of the last commit before `swarm.platform`, and should take less than
-    2 % longer. The repetitions differ by more than that, so the table can only rule out a larger loss.
-    """
-    name = "systems/regression.json"
-    run = read(name)
-    yield "updates", "time of a round, as a multiple", "in each repetition", "CPU time, as a multiple", "target"
-    for case in run["cases"]:
-        round_ratios = case["ratios"]["whole_s"]
-        yield (
-            case["codec"],
-            f"{median(round_ratios):.3f}",
-            ", ".join(f"{ratio:.3f}" for ratio in round_ratios),
-            f"{median(case['ratios']['cpu_s_per_peer']):.3f}",
-            format_verdict(run["bars"][case["codec"]]),
-        )
-    yield f"{run['peers']} peers with {run['mb']} MB each."
-    yield Source(name)

@@ -1,1 +1,0 @@
-"""Compares outer steps for new models, adopted models and adapters: `make lab NAME=outer_steps`."""
