@@ -12,6 +12,7 @@ from tests.long import LONG
 @LONG
 def test_both_loops_are_measured(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("torch.compile", lambda loss, **_: loss)  # compiling would take a minute
+    monkeypatch.setattr("benchmarks.train.measure._MATRIX_SIZE", 512)
 
     outcome = CliRunner().invoke(app, ["train", "--device", "cpu", "--steps", "2", "--pairs", "1", "--json"])
 

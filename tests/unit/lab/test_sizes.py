@@ -18,17 +18,29 @@ from tests.long import LAB, LONG
 GB = 10**9
 MODELS_IN_CI = ("Llama-3.2-1B", "Llama-3.1-8B")
 """One model that fits a card and has a tied head, and one that is sharded and has a head of its own."""
-ROWS_WITH_MARKS = [pytest.param(row, marks=() if row.like in MODELS_IN_CI else LAB) for row in ROWS]
 
 
 @LONG
-@pytest.mark.parametrize("row", ROWS_WITH_MARKS, ids=lambda row: f"{row.like} on {row.devices}")
-def test_the_trainers_step_takes_the_predicted_memory(row: Row) -> None:
-    predicted_bytes = row.tensor_bytes
+@pytest.mark.parametrize("model", MODELS_IN_CI)
+def test_the_trainers_step_takes_the_predicted_memory(model: str) -> None:
+    """Tracking takes time for each layer. With few layers, an error in their size shows less, so less is tolerated."""
+    whole = MODELS[model]
+    shallow = replace(whole, layers=3)
+    tolerance = TOLERANCE * shallow.layers / whole.layers
 
+    assert shallow.tensor_bytes == pytest.approx(peak_bytes(shallow), rel=tolerance)
+
+
+def test_eight_billion_parameters_are_predicted_to_fit_eight_cards_of_24_gb() -> None:
+    assert MODELS["Llama-3.1-8B"].tensor_bytes + DRIVER_BYTES < 24 * GB
+
+
+@LAB
+@pytest.mark.parametrize("row", ROWS, ids=lambda row: f"{row.like} on {row.devices}")
+def test_whole_models_take_the_predicted_memory(row: Row) -> None:
     tracked_bytes = peak_bytes(row)
 
-    assert predicted_bytes == pytest.approx(tracked_bytes, rel=TOLERANCE)
+    assert row.tensor_bytes == pytest.approx(tracked_bytes, rel=TOLERANCE)
     if row.devices == 8:
         assert tracked_bytes + DRIVER_BYTES < 24 * GB, "8 billion parameters must fit eight cards of 24 GB"
 

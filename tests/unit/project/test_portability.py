@@ -35,6 +35,7 @@ SPECIFIC_NAMES = re.compile(
     """,
     re.VERBOSE,
 )
+NAMING_NODES = (ast.Call, ast.Attribute, ast.keyword, ast.Import, ast.ImportFrom)
 NOT_PATHS = ("self", "self.passport", "msgspec.structs", "dataclasses")
 """Objects whose method `replace` takes one argument, like that of a path."""
 
@@ -53,6 +54,8 @@ def names_in(node: ast.AST) -> Iterator[str]:
 
 
 def is_system_specific(node: ast.AST) -> bool:
+    if not isinstance(node, NAMING_NODES):  # most nodes, for which this is much quicker than the patterns
+        return False
     match node:
         case ast.Call(ast.Attribute(ast.Name("os"), "open"), [path, *_]):
             return ast.unparse(path) != "os.devnull"

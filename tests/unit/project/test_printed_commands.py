@@ -121,7 +121,7 @@ def quoted_variables(tree: ast.AST) -> set[str]:
 def unquoted_expressions(source: str) -> Iterator[tuple[int, str]]:
     """Yield the line and the text of each expression that a module puts into a command without quoting it."""
     tree = ast.parse(source)
-    quoted = quoted_variables(tree)
+    quoted = quoted_variables(tree) if "shell_word(" in source else set()
     for node in ast.walk(tree):
         match node:
             case ast.JoinedStr() | ast.BinOp(op=ast.Add()) | ast.Call(func=ast.Attribute(value=ast.Constant())):
