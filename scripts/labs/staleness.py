@@ -52,7 +52,8 @@ class Checkout:
     def _compare(self, lab: Lab, result: str) -> Verdict:
         try:
             commit = _read_commit(self._root / RESULTS / result)
-            changes = self._changes_since(commit)
+            # A file that merges several measurements names all their commits.
+            changes = {path for part in commit.split(", ") for path in self._changes_since(part)}
         except _NoComparisonError as error:
             return Verdict(result, State.UNKNOWN, str(error))
 

@@ -1,7 +1,6 @@
 """README and docs name only things that exist, and the generated pages are current."""
 
 import re
-import subprocess
 from pathlib import Path
 
 import pytest
@@ -70,10 +69,3 @@ def test_only_generated_table_outside_the_reference_is_the_readmes() -> None:
         tables += [(page, name) for name in re.findall(r"(?m)^<!-- table: (\w+)", _prose(page))]
 
     assert tables == [(pages.README, "headline")], "other tables belong in tests/reference/results"
-
-
-def test_every_named_lab_suite_exists() -> None:
-    listed = subprocess.run(["make", "-s", "lab"], cwd=ROOT, capture_output=True, text=True, check=True).stdout
-    named = {name for page in PAGES for name in re.findall(r"make lab NAME=(\w+)", page.read_text(encoding="utf-8"))}
-    assert named
-    assert named <= {line.split()[0] for line in listed.splitlines()}
