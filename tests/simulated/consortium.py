@@ -25,6 +25,7 @@ from swarm.charter.revocation import Revocation, SignedRevocation
 from swarm.charter.withdrawal import Withdrawal
 from swarm.errors import CharterError, PassportError
 from swarm.governance.invitations import admission_amendment
+from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from tests.charters import founded_charter, recovery_key, shrink_charter
 from tests.simulated.relayed import RelayedSimulation
@@ -93,7 +94,11 @@ class Consortium(RelayedSimulation):
 
     async def command(self, member: int, work: Command[T], check_key: CheckKey = check_member) -> T:
         """Run a command with a member's current key."""
-        return await run_with_key(self, self.keys[member], work, check_key, through=self.through)
+        return await self.visit(self.keys[member], work, check_key)
+
+    async def visit(self, key: Identity, work: Command[T], check_key: CheckKey) -> T:
+        """Run a command with any key."""
+        return await run_with_key(self, key, work, check_key, through=self.through)
 
     async def agree(
         self, work: Command[Outcome], signers: Sequence[int], check_key: CheckKey = check_member
@@ -140,13 +145,15 @@ class Consortium(RelayedSimulation):
         new_key.save(file)
         signer = recovery_key(member) if with_recovery_key else self.keys[member]
         deliver = partial(rekey.deliver_change, rekey.Request(new=file))
-        await run_with_key(self, signer, deliver, rekey.check_owner, through=self.through)
+        await self.visit(signer, deliver, rekey.check_owner)
         self.keys[member] = new_key
 
     async def withdraw(self, member: int, first_round: int = 1) -> Outcome:
         """Let a member withdraw a data set that has counted since `first_round`."""
         data_id = f"{next(self._serial):064x}"
-        data = Withdrawal(id=data_id, member=ascii_lowercase[member], kind="dataset", first_round=first_round)
+        founding_members = self.charter.members
+        name = founding_members[member].name if member < len(founding_members) else ascii_lowercase[member]
+        data = Withdrawal(id=data_id, member=name, kind="dataset", first_round=first_round)
         revocation = Revocation(run_id=self.run_info.id, key=self.keys[member].peer_id, reason="withdrawn", data=data)
         return await self.enact(SignedRevocation(revocation=revocation), [member])
 

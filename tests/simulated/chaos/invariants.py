@@ -5,11 +5,12 @@ ballot, and then votes for the *value* (the round's outcome) that the ballot's l
 one value makes the round's *record*.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Set
 from fractions import Fraction
 from typing import TYPE_CHECKING, NamedTuple
 
 from swarm import events
+from swarm.chain.position import ChainPosition
 from swarm.chain.records import NO_RECORD, Decided, VoterSet, value_digest, verify_record
 from swarm.net import wire
 from swarm.round.acceptor import AcceptorState
@@ -120,21 +121,24 @@ def _verify_chain(sim: "Simulation", peer: "SimPeer") -> list[Decided]:
         base_digest = decided.value.state_digest
 
 
+def stored_results(sim: "Simulation") -> dict[bytes, tuple[bytes, ...]]:
+    """Return all results that were ever on a disk, by the digest of their value."""
+    return {digest: chunks for peer in sim.peers.values() for digest, chunks in peer.disk.results.items()}
+
+
 def check_replay(sim: "Simulation", chain: list[Decided]) -> None:
     """Check that applying the stored results to the initial weights gives exactly the states in the records."""
     run = sim.run_info
     base_N = sim.initial_weights()
     outer_VN = tuple(run.outer_optimizer.zero_state(run.grid.elements))
-    stored_results: dict[bytes, tuple[bytes, ...]] = {}
-    for peer in sim.peers.values():
-        stored_results.update(peer.disk.results)
+    results_by_value = stored_results(sim)
 
     for decided in chain:
         value = decided.value
         if value.keeps_base:
             assert value.state_digest == value.base_digest
             continue
-        results = stored_results.get(decided.digest)
+        results = results_by_value.get(decided.digest)
         assert results is not None, f"round {value.round} is committed and its results are on no disk"
 
         chunks = run.fragments.chunks(run.fragments.of_round(value.round))
@@ -177,11 +181,11 @@ def _acceptor_states(peer: "SimPeer") -> Iterator[AcceptorState]:
         yield state
 
 
-def is_majority(voter_set: VoterSet, peers: set[str]) -> bool:
+def is_quorum(voter_set: VoterSet, peers: Set[str]) -> bool:
     """Return whether `peers` are a quorum, by a count that is independent of the protocol's own.
 
     Each member has one vote, which its peers share, and each witness has one. If there is only one member, each peer
-    has a vote.
+    has a vote. A quorum grows by half a vote for each tolerated fault.
     """
     member_of = dict(voter_set.members)
     peers_by_vote: dict[str, set[str]] = {}
@@ -193,11 +197,15 @@ def is_majority(voter_set: VoterSet, peers: set[str]) -> bool:
         peers_by_vote[witness] = {witness}
 
     votes = sum(Fraction(len(sharers & peers), len(sharers)) for sharers in peers_by_vote.values())
-    return votes > Fraction(len(peers_by_vote), 2)
+    faults = min(voter_set.max_faults, (len(peers_by_vote) - 1) // 3)
+    return 2 * votes > len(peers_by_vote) + faults
 
 
-def check_agreement(sim: "Simulation", chain: list[Decided]) -> None:
-    """Check that once a quorum has voted for a value, no record and no higher ballot of that round has another."""
+def check_agreement(sim: "Simulation", chain: list[Decided], faulty: Set[str] = frozenset()) -> None:
+    """Check that once a quorum has voted for a value, no record and no higher ballot of that round has another.
+
+    The `faulty` peers, whose disks prove nothing, count as having voted for everything.
+    """
     voters_by_vote = _collect_votes(sim)
 
     # Each ballot has one value.
@@ -211,7 +219,7 @@ def check_agreement(sim: "Simulation", chain: list[Decided]) -> None:
     recorded = {decided.value.round: decided.digest for decided in chain}
     decisions: dict[int, Vote] = {}
     for vote, voters in sorted(voters_by_vote.items()):
-        if vote.round not in voter_sets or not is_majority(voter_sets[vote.round], voters):
+        if vote.round not in voter_sets or not is_quorum(voter_sets[vote.round], voters | faulty):
             continue
         decisions.setdefault(vote.round, vote)
         if vote.round in recorded:
@@ -247,7 +255,5 @@ def voter_sets_by_round(sim: "Simulation", chain: list[Decided]) -> dict[int, Vo
         number = decided.value.round
         if decided.voters is not None:
             voter_sets[number] = decided.voters
-        voter_sets[number + 1] = VoterSet.after(
-            sim.run_info, decided.roster, decided.voters, decided.value.service, decided.value.absent
-        )
+        voter_sets[number + 1] = ChainPosition.after(sim.run_info, decided).voter_set
     return voter_sets

@@ -33,8 +33,8 @@ from tests.faulty_owner import OwnerFault, faulty_owners
 from tests.simulated.chaos.arbitrary.moods import Action, Lie, Mood
 from tests.simulated.chaos.arbitrary.mutations import Mutator, decode_any
 from tests.simulated.chaos.arbitrary.sum_spoiler import SumSpoiler
-from tests.simulated.chaos.arbitrary.swarms import Swarm
 from tests.simulated.chaos.arbitrary.tampering import TamperedStream, Tamperer, describe_change
+from tests.simulated.chaos.schedules.swarm import Swarm
 from tests.simulated.swarm_helpers import id_of
 from tests.simulation import SimPeer, Simulation, peer_identity
 
@@ -50,12 +50,13 @@ class Twin(Simulation):
     """One node of a faulty peer. It is a simulation of its own, so that the swarm's has only honest peers."""
 
     def __init__(self, adversary: "Adversary", number: int, index: int) -> None:
-        swarm_sim = adversary.sim
-        super().__init__(swarm_sim.charter, seed=index)
-        self.run_info = swarm_sim.run_info
-        self.training_s = swarm_sim.training_s
+        swarm = adversary.swarm
+        super().__init__(swarm.charter, seed=index)
+        self.run_info = swarm.run_info
+        self.training_s = swarm.training_s
         self.reseeds_restarted_trainers = True
         self._machine(number).starts = 100 * index  # so that twins make different updates
+        self.ignoring_refusal.add(number)
         self._adversary = adversary
         self.number = number
         self.index = index
@@ -65,7 +66,7 @@ class Twin(Simulation):
         return _TwinTransport(self._adversary, self)
 
     def dht_for(self, peer: SimPeer) -> "_TamperedDHT":
-        return _TamperedDHT(self._adversary.sim.dht.of(peer.id), self._adversary.tamperer)
+        return _TamperedDHT(self._adversary.swarm.dht.of(peer.id), self._adversary.tamperer)
 
     @property
     def is_running(self) -> bool:
@@ -81,7 +82,7 @@ class _TwinTransport(MemoryTransport):
     """A twin's access to the network, which reaches only the peers that see this twin."""
 
     def __init__(self, adversary: "Adversary", twin: Twin) -> None:
-        super().__init__(adversary.sim.network, id_of(twin.number))
+        super().__init__(adversary.swarm.network, id_of(twin.number))
         self._adversary = adversary
         self._twin = twin
 
@@ -121,37 +122,38 @@ class _TamperedDHT:
 class Adversary:
     """All faulty peers of a swarm. They share their keys, their mood and everything that they have seen."""
 
-    def __init__(self, sim: Simulation, swarm: Swarm, rng: random.Random, notify: Callable[[str], None]) -> None:
-        self.sim = sim
-        self._swarm = swarm
+    def __init__(self, swarm: Swarm) -> None:
+        self.swarm = swarm
+        rng = random.Random(f"adversary {swarm.plan.seed}")
         self._random = rng
-        witnesses = sim.charter.genesis.witnesses
-        self._honest = [*map(id_of, swarm.honest), *witnesses]
+        self._honest = [id_of(number) for number in swarm.honest]
+        self._has_secure_sums = swarm.run_info.secure is not None
         keys = {id_of(number): peer_identity(number) for number in swarm.faulty}
         mutator = Mutator(keys, [*self._honest, *keys], self._plausible_ballots)
-        mood = Mood(rng, self._honest, has_secure_sums=swarm.is_secure)
-        self.tamperer = Tamperer(mood, mutator, keys, rng, notify, sim.errors)
+        mood = Mood(rng, self._honest, has_secure_sums=self._has_secure_sums)
+        self.tamperer = Tamperer(mood, mutator, keys, rng, lambda deed: swarm.log(f"  ! {deed}"), swarm.errors)
         self._twins = {number: (Twin(self, number, 0), Twin(self, number, 1)) for number in swarm.faulty}
         self._see_second_twin: set[PeerId] = set()
         self._owner_fault = OwnerFault()
-        members = enumerate(sim.charter.members)
-        honest_members = [member.name for number, member in members if number not in swarm.faulty_members]
+        members = enumerate(swarm.charter.members)
+        honest_members = [member.name for number, member in members if number not in swarm.faulty]
         self._sum_spoiler = SumSpoiler(self.tamperer, honest_members, rng)
 
-    def change_mood(self) -> Mood:
+    def change_mood(self) -> None:
         """Draw new rules, and follow them from now on."""
-        mood = Mood(self._random, self._honest, has_secure_sums=self._swarm.is_secure)
+        mood = Mood(self._random, self._honest, has_secure_sums=self._has_secure_sums)
         self.tamperer.mood = mood
         self._see_second_twin.clear()
         is_forging = Lie.FORGE_MEANS in mood.lies
         self._owner_fault.factors = dict.fromkeys(self.tamperer.keys, mood.mean_factor) if is_forging else {}
-        return mood
+        self.swarm.log(f"mood: {mood}")
 
     def start(self) -> None:
         """Put the faulty peers on the network."""
-        network = self.sim.network
-        for number in self._swarm.faulty:
-            network.transport(id_of(number), dialable=number not in self._swarm.undialable)
+        self.change_mood()
+        network = self.swarm.network
+        for number in self.swarm.faulty:
+            network.transport(id_of(number), dialable=self.swarm.machines[number].is_dialable)
             network.handlers[id_of(number)] = partial(self._serve, number)
         self.tamperer.in_background(self._manage_twins())
         self.tamperer.in_background(self._keep_pestering())
@@ -159,7 +161,7 @@ class Adversary:
     def stop(self) -> None:
         self.tamperer.close()
         for number, twins in self._twins.items():
-            self.sim.network.kill(id_of(number))
+            self.swarm.network.kill(id_of(number))
             for twin in twins:
                 twin.stop()
 
@@ -197,8 +199,9 @@ class Adversary:
         twin.errors.clear()
         twin.stop()
         number = twin.number
-        is_dialable = number not in self._swarm.undialable
-        await twin.start(number, dialable=is_dialable, jurisdiction=self._swarm.country_of(number))
+        await twin.start(
+            number, dialable=self.swarm.machines[number].is_dialable, passport=self.swarm.passports[number]
+        )
 
     async def _serve(self, number: int, raw: StreamEnd) -> None:
         handler = self.twin_seen_by(raw.remote, number).handler
@@ -215,8 +218,8 @@ class Adversary:
 
     def _plausible_ballots(self) -> list[wire.Ballot]:
         """Return the ballots of the first attempts and of some later ones, in the furthest honest peer's open round."""
-        run = self.sim.run_info
-        contexts = [peer.engine.ctx for peer in self.sim.peers.values() if peer.engine and peer.engine.ctx]
+        run = self.swarm.run_info
+        contexts = [peer.engine.ctx for peer in self.swarm.peers.values() if peer.engine and peer.engine.ctx]
         if not contexts:
             return [VoterSet.genesis(run).ballot(run.id, 1, 1)]
         ctx = max(contexts, key=lambda ctx: ctx.round)
@@ -229,7 +232,7 @@ class Adversary:
         while True:
             await asyncio.sleep(rng.expovariate(1 / _PESTER_EVERY_S))
             if self._has(Lie.PESTER):
-                twin, _ = self._twins[rng.choice(self._swarm.faulty)]
+                twin, _ = self._twins[rng.choice(self.swarm.faulty)]
                 self.tamperer.in_background(self._send_request(twin, rng.choice(self._honest), self._draw_request()))
 
     def _draw_request(self) -> wire.Frame:
@@ -249,8 +252,8 @@ class Adversary:
         engine = twin.peers[twin.number].engine
         if engine is None:
             return
-        with closing(await self.sim.network.connect(id_of(twin.number), peer)) as stream:
-            await stream.send(wire.encode(wire.Hello(self.sim.run_info.id, engine.passport.encoded())))
+        with closing(await self.swarm.network.connect(id_of(twin.number), peer)) as stream:
+            await stream.send(wire.encode(wire.Hello(self.swarm.run_info.id, engine.passport.encoded())))
             await stream.send(wire.encode(request))
             self.tamperer.count("unasked requests", f"{type(request).__name__} to {peer[-4:]}")
             with suppress(TimeoutError):

@@ -5,12 +5,12 @@ import hashlib
 import signal
 import time
 import traceback
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
-from functools import partial
+from functools import partial, reduce
 from multiprocessing import get_context
 
 from tests.summary import Spread
@@ -18,7 +18,7 @@ from tests.summary import Spread
 _ALARM_AGAIN_S = 5.0
 """The alarm repeats, so that it also interrupts a loop that continues while its tasks are being cancelled."""
 _SEEDS_PER_PROGRESS_LINE = 50
-_YOUNG_OBJECTS = 50_000
+YOUNG_OBJECTS = 50_000
 """New objects between two garbage collections. A simulated swarm makes many, and few of them are in cycles."""
 
 
@@ -26,17 +26,16 @@ _YOUNG_OBJECTS = 50_000
 class Outcome:
     """The result of one schedule."""
 
-    faults: Sequence[str]
-    """The log of faults and restarts."""
-    kinds: Counter[str]
-    """How many faults of each kind."""
+    family: str
     rounds: int
     recovery_s: float
-    """Virtual seconds from the last fault to three more rounds."""
-    events_digest: str = ""
+    """Virtual seconds from the last fault or command until the swarm had recovered."""
+    events_digest: str
     """A hash of all faults and events with their times, which a change that only moves code must not alter."""
-    counts: Mapping[str, Counter[str]] = field(default_factory=dict[str, Counter[str]])
-    """Further counts that only some kinds of schedule have, by their key in the summary."""
+    counts: Mapping[str, Counter[str]]
+    """How often things have happened, by their heading in the summary."""
+    known_defect: str = ""
+    """The defect that has ended the schedule early. Until then it was safe, but it has not shown a recovery."""
 
 
 def extend_digest(digest: str, text: str) -> str:
@@ -85,36 +84,49 @@ Play = Callable[[int], Outcome]
 class Tally:
     """The totals of all seeds played so far."""
 
-    seeds: int = 0
+    outcomes: dict[int, Outcome] = field(default_factory=dict[int, Outcome])
     failed: list[int] = field(default_factory=list[int])
-    rounds: int = 0
-    faults: Counter[str] = field(default_factory=Counter[str])
-    recoveries_s: list[float] = field(default_factory=list[float])
-    events_digest: str = ""
-    counts: dict[str, Counter[str]] = field(default_factory=dict[str, Counter[str]])
 
-    def add(self, seed: int, outcome: Outcome | AssertionError) -> None:
-        self.seeds += 1
-        if isinstance(outcome, AssertionError):
-            self.failed.append(seed)
-            return
-        self.events_digest = extend_digest(self.events_digest, outcome.events_digest)
-        self.rounds += outcome.rounds
-        self.faults += outcome.kinds
-        self.recoveries_s.append(outcome.recovery_s)
-        for key, counts in outcome.counts.items():
-            self.counts.setdefault(key, Counter[str]()).update(counts)
+    @property
+    def seeds(self) -> int:
+        return len(self.outcomes) + len(self.failed)
+
+    @property
+    def events_digest(self) -> str:
+        return reduce(extend_digest, (outcome.events_digest for outcome in self.outcomes.values()), "")
+
+    def known_defects(self) -> dict[str, list[int]]:
+        """Return the seeds that each known defect has ended."""
+        seeds: dict[str, list[int]] = {}
+        for seed, outcome in self.outcomes.items():
+            if outcome.known_defect:
+                seeds.setdefault(outcome.known_defect, []).append(seed)
+        return seeds
 
     def figures(self) -> dict[str, object]:
-        """Return the totals for a summary. Rounds, faults and recoveries count only the seeds that passed."""
+        """Return the totals for a summary. Families and counts include only the seeds that passed."""
+        by_family = defaultdict[str, list[Outcome]](list)
+        totals = defaultdict[str, Counter[str]](Counter)
+        for outcome in self.outcomes.values():
+            if not outcome.known_defect:
+                by_family[str(outcome.family)].append(outcome)
+                for heading, counts in outcome.counts.items():
+                    totals[heading] += counts
         return {
             "seeds": self.seeds,
             "failed": self.failed,
-            "rounds": self.rounds,
-            "faults": dict(self.faults.most_common()),
-            "recovery_s": Spread.of(self.recoveries_s) if self.recoveries_s else None,
-            **{key: dict(counts.most_common()) for key, counts in self.counts.items()},
+            "known_defects": self.known_defects(),
+            "families": {family: _figures_of(outcomes) for family, outcomes in sorted(by_family.items())},
+            **{heading: dict(counts.most_common()) for heading, counts in sorted(totals.items())},
         }
+
+
+def _figures_of(outcomes: Sequence[Outcome]) -> dict[str, object]:
+    return {
+        "passed": len(outcomes),
+        "rounds": sum(outcome.rounds for outcome in outcomes),
+        "recovery_s": Spread.of([outcome.recovery_s for outcome in outcomes]),
+    }
 
 
 def play_all(play: Play, seeds: Sequence[int], processes: int) -> Tally:
@@ -123,12 +135,17 @@ def play_all(play: Play, seeds: Sequence[int], processes: int) -> Tally:
     began_s = time.monotonic()
     with suppress(KeyboardInterrupt):
         for seed, outcome in _play_in_order(partial(_play_or_return_error, play), seeds, processes):
-            tally.add(seed, outcome)
             if isinstance(outcome, AssertionError):
+                tally.failed.append(seed)
                 _print_failure(outcome, with_traceback=len(seeds) == 1)
+            else:
+                tally.outcomes[seed] = outcome
             if tally.seeds % _SEEDS_PER_PROGRESS_LINE == 0 or tally.seeds == len(seeds):
-                progress = f"{tally.seeds} seeds, {len(tally.failed)} failed, {time.monotonic() - began_s:.0f} s"
-                print(f"{progress}, slowest recovery {max(tally.recoveries_s, default=0.0):.0f} s", flush=True)
+                print(
+                    f"{tally.seeds} seeds, {len(tally.failed)} failed, {time.monotonic() - began_s:.0f} s", flush=True
+                )
+    for defect, ended_seeds in tally.known_defects().items():
+        print(f"known defect, {defect}: {ended_seeds}")
     print(f"digest of all events: {tally.events_digest}")
     print(f"failed: {tally.failed}" if tally.failed else "none failed")
     return tally
@@ -146,7 +163,7 @@ def _play_in_order(
         yield from zip(seeds, map(attempt, seeds), strict=True)
         return
     spawn = get_context("spawn")
-    with ProcessPoolExecutor(processes, spawn, initializer=gc.set_threshold, initargs=(_YOUNG_OBJECTS,)) as pool:
+    with ProcessPoolExecutor(processes, spawn, initializer=gc.set_threshold, initargs=(YOUNG_OBJECTS,)) as pool:
         yield from zip(seeds, pool.map(attempt, seeds), strict=True)
 
 

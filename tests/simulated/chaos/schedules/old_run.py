@@ -1,6 +1,6 @@
 """Plays a run with an earlier release's code until a given number of votes, and prints all disks at that instant.
 
-`upgraded.py` starts it with that release on the path, so it uses only names that 0.8 and 0.9 share. It reads
+`old_disks.py` starts it with that release on the path, so it uses only names that 0.8 and 0.9 share. It reads
 its settings as JSON from standard input, and writes the disks as MessagePack.
 """
 
@@ -18,7 +18,7 @@ from tests.simulation import Simulation
 
 
 def _dump_disk(disk: Any) -> dict[str, Any]:
-    """Return a disk's contents with the fields of `upgraded.OldDisk`."""
+    """Return a disk's contents with the fields of `old_disks.OldDisk`."""
     files = disk.files
     round_by_digest = {digest: number for number, digest in files._results}
     results = []
