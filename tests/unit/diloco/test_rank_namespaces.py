@@ -5,51 +5,25 @@ Ranks find out by comparing the kernel's boot id, among other things.
 
 import os
 import subprocess
-import sys
 from pathlib import Path
 
 from tests.long import LONG
 
-RANK_SCRIPT = """
-import os, sys
-from datetime import timedelta
-from pathlib import Path
-import torch.distributed as dist
-from swarm.diloco import ranks
-from swarm.errors import UsageError
 
-folder = Path(sys.argv[1])
-rank = int(os.environ["RANK"])
-dist.init_process_group("gloo", f"file://{folder}/store", timedelta(minutes=2), world_size=2, rank=rank)
-
-# On one host, the ranks find each other.
-print(ranks.discover_ranks().count)
-
-# Now the second rank pretends to be on another host.
-if rank == 1:
-    ranks._BOOT_ID = folder / "boot_id"
-try:
-    ranks.discover_ranks()
-except UsageError as error:
-    print(error)
-
-dist.barrier()
-dist.destroy_process_group()
-"""
-
-
-def start_rank(rank: int, folder: Path) -> subprocess.Popen[str]:
+def start_rank(python: list[str], rank: int, folder: Path) -> subprocess.Popen[str]:
     environment = os.environ | {"RANK": str(rank), "WORLD_SIZE": "2", "GLOO_SOCKET_IFNAME": "lo"}
-    command = [sys.executable, "-c", RANK_SCRIPT, folder]
+    command = [*python, "tests.unit.diloco.two_hosts", folder]
     return subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True)
 
 
 @LONG
-def test_all_ranks_refuse_another_host_though_the_launcher_does_not_name_it(tmp_path: Path) -> None:
+def test_all_ranks_refuse_another_host_though_the_launcher_does_not_name_it(
+    forked_python: list[str], tmp_path: Path
+) -> None:
     """Plain `srun` is such a launcher: it sets no LOCAL_WORLD_SIZE."""
     (tmp_path / "boot_id").write_text("of another host")
 
-    processes = [start_rank(rank, tmp_path) for rank in range(2)]
+    processes = [start_rank(forked_python, rank, tmp_path) for rank in range(2)]
     outputs = [process.communicate()[0] for process in processes]
 
     for output in outputs:

@@ -7,7 +7,6 @@ the node for them. Only the first rank talks to the node, but all of them use it
 import os
 import socket
 import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -51,7 +50,13 @@ def find_free_port() -> int:
         return probe.getsockname()[1]
 
 
-def start_rank(node: FakeNode, arguments: list[str], *, rank: int, world_size: int, port: int) -> subprocess.Popen:
+@pytest.fixture
+def loop(forked_python: list[str]) -> list[str]:
+    """The command that runs `rank_loop.py`."""
+    return [*forked_python, "tests.unit.diloco.rank_loop"]
+
+
+def start_rank(node: FakeNode, command: list[str], *, rank: int, world_size: int, port: int) -> subprocess.Popen:
     environment = os.environ | {
         SHARED_VARIABLE: str(node._shared_fd),
         "RANK": str(rank),
@@ -66,19 +71,18 @@ def start_rank(node: FakeNode, arguments: list[str], *, rank: int, world_size: i
         environment[CONTROL_VARIABLE] = str(control_fd)
         descriptors.append(control_fd)
 
-    command = [sys.executable, "-m", "tests.unit.diloco.rank_loop", *arguments]
     return subprocess.Popen(command, env=environment, pass_fds=descriptors)
 
 
 @contextmanager
 def run_ranks(
-    training: Training, arguments: list[str], *, world_size: int, elements: int = ELEMENTS
+    training: Training, command: list[str], *, world_size: int, elements: int = ELEMENTS
 ) -> Iterator[FakeNode]:
-    """Start `rank_loop.py` with these arguments, and yield its node. Afterwards, every rank must exit successfully."""
+    """Start the command for each rank, and yield their node. Afterwards, every rank must exit successfully."""
     node = FakeNode(elements)
     node.send(Begin(encode_charter(training, elements)))
     port = find_free_port()
-    ranks = [start_rank(node, arguments, rank=rank, world_size=world_size, port=port) for rank in range(world_size)]
+    ranks = [start_rank(node, command, rank=rank, world_size=world_size, port=port) for rank in range(world_size)]
     node._trainer_socket.close()  # otherwise the node would not notice if the first rank died
     try:
         yield node
@@ -95,13 +99,13 @@ class RoundResults:
     tokens: list[int]
 
 
-def train_rounds(training: Training, parallelism: str, *, world_size: int) -> RoundResults:
+def train_rounds(training: Training, command: list[str], *, world_size: int) -> RoundResults:
     """Play a swarm of one for `ROUNDS` rounds, in each of which one fragment of the base moves by the update."""
     fragments = Fragments(Grid(ELEMENTS, CHUNK_ELEMENTS), training.fragments)
     base_N = INITIAL_BASE_N.copy()
     updates: list[np.ndarray] = []
 
-    with run_ranks(training, [parallelism], world_size=world_size) as node:
+    with run_ranks(training, command, world_size=world_size) as node:
         node.receive_hello()
         for round_number in range(1, ROUNDS + 1):
             node.store_base(base_N)
@@ -133,12 +137,12 @@ def test_processes_without_a_process_group_are_separate_peers(monkeypatch: pytes
         pytest.param(Training(inner_steps=ROUND_STEPS), id="one fragment", marks=LAB),
     ],
 )
-def test_ranks_make_the_update_of_one_process(training: Training) -> None:
-    one_process = train_rounds(training, "whole", world_size=1)
+def test_ranks_make_the_update_of_one_process(loop: list[str], training: Training) -> None:
+    one_process = train_rounds(training, [*loop, "whole"], world_size=1)
     assert one_process.tokens == [ROUND_STEPS * BATCH_ROWS] * ROUNDS
 
     for parallelism in ("replicas", "shards"):
-        two_ranks = train_rounds(training, parallelism, world_size=2)
+        two_ranks = train_rounds(training, [*loop, parallelism], world_size=2)
 
         assert two_ranks.tokens == one_process.tokens
         for update_F, expected_F in zip(two_ranks.updates, one_process.updates, strict=True):
@@ -146,10 +150,10 @@ def test_ranks_make_the_update_of_one_process(training: Training) -> None:
 
 
 @LONG
-def test_ranks_that_end_by_themselves_hand_over_their_last_step() -> None:
+def test_ranks_that_end_by_themselves_hand_over_their_last_step(loop: list[str]) -> None:
     loop_steps = ROUND_STEPS + 1
 
-    with run_ranks(Training(inner_steps=ROUND_STEPS), ["shards", str(loop_steps)], world_size=2) as node:
+    with run_ranks(Training(inner_steps=ROUND_STEPS), [*loop, "shards", str(loop_steps)], world_size=2) as node:
         bases = node.serve(INITIAL_BASE_N)
 
     assert node.tokens == [ROUND_STEPS * BATCH_ROWS, BATCH_ROWS]
@@ -158,7 +162,7 @@ def test_ranks_that_end_by_themselves_hand_over_their_last_step() -> None:
 
 @LAB
 def test_local_parameters_pass_between_replicas_shards_and_one_process(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    loop: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The first layer is local, and its five rows are sharded unevenly."""
     monkeypatch.setenv("LOCAL_PATTERN", "0")
@@ -168,7 +172,7 @@ def test_local_parameters_pass_between_replicas_shards_and_one_process(
         monkeypatch.setenv(SCRATCH_VARIABLE, str(state / SCRATCH_NAME))
         for round_number, (parallelism, world_size) in enumerate(starts, 1):
             training = Training(inner_steps=ROUND_STEPS)
-            with run_ranks(training, [parallelism], world_size=world_size, elements=shared_N.size) as node:
+            with run_ranks(training, [*loop, parallelism], world_size=world_size, elements=shared_N.size) as node:
                 node.receive_hello()
                 node.send_base(round_number, shared_N)
                 node.receive_update()

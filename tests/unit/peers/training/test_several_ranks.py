@@ -99,8 +99,8 @@ def prepare_trainer(folder: Path, node: FakeNode, split: Split, export: Path) ->
     )
 
 
-def start_trainer(config: TrainerConfig, ranks: int) -> subprocess.Popen[bytes]:
-    command = [sys.executable, "-m", "peers.training.trainer", msgspec.json.encode(config).decode()]
+def start_trainer(python: list[str], config: TrainerConfig, ranks: int) -> subprocess.Popen[bytes]:
+    command = [*python, "peers.training.trainer", msgspec.json.encode(config).decode()]
     if ranks > 1:
         launch = Launch(ranks=ranks, threads=1, control_fd=config.control_fd, shared_fd=config.shared_fd)
         command = [sys.executable, "-m", "peers.training.launcher", msgspec.json.encode(launch).decode(), *command]
@@ -108,13 +108,15 @@ def start_trainer(config: TrainerConfig, ranks: int) -> subprocess.Popen[bytes]:
     return subprocess.Popen(command, env=environment, pass_fds=(config.control_fd, config.shared_fd))
 
 
-def train(folder: Path, *, ranks: int, split: Split = "auto", round_count: int = 1) -> TrainingResult:
+def train(
+    python: list[str], folder: Path, *, ranks: int, split: Split = "auto", round_count: int = 1
+) -> TrainingResult:
     """Run a trainer until it has exported the model. A later call with the same folder is a restart."""
     base_N = flatten_weights(build(CONFIG_JSON, seed=3))
     node = ReportCollectingNode(base_N.size)
     node.send(Begin(make_charter_toml()))
     export = folder / f"export-{ranks}-{split}"
-    process = start_trainer(prepare_trainer(folder, node, split, export), ranks)
+    process = start_trainer(python, prepare_trainer(folder, node, split, export), ranks)
     node._trainer_socket.close()  # otherwise the node would not notice if the trainer died
     try:
         updates = play_rounds(node, base_N, round_count, lambda base_N, update_N, _: base_N - update_N)
@@ -140,39 +142,41 @@ class OneRank(NamedTuple):
 
 
 @pytest.fixture(scope="module")
-def one_rank(tmp_path_factory: pytest.TempPathFactory) -> OneRank:
+def one_rank(forked_python: list[str], tmp_path_factory: pytest.TempPathFactory) -> OneRank:
     folder = tmp_path_factory.mktemp("one_rank")
-    return OneRank(first_start=train(folder, ranks=1), restart=train(folder, ranks=1))
+    return OneRank(first_start=train(forked_python, folder, ranks=1), restart=train(forked_python, folder, ranks=1))
 
 
 @LONG
-def test_two_ranks_train_as_one_process(tmp_path_factory: pytest.TempPathFactory) -> None:
+def test_two_ranks_train_as_one_process(forked_python: list[str], tmp_path_factory: pytest.TempPathFactory) -> None:
     """The second round shows that no rank keeps any weights of the previous base."""
-    expected = train(tmp_path_factory.mktemp("one"), ranks=1, round_count=2)
+    expected = train(forked_python, tmp_path_factory.mktemp("one"), ranks=1, round_count=2)
 
     for split in ("whole", "parts"):
-        assert_same_updates(train(tmp_path_factory.mktemp(split), ranks=2, split=split, round_count=2), expected)
+        assert_same_updates(
+            train(forked_python, tmp_path_factory.mktemp(split), ranks=2, split=split, round_count=2), expected
+        )
 
 
 @LONG
 @pytest.mark.parametrize(("split", "share"), lab_after(1, [("parts", "a part"), ("whole", "all")]))
 def test_state_saved_by_two_ranks_resumes_on_one_device(
-    tmp_path: Path, split: Split, share: str, one_rank: OneRank
+    forked_python: list[str], tmp_path: Path, split: Split, share: str, one_rank: OneRank
 ) -> None:
-    first_start = train(tmp_path, ranks=2, split=split)
+    first_start = train(forked_python, tmp_path, ranks=2, split=split)
     assert f"2 ranks with {share} of the model" in first_start.set_up_reports
     assert_same_updates(first_start, one_rank.first_start)
 
-    restart = train(tmp_path, ranks=1)
+    restart = train(forked_python, tmp_path, ranks=1)
     assert "resumes from round 1" in restart.set_up_reports
     assert_same_updates(restart, one_rank.restart)
 
 
 @LAB
-def test_restart_resumes_on_more_devices(tmp_path: Path, one_rank: OneRank) -> None:
-    train(tmp_path, ranks=1)
+def test_restart_resumes_on_more_devices(forked_python: list[str], tmp_path: Path, one_rank: OneRank) -> None:
+    train(forked_python, tmp_path, ranks=1)
 
-    restart = train(tmp_path, ranks=2, split="parts")
+    restart = train(forked_python, tmp_path, ranks=2, split="parts")
 
     assert "resumes from round 1" in restart.set_up_reports
     assert_same_updates(restart, one_rank.restart)
