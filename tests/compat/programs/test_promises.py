@@ -15,6 +15,7 @@ import pytest
 
 from tests.compat.programs.compare import find_breaks
 from tests.compat.programs.corrected import CORRECTED
+from tests.long import LONG
 from tests.paths import ROOT
 
 ADVICE = "Never edit a pinned file. If the release itself was wrong, add the place and the reason to corrected.py."
@@ -27,6 +28,7 @@ def describe_current_interface(folder: Path) -> dict[str, Any]:
     return json.loads(file.read_bytes())
 
 
+@LONG
 def test_programs_written_against_a_release_keep_working(tmp_path: Path) -> None:
     pinned_files = sorted(Path(__file__).parent.glob("*.json"))
     assert pinned_files

@@ -8,8 +8,6 @@ import contextlib
 import os
 import shutil
 import signal
-import subprocess
-import tarfile
 import tempfile
 from pathlib import Path
 
@@ -20,24 +18,11 @@ from swarm.chain.run import KEPT_ROUNDS
 from swarm.round.acceptor import Acceptor
 from swarm.storage.store import DiskStore
 from tests.compat.released.stored import RELEASES, SUFFIX, WITNESS, StoredRelease
+from tests.compat.released.writing import MODEL, commit_at_work, pack
 from tests.processes.commands import Peer, run_as_process
 from tests.processes.conftest import Bootstrap, Fleet
 
 LIMIT_S = 600.0
-MODEL = {
-    "model_type": "llama",
-    "vocab_size": 256,
-    "hidden_size": 16,
-    "intermediate_size": 32,
-    "num_hidden_layers": 1,
-    "num_attention_heads": 2,
-    "num_key_value_heads": 2,
-    "max_position_embeddings": 128,
-    "tie_word_embeddings": True,
-    "bos_token_id": None,
-    "eos_token_id": None,
-    "pad_token_id": None,
-}
 MEMBERS = ("ada", "bo")
 PEERS = {"node1": ("ada", "DE"), "node2": ("ada", "FR"), "node3": ("bo", "JP"), "spare": ("bo", "JP")}
 """Member and jurisdiction of each peer. The last peer's passport is withdrawn."""
@@ -84,14 +69,7 @@ def main() -> None:
             take_home()
         pack(folder, Path(name, archive.name))
         shutil.copyfile(Path(name, archive.name), archive)
-    print(f"{archive} has {archive.stat().st_size:,} bytes; `make test` and `make processes` open it from now on")
-
-
-def commit_at_work() -> str:
-    """Return the current commit, which names the archive. Exit if the working tree differs from it."""
-    if subprocess.run(["git", "diff", "--quiet", "HEAD"], cwd=RELEASES, check=False).returncode:
-        raise SystemExit("the working tree differs from its commit: commit first, for the archive is named by it")
-    return subprocess.check_output(["git", "rev-parse", "--short=7", "HEAD"], cwd=RELEASES, text=True).strip()
+    print(f"{archive} has {archive.stat().st_size:,} bytes; add its commit to PUBLISHED in stored.py")
 
 
 def run(*arguments: object) -> str:
@@ -215,16 +193,6 @@ def take_home() -> None:
     Path("expected-charter.json").write_text(run("charter", "verify", "charter.toml", "--json"))
     audited = run("audit", "verify", "state1/ledger.jsonl", "--witness", "state2", "--json")
     Path("expected-audit.json").write_text(audited)
-
-
-def pack(folder: Path, archive: Path) -> None:
-    """Pack a folder into an archive that names no user of this machine."""
-
-    def without_owner(info: tarfile.TarInfo) -> tarfile.TarInfo:
-        return info.replace(uid=0, gid=0, uname="", gname="", deep=False)
-
-    with tarfile.open(archive, "w:xz", preset=9) as file:
-        file.add(folder, folder.name, filter=without_owner)
 
 
 if __name__ == "__main__":

@@ -25,8 +25,9 @@ from tests.processes.credentials import PeerCredentials
 RELEASES = Path(__file__).parent
 FIRST = "145fccb"
 """Commit of the first release."""
-PUBLISHED = (FIRST, "7b796c8", "4de837a", "ba25376")
+PUBLISHED = (FIRST, "7b796c8", "4de837a", "ba25376", "56a979c")
 """The commits of all releases, oldest first."""
+NEWEST = PUBLISHED[-1]
 PEERS = {"state1": "node1", "state2": "node2", "state3": "node3"}
 """Each peer's state folder, and its name in `keys`."""
 WITNESS = "boot"
@@ -74,6 +75,12 @@ class StoredRelease:
         """Return the committed rounds whose roster included the peer of this state folder."""
         peer = self.peers[state].peer_id
         return {event["round"] for event in self.logged_events(state, "RoundCommitted") if peer in event["peers"]}
+
+    def rounds_contributed(self, state: str) -> set[int]:
+        """Return those of the attended rounds that counted this peer's update."""
+        peer = self.peers[state].peer_id
+        commits = self.logged_events(state, "RoundCommitted")
+        return {event["round"] for event in commits if peer in event["contributors"]}
 
     def committed(self, state: str) -> dict[int, str]:
         """Return state digests by round, as a peer of the release logged them.

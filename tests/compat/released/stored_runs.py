@@ -6,11 +6,14 @@
     adapter    a LoRA adapter on the frozen weights in `model`, with the auxiliary peer `server` and the volunteer `ada`
     consortium secure sums of three members, who joined by invitation (since 0.10)
     gateway    the gateway `ada` with its folder `shared`, and the release's own code for the cluster's job (since 0.10)
+    governed   a consortium after an admission, an expulsion, a key change and a rollback (since 0.11). See
+               `write_governed.py` for its history, and for what release 0.11 made of it.
 
 Each archive holds the run's documents, keys and text, a state folder for each process, and:
 
     commands.json    the command of each state folder, with paths relative to the run's folder; `server` comes first
     job.json         the command of the cluster's job, if the run has one
+    decided.json     what the members of a governed run have decided, and the rules that follow from it
     export           the release's export of the state folder `ada`, with a signed lineage
     expected.json    the release's reports on the charter, and on the ledger and the model of each peer
 
@@ -23,7 +26,7 @@ import signal
 import sys
 import tarfile
 import tempfile
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, chdir, contextmanager
 from pathlib import Path
 from typing import Any
@@ -39,7 +42,8 @@ INVITE = "INVITE"
 """The placeholder in a stored command for the invite that the bootstrap node prints."""
 CHARTER = "run/charter.toml"
 JOB = "job.json"
-_SECURE_KINDS = ("secure", "consortium")
+DECIDED = "decided.json"
+_SECURE_KINDS = ("secure", "consortium", "governed")
 _ON_LOOPBACK = {"GLOO_SOCKET_IFNAME": "lo", "PET_LOCAL_ADDR": "127.0.0.1"}
 
 
@@ -63,8 +67,11 @@ class StoredRun:
         self.folder = folder
         self.kind = folder.name
         self.commands: dict[str, list[str]] = json.loads((folder / "commands.json").read_text())
-        self.peers = [state for state in self.commands if state != SERVER or self.kind not in _SECURE_KINDS]
-        """State folders that hold the model. The bootstrap node of a secure run only lets peers in."""
+        self.shut_out = ("di", "eva") if self.kind == "governed" else ()
+        """State folders of peers that took no part in the last rounds. `test_governed.py` covers them."""
+        without_model = (SERVER, *self.shut_out) if self.kind in _SECURE_KINDS else ()
+        self.peers = [state for state in self.commands if state not in without_model]
+        """State folders with the newest model. The bootstrap node of a secure run only lets peers in."""
         self.export_format = "peft" if self.kind == "adapter" else "hf"
 
     @classmethod
@@ -80,11 +87,21 @@ class StoredRun:
     def expected(self) -> dict[str, Any]:
         return json.loads((self.folder / "expected.json").read_text())
 
+    @property
+    def decided(self) -> dict[str, Any]:
+        return json.loads((self.folder / DECIDED).read_text())
+
     def committed(self, state: str) -> dict[int, str]:
-        """State digests by round, from the events in a state folder."""
+        """State digests by round, from the events in a state folder, without the rounds that it has abandoned."""
         lines = (self.folder / state / "events.jsonl").read_text().splitlines()
-        logged = (json.loads(line)["event"] for line in lines)
-        return {event["round"]: event["state_digest"] for event in logged if event["event"] == "RoundCommitted"}
+        digests: dict[int, str] = {}
+        for line in lines:
+            event = json.loads(line)["event"]
+            if event["event"] == "RoundCommitted":
+                digests[event["round"]] = event["state_digest"]
+            elif event["event"] == "ChainSwitched":
+                digests = {number: digest for number, digest in digests.items() if number <= event["fork_round"]}
+        return digests
 
     @contextmanager
     def alone(self) -> Iterator[None]:
@@ -97,11 +114,20 @@ class StoredRun:
             yield
 
     @contextmanager
-    def running(self, more: Mapping[str, Sequence[str]] | None = None) -> Iterator[dict[str, Peer]]:
-        """Starts every command, on a free port unless it names one. `more` has further options by state folder."""
+    def running(
+        self, more: Mapping[str, Sequence[str]] | None = None, *, without: Collection[str] = ()
+    ) -> Iterator[dict[str, Peer]]:
+        """Starts every command, on a free port unless it names one.
+
+        Args:
+            more: Further options, by state folder.
+            without: The state folders whose commands are not started.
+        """
         started: dict[str, Peer] = {}
         with self.alone(), chdir(self.folder), ExitStack() as stack:
             for state, (command, *argv) in self.commands.items():
+                if state in without:
+                    continue
                 argv = [wait_for_bootstrap(started[SERVER])["invite"] if word == INVITE else word for word in argv]
                 argv += (more or {}).get(state, ())
                 if "--listen" not in argv:

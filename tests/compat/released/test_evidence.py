@@ -16,23 +16,32 @@ from peers.data.digests import require_digest
 from peers.provenance.mark import BASE_FOLDER, BUILD_MANIFEST_NAME
 from peers.tools.build.manifest import read_manifest
 from tests.compat.released.stored import StoredRelease
+from tests.long import LONG
 from tests.processes.commands import run_json
 
 NOT_IN_A_BUNDLE = {
     "addresses",
+    "best-round.json",
+    "contents",
+    "data-files.json",
     "download",
     "events.jsonl",
     "fingerprints.json",
     "given.json",
+    "kept-bases.json",
     "ledger.tree",
     "lock",
     "names",
     "residual",
     "rests",
+    "scoreboard",
+    "scores.json",
+    "servers",
     "trainer",
     "trainer.root",
+    "withdrawn.lock",
 }
-"""Files of a state folder that a bundle omits, because they are useful only on that machine or can be rebuilt."""
+"""Files of a state folder that a bundle omits, because a peer can resume and prove its work without them."""
 
 
 def with_current_wording(report: dict[str, Any]) -> dict[str, Any]:
@@ -69,6 +78,7 @@ def test_audit_gives_the_same_result_as_the_release(stored: StoredRelease, monke
         assert includes(report.get(key), expected[key]), key
 
 
+@LONG
 @pytest.mark.parametrize(("model_folder", "kind"), [("state1", "shared-base"), ("build", "build")])
 def test_lineage_of_a_released_model_verifies(stored: StoredRelease, model_folder: str, kind: str) -> None:
     digests = stored.committed("state1")
@@ -100,6 +110,7 @@ def test_build_manifest_reads_as_the_release_wrote_it(stored: StoredRelease) -> 
     require_digest(build / "model", manifest.result.digest)
 
 
+@LONG
 def test_exit_bundle_verifies_by_run_id_and_restores_the_state_folder(stored: StoredRelease, tmp_path: Path) -> None:
     digests = stored.committed("state1")
     last_round = max(digests)

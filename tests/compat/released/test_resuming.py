@@ -2,7 +2,8 @@
 
 The `stored` fixture has the release's files. The peers are named for their state folders: state1 keeps every round
 (`--archive`), state2 is an ordinary peer, and state3 was killed in the middle of a round. The bootstrap node is a
-witness. All are started as their owners would start them, with the same keys, data and state folders.
+witness. All are started as their owners would start them, with the same keys, data and state folders. Only
+state1 has the built-in trainer, because the others would only repeat what it does.
 
 The tests share one running fleet for each release, and the later ones stop its peers, so their order matters.
 """
@@ -11,7 +12,7 @@ import json
 import shutil
 import signal
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -19,19 +20,22 @@ import pytest
 
 from swarm import events
 from swarm.sovereignty.auditing.audit import audit
-from tests.compat.released.stored import PEERS, PUBLISHED, WITNESS, StoredRelease, unpack
-from tests.long import LONG, lab_after
+from tests.compat.released.stored import PEERS, PUBLISHED, WITNESS, StoredRelease
+from tests.long import LAB, LONG, lab_after
 from tests.processes.commands import run_in_process, run_json, wait_for
 from tests.processes.conftest import Bootstrap, Fleet
 from tests.processes.vector_files import VECTORS_IN_FILES, vector_files
 
 pytestmark = LONG
 ONLY_FIRST_RELEASE_IN_CI = pytest.mark.parametrize("stored", lab_after(1, PUBLISHED), indirect=True)
+# In CI, `test_runs.py` continues runs of these releases instead.
+_COVERED_BY_OTHER_RUNS = ("4de837a", "ba25376")
+_RELEASES = [pytest.param(commit, marks=LAB if commit in _COVERED_BY_OTHER_RUNS else ()) for commit in PUBLISHED]
 
 
-@pytest.fixture(scope="module", params=PUBLISHED)
-def stored(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> StoredRelease:
-    return StoredRelease(unpack(request.param, tmp_path_factory.mktemp(request.param)))
+@pytest.fixture(scope="module", params=_RELEASES)
+def stored(request: pytest.FixtureRequest, unpacked: Callable[[str], Path]) -> StoredRelease:
+    return StoredRelease(unpacked(request.param))
 
 
 def copy_release(stored: StoredRelease, into: Path) -> StoredRelease:
@@ -40,10 +44,10 @@ def copy_release(stored: StoredRelease, into: Path) -> StoredRelease:
 
 
 @contextmanager
-def open_fleet(release: StoredRelease, states: Path) -> Iterator[Fleet]:
+def open_fleet(release: StoredRelease, states: Path, stand_ins: Collection[str]) -> Iterator[Fleet]:
     """Yield a fleet of a release's peers on the state folders in `states`, and kill its processes afterwards."""
     bootstrap = Bootstrap(release, release.folder / WITNESS)
-    fleet = Fleet(release, bootstrap, states)
+    fleet = Fleet(release, bootstrap, states, stand_ins)
     try:
         yield fleet
     finally:
@@ -55,7 +59,7 @@ def open_fleet(release: StoredRelease, states: Path) -> Iterator[Fleet]:
 def fleet(stored: StoredRelease, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Fleet]:
     """The peers of a release's run, which have just committed a round together. state3 keeps its vectors in files."""
     release = copy_release(stored, tmp_path_factory.mktemp("resumed"))
-    with open_fleet(release, states=release.folder) as fleet:
+    with open_fleet(release, states=release.folder, stand_ins=("state2", "state3")) as fleet:
         fleet.start("state1", "--archive")
         fleet.start("state3", *VECTORS_IN_FILES)
         yield fleet.start_all()
@@ -72,7 +76,7 @@ def test_peer_resumes_from_its_exit_bundle(stored: StoredRelease, tmp_path: Path
     (restored / "state").rename(restored / "state1")
     last_stored_round = max(stored.committed("state1"))
 
-    with open_fleet(copy_release(stored, tmp_path), states=restored) as fleet:
+    with open_fleet(copy_release(stored, tmp_path), states=restored, stand_ins=PEERS) as fleet:
         peer = fleet.start("state1")
 
         assert peer.wait_for(events.StateReady).round == last_stored_round

@@ -6,6 +6,7 @@ state folder for its server and each peer, and `run.expected` has the reports th
 
 import shutil
 import signal
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -14,16 +15,33 @@ import pytest
 from safetensors.numpy import load_file
 
 from swarm import events
+from tests.compat.released.stored import NEWEST
 from tests.compat.released.stored_runs import CHARTER, SERVER, StoredRun, stored_runs
 from tests.long import LAB, LONG
 from tests.processes.commands import STAND_IN_TRAINER, digests_by_round, run_json
 
 ADAPTER_RUNS = [name for name in stored_runs() if name.endswith("-adapter")]
+QUICK_RUNS = {f"{NEWEST}-found", f"{NEWEST}-consortium"}
+CONTINUED_IN_CI = {
+    "4de837a-adapter",
+    "4de837a-found",
+    "4de837a-secure",
+    "ba25376-consortium",
+    "ba25376-gateway",
+    "56a979c-governed",
+    f"{NEWEST}-found",
+}
+"""The oldest run of each kind, and the newest open run. CI opens the others without starting their peers."""
 
 
-@pytest.fixture(params=stored_runs())
-def run(request: pytest.FixtureRequest, tmp_path: Path) -> StoredRun:
-    return StoredRun.unpack(request.param, tmp_path)
+def runs_marked(mark: pytest.MarkDecorator, *, except_for: set[str]) -> list[object]:
+    """Return the names of all stored runs as parameters."""
+    return [name if name in except_for else pytest.param(name, marks=mark) for name in stored_runs()]
+
+
+@pytest.fixture(params=runs_marked(LONG, except_for=QUICK_RUNS))
+def run(request: pytest.FixtureRequest, unpacked_run: Callable[[str], StoredRun]) -> StoredRun:
+    return unpacked_run(request.param)
 
 
 def assert_same_fields(report: dict[str, Any], expected: dict[str, Any], *fields: str) -> None:
@@ -39,6 +57,7 @@ def test_the_charter_and_every_ledger_verify(run: StoredRun) -> None:
         assert_same_fields(audit_report, expected, "verdict", "peer", "entries", "bytes")
 
 
+@LONG
 @pytest.mark.parametrize(
     ("run", "state", "summary_start"),
     [
@@ -67,6 +86,7 @@ def test_audit_distinguishes_model_files_from_text(
     assert run_json("audit", "verify", state_copy)["summary"].startswith("Text may have left")
 
 
+@LONG
 def test_every_state_folder_opens_at_the_recorded_digest(run: StoredRun, tmp_path: Path) -> None:
     """Exporting a model verifies the chain of records from the charter on."""
     for state in run.peers:
@@ -85,6 +105,7 @@ def test_every_state_folder_opens_at_the_recorded_digest(run: StoredRun, tmp_pat
     np.testing.assert_equal(load_file(tmp_path / "ada" / stored_export.name), load_file(stored_export))
 
 
+@LONG
 @pytest.mark.parametrize("run", ADAPTER_RUNS, indirect=True)
 def test_an_adapter_is_merged_into_the_frozen_weights_of_a_state_folder(run: StoredRun, tmp_path: Path) -> None:
     """The volunteer has downloaded the frozen weights, and the server has only links to them."""
@@ -95,6 +116,7 @@ def test_an_adapter_is_merged_into_the_frozen_weights_of_a_state_folder(run: Sto
         assert list((tmp_path / state).glob("model*.safetensors"))
 
 
+@LONG
 def test_the_lineage_of_the_stored_export_verifies(run: StoredRun) -> None:
     report = run_json("lineage", "verify", run.folder / "export", "--state", run.folder / "ada")
 
@@ -116,12 +138,14 @@ def stand_in_options(run: StoredRun) -> dict[str, list[str]]:
 
 @LONG
 @pytest.mark.parametrize("trainer", ["stand-in", pytest.param("built-in", marks=LAB)])
-def test_stored_run_continues_for_two_rounds(run: StoredRun, trainer: str) -> None:
+@pytest.mark.parametrize("name", runs_marked(LAB, except_for=CONTINUED_IN_CI))
+def test_stored_run_continues_for_two_rounds(name: str, trainer: str, tmp_path: Path) -> None:
+    run = StoredRun.unpack(name, tmp_path)
     stored_digests_by_peer = [run.committed(state) for state in run.peers]
     last_stored_round = max(max(digests) for digests in stored_digests_by_peer)
     options = stand_in_options(run) if trainer == "stand-in" else None
 
-    with run.running(options) as processes:
+    with run.running(options, without=run.shut_out) as processes:
         peers = [processes[state] for state in run.peers]
         for peer in peers:
             assert peer.wait_for(events.StateReady).round >= run.expected["export"][peer.state.name]["round"]
@@ -129,8 +153,10 @@ def test_stored_run_continues_for_two_rounds(run: StoredRun, trainer: str) -> No
         first_new_round = peers[0].wait_for_updates_of(trainer_ids, after_round=last_stored_round).round
         for peer in peers:
             peer.wait_for_round(first_new_round + 1)
-        for process in reversed(processes.values()):
-            assert process.end(signal.SIGINT) == 0, process.stderr
+        for process in processes.values():  # all at once, or the others would train on while one stops
+            process.process.send_signal(signal.SIGINT)
+        for process in processes.values():
+            assert process.end() == 0, process.stderr
 
     # No round, old or new, has two different states.
     all_digests = digests_by_round(*peers)

@@ -1,6 +1,6 @@
 """Tests that the current code reads every file in the state folders of earlier releases, and finds what was written.
 
-The fixture `stored` has a release's files. `peer` is a copy of the state folder of one of its three peers, and `state`
+The fixture `stored` has a release's files. `peer` is the state folder of one of its three peers, and `state`
 is the same but also covers the bootstrap node, which is a witness: it votes, but holds no model. The expected content
 comes from the release itself: from its peers' event logs, the digests in file names, and the other peers' folders.
 """
@@ -40,6 +40,7 @@ from swarm.storage.checkpoints import Checkpoints
 from swarm.storage.chunk_stores import ChunkStores
 from swarm.storage.documents import DocumentStore
 from swarm.storage.head import Head
+from swarm.storage.kept_bases import KEPT_BASES_NAME
 from swarm.storage.name_registry import NAMES_FILE, load_names, read_name
 from swarm.storage.past_rounds import read_trail
 from swarm.storage.placement import IN_FILES, IN_MEMORY, Placement
@@ -50,6 +51,7 @@ from swarm.storage.store import KEPT_SNAPSHOTS, DiskStore
 from swarm.storage.stored_chain import Archive
 from swarm.vector.digest import state_digest
 from tests.compat.released.stored import PEERS, WITNESS, StoredRelease
+from tests.long import LONG
 
 ARCHIVING_PEER = "state1"
 """This peer ran with `--archive`, so it has kept the initial weights and the results of all rounds."""
@@ -78,7 +80,18 @@ TESTED_HERE = {
     "trained.jsonl",
     "witness",
 }
-USED_ONLY_WHILE_RUNNING = {"download", "given.json", "lock", "rests", "trainer", "trainer.root"}
+ADDED_IN_0_11 = {
+    "best-round.json",
+    "contents",
+    "data-files.json",
+    "kept-bases.json",
+    "passports.jsonl",
+    "scoreboard",
+    "scores.json",
+    "servers",
+}
+"""`test_newer_files.py` reads these."""
+USED_ONLY_WHILE_RUNNING = {"download", "given.json", "lock", "rests", "trainer", "trainer.root", "withdrawn.lock"}
 EMPTY_IN_THIS_RUN = {"frozen", "model-files"}
 """`test_runs.py` opens runs that fill these folders."""
 BOTH_PLACEMENTS = pytest.mark.parametrize("placement", [IN_MEMORY, IN_FILES], ids=["memory", "files"])
@@ -105,7 +118,7 @@ def file_names(folder: Path) -> set[str]:
 
 
 def test_every_file_in_a_state_folder_is_covered_by_these_tests(state: Path) -> None:
-    assert file_names(state) <= TESTED_HERE | USED_ONLY_WHILE_RUNNING | EMPTY_IN_THIS_RUN
+    assert file_names(state) <= TESTED_HERE | ADDED_IN_0_11 | USED_ONLY_WHILE_RUNNING | EMPTY_IN_THIS_RUN
     for name in EMPTY_IN_THIS_RUN:
         assert not list(state.glob(f"{name}/*"))
 
@@ -138,7 +151,9 @@ def test_kept_names_are_signed_by_the_peers(stored: StoredRelease, peer: Path) -
 
 
 def test_records_lead_from_the_charter_to_every_round_that_was_committed(stored: StoredRelease, state: Path) -> None:
-    positions = [position for position, _ in walk_stored_chain(stored.run, DiskStore(state).load_record)]
+    positions = [
+        position for position, _ in walk_stored_chain(stored.run, DiskStore(state, read_only=True).load_record)
+    ]
 
     assert {position.round: position.state_digest.hex() for position in positions} == stored.committed(state.name)
     assert len(positions) == len(file_names(state / "records"))
@@ -146,7 +161,7 @@ def test_records_lead_from_the_charter_to_every_round_that_was_committed(stored:
 
 
 def test_kept_results_of_committed_rounds_have_every_chunk(stored: StoredRelease, state: Path) -> None:
-    store = DiskStore(state)
+    store = DiskStore(state, read_only=True)
     archive = Archive(stored.run, store)
     decisions = {position.round: decision for position, decision in walk_stored_chain(stored.run, store.load_record)}
 
@@ -179,10 +194,11 @@ def test_records_are_re_encoded_to_the_same_bytes(state: Path) -> None:
 
 
 def test_the_usual_checkpoints_are_found(peer: Path) -> None:
-    checkpoint_rounds = DiskStore(peer).snapshots()  # newest first
+    checkpoint_rounds = DiskStore(peer, read_only=True).snapshots()  # newest first
 
     assert len(checkpoint_rounds) >= KEPT_SNAPSHOTS
-    if peer.name == ARCHIVING_PEER:
+    if peer.name == ARCHIVING_PEER or (peer / KEPT_BASES_NAME).exists():
+        # Since 0.11, every peer keeps the base from before its data counted, for a withdrawal.
         assert 0 in checkpoint_rounds
     elif 0 in checkpoint_rounds:
         # Another peer has the initial weights only if it was killed before they were due to be removed.
@@ -191,17 +207,17 @@ def test_the_usual_checkpoints_are_found(peer: Path) -> None:
 
 
 @BOTH_PLACEMENTS
-def test_each_checkpoint_is_the_base_of_its_round(stored: StoredRelease, peer: Path, placement: Placement) -> None:
-    expected_digests = {0: stored.run.charter.model.state_digest} | stored.committed(peer.name)
-    checkpoint_rounds = DiskStore(peer).snapshots()
+def test_each_checkpoint_is_the_base_of_its_round(stored: StoredRelease, peer_copy: Path, placement: Placement) -> None:
+    expected_digests = {0: stored.run.charter.model.state_digest} | stored.committed(peer_copy.name)
+    checkpoint_rounds = DiskStore(peer_copy).snapshots()
     rounds_to_rebuild = {*checkpoint_rounds, max(expected_digests)}
-    if peer.name == ARCHIVING_PEER:
+    if peer_copy.name == ARCHIVING_PEER:
         # It can also reach a round before its later checkpoints, by replaying all rounds from the initial weights.
         oldest_later_checkpoint = min(number for number in checkpoint_rounds if number > 0)
         rounds_to_rebuild.add(oldest_later_checkpoint - 1)
 
     for round_number in rounds_to_rebuild:
-        head = resume_from(stored, peer, until=round_number, placement=placement)
+        head = resume_from(stored, peer_copy, until=round_number, placement=placement)
 
         assert head.round == round_number
         assert head.state_digest.hex() == expected_digests[round_number]
@@ -210,11 +226,11 @@ def test_each_checkpoint_is_the_base_of_its_round(stored: StoredRelease, peer: P
 
 
 @BOTH_PLACEMENTS
-def test_stored_residual_is_restored(stored: StoredRelease, peer: Path, placement: Placement) -> None:
+def test_stored_residual_is_restored(stored: StoredRelease, peer_copy: Path, placement: Placement) -> None:
     """The residual is what quantisation has cut from a peer's updates, and is added to its next one."""
-    head = resume_from(stored, peer)
-    store = DiskStore(peer, chunks=ChunkStores(placement, peer))
-    checkpoints = Checkpoints(stored.run, stored.peers[peer.name].peer_id, store, fail_on_warning)
+    head = resume_from(stored, peer_copy)
+    store = DiskStore(peer_copy, chunks=ChunkStores(placement, peer_copy))
+    checkpoints = Checkpoints(stored.run, stored.peers[peer_copy.name].peer_id, store, fail_on_warning)
 
     restored = asyncio.run(checkpoints.restore_residual(head))
 
@@ -222,20 +238,21 @@ def test_stored_residual_is_restored(stored: StoredRelease, peer: Path, placemen
     assert not restored.residual.is_empty
 
 
-def test_the_shared_base_is_that_of_the_last_round(stored: StoredRelease, peer: Path) -> None:
+@LONG
+def test_the_shared_base_is_that_of_the_last_round(stored: StoredRelease, peer_copy: Path) -> None:
     """A peer saves the model when it stops, unless it is killed."""
-    has_stopped_cleanly = bool(stored.logged_events(peer.name, "NodeStopped"))
+    has_stopped_cleanly = bool(stored.logged_events(peer_copy.name, "NodeStopped"))
 
-    assert (peer / EXPORT).exists() == has_stopped_cleanly
+    assert (peer_copy / EXPORT).exists() == has_stopped_cleanly
     if has_stopped_cleanly:
-        assert is_base(peer / EXPORT, resume_from(stored, peer).base_N[:])
+        assert is_base(peer_copy / EXPORT, resume_from(stored, peer_copy).base_N[:])
 
 
 # --- votes and rules --------------------------------------------------------------------------------------------------
 
 
 def test_stored_votes_are_for_the_committed_values(stored: StoredRelease, state: Path) -> None:
-    store = DiskStore(state)
+    store = DiskStore(state, read_only=True)
     acceptor = Acceptor(store)
 
     votes_found = 0
@@ -247,16 +264,18 @@ def test_stored_votes_are_for_the_committed_values(stored: StoredRelease, state:
     assert votes_found > 0
 
 
-def test_the_latest_stored_promise_is_still_binding(stored: StoredRelease, state: Path) -> None:
+def test_the_latest_stored_promise_is_still_binding(stored: StoredRelease, state_copy: Path) -> None:
     """In Paxos, a voter that has made a promise for one attempt at a round must refuse all earlier attempts."""
-    acceptor = Acceptor(DiskStore(state))
-    last_committed_round = max(stored.committed(state.name))
+    acceptor = Acceptor(DiskStore(state_copy))
+    last_committed_round = max(stored.committed(state_copy.name))
     # A peer that hands over its vote before it leaves still learns the record of the round after that.
-    last_attended_round = last_committed_round if state.name == WITNESS else max(stored.rounds_attended(state.name))
+    last_attended_round = (
+        last_committed_round if state_copy.name == WITNESS else max(stored.rounds_attended(state_copy.name))
+    )
 
     promised_round = acceptor.state.round
     assert last_attended_round <= promised_round <= last_committed_round + 1
-    if state.name == KILLED_PEER:
+    if state_copy.name == KILLED_PEER:
         assert promised_round > last_committed_round
 
     ballot = acceptor.promised_in(promised_round)
@@ -267,35 +286,37 @@ def test_the_latest_stored_promise_is_still_binding(stored: StoredRelease, state
     assert asyncio.run(acceptor.promise(promised_round, ballot))
 
 
-def test_stored_documents_verify_and_keep_their_file_names(stored: StoredRelease, state: Path) -> None:
+def test_stored_documents_verify_and_keep_their_file_names(stored: StoredRelease, state_copy: Path) -> None:
     def expect_document_taken(event: object) -> None:
         assert isinstance(event, events.DocumentTaken), event
 
-    document_store = DocumentStore(DiskStore(state), expect_document_taken)
+    document_store = DocumentStore(DiskStore(state_copy), expect_document_taken)
 
     documents = document_store.scan_folder(stored.run.rules)
     asyncio.run(document_store.save(documents))
 
     assert len(documents) == 2, "the amendment and the revocation"
-    assert file_names(state / "governance") == file_names(stored.folder / state.name / "governance")
+    assert file_names(state_copy / "governance") == file_names(stored.folder / state_copy.name / "governance")
 
 
 # --- ledgers ----------------------------------------------------------------------------------------------------------
 
 
-def test_ledger_reopens_consistently_with_its_last_signed_head(stored: StoredRelease, state: Path) -> None:
+def test_ledger_reopens_consistently_with_its_last_signed_head(stored: StoredRelease, state_copy: Path) -> None:
     """ledger.tree holds the ledger's Merkle tree, and a head is a signed root of that tree."""
-    stored_tree = (state / "ledger.tree").read_bytes()
+    stored_tree = (state_copy / "ledger.tree").read_bytes()
 
-    with Ledger(state / LEDGER_NAME, unix_s) as ledger:
-        assert ledger.size == len((state / LEDGER_NAME).read_bytes().splitlines())
-        if state.name != WITNESS:  # the witness signs no heads
-            heads = OwnHeads(state, stored.peers[state.name], stored.run.id, ledger)
+    with Ledger(state_copy / LEDGER_NAME, unix_s) as ledger:
+        assert ledger.size == len((state_copy / LEDGER_NAME).read_bytes().splitlines())
+        if state_copy.name != WITNESS:  # the witness signs no heads
+            heads = OwnHeads(state_copy, stored.peers[state_copy.name], stored.run.id, ledger)
             assert 0 < heads.size <= ledger.size
 
-    assert (state / "ledger.tree").read_bytes().startswith(stored_tree), "opening must not change the stored hashes"
-    if state.name == ARCHIVING_PEER:  # the release has audited only this ledger
-        assert read_totals(state / LEDGER_NAME) == stored.expected("audit")["bytes"]
+    assert (state_copy / "ledger.tree").read_bytes().startswith(stored_tree), (
+        "opening must not change the stored hashes"
+    )
+    if state_copy.name == ARCHIVING_PEER:  # the release has audited only this ledger
+        assert read_totals(state_copy / LEDGER_NAME) == stored.expected("audit")["bytes"]
 
 
 def test_peers_hold_each_others_ledger_heads(stored: StoredRelease) -> None:
@@ -321,10 +342,10 @@ def test_any_two_ledgers_agree_on_what_they_have_exchanged(stored: StoredRelease
 # --- addresses, events and data ---------------------------------------------------------------------------------------
 
 
-def test_address_book_has_the_addresses_of_the_other_peers(stored: StoredRelease, peer: Path) -> None:
+def test_address_book_has_the_addresses_of_the_other_peers(stored: StoredRelease, peer_copy: Path) -> None:
     last_addresses = {name: stored.logged_events(name, "NodeStarted")[-1]["address"] for name in PEERS}
-    own_address = last_addresses.pop(peer.name)
-    address_book = AddressBook(peer / "addresses", stored.peers[peer.name].peer_id, fail_on_warning)
+    own_address = last_addresses.pop(peer_copy.name)
+    address_book = AddressBook(peer_copy / "addresses", stored.peers[peer_copy.name].peer_id, fail_on_warning)
 
     address_book.open(stored.run)
 
@@ -351,27 +372,27 @@ def fingerprint_training_data(stored: StoredRelease, peer: Path) -> tuple[DataUs
     return data_used(data, files_for(labelled_files, Use.SHARED_BASE), peer)
 
 
-def test_log_of_training_data_is_read_without_faults(stored: StoredRelease, peer: Path) -> None:
+def test_log_of_training_data_is_read_without_faults(stored: StoredRelease, peer_copy: Path) -> None:
     """The log has a session for each start of the peer, which names its policy and its data sets."""
-    (data_set,) = fingerprint_training_data(stored, peer)
+    (data_set,) = fingerprint_training_data(stored, peer_copy)
 
-    log = read_trail(peer)
+    log = read_trail(peer_copy)
 
     assert not log.faults
-    assert stored.rounds_attended(peer.name) <= {decision.round for _, decision in log.updates}
+    assert stored.rounds_contributed(peer_copy.name) <= {decision.round for _, decision in log.updates}
     (session,) = log.sessions
-    assert policies_of([session]) == kept_policies(peer).keys()
+    assert policies_of([session]) == kept_policies(peer_copy).keys()
     (logged_data_set,) = session.data
     assert logged_data_set.source == data_set.name
     assert logged_data_set.version == data_set.digest
 
 
-def test_fingerprints_spare_hashing_the_same_files_again(stored: StoredRelease, peer: Path) -> None:
-    cache = peer / CACHE_NAME
+def test_fingerprints_spare_hashing_the_same_files_again(stored: StoredRelease, peer_copy: Path) -> None:
+    cache = peer_copy / CACHE_NAME
     entries = json.loads(cache.read_text())
-    (original_path,) = entries
+    (original_path,) = (path for path in entries if path.endswith("/lines.txt"))  # 0.11 also hashes held-out texts
     _size, modified_ns, digest = entries[original_path]
-    text_file = stored.of(peer.name).data / Path(original_path).name
+    text_file = stored.of(peer_copy.name).data / Path(original_path).name
     assert blake3.blake3(text_file.read_bytes()).hexdigest() == digest
 
     # Unpacking has changed the file's path and rounded its time, so make the cache and the file match again.
@@ -379,6 +400,6 @@ def test_fingerprints_spare_hashing_the_same_files_again(stored: StoredRelease, 
     cache.write_text(cache.read_text().replace(original_path, str(text_file)))
     inode_before = cache.stat().st_ino
 
-    assert fingerprint_training_data(stored, peer)
+    assert fingerprint_training_data(stored, peer_copy)
 
     assert cache.stat().st_ino == inode_before, "hashing the file again would have replaced the cache"

@@ -12,26 +12,33 @@ import sys
 import tempfile
 import time
 from pathlib import Path
-from typing import Any
 
 from swarm import events
 from swarm.round.acceptor import Acceptor
 from swarm.storage.store import DiskStore
-from tests.compat.released.__main__ import LIMIT_S, MODEL, commit_at_work, pack, run
+from tests.command_line import tapestry
 from tests.compat.released.stored_runs import CHARTER, INVITE, JOB, RUNS, SERVER, SUFFIX, StoredRun, relink
+from tests.compat.released.write_governed import write_governed
+from tests.compat.released.writing import (
+    BOOTSTRAP,
+    DAYS,
+    MODEL,
+    STEPS,
+    commit_at_work,
+    end,
+    invite_founders,
+    pack,
+    save_commands,
+    write_member_data,
+)
 from tests.paths import ROOT
-from tests.processes.commands import ENVIRONMENT, Peer, is_alive, wait_for, wait_for_bootstrap
+from tests.processes.commands import ENVIRONMENT, LIMIT_S, Peer, is_alive, run_json, wait_for, wait_for_bootstrap
 from tests.processes.credentials import write_labelled_text
 from tests.unit.peers.models.checkpoints import write_llama_checkpoint
 
-DAYS = 36_500
-STEPS = ("--sequence-length", 32, "--batch-size", 2, "--inner-steps", 2)
 FOUND = ("found", "run", "--open", "--keep-training", "--days", DAYS, "--round-seconds", 1, *STEPS)
-BOOTSTRAP = ["bootstrap", "--charter", CHARTER, "--json"]
 JOIN = ["join", INVITE, "--yes", "--jurisdiction", "DE"]
 COUNTRIES = {"ada": "DE", "bo": "FR", "cy": "JP"}
-CONSORTIUM_ADDRESS = "/ip4/127.0.0.1/tcp/31410"
-"""Invitations contain the server's port, so it is fixed. It lies below the range from which free ports are drawn."""
 
 
 def main() -> None:
@@ -41,7 +48,8 @@ def main() -> None:
         archive = RUNS / f"{commit}-{kind}{SUFFIX}"
         # Peers write the names of their folders into files. This name says nothing about this machine.
         with tempfile.TemporaryDirectory(dir="/tmp", prefix="release-") as name:
-            ENVIRONMENT["TAPESTRY_RECORD_CACHE"] = str(Path(name, "records"))
+            for environment in (os.environ, ENVIRONMENT):
+                environment["TAPESTRY_RECORD_CACHE"] = str(Path(name, "records"))
             folder = Path(name, kind)
             folder.mkdir()
             with contextlib.chdir(folder):
@@ -54,9 +62,9 @@ def main() -> None:
 
 def write_found() -> StoredRun:
     """Write an open run with a corpus and two volunteers, whose founder changes the learning rate once."""
-    run("corpus", "pack", write_labelled_text(Path("text"), "all"), "--out", "corpus", "--vocabulary", 300)
+    tapestry("corpus", "pack", write_labelled_text(Path("text"), "all"), "--out", "corpus", "--vocabulary", 300)
     Path("model.json").write_text(json.dumps(MODEL))
-    run(*FOUND, "--name", "found", "--config", "model.json", "--corpus", "corpus")
+    tapestry(*FOUND, "--name", "found", "--config", "model.json", "--corpus", "corpus")
     write_labelled_text(Path("ada-data"), "ada")
     stored = save_commands(
         {
@@ -69,7 +77,9 @@ def write_found() -> StoredRun:
         server = peers[SERVER]
         server.wait_for(events.RoundCommitted, lambda event: len(event.contributors) == 2)
         server.wait_for(events.VotersChanged, lambda event: len(event.voters) == 3)
-        run("run", "set", wait_for_bootstrap(server)["invite"], "--identity", "run-founder.key", "--inner-lr", 0.001)
+        tapestry(
+            "run", "set", wait_for_bootstrap(server)["invite"], "--identity", "run-founder.key", "--inner-lr", 0.001
+        )
         for peer in peers.values():
             peer.wait_for(events.RulesInForce, lambda event: event.epoch == 1)
         server.wait_for_round(server.round + 2)
@@ -85,18 +95,18 @@ def write_secure() -> StoredRun:
     argv = ["--name", "secure", "--config", "model.json", "--aggregation", "secure_sum", "--mask-across-regions"]
     ids: dict[str, str] = {}
     for name, country in COUNTRIES.items():
-        member = run("keys", "new", f"keys/{name}-member.key").strip()
-        ids[name] = run("keys", "new", f"keys/{name}.key").strip()
+        member = tapestry("keys", "new", f"keys/{name}-member.key").strip()
+        ids[name] = tapestry("keys", "new", f"keys/{name}.key").strip()
         argv += ["--region", f"{country.lower()}={country}", "--member", f"{name}={member}"]
         argv += ["--genesis", f"{name}={ids[name]}"]
-    run("charter", "new", CHARTER, *argv, *STEPS, "--valid-days", DAYS)
+    tapestry("charter", "new", CHARTER, *argv, *STEPS, "--valid-days", DAYS)
     for name in COUNTRIES:
-        run("charter", "sign", CHARTER, "--identity", f"keys/{name}-member.key")
+        tapestry("charter", "sign", CHARTER, "--identity", f"keys/{name}-member.key")
     commands = {SERVER: BOOTSTRAP}
     for name, country in COUNTRIES.items():
         passport_options = ("--identity", f"keys/{name}-member.key", "--peer", ids[name], "--jurisdiction", country)
-        run("passport", "issue", f"keys/{name}.pass", "--charter", CHARTER, *passport_options)
-        write_member_data(name)
+        tapestry("passport", "issue", f"keys/{name}.pass", "--charter", CHARTER, *passport_options)
+        write_member_data(name, country)
         own = ["--identity", f"keys/{name}.key", "--passport", f"keys/{name}.pass", "--data", f"{name}-data"]
         commands[name] = ["peer", "--join", INVITE, *own]
     stored = save_commands(commands)
@@ -109,7 +119,7 @@ def write_secure() -> StoredRun:
 
 def write_adapter() -> StoredRun:
     """Write an open run in which one volunteer trains a LoRA adapter."""
-    run(*FOUND, "--name", "adapter", "--adopt", write_llama_checkpoint(Path("model")), "--lora", 4)
+    tapestry(*FOUND, "--name", "adapter", "--adopt", write_llama_checkpoint(Path("model")), "--lora", 4)
     write_labelled_text(Path("ada-data"), "ada")
     stored = save_commands({SERVER: BOOTSTRAP, "ada": [*JOIN, "--data", "ada-data"]})
     with stored.running() as peers:
@@ -123,15 +133,10 @@ def write_consortium() -> StoredRun:
     """Write a run of three members who join by invitation."""
     Path("model.json").write_text(json.dumps(MODEL))
     members = [f"--member={name}={country}" for name, country in COUNTRIES.items()]
-    run("found", "run", "--name", "consortium", "--config", "model.json", "--secure", "--days", DAYS, *members, *STEPS)
-    commands = {SERVER: [*BOOTSTRAP, "--listen", CONSORTIUM_ADDRESS]}
-    # The server prints the same invitations at every start, until all members have signed.
-    with save_commands(commands).running() as peers:
-        invitations = wait_for_bootstrap(peers[SERVER])["invitations"]
-        end(peers[SERVER])
-    for name, invitation in invitations.items():
-        commands[name] = ["join", invitation, "--yes", "--data", str(write_member_data(name))]
-    stored = save_commands(commands)
+    tapestry(
+        "found", "run", "--name", "consortium", "--config", "model.json", "--secure", "--days", DAYS, *members, *STEPS
+    )
+    stored = invite_founders(COUNTRIES, port=31410)
     with stored.running() as peers:
         for name in COUNTRIES:
             peers[name].wait_for_round(3)
@@ -142,7 +147,7 @@ def write_consortium() -> StoredRun:
 def write_gateway() -> StoredRun:
     """Write an open run in which a cluster's job of one rank trains through a gateway."""
     Path("model.json").write_text(json.dumps(MODEL))
-    run(*FOUND, "--name", "gateway", "--config", "model.json", "--peers", 1, "--tflops", 0.05, "--warmup-steps", 1)
+    tapestry(*FOUND, "--name", "gateway", "--config", "model.json", "--peers", 1, "--tflops", 0.05, "--warmup-steps", 1)
     write_labelled_text(Path("text"), "ada")
     Path("policy").mkdir()
     Path("text/policy.toml").rename("policy/policy.toml")
@@ -167,27 +172,8 @@ WRITERS = {
     "adapter": write_adapter,
     "consortium": write_consortium,
     "gateway": write_gateway,
+    "governed": write_governed,
 }
-
-
-def write_member_data(name: str) -> Path:
-    """Write a labelled text that resides in the member's country, and return its folder."""
-    folder = write_labelled_text(Path(f"{name}-data"), name)
-    policy = folder / "policy.toml"
-    policy.write_text(policy.read_text().replace('"DE"', f'"{COUNTRIES[name]}"'))
-    return folder
-
-
-def save_commands(commands: dict[str, list[str]]) -> StoredRun:
-    """Save the command of each state folder for the run in the current folder, and return that run."""
-    Path("commands.json").write_text(json.dumps(commands, indent=1))
-    return StoredRun(Path.cwd())
-
-
-def end(*peers: Peer) -> None:
-    """Stop these peers with Ctrl+C, one after the other."""
-    for peer in peers:
-        assert peer.end(signal.SIGINT) == 0, peer.stderr
 
 
 def kill_after_a_vote(peer: Peer) -> None:
@@ -218,21 +204,18 @@ def has_an_open_vote(state: Path) -> bool:
 
 def write_reports(stored: StoredRun) -> None:
     """Keep the release's reports about its own files, and one signed export."""
-
-    def report(*arguments: object) -> dict[str, Any]:
-        return json.loads(run(*arguments, "--json"))
-
-    expected = {"charter": report("charter", "verify", CHARTER), "audit": {}, "export": {}}
+    expected = {"charter": run_json("charter", "verify", CHARTER), "audit": {}, "export": {}}
+    for state in (*stored.peers, *stored.shut_out):
+        expected["audit"][state] = run_json("audit", "verify", state)
     for state in stored.peers:
-        expected["audit"][state] = report("audit", "verify", state)
-        expected["export"][state] = report("export", state, "--out", "exported", "--format", stored.export_format)
+        expected["export"][state] = run_json("export", state, "--out", "exported", "--format", stored.export_format)
         if state == "ada":
             Path("exported").rename("export")
         else:
             shutil.rmtree("exported")
     key = ("--identity", "keys/ada.key") if stored.kind == "secure" else ()
-    run("lineage", "sign", "export", "--state", "ada", *key)
-    expected["lineage"] = report("lineage", "verify", "export", "--state", "ada")
+    tapestry("lineage", "sign", "export", "--state", "ada", *key)
+    expected["lineage"] = run_json("lineage", "verify", "export", "--state", "ada")
     Path("expected.json").write_text(json.dumps(expected, indent=1))
 
 
