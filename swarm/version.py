@@ -10,11 +10,11 @@ from importlib import metadata
 from pathlib import Path
 
 DISTRIBUTION = "tapestry-swarm"
-RELEASE = "0.11.0"
+RELEASE = "0.12.0"
 
 
 def source_version(root: Path) -> str:
-    """Return the version of a source tree, such as 0.11.0+20260913081500.g1a2b3c4d, or just the release without git."""
+    """Return the version of a source tree, such as 0.12.0+20260913081500.g1a2b3c4d, or just the release without git."""
     if (root / "PKG-INFO").exists():  # a source distribution
         return metadata.PathDistribution(root).version
     if (root / ".git").exists():  # without it, git would answer for a repository around this folder

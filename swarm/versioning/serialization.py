@@ -24,7 +24,7 @@ from swarm.moved import current_name
 
 FIRST_RELEASE = "0.1"
 """The first release, whose fields are always written."""
-CURRENT_RELEASE = "0.11"
+CURRENT_RELEASE = "0.12"
 """The release that this code will become. It must match `RELEASE` in version.py."""
 
 Fields = dict[str, dict[str, Any]]
