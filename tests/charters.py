@@ -18,7 +18,17 @@ from peers.founding.families import choose_preset, with_lone_founder
 from peers.founding.hyperparameters import with_spare_days
 from peers.founding.members import with_members
 from peers.founding.options import RunOptions
-from swarm.charter.manifest import Charter, Codec, Corpus, Founders, Genesis, Member, Region, SecureSum
+from swarm.charter.manifest import (
+    CROSSING_MEMBERS,
+    Charter,
+    Codec,
+    Corpus,
+    Founders,
+    Genesis,
+    Member,
+    Region,
+    SecureSum,
+)
 from swarm.charter.needs import with_needs
 from swarm.charter.rules import check_charter
 from swarm.compat.charters import without_older_peers
@@ -37,8 +47,8 @@ ROUND_S = 5.0
 FOUR_MEMBERS = ("DE",) * 4
 _OPENING_KEY = Identity.from_seed(bytes([201]) + bytes(31))
 _SMALL_BLOCK_ELEMENTS = 64
-_FAKE_UPDATE_RMS = 0.1
-"""The size of a `FakeTrainer`'s first update."""
+_SMALL_RUN = RunOptions(name="simulation", config_json="{}", warmup_steps=0, inner_lr=0.02, valid_days=10_000)
+"""The rate suits the size of a `FakeTrainer`'s updates. The run is long, because some commands read the real date."""
 
 
 def recovery_key(member: int) -> Identity:
@@ -119,9 +129,10 @@ def consortium_charter(
     faults: int | None = None,
     codec: Codec | None = None,
     elements: int = ELEMENTS,
-    chunk_elements: int = 512,
+    chunk_elements: int = 768,
     ceiling_s: float | None = None,
     regions: tuple[Region, ...] = REGIONS[:1],
+    min_contributors: int = CROSSING_MEMBERS,
 ) -> Charter:
     """Return a small charter of `found --member`, whose members are named m0, m1 and so on.
 
@@ -133,15 +144,16 @@ def consortium_charter(
         round_s: The value of `--round-seconds`. Without it, rounds wait for everybody's steps, as with `--wait`.
         faults: The value of `--faults`.
         ceiling_s: A shorter limit on deadlines, for tests that wait for them.
+        min_contributors: The members that a sum needs to leave its region. With 1, a few peers can span regions.
     """
-    options = RunOptions(
-        name="simulation",
-        config_json="{}",
-        warmup_steps=0,
+    options = replace(
+        _SMALL_RUN,
         round_seconds=round_s,
         wait=None if round_s else True,
         aggregation="secure_sum" if is_secure else "mean",
         faults=faults,
+        min_contributors=min_contributors,
+        single_update_may_cross=min_contributors < CROSSING_MEMBERS,
         codec=codec,
     )
     names = [f"m{number}" for number in range(members)]
@@ -156,9 +168,7 @@ def consortium_charter(
         founders=Founders(keys=(MEMBER_KEYS[0].peer_id,), threshold=1),
     )
     if is_secure:
-        charter = change_charter(
-            charter, aggregation={"block_elements": _SMALL_BLOCK_ELEMENTS, "initial_rms": _FAKE_UPDATE_RMS}
-        )
+        charter = change_charter(charter, aggregation={"block_elements": _SMALL_BLOCK_ELEMENTS})
     return _with_vector(_with_swarm(charter, genesis, ceiling_s), elements, chunk_elements)
 
 
@@ -167,22 +177,21 @@ def open_charter(
     *,
     round_s: float = ROUND_S,
     is_public: bool = False,
+    corpora: Sequence[Corpus] = (),
     codec: Codec | None = None,
     elements: int = ELEMENTS,
-    chunk_elements: int = 512,
+    chunk_elements: int = 768,
     ceiling_s: float | None = None,
 ) -> Charter:
     """Return a small charter of `found --open` or `--public`. All but the founder's `genesis` peers are volunteers."""
-    options = RunOptions(
-        name="simulation",
-        config_json="{}",
-        warmup_steps=0,
+    options = replace(
+        _SMALL_RUN,
         is_open=True,
         is_public=is_public,
         round_seconds=round_s,
         codec=codec,
     )
-    charter = lone_founders_charter(options, elements)
+    charter = lone_founders_charter(options, elements, corpora)
     return _with_vector(_with_swarm(charter, genesis, ceiling_s), elements, chunk_elements)
 
 

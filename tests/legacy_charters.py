@@ -82,6 +82,13 @@ def legacy_charter(
     )
 
 
+def charter_of_0_10(members: int, *, elements: int = ELEMENTS, aggregation: Aggregation = PLAIN_MEAN) -> Charter:
+    """Return the charter of a consortium that peers of release 0.10 may join. Each member has one genesis peer."""
+    charter = legacy_charter(members, members=members, elements=elements, regions=REGIONS[:1], aggregation=aggregation)
+    genesis = msgspec.structs.replace(charter.genesis, members=tuple(member.name for member in charter.members))
+    return msgspec.structs.replace(charter, needs="0.10", genesis=genesis)
+
+
 def with_timed_rounds(
     charter: Charter, round_seconds: float = 5.0, *, kind: str = "committee", is_guarded: bool = False
 ) -> Charter:

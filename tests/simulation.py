@@ -13,6 +13,7 @@ import math
 import random
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import cache
 
 import msgspec
 import numpy as np
@@ -72,6 +73,7 @@ MEMBER_KEYS = tuple(Identity.from_seed(bytes([200, n]) + bytes(30)) for n in ran
 REGIONS = (Region(name="eu", jurisdictions=("DE",)), Region(name="asia", jurisdictions=("JP",)))
 
 
+@cache
 def peer_identity(number: int) -> Identity:
     """Return the key of the peer with this number."""
     return Identity.from_seed(bytes([100, number % 256, number // 256]) + bytes(29))

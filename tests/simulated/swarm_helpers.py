@@ -9,6 +9,7 @@ from unittest.mock import patch
 
 import msgspec
 import numpy as np
+import pytest
 
 from benchmarks.memory_network import run_virtual
 from swarm import events
@@ -16,8 +17,8 @@ from swarm.chain.records import Decided
 from swarm.charter.manifest import Charter
 from swarm.identity.peer_id import PeerId
 from swarm.round.context import Context
-from tests.legacy_charters import legacy_charter, with_timed_rounds
-from tests.simulation import REGIONS, Simulation, peer_identity
+from tests.charters import open_charter
+from tests.simulation import Simulation, peer_identity
 
 ROUND_S = 6.0
 """The length of a timed round."""
@@ -58,7 +59,7 @@ async def start_timed_run(
     Peer 0 is the member's server, which does not train. Peers 1 to `trainers` are volunteers that train.
     """
     if charter is None:
-        charter = with_timed_rounds(legacy_charter(1, ceiling_s=10.0, regions=REGIONS[:1]), ROUND_S)
+        charter = open_charter(round_s=ROUND_S, ceiling_s=10.0)
     sim = Simulation(charter)
     await sim.start(0, trains=False)
     for number in range(1, trainers + 1):
@@ -185,6 +186,12 @@ def flip_bit(sim: Simulation, number: int, element: int = 5) -> None:
     flipped_n = base_N.chunk(chunk).copy()
     flipped_n.view(np.uint32)[index] ^= 1 << 20
     base_N.write(chunk, flipped_n)
+
+
+def limit_cohorts(monkeypatch: pytest.MonkeyPatch, peers: int) -> None:
+    """Make a region split into cohorts above this size, both for its owners and for the voters that verify them."""
+    monkeypatch.setattr("swarm.reduce.group_tree.MAX_GROUP_PEERS", peers)
+    monkeypatch.setattr("swarm.reduce.input_lists.MAX_GROUP_PEERS", peers)
 
 
 @contextmanager

@@ -17,17 +17,16 @@ from torch import nn
 
 from benchmarks.memory_network import run_virtual
 from swarm.chain.run import Run
-from swarm.charter.manifest import Nesterov, RateDecay, Training, Weights
-from swarm.charter.needs import with_needs
+from swarm.charter.manifest import Nesterov, RateDecay, Training
 from swarm.diloco.algorithm import DiLoCo, Replica
 from swarm.diloco.inner_steps import InnerSteps
 from swarm.node.training.interface import Update
 from swarm.storage.head import Head
 from swarm.vector.flatten import named_parameters, tensor_spans, write_spans
+from tests.charters import consortium_charter
 from tests.governing import change_charter
-from tests.legacy_charters import legacy_charter
 from tests.simulated.swarm_helpers import finish_and_check, start_peers
-from tests.simulation import ELEMENTS, FakeTrainer, Simulation, initial_weights
+from tests.simulation import ELEMENTS, FakeTrainer, Simulation, initial_weights, with_initial_state_digest
 
 ROUNDS = 6
 STEPS_PER_ROUND = 3
@@ -125,16 +124,16 @@ def test_a_swarm_computes_the_base_of_the_algorithm(
 ) -> None:
     tokens_per_round = sum(SPEEDS) * STEPS_PER_ROUND * BATCH_TOKENS
     charter = change_charter(
-        legacy_charter(len(SPEEDS), codec=codec, chunk_elements=64),
+        consortium_charter(len(SPEEDS), codec=codec, chunk_elements=384),
         training=Training(
             inner_steps=STEPS_PER_ROUND * fragments, fragments=fragments, fragment_layout=layout, waits=delay_steps == 0
         ),
-        weights=Weights(policy="tokens"),
+        weights={"policy": "tokens"},
         outer=Nesterov(lr=1.8, momentum=0.5, full_lr_peers=8, schedule=schedule),
         # The adaptive schedule fades from the third round on.
         lr_decay=RateDecay(from_round=3, rounds=40, tokens=30 * tokens_per_round),
     )
-    run = Run(with_needs(charter))
+    run = Run(with_initial_state_digest(charter))
     monkeypatch.setattr("tests.simulation.FakeTrainer", lambda number, _: LearningTrainer(number, run, delay_steps))
 
     expected_N = train_in_one_process(run, delay_steps)

@@ -20,13 +20,13 @@ from unittest.mock import patch
 import numpy as np
 from msgspec.structs import replace
 
-from peers.founding.pacing import OVERLAPPED_OUTER, with_codec
+from peers.founding.pacing import OVERLAPPED_OUTER
 from peers.training.learning_rate import share_by_tokens
 from swarm import events
 from swarm.chain.owner_statements import is_proof
 from swarm.chain.run import Run
 from swarm.charter import restart as restarts
-from swarm.charter.manifest import Charter, Mean, Outer, Recipe
+from swarm.charter.manifest import Charter, Outer, Recipe
 from swarm.charter.needs import with_needs
 from swarm.net import wire
 from swarm.node.training.interface import Update
@@ -37,8 +37,9 @@ from swarm.reduce.open_sums import ClosedSum
 from swarm.storage.head import Head
 from swarm.vector.digest import state_digest
 from swarm.vector.grid import Grid, Vector
+from tests.charters import open_charter
 from tests.governing import change_charter, make_amendment
-from tests.legacy_charters import legacy_charter, with_timed_rounds
+from tests.simulated.chaos.invariants import check_bugs
 from tests.simulated.steering import sign_as_founder
 from tests.simulated.swarm_helpers import ROUND_S, counted_peers, round_context, swarm_events, wait_until
 from tests.simulation import MEMBER_KEYS, FakeTrainer, Simulation
@@ -49,6 +50,8 @@ FRAGMENTS = 4
 STEP_TOKENS = 32
 INNER_LR = 1e-3
 # The trainers' peer numbers.
+UNEQUAL_PAIR = "the GPU beside the laptop"
+"""The one phase whose means may be scaled down, because bounded claims believe only the slower of two peers."""
 LAPTOP = 3
 GPU = 4
 RARE_TOKENS_PEER = 5
@@ -87,9 +90,10 @@ class ModelFreeLearner:
 
 def charter_for(base_N: Vector, chunk_elements: int, warmup_steps: int, servers: int, outer: Outer) -> Charter:
     """Return a charter with the settings of `tapestry found` for home links, for these initial weights."""
-    charter = legacy_charter(servers, elements=base_N.size, chunk_elements=chunk_elements, ceiling_s=10.0)
-    charter = with_codec(with_timed_rounds(charter, ROUND_S), "int2")
-    charter = change_charter(charter, outer=outer, aggregation=Mean(guarded=True, checked=True))
+    charter = open_charter(
+        servers, round_s=ROUND_S, codec="int2", elements=base_N.size, chunk_elements=chunk_elements, ceiling_s=10.0
+    )
+    charter = change_charter(charter, outer=outer)
 
     outer_VN = Run(charter).outer_optimizer.zero_state(base_N.size)
     digest = state_digest(Grid(base_N.size, chunk_elements), base_N, outer_VN)
@@ -298,8 +302,7 @@ class EventfulRun:
             await self._change_trainers()
             await self._change_rules()
             await self.fleet.sim.finish()
-        assert not self.fleet.sim.errors
-        assert not self.fleet.sim.network.errors
+        check_bugs(self.fleet.sim)
         return self.phases
 
     async def _change_trainers(self) -> None:
@@ -307,7 +310,7 @@ class EventfulRun:
         await self._phase("a laptop warms up, 1 step a round", 2 * FRAGMENTS, steps={LAPTOP: 1})
         await self._phase("a GPU follows in the warm-up, 100 steps", FRAGMENTS, steps={GPU: 100})
         await self._phase("the laptop again", 4 * FRAGMENTS, steps={LAPTOP: 1})
-        await self._phase("the GPU beside the laptop", FRAGMENTS + 1, steps={LAPTOP: 1, GPU: 100})
+        await self._phase(UNEQUAL_PAIR, FRAGMENTS + 1, steps={LAPTOP: 1, GPU: 100})
         await self._phase("the laptop is left alone", FRAGMENTS, steps={LAPTOP: 1})
 
         crowd = _crowd_of(self.crowd, steps=2)

@@ -14,15 +14,14 @@ import pytest
 from swarm import events
 from swarm.charter.amendment import SignedAmendment
 from swarm.charter.epochs import Rules, decode, encode
-from swarm.charter.manifest import QualityVotes, SecureSum
+from swarm.charter.manifest import QualityVotes
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.reduce.secure.parts import MaskedParts
 from swarm.round.followers import FollowerConnection
-from swarm.vector.secure_codes import Uint16Vector
+from tests.charters import consortium_charter
 from tests.governing import change_charter, make_amendment, make_revocation
-from tests.legacy_charters import legacy_charter
 from tests.simulated.chaos.rogue import omit_one_join
 from tests.simulated.swarm_helpers import (
     frame_kind,
@@ -65,7 +64,7 @@ class NetworkTap:
 @in_virtual_time
 async def test_tap_sees_parts_and_results() -> None:
     """Without this, the other tests could pass because the tap sees nothing."""
-    sim = Simulation(legacy_charter(3), seed=1)
+    sim = Simulation(consortium_charter(3), seed=1)
     tap = NetworkTap(sim)
 
     await start_peers(sim, range(3))
@@ -80,7 +79,8 @@ async def test_peer_is_refused_after_its_passport_expires_mid_round() -> None:
     expires_at_s = 5.0
     last_round_is_over_at_s = 13.0  # the peer may finish the round in which its passport expires
     others = (0, 1, 2)
-    sim = Simulation(legacy_charter(4, members=4, regions=REGIONS[:1]), seed=8)
+    # A run that tolerates faults would leave the peer out ten minutes before its passport expires.
+    sim = Simulation(consortium_charter(4, members=4, faults=0), seed=8)
     tap = NetworkTap(sim)
     await start_peers(sim, others)
     expiring = await sim.start(3, expires_in_s=AGE_AT_START_S + expires_at_s)
@@ -102,7 +102,7 @@ async def test_peer_is_refused_after_its_passport_expires_mid_round() -> None:
 @in_virtual_time
 async def test_chunk_owner_of_a_revoked_member_receives_no_more_training_data() -> None:
     others = (0, 1, 2, 3)
-    sim = Simulation(legacy_charter(5, members=5, regions=REGIONS[:1]), seed=3)
+    sim = Simulation(consortium_charter(5, members=5), seed=3)
     tap = NetworkTap(sim)
     await start_peers(sim, range(5))
     await sim.until_round(2)
@@ -150,7 +150,7 @@ def forge_amendments(rules: Rules) -> dict[str, bytes]:
 
 @in_virtual_time
 async def test_forged_amendment_is_refused_and_not_forwarded() -> None:
-    sim = await start_swarm(legacy_charter(3, members=3, min_contributors=3), seed=5, until_round=1)
+    sim = await start_swarm(consortium_charter(3, members=3, regions=REGIONS), seed=5, until_round=1)
     tap = NetworkTap(sim)
     forgeries = forge_amendments(sim.run_info.rules)
 
@@ -176,7 +176,7 @@ async def test_forged_amendment_is_refused_and_not_forwarded() -> None:
 async def test_leader_that_signs_conflicting_rosters_gets_no_quorum(monkeypatch: pytest.MonkeyPatch) -> None:
     """The first leader of round 2 sends half of the peers another roster. The next leader's attempt decides."""
     peers = 6
-    sim = Simulation(legacy_charter(peers, regions=REGIONS[:1]), seed=17, rounds=3)
+    sim = Simulation(consortium_charter(peers), seed=17, rounds=3)
     real_send = FollowerConnection.send
     deceived = set[PeerId]()
 
@@ -194,7 +194,7 @@ async def test_leader_that_signs_conflicting_rosters_gets_no_quorum(monkeypatch:
 
     assert len(deceived) == peers // 2
     for peer_id in deceived:
-        assert "a proposal whose value is another one" in refusal_reasons(sim, [number_of(sim, peer_id)])
+        assert "a part that was signed for another roster or chunk" in refusal_reasons(sim, [number_of(sim, peer_id)])
     commits = [commit for commit in swarm_events(sim, events.RoundCommitted) if commit.round == 2]
     assert len(commits) == peers
     assert all(commit.attempt > 1 for commit in commits)
@@ -210,18 +210,18 @@ async def test_wrong_mask_that_passes_the_range_check_is_rejected_by_quality_vot
     """In round 2, one peer shifts all its masked codes a little. A secure sum can neither notice that nor trace it."""
     peers = 6
     liar_id = id_of(1)
-    charter = legacy_charter(peers, aggregation=SecureSum(block_elements=64, initial_rms=0.1), min_contributors=3)
+    charter = consortium_charter(peers, is_secure=True, regions=REGIONS)
     sim = Simulation(change_charter(charter, quality=QualityVotes(tolerance_percent=5.0)), seed=13, rounds=3)
     real_masked = MaskedParts.masked
 
     def loss_that_notices_a_shift(base_N: np.ndarray) -> float:
         return 1.0 + abs(float(base_N.mean()))
 
-    def mask_wrongly_in_round_2(parts: MaskedParts, chunk: int) -> Uint16Vector:
+    def mask_wrongly_in_round_2(parts: MaskedParts, chunk: int) -> np.ndarray:
         codes_n = real_masked(parts, chunk)
         roster = parts.driver.roster
         if roster.peers[parts.driver.index] == liar_id and roster.round == 2:
-            return codes_n + np.uint16(180)
+            return codes_n + np.uint8(20)
         return codes_n
 
     sim.scores = dict.fromkeys(range(peers), loss_that_notices_a_shift)

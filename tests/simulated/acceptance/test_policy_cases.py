@@ -26,9 +26,9 @@ from swarm.sovereignty.permit import Denied, Permit
 from swarm.sovereignty.policy import read_policy
 from swarm.sovereignty.reasons import Reason
 from swarm.sovereignty.uses import Use
+from tests.charters import consortium_charter
 from tests.command_line import tapestry
 from tests.governing import change_charter
-from tests.legacy_charters import legacy_charter
 from tests.simulated.acceptance.gated_peer import (
     FOREIGN_PEER,
     NOW_S,
@@ -41,7 +41,7 @@ from tests.simulated.acceptance.gated_peer import (
     write_data_folder,
 )
 
-CHARTER = legacy_charter(3)
+CHARTER = consortium_charter(3)
 
 
 def code_of(verdict: Permit | Denied | None) -> str:

@@ -24,8 +24,8 @@ from swarm.sovereignty.sessions import TRAINED_NAME
 from swarm.sovereignty.uses import Privacy, Use
 from swarm.storage.disk import replace_file
 from swarm.storage.tensors import safetensors_parts
+from tests.charters import consortium_charter
 from tests.command_line import tapestry
-from tests.legacy_charters import legacy_charter
 from tests.simulated.swarm_helpers import contributors_by_chunk, id_of, in_virtual_time, start_peers, wait_until
 from tests.simulation import MEMBER_KEYS, Simulation
 
@@ -104,7 +104,7 @@ async def test_withdrawal_impact_report(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
 ) -> None:
     monkeypatch.setattr("swarm.storage.store.KEPT_SNAPSHOTS", 99)  # as `tapestry peer --checkpoints 99` does
-    sim = Simulation(legacy_charter(3))
+    sim = Simulation(consortium_charter(3))
     member = MemberPeer(sim, tmp_path / MEMBER_PEER_ID)
     request.addfinalizer(member.close)
 

@@ -7,11 +7,10 @@ import numpy as np
 import pytest
 
 from swarm import events
-from swarm.charter.manifest import Charter, SecureSum
-from swarm.charter.needs import with_needs
+from swarm.charter.manifest import Charter
 from swarm.reduce.grouping import divide_roster
+from tests.charters import consortium_charter
 from tests.governing import change_charter
-from tests.legacy_charters import legacy_charter
 from tests.simulated.chaos.secure_tap import SecureSumTap, committed_mean, record_quantised_parts, track_spent_updates
 from tests.simulated.swarm_helpers import (
     contributors_by_chunk,
@@ -20,7 +19,7 @@ from tests.simulated.swarm_helpers import (
     round_context,
     swarm_events,
 )
-from tests.simulation import Simulation
+from tests.simulation import REGIONS, Simulation
 
 CHUNKS = 10
 CHUNK_ELEMENTS = 128
@@ -31,16 +30,15 @@ TWO_GROUPS = (8, 4)
 
 
 def grouped_charter(peers: int, group_size: int, *, across_regions: bool = True) -> Charter:
-    rule = SecureSum(block_elements=64, initial_rms=0.1, across_regions=across_regions, group_size=group_size)
-    charter = legacy_charter(
+    charter = consortium_charter(
         peers,
+        is_secure=True,
         elements=CHUNKS * CHUNK_ELEMENTS,
         chunk_elements=CHUNK_ELEMENTS,
-        aggregation=rule,
-        min_contributors=3,
         codec="float32",
+        regions=REGIONS,
     )
-    return with_needs(change_charter(charter, reduce={"verified": True}))
+    return change_charter(charter, aggregation={"across_regions": across_regions, "group_size": group_size})
 
 
 class GroupedRun:

@@ -1,6 +1,6 @@
 """Simulates models whose rounds take minutes, by scaling bytes and rates down alike so that all times stay real.
 
-Links, disks and processors have fixed rates in bytes a second, and the deadlines are those of `charter new`.
+Links, disks and processors have fixed rates in bytes a second, and the deadlines are those of `found`.
 """
 
 import asyncio
@@ -13,18 +13,18 @@ import msgspec
 
 from benchmarks.memory_network import Link
 from swarm.chain.run import Run
-from swarm.charter.manifest import MEASURED_DEADLINES, Deadlines, Reduce
+from swarm.charter.manifest import MEASURED_DEADLINES, Deadlines
 from swarm.round import replica
-from swarm.round.checks import MeanChecks
 from swarm.storage.head import Head, Successor, compute_successor
 from swarm.vector.grid import Buffer
 from swarm.vector.outer import OuterStep
-from tests.legacy_charters import legacy_charter
+from tests.charters import consortium_charter
 from tests.simulated.swarm_helpers import contributors_by_chunk
-from tests.simulation import REGIONS, Simulation
+from tests.simulation import Simulation
 
-CHUNK_ELEMENTS = 1024
-ELEMENTS = 160 * CHUNK_ELEMENTS
+CHUNK_ELEMENTS = 8192
+"""Large enough that a signature adds little to a chunk, as for a real model."""
+ELEMENTS = 80 * CHUNK_ELEMENTS
 """The real size of the simulated vector, which has more chunks than owners keep open at a time."""
 DISK_BYTES_PER_S = 200e6
 OUTER_STEP_BYTES_PER_S = 500e6
@@ -42,8 +42,7 @@ class LargeModelSimulation(Simulation):
         self.scale = parameters / ELEMENTS
         """How many parameters of the model one simulated element stands for."""
         charter = msgspec.structs.replace(
-            legacy_charter(peers, elements=ELEMENTS, chunk_elements=CHUNK_ELEMENTS, regions=REGIONS[:1]),
-            reduce=Reduce(chunk_elements=CHUNK_ELEMENTS),
+            consortium_charter(peers, elements=ELEMENTS, chunk_elements=CHUNK_ELEMENTS),
             deadlines=msgspec.structs.replace(deadlines, slowest_bps=round(deadlines.slowest_bps / self.scale)),
         )
         super().__init__(charter, seed=seed, link=Link(window_bytes=4 * CHUNK_ELEMENTS))
@@ -84,7 +83,7 @@ class LargeModelSimulation(Simulation):
 
     @contextmanager
     def real_costs(self) -> Generator[None]:
-        """Make the outer step take as long as for the real model, and remove overhead that the real model lacks."""
+        """Make the outer step take as long as for the real model."""
 
         async def compute_slowly(
             run: Run, head: Head, results: Sequence[Buffer], peers: Sequence[float], step: OuterStep | None
@@ -93,9 +92,5 @@ class LargeModelSimulation(Simulation):
             await asyncio.sleep(state_bytes / OUTER_STEP_BYTES_PER_S)
             return await compute_successor(run, head, results, peers, step)
 
-        # Owners sign nothing, because a signature is a third of a chunk here, but a thousandth of a real one.
-        with (
-            patch.object(replica, "compute_successor", compute_slowly),
-            patch.object(MeanChecks, "create_inspector", lambda *_: None),
-        ):
+        with patch.object(replica, "compute_successor", compute_slowly):
             yield

@@ -7,7 +7,7 @@ import numpy as np
 
 from swarm.charter.manifest import Charter, QualityVotes
 from swarm.identity.peer_id import PeerId
-from tests.legacy_charters import legacy_charter
+from tests.charters import consortium_charter
 from tests.simulated.swarm_helpers import start_peers
 from tests.simulation import Simulation
 
@@ -17,7 +17,7 @@ ONE_PERCENT_TOLERANCE = QualityVotes(tolerance_percent=1.0)
 def quality_charter(
     peers: int, rule: QualityVotes = ONE_PERCENT_TOLERANCE, *, members: int = 12, witnesses: tuple[PeerId, ...] = ()
 ) -> Charter:
-    return msgspec.structs.replace(legacy_charter(peers, members=members, witnesses=witnesses), quality=rule)
+    return msgspec.structs.replace(consortium_charter(peers, members=members, witnesses=witnesses), quality=rule)
 
 
 def falling_loss(base_N: np.ndarray) -> float:

@@ -15,7 +15,7 @@ from swarm.reduce.plan import ReducePlan
 from swarm.reduce.reduction import Reduction
 from swarm.round.context import Context
 from swarm.vector.grid import Buffer
-from tests.legacy_charters import legacy_charter
+from tests.charters import consortium_charter
 from tests.simulated.swarm_helpers import contributors_by_chunk, id_of, ids_of, number_of, start_swarm
 from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation, peer_identity
 
@@ -29,7 +29,7 @@ NAN_BFLOAT16 = 0x7FC0
 
 async def start_swarm_with_rogue(codec: str = "int8") -> Simulation:
     """Start the `HONEST` peers and the `ROGUE`."""
-    return await start_swarm(legacy_charter(4, codec=codec, chunk_elements=150, ceiling_s=10.0), seed=1)
+    return await start_swarm(consortium_charter(4, codec=codec, chunk_elements=384, ceiling_s=10.0), seed=1)
 
 
 def is_rogue(all_reduce: Attempt | Reduction) -> bool:

@@ -17,9 +17,10 @@ from swarm.net.audited import AuditedStream
 from swarm.node.training.interface import Update
 from swarm.reduce import exchange
 from swarm.reduce.attempt import Attempt
+from swarm.reduce.input_lists import sign_part
 from swarm.storage.head import Head
+from tests.charters import consortium_charter
 from tests.governing import change_charter
-from tests.legacy_charters import legacy_charter
 from tests.simulated.chaos.rogue import (
     HONEST,
     NAN_BFLOAT16,
@@ -44,7 +45,7 @@ from tests.simulated.swarm_helpers import (
     swarm_events,
     wait_until,
 )
-from tests.simulation import FakeTrainer, Simulation
+from tests.simulation import FakeTrainer, Simulation, peer_identity
 
 INFINITE_BFLOAT16 = 0x7F80
 HUGE_BFLOAT16 = 0x7E96
@@ -60,7 +61,8 @@ def encode_honest_part(attempt: Attempt, chunk: int) -> bytes:
 async def send_part(attempt: Attempt, stream: AuditedStream, chunk: int, data: bytes) -> None:
     contribution = attempt.delivery.contribution
     assert contribution is not None
-    await stream.send(wire.Part(chunk, memoryview(data)), contribution.permit)
+    signed = sign_part(peer_identity(ROGUE), attempt.run, attempt.roster, chunk, data)
+    await stream.send(wire.Part(chunk, memoryview(data), signed.statement), contribution.permit)
 
 
 def sends_changed_part(change: Callable[[bytes], bytes]) -> Misbehaviour:
@@ -166,7 +168,7 @@ async def test_invalid_part_is_refused_and_the_round_continues_without_it(
 
 @in_virtual_time
 async def test_peer_that_joins_twice_appears_once_in_the_roster() -> None:
-    sim = await start_swarm(legacy_charter(3), seed=1, until_round=2)
+    sim = await start_swarm(consortium_charter(3), seed=1, until_round=2)
     rogue = RogueNewcomer(sim)
 
     # A join may come too late for its round, so the rogue keeps trying until it is in a roster.
@@ -187,7 +189,7 @@ async def test_peer_that_joins_twice_appears_once_in_the_roster() -> None:
 
 @in_virtual_time
 async def test_frames_of_another_round_change_nothing() -> None:
-    sim = await start_swarm(legacy_charter(3), seed=1, until_round=3)
+    sim = await start_swarm(consortium_charter(3), seed=1, until_round=3)
     rogue = RogueNewcomer(sim)
     ctx = round_context(sim, 0)
     part = wire.encode(wire.Part(0, memoryview(bytes(100))))
@@ -246,7 +248,7 @@ async def test_diverged_update_is_stopped_by_its_own_gate(
 async def test_claim_of_a_billion_tokens_gets_no_more_weight_than_the_cap(
     policy: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    sim = Simulation(change_charter(legacy_charter(4), weights={"policy": policy, "cap_percent": 40}), seed=1)
+    sim = Simulation(change_charter(consortium_charter(4), weights={"policy": policy, "cap_percent": 40}), seed=1)
     real_make_update = FakeTrainer.make_update
 
     def inflate_claim(trainer: FakeTrainer, head: Head) -> Update:

@@ -14,7 +14,7 @@ from swarm import events
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.reduce.reduction import Reduction
-from tests.legacy_charters import legacy_charter
+from tests.charters import consortium_charter
 from tests.simulated.chaos.rogue import (
     HONEST,
     NAN_BFLOAT16,
@@ -53,7 +53,7 @@ async def open_lane(reduction: Reduction, owner: int) -> AuditedStream:
 
 
 def first_part(reduction: Reduction) -> wire.Part:
-    return wire.Part(0, memoryview(reduction.delivery.encode_part(0)))
+    return reduction._attempt.encode_part(0)
 
 
 async def send_one_part_on_two_lanes(reduction: Reduction) -> None:
@@ -123,7 +123,7 @@ async def test_an_owner_that_gives_a_bad_result_is_refused_and_its_chunks_are_ta
 
 @in_virtual_time
 async def test_lane_for_a_past_round_is_tolerated_only_from_its_participants() -> None:
-    sim = await start_swarm(legacy_charter(3), seed=1, until_round=3)
+    sim = await start_swarm(consortium_charter(3), seed=1, until_round=3)
     lane_of_round_1 = wire.OpenReduce(1, sim.decided(0, 1).roster.ballot)
 
     # Peer 1 took part in that round.

@@ -17,7 +17,7 @@ from swarm.chain.run import Run
 from swarm.clock import monotonic_s
 from swarm.storage.head import Head, Successor, compute_successor
 from swarm.vector.outer import OuterStep
-from tests.legacy_charters import legacy_charter, with_timed_rounds
+from tests.charters import consortium_charter, open_charter
 from tests.simulated.swarm_helpers import (
     ROUND_S,
     choose_peer,
@@ -111,7 +111,7 @@ async def test_followers_compute_one_outer_step_in_parallel_with_the_leader(monk
 
     monkeypatch.setattr("swarm.round.replica.compute_successor", compute_slowly)
 
-    sim = await start_swarm(legacy_charter(3), until_round=4)
+    sim = await start_swarm(consortium_charter(3), until_round=4)
     await finish_and_check(sim)
 
     for round_number in (2, 3):
@@ -122,7 +122,7 @@ async def test_followers_compute_one_outer_step_in_parallel_with_the_leader(monk
 
 @in_virtual_time
 async def test_lone_peer_detects_its_own_miscomputed_outer_step(monkeypatch: pytest.MonkeyPatch) -> None:
-    sim = await start_swarm(with_timed_rounds(legacy_charter(1), ROUND_S), until_round=1)
+    sim = await start_swarm(open_charter(round_s=ROUND_S), until_round=1)
 
     miscompute_outer_steps(monkeypatch, sim, 0, times=1)
     await run_more_rounds(sim, 2)
@@ -134,7 +134,7 @@ async def test_lone_peer_detects_its_own_miscomputed_outer_step(monkeypatch: pyt
 @in_virtual_time
 async def test_a_leader_under_a_released_charter_repairs_its_memory_too() -> None:
     """The charter has no timed rounds and no committee, like those of earlier releases."""
-    sim = await start_swarm(legacy_charter(3), until_round=2)
+    sim = await start_swarm(consortium_charter(3), until_round=2)
     leader = choose_peer(sim, leads=True)
 
     flip_bit(sim, leader)
@@ -148,7 +148,7 @@ async def test_a_leader_under_a_released_charter_repairs_its_memory_too() -> Non
 async def test_one_faulty_follower_does_not_stop_a_sole_voter(monkeypatch: pytest.MonkeyPatch) -> None:
     voter = 0
     follower = 1
-    sim = await start_swarm(with_timed_rounds(legacy_charter(1), ROUND_S))
+    sim = await start_swarm(open_charter(round_s=ROUND_S))
     await sim.start(follower)
     await sim.until_round(2)
 

@@ -16,8 +16,8 @@ from swarm.round import round as rounds
 from swarm.storage.placement import IN_FILES, IN_MEMORY, Placement
 from swarm.vector import chunk_store
 from swarm.vector.digest import state_digest
+from tests.charters import open_charter
 from tests.governing import change_charter
-from tests.legacy_charters import legacy_charter, with_timed_rounds
 from tests.simulated.chaos.invariants import check_slots
 from tests.simulated.chaos.strict_chunk_stores import StrictStore
 from tests.simulated.swarm_helpers import (
@@ -29,7 +29,7 @@ from tests.simulated.swarm_helpers import (
     run_more_rounds,
     wait_until,
 )
-from tests.simulation import REGIONS, Simulation
+from tests.simulation import Simulation
 
 CHUNKS = 8
 CHUNK_ELEMENTS = 256
@@ -39,8 +39,8 @@ SERVER = 0
 
 async def start_fragmented_run(placement: Placement) -> Simulation:
     """Start a server and two trainers, and wait until every fragment has had its round."""
-    charter = legacy_charter(1, elements=CHUNKS * CHUNK_ELEMENTS, chunk_elements=CHUNK_ELEMENTS, regions=REGIONS[:1])
-    sim = Simulation(change_charter(with_timed_rounds(charter, ROUND_S), training={"fragments": FRAGMENTS}))
+    charter = open_charter(round_s=ROUND_S, elements=CHUNKS * CHUNK_ELEMENTS, chunk_elements=CHUNK_ELEMENTS)
+    sim = Simulation(change_charter(charter, training={"fragments": FRAGMENTS}))
     sim.placement = placement
     for number in range(3):
         await sim.start(number, trains=number != SERVER)

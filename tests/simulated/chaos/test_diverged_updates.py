@@ -7,7 +7,7 @@ from swarm import events
 from swarm.node.training.interface import Update
 from swarm.node.training.update_states import TOO_LARGE
 from swarm.storage.head import Head
-from tests.legacy_charters import legacy_charter
+from tests.charters import consortium_charter
 from tests.simulated.swarm_helpers import finish_and_check, in_virtual_time
 from tests.simulation import FakeTrainer, Simulation
 
@@ -31,7 +31,7 @@ async def test_run_continues_after_every_update_of_a_round_diverges(
             return update
 
     monkeypatch.setattr("tests.simulation.FakeTrainer", TrainerThatDivergesOnce)
-    sim = Simulation(legacy_charter(peers))
+    sim = Simulation(consortium_charter(peers))
     for number in range(peers):
         await sim.start(number, training_s=lambda: 1.0)
 

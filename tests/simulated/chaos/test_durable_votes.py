@@ -14,7 +14,7 @@ from swarm.chain.records import value_digest
 from swarm.net import wire
 from swarm.round.acceptor import Acceptor
 from swarm.round.lead import Leader
-from tests.legacy_charters import legacy_charter
+from tests.charters import consortium_charter
 from tests.simulated.swarm_helpers import in_virtual_time, round_context, start_peers, start_swarm
 
 PEERS = 3
@@ -36,7 +36,7 @@ async def test_leader_that_restarts_before_its_vote_does_not_lead_the_same_ballo
         await real_reduce(leader)
 
     monkeypatch.setattr(Leader, "reduce", reduce)
-    sim = await start_swarm(legacy_charter(PEERS), seed=1)
+    sim = await start_swarm(consortium_charter(PEERS), seed=1)
     await has_formed_roster.wait()
 
     # All peers crash, so that the followers return with a promise of the same ballot, and none has moved on.
@@ -52,7 +52,7 @@ async def test_leader_that_restarts_before_its_vote_does_not_lead_the_same_ballo
 
 @in_virtual_time
 async def test_results_are_on_disk_before_the_vote_for_them(monkeypatch: pytest.MonkeyPatch) -> None:
-    sim = await start_swarm(legacy_charter(PEERS), seed=1, until_round=1)
+    sim = await start_swarm(consortium_charter(PEERS), seed=1, until_round=1)
     had_results: list[bool] = []
     real_accept = Acceptor.accept
 

@@ -15,12 +15,11 @@ from types import SimpleNamespace
 from typing import cast
 from unittest.mock import patch
 
-import msgspec
 import numpy as np
 
 from benchmarks.engines.volatile_store import VolatileStore
 from benchmarks.memory_network import Link, VirtualTimeLoop, run_virtual
-from swarm.charter.manifest import Mean, RateDecay, Reduce
+from swarm.charter.manifest import Mean, RateDecay
 from swarm.clock import thread_cpu_s
 from swarm.node.training.control import ControlSocket
 from swarm.node.training.interface import Update
@@ -31,9 +30,9 @@ from swarm.storage.head import Head
 from swarm.vector.grid import Buffer, Fragments, Grid
 from swarm.vector.stored import StoredVector
 from swarm.vector.threads import Job
-from tests.legacy_charters import legacy_charter
+from tests.charters import consortium_charter
 from tests.long import LONG
-from tests.simulation import REGIONS, UPDATE_TOKENS, FakeTrainer, Simulation
+from tests.simulation import UPDATE_TOKENS, FakeTrainer, Simulation
 
 ROUNDS = 10
 ELEMENTS = 64 * 2**20
@@ -92,8 +91,7 @@ def run_job_untimed(loop: VirtualTimeLoop, job: Job[object]) -> None:
 @patch.object(VirtualTimeLoop, "do_job", run_job_untimed)
 @patch("tests.simulation.FakeTrainer", ConstantTrainer)
 def test_no_callback_of_a_round_grows_with_the_vector() -> None:
-    charter = legacy_charter(2, elements=ELEMENTS, chunk_elements=CHUNK_ELEMENTS, regions=REGIONS[:1])
-    charter = msgspec.structs.replace(charter, reduce=Reduce(chunk_elements=CHUNK_ELEMENTS))
+    charter = consortium_charter(2, elements=ELEMENTS, chunk_elements=CHUNK_ELEMENTS)
     sim = Simulation(charter, rounds=ROUNDS, link=Link(window_bytes=CHUNK_ELEMENTS))
 
     async def run_until_a_round_has_no_stall(longest_s: dict[int, float]) -> bool:

@@ -20,8 +20,8 @@ from swarm.identity.peer_id import PeerId
 from swarm.reduce.plan import ReducePlan
 from swarm.round.context import Context
 from swarm.round.deadlines import Phase
+from tests.charters import consortium_charter
 from tests.governing import change_charter
-from tests.legacy_charters import legacy_charter
 from tests.long import LAB
 from tests.simulated.swarm_helpers import (
     finish_and_check,
@@ -33,7 +33,7 @@ from tests.simulated.swarm_helpers import (
     swarm_events,
     wait_until,
 )
-from tests.simulation import Simulation
+from tests.simulation import REGIONS, Simulation
 
 PEERS = 6
 UNDIALABLE = 5
@@ -246,7 +246,7 @@ async def start_peer(sim: Simulation, number: int) -> None:
 
 
 async def start_warm_swarm(levels: int) -> Simulation:
-    charter = legacy_charter(PEERS, chunk_elements=250, ceiling_s=15.0)
+    charter = consortium_charter(PEERS, chunk_elements=512, ceiling_s=15.0, regions=REGIONS, min_contributors=1)
     sim = Simulation(change_charter(charter, reduce={"levels": levels}), seed=3)
     sim.training_s = lambda: 1.0
     for number in range(PEERS):

@@ -22,8 +22,8 @@ from swarm.net import wire
 from swarm.reduce.guarded_sum import GuardedSum, Merged
 from swarm.reduce.inspector import Inspector, Mean
 from swarm.round.checks import MeanChecks
+from tests.charters import consortium_charter, open_charter
 from tests.faulty_owner import OwnerFault
-from tests.legacy_charters import legacy_charter, with_timed_rounds
 from tests.long import LAB
 from tests.simulated.chaos.owner_reports import count_owned_chunks, has_warned, refused_owners, result_lengths
 from tests.simulated.swarm_helpers import (
@@ -33,6 +33,7 @@ from tests.simulated.swarm_helpers import (
     finish_and_check,
     id_of,
     in_virtual_time,
+    limit_cohorts,
     round_context,
     run_more_rounds,
     start_timed_run,
@@ -40,7 +41,7 @@ from tests.simulated.swarm_helpers import (
     voting_peers,
     wait_until,
 )
-from tests.simulation import Simulation
+from tests.simulation import REGIONS, Simulation
 
 SERVER_ID = id_of(0)
 # The mean of the fake trainers' updates has a length between these two.
@@ -66,9 +67,9 @@ def barred_after(sim: Simulation, round_number: int, *, on_peer: int = 0) -> dic
 def owners_hide_their_lengths() -> Generator[None]:
     """Make owners sign that each mean is within the limits, whatever its real length."""
 
-    def sign_false_length(inspector: Inspector, mean: Mean, *_: bytes) -> Mean:
+    def sign_false_length(inspector: Inspector, mean: Mean, inputs: bytes = b"", arrived: bytes = b"") -> Mean:
         statement = inspector._statement(mean)
-        false_statement = msgspec.structs.replace(statement, rms=statement.max_rms)
+        false_statement = msgspec.structs.replace(statement, rms=statement.max_rms, inputs=inputs, arrived=arrived)
         return msgspec.structs.replace(mean, made=wire.seal(inspector.identity, false_statement))
 
     with patch.object(Inspector, "sign", sign_false_length):
@@ -114,7 +115,7 @@ async def test_a_wrong_result_is_refused_and_its_owner_barred(
 @in_virtual_time
 async def test_a_fault_before_the_scaling_is_found_too() -> None:
     """An owner scales a mean down if it is too long. That must not hide a fault in computing the mean."""
-    charter = with_timed_rounds(legacy_charter(1, ceiling_s=10.0), ROUND_S, is_guarded=True)
+    charter = open_charter(round_s=ROUND_S, ceiling_s=10.0)
     sim = await start_timed_run(trainers=3, charter=charter)
     faulty = 3
     real_merge = GuardedSum.merge
@@ -173,7 +174,8 @@ async def test_faulty_sole_dialable_owner_commits_nothing_and_all_peers_warn(own
 
 @in_virtual_time
 async def test_an_owner_that_hides_its_length_is_refused_but_no_record_bars_it(owner_fault: OwnerFault) -> None:
-    sim = await start_timed_run(trainers=3)
+    enough_chunks_for_all = open_charter(round_s=ROUND_S, ceiling_s=10.0, chunk_elements=256)
+    sim = await start_timed_run(trainers=3, charter=enough_chunks_for_all)
     (non_voter,) = sim.peers.keys() - voting_peers(sim, 0)
 
     owner_fault.factors[id_of(non_voter)] = 1000.0
@@ -216,8 +218,8 @@ async def test_a_wrong_mean_blames_no_owner_above_or_below(
     groups: str, wrong_means: str, owner_fault: OwnerFault, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Four peers form two groups: two regions, or two cohorts of one region. The groups' sums make the results."""
-    monkeypatch.setattr("swarm.reduce.group_tree.MAX_GROUP_PEERS", 2 if groups == "cohorts" else 64)
-    sim = Simulation(with_timed_rounds(legacy_charter(4, ceiling_s=10.0, chunk_elements=256), ROUND_S, kind="majority"))
+    limit_cohorts(monkeypatch, 2 if groups == "cohorts" else 64)
+    sim = Simulation(consortium_charter(4, round_s=ROUND_S, ceiling_s=10.0, regions=REGIONS, min_contributors=1))
     for number in range(4):
         await sim.start(number, jurisdiction="JP" if groups == "regions" and number % 2 else "DE")
     await sim.until_round(2)

@@ -13,6 +13,7 @@ import pytest
 from swarm import events
 from swarm.chain.position import last_position
 from swarm.chain.records import Record
+from swarm.chain.restarts import next_term
 from swarm.charter import restart as restarts
 from swarm.charter.manifest import Charter, Founders
 from swarm.charter.restart import Restart, SignedRestart
@@ -20,6 +21,8 @@ from swarm.charter.signing import run_id
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
+from tests.charters import consortium_charter
+from tests.governing import change_charter
 from tests.legacy_charters import legacy_charter
 from tests.long import LONG
 from tests.simulated.chaos.invariants import check_records
@@ -46,8 +49,8 @@ WITNESS = 7
 
 
 def founders_charter(genesis_peers: int = len(PEERS), *, witnesses: tuple[PeerId, ...] = ()) -> Charter:
-    """Return a charter under which two of three founders can sign a restart."""
-    charter = legacy_charter(genesis_peers, witnesses=witnesses, ceiling_s=6.0)
+    """Return a charter under which two of three founders can sign a restart, and three of five members commit."""
+    charter = consortium_charter(genesis_peers, witnesses=witnesses, faults=0, ceiling_s=6.0)
     founders = Founders(keys=tuple(key.peer_id for key in FOUNDERS), threshold=2)
     return msgspec.structs.replace(charter, founders=founders)
 
@@ -85,9 +88,9 @@ def deliver(sim: Simulation, restart: bytes, *, to: int = 0) -> None:
     engine.restart((restart,))
 
 
-async def start_and_lose_majority() -> Simulation:
+async def start_and_lose_majority(charter: Charter | None = None) -> Simulation:
     """Commit two rounds, kill all but the `SURVIVORS`, and let those wait for a while."""
-    sim = await start_swarm(founders_charter(), until_round=2)
+    sim = await start_swarm(charter or founders_charter(), until_round=2)
     for number in (2, 3, 4):
         sim.kill(number)
     await asyncio.sleep(30)
@@ -124,7 +127,7 @@ async def test_run_that_lost_its_majority_resumes_only_after_a_founders_restart(
     # The newcomer's chain verifies from the charter, across the restart.
     position = last_position(sim.run_info, newcomer.store.load_record)
     assert position.round == sim.committed(newcomer.number)
-    assert position.voter_set.term == 1
+    assert next_term(sim.run_info, position.voter_set.term) == 2
 
 
 @in_virtual_time
@@ -205,7 +208,8 @@ async def test_rolled_back_round_is_not_committed_again_in_the_new_term() -> Non
     await sim.until_round(latest_round(sim) + 1)
 
     for peer in sim.peers.values():
-        assert last_position(sim.run_info, peer.store.load_record).voter_set.term == 1
+        position = last_position(sim.run_info, peer.store.load_record)
+        assert next_term(sim.run_info, position.voter_set.term) == 2
     (new_digest,) = {sim.decided(number, abandoned_round).digest for number in PEERS}
     assert new_digest != abandoned_digest
     await sim.finish()
@@ -234,7 +238,8 @@ async def test_witness_that_missed_a_rollback_votes_again() -> None:
 
 @in_virtual_time
 async def test_second_restart_of_the_same_record_can_add_a_witness() -> None:
-    sim = await start_and_lose_majority()
+    # Without a cap on its weight, one member may continue alone.
+    sim = await start_and_lose_majority(change_charter(founders_charter(), weights={"cap_percent": 100}))
     stalled_at = sim.committed(0)
 
     # The first restart has no quorum either, because peer 2 is dead.
@@ -287,11 +292,22 @@ async def test_invalid_restarts_are_refused_with_a_reason() -> None:
     assert has_noted(sim, 0, "waits for a peer with that chain")
     assert sim.committed(0) == stalled_at
 
-    # A later term replaces it. That term's restart may be repeated, but not contradicted.
+    # A later term replaces it. That term's restart may be repeated.
     second_term = make_restart(sim, stalled_at, voters=SURVIVORS, term=2)
     deliver(sim, second_term)
     await sim.until_round(stalled_at + 1, *SURVIVORS)
-    with pytest.raises(ProtocolError, match="a second restart of term 2"):
-        deliver(sim, make_restart(sim, stalled_at, voters=(0, 1, 2), term=2))
     deliver(sim, second_term)
+    await finish_and_check(sim)
+
+
+@in_virtual_time
+async def test_old_run_refuses_a_second_restart_of_the_same_term() -> None:
+    """Newer runs order such restarts by their digests."""
+    sim = await start_swarm(change_charter(legacy_charter(3), founders=founders_charter().founders), until_round=2)
+    deliver(sim, make_restart(sim, 2, voters=SURVIVORS))
+    await sim.until_round(3, *SURVIVORS)
+
+    with pytest.raises(ProtocolError, match="a second restart of term 1"):
+        deliver(sim, make_restart(sim, 2, voters=(0, 1, 2)))
+
     await finish_and_check(sim)

@@ -10,12 +10,14 @@ import pytest
 
 from swarm import events
 from swarm.chain.position import last_position
+from swarm.charter import proposal
 from swarm.charter.epochs import Rules
+from swarm.charter.revocation import SignedRevocation
 from swarm.errors import PassportError
 from swarm.identity.peer_id import PeerId
 from swarm.round.polling import receive_documents
-from tests.governing import make_amendment, make_revocation
-from tests.legacy_charters import legacy_charter
+from tests.charters import consortium_charter
+from tests.governing import make_amendment
 from tests.simulated.swarm_helpers import (
     finish_and_check,
     frame_kind,
@@ -28,7 +30,7 @@ from tests.simulated.swarm_helpers import (
     start_swarm,
     swarm_events,
 )
-from tests.simulation import AGE_AT_START_S, MEMBER_KEYS, REGIONS, Simulation
+from tests.simulation import AGE_AT_START_S, MEMBER_KEYS, Simulation
 
 THREE_MEMBERS = MEMBER_KEYS[:3]
 
@@ -52,7 +54,7 @@ def has_stopped_for_its_passport(sim: Simulation, number: int, reason: str) -> b
 
 @in_virtual_time
 async def test_amendment_and_revocation_apply_between_rounds_and_verify_from_the_charter() -> None:
-    sim = await start_swarm(legacy_charter(5, members=5), seed=3, until_round=2)
+    sim = await start_swarm(consortium_charter(5, members=5), seed=3, until_round=2)
 
     # An amendment applies from the round that it names, whose record alone carries it.
     amendment = make_amendment(sim.run_info.rules, MEMBER_KEYS[:4], from_round=5, reduce={"min_contributors": 2})
@@ -68,7 +70,9 @@ async def test_amendment_and_revocation_apply_between_rounds_and_verify_from_the
     # Member 4 revokes its own peer, which the others then refuse.
     revoked = sim.peers[4]
     others = (0, 1, 2, 3)
-    revocation = make_revocation(sim.run_info.rules.run_id, MEMBER_KEYS[4].peer_id, [MEMBER_KEYS[4]], peer=revoked.id)
+    own_key = MEMBER_KEYS[4]
+    ban = proposal.new_revocation(rules_of(sim, 4), own_key.peer_id, own_key.peer_id, "lost its disk", peer=revoked.id)
+    revocation = proposal.encode(proposal.add_signature(SignedRevocation(revocation=ban), rules_of(sim, 4), own_key))
     await give_document(sim, revocation, to=3)
     revoked_after = sim.committed(0)
     last_round = revoked_after + 4
@@ -98,7 +102,7 @@ async def test_amendment_and_revocation_apply_between_rounds_and_verify_from_the
 async def test_peers_that_come_late_or_come_back_learn_the_rules_from_records() -> None:
     returning = 2
     newcomer = 3
-    sim = await start_swarm(legacy_charter(3, members=4), seed=4)
+    sim = await start_swarm(consortium_charter(3, members=4), seed=4)
     await give_document(sim, make_amendment(sim.run_info.rules, THREE_MEMBERS, deadlines={"floor_s": 0.5}), to=0)
     await sim.until_round(3)
     sim.kill(returning)
@@ -117,7 +121,7 @@ async def test_peers_that_come_late_or_come_back_learn_the_rules_from_records() 
 
 @in_virtual_time
 async def test_a_second_amendment_of_one_epoch_is_refused_and_its_signers_are_named() -> None:
-    sim = await start_swarm(legacy_charter(3, members=3), seed=5)
+    sim = await start_swarm(consortium_charter(3, members=3), seed=5)
     first_rules = sim.run_info.rules
     await give_document(sim, make_amendment(first_rules, THREE_MEMBERS, deadlines={"floor_s": 0.5}), to=0)
     await sim.until_round(4)
@@ -138,7 +142,7 @@ async def test_a_second_amendment_of_one_epoch_is_refused_and_its_signers_are_na
 @in_virtual_time
 async def test_amendment_held_by_only_one_peer_spreads_when_a_round_forms(holder: int) -> None:
     """The holder does not push the document. The others learn of it from its join, or when they join it."""
-    sim = await start_swarm(legacy_charter(3, members=3), seed=6, until_round=2)
+    sim = await start_swarm(consortium_charter(3, members=3), seed=6, until_round=2)
     amendment = make_amendment(sim.run_info.rules, THREE_MEMBERS, deadlines={"floor_s": 0.5})
 
     receive_documents(round_context(sim, holder), [amendment])
@@ -153,7 +157,7 @@ async def test_amendment_held_by_only_one_peer_spreads_when_a_round_forms(holder
 @in_virtual_time
 async def test_run_resumes_after_all_passports_expired_and_were_renewed() -> None:
     """The last record names the old passports. A peer that announces itself with a new one may lead again."""
-    sim = Simulation(legacy_charter(3, members=3, regions=REGIONS[:1]), seed=8)
+    sim = Simulation(consortium_charter(3, members=3), seed=8)
     for number in range(3):
         await sim.start(number, expires_in_s=AGE_AT_START_S + 12.0)
     await sim.until_round(2)
@@ -171,7 +175,8 @@ async def test_run_resumes_after_all_passports_expired_and_were_renewed() -> Non
 @in_virtual_time
 async def test_passport_that_expires_mid_round_is_refused_in_later_rounds() -> None:
     others = (0, 1, 2)
-    sim = Simulation(legacy_charter(4, members=4, regions=REGIONS[:1]), seed=8)
+    # A run that tolerates faults would leave the peer out ten minutes before its passport expires.
+    sim = Simulation(consortium_charter(4, members=4, faults=0), seed=8)
     await start_peers(sim, others)
     expiring = await sim.start(3, expires_in_s=AGE_AT_START_S + 8.0)
     await sim.until_round(1)
@@ -223,7 +228,7 @@ async def kill_all_after_two_of_three_have_voted(sim: Simulation, round_number: 
 
 @in_virtual_time
 async def test_a_value_that_has_votes_is_judged_by_the_rules_it_was_made_under() -> None:
-    sim = await start_swarm(legacy_charter(3, members=3), seed=7, until_round=2)
+    sim = await start_swarm(consortium_charter(3, members=3), seed=7, until_round=2)
     open_round = latest_round(sim) + 1
     leader, non_voter = await kill_all_after_two_of_three_have_voted(sim, open_round)
 

@@ -14,18 +14,19 @@ import numpy as np
 import pytest
 
 from swarm import events
+from swarm.charter.manifest import Weights
 from swarm.node.training.interface import Update
-from swarm.reduce import group_tree
 from swarm.sovereignty.labels import Label
 from swarm.storage.head import Head
+from tests.charters import consortium_charter
 from tests.governing import change_charter
-from tests.legacy_charters import legacy_charter
 from tests.long import LONG
 from tests.simulated.swarm_helpers import (
     contributors_by_chunk,
     finish_and_check,
     ids_of,
     in_virtual_time,
+    limit_cohorts,
     refusal_reasons,
     start_peers,
     swarm_events,
@@ -59,7 +60,7 @@ CASES = {
     "an auxiliary": Case((NODE, NODE, NODE, AUX), rates_mbit=(100, 200, 300, 400), chunk_elements=ELEMENTS),
     "weights in small parts": Case(tokens=(15, 1, 35, 45)),
     "all kinds, small parts": Case(ALL_KINDS, tokens=(15, 1, 35, 45), rates_mbit=(150, 200, 67, 0)),
-    "all kinds, tiny parts": Case(ALL_KINDS, tokens=(15, 1, 35, 45), rates_mbit=(150, 200, 67, 0), chunk_elements=19),
+    "all kinds, tiny parts": Case(ALL_KINDS, tokens=(15, 1, 35, 45), rates_mbit=(150, 200, 67, 0), chunk_elements=97),
     "clients around one node": Case((NODE, CLIENT, CLIENT, CLIENT), tokens=(1, 5, 5, 5), rates_mbit=(10, 0, 0, 0)),
     "only a client gives": Case((AUX, AUX, AUX, CLIENT)),
 }
@@ -72,8 +73,10 @@ def update_of(number: int) -> np.ndarray:
 
 async def start_case(case: Case, monkeypatch: pytest.MonkeyPatch) -> Simulation:
     """Start the case's peers. They send float32, so the result differs from the exact mean only by rounding."""
-    charter = legacy_charter(len(case.kinds), codec="float32", chunk_elements=case.chunk_elements, ceiling_s=10.0)
-    sim = Simulation(change_charter(charter, weights={"policy": "tokens"}), seed=2, rounds=ROUNDS)
+    charter = consortium_charter(len(case.kinds), codec="float32", chunk_elements=case.chunk_elements, ceiling_s=10.0)
+    # hivemind limits nobody's weight.
+    charter = change_charter(charter, weights=Weights(policy="tokens", cap_percent=100))
+    sim = Simulation(charter, seed=2, rounds=ROUNDS)
     sim.training_s = lambda: 1.0
 
     def make_fixed_update(trainer: FakeTrainer, head: Head) -> Update:
@@ -131,8 +134,8 @@ async def test_auxiliaries_alone_average_nothing_and_do_not_freeze(monkeypatch: 
 async def test_overcrowded(monkeypatch: pytest.MonkeyPatch) -> None:
     peers = 16
     rounds = 5
-    monkeypatch.setattr(group_tree, "MAX_GROUP_PEERS", 3)
-    sim = Simulation(legacy_charter(peers, members=peers, chunk_elements=100), seed=2, rounds=rounds)
+    limit_cohorts(monkeypatch, 3)
+    sim = Simulation(consortium_charter(peers, members=peers, chunk_elements=256), seed=2, rounds=rounds)
 
     await start_peers(sim, range(peers))
     await sim.until_round(rounds, within_s=120)

@@ -22,7 +22,8 @@ from swarm.reduce.attempt import ChunkResults
 from swarm.reduce.reduction import Reduction
 from swarm.round import shared_steps
 from swarm.round.acceptor import AcceptorState
-from tests.legacy_charters import legacy_charter
+from tests.charters import consortium_charter
+from tests.governing import change_charter
 from tests.long import LONG
 from tests.simulated.chaos.invariants import (
     check_agreement,
@@ -41,7 +42,7 @@ SECOND_BALLOT = wire.Ballot(2, PeerId("b"))
 
 
 def make_simulation(peers: int = PEERS, seed: int = 1) -> Simulation:
-    return Simulation(legacy_charter(peers, ceiling_s=5.0), seed=seed)
+    return Simulation(consortium_charter(peers, ceiling_s=5.0), seed=seed)
 
 
 async def run_swarm(*, seconds: float) -> Simulation:
@@ -134,7 +135,7 @@ def test_acceptor_that_forgets_on_restart_is_detected() -> None:
 @in_virtual_time
 async def test_commit_with_too_few_votes_is_detected() -> None:
     """Each peer is cut off, and commits with its own vote. The checks count with the real quorum."""
-    sim = make_simulation()
+    sim = Simulation(change_charter(consortium_charter(PEERS, ceiling_s=5.0), weights={"cap_percent": 100}), seed=1)
     with patch.object(VoterSet, "has_quorum", lambda _self, peers: bool(set(peers))):
         await start_peers(sim, range(PEERS))
         partition(sim, [0], [1], [2])

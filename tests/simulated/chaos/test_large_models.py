@@ -1,6 +1,6 @@
 """Tests that the default deadlines wait for every peer's update, even if sending a model takes minutes.
 
-The deadlines are those that `charter new` writes. They grow with the model, and adapt to the measured links.
+The deadlines are those that `found` writes. They grow with the model, and adapt to the measured links.
 """
 
 import asyncio

@@ -17,7 +17,7 @@ from swarm.net.audited import AuditedStream
 from swarm.node.training.updates import UpdateTracker
 from swarm.sovereignty.permit import Permit
 from swarm.storage.residual import Residual
-from tests.legacy_charters import legacy_charter
+from tests.charters import consortium_charter
 from tests.simulated.swarm_helpers import (
     finish_and_check,
     id_of,
@@ -58,7 +58,7 @@ class ResidualWatch:
 async def test_late_parts_leave_the_residual_unchanged_until_the_next_update(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise a part of the next update could go out under the permit for the previous one."""
     watch = ResidualWatch(monkeypatch)
-    sim = Simulation(legacy_charter(3, chunk_elements=128), seed=1, link=Link(window_bytes=100))
+    sim = Simulation(consortium_charter(3, chunk_elements=256), seed=1, link=Link(window_bytes=100))
     sim.training_s = lambda: 3.0
     await start_peers(sim, range(3))
     await sim.until_round(6)
@@ -69,7 +69,7 @@ async def test_late_parts_leave_the_residual_unchanged_until_the_next_update(mon
     async def delay_slow_peers_parts(stream: AuditedStream, frame: wire.Frame, permit: Permit | None = None) -> None:
         nonlocal late_parts
         if isinstance(frame, wire.Part) and stream._stream.local == id_of(SLOW_PEER):  # type: ignore[attr-defined]
-            await asyncio.sleep(0.2)
+            await asyncio.sleep(0.8)
             if round_context(sim, SLOW_PEER).aggregator.reduction.delivery.is_committed:
                 late_parts += 1
         await real_send(stream, frame, permit)
@@ -86,7 +86,7 @@ async def test_late_parts_leave_the_residual_unchanged_until_the_next_update(mon
 @in_virtual_time
 async def test_uncommitted_attempt_is_discarded_when_its_round_ends(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise the attempt might continue elsewhere, such as beyond a partition, and count this peer's empty parts."""
-    sim = await start_swarm(legacy_charter(3), seed=1, until_round=3)
+    sim = await start_swarm(consortium_charter(3), seed=1, until_round=3)
     ctx = round_context(sim, 0)
     reduction = ctx.aggregator.reduction
     assert reduction is not None

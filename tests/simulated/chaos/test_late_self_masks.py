@@ -7,8 +7,6 @@ import asyncio
 
 import pytest
 
-from swarm.charter.manifest import SecureSum
-from swarm.charter.needs import with_needs
 from swarm.identity.peer_id import PeerId
 from swarm.node.trainer_rounds import TrainerRounds
 from swarm.reduce.reduction import Reduction
@@ -18,8 +16,8 @@ from swarm.round import lead
 from swarm.round.context import Context
 from swarm.round.outcome import AttemptError
 from swarm.vector.codec_base import Encoded
+from tests.charters import consortium_charter
 from tests.governing import change_charter
-from tests.legacy_charters import legacy_charter
 from tests.simulated.swarm_helpers import in_virtual_time, start_peers
 from tests.simulation import Simulation
 
@@ -32,9 +30,8 @@ async def test_peer_masks_nothing_more_once_its_trainer_replaces_the_update(
     group_size: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The leader ends the first attempt when all have signed, and reveals its self-mask when all train again."""
-    rule = SecureSum(block_elements=64, initial_rms=0.1, across_regions=True, group_size=group_size)
-    charter = legacy_charter(PEERS, aggregation=rule, min_contributors=3)
-    sim = Simulation(with_needs(change_charter(charter, reduce={"verified": True})), seed=5, rounds=1)
+    charter = change_charter(consortium_charter(PEERS, is_secure=True), aggregation={"group_size": group_size})
+    sim = Simulation(charter, seed=5, rounds=1)
     first_drivers: list[SecureSumDriver] = []
     all_reveal = asyncio.Event()
     replacing: set[PeerId] = set()

@@ -19,7 +19,7 @@ from swarm.round.acceptor import Acceptor
 from swarm.round.context import Context
 from swarm.round.lead import Leader
 from swarm.round.shared_steps import Candidate
-from tests.legacy_charters import legacy_charter
+from tests.charters import consortium_charter
 from tests.simulated.swarm_helpers import in_virtual_time
 from tests.simulation import Simulation, peer_identity
 
@@ -87,7 +87,7 @@ def committed_attempt(sim: Simulation, number: int) -> int:
 async def test_leader_gives_up_an_attempt_that_its_own_acceptor_refuses(
     refused: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    sim = Simulation(legacy_charter(3), seed=1)
+    sim = Simulation(consortium_charter(3), seed=1)
     leader = leader_of(sim, attempt=1)
     refuse_first_attempt(sim, leader, refused, monkeypatch)
     ballots_with_a_quorum: list[wire.Ballot] = []
@@ -112,7 +112,7 @@ async def test_leader_gives_up_an_attempt_that_its_own_acceptor_refuses(
 async def test_next_leader_proposes_a_value_again_that_only_its_follower_voted_for(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    sim = Simulation(legacy_charter(3), seed=1)
+    sim = Simulation(consortium_charter(3), seed=1)
     next_leader = leader_of(sim, attempt=2)
     refuse_first_attempt(sim, next_leader, "accept", monkeypatch)
     first_commit = hold_first_commit(monkeypatch)
@@ -128,7 +128,7 @@ async def test_next_leader_proposes_a_value_again_that_only_its_follower_voted_f
 
 @in_virtual_time
 async def test_leader_makes_no_new_value_if_a_witness_reports_a_vote(monkeypatch: pytest.MonkeyPatch) -> None:
-    sim = Simulation(legacy_charter(2, witnesses=(peer_identity(WITNESS).peer_id,)), seed=1)
+    sim = Simulation(consortium_charter(2, witnesses=(peer_identity(WITNESS).peer_id,)), seed=1)
     first_commit = hold_first_commit(monkeypatch)
     first = 0
     second = 1
@@ -152,7 +152,7 @@ async def test_leader_makes_no_new_value_if_a_witness_reports_a_vote(monkeypatch
 async def test_witness_is_asked_about_a_new_value_only_with_the_votes_of_most_of_the_roster(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    sim = Simulation(legacy_charter(2, witnesses=(peer_identity(WITNESS).peer_id,)), seed=1)
+    sim = Simulation(consortium_charter(2, witnesses=(peer_identity(WITNESS).peer_id,)), seed=1)
     await sim.start_witness(WITNESS)
     await start_voters(sim)
     await sim.until_round(2, 0, 1)
@@ -180,7 +180,7 @@ async def test_leader_does_not_vote_if_its_follower_confirms_nothing_in_time(mon
         await asyncio.sleep(LONG_WAIT_S)
 
     monkeypatch.setattr(follow, "vote", vote_too_late)
-    sim = Simulation(legacy_charter(2), seed=1)
+    sim = Simulation(consortium_charter(2), seed=1)
 
     await start_voters(sim)
     await asyncio.sleep(LONG_WAIT_S)
@@ -216,7 +216,7 @@ async def test_leader_neither_votes_nor_commits_if_its_followers_send_only_inval
 
     monkeypatch.setattr(follow, "vote", cast_invalid_vote)
 
-    sim = Simulation(legacy_charter(2), seed=1)
+    sim = Simulation(consortium_charter(2), seed=1)
 
     await start_voters(sim)
     await asyncio.sleep(LONG_WAIT_S)
@@ -245,7 +245,7 @@ async def test_invalid_vote_does_not_complete_a_quorum(monkeypatch: pytest.Monke
     committed_ballots: list[wire.Ballot] = []
     monkeypatch.setattr(Leader, "commit", lambda leader: committed_ballots.append(leader._ballot))
 
-    sim = Simulation(legacy_charter(4), seed=1)
+    sim = Simulation(consortium_charter(4), seed=1)
     await start_voters(sim)
     await asyncio.sleep(LONG_WAIT_S)
     await sim.finish()
@@ -258,7 +258,7 @@ async def test_invalid_vote_does_not_complete_a_quorum(monkeypatch: pytest.Monke
 async def test_roster_is_not_committed_if_too_few_of_its_peers_remain_for_the_next_quorum(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    sim = Simulation(legacy_charter(1), seed=1)
+    sim = Simulation(consortium_charter(1), seed=1)
     founder = 0
     newcomers = (1, 2)
     real_check = Leader._check_contributors

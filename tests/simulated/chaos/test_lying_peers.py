@@ -13,7 +13,6 @@ import pytest
 from benchmarks.memory_network import Link
 from swarm import events
 from swarm.chain.records import Value
-from swarm.chain.roster import read_roster
 from swarm.errors import ProtocolError
 from swarm.net import wire
 from swarm.reduce.reduction import Reduction
@@ -22,7 +21,8 @@ from swarm.round.context import Context
 from swarm.round.joining import check_accepted
 from swarm.round.replica import DOUBT_S, MAX_ATTEMPT, MAX_ATTEMPT_SKIP
 from swarm.sovereignty.labels import Label
-from tests.legacy_charters import legacy_charter
+from tests.charters import consortium_charter
+from tests.governing import change_charter
 from tests.simulated.chaos.rogue import HONEST, NEWCOMER_ID, NEWCOMER_KEY, RogueNewcomer
 from tests.simulated.swarm_helpers import (
     choose_peer,
@@ -39,7 +39,7 @@ from tests.simulated.swarm_helpers import (
     swarm_events,
     wait_until,
 )
-from tests.simulation import Simulation
+from tests.simulation import REGIONS, Simulation
 
 WITNESS = 9
 """The number of a voter without a model."""
@@ -47,7 +47,7 @@ FAR_ROUND = 10**6
 
 
 async def start_honest_swarm(link: Link | None = None) -> Simulation:
-    sim = Simulation(legacy_charter(len(HONEST)), seed=1, link=link)
+    sim = Simulation(consortium_charter(len(HONEST)), seed=1, link=link)
     await start_peers(sim, HONEST)
     await sim.until_round(2)
     return sim
@@ -62,7 +62,6 @@ def invent_vote(sim: Simulation, ctx: Context, rogue: RogueNewcomer) -> wire.Acc
     ballot = wire.Ballot(999, NEWCOMER_ID)
     own_join = rogue.make_join(ctx, ballot, contributes=True, dialable=True).join
     signed_roster = wire.seal(NEWCOMER_KEY, wire.Roster(sim.run_info.id, ctx.round, ballot, (own_join,)))
-    roster = read_roster(signed_roster, sim.run_info, ctx.head.state_digest)
     chunks = sim.run_info.grid.chunks
     value = Value(
         run_id=sim.run_info.id,
@@ -71,9 +70,9 @@ def invent_vote(sim: Simulation, ctx: Context, rogue: RogueNewcomer) -> wire.Acc
         previous=ctx.head.record_digest,
         base_digest=ctx.head.state_digest,
         roster=signed_roster,
-        weights=roster.weights,
+        weights=(1,),
         chunk_digests=(bytes(32),) * chunks,
-        contributors=(roster.bitmap({0}),) * chunks,
+        contributors=(b"\x01",) * chunks,
         state_digest=bytes(32),
     )
     return wire.Accepted(ballot, wire.encode(value))
@@ -115,7 +114,7 @@ async def test_impossible_reported_vote_is_refused() -> None:
 
 @in_virtual_time
 async def test_only_the_leader_can_call_an_attempt_and_the_jump_is_bounded() -> None:
-    sim = Simulation(legacy_charter(len(HONEST)), seed=1)
+    sim = Simulation(consortium_charter(len(HONEST)), seed=1)
     sim.training_s = lambda: 1000.0  # so round 1 stays open
     await start_peers(sim, HONEST)
     await asyncio.sleep(5)
@@ -174,9 +173,9 @@ async def test_live_but_hanging_leader_is_abandoned(monkeypatch: pytest.MonkeyPa
 @pytest.mark.parametrize("peers", [2, 3])
 @in_virtual_time
 async def test_non_contributors_do_not_stop_the_rounds(peers: int) -> None:
-    """All peers but the first have private data, so their gates let no update out."""
+    """All peers but the first have private data, so their gates let no update out. No cap demands a second one."""
     private_peers = range(1, peers)
-    sim = await start_swarm(legacy_charter(peers), seed=1)
+    sim = await start_swarm(change_charter(consortium_charter(peers), weights={"cap_percent": 100}), seed=1)
     for number in private_peers:
         engine = sim.peers[number].engine
         assert engine is not None
@@ -225,7 +224,7 @@ async def test_a_flood_of_claims_does_not_stop_the_rounds(
 
 @in_virtual_time
 async def test_a_mean_of_too_few_members_is_not_committed_where_states_cross_borders() -> None:
-    sim = Simulation(legacy_charter(3, min_contributors=3), seed=1)
+    sim = Simulation(consortium_charter(3, regions=REGIONS, ceiling_s=30.0), seed=1)
 
     # Owners make no mean of only two members' updates.
     await start_peers(sim, (0, 1))
@@ -240,7 +239,7 @@ async def test_a_mean_of_too_few_members_is_not_committed_where_states_cross_bor
 
 @in_virtual_time
 async def test_witness_still_votes_after_requests_for_far_future_rounds() -> None:
-    sim = Simulation(legacy_charter(2, witnesses=(id_of(WITNESS),)), seed=1)
+    sim = Simulation(consortium_charter(2, witnesses=(id_of(WITNESS),)), seed=1)
     await sim.start_witness(WITNESS)
     rogue = RogueNewcomer(sim)
 
@@ -258,7 +257,7 @@ async def test_witness_still_votes_after_requests_for_far_future_rounds() -> Non
 
 @in_virtual_time
 async def test_a_witness_that_was_away_is_given_what_it_missed() -> None:
-    sim = await start_swarm(legacy_charter(2, witnesses=(id_of(WITNESS),), ceiling_s=10.0), seed=1, until_round=5)
+    sim = await start_swarm(consortium_charter(2, witnesses=(id_of(WITNESS),), ceiling_s=10.0), seed=1, until_round=5)
     witness = await sim.start_witness(WITNESS)
     assert witness.store.load_record(1) is None
 

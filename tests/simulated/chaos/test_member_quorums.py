@@ -3,8 +3,8 @@
 import asyncio
 
 from swarm import events
+from tests.charters import consortium_charter
 from tests.governing import change_charter
-from tests.legacy_charters import legacy_charter
 from tests.simulated.swarm_helpers import (
     finish_and_check,
     in_virtual_time,
@@ -21,7 +21,7 @@ PEERS_OF_TWO_SMALL_MEMBERS = (1, 2)
 
 @in_virtual_time
 async def test_member_with_most_peers_is_no_quorum_but_two_small_members_are() -> None:
-    charter = change_charter(legacy_charter(3, members=3, ceiling_s=6.0), genesis={"members": ("m0", "m1", "m2")})
+    charter = change_charter(consortium_charter(3, members=3, ceiling_s=6.0), genesis={"members": ("m0", "m1", "m2")})
     sim = await start_swarm(charter, seed=2, until_round=1)
     await start_peers(sim, PEERS_OF_LARGE_MEMBER[1:])
 

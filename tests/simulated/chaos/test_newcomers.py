@@ -8,7 +8,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.sovereignty.permit import Permit
-from tests.legacy_charters import legacy_charter
+from tests.charters import consortium_charter
 from tests.long import LONG
 from tests.simulated.swarm_helpers import finish_and_check, frame_kind, id_of, in_virtual_time, start_swarm, wait_until
 from tests.simulation import Simulation
@@ -18,7 +18,7 @@ NEWCOMER = 5
 
 async def start_trained_swarm() -> Simulation:
     """Start three peers and commit three rounds, so that a newcomer has a state to download."""
-    sim = await start_swarm(legacy_charter(3), seed=4)
+    sim = await start_swarm(consortium_charter(3), seed=4)
     await sim.until_round(3, within_s=200)
     return sim
 
@@ -36,7 +36,7 @@ async def check_newcomer_contributes(sim: Simulation, *, within_rounds: int) -> 
 @in_virtual_time
 async def test_newcomer_that_is_ready_minutes_early_waits_for_the_others(newcomer_training_s: float) -> None:
     """It waits far longer than the deadline after which it would give up on a leader that closes no roster."""
-    sim = Simulation(legacy_charter(4, ceiling_s=6.0), seed=1)
+    sim = Simulation(consortium_charter(4, ceiling_s=6.0), seed=1)
     for number in range(4):
         await sim.start(number, training_s=lambda: 90.0)
     await sim.until_round(1)

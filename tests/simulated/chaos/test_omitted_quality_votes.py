@@ -111,6 +111,7 @@ async def test_candidate_is_rejected_even_if_the_leader_omits_the_rejections(
     sim.scores.update(dict.fromkeys(honest, rising_loss))
     # A peer scores both the base and the candidate, and can just do so within the shortest deadline.
     sim.scoring_s = lambda: 0.2
+    sim.training_s = lambda: 1.0  # so that no voter is late for that deadline
 
     await run_all_rounds(sim)
 

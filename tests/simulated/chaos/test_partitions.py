@@ -16,6 +16,7 @@ from swarm import events
 from swarm.chain.position import last_position
 from swarm.charter.manifest import Admission, Charter, Quorum
 from swarm.node.training.update_states import PARTITIONED
+from tests.charters import consortium_charter
 from tests.governing import change_charter
 from tests.legacy_charters import legacy_charter
 from tests.long import LAB, LONG
@@ -49,7 +50,7 @@ def shuffled_peers(rng: random.Random, peers: int) -> list[int]:
 async def run_random_partitions_under_majority(seed: int) -> None:
     rng = random.Random(seed)
     peers = rng.randint(3, 6)
-    sim = await start_swarm(legacy_charter(peers, ceiling_s=6.0), seed=seed, until_round=2)
+    sim = await start_swarm(consortium_charter(peers, ceiling_s=6.0), seed=seed, until_round=2)
 
     for _ in range(rng.randint(2, 4)):
         # Cut the peers into two or three sides.
@@ -79,7 +80,7 @@ def test_no_round_ever_has_two_results_whatever_is_cut_off_from_what(seeds: rang
 
 @in_virtual_time
 async def test_side_without_a_quorum_commits_nothing_and_reports_the_partition() -> None:
-    sim = await start_swarm(legacy_charter(5, ceiling_s=6.0), until_round=2)
+    sim = await start_swarm(consortium_charter(5, faults=0, ceiling_s=6.0), until_round=2)
 
     partition(sim, SMALL_SIDE, LARGE_SIDE)
     await asyncio.sleep(40)
@@ -109,7 +110,7 @@ async def test_side_without_a_quorum_commits_nothing_and_reports_the_partition()
 @LONG
 @in_virtual_time
 async def test_peer_cut_off_after_joining_a_roster_keeps_training() -> None:
-    sim = await start_swarm(legacy_charter(4, ceiling_s=6.0), until_round=2)
+    sim = await start_swarm(consortium_charter(4, ceiling_s=6.0), until_round=2)
     isolated = sim.peers[0]
     has_joined = asyncio.Event()
 
@@ -149,7 +150,7 @@ async def test_peer_cut_off_after_joining_a_roster_keeps_training() -> None:
 
 @in_virtual_time
 async def test_undialable_voting_peers_are_reported_missing_once_they_stop_announcing() -> None:
-    sim = Simulation(legacy_charter(5, ceiling_s=6.0), seed=2)
+    sim = Simulation(consortium_charter(5, ceiling_s=6.0), seed=2)
     for number in range(5):
         await sim.start(number, dialable=number not in (3, 4))
     await sim.until_round(2)
@@ -163,9 +164,10 @@ async def test_undialable_voting_peers_are_reported_missing_once_they_stop_annou
         assert reports
         assert set(reports[-1].missing) == ids_of(LARGE_SIDE)
 
-    # One returning peer restores the quorum, although it cannot be dialled.
+    # Two returning peers restore the quorum, although they cannot be dialled.
     await sim.start(3, dialable=False)
-    await sim.until_round(sim.committed(0) + 2, 0, 1, 3)
+    await sim.start(4, dialable=False)
+    await sim.until_round(sim.committed(0) + 2, 0, 1, 3, 4)
     sim.check()
     await sim.finish()
 

@@ -24,7 +24,7 @@ from swarm.net import wire
 from swarm.sovereignty.gate import ActivePolicy
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import Restrictions
-from tests.legacy_charters import legacy_charter
+from tests.charters import consortium_charter
 from tests.long import LONG
 from tests.simulated.chaos.quality_votes import (
     ONE_PERCENT_TOLERANCE,
@@ -286,7 +286,7 @@ async def test_rounds_continue_without_refusals_after_a_member_dies_while_scorin
 @in_virtual_time
 async def test_invalid_quality_vote_is_refused(signer: int, changes: dict[str, object]) -> None:
     sender = 1
-    sim = await start_swarm(legacy_charter(3), seed=1, until_round=2)
+    sim = await start_swarm(consortium_charter(3), seed=1, until_round=2)
     ctx = round_context(sim, 0)
     vote = wire.QualityVote(
         sim.run_info.id, ctx.round, ctx.head.state_digest, candidate=bytes(32), accepts=False, change_percent=None
@@ -326,7 +326,7 @@ async def test_a_value_that_does_not_follow_from_its_votes_is_refused() -> None:
 @in_virtual_time
 async def test_without_a_floor_a_value_carries_no_votes() -> None:
     """The charter has no quality votes, so it does not matter that all members would reject."""
-    sim = await start_scoring_swarm(ALL_THREE_REJECT, legacy_charter(3))
+    sim = await start_scoring_swarm(ALL_THREE_REJECT, consortium_charter(3))
     await sim.until_round(1)
     await finish_and_check(sim)
 

@@ -20,11 +20,10 @@ from swarm.chain.run import Run
 from swarm.charter.manifest import Region
 from swarm.identity.peer_id import PeerId
 from swarm.node.training import updates
-from swarm.reduce import group_tree
 from swarm.round.outcome import Offer
 from swarm.vector.stored import INT8_CODEC, Int8Chunks
+from tests.charters import consortium_charter
 from tests.governing import change_charter
-from tests.legacy_charters import legacy_charter
 from tests.simulated.swarm_helpers import (
     contributors_by_chunk,
     finish_and_check,
@@ -32,6 +31,7 @@ from tests.simulated.swarm_helpers import (
     id_of,
     ids_of,
     in_virtual_time,
+    limit_cohorts,
     refusal_reasons,
     wait_until,
 )
@@ -101,7 +101,7 @@ async def start_in_countries(sim: Simulation, countries: Sequence[str]) -> Borde
 
 def make_simulation(countries: Sequence[str], *, chunks: int, min_contributors: int = 3) -> Simulation:
     """Return a simulation of `ROUNDS` rounds, in which each of these countries is a region."""
-    charter = legacy_charter(
+    charter = consortium_charter(
         len(countries),
         elements=chunks * CHUNK_ELEMENTS,
         chunk_elements=CHUNK_ELEMENTS,
@@ -159,8 +159,8 @@ async def test_a_region_of_too_few_members_sends_no_sum_and_keeps_its_updates() 
 @in_virtual_time
 async def test_two_peers_of_one_member_are_one_member_at_the_border() -> None:
     """With five members, peers 0 and 5 belong to the same one. So Japan has three peers, but only two members."""
-    charter = legacy_charter(
-        6, members=5, elements=6 * CHUNK_ELEMENTS, chunk_elements=CHUNK_ELEMENTS, min_contributors=3
+    charter = consortium_charter(
+        6, members=5, elements=6 * CHUNK_ELEMENTS, chunk_elements=CHUNK_ELEMENTS, regions=REGIONS[:2]
     )
     sim = Simulation(charter, seed=4, rounds=ROUNDS)
 
@@ -183,7 +183,7 @@ async def test_commit_event_reports_when_the_charter_let_a_small_sum_cross(
     countries: tuple[str, ...], crossed: str
 ) -> None:
     charter = change_charter(
-        legacy_charter(len(countries), min_contributors=3), reduce={"single_update_may_cross": True}
+        consortium_charter(len(countries), regions=REGIONS[:2]), reduce={"single_update_may_cross": True}
     )
     sim = Simulation(charter, seed=4, rounds=2)
 
@@ -254,7 +254,7 @@ async def test_cohorts_pass_on_sums_and_single_updates_stay_in_their_cohort(monk
     chunks = 9
     cohorts = 3
     peers_per_cohort = 3
-    monkeypatch.setattr(group_tree, "MAX_GROUP_PEERS", peers_per_cohort)
+    limit_cohorts(monkeypatch, peers_per_cohort)
     countries = ["DE"] * (cohorts * peers_per_cohort)
     sim = make_simulation(countries, chunks=chunks, min_contributors=1)
 
@@ -273,7 +273,12 @@ async def test_cohorts_pass_on_sums_and_single_updates_stay_in_their_cohort(monk
 async def test_no_chunk_is_sent_twice_on_one_lane_however_unevenly_frames_arrive() -> None:
     """A sum whose result comes back while later sums still wait for a part must not be asked for again."""
     uneven_link = Link(min_latency_s=0.001, max_latency_s=0.3)
-    sim = Simulation(legacy_charter(4, chunk_elements=150), seed=1, rounds=6, link=uneven_link)
+    sim = Simulation(
+        consortium_charter(4, chunk_elements=256, regions=REGIONS[:2], min_contributors=1),
+        seed=1,
+        rounds=6,
+        link=uneven_link,
+    )
 
     await start_in_countries(sim, ("DE", "DE", "DE", "JP"))
     await sim.until_round(6)

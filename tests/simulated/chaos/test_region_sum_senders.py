@@ -13,8 +13,8 @@ from swarm import events
 from swarm.net import wire
 from swarm.reduce.reduction import Reduction
 from swarm.sovereignty.permit import Denied
+from tests.charters import consortium_charter
 from tests.governing import change_charter
-from tests.legacy_charters import legacy_charter
 from tests.simulated.swarm_helpers import (
     contributors_by_chunk,
     finish_and_check,
@@ -23,7 +23,7 @@ from tests.simulated.swarm_helpers import (
     in_virtual_time,
     swarm_events,
 )
-from tests.simulation import Simulation
+from tests.simulation import REGIONS, Simulation
 
 COUNTRIES = ("DE", "DE", "DE", "JP", "JP", "JP")
 ROGUE_ID = id_of(5)
@@ -84,7 +84,10 @@ async def test_early_sum_from_a_non_owner_changes_nothing(
         await real_run(reduction)
 
     monkeypatch.setattr(Reduction, "run", run)
-    charter = change_charter(legacy_charter(len(COUNTRIES), chunk_elements=150), reduce={"levels": 2})
+    charter = change_charter(
+        consortium_charter(len(COUNTRIES), chunk_elements=256, regions=REGIONS, min_contributors=1),
+        reduce={"levels": 2},
+    )
     sim = Simulation(charter, seed=1, rounds=ROUNDS)
 
     for number, country in enumerate(COUNTRIES):

@@ -18,10 +18,8 @@ from unittest.mock import patch
 import numpy as np
 import pytest
 import torch
-from msgspec.structs import replace
 
-from swarm.charter.manifest import QualityVotes, SecureSum, Training
-from swarm.charter.needs import with_needs
+from swarm.charter.manifest import QualityVotes
 from swarm.diloco.inner_steps import InnerSteps
 from swarm.node.training.interface import Update
 from swarm.reduce.secure.driver import SecureSumDriver
@@ -29,7 +27,8 @@ from swarm.round.masking import Masking
 from swarm.round.outcome import Offer
 from swarm.storage.head import Head
 from swarm.vector.flatten import tensor_spans
-from tests.legacy_charters import legacy_charter
+from tests.charters import consortium_charter
+from tests.governing import change_charter
 from tests.long import LAB, long_after
 from tests.simulated.steering import roll_back
 from tests.simulated.swarm_helpers import has_noted, in_virtual_time, number_of, start_peers, wait_until
@@ -83,12 +82,15 @@ class SecureSimulation(Simulation):
     """A swarm of `MarkingTrainer`s that records which batches are in each opened sum."""
 
     def __init__(self, peers: int, layout: Layout = "contiguous") -> None:
-        rule = SecureSum(block_elements=64, initial_rms=STEP_SIZE, floor_rms=STEP_SIZE / 4)
-        charter = legacy_charter(
-            peers, elements=ELEMENTS, chunk_elements=CHUNK_ELEMENTS, codec="float32", aggregation=rule
+        charter = change_charter(
+            consortium_charter(
+                peers, is_secure=True, elements=ELEMENTS, chunk_elements=CHUNK_ELEMENTS, codec="float32"
+            ),
+            aggregation={"initial_rms": STEP_SIZE, "floor_rms": STEP_SIZE / 4},
+            training={"inner_steps": FRAGMENTS, "fragments": FRAGMENTS, "fragment_layout": layout},
+            quality=QualityVotes(),
         )
-        training = Training(inner_steps=FRAGMENTS, fragments=FRAGMENTS, fragment_layout=layout)
-        super().__init__(with_needs(replace(charter, training=training, quality=QualityVotes())))
+        super().__init__(charter)
         self.training_s = lambda: 1.0
         self.next_batch = Counter[int]()
         """By peer number."""
@@ -168,7 +170,7 @@ class SecureSimulation(Simulation):
                 continue
             for mean in self.peers[0].disk.results[decided.digest]:
                 counts_n = np.frombuffer(mean, np.float32) * len(decided.counted) / STEP_SIZE
-                np.testing.assert_allclose(counts_n, self._opened_sums[round_number, decided.roster.digest], atol=0.2)
+                np.testing.assert_array_equal(np.rint(counts_n), self._opened_sums[round_number, decided.roster.digest])
 
 
 @pytest.mark.parametrize("layout", long_after(1, ["contiguous", "strided"]))

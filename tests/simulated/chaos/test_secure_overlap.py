@@ -15,9 +15,8 @@ import pytest
 import torch
 
 from swarm import events
-from swarm.charter.manifest import SecureSum, Training
 from swarm.charter.needs import with_needs
-from swarm.charter.rules import SECURE_MEMBERS
+from swarm.charter.rules import MAX_GROUP_SIZE, SECURE_MEMBERS
 from swarm.diloco.inner_steps import InnerSteps
 from swarm.node.training.interface import Update
 from swarm.node.training.short_updates import UnsentSteps, min_update_steps
@@ -28,8 +27,8 @@ from swarm.round.outcome import Offer
 from swarm.storage.head import Head
 from swarm.vector.flatten import tensor_spans
 from swarm.vector.grid import Readable
+from tests.charters import consortium_charter
 from tests.governing import change_charter
-from tests.legacy_charters import legacy_charter
 from tests.long import LAB, lab_after
 from tests.simulated.steering import roll_back
 from tests.simulated.swarm_helpers import (
@@ -151,15 +150,19 @@ class OverlapSimulation(Simulation):
         peers: int,
         round_seconds: float,
         fragments: int,
-        group_size: int = 0,
+        group_size: int = MAX_GROUP_SIZE,
         seed: int = 0,
     ) -> None:
-        rule = SecureSum(block_elements=64, initial_rms=STEP_SIZE, floor_rms=STEP_SIZE / 2, group_size=group_size)
-        charter = legacy_charter(peers, elements=ELEMENTS, chunk_elements=MAX_BATCHES, aggregation=rule, ceiling_s=6.0)
-        training = Training(
-            inner_steps=ROUND_STEPS * fragments, fragments=fragments, waits=False, round_seconds=round_seconds
+        charter = change_charter(
+            consortium_charter(peers, is_secure=True, elements=ELEMENTS, chunk_elements=MAX_BATCHES, ceiling_s=6.0),
+            aggregation={"initial_rms": STEP_SIZE, "floor_rms": STEP_SIZE / 2, "group_size": group_size},
+            training={
+                "inner_steps": ROUND_STEPS * fragments,
+                "fragments": fragments,
+                "waits": False,
+                "round_seconds": round_seconds,
+            },
         )
-        charter = change_charter(charter, training=training, reduce={"verified": group_size > 0})
         super().__init__(with_needs(charter), seed=seed)
         self.training_s = lambda: STEP_S
         self.saved_position = Counter[int]()
@@ -296,7 +299,7 @@ async def test_timed_rounds_wait_quietly_for_a_slow_third_member(monkeypatch: py
 @in_virtual_time
 async def test_a_member_that_sums_leave_out_is_credited_later(monkeypatch: pytest.MonkeyPatch) -> None:
     left_out = 3
-    sim = OverlapSimulation(monkeypatch, peers=4, round_seconds=0.0, fragments=1, group_size=16)
+    sim = OverlapSimulation(monkeypatch, peers=4, round_seconds=0.0, fragments=1)
     monkeypatch.setattr(
         Aggregator, "member_to_leave_out", lambda aggregator: f"m{left_out}" if aggregator._replica.round == 2 else ""
     )

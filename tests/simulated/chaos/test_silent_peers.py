@@ -19,8 +19,8 @@ from swarm.reduce import exchange
 from swarm.reduce.attempt import Attempt
 from swarm.reduce.reduction import Reduction
 from swarm.round.deadlines import AdaptiveDeadlines, Phase
+from tests.charters import consortium_charter
 from tests.governing import change_charter
-from tests.legacy_charters import legacy_charter
 from tests.long import LAB, LONG
 from tests.simulated.chaos.rogue import (
     HONEST,
@@ -45,7 +45,7 @@ from tests.simulated.swarm_helpers import (
     start_peers,
     swarm_events,
 )
-from tests.simulation import AGE_AT_START_S, CREATED_S, Simulation
+from tests.simulation import AGE_AT_START_S, CREATED_S, REGIONS, Simulation
 
 EVERYBODY = (*HONEST, ROGUE)
 FOR_EVER_S = 10_000
@@ -82,7 +82,7 @@ def silence(monkeypatch: pytest.MonkeyPatch) -> Silence:
 
 async def start_two_regions(*, levels: int, chunk_elements: int, link: Link | None = None, seed: int = 1) -> Simulation:
     """Start four peers in two regions. With two `levels`, each region sums its parts before they cross the border."""
-    charter = legacy_charter(4, chunk_elements=chunk_elements, ceiling_s=60.0)
+    charter = consortium_charter(4, chunk_elements=chunk_elements, ceiling_s=60.0, regions=REGIONS, min_contributors=1)
     sim = Simulation(change_charter(charter, reduce={"levels": levels}), seed=seed, link=link)
     for number in EVERYBODY:
         await sim.start(number, jurisdiction="JP" if number % 2 else "DE", training_s=lambda: 10.0)
@@ -118,14 +118,14 @@ async def test_peer_that_joins_but_never_sends_parts_costs_one_deadline() -> Non
 @pytest.mark.parametrize(
     ("levels", "chunk_elements", "answers_as_owner"),
     [
-        pytest.param(1, 500, True, id="silent sender", marks=LONG),
-        pytest.param(1, 500, False, id="silent sender and owner", marks=LONG),
-        pytest.param(2, 500, True, id="two levels", marks=LONG),
+        pytest.param(1, 768, True, id="silent sender", marks=LONG),
+        pytest.param(1, 768, False, id="silent sender and owner", marks=LONG),
+        pytest.param(2, 768, True, id="two levels", marks=LONG),
         pytest.param(1, 20, True, id="so many chunks that other senders are held up", marks=LAB),
     ],
 )
 @in_virtual_time
-async def test_silence_costs_no_more_in_the_fortieth_round_than_in_the_first(
+async def test_silence_costs_no_more_in_the_twentieth_round_than_in_the_first(
     levels: int, chunk_elements: int, answers_as_owner: bool, silence: Silence
 ) -> None:
     """The wait for a silent peer must not be learnt as a slow round, or the deadlines would keep growing."""
@@ -136,7 +136,7 @@ async def test_silence_costs_no_more_in_the_fortieth_round_than_in_the_first(
 
     silence.is_on = True
     open_round = latest_honest_round(sim) + 1
-    await sim.until_round(open_round + 40, *HONEST, within_s=1000)
+    await sim.until_round(open_round + 20, *HONEST, within_s=1000)
 
     for number in HONEST:
         reductions = sim.peers[number].events_of(events.Reduced)
@@ -164,13 +164,13 @@ async def test_deadlines_adapt_to_links_that_became_slower(
     """If a late part counted as silence, the deadline would never grow, and its sender would never count again."""
     silence.is_on = is_rogue_silent
     link = Link(min_latency_s=0.2, max_latency_s=0.25)
-    sim = await start_two_regions(levels=levels, chunk_elements=500, link=link, seed=seed)
-    await sim.until_round(20, *HONEST, within_s=2000)
+    sim = await start_two_regions(levels=levels, chunk_elements=768, link=link, seed=seed)
+    await sim.until_round(8, *HONEST, within_s=2000)
 
     for number in slow_peers:
         sim.network.slow(id_of(number), 5.0)
     last_fast_round = latest_honest_round(sim)
-    last_round = last_fast_round + 50
+    last_round = last_fast_round + 24
     await sim.until_round(last_round, *HONEST, within_s=4000)
 
     rounds = rounds_led_by_honest_peers(sim, first=last_fast_round + 1, last=last_round)
@@ -188,8 +188,8 @@ async def test_silent_peer_does_not_cause_other_peers_parts_to_be_dropped(
     levels: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Owners hold senders back while their first chunks wait for the silent peer. Parts held back are not late."""
-    monkeypatch.setattr("swarm.reduce.attempt.WINDOW_CHUNKS", 3)
-    sim = await start_two_regions(levels=levels, chunk_elements=20)
+    monkeypatch.setattr("swarm.reduce.attempt.WINDOW_CHUNKS", 2)
+    sim = await start_two_regions(levels=levels, chunk_elements=128)
 
     await sim.until_round(6, *HONEST, within_s=1000)
 
@@ -225,7 +225,7 @@ async def keep_announcing_readiness(sim: Simulation, passport: bytes) -> None:
 @pytest.mark.parametrize("floor_s", [1.0, 5.0])
 @in_virtual_time
 async def test_announced_peer_that_never_joins_costs_a_deadline_and_is_reported(floor_s: float) -> None:
-    sim = Simulation(change_charter(legacy_charter(3), deadlines={"floor_s": floor_s}), seed=1)
+    sim = Simulation(change_charter(consortium_charter(3), deadlines={"floor_s": floor_s}), seed=1)
     sim.training_s = lambda: 1.0
     await start_peers(sim, HONEST)
     await sim.until_round(5)

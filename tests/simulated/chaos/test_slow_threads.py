@@ -7,11 +7,11 @@ other. If it loses that other owner, it must fall back to computing the chunk's 
 import pytest
 
 from swarm.reduce.owner import Owner
+from tests.charters import consortium_charter
 from tests.governing import change_charter
-from tests.legacy_charters import legacy_charter
 from tests.simulated.chaos.late_threads import late_threads
 from tests.simulated.swarm_helpers import finish_and_check, in_virtual_time
-from tests.simulation import Simulation
+from tests.simulation import REGIONS, Simulation
 
 COUNTRIES = ("DE", "DE", "DE", "JP", "JP", "JP")
 
@@ -44,7 +44,10 @@ async def test_fallback_owner_computes_the_result_from_the_sum_it_was_closing(mo
 
     monkeypatch.setattr(Owner, "_pass_up", lose_other_region_while_passing_up)
     monkeypatch.setattr(Owner, "_compute_result", compute_result)
-    sim = Simulation(change_charter(legacy_charter(len(COUNTRIES), chunk_elements=150), reduce={"levels": 2}), rounds=3)
+    sim = Simulation(
+        change_charter(consortium_charter(len(COUNTRIES), chunk_elements=256, regions=REGIONS), reduce={"levels": 2}),
+        rounds=3,
+    )
 
     with late_threads(seed=0, max_delay_s=0.001):
         for number, country in enumerate(COUNTRIES):

@@ -17,15 +17,14 @@ import pytest
 from benchmarks.memory_network import Link
 from swarm import events
 from swarm.charter.manifest import Charter, Training
-from swarm.charter.needs import with_needs
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.node.training.interface import Update
 from swarm.round import shared_steps
 from swarm.storage import write_budget
 from swarm.storage.head import Head
+from tests.charters import consortium_charter
 from tests.governing import change_charter
-from tests.legacy_charters import legacy_charter, with_timed_rounds
 from tests.long import LONG, lab_after
 from tests.simulated.chaos.interrupt import interrupt
 from tests.simulated.swarm_helpers import (
@@ -169,9 +168,10 @@ class CountingSimulation(Simulation):
 
 
 def counting_charter(*, waits: bool, fragments: int) -> Charter:
-    charter = legacy_charter(PEERS, codec="float32", chunk_elements=128, ceiling_s=6.0)
+    charter = consortium_charter(PEERS, codec="float32", chunk_elements=768 // fragments, ceiling_s=6.0)
     training = Training(inner_steps=STEPS_PER_ROUND * fragments, waits=waits, fragments=fragments)
-    return with_needs(change_charter(charter, training=training))
+    # The outer rate is fixed, because otherwise peers would scale their steps, which could then not be counted.
+    return change_charter(charter, training=training, outer={"schedule": "constant", "full_lr_peers": 0})
 
 
 async def cut_off(sim: Simulation, number: int, *, for_s: float) -> None:
@@ -256,8 +256,7 @@ async def test_no_step_is_counted_twice_if_residuals_are_saved_only_at_a_stop(
     monkeypatch.setattr(write_budget, "BYTES_A_DAY", 1e6)  # too little to save the residual in every round
     rng = random.Random(seed)
     charter = counting_charter(waits=False, fragments=3)
-    # The outer rate stays fixed, because otherwise peers would scale their steps, which could then not be counted.
-    timed_charter = change_charter(with_timed_rounds(charter, 2.0, kind="majority"), outer=charter.outer)
+    timed_charter = change_charter(charter, training={"round_seconds": 2.0}, weights={"policy": "tokens"})
     sim = CountingSimulation(timed_charter, seed, monkeypatch)
     await start_peers(sim, range(PEERS))
 

@@ -12,10 +12,9 @@ from itertools import pairwise
 import pytest
 
 from swarm import events
-from swarm.charter.manifest import Weights
 from swarm.clock import monotonic_s
+from tests.charters import consortium_charter
 from tests.governing import change_charter, make_amendment
-from tests.legacy_charters import legacy_charter, with_timed_rounds
 from tests.long import LONG
 from tests.simulated.chaos.interrupt import interrupt, say_goodbye
 from tests.simulated.swarm_helpers import (
@@ -258,7 +257,7 @@ async def test_clock_that_is_hours_off_is_reported_and_affects_no_round() -> Non
 
 @in_virtual_time
 async def test_leaving_members_hand_over_their_votes_under_a_majority_quorum() -> None:
-    sim = await start_swarm(with_timed_rounds(legacy_charter(5), ROUND_S, kind="majority"), until_round=2)
+    sim = await start_swarm(consortium_charter(5, round_s=ROUND_S), until_round=2)
 
     await asyncio.gather(*(say_goodbye(sim, number) for number in (2, 3, 4)))
     await run_more_rounds(sim, 2)
@@ -271,8 +270,8 @@ async def test_leaving_members_hand_over_their_votes_under_a_majority_quorum() -
 @in_virtual_time
 async def test_updates_that_break_the_cap_block_no_hand_over() -> None:
     """No member may have more than half of a round's weight, so the only trainer's updates can never be committed."""
-    charter = with_timed_rounds(legacy_charter(3), ROUND_S, kind="majority")
-    sim = Simulation(change_charter(charter, weights=Weights(cap_percent=50)))
+    charter = consortium_charter(3, round_s=ROUND_S)
+    sim = Simulation(change_charter(charter, weights={"policy": "uniform", "cap_percent": 50}))
     for number in range(3):
         await sim.start(number, trains=number == 0)
     await asyncio.sleep(ROUND_S + 1)

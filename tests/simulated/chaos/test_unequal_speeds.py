@@ -15,6 +15,7 @@ import pytest
 from swarm import events
 from swarm.charter.manifest import Admission, Charter, Quorum
 from swarm.node.training.updates import UpdateTracker
+from tests.charters import consortium_charter
 from tests.governing import change_charter
 from tests.legacy_charters import legacy_charter
 from tests.long import LONG, lab_after
@@ -47,7 +48,7 @@ def update_tracker(sim: Simulation, number: int) -> UpdateTracker:
 
 @in_virtual_time
 async def test_a_kill_does_not_lose_an_update_that_a_round_was_committed_without() -> None:
-    sim = Simulation(legacy_charter(4, ceiling_s=6.0), seed=4)
+    sim = Simulation(consortium_charter(4, ceiling_s=6.0), seed=4)
     await sim.start(0, training_s=takes_s(1.0, 20.0))
     for number in (1, 2, 3):
         await sim.start(number, training_s=takes_s(1.0, 60.0))
@@ -80,7 +81,7 @@ async def test_a_kill_does_not_lose_an_update_that_a_round_was_committed_without
 @in_virtual_time
 async def test_voting_peers_that_are_ready_early_report_nobody_as_missing(seed: int) -> None:
     slow_s = 120.0
-    sim = Simulation(legacy_charter(5, ceiling_s=30.0), seed=seed)
+    sim = Simulation(consortium_charter(5, ceiling_s=30.0), seed=seed)
     for number, training_s in enumerate((10.0, 10.0, slow_s, slow_s, slow_s)):
         await sim.start(number, training_s=takes_s(training_s))
 
@@ -105,7 +106,7 @@ async def test_one_slow_peer_shortens_nobodys_rounds() -> None:
     slow_peer = 1
     steady_peers = (0, 2)
     slow_from_fifth_update = takes_s(60.3, 60.3, 60.3, 60.3, 80.0)
-    charter = legacy_charter(3, ceiling_s=60.0)
+    charter = consortium_charter(3, ceiling_s=60.0)
     sim = await start_unequal_peers(charter, [takes_s(60.0), slow_from_fifth_update, takes_s(60.4)])
 
     await sim.until_round(16, within_s=16 * 66)
@@ -120,7 +121,9 @@ async def test_one_slow_peer_shortens_nobodys_rounds() -> None:
 
 @in_virtual_time
 async def test_leader_with_a_quorum_closes_the_roster_at_its_deadline() -> None:
-    sim = await start_unequal_peers(legacy_charter(3, ceiling_s=30.0), [takes_s(10.0), takes_s(60.0), takes_s(100.0)])
+    sim = await start_unequal_peers(
+        consortium_charter(3, ceiling_s=30.0), [takes_s(10.0), takes_s(60.0), takes_s(100.0)]
+    )
 
     await sim.until_round(1, 0, within_s=95.0)  # before the slowest peer is ready
 
@@ -132,7 +135,7 @@ async def test_leader_with_a_quorum_closes_the_roster_at_its_deadline() -> None:
 @in_virtual_time
 async def test_a_death_among_slow_peers_makes_no_attempt_fail_and_nobody_late() -> None:
     training_times = [takes_s(seconds) for seconds in (10.0, 10.0, 100.0, 100.0, 100.0)]
-    sim = await start_unequal_peers(legacy_charter(5, ceiling_s=30.0), training_times)
+    sim = await start_unequal_peers(consortium_charter(5, ceiling_s=30.0), training_times)
     await sim.until_round(2, 0, within_s=230.0)
     survivors = (0, 1, 2, 3)
 
@@ -154,8 +157,10 @@ async def test_trainers_that_hang_hold_up_one_round_and_not_for_ever(
     peers: int, quorum: Literal["majority", "available"]
 ) -> None:
     """The trainers of the even peers hang from their second update on. Their nodes stay alive and keep answering."""
-    admission = Admission(kind="open" if quorum == "available" else "member")
-    charter = change_charter(legacy_charter(peers, ceiling_s=10.0), quorum=Quorum(kind=quorum), admission=admission)
+    charter = consortium_charter(peers, ceiling_s=10.0)
+    if quorum == "available":
+        charter = legacy_charter(peers, ceiling_s=10.0)
+        charter = change_charter(charter, quorum=Quorum(kind=quorum), admission=Admission(kind="open"))
     training_times = [takes_s(10.0) if number % 2 else takes_s(10.0, FOR_EVER_S) for number in range(peers)]
     sim = await start_unequal_peers(charter, training_times)
     await sim.until_round(1, 0, within_s=60.0)

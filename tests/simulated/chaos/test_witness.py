@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.legacy_charters import legacy_charter
+from tests.charters import consortium_charter
 from tests.long import long_after
 from tests.simulated.swarm_helpers import finish_and_check, id_of, in_virtual_time, start_swarm, wait_until
 from tests.simulation import Simulation
@@ -14,7 +14,7 @@ FATAL_FRAMES = long_after(5, [1, 10, 19, 28, 37, 4, 13, 22, 31, 7, 16, 25, 34])
 
 async def start_two_peers(*, with_witness: bool) -> Simulation:
     witnesses = (id_of(WITNESS),) if with_witness else ()
-    sim = await start_swarm(legacy_charter(2, witnesses=witnesses, ceiling_s=10.0), seed=5)
+    sim = await start_swarm(consortium_charter(2, witnesses=witnesses, ceiling_s=10.0), seed=5)
     if with_witness:
         await sim.start_witness(WITNESS)
     await sim.until_round(2, 0, 1)

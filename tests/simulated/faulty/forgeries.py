@@ -11,12 +11,14 @@ from swarm.net import wire
 from swarm.reduce.open_sums import ClosedSum
 from swarm.reduce.owner import Owner
 from swarm.reduce.sampling import Sampling
+from swarm.reduce.secure.parts import MaskedParts
 from swarm.round import service
 from swarm.round.context import Context
 from swarm.round.convictions import Convictions
 from swarm.round.sample_check import RosterMeans
 from swarm.round.verification import Verifier
-from tests.simulated.faulty.scenario import Scenario
+from tests.charters import CHUNK_ELEMENTS, CHUNKS
+from tests.simulated.faulty.scenario import DIRECTION_N, Scenario
 from tests.simulated.swarm_helpers import id_of, ids_of
 
 SUBTLE_FACTOR = 1.02
@@ -97,3 +99,17 @@ def check_slowly(scenario: Scenario, number: int) -> None:
         return await honest(*arguments)
 
     scenario.override(RosterMeans, "examine", is_slow, examine_later)
+
+
+def shift_masked_codes(scenario: Scenario, offset: int) -> None:
+    """Let the faulty peer shift each of its masked bytes by `offset` against the honest direction."""
+    shift_N = (-offset * np.sign(DIRECTION_N)).astype(np.int32).astype(np.uint8)
+    shift_by_chunk = shift_N.reshape(CHUNKS, CHUNK_ELEMENTS)
+
+    def is_faulty(parts: MaskedParts, _chunk: int) -> bool:
+        return parts.driver.roster.peers[parts.driver.index] == scenario.faulty_ctx.me
+
+    def mask_wrongly(honest: Any, parts: MaskedParts, chunk: int) -> Any:
+        return honest(parts, chunk) + shift_by_chunk[chunk]
+
+    scenario.override(MaskedParts, "masked", is_faulty, mask_wrongly)

@@ -22,15 +22,15 @@ from swarm.round.examination import examine_evidence
 from swarm.round.polling import receive_documents
 from swarm.storage.store import DiskStore
 from swarm.versioning import serialization
+from tests.charters import consortium_charter
 from tests.governing import make_amendment
-from tests.legacy_charters import legacy_charter, with_timed_rounds
 from tests.simulated.faulty.other_records import sign_other_record, signers_of
 from tests.simulated.steering import roll_back
 from tests.simulated.swarm_helpers import ROUND_S, id_of, ids_of, round_context, run_more_rounds, start_swarm
-from tests.simulation import MEMBER_KEYS, REGIONS
+from tests.simulation import MEMBER_KEYS
 from tests.unit.peers.cli.invoking import expect_refusal, expect_usage_error, run_command, run_for_json
 
-CHARTER = with_timed_rounds(legacy_charter(3, members=3, regions=REGIONS[:1]), ROUND_S, kind="majority")
+CHARTER = consortium_charter(3, round_s=ROUND_S, members=3)
 
 
 @dataclass(frozen=True)

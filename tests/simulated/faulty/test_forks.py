@@ -22,7 +22,8 @@ from swarm.round.examination import examine_evidence
 from swarm.round.lead import Leader
 from swarm.round.outcome import AttemptError
 from swarm.sync.state_server import StateServer
-from tests.legacy_charters import legacy_charter, with_timed_rounds
+from tests.charters import consortium_charter
+from tests.legacy_charters import legacy_charter
 from tests.simulated.chaos import invariants
 from tests.simulated.chaos.disk import Disk
 from tests.simulated.faulty.other_records import sign_other_record, signers_of
@@ -47,14 +48,14 @@ from tests.simulated.swarm_helpers import (
     voting_peers,
     wait_until,
 )
-from tests.simulation import REGIONS, Simulation
+from tests.simulation import Simulation
 
 VOTERS = {0, 1, 2, 3}
 
 
 async def start_four_voters(until_round: int = 2) -> Simulation:
-    charter = legacy_charter(len(VOTERS), members=1, ceiling_s=10.0, regions=REGIONS[:1])
-    return await start_swarm(with_timed_rounds(charter, ROUND_S, kind="majority"), until_round=until_round)
+    charter = consortium_charter(len(VOTERS), faults=0, round_s=ROUND_S, ceiling_s=10.0)
+    return await start_swarm(charter, until_round=until_round)
 
 
 async def fork_by_leader(sim: Simulation, monkeypatch: pytest.MonkeyPatch) -> tuple[int, int]:
@@ -162,7 +163,7 @@ async def test_a_fork_by_a_leader_halts_all_peers_until_the_founders_repair_it(
 @in_virtual_time
 async def test_one_pushed_record_halts_all_peers_and_names_those_that_signed_twice() -> None:
     witness = 3
-    sim = Simulation(legacy_charter(3, witnesses=(id_of(witness),)))
+    sim = Simulation(consortium_charter(3, witnesses=(id_of(witness),)))
     await sim.start_witness(witness)
     await start_peers(sim, range(3))
     await sim.until_round(4)

@@ -25,11 +25,9 @@ from swarm.node.admissions import ADMISSIONS_NAME, Admissions
 from swarm.node.discovery.naming import Naming
 from swarm.node.engine import Engine
 from swarm.node.lifecycle.preflight_process import PASSPORT_NAME
-from swarm.storage import name_registry
-from swarm.storage.disk import replace_file
 from swarm.text.display_names import NAME_FILE
+from tests.charters import open_charter
 from tests.governing import change_charter
-from tests.legacy_charters import legacy_charter, with_timed_rounds
 from tests.simulated.features.commands import run_ban, run_set
 from tests.simulated.steering import begin_rollback, run_as_member
 from tests.simulated.swarm_helpers import (
@@ -48,20 +46,10 @@ from tests.simulated.swarm_helpers import (
     voting_peers,
     wait_until,
 )
-from tests.simulation import CREATED_S, MEMBER_KEYS, REGIONS, Simulation
+from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation
 
 SERVER = 0
-OPEN_CHARTER = with_timed_rounds(legacy_charter(1, ceiling_s=10.0, regions=REGIONS[:1]), ROUND_S)
-
-
-@pytest.fixture(autouse=True)
-def save_names_without_threads(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Virtual time does not wait for a thread."""
-
-    async def write_file(path: Path, parts: list[bytes]) -> None:
-        replace_file(path, parts)
-
-    monkeypatch.setattr(name_registry, "write_file", write_file)
+OPEN_CHARTER = open_charter(round_s=ROUND_S, ceiling_s=10.0)
 
 
 def as_public(charter: Charter) -> Charter:

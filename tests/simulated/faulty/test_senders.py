@@ -7,7 +7,6 @@ Each test corrupts one peer of a "plain", "secure" or "open" swarm (see `scenari
 from dataclasses import replace
 from typing import Any
 
-import numpy as np
 import pytest
 
 from swarm import events
@@ -15,13 +14,10 @@ from swarm.chain.roster import Roster
 from swarm.reduce import exchange
 from swarm.reduce.owner import Owner
 from swarm.reduce.secure.driver import SecureSumDriver
-from swarm.reduce.secure.parts import MaskedParts
 from swarm.round import follow
 from swarm.round.context import Context
-from tests.charters import CHUNK_ELEMENTS, CHUNKS
-from tests.simulated.faulty.forgeries import is_faulty_owner
+from tests.simulated.faulty.forgeries import is_faulty_owner, shift_masked_codes
 from tests.simulated.faulty.scenario import (
-    DIRECTION_N,
     MIN_ROUNDS,
     THREE_MEMBERS,
     Layout,
@@ -47,20 +43,6 @@ def withhold_self_mask(scenario: Scenario) -> None:
         return driver.roster.peers[driver.index] == scenario.faulty_id
 
     scenario.override(SecureSumDriver, "_reveal", is_faulty, send_nothing)
-
-
-def shift_masked_codes(scenario: Scenario, offset: int) -> None:
-    """Let the faulty peer shift each of its masked bytes by `offset` against the honest direction."""
-    shift_N = (-offset * np.sign(DIRECTION_N)).astype(np.int32).astype(np.uint8)
-    shift_by_chunk = shift_N.reshape(CHUNKS, CHUNK_ELEMENTS)
-
-    def is_faulty(parts: MaskedParts, _chunk: int) -> bool:
-        return parts.driver.roster.peers[parts.driver.index] == scenario.faulty_ctx.me
-
-    def mask_wrongly(honest: Any, parts: MaskedParts, chunk: int) -> Any:
-        return honest(parts, chunk) + shift_by_chunk[chunk]
-
-    scenario.override(MaskedParts, "masked", is_faulty, mask_wrongly)
 
 
 async def send_nothing(*_: Any) -> None:

@@ -12,7 +12,7 @@ from peers.cli.run import restart, sign
 from peers.cli.run.ban import ban_peers
 from peers.cli.run.finish import finish_run
 from peers.cli.run.set_ import SetOptions, set_values
-from peers.cli.run.visit import Outcome, Visit
+from peers.cli.run.visit import Outcome, Visit, check_founder
 from swarm.charter import proposal
 from swarm.charter.manifest import Founders
 from swarm.charter.restart import SignedRestart
@@ -39,17 +39,19 @@ async def run_finish(sim: Simulation, *, rounds: int | None, through: int = 0) -
 
 
 async def run_rollback(sim: Simulation, *, to_round: int, keep_rate: bool = False) -> Outcome:
-    return await run_as_member(sim, partial(restart._go_back, to_round, or_earlier=False, keep_rate=keep_rate))
+    return await run_as_member(
+        sim, partial(restart._go_back, to_round, or_earlier=False, keep_rate=keep_rate), check_founder
+    )
 
 
 async def run_recover(sim: Simulation) -> Outcome:
-    return await run_as_member(sim, partial(restart._recover, anyway=False))
+    return await run_as_member(sim, partial(restart._recover, anyway=False), check_founder)
 
 
 async def run_sign_file(sim: Simulation, file: object, *, member: int) -> Outcome:
     """Add a member's signature to the proposal file that an earlier outcome has named."""
     path = Path(str(file))
-    return await run_as_member(sim, partial(_sign, read_proposal(path), path), member=member)
+    return await run_as_member(sim, partial(_sign, read_proposal(path), path), sign._check_signer, member=member)
 
 
 async def run_sign_open(sim: Simulation, *, member: int, through: int = 0, name: str = "") -> Outcome:
@@ -59,7 +61,7 @@ async def run_sign_open(sim: Simulation, *, member: int, through: int = 0, name:
         documents, _ = await sign.find_open_proposal(name, visit)
         return await _sign(documents, None, visit)
 
-    return await run_as_member(sim, command, member=member, through=through)
+    return await run_as_member(sim, command, sign._check_signer, member=member, through=through)
 
 
 def read_proposal(path: Path) -> list[proposal.Document]:

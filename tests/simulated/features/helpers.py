@@ -7,13 +7,13 @@ from msgspec.structs import replace
 
 from swarm import events
 from swarm.chain.restarts import ballot_term
-from swarm.charter.manifest import Charter, Corpus, Governance, SecureSum
+from swarm.charter.manifest import Charter, Corpus, Governance
 from swarm.charter.restart import Restart
 from swarm.identity.peer_id import PeerId
 from swarm.storage.history import History
-from tests.legacy_charters import legacy_charter
+from tests.charters import consortium_charter
 from tests.simulated.swarm_helpers import counted_peers, round_context
-from tests.simulation import REGIONS, Simulation
+from tests.simulation import Simulation
 
 HELD_OUT_CORPUS = Corpus(name="text", digest="ab" * 32, bytes=1, tokens=1, licences=("CC0-1.0",))
 """A shared corpus, which a charter needs before its peers report held-out losses."""
@@ -22,8 +22,7 @@ _PLENTY_BYTES = 10**9
 
 def secure_charter(ceiling_s: float = 10.0) -> Charter:
     """Return a charter of three members that hide their updates in secure sums. Any two may amend it."""
-    secure_sum = SecureSum(block_elements=64, initial_rms=0.1)
-    charter = legacy_charter(genesis=3, members=3, aggregation=secure_sum, regions=REGIONS[:1], ceiling_s=ceiling_s)
+    charter = consortium_charter(genesis=3, members=3, is_secure=True, ceiling_s=ceiling_s)
     return replace(charter, governance=Governance(amend_threshold=2))
 
 

@@ -5,7 +5,7 @@ from swarm.node.reporting.observer_service import PeerStatus
 from swarm.observer.visitor_chain import VisitorChain
 from swarm.storage.memory_store import MemoryStore
 from swarm.storage.stored_chain import StoredChain
-from tests.legacy_charters import legacy_charter
+from tests.charters import consortium_charter
 from tests.simulated.features.commands import run_rollback
 from tests.simulated.steering import make_caller
 from tests.simulated.swarm_helpers import id_of, in_virtual_time, start_swarm, wait_until
@@ -15,7 +15,7 @@ TRAINED_ROUNDS = 6
 
 
 async def start_run() -> Simulation:
-    sim = await start_swarm(legacy_charter(2, elements=600), until_round=1)
+    sim = await start_swarm(consortium_charter(2, elements=600), until_round=1)
     sim.peers[0].store.keeps_initial_state = True
     await sim.until_round(TRAINED_ROUNDS)
     return sim

@@ -9,9 +9,11 @@ import pytest
 
 from benchmarks.memory_network import run_virtual
 from swarm import events
+from swarm.chain.run import Run
 from swarm.errors import StateError
 from swarm.storage import write_budget
 from swarm.storage.resume import resume
+from tests.charters import open_charter
 from tests.simulated.chaos.interrupt import say_goodbye
 from tests.simulated.swarm_helpers import (
     ROUND_S,
@@ -22,9 +24,9 @@ from tests.simulated.swarm_helpers import (
     start_timed_run,
     wait_until,
 )
-from tests.simulation import ELEMENTS, SimPeer, Simulation
+from tests.simulation import SimPeer, Simulation
 
-STATE_BYTES = 2 * 4 * ELEMENTS
+STATE_BYTES = Run(open_charter()).state_bytes
 
 
 @pytest.fixture(autouse=True)

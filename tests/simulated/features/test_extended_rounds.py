@@ -11,13 +11,11 @@ from swarm.clock import monotonic_s
 from swarm.node.training.interface import Update
 from swarm.storage.head import Head
 from tests import simulation
+from tests.charters import open_charter
 from tests.governing import change_charter
-from tests.legacy_charters import legacy_charter, with_timed_rounds
 from tests.simulated.features.commands import run_finish, run_set
 from tests.simulated.swarm_helpers import counted_peers, finish_and_check, in_virtual_time, start_timed_run, wait_until
-from tests.simulation import REGIONS, FakeTrainer, Simulation
-
-pytestmark = pytest.mark.usefixtures("without_threads")
+from tests.simulation import FakeTrainer, Simulation
 
 ROUND_S = 10.0
 ROUND_TOKENS = 4000
@@ -44,7 +42,7 @@ async def start_run(monkeypatch: pytest.MonkeyPatch, speed_share: float) -> Simu
 
     monkeypatch.setattr(simulation, "FakeTrainer", SteadyTrainer)
     charter = change_charter(
-        with_timed_rounds(legacy_charter(1, ceiling_s=10.0, regions=REGIONS[:1]), ROUND_S),
+        open_charter(round_s=ROUND_S, ceiling_s=10.0),
         run={"rests_after_plan": True},
         lr_decay={"tokens": PLANNED_ROUNDS * ROUND_TOKENS},
         training={"min_round_tokens": ROUND_TOKENS},

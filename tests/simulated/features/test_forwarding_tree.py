@@ -23,7 +23,7 @@ from swarm.clock import monotonic_s
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
-from tests.legacy_charters import legacy_charter, with_timed_rounds
+from tests.charters import consortium_charter, open_charter
 from tests.long import LAB, LONG
 from tests.simulated.features.helpers import events_of_all_peers, number_of
 from tests.simulated.swarm_helpers import (
@@ -37,7 +37,7 @@ from tests.simulated.swarm_helpers import (
     voting_peers,
     wait_until,
 )
-from tests.simulation import REGIONS, Simulation
+from tests.simulation import Simulation
 
 LONG_MESSAGES = {"RosterClosed", "Propose", "Committed", "PushRecord", "RecordIs", "PassedIs", "FetchFrom", "JoinRound"}
 DIRECT_COPIES = 4
@@ -68,8 +68,8 @@ class TrafficMeter:
 
 async def start_large_run(trainers: int, *, dialable_every: int = 3, quorum: str = "committee") -> Simulation:
     """Start a run, and wait until a round has counted all trainers."""
-    plain = legacy_charter(genesis=1, elements=512, ceiling_s=10.0, regions=REGIONS[:1])
-    charter = with_timed_rounds(plain, ROUND_S, kind=quorum)
+    make_charter = open_charter if quorum == "committee" else consortium_charter
+    charter = make_charter(genesis=1, round_s=ROUND_S, elements=512, ceiling_s=10.0)
     behind_nat = {number for number in range(trainers + 1) if number % dialable_every != 0}
     sim = await start_timed_run(trainers, behind_nat=behind_nat, rounds=2, charter=charter)
     while len(counted_peers(sim, 0)) < trainers:
@@ -140,7 +140,7 @@ def test_a_bad_forwarder_costs_its_children_a_wait_and_no_round(fault: str, monk
         assert children
         assert counted_peers(sim, 0) >= others - {0}
         assert count_failed_attempts(sim) == failed_attempts_before
-        assert monotonic_s() - began_s < ROUND_S + 3
+        assert monotonic_s() - began_s < ROUND_S + 2 + sim.charter.deadlines.floor_s
         blamed = {event.peer for event in events_of_all_peers(sim, events.FrameRefused)}
         assert blamed == ({sim.peers[forwarder].id} if fault == "lies" else set())
         await finish_and_check(sim)

@@ -14,34 +14,35 @@ from msgspec.structs import replace
 
 from benchmarks.memory_network import run_virtual
 from swarm import events
-from swarm.charter.manifest import Aggregation, Mean, SecureSum, Training
+from swarm.charter.manifest import Training
 from swarm.charter.needs import with_needs
 from swarm.node.training.interface import Update
 from swarm.storage.head import Head
 from swarm.storage.stored_chain import Archive
-from tests.legacy_charters import legacy_charter
+from tests.charters import consortium_charter
+from tests.governing import change_charter
 from tests.simulated.features.helpers import events_of_all_peers
 from tests.simulated.swarm_helpers import finish_and_check, round_context, wait_until
 from tests.simulation import FakeTrainer, Simulation
 
-CHUNK_ELEMENTS = 256
-GUARDED = Mean(guarded=True)
-SECURE = SecureSum(block_elements=64, floor_rms=1e-9)
-FOR_BOTH_AGGREGATIONS = pytest.mark.parametrize("aggregation", [GUARDED, SECURE], ids=["guarded", "secure"])
+CHUNK_ELEMENTS = 2048
+FOR_BOTH_AGGREGATIONS = pytest.mark.parametrize("is_secure", [False, True], ids=["guarded", "secure"])
 
 
 def committed_mean_sizes(
-    aggregation: Aggregation, *, fragments: int, rounds: int, update_size: Callable[[int, int], float]
+    *, is_secure: bool, fragments: int, rounds: int, update_size: Callable[[int, int], float]
 ) -> list[float]:
     """Run three peers, check that every round counts them all, and return the size of each round's mean.
 
     All updates have the same random signs, and the magnitude `update_size(round_number, peer)`.
     """
     elements = (2 * fragments - 1) * CHUNK_ELEMENTS
-    charter = legacy_charter(
-        3, elements=elements, chunk_elements=CHUNK_ELEMENTS, codec="float32", aggregation=aggregation
+    charter = consortium_charter(
+        3, elements=elements, chunk_elements=CHUNK_ELEMENTS, codec="float32", is_secure=is_secure
     )
     charter = with_needs(replace(charter, training=Training(fragments=fragments, fragment_layout="contiguous")))
+    if is_secure:
+        charter = change_charter(charter, aggregation={"initial_rms": 0.01, "floor_rms": 1e-9})
     signs_N = np.random.default_rng(0).choice(np.float32([-1, 1]), elements)
     sim = Simulation(charter, rounds=rounds)
 
@@ -79,17 +80,20 @@ def test_lone_peer_that_trains_previously_idle_layers_counts_in_full() -> None:
         is_lone_update = round_number == 20 and peer == 0
         return busy_size if is_first_fragment or is_lone_update else 1e-6
 
-    sizes = committed_mean_sizes(GUARDED, fragments=10, rounds=20, update_size=update_size)
+    sizes = committed_mean_sizes(is_secure=False, fragments=10, rounds=20, update_size=update_size)
 
     assert sizes[-1] == pytest.approx(busy_size / 3, rel=0.01)
 
 
 @FOR_BOTH_AGGREGATIONS
-def test_a_fragment_that_everybody_freezes_costs_no_round(aggregation: Aggregation) -> None:
+def test_a_fragment_that_everybody_freezes_costs_no_round(is_secure: bool) -> None:
     update_sizes = [0.01, 0.01, 0.0, 0.01, 0.0, 0.01]
 
     sizes = committed_mean_sizes(
-        aggregation, fragments=2, rounds=6, update_size=lambda round_number, _: update_sizes[(round_number - 1) % 6]
+        is_secure=is_secure,
+        fragments=2,
+        rounds=6,
+        update_size=lambda round_number, _: update_sizes[(round_number - 1) % 6],
     )
 
     assert sizes == pytest.approx(update_sizes, abs=1e-4)
@@ -100,7 +104,7 @@ def test_each_fragment_of_a_secure_sum_has_its_own_ranges() -> None:
     update_sizes = [1e-4, 1e-3, 0.05, 1e-3, 0.3, 1e-3, 1.0]
 
     sizes = committed_mean_sizes(
-        SECURE, fragments=2, rounds=7, update_size=lambda round_number, _: update_sizes[(round_number - 1) % 7]
+        is_secure=True, fragments=2, rounds=7, update_size=lambda round_number, _: update_sizes[(round_number - 1) % 7]
     )
 
     assert sizes[1:] == pytest.approx(update_sizes[1:], rel=0.05)
@@ -108,13 +112,13 @@ def test_each_fragment_of_a_secure_sum_has_its_own_ranges() -> None:
 
 @FOR_BOTH_AGGREGATIONS
 def test_round_of_many_chunks_survives_an_owners_death_with_few_events(
-    monkeypatch: pytest.MonkeyPatch, aggregation: Aggregation
+    monkeypatch: pytest.MonkeyPatch, is_secure: bool
 ) -> None:
     monkeypatch.setattr("swarm.vector.threads._MIN_PIECE_ELEMENTS", 2**20)
 
     async def main() -> None:
-        charter = legacy_charter(
-            4, elements=48 * CHUNK_ELEMENTS, chunk_elements=CHUNK_ELEMENTS, aggregation=aggregation
+        charter = consortium_charter(
+            4, elements=48 * CHUNK_ELEMENTS, chunk_elements=CHUNK_ELEMENTS, is_secure=is_secure
         )
         sim = Simulation(with_needs(charter), rounds=2)
         peers = [await sim.start(number) for number in range(4)]
@@ -126,8 +130,8 @@ def test_round_of_many_chunks_survives_an_owners_death_with_few_events(
         await sim.until_round(2)
         await finish_and_check(sim)
 
-        # The dead owner's twelve chunks go to three others, with one event for each. A secure sum reports no takeover.
+        # The dead owner's twelve chunks go to three others, with one event for each.
         taken_over = [event.chunks for event in peers[0].events_of(events.ChunkTakenOver)]
-        assert taken_over == ([4, 4, 4] if aggregation == GUARDED else [])
+        assert taken_over == [4, 4, 4]
 
     run_virtual(main())

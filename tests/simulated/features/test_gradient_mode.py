@@ -8,13 +8,13 @@ import pytest
 import torch
 
 from benchmarks.memory_network import run_virtual
-from swarm.charter.manifest import AdamW, Training, Weights
+from swarm.charter.manifest import AdamW, RateDecay, Training
 from swarm.node.training.interface import Update
 from swarm.storage.head import Head
 from swarm.vector.digest import state_digest
 from swarm.vector.grid import Grid
 from tests import simulation
-from tests.legacy_charters import legacy_charter
+from tests.charters import consortium_charter
 from tests.simulated.swarm_helpers import finish_and_check, round_context
 from tests.simulation import FakeTrainer, Simulation, initial_weights
 
@@ -42,14 +42,14 @@ class GradientTrainer(FakeTrainer):
 
 
 async def train_in_swarm(codec: str) -> np.ndarray:
-    charter = legacy_charter(genesis=2, elements=ELEMENTS, chunk_elements=CHUNK_ELEMENTS, codec=codec)
+    charter = consortium_charter(genesis=2, elements=ELEMENTS, chunk_elements=CHUNK_ELEMENTS, codec=codec)
     initial_moments = [np.zeros(ELEMENTS, np.float32)] * 2
     digest = state_digest(Grid(ELEMENTS, CHUNK_ELEMENTS), initial_weights(ELEMENTS), initial_moments).hex()
     charter = msgspec.structs.replace(
         charter,
         training=Training(mode="gradient"),
         outer=OUTER,
-        weights=Weights(policy="uniform", cap_percent=100),
+        lr_decay=RateDecay(),
         model=msgspec.structs.replace(charter.model, state_digest=digest),
     )
 

@@ -19,14 +19,13 @@ from swarm.charter.manifest import Charter, Quorum
 from swarm.charter.needs import with_needs
 from swarm.errors import ProtocolError
 from swarm.round.followers import group_by_address
-from tests.legacy_charters import legacy_charter, with_timed_rounds
+from tests.charters import open_charter
 from tests.simulated.swarm_helpers import ROUND_S, finish_and_check, run_more_rounds, start_timed_run, voting_peers
-from tests.simulation import REGIONS
 from tests.unit.chain.committee_rosters import roster_with_traits
 
 
 def committee_charter(*, spread: bool = True) -> Charter:
-    charter = with_timed_rounds(legacy_charter(genesis=1, ceiling_s=10.0, regions=REGIONS[:1]), ROUND_S)
+    charter = open_charter(round_s=ROUND_S, ceiling_s=10.0)
     return with_needs(replace(charter, quorum=Quorum(kind="committee", spread=spread)))
 
 

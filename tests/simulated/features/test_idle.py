@@ -12,19 +12,18 @@ from msgspec.structs import replace
 from benchmarks.memory_network import run_virtual
 from peers.gateway.folder import SILENT_AFTER_S
 from swarm import events
-from swarm.charter.manifest import MEASURED_DEADLINES, Charter, SecureSum
-from tests.legacy_charters import legacy_charter
+from swarm.charter.manifest import MEASURED_DEADLINES, Charter
+from tests.charters import consortium_charter
 from tests.long import LONG, lab_after
 from tests.simulated.features.helpers import wait_for_rounds_with_updates
 from tests.simulated.swarm_helpers import finish_and_check, wait_until
-from tests.simulation import REGIONS, FakeTrainer, SimPeer, Simulation
+from tests.simulation import FakeTrainer, SimPeer, Simulation
 
 MIN_TRAINERS = 3
 
 
 def secure_charter_of(members: int) -> Charter:
-    secure_sum = SecureSum(block_elements=64, initial_rms=0.1)
-    return legacy_charter(genesis=members, members=members, aggregation=secure_sum, regions=REGIONS[:1])
+    return consortium_charter(genesis=members, members=members, is_secure=True)
 
 
 async def start_peers(sim: Simulation, count: int) -> list[SimPeer]:
@@ -98,7 +97,7 @@ def test_idle_members_vote_and_count_soon_after_their_return(
 
 def test_a_job_that_takes_long_to_load_holds_the_run_up_only_once() -> None:
     async def main() -> None:
-        sim = Simulation(replace(legacy_charter(genesis=4, members=4), deadlines=MEASURED_DEADLINES), seed=1)
+        sim = Simulation(replace(consortium_charter(genesis=4, members=4), deadlines=MEASURED_DEADLINES), seed=1)
         gateway = (await start_peers(sim, 4))[0]
         await sim.until_round(2, within_s=60.0)
 

@@ -7,9 +7,8 @@ import pytest
 
 from swarm.errors import StateError
 from swarm.storage import kept_bases
-from swarm.storage.disk import replace_file
 from swarm.storage.kept_bases import FOR_WITHDRAWAL, KEPT_BASES_NAME, KeptBases, read_kept_bases
-from tests.legacy_charters import legacy_charter
+from tests.charters import consortium_charter
 from tests.simulated.steering import roll_back
 from tests.simulated.swarm_helpers import id_of, in_virtual_time, round_context, start_swarm
 from tests.simulation import Simulation
@@ -17,18 +16,8 @@ from tests.simulation import Simulation
 LARGE_DISK_BYTES = 10**12
 
 
-@pytest.fixture(autouse=True)
-def write_without_threads(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Virtual time does not wait for threads."""
-
-    async def write_file(path: Path, parts: list[bytes], mode: int) -> None:
-        replace_file(path, parts)
-
-    monkeypatch.setattr(kept_bases, "write_file", write_file)
-
-
 async def start_peer(*, rounds: int) -> Simulation:
-    return await start_swarm(legacy_charter(1, elements=600), until_round=rounds)
+    return await start_swarm(consortium_charter(1, elements=600), until_round=rounds)
 
 
 def open_bases(

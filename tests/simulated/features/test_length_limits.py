@@ -5,6 +5,7 @@ far above it. Such an owner is barred from owning chunks. Peer 0 is the run's se
 """
 
 from collections.abc import Callable, Sequence
+from typing import Any
 
 import numpy as np
 import pytest
@@ -17,20 +18,30 @@ from swarm import events
 from swarm.chain.committee import barred_owners
 from swarm.chain.lengths import MAX_REACHES
 from swarm.chain.roster import Roster
-from swarm.charter.manifest import Charter, Mean, Outer
+from swarm.charter.manifest import Charter, Outer
 from swarm.charter.needs import with_needs
 from swarm.identity.peer_id import PeerId
 from swarm.node.training.interface import Update
 from swarm.storage.head import Head
 from swarm.vector.grid import Vector
+from tests.charters import consortium_charter
 from tests.faulty_owner import faulty_owners
-from tests.legacy_charters import legacy_charter
+from tests.governing import change_charter
 from tests.long import LAB, LONG
+from tests.simulated import update_lengths
 from tests.simulated.chaos.owner_reports import count_owned_chunks, has_warned, refused_owners, result_lengths
 from tests.simulated.features.helpers import events_of_all_peers
 from tests.simulated.swarm_helpers import counted_peers, finish_and_check, round_context
-from tests.simulated.update_lengths import FRAGMENTS, INNER_LR, EventfulRun, Fleet, ModelFreeLearner, Phase
-from tests.simulation import FakeTrainer, Simulation
+from tests.simulated.update_lengths import (
+    FRAGMENTS,
+    INNER_LR,
+    UNEQUAL_PAIR,
+    EventfulRun,
+    Fleet,
+    ModelFreeLearner,
+    Phase,
+)
+from tests.simulation import REGIONS, FakeTrainer, Simulation
 
 ELEMENTS = 4096
 CHUNK_ELEMENTS = 256
@@ -51,13 +62,13 @@ def assert_never_hindered(phases: Sequence[Phase]) -> None:
     for phase in phases:
         assert not phase.failed_attempts, phase
         assert not phase.refused, phase
-        assert not phase.scaled, phase
+    assert [phase for phase in phases if phase.scaled and phase.name != UNEQUAL_PAIR] == []
 
 
 @pytest.mark.parametrize(
     "outer", [pytest.param(FROM_SCRATCH_OUTER, marks=LONG), pytest.param(OVERLAPPED_OUTER, marks=LAB)]
 )
-def test_an_honest_run_loses_no_attempt_and_no_mean_is_scaled(outer: Outer) -> None:
+def test_an_honest_run_loses_no_attempt_and_only_an_unequal_pairs_means_are_scaled(outer: Outer) -> None:
     """In an `EventfulRun`, trainers, learning rates and round lengths change abruptly from phase to phase."""
     fleet = Fleet(ModelFreeLearner(ELEMENTS), CHUNK_ELEMENTS, warmup_steps=500, outer=outer)
 
@@ -186,8 +197,13 @@ def test_model_still_learns_with_six_broken_and_five_honest_peers(faults: list[s
 
 
 def test_an_owner_that_grows_its_results_slowly_meets_the_charters_bound(monkeypatch: pytest.MonkeyPatch) -> None:
-    # Turn off the check of inner products, which would stop this owner much earlier.
-    monkeypatch.setattr("tests.simulated.update_lengths.Mean", lambda **_: Mean(guarded=True))
+    real_charter_for = update_lengths.charter_for
+
+    def without_verification(*arguments: Any) -> Charter:
+        """Verification would stop this owner much earlier."""
+        return change_charter(real_charter_for(*arguments), reduce={"verified": False})
+
+    monkeypatch.setattr(update_lengths, "charter_for", without_verification)
     trainer = HONEST[0]
 
     async def main() -> None:
@@ -226,7 +242,7 @@ def test_a_groups_mean_that_int4_rounds_up_is_not_refused(monkeypatch: pytest.Mo
     monkeypatch.setattr(FakeTrainer, "make_update", make_update)
 
     async def main() -> None:
-        charter = legacy_charter(genesis=2, codec="int4", aggregation=Mean(guarded=True))
+        charter = consortium_charter(genesis=2, codec="int4", regions=REGIONS, min_contributors=1)
         sim = Simulation(with_needs(replace(charter, reduce=replace(charter.reduce, levels=2))))
         await sim.start(0, jurisdiction="DE")
         await sim.start(1, jurisdiction="JP")

@@ -18,8 +18,8 @@ from swarm.node.training.interface import Update
 from swarm.storage.head import Head
 from swarm.storage.tokens import TokensOnRecord
 from swarm.vector.outer import OuterStep
-from tests.governing import make_amendment
-from tests.legacy_charters import legacy_charter, with_adaptive_outer_step, with_timed_rounds
+from tests.charters import consortium_charter, open_charter
+from tests.governing import change_charter, make_amendment
 from tests.long import LONG
 from tests.simulated.chaos.invariants import check_bugs, check_replay
 from tests.simulated.chaos.quality_votes import falling_loss, quality_charter, start_scoring_swarm
@@ -34,7 +34,7 @@ from tests.simulated.swarm_helpers import (
     start_timed_run,
     wait_until,
 )
-from tests.simulation import MEMBER_KEYS, REGIONS, FakeTrainer, Simulation
+from tests.simulation import MEMBER_KEYS, FakeTrainer, Simulation
 
 PLANNED_TOKENS = 240_000
 """120 rounds of two trainers."""
@@ -76,11 +76,14 @@ def test_pauses_restarts_and_rollbacks_during_the_fade_cause_no_fork_or_loss_jum
     loss_by_round = dict[int, float]()
     states_before_rollback = dict[int, State]()
     states_after_rollback = dict[int, State]()
+    last_round_of = dict[FakeTrainer, int]()
 
     def make_decayed_update(trainer: FakeTrainer, head: Head) -> Update:
         loss_by_round[head.round] = falling_loss(head.base_N[:])
-        states = states_after_rollback if head.voter_set.term else states_before_rollback
-        states[head.round] = copy_state(head)
+        has_gone_back = head.round < last_round_of.get(trainer, 0)
+        last_round_of[trainer] = head.round
+        states = states_after_rollback if has_gone_back else states_before_rollback
+        states.setdefault(head.round, copy_state(head))
 
         update = make_full_update(trainer, head)
         tokens = head.step_settings.tokens if head.step_settings else 0
@@ -88,9 +91,8 @@ def test_pauses_restarts_and_rollbacks_during_the_fade_cause_no_fork_or_loss_jum
         return update
 
     monkeypatch.setattr(FakeTrainer, "make_update", make_decayed_update)
-    plain = legacy_charter(genesis=1, ceiling_s=10.0, regions=REGIONS[:1], chunk_elements=2048)
-    timed = with_timed_rounds(plain, ROUND_S, is_guarded=True)
-    charter = with_adaptive_outer_step(timed, RateDecay(tokens=PLANNED_TOKENS))
+    charter = open_charter(round_s=ROUND_S, ceiling_s=10.0, chunk_elements=2048)
+    charter = change_charter(charter, lr_decay=RateDecay(tokens=PLANNED_TOKENS))
 
     async def main() -> None:
         sim = await start_timed_run(trainers=2, behind_nat={1, 2}, charter=charter)
@@ -156,7 +158,7 @@ def test_quality_votes_do_not_reject_the_same_momentum_for_ever() -> None:
     """Momentum overshoots the bottom of the quadratic, so voters reject the worse model. The next round must differ."""
 
     async def main() -> None:
-        charter = with_adaptive_outer_step(quality_charter(4, QualityVotes(tolerance_percent=1.0)))
+        charter = quality_charter(4, QualityVotes(tolerance_percent=1.0))
         sim = await start_scoring_swarm(dict.fromkeys(range(4), falling_loss), charter)
 
         await sim.until_round(14)
@@ -175,7 +177,7 @@ def has_refused_outer_step(sim: Simulation, number: int) -> bool:
 
 def test_outer_step_chosen_by_the_leader_itself_is_not_committed(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
-        sim = await start_scoring_swarm({}, with_adaptive_outer_step(legacy_charter(genesis=3)))
+        sim = await start_scoring_swarm({}, consortium_charter(genesis=3))
         await sim.until_round(2)
         next_leader = number_of(sim, round_context(sim, 0).replica.ballot(1).leader)
         honest = sorted(sim.peers.keys() - {next_leader})
@@ -194,7 +196,7 @@ def test_outer_step_chosen_by_the_leader_itself_is_not_committed(monkeypatch: py
 
 def test_round_that_carries_an_order_to_finish_also_has_updates_and_begins_the_fade() -> None:
     async def main() -> None:
-        charter = with_adaptive_outer_step(legacy_charter(genesis=3, members=1, regions=REGIONS[:1]))
+        charter = change_charter(consortium_charter(genesis=3), governance={"amend_threshold": 1})
         sim = await start_scoring_swarm({}, charter)
         await sim.until_round(2)
 

@@ -16,7 +16,7 @@ from swarm.charter.needs import with_needs
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.node.chain_sync import CATCH_UP_TRIES, MAX_SOURCES, choose_sources
-from tests.legacy_charters import legacy_charter, with_timed_rounds
+from tests.charters import consortium_charter, open_charter
 from tests.simulated.swarm_helpers import counted_peers, finish_and_check, round_context, start_timed_run, wait_until
 from tests.simulation import FakeTrainer, Simulation, peer_identity
 
@@ -25,8 +25,9 @@ CHUNK_ELEMENTS = 1024
 PIECES = 2 * CHUNKS
 
 
-def one_peer_charter(newcomer_bytes_per_s: int) -> Charter:
-    charter = legacy_charter(genesis=1, elements=CHUNKS * CHUNK_ELEMENTS, chunk_elements=CHUNK_ELEMENTS)
+def one_peer_charter(newcomer_bytes_per_s: int, round_s: float | None = None) -> Charter:
+    make_charter = open_charter if round_s else consortium_charter
+    charter = make_charter(genesis=1, round_s=round_s, elements=CHUNKS * CHUNK_ELEMENTS, chunk_elements=CHUNK_ELEMENTS)
     training = replace(charter.training, fragments=4)
     deadlines = replace(charter.deadlines, slowest_bps=6 * newcomer_bytes_per_s)
     return with_needs(replace(charter, training=training, deadlines=deadlines))
@@ -39,8 +40,7 @@ def test_a_download_over_many_rounds_fetches_the_state_about_once(has_timed_roun
     """With timed rounds, the download moves along with the head. Untimed ones are too fast, so a state is pinned."""
 
     async def main() -> None:
-        charter = one_peer_charter(bytes_per_s)
-        sim = Simulation(with_timed_rounds(charter, round_seconds=30.0) if has_timed_rounds else charter)
+        sim = Simulation(one_peer_charter(bytes_per_s, round_s=30.0 if has_timed_rounds else None))
         sim.training_s = lambda: 0.1
         source = await sim.start(0)
         await sim.until_round(1)

@@ -13,6 +13,7 @@ import numpy as np
 import pytest
 
 from benchmarks.memory_network import run_virtual
+from swarm.chain.restarts import next_term
 from swarm.chain.run import Run
 from swarm.charter.manifest import Charter, QualityVotes, Quorum
 from swarm.charter.restart import Restart
@@ -23,7 +24,8 @@ from swarm.sync.client import ChainClient
 from swarm.telemetry.facts import Facts, apply
 from swarm.telemetry.seen import ChainSwitch, RecordSeen, Seen
 from swarm.telemetry.view import View, view
-from tests.governing import make_amendment
+from tests.charters import consortium_charter
+from tests.governing import change_charter, make_amendment
 from tests.legacy_charters import legacy_charter
 from tests.simulated.steering import sign_as_founder
 from tests.simulated.swarm_helpers import round_context
@@ -96,7 +98,7 @@ def sign_restart(sim: Simulation, *, after_round: int, voters: tuple[PeerId, ...
 
 def test_amended_rules_are_followed() -> None:
     async def main() -> None:
-        sim = await start_genesis_peers(Simulation(legacy_charter(genesis=3)))
+        sim = await start_genesis_peers(Simulation(consortium_charter(genesis=3)))
         amendment = make_amendment(sim.run_info.rules, MEMBER_KEYS[:9], from_round=4, reduce={"min_contributors": 2})
         await sim.peers[1].store.save_document("dropped.json", amendment)
         await sim.until_round(6)
@@ -117,7 +119,7 @@ def test_rejected_round_is_shown_with_its_votes_and_no_contributors() -> None:
         return 1.0 / float(np.dot(base_N, base_N))
 
     async def main() -> None:
-        sim = Simulation(msgspec.structs.replace(legacy_charter(genesis=3), quality=QualityVotes()))
+        sim = Simulation(msgspec.structs.replace(consortium_charter(genesis=3), quality=QualityVotes()))
         sim.scores.update(dict.fromkeys(range(3), worsening_loss))
         await start_genesis_peers(sim)
         observer = Observer(sim.charter)
@@ -137,7 +139,7 @@ def test_rejected_round_is_shown_with_its_votes_and_no_contributors() -> None:
 def test_observer_switches_to_a_founders_restart_whatever_it_saw_before() -> None:
     async def main() -> None:
         # The observer first follows the majority side of a partition.
-        sim = await start_genesis_peers(Simulation(legacy_charter(genesis=5)))
+        sim = await start_genesis_peers(Simulation(consortium_charter(genesis=5, faults=0)))
         sim.network.partition(PEER_IDS[:2], PEER_IDS[2:])
         await asyncio.sleep(12)
         fork_round = sim.committed(0)
@@ -156,7 +158,7 @@ def test_observer_switches_to_a_founders_restart_whatever_it_saw_before() -> Non
         restarted_digests = state_digests_of(sim, 0)
         assert restarted_digests[fork_round] != abandoned_digests[fork_round]
         assert observer.fork_rounds() == [fork_round]
-        assert observer.chain.position.voter_set.term == 1
+        assert next_term(sim.run_info, observer.chain.position.voter_set.term) == 2
         assert observer.shown_state_digests() == restarted_digests
         assert not any(row.states_differ for row in observer.dashboard().rounds)
 
@@ -170,7 +172,9 @@ def test_observer_switches_to_a_founders_restart_whatever_it_saw_before() -> Non
 
 def test_a_fork_is_found_further_back_than_one_answer_reaches() -> None:
     async def main() -> None:
-        sim = await start_genesis_peers(Simulation(legacy_charter(genesis=3)))
+        # Without a cap on its weight, one member may continue alone.
+        charter = change_charter(consortium_charter(genesis=3), weights={"cap_percent": 100})
+        sim = await start_genesis_peers(Simulation(charter))
         await sim.until_round(3)
         sim.network.partition(PEER_IDS[:1], PEER_IDS[1:3])
         fork_round = sim.committed(0)
@@ -227,7 +231,7 @@ def with_broken_signature(record: bytes) -> bytes:
 
 def test_records_that_extend_no_known_record_are_refused() -> None:
     async def main() -> None:
-        sim = await start_genesis_peers(Simulation(legacy_charter(genesis=3)))
+        sim = await start_genesis_peers(Simulation(consortium_charter(genesis=3)))
         await sim.until_round(4)
         observer = Observer(sim.charter)
         await observer.catch_up_with(sim, 0)
@@ -257,7 +261,7 @@ def test_old_records_are_discarded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("swarm.observer.observed_chain.KEPT_ROUNDS", 3)
 
     async def main() -> None:
-        sim = await start_genesis_peers(Simulation(legacy_charter(genesis=3)))
+        sim = await start_genesis_peers(Simulation(consortium_charter(genesis=3)))
         await sim.until_round(6)
         observer = Observer(sim.charter)
 

@@ -29,7 +29,7 @@ from swarm.observer.peer_claims import summary_to_seen
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.permit import Kind, Permit
-from tests.legacy_charters import legacy_charter
+from tests.charters import consortium_charter
 from tests.simulated.features.observed_swarm import HOST, NOW_S, OBSERVER, ObservedServer
 from tests.simulated.swarm_helpers import finish_and_check, start_timed_run
 from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation, peer_identity
@@ -54,7 +54,7 @@ def make_passport(charter: Charter, *, role: Literal["peer", "observer"] = "obse
     return passports.encode(issue(MEMBER_KEYS[0], charter, OBSERVER.peer_id, "DE", expires_s, CREATED_S, role))
 
 
-MEMBERS_CHARTER = legacy_charter(genesis=3)
+MEMBERS_CHARTER = consortium_charter(genesis=3)
 OBSERVER_PASSPORT = make_passport(MEMBERS_CHARTER)
 
 

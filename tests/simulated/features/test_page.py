@@ -27,8 +27,8 @@ from swarm.net.transport import StreamLostError
 from swarm.node.discovery.naming import Naming
 from swarm.storage.name_registry import load_names, read_name
 from swarm.storage.tokens import TokensOnRecord
+from tests.charters import open_charter
 from tests.governing import make_amendment, make_revocation
-from tests.legacy_charters import legacy_charter, with_timed_rounds
 from tests.simulated.chaos.interrupt import say_goodbye
 from tests.simulated.features.commands import run_ban, run_set
 from tests.simulated.features.helpers import HELD_OUT_CORPUS, keep_reporting_loss, number_of
@@ -44,8 +44,6 @@ from tests.simulated.swarm_helpers import (
     wait_until,
 )
 from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation
-
-pytestmark = pytest.mark.usefixtures("without_threads")
 
 TOKENS_PER_UPDATE = 1000
 
@@ -244,8 +242,8 @@ def test_the_page_follows_a_jump_a_rollback_a_ban_and_a_pause(tmp_path: Path) ->
         return 6.0 if round_number >= 4 else 3.0
 
     async def main() -> None:
-        charter = replace(legacy_charter(genesis=1, ceiling_s=10.0), data=Data(corpora=(HELD_OUT_CORPUS,)))
-        sim = Simulation(with_timed_rounds(charter, ROUND_S))
+        charter = replace(open_charter(round_s=ROUND_S, ceiling_s=10.0), data=Data(corpora=(HELD_OUT_CORPUS,)))
+        sim = Simulation(charter)
         page = PublicPage(sim, tmp_path)
         await sim.start(0, trains=False)
         assert (await page.update()).state == "waiting"

@@ -5,16 +5,19 @@ Volunteers sign and renew their own passports, the server's lasts as long as the
 
 import asyncio
 
+import pytest
+
 from benchmarks.memory_network import run_virtual
 from swarm import events
 from swarm.charter import passport as passports
 from swarm.charter.passport import RUN_END
 from swarm.errors import CharterError, PassportError
+from swarm.node.discovery.presence import ANNOUNCE_EVERY_S
 from swarm.node.membership import OVERTIME_S
 from swarm.round.local_peer import VOLUNTEER_S
 from swarm.round.polling import receive_documents
+from tests.charters import open_charter
 from tests.governing import change_charter, make_amendment, make_revocation
-from tests.legacy_charters import legacy_charter, with_timed_rounds
 from tests.simulated.swarm_helpers import (
     ROUND_S,
     counted_peers,
@@ -32,7 +35,7 @@ ALL_PEERS = range(4)
 
 async def start_run(*, days: int, round_s: float = ROUND_S) -> Simulation:
     """Start a server and three volunteers, with the passports that `found` and `join` make."""
-    charter = with_timed_rounds(legacy_charter(genesis=1, ceiling_s=10.0), round_s)
+    charter = open_charter(round_s=round_s, ceiling_s=10.0)
     sim = Simulation(change_charter(charter, run={"expires": CREATED_S + days * DAY_S}))
     await sim.start(SERVER, trains=False, expires_in_s=RUN_END - CREATED_S)
     for number in (1, 2, 3):
@@ -63,7 +66,8 @@ def fatal_error(sim: Simulation, number: int) -> BaseException | None:
 
 def test_volunteers_and_the_server_lose_no_round_in_a_run_that_is_extended() -> None:
     async def main() -> None:
-        sim = await start_run(days=40)
+        # A jump of the clocks outdates all announcements, so a round must leave time for new ones.
+        sim = await start_run(days=40, round_s=3 * ANNOUNCE_EVERY_S)
         first_round = sim.committed(SERVER) + 1
         extend_run(sim, days=99)
 
@@ -141,9 +145,9 @@ def test_ban_outlasts_passport_renewals_and_restarts() -> None:
 
         sim.kill(2)
         sim.skipped_s += 20 * DAY_S
-        await sim.start(2)
-        await wait_until(lambda: fatal_error(sim, 2))
-        assert "revoked" in str(fatal_error(sim, 2))
+        restarted = await sim.start(2)
+        with pytest.raises(PassportError, match="revoked"):
+            await restarted.task
         await sim.finish()
 
     run_virtual(main())

@@ -22,6 +22,7 @@ from swarm.charter.manifest import Charter, Mean, SecureSum
 from swarm.errors import CharterError, StateError, UsageError
 from swarm.node import proposals
 from swarm.versioning import serialization
+from tests.charters import consortium_charter
 from tests.governing import change_charter
 from tests.legacy_charters import legacy_charter, with_timed_rounds
 from tests.long import LAB, LONG
@@ -39,9 +40,10 @@ from tests.simulation import MEMBER_KEYS, Simulation
 
 pytestmark = pytest.mark.usefixtures("simulated_date", "in_temporary_folder")
 
-THREE_MEMBERS = legacy_charter(genesis=3, members=3)
+THREE_MEMBERS = consortium_charter(genesis=3, members=3)
 THREE_FOUNDERS = replace(THREE_MEMBERS, founders=unanimous_founders(3))
-FOUR_WITH_SECURE_SUMS = legacy_charter(genesis=4, members=4, aggregation=SecureSum(block_elements=512))
+FOUR_WITH_SECURE_SUMS = consortium_charter(genesis=4, members=4, is_secure=True)
+FOUR_WITHOUT_GROUPS = legacy_charter(genesis=4, members=4, aggregation=SecureSum(block_elements=512))
 NO_PROPOSALS = "proposals=()"
 
 
@@ -79,7 +81,7 @@ async def run_invite(sim: Simulation, name: str) -> Outcome:
 @pytest.mark.parametrize(("member_count", "round_s"), [(6, 20), pytest.param(200, 300, marks=LAB)])
 def test_proposal_reaches_every_peer_and_the_last_signature_enacts_it(member_count: int, round_s: int) -> None:
     async def main() -> None:
-        charter = with_timed_rounds(legacy_charter(member_count, members=member_count), round_s, kind="majority")
+        charter = consortium_charter(member_count, round_s=round_s, members=member_count)
         sim = await start_members(charter, behind_nat=member_count - 1)
         needed = 2 * member_count // 3 + 1
 
@@ -94,6 +96,7 @@ def test_proposal_reaches_every_peer_and_the_last_signature_enacts_it(member_cou
         assert outcome.fields["in_force"]
 
         await wait_until_all_show(sim, NO_PROPOSALS)
+        await sim.until_round(sim.committed(1), within_s=round_s)
         for number in range(1, member_count):
             assert round_context(sim, number).head.rules.charter.run.expires == charter.run.expires + 5 * 86_400
         await finish_and_check(sim)
@@ -137,7 +140,7 @@ def test_a_run_of_0_10_adopts_faults_by_amendment_and_survives_a_crash(capsys: p
 
 def test_a_secure_run_of_0_10_adopts_groups_and_a_new_range_by_amendment() -> None:
     async def main() -> None:
-        sim = await start_members(change_charter(FOUR_WITH_SECURE_SUMS, needs="0.10", aggregation={"kappa": 3.0}))
+        sim = await start_members(change_charter(FOUR_WITHOUT_GROUPS, needs="0.10", aggregation={"kappa": 3.0}))
         await sim.until_round(3)
         old_bytes = round_context(sim, 0).run.part_bytes_total
         sim.kill(3)
@@ -173,7 +176,7 @@ def test_timed_rounds_get_advice_when_secure_sums_begin_to_refuse_short_updates(
 ) -> None:
     async def main() -> None:
         training = {"inner_steps": 9, "round_seconds": round_seconds}
-        sim = await start_members(change_charter(FOUR_WITH_SECURE_SUMS, training=training))
+        sim = await start_members(change_charter(FOUR_WITHOUT_GROUPS, training=training))
 
         text = " ".join((await run_set(sim, options)).lines)
 
@@ -249,7 +252,7 @@ def test_a_member_that_leaves_does_not_report_the_others_as_missing(leaving: int
 
 def test_a_rollback_keeps_an_amendment_whose_signer_has_left() -> None:
     async def main() -> None:
-        sim = await start_members(legacy_charter(genesis=4, members=4))
+        sim = await start_members(consortium_charter(genesis=4, members=4))
         await sim.until_round(2)
         await run_set(sim, SetOptions(days=5))
         await run_sign_open(sim, member=1)

@@ -10,9 +10,11 @@ import pytest
 
 from benchmarks.memory_network import run_virtual
 from swarm import events
+from swarm.chain.run import Run
 from swarm.node.lifecycle.stopping import leave
 from swarm.storage import write_budget
 from swarm.storage.residual import read_saved_residual
+from tests.charters import open_charter
 from tests.long import LONG
 from tests.simulated.chaos.interrupt import say_goodbye
 from tests.simulated.swarm_helpers import (
@@ -23,10 +25,10 @@ from tests.simulated.swarm_helpers import (
     start_timed_run,
     wait_until,
 )
-from tests.simulation import ELEMENTS, SimPeer
+from tests.simulation import SimPeer
 
 CHECKPOINT_INTERVAL = 12
-STATE_BYTES = 2 * 4 * ELEMENTS
+STATE_BYTES = Run(open_charter()).state_bytes
 """The Shared Base and the outer momentum, in float32."""
 
 

@@ -5,6 +5,7 @@ the highest term wins. Peer 0 is the run's server, and a committee of up to thre
 """
 
 import asyncio
+from collections.abc import Callable
 from unittest.mock import Mock
 
 import pytest
@@ -16,6 +17,7 @@ from swarm.chain.position import stored_position, walk_stored_chain
 from swarm.chain.restarts import ballot_term
 from swarm.charter import passport as passports
 from swarm.charter import restart as restarts
+from swarm.charter.manifest import Charter
 from swarm.charter.restart import Restart
 from swarm.compat.charters import min_release
 from swarm.errors import NetworkError, StateError
@@ -25,7 +27,7 @@ from swarm.node import lost_votes
 from swarm.node.discovery.network import request_only_transport
 from swarm.observer.recovery import Recovery, RecoveryPlan
 from swarm.sovereignty.ledger import Ledger
-from tests.legacy_charters import legacy_charter, with_timed_rounds
+from tests.charters import consortium_charter, open_charter
 from tests.long import LAB
 from tests.simulated.chaos import invariants
 from tests.simulated.chaos.disk import Disk
@@ -223,12 +225,14 @@ def test_of_two_restarts_of_one_term_all_follow_the_same(later_wins: bool) -> No
     run_virtual(main())
 
 
-@pytest.mark.parametrize(("quorum", "max_reads"), [("committee", 1), ("majority", 6)])
-def test_position_long_after_a_restart_is_read_from_few_records(quorum: str, max_reads: int) -> None:
+@pytest.mark.parametrize(("make_charter", "max_reads"), [(open_charter, 1), (consortium_charter, 6)])
+def test_position_long_after_a_restart_is_read_from_few_records(
+    make_charter: Callable[..., Charter], max_reads: int
+) -> None:
     """A position is what a peer knows after a record, including the voters and their term."""
 
     async def main() -> None:
-        sim = Simulation(with_timed_rounds(legacy_charter(genesis=1), round_seconds=2.0, kind=quorum))
+        sim = Simulation(make_charter(genesis=1, round_s=2.0))
         store = (await sim.start(0)).store
         for term in (1, 2):
             await run_more_rounds(sim, 2)

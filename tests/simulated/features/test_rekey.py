@@ -5,16 +5,26 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from msgspec.structs import replace
 
 from peers.cli.run import restart, sign
 from peers.cli.run.kept_peers import PeerChoice
-from peers.cli.run.rekey import Request, _suggest_peers, add_recovery_key, confirm_change, deliver_change
+from peers.cli.run.rekey import (
+    Request,
+    _check_new_key,
+    _suggest_peers,
+    add_recovery_key,
+    check_owner,
+    confirm_change,
+    deliver_change,
+)
 from peers.cli.run.visit import Outcome, check_founder, check_member
 from swarm.charter import passport as passports
+from swarm.charter.manifest import Charter, SecureSum
 from swarm.errors import CharterError, PassportError, UsageError
 from swarm.identity.key import Identity
+from tests.charters import recovery_key
 from tests.governing import change_charter
+from tests.legacy_charters import charter_of_0_10
 from tests.simulated.chaos.invariants import check_bugs, check_records, check_replay
 from tests.simulated.features.commands import read_proposal, run_rollback, run_sign_file, unanimous_founders
 from tests.simulated.features.helpers import secure_charter, wait_for_rounds_with_updates
@@ -28,36 +38,33 @@ from tests.simulated.swarm_helpers import (
     start_swarm,
     wait_until,
 )
-from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation, peer_identity
+from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation
 
 pytestmark = pytest.mark.usefixtures("simulated_date", "in_temporary_folder")
 
 OLD = MEMBER_KEYS[2]
-RECOVERY = peer_identity(500)
+RECOVERY = recovery_key(2)
 NEW_FILE = Path("new.key")
 SECOND_PEER = 5
 """The simulation gives this peer a passport of the same member as peer 2."""
 
 
-async def start_run(*, has_recovery_key: bool = True) -> Simulation:
-    charter = secure_charter()
-    first, second, third = charter.members
-    if has_recovery_key:
-        third = replace(third, recovery_key=RECOVERY.peer_id)
+async def start_run(charter: Charter | None = None) -> Simulation:
     charter = change_charter(
-        charter,
-        needs="0.11" if has_recovery_key else "0.10",
-        members=(first, second, third),
-        founders=unanimous_founders(3),
-        genesis={"members": ("m0", "m1", "m2")},
+        charter or secure_charter(), founders=unanimous_founders(3), governance={"amend_threshold": 2}
     )
     return await start_swarm(charter, seed=1, until_round=3)
 
 
 async def rekey(sim: Simulation, key: Identity, request: Request, *, through: int = 0, visitor: int = 0) -> Outcome:
-    delivered = await run_with_key(sim, key, partial(deliver_change, request), through=through, visitor=visitor)
+    delivered = await run_with_key(
+        sim, key, partial(deliver_change, request), check_owner, through=through, visitor=visitor
+    )
     new_key = key if request.new is None else Identity.load(request.new)
-    return await run_with_key(sim, new_key, partial(confirm_change, delivered), through=through, visitor=visitor)
+    check_new_key = partial(_check_new_key, delivered.signed)
+    return await run_with_key(
+        sim, new_key, partial(confirm_change, delivered), check_new_key, through=through, visitor=visitor
+    )
 
 
 def key_at(sim: Simulation, number: int) -> str:
@@ -95,7 +102,7 @@ async def test_the_run_goes_on_after_a_lost_key_and_a_rollback_does_not_bring_it
     proposed = await run_rollback(sim, to_round=round_before)
     assert not any("lost its key" in line for line in proposed.lines)
     file = Path(str(proposed.fields["file"]))
-    await run_with_key(sim, new_key, partial(sign.sign_restart, read_proposal(file), file))
+    await run_with_key(sim, new_key, partial(sign.sign_restart, read_proposal(file), file), check_founder)
     assert (await run_sign_file(sim, file, member=1)).fields["round"] == round_before
     await wait_for_rounds_with_updates(sim, count=2)
 
@@ -134,7 +141,9 @@ async def test_the_owner_takes_its_key_back_from_a_thief_whose_peer_is_then_shut
     await sim.start(SECOND_PEER)
     await wait_for_rounds_with_updates(sim, count=2)
 
-    suggested, descriptions = await run_with_key(sim, RECOVERY, partial(_suggest_peers, Request(new=NEW_FILE)))
+    suggested, descriptions = await run_with_key(
+        sim, RECOVERY, partial(_suggest_peers, Request(new=NEW_FILE)), check_owner
+    )
     assert suggested == {id_of(2): True, id_of(SECOND_PEER): False}
     assert [peer for peer, text in descriptions.items() if "the one that you joined with" in text] == [id_of(2)]
 
@@ -147,9 +156,6 @@ async def test_the_owner_takes_its_key_back_from_a_thief_whose_peer_is_then_shut
     assert (outcome.fields["kept_peers"], outcome.fields["excluded_peers"]) == ([id_of(2)], [id_of(SECOND_PEER)])
     assert f"--keep {id_of(SECOND_PEER)}" in await wait_until_shut_out(sim, SECOND_PEER)
 
-    # A real peer fetches the newest documents before it starts.
-    for number, data in enumerate(round_context(sim, 0).replica.rulebook.document_store.held):
-        await sim.peers[2].store.save_document(f"{number}.json", data)
     await sim.start(2)
     await wait_for_rounds_with_updates(sim, count=2)
     assert counted_peers(sim, 0) == {0, 1, 2}
@@ -184,7 +190,7 @@ async def test_a_recovery_after_a_lost_quorum_takes_the_new_key() -> None:
     outcome = await rekey(sim, RECOVERY, Request(new=NEW_FILE))
     assert outcome.fields["from_round"] is None
 
-    proposed = await run_with_key(sim, Identity.load(NEW_FILE), partial(restart._recover, anyway=False))
+    proposed = await run_with_key(sim, Identity.load(NEW_FILE), partial(restart._recover, anyway=False), check_founder)
     await run_sign_file(sim, proposed.fields["file"], member=0)
     assert (await run_sign_file(sim, proposed.fields["file"], member=1)).fields["in_force"]
     await finish_and_check(sim)
@@ -192,7 +198,7 @@ async def test_a_recovery_after_a_lost_quorum_takes_the_new_key() -> None:
 
 @in_virtual_time
 async def test_a_member_of_an_earlier_run_adds_a_recovery_key_first() -> None:
-    sim = await start_run(has_recovery_key=False)
+    sim = await start_run(charter_of_0_10(3, aggregation=SecureSum(block_elements=64, initial_rms=0.1)))
     recovery_file = Path("recovery.key")
     with pytest.raises(CharterError, match=r"Upgrade every peer.*--new-recovery"):
         await rekey(sim, OLD, Request(new=NEW_FILE))
@@ -202,9 +208,9 @@ async def test_a_member_of_an_earlier_run_adds_a_recovery_key_first() -> None:
     with pytest.raises(CharterError, match="only that can replace it"):
         await run_with_key(sim, OLD, partial(add_recovery_key, Path("thief.key")))
 
-    recovery_key = Identity.load(recovery_file)
+    added_key = Identity.load(recovery_file)
     with pytest.raises(UsageError, match="--keep takes a peer's id"):
-        await rekey(sim, recovery_key, Request(new=NEW_FILE, peers=PeerChoice(keep=("nobody",))))
-    await rekey(sim, recovery_key, Request(new=NEW_FILE))
+        await rekey(sim, added_key, Request(new=NEW_FILE, peers=PeerChoice(keep=("nobody",))))
+    await rekey(sim, added_key, Request(new=NEW_FILE))
     assert key_at(sim, 1) == Identity.load(NEW_FILE).peer_id
     await finish_and_check(sim)

@@ -13,9 +13,8 @@ from swarm.charter.manifest import Charter
 from swarm.charter.needs import with_needs
 from swarm.node.resting import COST_OF_WAITING, TRAINER_WAIT_S
 from swarm.storage.tokens import TokensOnRecord
-from tests.charters import founded_charter, shrink_charter
+from tests.charters import founded_charter, open_charter, shrink_charter
 from tests.governing import change_charter
-from tests.legacy_charters import legacy_charter, with_timed_rounds
 from tests.simulated.chaos.interrupt import say_goodbye
 from tests.simulated.features.commands import run_finish, run_rollback, run_set, run_sign_file
 from tests.simulated.features.public_page import PublicPage
@@ -28,16 +27,14 @@ from tests.simulated.swarm_helpers import (
     start_timed_run,
     wait_until,
 )
-from tests.simulation import REGIONS, Simulation
-
-pytestmark = pytest.mark.usefixtures("without_threads")
+from tests.simulation import Simulation
 
 PLANNED_TOKENS = 8000
 
 
 async def start_run(*, rests: bool = True, fragments: int = 1) -> Simulation:
-    charter = with_timed_rounds(
-        legacy_charter(1, elements=16 * 512 * fragments, ceiling_s=10.0, regions=REGIONS[:1]), ROUND_S
+    charter = open_charter(
+        round_s=ROUND_S, elements=16 * 128 * fragments, chunk_elements=128 if fragments > 1 else 1024, ceiling_s=10.0
     )
     charter = change_charter(charter, run={"rests_after_plan": rests}, lr_decay={"tokens": PLANNED_TOKENS})
     charter = change_charter(charter, training={"fragments": fragments})
@@ -243,7 +240,7 @@ async def test_auxiliary_peer_reaches_its_last_round_beside_a_trainer_that_conti
     await finish_and_check(sim)
 
 
-def consortium_charter(kind: str) -> Charter:
+def short_plan_charter(kind: str) -> Charter:
     """Return the charter of four members that tolerate a faulty one, with a short plan."""
     charter = change_charter(founded_charter(kind), run={"rests_after_plan": True}, lr_decay={"tokens": PLANNED_TOKENS})
     return shrink_charter(charter)
@@ -253,7 +250,7 @@ def consortium_charter(kind: str) -> Charter:
 @pytest.mark.parametrize("kind", ["plain", "secure"])
 @in_virtual_time
 async def test_consortium_rests_wakes_and_finishes(kind: str) -> None:
-    sim = await start_swarm(consortium_charter(kind))
+    sim = await start_swarm(short_plan_charter(kind))
     await wait_until(lambda: all(rests_of(sim, number) for number in sim.peers))
     await asyncio.sleep(TRAINER_WAIT_S)
     (rest,) = rests_of(sim, 0)
@@ -274,7 +271,7 @@ async def test_consortium_rests_wakes_and_finishes(kind: str) -> None:
 
 @in_virtual_time
 async def test_trainer_with_a_last_round_stops_if_a_secure_sum_lacks_the_resting_members() -> None:
-    sim = await start_swarm(consortium_charter("secure"))
+    sim = await start_swarm(short_plan_charter("secure"))
     await wait_until(lambda: rests_of(sim, 3))
     sim.kill(3)
     sim.rounds = 1000

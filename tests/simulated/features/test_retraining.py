@@ -19,6 +19,8 @@ from swarm.chain.position import stored_end, stored_position
 from swarm.chain.records import Record
 from swarm.chain.withdrawals import trace_withdrawals
 from swarm.charter import proposal
+from swarm.charter.manifest import Charter
+from swarm.charter.needs import carries_withdrawals
 from swarm.charter.revocation import Revocation, SignedRevocation
 from swarm.charter.withdrawal import Withdrawal
 from swarm.errors import ProtocolError, UsageError
@@ -29,13 +31,16 @@ from swarm.node.finish_watch import FinishWatch
 from swarm.node.retraining import wait_for_retraining
 from swarm.observer.steering import Steering
 from swarm.round import handover
-from tests.legacy_charters import legacy_charter
+from tests.charters import consortium_charter
+from tests.governing import change_charter
+from tests.legacy_charters import charter_of_0_10
 from tests.simulated.features.commands import run_finish, run_rollback, run_sign_file, unanimous_founders
 from tests.simulated.steering import run_as_member
 from tests.simulated.swarm_helpers import has_noted, in_virtual_time, round_context, start_peers, wait_until
 from tests.simulation import FakeTrainer, SimPeer, Simulation
 
 PEERS = range(3)
+CHARTER = consortium_charter(len(PEERS), members=len(PEERS), elements=600)
 FIRST_AFFECTED = 3
 TRAINED_ROUNDS = 8
 
@@ -48,14 +53,17 @@ def in_scratch_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 class Consortium(Simulation):
     """A run whose peers start as a node does. One without a trainer stays after the finish."""
 
-    def __init__(self, *, planned_rounds: int | None = None, needs: str = "0.11") -> None:
-        charter = legacy_charter(len(PEERS), members=len(PEERS), elements=600)
+    def __init__(self, charter: Charter = CHARTER, *, planned_rounds: int | None = None) -> None:
         governance = replace(charter.governance, amend_threshold=1)
-        charter = replace(charter, founders=unanimous_founders(2), governance=governance, needs=needs)
+        # Without a cap on its weight, one member may retrain alone.
+        charter = change_charter(
+            charter, founders=unanimous_founders(2), governance=governance, weights={"cap_percent": 100}
+        )
         super().__init__(charter, rounds=planned_rounds)
 
     async def _live(self, peer: SimPeer, training_s: Callable[[], float]) -> None:
         engine = peer.engine
+        await self._load_rules(peer)
         await engine.start([other.id for other in self.peers.values() if other is not peer])
         board = proposals.open_board(engine, None)
         if peer.trains:
@@ -90,7 +98,7 @@ class Consortium(Simulation):
         async def command(visit: Visit) -> Outcome:
             steering = Steering(visit.entrance, visit.report)
             await steering.refresh()
-            if has_quota and self.charter.needs == "0.11":
+            if has_quota and carries_withdrawals(self.charter):
                 data = Withdrawal(id="ab" * 32, member="m0", kind="dataset", first_round=FIRST_AFFECTED)
                 revocation = Revocation(run_id=self.run_info.id, key=visit.key.peer_id, reason="why", data=data)
                 signed = proposal.add_signature(SignedRevocation(revocation=revocation), steering.rules, visit.key)
@@ -277,7 +285,7 @@ async def test_plain_rollback_still_ends_at_once_and_says_so_before_the_last_sig
 
 @in_virtual_time
 async def test_run_with_older_peers_is_not_offered_a_retraining_that_its_finish_would_end() -> None:
-    run = Consortium(needs="0.10")
+    run = Consortium(charter_of_0_10(len(PEERS), elements=600))
     await run.train()
     await run_finish(run, rounds=25)
 

@@ -30,7 +30,7 @@ from swarm.storage.head import Head
 from swarm.storage.history import bytes_needed_to_vote
 from swarm.storage.restorer import Restorer
 from swarm.sync.download_file import Target
-from tests.legacy_charters import legacy_charter, with_timed_rounds
+from tests.charters import consortium_charter, open_charter
 from tests.long import LAB, LONG
 from tests.simulated.chaos import invariants
 from tests.simulated.chaos.interrupt import say_goodbye
@@ -41,7 +41,7 @@ from tests.simulation import MEMBER_KEYS, FakeTrainer, Simulation, peer_identity
 
 
 def public_charter(round_s: float = ROUND_S) -> Charter:
-    return with_timed_rounds(legacy_charter(genesis=1, ceiling_s=10.0), round_s)
+    return open_charter(round_s=round_s, ceiling_s=10.0)
 
 
 async def start_run(*, trainers: int, rounds: int, round_s: float = ROUND_S) -> Simulation:
@@ -501,7 +501,7 @@ def test_run_of_members_with_a_witness_rolls_back() -> None:
 
     async def main() -> None:
         witness = peer_identity(9).peer_id
-        sim = Simulation(with_timed_rounds(legacy_charter(genesis=3, witnesses=(witness,)), ROUND_S, kind="majority"))
+        sim = Simulation(consortium_charter(genesis=3, round_s=ROUND_S, witnesses=(witness,)))
         await sim.start_witness(9)
         for number in range(3):
             await sim.start(number)

@@ -6,7 +6,6 @@ Peer 0 is behind NAT, and is the *holder*: only it still has the checkpoint of `
 import asyncio
 
 import pytest
-from msgspec.structs import replace
 
 from swarm import events
 from swarm.chain.records import Record
@@ -21,7 +20,8 @@ from swarm.node import rollbacks
 from swarm.observer.entrance import Entrance
 from swarm.observer.rollback import GoneError, Rollback
 from swarm.storage.kept_bases import FOR_WITHDRAWAL
-from tests.legacy_charters import legacy_charter, with_timed_rounds
+from tests.charters import consortium_charter, open_charter
+from tests.legacy_charters import charter_of_0_10
 from tests.simulated.chaos import invariants
 from tests.simulated.chaos.interrupt import say_goodbye
 from tests.simulated.relayed import RelayedSimulation
@@ -45,20 +45,15 @@ from tests.simulated.swarm_helpers import (
     start_peers,
     wait_until,
 )
-from tests.simulation import REGIONS, Simulation
+from tests.simulation import Simulation
 
 HOLDER = 0
 OLD_ROUND = 6
 _LAST_ROUND = 19
 """By then, the other peers keep only the checkpoints of rounds 12 and 18."""
-
-
-def members_charter(*, faults: int = 0, needs: str = "0.11") -> Charter:
-    """Return a charter of three members, or of four if it tolerates a fault."""
-    members = 3 + faults
-    charter = legacy_charter(members, members=members, elements=600, regions=REGIONS[:1])
-    quorum = replace(charter.quorum, faults=faults)
-    return replace(charter, needs=needs, quorum=quorum, reduce=replace(charter.reduce, verified=faults > 0))
+THREE_MEMBERS = consortium_charter(3, members=3, elements=600)
+FOUR_MEMBERS = consortium_charter(4, members=4, elements=600)
+"""They tolerate a fault."""
 
 
 async def start_run(charter: Charter, *, rounds: int = _LAST_ROUND) -> Simulation:
@@ -96,7 +91,7 @@ def kill_holder_at_its_first_piece(sim: Simulation) -> None:
 
 @in_virtual_time
 async def test_stopped_holder_changes_nothing_and_serves_the_second_attempt() -> None:
-    sim = await start_run(members_charter())
+    sim = await start_run(THREE_MEMBERS)
     restart = await (await begin_rollback(sim, through=1)).plan(OLD_ROUND)
     document = sign_as_founder(sim, restart)
 
@@ -116,7 +111,7 @@ async def test_stopped_holder_changes_nothing_and_serves_the_second_attempt() ->
 
 @in_virtual_time
 async def test_plan_waits_for_a_preferred_holder_that_is_being_restarted() -> None:
-    sim = await start_run(members_charter())
+    sim = await start_run(THREE_MEMBERS)
     await say_goodbye(sim, HOLDER)
     entrance = await make_entrance(sim, make_caller(sim, FOUNDER), through=1)
     client = Rollback(entrance, lambda text: None, first_holders=[id_of(HOLDER)])
@@ -133,7 +128,7 @@ async def test_plan_waits_for_a_preferred_holder_that_is_being_restarted() -> No
 @pytest.mark.parametrize("returns", [True, False], ids=["returns", "lost for good"])
 @in_virtual_time
 async def test_run_waits_for_a_holder_that_dies_half_way_or_goes_further_back(returns: bool) -> None:
-    sim = await start_run(members_charter())
+    sim = await start_run(THREE_MEMBERS)
     client = await begin_rollback(sim, through=1)
     restart = await client.plan(OLD_ROUND)
     kill_holder_at_its_first_piece(sim)
@@ -152,7 +147,7 @@ async def test_run_waits_for_a_holder_that_dies_half_way_or_goes_further_back(re
 
 @in_virtual_time
 async def test_peer_behind_nat_is_no_holder_if_it_may_run_an_older_release() -> None:
-    sim = await start_run(members_charter(needs="0.10"))
+    sim = await start_run(charter_of_0_10(3, elements=600))
 
     restart = await (await begin_rollback(sim, through=1)).plan(OLD_ROUND, or_earlier=True)
 
@@ -165,7 +160,7 @@ async def test_peer_behind_nat_is_no_holder_if_it_may_run_an_older_release() -> 
 async def test_only_admitted_peers_behind_nat_are_asked_and_only_a_few_at_once(
     is_admitted: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    sim = RelayedSimulation(replace(with_timed_rounds(legacy_charter(1, elements=600)), needs="0.11"))
+    sim = RelayedSimulation(open_charter(elements=600))
     behind_nat = range(1, MAX_JOINED_PER_PEER + 2)
     await sim.start(0, trains=False)
     for number in behind_nat:
@@ -199,7 +194,7 @@ async def test_only_admitted_peers_behind_nat_are_asked_and_only_a_few_at_once(
 
 @in_virtual_time
 async def test_round_after_a_rollback_tolerates_a_fault_and_an_offline_member_keeps_its_vote() -> None:
-    sim = await start_run(members_charter(faults=1))
+    sim = await start_run(FOUR_MEMBERS)
     sim.kill(3)
 
     restart = await roll_back(sim, OLD_ROUND, through=1)
@@ -214,7 +209,7 @@ async def test_round_after_a_rollback_tolerates_a_fault_and_an_offline_member_ke
 
 @in_virtual_time
 async def test_holder_cannot_commit_the_round_after_a_rollback_alone() -> None:
-    sim = await start_run(members_charter(faults=1), rounds=4)
+    sim = await start_run(FOUR_MEMBERS, rounds=4)
     client = await begin_rollback(sim, through=1)
     restart = await client.plan(2)
     holder = next(number for number in sim.peers if id_of(number) == restart.peers[0])
@@ -232,7 +227,7 @@ async def test_holder_cannot_commit_the_round_after_a_rollback_alone() -> None:
 
 @in_virtual_time
 async def test_rollback_is_refused_while_its_voters_lack_a_quorum() -> None:
-    sim = await start_run(members_charter(faults=1), rounds=4)
+    sim = await start_run(FOUR_MEMBERS, rounds=4)
     sim.kill(2)
     sim.kill(3)
 
@@ -245,7 +240,7 @@ async def test_rollback_is_refused_while_its_voters_lack_a_quorum() -> None:
 
 @in_virtual_time
 async def test_one_voter_cannot_hold_up_a_rollback_with_a_false_answer(monkeypatch: pytest.MonkeyPatch) -> None:
-    sim = await start_run(members_charter(faults=1), rounds=4)
+    sim = await start_run(FOUR_MEMBERS, rounds=4)
     client = await begin_rollback(sim, through=1)
     restart = await client.plan(2)
     real_consider = rollbacks._consider_restart

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from peers.cli.run.members import leave_run
 from swarm import events
 from swarm.charter import passport as passports
+from swarm.charter.manifest import Charter
 from swarm.clock import monotonic_s
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -30,7 +31,8 @@ from swarm.sovereignty.sessions import begin_session
 from swarm.storage.scoreboard import read_scoreboard
 from swarm.telemetry.seen import ScoreboardSeen, Seen
 from swarm.versioning.serialization import CURRENT_RELEASE
-from tests.legacy_charters import legacy_charter
+from tests.charters import consortium_charter
+from tests.legacy_charters import charter_of_0_10
 from tests.simulated.features.commands import run_rollback, unanimous_founders
 from tests.simulated.steering import run_as_member
 from tests.simulated.swarm_helpers import finish_and_check, id_of, in_virtual_time, swarm_events, wait_until
@@ -38,7 +40,7 @@ from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation
 
 pytestmark = pytest.mark.usefixtures("simulated_date", "in_temporary_folder")
 
-CHARTER = replace(legacy_charter(genesis=3, members=3), founders=unanimous_founders(1))
+CHARTER = replace(consortium_charter(genesis=3, members=3), founders=unanimous_founders(1))
 NAMES = [member.name for member in CHARTER.members]
 FORBIDDING = ActivePolicy("", Restrictions(), score_rules=None)
 SPREAD_S = 4 * MIN_PAUSE_S
@@ -80,10 +82,10 @@ class Member:
         return {entry.member: dict(entry.scores[0].curve) for entry in read_scoreboard(self.state)}
 
 
-async def start_members(needs: str = CURRENT_RELEASE) -> tuple[Simulation, list[Member]]:
+async def start_members(charter: Charter = CHARTER) -> tuple[Simulation, list[Member]]:
     """Run two rounds, and let each member score rounds 0 and 1. Only the first peer can be dialled."""
     # The in-memory network does not tell peers each other's releases, so they assume the one that the charter needs.
-    sim = Simulation(replace(CHARTER, needs=needs))
+    sim = Simulation(charter)
     sim.training_s = lambda: 15.0
     ledgers = [Ledger(None, lambda: 0.0) for _ in NAMES]
     for number, ledger in enumerate(ledgers):
@@ -225,7 +227,7 @@ async def test_stopping_peers_wait_a_limited_time_for_the_last_scores(scoring_s:
 
 @in_virtual_time
 async def test_peers_of_an_older_release_are_sent_no_scores() -> None:
-    sim, members = await start_members(needs="0.10")
+    sim, members = await start_members(charter_of_0_10(len(NAMES)))
     await asyncio.sleep(SPREAD_S)
 
     assert [list(member.curves()) for member in members] == [[name] for name in NAMES]

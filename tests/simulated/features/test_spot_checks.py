@@ -16,7 +16,6 @@ from random import Random
 
 import numpy as np
 import pytest
-from msgspec.structs import replace
 
 from benchmarks.home.charters import TEXT
 from benchmarks.memory_network import run_virtual
@@ -24,8 +23,7 @@ from swarm import events
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
 from swarm.chain.verdicts import Standing
-from swarm.charter.manifest import Charter, Data, Quorum, Weights
-from swarm.charter.needs import with_needs
+from swarm.charter.manifest import Charter
 from swarm.errors import ProtocolError
 from swarm.net import wire
 from swarm.net.transport import StreamLostError
@@ -34,11 +32,12 @@ from swarm.node.spot_checks.trainer_side import SpotCheck
 from swarm.node.training.interface import Update
 from swarm.storage.head import Head
 from swarm.storage.tokens import read_claims
-from tests.legacy_charters import legacy_charter, with_timed_rounds
+from tests.charters import open_charter
+from tests.governing import change_charter
 from tests.long import LONG
 from tests.simulated.features.helpers import number_of
 from tests.simulated.swarm_helpers import voting_peers, wait_until
-from tests.simulation import REGIONS, Simulation
+from tests.simulation import Simulation
 
 ELEMENTS = 3072
 SEQUENCE_LENGTH = 7
@@ -81,16 +80,8 @@ def generous_budget(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def spot_checked_charter() -> Charter:
-    plain = legacy_charter(genesis=1, elements=ELEMENTS, ceiling_s=10.0, regions=REGIONS[:1])
-    timed = with_timed_rounds(plain, ROUND_S, is_guarded=True)
-    charter = replace(
-        timed,
-        training=replace(timed.training, sequence_length=SEQUENCE_LENGTH),
-        data=Data(corpora=(TEXT,)),
-        weights=Weights(policy="tokens", audited=True),
-        quorum=Quorum(kind="committee", spread=True),
-    )
-    return with_needs(charter)
+    charter = open_charter(round_s=ROUND_S, corpora=(TEXT,), elements=ELEMENTS, ceiling_s=10.0)
+    return change_charter(charter, training={"sequence_length": SEQUENCE_LENGTH})
 
 
 def normalise(x_n: np.ndarray) -> np.ndarray:

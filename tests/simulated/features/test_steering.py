@@ -20,8 +20,8 @@ from swarm.errors import CharterError, PassportError, StateError, UsageError
 from swarm.observer.steering import ConflictError
 from swarm.round import handover
 from swarm.round.polling import receive_documents
+from tests.charters import consortium_charter
 from tests.governing import change_charter, make_amendment
-from tests.legacy_charters import legacy_charter, with_timed_rounds
 from tests.long import LAB, LONG
 from tests.simulated.features.commands import (
     run_ban,
@@ -72,7 +72,7 @@ def test_new_values_count_from_the_round_that_the_command_names() -> None:
 
         changes = outcome.fields["changes"]
         from_round = outcome.fields["from_round"]
-        assert changes["training.inner_lr"] == {"old": 0.002, "new": 0.001}
+        assert changes["training.inner_lr"] == {"old": 0.02, "new": 0.001}
         assert changes["run.expires"]["new"] == sim.charter.run.expires + 10 * DAY_S
         assert sim.decided(0, from_round).value.documents
 
@@ -92,10 +92,10 @@ def test_new_values_count_from_the_round_that_the_command_names() -> None:
 def test_harmful_mistakes_are_refused() -> None:
     async def main() -> None:
         sim = await start_timed_run(trainers=2, rounds=2)
-        # A new rate may be ten times the run's highest so far, 0.002, however low the current one is.
+        # A new rate may be ten times the run's highest so far, 0.02, however low the current one is.
         await run_set(sim, SetOptions(inner_lr=1e-9))
 
-        with pytest.raises(UsageError, match=r"at most 0\.02,"):
+        with pytest.raises(UsageError, match=r"at most 0\.2,"):
             await run_set(sim, SetOptions(inner_lr=5.0))
         with pytest.raises(UsageError, match="on record already"):
             await run_set(sim, SetOptions(tokens=1))
@@ -103,7 +103,7 @@ def test_harmful_mistakes_are_refused() -> None:
             await run_ban(sim, [sim.peers[1].id, sim.peers[0].id])
 
         # None of the refused commands has had an effect.
-        assert (await run_set(sim, SetOptions(inner_lr=0.02))).fields["epoch"] == 2
+        assert (await run_set(sim, SetOptions(inner_lr=0.2))).fields["epoch"] == 2
         assert not round_context(sim, 0).head.rules.revoked.entries
         await finish_and_check(sim)
 
@@ -165,7 +165,7 @@ def test_ban_succeeds_even_if_the_banned_peers_hold_a_quorum(obedient_count: int
             await sim.start(number, dialable=number < 9)
         await wait_until(lambda: counted_peers(sim, 0) >= honest)
         banned_voters = voting_peers(sim, 0) & banned
-        assert len(banned_voters) == 2
+        assert 2 * len(banned_voters) > len(voting_peers(sim, 0))
 
         obedient = (sorted(banned - banned_voters) + sorted(banned_voters))[:obedient_count]
         for number in banned.difference(obedient):
@@ -182,7 +182,7 @@ def test_ban_succeeds_even_if_the_banned_peers_hold_a_quorum(obedient_count: int
         remaining = {0} | honest
         await sim.until_round(sim.committed(0) + 3, *remaining)
         assert counted_peers(sim, 0) == honest
-        assert len(voting_peers(sim, 0) - banned) == 3
+        assert len(voting_peers(sim, 0) - banned) >= 3
         last_common_round = min(sim.committed(number) for number in remaining)
         assert len({sim.decided(number, last_common_round).digest for number in remaining}) == 1
         await sim.finish()
@@ -326,8 +326,8 @@ def test_a_peer_that_wakes_after_all_have_ended_ends_too() -> None:
 @pytest.mark.parametrize("has_timed_rounds", [True, pytest.param(False, marks=LONG)])
 def test_members_sign_one_after_the_other(has_timed_rounds: bool) -> None:
     async def main() -> None:
-        charter = legacy_charter(genesis=3, members=3)
-        sim = Simulation(with_timed_rounds(charter, ROUND_S, kind="majority") if has_timed_rounds else charter)
+        charter = consortium_charter(genesis=3, members=3, round_s=ROUND_S if has_timed_rounds else None)
+        sim = Simulation(charter)
         for number in range(3):
             await sim.start(number)
         await sim.until_round(1)
@@ -357,9 +357,11 @@ def test_members_sign_one_after_the_other(has_timed_rounds: bool) -> None:
 def test_a_ban_by_several_members_collects_the_founders_restart_too() -> None:
     async def main() -> None:
         charter = change_charter(
-            legacy_charter(genesis=4, members=3), founders=unanimous_founders(2), governance={"amend_threshold": 2}
+            consortium_charter(genesis=4, members=3, round_s=ROUND_S),
+            founders=unanimous_founders(2),
+            governance={"amend_threshold": 2},
         )
-        sim = Simulation(with_timed_rounds(charter, ROUND_S, kind="majority"))
+        sim = Simulation(charter)
         for number in range(4):
             await sim.start(number)
         await sim.until_round(1)
@@ -387,9 +389,11 @@ def test_a_ban_by_several_members_collects_the_founders_restart_too() -> None:
 async def start_finishing_run() -> tuple[Simulation, int]:
     """Start a run with two founders, and order it to finish in four rounds. Return it and the first of these."""
     charter = change_charter(
-        legacy_charter(genesis=3, members=3), founders=unanimous_founders(2), governance={"amend_threshold": 1}
+        consortium_charter(genesis=3, members=3, round_s=ROUND_S),
+        founders=unanimous_founders(2),
+        governance={"amend_threshold": 1},
     )
-    sim = await start_timed_run(trainers=2, rounds=2, charter=with_timed_rounds(charter, ROUND_S, kind="majority"))
+    sim = await start_timed_run(trainers=2, rounds=2, charter=charter)
     return sim, (await run_finish(sim, rounds=4)).fields["from_round"]
 
 

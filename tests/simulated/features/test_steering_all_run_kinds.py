@@ -29,7 +29,8 @@ from swarm.storage.head import Head
 from swarm.storage.store import Store
 from swarm.storage.stored_chain import load_restarts
 from swarm.telemetry.warnings import not_upgraded
-from tests.legacy_charters import legacy_charter, with_timed_rounds
+from tests.charters import consortium_charter, open_charter
+from tests.legacy_charters import legacy_charter
 from tests.long import LONG
 from tests.simulated.chaos.interrupt import say_goodbye
 from tests.simulated.chaos.invariants import check_bugs, check_records, check_replay
@@ -307,7 +308,7 @@ def test_update_without_tokens_does_not_count_towards_a_secure_sums_minimum(monk
 @LONG
 def test_auxiliary_newcomer_joins_the_roster_even_if_rounds_are_very_fast() -> None:
     async def main() -> None:
-        sim = await start_members(legacy_charter(genesis=3), training_s=0.3)
+        sim = await start_members(consortium_charter(genesis=3), training_s=0.3)
         await sim.until_round(3)
 
         auxiliary = await sim.start(AUXILIARY, trains=False, dialable=False)
@@ -321,7 +322,7 @@ def test_auxiliary_newcomer_joins_the_roster_even_if_rounds_are_very_fast() -> N
 
 def test_rollback_to_round_0_is_refused_if_its_state_was_discarded_after_planning() -> None:
     async def main() -> None:
-        sim = await start_members(without_older_peers(legacy_charter(genesis=3)))
+        sim = await start_members(consortium_charter(genesis=3))
         await sim.until_round(2)
         client = await begin_rollback(sim)
         restart = await client.plan(0)
@@ -339,7 +340,7 @@ def test_rollback_to_round_0_is_refused_if_its_state_was_discarded_after_plannin
 @pytest.mark.parametrize("to_round", [0, 2])
 def test_a_rollback_is_on_its_voters_disk_before_the_voter_confirms_it(to_round: int) -> None:
     async def main() -> None:
-        sim = await start_members(without_older_peers(legacy_charter(genesis=3)))
+        sim = await start_members(consortium_charter(genesis=3))
         await sim.until_round(4)
         client = await begin_rollback(sim)
         restart = await client.plan(to_round, or_earlier=True)
@@ -357,7 +358,7 @@ def test_a_rollback_is_on_its_voters_disk_before_the_voter_confirms_it(to_round:
 
 def test_a_voter_that_leaves_during_long_inner_steps_is_replaced_and_costs_no_step() -> None:
     async def main() -> None:
-        sim = await start_members(legacy_charter(genesis=3), training_s=200.0)
+        sim = await start_members(consortium_charter(genesis=3), training_s=200.0)
         await sim.until_round(1)
         await asyncio.sleep(50)
 
@@ -391,10 +392,10 @@ def test_corpus_upload_without_an_auxiliary_peer_is_manual_or_refused() -> None:
         finally:
             await finish_and_check(sim)
 
-    untimed = legacy_charter(genesis=3)
+    untimed = consortium_charter(genesis=3)
     assert "copy the text to its server" in run_virtual(try_upload(untimed)).lines[0]
     with pytest.raises(NetworkError, match="no auxiliary peer of a member is online"):
-        run_virtual(try_upload(with_timed_rounds(untimed)))
+        run_virtual(try_upload(open_charter(genesis=3)))
 
 
 # --- peers of earlier releases, which do not state their release ------------------------------------------------------

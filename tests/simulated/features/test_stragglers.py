@@ -9,10 +9,10 @@ from benchmarks.memory_network import Link, run_virtual
 from swarm import events
 from swarm.charter.manifest import Charter
 from swarm.charter.needs import with_needs
-from tests.legacy_charters import legacy_charter, with_timed_rounds
+from tests.charters import open_charter
 from tests.long import LONG
 from tests.simulated.swarm_helpers import round_context
-from tests.simulation import REGIONS, SimPeer, Simulation, peer_identity
+from tests.simulation import SimPeer, Simulation, peer_identity
 
 ROUND_S = 100.0
 SLOWEST_BPS = 50_000
@@ -20,8 +20,7 @@ SLOWEST_BPS = 50_000
 
 
 def slow_links_charter() -> Charter:
-    plain = legacy_charter(genesis=1, elements=64 * 2048, chunk_elements=2048, regions=REGIONS[:1])
-    charter = with_timed_rounds(plain, ROUND_S)
+    charter = open_charter(round_s=ROUND_S, elements=64 * 2048, chunk_elements=2048)
     return with_needs(replace(charter, deadlines=replace(charter.deadlines, slowest_bps=SLOWEST_BPS)))
 
 

@@ -9,7 +9,6 @@ from typing import Any
 from unittest.mock import Mock, patch
 
 import pytest
-from msgspec.structs import replace
 
 from benchmarks.memory_network import run_virtual
 from peers.cli.bootstrap import notices
@@ -21,6 +20,7 @@ from swarm.charter.needs import with_needs
 from swarm.node.training.updates import UpdateTracker
 from swarm.storage.head import Head
 from swarm.storage.tokens import TokensOnRecord
+from tests.charters import consortium_charter, open_charter
 from tests.governing import change_charter
 from tests.legacy_charters import legacy_charter, with_timed_rounds
 from tests.long import LONG
@@ -38,19 +38,19 @@ from tests.simulation import Simulation
 
 pytestmark = pytest.mark.usefixtures("simulated_date", "in_temporary_folder")
 
-INITIAL_RATE = 0.002
+INITIAL_RATE = open_charter().training.inner_lr
 BEST_ROUND = 3
 BEST_LOSS = 3.0
 
 
 def with_shared_text(charter: Charter) -> Charter:
-    """Return a charter with text for held-out losses, which needs the first release that scores the final model."""
-    charter = change_charter(charter, data=Data(corpora=(HELD_OUT_CORPUS,)), model={"tokenizer_digest": "cd" * 32})
-    return replace(charter, needs="0.10")
+    """Return a charter with text for held-out losses."""
+    return change_charter(charter, data=Data(corpora=(HELD_OUT_CORPUS,)), model={"tokenizer_digest": "cd" * 32})
 
 
 def public_charter(round_s: float = ROUND_S) -> Charter:
-    return with_shared_text(with_timed_rounds(legacy_charter(genesis=1, ceiling_s=10.0), round_s))
+    charter = open_charter(round_s=ROUND_S, ceiling_s=10.0)
+    return with_shared_text(change_charter(charter, training={"round_seconds": round_s}))
 
 
 def rate_on_record(sim: Simulation) -> float:
@@ -60,8 +60,8 @@ def rate_on_record(sim: Simulation) -> float:
 @pytest.mark.parametrize(
     ("new_rate", "keep_rate", "rate_after_rollback"),
     [
-        pytest.param(0.01, False, INITIAL_RATE, id="raised rate is taken back"),
-        pytest.param(0.01, True, 0.01, id="unless the founder keeps it"),
+        pytest.param(0.1, False, INITIAL_RATE, id="raised rate is taken back"),
+        pytest.param(0.1, True, 0.1, id="unless the founder keeps it"),
         pytest.param(0.001, False, 0.001, id="lowered rate stays"),
     ],
 )
@@ -92,10 +92,12 @@ def file_in(suggested_command: str) -> str:
 def test_members_sign_the_lower_rate_and_then_the_rollback() -> None:
     async def main() -> None:
         charter = change_charter(
-            legacy_charter(genesis=3, members=3), founders=unanimous_founders(2), governance={"amend_threshold": 2}
+            consortium_charter(genesis=3, members=3, round_s=ROUND_S),
+            founders=unanimous_founders(2),
+            governance={"amend_threshold": 2},
         )
-        sim = await start_timed_run(trainers=2, rounds=2, charter=with_timed_rounds(charter, ROUND_S, kind="majority"))
-        raising = await run_set(sim, SetOptions(inner_lr=0.01))
+        sim = await start_timed_run(trainers=2, rounds=2, charter=charter)
+        raising = await run_set(sim, SetOptions(inner_lr=0.1))
         await run_sign_file(sim, file_in(raising.fields["next"]), member=1)
 
         rollback = await run_rollback(sim, to_round=2)
@@ -228,7 +230,7 @@ def test_the_final_model_is_scored_under_secure_sums(round_s: float) -> None:
 
 def test_a_run_that_older_peers_can_join_finishes_without_an_empty_round() -> None:
     async def main() -> None:
-        charter_for_older_releases = with_needs(public_charter())
+        charter_for_older_releases = with_needs(with_shared_text(with_timed_rounds(legacy_charter(1), ROUND_S)))
         sim = await start_timed_run(trainers=1, rounds=1, charter=charter_for_older_releases)
 
         outcome = await run_finish(sim, rounds=2)
@@ -242,7 +244,6 @@ def test_a_run_that_older_peers_can_join_finishes_without_an_empty_round() -> No
     run_virtual(main())
 
 
-@pytest.mark.usefixtures("without_threads")
 def test_founder_is_notified_of_a_stall_the_decay_a_pause_and_the_expiry(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(notices, "_MIN_PAUSE_S", 60.0)
 

@@ -10,12 +10,12 @@ import pytest
 from benchmarks.memory_network import run_virtual
 from swarm import events
 from swarm.charter import needs
-from swarm.charter.manifest import Charter, SecureSum
+from swarm.charter.manifest import Charter
 from swarm.node.training.interface import Update
 from swarm.storage.head import Head
 from swarm.storage.placement import IN_FILES, IN_MEMORY, Placement
 from swarm.vector.bfloat16 import Bfloat16FileVector
-from tests.legacy_charters import legacy_charter, with_timed_rounds
+from tests.charters import consortium_charter, open_charter
 from tests.simulated.chaos.invariants import check_all
 from tests.simulated.swarm_helpers import round_context
 from tests.simulation import FakeTrainer, Simulation
@@ -29,9 +29,9 @@ def with_two_fragments(charter: Charter) -> Charter:
 
 
 CHARTERS = {
-    "plain": legacy_charter(genesis=3),
-    "secure": legacy_charter(genesis=3, aggregation=SecureSum(block_elements=64, initial_rms=0.1), min_contributors=3),
-    "public": with_two_fragments(with_timed_rounds(legacy_charter(genesis=3), is_guarded=True)),
+    "plain": consortium_charter(genesis=3),
+    "secure": consortium_charter(genesis=3, is_secure=True),
+    "public": with_two_fragments(open_charter(genesis=3)),
 }
 
 

@@ -17,6 +17,7 @@ from peers.tools.lineage.withdrawal import open_folders, withdraw_locally
 from swarm import events
 from swarm.chain.withdrawals import TracedWithdrawal, trace_withdrawals
 from swarm.charter import files, holdings
+from swarm.charter.manifest import Charter
 from swarm.charter.signing import SignedCharter, sign_charter
 from swarm.identity.peer_id import PeerId
 from swarm.node import proposals
@@ -26,7 +27,8 @@ from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import Restrictions
 from swarm.sovereignty.ledger import LEDGER_NAME, Ledger
 from swarm.storage.kept_bases import FOR_WITHDRAWAL, MAX_KEPT_BASES, KeptBases, pinned_rounds
-from tests.legacy_charters import legacy_charter
+from tests.charters import consortium_charter
+from tests.legacy_charters import charter_of_0_10
 from tests.simulated.features.commands import run_rollback, run_sign_file, unanimous_founders
 from tests.simulated.relayed import RelayedSimulation
 from tests.simulated.steering import run_as_member
@@ -46,6 +48,8 @@ POLICY = ActivePolicy("ab" * 32, Restrictions())
 LARGE_DISK_BYTES = 10**12
 BEYOND_CHECKPOINTS = 20
 """After this many rounds, the ordinary checkpoints no longer reach back."""
+THREE_MEMBERS = consortium_charter(3, members=3, elements=600)
+THREE_MEMBERS_OF_0_10 = charter_of_0_10(3, elements=600)
 
 
 class Consortium:
@@ -57,13 +61,10 @@ class Consortium:
         self.is_dialable = True
         """Whether peer 0 is dialable from its next start on."""
 
-    async def begin(self, *, needs: str = "0.11", faults: int = 0) -> None:
-        """Train a few rounds, of which none sees the letters. To tolerate a fault, the run gets a fourth member."""
-        members = 3 + faults
-        charter = legacy_charter(members, members=members, elements=600)
-        quorum = replace(charter.quorum, faults=faults)
-        reduce = replace(charter.reduce, verified=True) if faults else charter.reduce
-        charter = replace(charter, founders=unanimous_founders(3), needs=needs, quorum=quorum, reduce=reduce)
+    async def begin(self, charter: Charter = THREE_MEMBERS) -> None:
+        """Train a few rounds, of which none sees the letters."""
+        members = len(charter.members)
+        charter = replace(charter, founders=unanimous_founders(3))
         signed = SignedCharter(charter=charter)
         for key in MEMBER_KEYS[:3]:
             signed = sign_charter(signed, key)
@@ -157,10 +158,10 @@ async def test_signed_run_returns_to_the_base_from_before_the_data(run: Consorti
     await run.sim.finish()
 
 
-@pytest.mark.parametrize("needs", ["0.11", "0.10"])
+@pytest.mark.parametrize("charter", [THREE_MEMBERS, THREE_MEMBERS_OF_0_10], ids=["today", "0.10"])
 @in_virtual_time
-async def test_base_that_only_a_peer_behind_nat_has_kept_serves(run: Consortium, needs: str) -> None:
-    await run.begin(needs=needs)
+async def test_base_that_only_a_peer_behind_nat_has_kept_serves(run: Consortium, charter: Charter) -> None:
+    await run.begin(charter)
     run.is_dialable = False
     first_round = await run.add_and_remove_letters(rounds=BEYOND_CHECKPOINTS)
     clean_state = run.sim.decided(1, first_round - 1).value.state_digest
@@ -259,7 +260,7 @@ async def test_nothing_is_signed_while_another_peer_of_the_member_may_train_on_t
 
 @in_virtual_time
 async def test_run_with_older_peers_gets_a_rollback_that_they_can_read(run: Consortium) -> None:
-    await run.begin(needs="0.10")
+    await run.begin(THREE_MEMBERS_OF_0_10)
     first_round = await run.add_and_remove_letters(rounds=3)
 
     proposed = await run.withdraw_letters()
@@ -304,7 +305,7 @@ async def test_report_is_short_and_is_not_repeated_after_the_question(run: Conso
 
 @in_virtual_time
 async def test_all_members_keep_voting_when_retraining_begins_in_a_run_that_tolerates_a_fault(run: Consortium) -> None:
-    await run.begin(faults=1)
+    await run.begin(consortium_charter(4, members=4, elements=600))
     await run.add_and_remove_letters(rounds=3)
 
     signed = await run.sign(await run.withdraw_letters())

@@ -92,7 +92,7 @@ def test_a_run_survives_a_dropout_in_each_phase_in_turn(monkeypatch: pytest.Monk
     monkeypatch.setattr(faults, "draw_faults", lambda swarm: [drop_out_in_each_phase])
     monkeypatch.setattr(faults, "MAX_AWAY_S", 1.0)
     monkeypatch.setattr("tests.simulated.chaos.schedules.play.STORMS_S", [200.0])
-    charter = shrink_charter(founded_charter("secure", countries=("DE",) * 7), chunks=4)
+    charter = shrink_charter(founded_charter("secure", countries=("DE",) * 7), chunks=3)
     two_groups = change_charter(charter, aggregation={"group_size": 4}, deadlines={"floor_s": 1.0, "ceiling_s": 3.0})
     machines = {number: Machine(member=number) for number in range(7)}
 
