@@ -10,6 +10,7 @@ import pytest
 
 from tests.processes.commands import (
     COMMAND,
+    ENVIRONMENT,
     STAND_IN_TRAINER,
     Peer,
     RunningCommand,
@@ -17,6 +18,7 @@ from tests.processes.commands import (
     wait_for_bootstrap,
 )
 from tests.processes.credentials import Credentials
+from tests.processes.slow_steps import SlowSteps
 
 LOOPBACK = "/ip4/127.0.0.1/tcp/0"
 """The address to listen on for any free port of this machine."""
@@ -112,6 +114,15 @@ def cleanup() -> Iterator[ExitStack]:
     """A stack that is closed when the test ends, which kills the processes that were started with it."""
     with ExitStack() as stack:
         yield stack
+
+
+@pytest.fixture
+def slow_steps(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> SlowSteps:
+    """Delay the steps of every real trainer that the test starts."""
+    steps = SlowSteps(tmp_path / "slow-steps")
+    monkeypatch.setitem(ENVIRONMENT, "PYTHONPATH", steps.python_path)
+    monkeypatch.setenv("PYTHONPATH", steps.python_path)  # a simulated machine extends this one
+    return steps
 
 
 @pytest.fixture

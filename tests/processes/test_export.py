@@ -18,6 +18,7 @@ from tests.command_line import tapestry
 from tests.processes.charters import issue_passport
 from tests.processes.commands import STAND_IN_TRAINER, Peer, digests_after_round, run_json, wait_for_bootstrap
 from tests.processes.credentials import write_labelled_text
+from tests.processes.slow_steps import SlowSteps
 from tests.processes.starting import start_bootstrap, start_peer
 from tests.unit.peers.tools.export.adopted_run import make_chat_model
 from tests.unit.peers.tools.lineage.withdrawn_run import sign_withdrawal
@@ -49,7 +50,7 @@ def start_trainer(cleanup: ExitStack, invite: str, state: Path, *options: object
     return start_peer(cleanup, state, "--join", decode(invite).addresses[0], "--data", data, *options)
 
 
-def test_anybody_can_export_the_model_of_an_open_run(cleanup: ExitStack, tmp_path: Path) -> None:
+def test_anybody_can_export_the_model_of_an_open_run(slow_steps: SlowSteps, cleanup: ExitStack, tmp_path: Path) -> None:
     invite = start_run(cleanup, "--open")
 
     # Before anybody has trained, the export is the adopted model.
@@ -61,7 +62,8 @@ def test_anybody_can_export_the_model_of_an_open_run(cleanup: ExitStack, tmp_pat
 
     # While a peer trains, the invite and its state folder both give a current, committed state.
     peer = start_trainer(cleanup, invite, tmp_path / "ada", "--jurisdiction", "DE")
-    peer.wait_for_round(3)
+    with slow_steps.full_speed():
+        peer.wait_for_round(peer.wait_for(events.FirstCounted).round + 2)
     for out, source in (("by-invite", invite), ("by-folder", peer.state)):
         round_before_export = peer.round
         exported = run_json("export", source, "--out", out)

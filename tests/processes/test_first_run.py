@@ -20,9 +20,10 @@ from swarm import events
 from tests.command_line import tapestry
 from tests.long import LAB
 from tests.pages import START_PAGES
-from tests.processes.commands import LIMIT_S, run_json, wait_for
+from tests.processes.commands import LIMIT_S, is_alive, run_json, wait_for
 from tests.processes.conftest import LOOPBACK
 from tests.processes.page_reader import PageReader
+from tests.processes.slow_steps import SlowSteps
 from tests.unit.peers.models.architectures import write_tiny_checkpoint
 
 MODEL_ON_PAGE = "HuggingFaceTB/SmolLM2-135M-Instruct"
@@ -30,7 +31,9 @@ MODEL_ON_PAGE = "HuggingFaceTB/SmolLM2-135M-Instruct"
 
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("real_model", [None, pytest.param("EleutherAI/pythia-14m", marks=LAB)], ids=["tiny", "real"])
-def test_a_founder_and_a_volunteer_improve_a_model(tmp_path: Path, real_model: str | None) -> None:
+def test_a_founder_and_a_volunteer_improve_a_model(
+    slow_steps: SlowSteps, tmp_path: Path, real_model: str | None
+) -> None:
     if real_model:
         model = real_model
         sizes = ()
@@ -50,7 +53,8 @@ def test_a_founder_and_a_volunteer_improve_a_model(tmp_path: Path, real_model: s
         # Train and watch.
         peer = founder.join()
         peer.wait_for(events.FirstCounted)
-        peer.wait_for_round(peer.round + 3)
+        with slow_steps.full_speed():
+            peer.wait_for_round(peer.round + 3)
         assert "only one peer votes" in server.stderr
         assert "my run" in founder.run("tapestry watch")
         founder.run("tapestry page")
@@ -85,7 +89,9 @@ def follow_volunteer_page(invite: str, home: Path) -> None:
         status = volunteer.run("tapestry status")
         assert re.search(r"my run: .*\n  given so far: \d+ rounds? counted", status)
 
+        trainer_pid = peer.child("peers.training.trainer")
         volunteer.run("tapestry pause")
+        assert not is_alive(trainer_pid)
         wait_for("the pause", lambda: "paused: this machine is free" in peer.stdout)
         assert str(peer.state) in volunteer.run("tapestry resume")
         wait_for("a second start of the node", lambda: len(peer.events_of(events.NodeStarted)) > 1)

@@ -33,6 +33,7 @@ from tests.paths import ROOT
 from tests.processes.commands import Peer, RunningCommand, run_json, wait_for, wait_for_bootstrap
 from tests.processes.conftest import LOOPBACK
 from tests.processes.page_reader import PageReader
+from tests.processes.slow_steps import SlowSteps
 from tests.processes.starting import start_bootstrap, start_script
 
 PAGE = ROOT / "docs/guides/frameworks.md"
@@ -94,7 +95,7 @@ def spoil_weights(checkpoint_path: Path) -> int:
     return checkpoint["global_step"]
 
 
-def test_lightning_peers_resume_and_end_with_the_exported_model(tmp_path: Path) -> None:
+def test_lightning_peers_resume_and_end_with_the_exported_model(slow_steps: SlowSteps, tmp_path: Path) -> None:
     checkpoint_of_bo = Path("bo/lightning/last.ckpt")
     with PageReader(PAGE, tmp_path, sections=("Prepare", "Lightning")) as reader:
         # Both peers train until the model is good.
@@ -103,13 +104,16 @@ def test_lightning_peers_resume_and_end_with_the_exported_model(tmp_path: Path) 
         ada = reader.start("python lightning_loop.py INVITE --state ada", "--listen", LOOPBACK)
         bo = reader.start("python lightning_loop.py INVITE --state bo", "--listen", LOOPBACK)
         server.wait_for(events.RoundCommitted, lambda event: len(event.trained) == 2)
-        wait_for("a low loss", lambda: any(loss < LOW_LOSS for loss in printed_losses(ada)))
+        with slow_steps.full_speed():
+            wait_for("a low loss", lambda: any(loss < LOW_LOSS for loss in printed_losses(ada)))
 
         # After a restart, bo must take its step from the checkpoint, but its weights from the run.
         assert bo.end(signal.SIGINT) == 0, bo.stderr
         saved_step = spoil_weights(checkpoint_of_bo)
         bo = reader.restart(bo)
-        wait_for("an epoch after the restart", lambda: bool(printed_losses(bo)))
+        wait_for("the restart", lambda: "starting at step" in bo.stdout or not bo.is_running)
+        with slow_steps.full_speed():
+            wait_for("an epoch after the restart", lambda: bool(printed_losses(bo)))
         assert f"starting at step {saved_step}," in bo.stdout
         assert printed_losses(bo)[0] < 2 * LOW_LOSS
 

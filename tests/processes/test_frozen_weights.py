@@ -58,6 +58,7 @@ def run(cleanup: ExitStack, tmp_path: Path) -> AdapterRun:
 
 
 @LONG
+@pytest.mark.usefixtures("slow_steps")
 def test_a_peer_gets_the_weights_from_the_bootstrap_node_and_trains(run: AdapterRun) -> None:
     server = run.start_server()
 

@@ -18,11 +18,14 @@ from swarm import events
 from swarm.sandbox import levels
 from tests.hosts.table import HERE, HOSTS, STAND_IN_DRIVER, Host, imitation_prefix
 from tests.long import LAB
+from tests.needs import NEEDS_USER_NAMESPACES
 from tests.processes.charters import write_model_config
 from tests.processes.commands import COMMAND, Peer, descendants, run_json, wait_for_bootstrap, wait_until_ended
 from tests.processes.credentials import write_labelled_text
 from tests.processes.starting import start_peer, start_printed_command
 from tests.simulated_device import KIND, Card, Machine
+
+pytestmark = NEEDS_USER_NAMESPACES
 
 RUN_TAPESTRY = "import runpy; runpy.run_module('peers', run_name='__main__')"
 TAPESTRY_WITH_STAND_IN_DRIVER = (sys.executable, "-c", STAND_IN_DRIVER + RUN_TAPESTRY)
@@ -101,6 +104,7 @@ def test_open_text_commits_rounds(invite: str, tmp_path: Path, host: Host, cards
 
 
 @pytest.mark.parametrize(("host", "cards"), FIRST_CASE_AND_LAB_CASES)
+@pytest.mark.usefixtures("slow_steps")
 def test_the_built_in_trainer_commits_rounds_of_the_runs_text(
     invite: str, tmp_path: Path, host: Host, cards: int
 ) -> None:

@@ -3,6 +3,7 @@
 from contextlib import ExitStack
 from pathlib import Path
 
+import pytest
 from safetensors.torch import load_file
 
 from peers.data.shards.layout import Shard
@@ -28,6 +29,7 @@ def start_peer_with_text(cleanup: ExitStack, folder: Path, address: str, *option
     return start_peer(cleanup, folder / "state", "--join", address, "--jurisdiction", "DE", "--data", data, *options)
 
 
+@pytest.mark.usefixtures("slow_steps")
 def test_all_of_an_adopted_model_reaches_the_shared_base_and_the_bundle(cleanup: ExitStack, tmp_path: Path) -> None:
     """A bundle is the file with which a peer takes everything home when it leaves a run (`tapestry exit`)."""
     model = write_tiny_checkpoint("gemma4_text", tmp_path / "model")
@@ -71,6 +73,7 @@ def test_weights_in_a_snapshot_of_links_are_not_downloaded(cleanup: ExitStack, t
     assert not list(peer.state.glob("brought*")), "the temporary copy of the weights must be removed"
 
 
+@pytest.mark.usefixtures("slow_steps")
 def test_a_trainer_waits_for_the_tokenizer_of_the_corpus_that_found_was_given(
     cleanup: ExitStack, tmp_path: Path
 ) -> None:

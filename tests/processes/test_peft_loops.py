@@ -64,6 +64,7 @@ def adapter_digest(state: Path) -> str:
 
 
 @LONG
+@pytest.mark.usefixtures("slow_steps")
 def test_the_example_trains_on_nf4_in_a_sandbox_and_leaves_the_shared_adapter(run: AdapterRun) -> None:
     peer = run.start_example("--max-rounds", ROUNDS)
 

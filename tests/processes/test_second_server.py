@@ -5,6 +5,8 @@ import re
 from contextlib import ExitStack
 from pathlib import Path
 
+import pytest
+
 from swarm import events
 from swarm.net.invite import decode
 from tests.processes.charters import write_model_config
@@ -22,6 +24,7 @@ def wait_for_match(peer: Peer, pattern: str) -> str:
     return re.findall(pattern, peer.output)[0]
 
 
+@pytest.mark.usefixtures("slow_steps")
 def test_second_server_serves_state_text_and_a_rollback_after_the_first_dies(
     cleanup: ExitStack, tmp_path: Path
 ) -> None:

@@ -12,16 +12,20 @@ import pytest
 from benchmarks.python_reference import reference_pages
 from swarm import events
 from tests.processes.commands import assert_same_states
+from tests.processes.slow_steps import SlowSteps
 from tests.processes.spot_checked_run import start_spot_checked_run
 
 
 @pytest.mark.timeout(900)
-def test_trainer_spot_checks_the_others_for_the_server(cleanup: ExitStack, tmp_path: Path) -> None:
+def test_trainer_spot_checks_the_others_for_the_server(
+    slow_steps: SlowSteps, cleanup: ExitStack, tmp_path: Path
+) -> None:
     server, *volunteers = start_spot_checked_run(tmp_path, cleanup, text="\n".join(reference_pages()))
     for volunteer in volunteers:
         volunteer.wait_for(events.FirstCounted)
 
-    spot_check = server.wait_for(events.Audited, limit_s=600)
+    with slow_steps.full_speed():  # a check advances by a few sequences in each step
+        spot_check = server.wait_for(events.Audited, limit_s=600)
 
     t_statistic_by_peer = spot_check.t
     assert any(t_statistic_by_peer.values()), spot_check

@@ -7,6 +7,8 @@ import signal
 from contextlib import ExitStack
 from pathlib import Path
 
+import pytest
+
 from swarm import events
 from tests.processes.charters import ANY_ROUND_COUNTS, new_key, write_model_config
 from tests.processes.commands import STAND_IN_TRAINER, Peer, assert_same_states, run_json, wait_for_bootstrap
@@ -22,7 +24,7 @@ def write_charter(folder: Path) -> Path:
     charter = folder / "charter.toml"
     options: list[object] = ["--name", "beside", "--region", "eu=DE", "--founder", ids["ada"], "--open"]
     options += ["--genesis", ids["ada"], "--genesis", ids["bo"], "--witness", ids["server"], *ANY_ROUND_COUNTS]
-    options += ["--config", write_model_config(folder), "--inner-steps", 40, "--batch-size", 2, "--sequence-length", 32]
+    options += ["--config", write_model_config(folder), "--inner-steps", 16, "--batch-size", 2, "--sequence-length", 32]
     options += ["--chunk-elements", 256, "--no-wait", "--fragments", FRAGMENTS]
 
     report = run_json("charter", "new", charter, *options)
@@ -34,6 +36,7 @@ def write_charter(folder: Path) -> Path:
     return charter
 
 
+@pytest.mark.usefixtures("slow_steps")
 def test_peers_commit_fragments_while_training_and_a_killed_one_rejoins(cleanup: ExitStack, tmp_path: Path) -> None:
     for name in ("ada", "bo"):
         write_labelled_text(tmp_path / name, name)

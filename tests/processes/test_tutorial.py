@@ -24,17 +24,21 @@ from tests.lab.consortium.tutorial import PAGE, Tutorial
 from tests.long import LAB
 from tests.pages import code_blocks
 from tests.processes.commands import LIMIT_S, digests_by_round, run_json
+from tests.processes.slow_steps import SlowSteps
 from tests.unit.peers.models.architectures import write_tiny_checkpoint
 
 pytestmark = pytest.mark.usefixtures("in_tmp_path")
 
 
-def follow_tutorial(cleanup: ExitStack, changed_options: dict[str, object], round_limit_s: float) -> dict[str, Any]:
+def follow_tutorial(
+    slow_steps: SlowSteps, cleanup: ExitStack, changed_options: dict[str, object], round_limit_s: float
+) -> dict[str, Any]:
     """Run all steps of the page, with other values for some options, and return the reports of step 4 by command."""
     tutorial = Tutorial(changed_options)
     terminals = Terminals(cleanup)
     tutorial.prepare()
-    peers = tutorial.train(terminals.start).values()
+    with slow_steps.full_speed():
+        peers = tutorial.train(terminals.start).values()
 
     # Everybody was shown the same fingerprint, which is that of the run that they have joined.
     (shown_fingerprint,) = {
@@ -61,6 +65,7 @@ def follow_tutorial(cleanup: ExitStack, changed_options: dict[str, object], roun
     loss = build["auto"]["texts"][0]["loss"]
     assert loss["build"] < loss["base"] < loss["start"]
 
+    slow_steps.set_delay(0.3)  # the members mostly wait for signatures and for Rome's start
     add_a_fourth_member(tutorial, terminals, round_limit_s)
     return reports
 
@@ -81,10 +86,12 @@ def is_german(text: str) -> bool:
 
 
 @pytest.mark.timeout(900)
-def test_tutorial_commands_tune_a_tiny_model(cleanup: ExitStack, tmp_path: Path) -> None:
+def test_tutorial_commands_tune_a_tiny_model(slow_steps: SlowSteps, cleanup: ExitStack, tmp_path: Path) -> None:
     model = write_tiny_checkpoint("llama", tmp_path / "tiny")
 
-    reports = follow_tutorial(cleanup, {"--adopt": model, "--rounds": 2, "--max-rounds": 2}, round_limit_s=LIMIT_S)
+    reports = follow_tutorial(
+        slow_steps, cleanup, {"--adopt": model, "--rounds": 2, "--max-rounds": 2}, round_limit_s=LIMIT_S
+    )
 
     untrained = run_json("eval", model, "--text=text/held-out/berlin", "--jurisdiction=DE", "--max-tokens=4096")
     assert reports["eval"]["loss"] < untrained["loss"] - 0.05
@@ -100,8 +107,8 @@ def test_tutorial_commands_tune_a_tiny_model(cleanup: ExitStack, tmp_path: Path)
 
 @LAB
 @pytest.mark.timeout(7200)
-def test_tutorial_commands_give_a_model_that_answers_in_german(cleanup: ExitStack) -> None:
-    reports = follow_tutorial(cleanup, changed_options={}, round_limit_s=REAL_ROUND_S)
+def test_tutorial_commands_give_a_model_that_answers_in_german(slow_steps: SlowSteps, cleanup: ExitStack) -> None:
+    reports = follow_tutorial(slow_steps, cleanup, changed_options={}, round_limit_s=REAL_ROUND_S)
 
     assert reports["eval"]["change_percent"] <= -10
     assert is_german(reports["sample"]["text"]), reports["sample"]["text"]

@@ -4,13 +4,22 @@ import re
 import shlex
 import signal
 from collections.abc import Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, chdir
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 from tests.pages import commands_on_page
 from tests.paths import ROOT
-from tests.processes.commands import COMMAND, LIMIT_S, RunningCommand, arguments_of, kill_all_processes, wait_for
+from tests.processes.commands import (
+    COMMAND,
+    LIMIT_S,
+    RunningCommand,
+    arguments_of,
+    kill_all_processes,
+    run_json,
+    wait_for,
+)
 from tests.processes.person import Person
 
 _ESCAPE_SEQUENCE = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
@@ -125,3 +134,11 @@ class Machine:
         screen = self.start(line)
         assert screen.wait() == exit_code, f"`{line}` on {self.name}:\n{screen.text}"
         return screen
+
+    def report(self, line: str) -> dict[str, Any]:
+        """Run a command that needs only this machine's files, and return its JSON document.
+
+        It runs in this process, which saves importing torch again.
+        """
+        with chdir(self.home):
+            return run_json(*arguments_of(line))

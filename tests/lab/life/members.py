@@ -52,15 +52,15 @@ class Member:
         logged = (_decode_line(line).event for line in lines if line.endswith(b"}}"))
         return [event for event in logged if isinstance(event, kind)]
 
+    def count_full_rounds(self) -> int:
+        """Return how many rounds with an update of every member the running peer's log has."""
+        assert self.screen.is_running, self.screen.text
+        return sum(len(event.trained) == len(COUNTRIES) for event in self.events_of(events.RoundCommitted))
+
     def wait_for_full_rounds(self, count: int) -> None:
         """Wait until the peer has committed this many further rounds with an update of every member."""
-
-        def full_rounds() -> int:
-            assert self.screen.is_running, self.screen.text
-            return sum(len(event.trained) == len(COUNTRIES) for event in self.events_of(events.RoundCommitted))
-
-        wanted = full_rounds() + count
-        wait_until(f"{count} rounds with all members at {self.name}", lambda: full_rounds() >= wanted)
+        wanted = self.count_full_rounds() + count
+        wait_until(f"{count} rounds with all members at {self.name}", lambda: self.count_full_rounds() >= wanted)
 
     def _write_text(self) -> None:
         """Write two subfolders of text from Python's language reference, none of which another member has."""

@@ -30,12 +30,12 @@ class Life:
         self.members: dict[str, Member] = {}
         self.figures: dict[str, Any] = {}
 
-    def enrol(self) -> None:
-        """Found the run. Each member joins with a folder that has no policy, and answers the questions."""
+    def enrol(self, sizes: str = _SIZES) -> None:
+        """Found a run of these sizes. Each member joins with a folder without a policy, and answers the questions."""
         machine = self._machines["server"]
         members = " ".join(f"--member {name}={country}" for name, country in COUNTRIES.items())
         config = write_model_config(machine.home, hidden_size=64, intermediate_size=128)
-        founded = machine.run(f"tapestry found run --name life --secure {members} --config {config} {_SIZES}")
+        founded = machine.run(f"tapestry found run --name life --secure {members} --config {config} {sizes}")
         self._server_line = founded.read(r"(tapestry bootstrap .*)")
         self._server = machine.start(self._server_line)
 
@@ -50,7 +50,7 @@ class Life:
     def add_documents(self) -> None:
         """Madrid adds letters with planted secrets. Its peer mentions them, and reads them after a restart."""
         madrid = self.members["madrid"]
-        madrid.machine.run("tapestry audit canaries --out canaries.json --count 2")
+        madrid.machine.report("tapestry audit canaries --out canaries.json --count 2")
         sentences = [canary.text for canary in read_canaries(madrid.machine.home / "canaries.json")]
         letters = [
             f"Letter {number}. {sentence}" for number in range(_REPETITIONS_OF_SECRETS) for sentence in sentences
@@ -175,7 +175,7 @@ class Life:
         weights: set[bytes] = set()
         for member in self.members.values():
             line = from_manual("guides/export.md", "tapestry export STATE --out model/ --dtype", member.placeholders)
-            member.machine.run(line)
+            member.machine.report(line)
             weights.add((member.machine.home / "model/model.safetensors").read_bytes())
         assert len(weights) == 1
 
@@ -184,7 +184,7 @@ class Life:
         shutil.copytree(paris.machine.home / "model", stranger.home / "model")
         values = {"RUN_ID": paris.events_of(events.NodeStarted)[-1].run_id}
         line = from_manual("guides/export.md", "tapestry lineage verify model/ --run-id", values)
-        verdict = _document_on(stranger.run(f"{line} --json"))
+        verdict = stranger.report(line)
         assert not verdict["affected"]
         assert [withdrawal["effect"] for withdrawal in verdict["withdrawals"]] == ["retrained"]
 
@@ -201,8 +201,8 @@ class Life:
     def audit(self) -> None:
         """Each member's audit names the other members with their countries, and nobody has been accused."""
         for member in self.members.values():
-            line = f"tapestry audit verify {member.state} --html audit.html --json"
-            report = _document_on(member.machine.run(line))["report"]
+            line = f"tapestry audit verify {member.state} --html audit.html"
+            report = member.machine.report(line)["report"]
             peers = [recipient for recipient in report["recipients"] if recipient["role"] == "peer"]
             named = {peer["member"]: peer["countries"] for peer in peers}
             page = (member.machine.home / "audit.html").read_text("utf-8")
@@ -213,8 +213,11 @@ class Life:
                 assert member.events_of(kind) == []
 
     def _wait_until_healthy(self) -> None:
-        for member in self.members.values():
-            member.wait_for_full_rounds(_HEALTHY_ROUNDS)
+        wanted = {member: member.count_full_rounds() + _HEALTHY_ROUNDS for member in self.members.values()}
+        wait_until(
+            f"{_HEALTHY_ROUNDS} rounds with all members",
+            lambda: all(member.count_full_rounds() >= count for member, count in wanted.items()),
+        )
 
     def _sign_as_others(self, proposer: Member, proposed: Screen) -> None:
         """Type the line that a proposal's command has suggested on the other members' machines."""
