@@ -269,6 +269,19 @@ def kill_all_processes(peer: RunningCommand) -> None:
     wait_until_ended(subprocesses)
 
 
+def assert_ends_when_subprocess_dies(peer: Peer, victim: str, *, name_in_error: str) -> None:
+    """Kill one of `PEER_SUBPROCESSES`, and check that the peer names it in one line and leaves no process behind."""
+    subprocesses = descendants(peer.pid)
+
+    os.kill(peer.child(victim), signal.SIGKILL)
+
+    assert peer.end() == 1
+    assert len(peer.stderr.splitlines()) == 1, peer.stderr
+    assert peer.stderr.startswith("tapestry: ")
+    assert name_in_error in peer.stderr
+    wait_until_ended(subprocesses)
+
+
 def digests_by_round(*peers: Peer) -> dict[int, set[str]]:
     """Return the state digests that the peers have reported for each round. Peers that agree give one a round."""
     digests: dict[int, set[str]] = {}

@@ -1,82 +1,95 @@
-"""Tests a swarm of three real peers: their rounds and ledgers, a late joiner, and the death of a subprocess.
+"""Tests the main path with real processes: `found --public`, its server, and two volunteers with the built-in trainer.
 
-The `fleet` fixture has the running peers ada and bo in Germany, and cy in Japan. Only cy has the built-in trainer.
+This is the one swarm of `make test`, so it needs no privilege and only the loopback interface. The tests share it.
 """
 
-import json
-import os
 import re
-import signal
-import urllib.request
-from collections import Counter
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from unittest.mock import patch
 
 import pytest
-from prometheus_client.parser import text_string_to_metric_families
 
 from swarm import events
-from swarm.sandbox.levels import LADDER
-from swarm.sovereignty.auditing.audit import audit
-from swarm.sovereignty.auditing.reconcile import reconcile
-from swarm.sovereignty.ledger import read_totals
-from tests.long import LONG, long_after
+from tests.processes.charters import SHORT_ROUNDS
 from tests.processes.commands import (
-    PEER_SUBPROCESSES,
-    STAND_IN_TRAINER,
-    Peer,
+    ENVIRONMENT,
+    assert_ends_when_subprocess_dies,
     assert_same_states,
-    digests_by_round,
+    digests_after_round,
+    run_json,
     wait_for,
-    wait_until_ended,
 )
-from tests.processes.conftest import Fleet, free_port
-
-NAME_IN_ERROR = {"swarm.node": "node process", "peers.training.trainer": "trainer process", "p2pd": "p2pd"}
-"""What a peer's error message calls each of its subprocesses."""
-
-
-def assert_ledger_is_complete(peer: Peer, expected_kinds: set[str]) -> None:
-    """Check that a peer's ledger has these kinds of entries, a permit for each, and all bytes that the peer reports."""
-    reported_bytes = peer.events_of(events.BytesOut)[-1].by_kind
-    entries = peer.ledger()
-    for entry in entries:
-        assert entry["permit"]
-        assert entry["peer"]
-        sends_nothing = entry["kind"] == "decision"
-        assert (entry["bytes"] > 0) != sends_nothing
-    assert expected_kinds <= {entry["kind"] for entry in entries}, reported_bytes
-
-    recorded_bytes = read_totals(peer.state / "ledger.jsonl")
-    for kind, size_bytes in reported_bytes.items():
-        assert recorded_bytes[kind] >= size_bytes
+from tests.processes.credentials import write_labelled_text
+from tests.processes.founded_run import FoundedRun
+from tests.processes.slow_steps import SlowSteps
 
 
-def test_three_peers_hold_the_same_base_and_every_byte_has_a_permit(fleet: Fleet) -> None:
-    ada, bo, cy = fleet["ada"], fleet["bo"], fleet["cy"]
-    next_round = max(ada.round, bo.round, cy.round) + 1
-    for peer in (ada, bo, cy):
-        peer.wait_for_round(next_round)
+class Swarm:
+    """A public run that provides its text, with its server and the volunteers ada and bo."""
 
-    assert next_round in digests_by_round(ada, bo, cy)
-    assert_same_states(ada, bo, cy)
+    def __init__(self, folder: Path, cleanup: ExitStack) -> None:
+        corpus = folder / "packed"
+        run_json("corpus", "pack", write_labelled_text(folder / "text", "ada"), "--out", corpus, "--vocabulary", 300)
+        self.run = FoundedRun(folder, cleanup, "--corpus", corpus, "--keep-training", *SHORT_ROUNDS, is_public=True)
+        self.server = self.run.bootstrap()
 
-    # Each peer reports how its trainer and its node are isolated, and has refused no message.
-    for peer in (ada, bo, cy):
-        (ready,) = peer.events_of(events.TrainerReady)
-        assert ready.isolation in LADDER
-        assert ready.detail
-        assert any("the node process" in note.text and "the data" in note.text for note in peer.events_of(events.Note))
-        assert not peer.events_of(events.FrameRefused)
-
-    # Ada and bo send updates to each other. Cy is alone in its region, so it only sends that region's sum abroad.
-    assert_ledger_is_complete(ada, {"update", "result", "announce"})
-    assert_ledger_is_complete(bo, {"update", "result", "announce"})
-    assert_ledger_is_complete(cy, {"sum", "result", "announce"})
+        self.steps = SlowSteps(folder)
+        with patch.dict(ENVIRONMENT, PYTHONPATH=self.steps.python_path):
+            self.ada = self.run.join("ada", "--verbose")
+            self.bo = self.run.join("bo")
 
 
-def test_peer_reports_the_time_spent_before_its_first_counted_update(fleet: Fleet) -> None:
-    cy = fleet["cy"]
+@pytest.fixture(scope="module")
+def swarm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Swarm]:
+    """The swarm, once an update of each volunteer has counted."""
+    with ExitStack() as cleanup:
+        swarm = Swarm(tmp_path_factory.mktemp("swarm"), cleanup)
+        for volunteer in (swarm.ada, swarm.bo):
+            volunteer.wait_for(events.FirstCounted)
+        yield swarm
 
-    counted = cy.wait_for(events.FirstCounted)
+
+def test_server_and_volunteers_hold_the_same_base(swarm: Swarm) -> None:
+    peers = (swarm.server, swarm.ada, swarm.bo)
+
+    for peer in peers:
+        peer.wait_for_updates_of([swarm.ada.id, swarm.bo.id])
+
+    assert_same_states(*peers)
+    assert not any(peer.events_of(events.FrameRefused) for peer in peers)
+
+
+def test_volunteers_learn_from_the_runs_text(swarm: Swarm) -> None:
+    first_updates = [peer.wait_for(events.UpdateReady, lambda event: event.steps > 0) for peer in (swarm.ada, swarm.bo)]
+    untrained_loss = max(update.loss for update in first_updates)
+
+    with swarm.steps.full_speed():
+        swarm.bo.wait_for(events.UpdateReady, lambda event: event.steps > 0 and event.loss < untrained_loss - 0.2)
+
+    assert "text that the run brings" in swarm.bo.stdout
+
+
+def test_ledgers_record_who_has_sent_text_and_updates(swarm: Swarm) -> None:
+    assert "corpus" in {entry["kind"] for entry in swarm.server.ledger()}
+    for volunteer in (swarm.ada, swarm.bo):
+        permits = [entry["permit"] for entry in volunteer.ledger()]
+        assert all(permits)
+        assert any(permit.startswith("permit/update/") for permit in permits)
+
+
+def test_invite_is_enough_to_export_a_committed_model(swarm: Swarm, tmp_path: Path) -> None:
+    exported = run_json("export", swarm.run.invite, "--out", tmp_path / "model")
+
+    swarm.server.wait_for_round(exported["round"])
+    assert digests_after_round(exported["round"], swarm.server) == {exported["state_digest"]}
+
+
+def test_peer_reports_the_time_spent_before_its_first_counted_update(swarm: Swarm) -> None:
+    ada = swarm.ada
+
+    counted = ada.wait_for(events.FirstCounted)
 
     phases = ("imports_s", "daemon_s", "charter_s", "directory_s", "state_s", "steps_s", "round_s")
     durations_s = [getattr(counted, phase) for phase in phases]
@@ -85,94 +98,14 @@ def test_peer_reports_the_time_spent_before_its_first_counted_update(fleet: Flee
     assert counted.imports_s > 0.0
     assert counted.trainer_imports_s > 0.0
     expected_line = rf"first contribution counted.*round {counted.round}, {counted.seconds:.1f} s after the start"
-    wait_for("the line in the terminal", lambda: re.search(expected_line, cy.stdout) is not None)
+    wait_for("the line in the terminal", lambda: re.search(expected_line, ada.stdout) is not None)
 
 
-def assert_notarised(peer: Peer, notaries: list[Peer]) -> None:
-    """Wait until each notary holds a proven hash of the peer's ledger, and check that an audit accepts the ledger."""
-    ledger = peer.state / "ledger.jsonl"
-    notary_folders = [notary.state for notary in notaries]
-    # An exchange that was cut off leaves a further file with an unproven hash, so wait for exactly these files.
-    receipts = {str(folder / "witness" / f"{peer.id}.jsonl") for folder in notary_folders}
-    wait_for("a receipt at every notary", lambda: receipts <= set(audit(ledger, notary_folders, None).witnesses))
+def test_peer_that_loses_a_subprocess_reports_it_and_the_others_continue(swarm: Swarm) -> None:
+    """This ends both volunteers, so it comes last."""
+    assert_ends_when_subprocess_dies(swarm.ada, "swarm.node", name_in_error="node process")
 
-    report = audit(ledger, notary_folders, None)
-    assert report.verdict == "witnessed"
-    assert report.peer == peer.id
-    assert report.witnessed_entries > 0
-    assert not peer.events_of(events.LedgerForked)
+    swarm.bo.wait_for_own_update(after_round=swarm.server.round + 1)
+    assert_same_states(swarm.server, swarm.ada, swarm.bo)
 
-
-def test_peers_notarise_each_others_ledgers(fleet: Fleet) -> None:
-    ada, bo, cy = fleet["ada"], fleet["bo"], fleet["cy"]
-
-    assert_notarised(ada, notaries=[bo, cy])
-    assert_notarised(bo, notaries=[ada, cy])
-    assert_notarised(cy, notaries=[ada, bo])
-
-    # The ledgers of two peers agree on what they have sent each other.
-    for peer, other_peer in ((ada, bo), (cy, ada)):
-        comparison = reconcile(peer.state / "ledger.jsonl", other_peer.state / "ledger.jsonl")
-        assert not comparison.faults
-        assert all(direction.agreed_frames > 0 for direction in comparison.directions)
-
-
-def scrape_metrics(port: int) -> Counter[str]:
-    """Read a peer's metrics as Prometheus does, and return the sum of the samples of each name."""
-    with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=20) as answer:
-        text = answer.read().decode()
-    sums: Counter[str] = Counter()
-    for family in text_string_to_metric_families(text):
-        for sample in family.samples:
-            sums[sample.name] += sample.value
-    return sums
-
-
-@LONG
-def test_without_the_bootstrap_node_a_fresh_peer_joins_through_another(fleet: Fleet) -> None:
-    ada = fleet["ada"]
-    dead_address = fleet.bootstrap.start()
-    fleet.bootstrap.kill()
-    fleet.wait_for_rounds_without_cy()
-    round_before_join = ada.round
-    port = free_port()
-
-    # Dee gets two addresses, of which only ada's works. She downloads the state and contributes.
-    dee = fleet.start("dee", "--json", "--metrics", port, "--join", ada.address, *STAND_IN_TRAINER, join=dead_address)
-    ready = dee.wait_for(events.StateReady)
-    assert isinstance(ready, events.StateReady)
-    assert ready.source == "download"
-    assert ready.round >= round_before_join
-    assert ready.bytes_received > 0
-    dee.wait_for_own_update()
-
-    # Her metrics show that.
-    wait_for("her traffic", lambda: scrape_metrics(port)["tapestry_border_bytes_total"] > 0)
-    wait_for("her speed", lambda: scrape_metrics(port)["tapestry_tokens_per_second"] > 0)
-    metrics = scrape_metrics(port)
-    assert metrics["tapestry_round"] >= round_before_join
-    assert metrics["tapestry_round_seconds"] > 0
-    assert metrics["tapestry_frames_refused_total"] == 0
-
-    # Her final report names the same state that the others have for that round.
-    assert dee.end(signal.SIGTERM) == 0, dee.stderr
-    report = json.loads(dee.stdout)
-    last_round = report["rounds_committed"]
-    assert last_round >= round_before_join
-    ada.wait_for_round(last_round)
-    assert digests_by_round(ada, fleet["bo"])[last_round] == {report["base_digest"]}
-
-
-@pytest.mark.parametrize("victim", long_after(1, PEER_SUBPROCESSES))
-def test_peer_that_loses_a_subprocess_reports_it_and_the_others_continue(fleet: Fleet, victim: str) -> None:
-    cy = fleet["cy"]
-    subprocesses = [cy.child(name) for name in PEER_SUBPROCESSES]
-
-    os.kill(cy.child(victim), signal.SIGKILL)
-
-    assert cy.end() == 1
-    assert len(cy.stderr.splitlines()) == 1, cy.stderr
-    assert cy.stderr.startswith("tapestry: ")
-    assert NAME_IN_ERROR[victim] in cy.stderr
-    wait_until_ended(subprocesses)
-    fleet.wait_for_rounds_without_cy()
+    assert_ends_when_subprocess_dies(swarm.bo, "peers.training.trainer", name_in_error="trainer process")
