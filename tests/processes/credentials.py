@@ -2,7 +2,7 @@
 
 import json
 import random
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Literal
@@ -90,7 +90,8 @@ class Credentials:
 
     The members ada, bo and cy have one genesis peer each, which has the member's name. The peers of ada and bo are in
     Germany (region "eu"), and that of cy is in Japan (region "asia"). The bootstrap node is a witness, which votes but
-    holds no model. A fourth peer, dee, belongs to the member ada and can join later.
+    holds no model. A fourth peer, dee, belongs to the member ada and can join later. A test that needs fewer
+    peers names them in `genesis`.
     """
 
     def __init__(
@@ -102,6 +103,7 @@ class Credentials:
         training: manifest.Training = TRAINING,
         chunk_elements: int = 4096,
         admission: Literal["member", "mixed"] = "member",
+        genesis: Sequence[str] = ("ada", "bo", "cy"),
     ) -> None:
         from peers.models.initial_state import initial_state
         from tests.initial_weights import write_initial_weights
@@ -138,7 +140,7 @@ class Credentials:
             members=tuple(manifest.Member(name=name, key=key.peer_id) for name, key in self.members.items()),
             founders=manifest.Founders(keys=(self.founder.peer_id,), threshold=1),
             genesis=manifest.Genesis(
-                peers=tuple(self.peers[name].peer_id for name in self.members), witnesses=(bootstrap.peer_id,)
+                peers=tuple(self.peers[name].peer_id for name in genesis), witnesses=(bootstrap.peer_id,)
             ),
         )
         self.charter = with_needs(self.charter)

@@ -4,18 +4,25 @@ import re
 from contextlib import ExitStack
 from pathlib import Path
 
+import pytest
+
 from swarm import events
 from swarm.identity.key import Identity
 from swarm.net.invite import Invite, encode
-from tests.processes.commands import STAND_IN_TRAINER, arguments_of, run_as_process, wait_for
+from tests.processes.commands import STAND_IN_TRAINER, arguments_of, run_in_process, wait_for
 from tests.processes.conftest import Fleet
-from tests.processes.credentials import write_labelled_text
+from tests.processes.credentials import Credentials, write_labelled_text
 from tests.processes.starting import start_join
+
+
+@pytest.fixture(scope="module")
+def credentials(tmp_path_factory: pytest.TempPathFactory) -> Credentials:
+    return Credentials(tmp_path_factory.mktemp("credentials"), genesis=("ada",))
 
 
 def assert_refused(arguments: list[str], cause: str) -> None:
     """Check that a command fails with one line that contains `cause`."""
-    result = run_as_process(*arguments)
+    result = run_in_process(*arguments)
     assert result.returncode == 1
     assert cause in result.stderr
     assert result.stderr.count("\n") == 1
@@ -23,7 +30,6 @@ def assert_refused(arguments: list[str], cause: str) -> None:
 
 def test_member_admits_a_waiting_peer(shared_fleet: Fleet, cleanup: ExitStack, tmp_path: Path) -> None:
     ada = shared_fleet.start("ada")
-    shared_fleet.start("bo")
     ada.wait_for_round(1)
     credentials = shared_fleet.credentials
     invite = encode(Invite(credentials.run_id, (shared_fleet.bootstrap.start(),)))
@@ -45,7 +51,7 @@ def test_member_admits_a_waiting_peer(shared_fleet: Fleet, cleanup: ExitStack, t
     assert newcomer.events_of(events.NodeStarted) == []
 
     # With a member's key it succeeds, and the newcomer trains as a peer of that member.
-    admitted = run_as_process(*arguments_of(admit_command, KEY=member_key, COUNTRY="Germany"))
+    admitted = run_in_process(*arguments_of(admit_command, KEY=member_key, COUNTRY="Germany"))
     assert admitted.returncode == 0, admitted.stderr
     assert "DE (Germany)" in admitted.stdout, admitted.stderr
     newcomer.wait_for_own_update()

@@ -20,6 +20,7 @@ from swarm.charter import files
 from swarm.charter.signing import SignedCharter
 from swarm.clock import unix_s
 from swarm.identity.key import Identity
+from tests.needs import NEEDS_USER_NAMESPACES
 from tests.processes.charters import write_model_config
 from tests.processes.commands import ENVIRONMENT, run_as_process, run_in_process, wait_for
 from tests.processes.conftest import LOOPBACK, Bootstrap
@@ -80,9 +81,9 @@ def error_of(arguments: list[object]) -> str:
     return last_line
 
 
-def immediate_error_of(arguments: list[object], *, exit_code: int = FAILED, in_process: bool = False) -> str:
+def immediate_error_of(arguments: list[object], *, exit_code: int = FAILED) -> str:
     """Run a command that must fail before it starts anything, and return its error message, which is all it prints."""
-    result = run_in_process(*arguments) if in_process else run_as_process(*arguments)
+    result = run_in_process(*arguments)
     assert result.returncode == exit_code, result.stderr
     assert result.stdout == ""
     assert len(result.stderr.splitlines()) == 1, result.stderr
@@ -114,7 +115,7 @@ def immediate_error_of(arguments: list[object], *, exit_code: int = FAILED, in_p
 def test_wrong_usage_of_peer_is_refused_before_anything_starts(
     peer_command: PeerCommand, state: Path, mistake: dict[str, object], cause: str
 ) -> None:
-    error = immediate_error_of(peer_command(**mistake), exit_code=WRONG_USAGE, in_process=True)
+    error = immediate_error_of(peer_command(**mistake), exit_code=WRONG_USAGE)
 
     assert cause in error
     assert not state.exists()
@@ -321,11 +322,8 @@ def error_on_tiny_disk(arguments: list[object], state: Path) -> str:
     return result.stderr.splitlines()[-1]
 
 
+@NEEDS_USER_NAMESPACES
 def test_full_disk_is_reported_in_one_line(peer_command: PeerCommand, state: Path) -> None:
-    probe = subprocess.run(["unshare", "-rm", "mount", "-t", "tmpfs", "none", "/mnt"], capture_output=True, check=False)
-    if probe.returncode != 0:
-        pytest.skip("the kernel lets nobody mount in a namespace of their own here")
-
     # The peer notices in advance that the disk is too small.
     assert " of disk, and this machine has " in error_on_tiny_disk(peer_command(), state)
 
@@ -399,7 +397,7 @@ def test_model_config_that_transformers_rejects_is_refused(
     config_path = tmp_path / "model.json"
     config_path.write_text(json.dumps(config))
 
-    assert cause in immediate_error_of(charter_new_command(credentials, config_path), in_process=True)
+    assert cause in immediate_error_of(charter_new_command(credentials, config_path))
     assert os.listdir(tmp_path) == ["model.json"]
 
 

@@ -22,10 +22,7 @@ TWO_RANKS = ("--device", "cpu", "--devices", 2, "--split", "parts")
     ("policy_lines", "options"), [("", ()), (DP_LINES, ()), ("", TWO_RANKS)], ids=["plain", "dp", "sharded"]
 )
 def test_peer_scores_private_data(policy_lines: str, options: tuple[object, ...], tmp_path: Path) -> None:
-    credentials = Credentials(tmp_path / "credentials", training=replace(TRAINING, batch_size=2))
-    only_ada = replace(credentials.charter.genesis, peers=(credentials.peers["ada"].peer_id,))
-    credentials.charter = replace(credentials.charter, genesis=only_ada)
-    credentials.sign(credentials.charter, credentials.charter_path)
+    credentials = Credentials(tmp_path / "credentials", training=replace(TRAINING, batch_size=2), genesis=("ada",))
     data = credentials.of("ada").data
     policy = data / "policy.toml"
     policy.write_text(policy.read_text() + policy_lines + EVALUATION_TABLE)

@@ -10,16 +10,6 @@ from tests.processes.credentials import Credentials
 from tests.processes.starting import start_bootstrap, start_peer
 
 
-def test_loopback_invite_works_and_warns_that_it_is_local_only(
-    credentials: Credentials, cleanup: ExitStack, tmp_path: Path
-) -> None:
-    server = start_bootstrap(cleanup, tmp_path / "server", credentials.charter_path, "--json")
-    report = wait_for_bootstrap(server)
-
-    assert decode(report["invite"]) == Invite(credentials.run_id, (report["join"],))
-    assert "only this machine can join with this invite" in server.stderr
-
-
 def test_announced_names_replace_the_machines_own_addresses(
     credentials: Credentials, cleanup: ExitStack, tmp_path: Path
 ) -> None:
@@ -32,7 +22,7 @@ def test_announced_names_replace_the_machines_own_addresses(
     assert server.stderr == ""
 
 
-def test_a_peer_joins_through_the_name_that_another_one_announces(
+def test_peers_join_through_a_local_only_invite_and_through_an_announced_name(
     credentials: Credentials, cleanup: ExitStack, tmp_path: Path
 ) -> None:
     def start(name: str, *options: str) -> Peer:
@@ -41,7 +31,11 @@ def test_a_peer_joins_through_the_name_that_another_one_announces(
         return peer
 
     server = start_bootstrap(cleanup, tmp_path / "server", credentials.charter_path, "--json")
-    ada = start("ada", "--join", wait_for_bootstrap(server)["join"], "--announce", "localhost")
+    report = wait_for_bootstrap(server)
+    assert decode(report["invite"]) == Invite(credentials.run_id, (report["join"],))
+    assert "only this machine can join with this invite" in server.stderr
+
+    ada = start("ada", "--join", report["join"], "--announce", "localhost")
     assert ada.address.startswith("/dns/localhost/tcp/")
     assert ada.address.endswith(ada.id)
 

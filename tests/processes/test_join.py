@@ -11,7 +11,15 @@ import pytest
 
 from swarm import events
 from swarm.net.invite import Invite, encode
-from tests.processes.commands import STAND_IN_TRAINER, Peer, descendants, is_alive, run_as_process, wait_for
+from tests.processes.commands import (
+    STAND_IN_TRAINER,
+    Peer,
+    descendants,
+    is_alive,
+    run_as_process,
+    run_in_process,
+    wait_for,
+)
 from tests.processes.conftest import LOOPBACK, Bootstrap, Fleet
 from tests.processes.credentials import Credentials, write_labelled_text
 from tests.processes.starting import start_join
@@ -57,8 +65,30 @@ def suspend_for_four_rounds(peer: Peer, other_peer: Peer) -> None:
         os.kill(pid, signal.SIGCONT)
 
 
-def test_an_invite_leads_to_a_counted_update(run: RunWithVolunteers, cleanup: ExitStack, tmp_path: Path) -> None:
-    cleanup.callback(run.bootstrap.start)  # this test kills it, and the next one needs it
+def check_pause_and_sleep(peer: Peer, ada: Peer) -> None:
+    """Check that a paused peer frees the machine, and that it trains again after the pause and after a sleep."""
+    trainer_pid = peer.child("stand_in.py")
+
+    # `pause` ends the trainer, but the command keeps running.
+    pause = run_in_process("pause", "--state", peer.state)
+    assert pause.returncode == 0, pause.stderr
+    assert not is_alive(trainer_pid)
+    wait_for("the message", lambda: "paused: this machine is free" in peer.stdout)
+    assert peer.is_running
+
+    # `resume` starts it again, and fails if it is not paused.
+    assert run_in_process("resume", "--state", peer.state).returncode == 0
+    assert run_in_process("resume", "--state", peer.state).returncode == 1
+    wait_for("a counted update after the pause", lambda: len(peer.events_of(events.FirstCounted)) == 2)
+
+    # It also comes back by itself after its machine has slept.
+    suspend_for_four_rounds(peer, ada)
+    peer.wait_for_own_update(after_round=ada.round)
+
+
+def test_an_invite_leads_to_counted_updates_across_restarts_and_pauses(
+    run: RunWithVolunteers, cleanup: ExitStack, tmp_path: Path
+) -> None:
     state = tmp_path / "state"
     first_start = start_join(cleanup, state, run.invite, "--data", run.data, *STAND_IN_TRAINER)
     first_start.wait_for(events.FirstCounted)
@@ -74,6 +104,7 @@ def test_an_invite_leads_to_a_counted_update(run: RunWithVolunteers, cleanup: Ex
     # After a restart it adds to its earlier contribution.
     second_start = start_join(cleanup, state, run.invite, "--data", run.data, *STAND_IN_TRAINER)
     second_start.wait_for(events.FirstCounted)
+    check_pause_and_sleep(second_start, run.fleet["ada"])
     assert second_start.end(signal.SIGTERM) == 0
     assert rounds_contributed(second_start) > rounds_contributed(first_start)
 
@@ -86,29 +117,3 @@ def test_an_invite_leads_to_a_counted_update(run: RunWithVolunteers, cleanup: Ex
     )
     assert stranger.returncode == 1
     assert "nobody answers at" in stranger.stderr
-
-
-def test_a_paused_peer_frees_the_machine_and_one_that_slept_comes_back(
-    run: RunWithVolunteers, cleanup: ExitStack, tmp_path: Path
-) -> None:
-    peer = start_join(cleanup, tmp_path / "state", run.invite, "--data", run.data)
-    peer.wait_for(events.FirstCounted)
-    trainer_pid = peer.child("peers.training.trainer")
-
-    # `pause` ends the trainer, but the command keeps running.
-    pause = run_as_process("pause", "--state", peer.state)
-    assert pause.returncode == 0, pause.stderr
-    assert not is_alive(trainer_pid)
-    wait_for("the message", lambda: "paused: this machine is free" in peer.stdout)
-    assert peer.is_running
-
-    # `resume` starts it again, and fails if it is not paused.
-    assert run_as_process("resume", "--state", peer.state).returncode == 0
-    assert run_as_process("resume", "--state", peer.state).returncode == 1
-    wait_for("a counted update after the pause", lambda: len(peer.events_of(events.FirstCounted)) == 2)
-
-    # It also comes back by itself after its machine has slept.
-    ada = run.fleet["ada"]
-    suspend_for_four_rounds(peer, ada)
-    peer.wait_for_own_update(after_round=ada.round)
-    assert peer.end(signal.SIGINT) == 0

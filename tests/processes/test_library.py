@@ -34,6 +34,7 @@ from tests.processes.conftest import LOOPBACK
 from tests.processes.credentials import write_labelled_text
 from tests.processes.examples import FSDP_EXAMPLE, PLAIN_PYTORCH_EXAMPLE, VISION_EXAMPLE
 from tests.processes.page_reader import PageReader
+from tests.processes.slow_steps import SlowSteps
 from tests.processes.starting import start_bootstrap, start_script
 
 PLAIN_LOOP = (sys.executable, PLAIN_PYTORCH_EXAMPLE)
@@ -109,41 +110,6 @@ def test_two_loops_end_with_the_same_shared_base(
         assert not weights_of_ada[name].equal(untrained[name]), name
 
 
-FIXED_STEPS_LOOP = """
-import runpy, sys, torch, swarm
-from safetensors.torch import save_file
-example, address, folder, name, steps = sys.argv[1:]
-model = runpy.run_path(example)["make_model"]()
-own_files = dict(identity=f"{folder}/{name}.key", state=f"{folder}/{name}")
-with swarm.join(bootstrap=address, listen=["/ip4/127.0.0.1/tcp/0"], **own_files) as run:
-    optimizer = run.wrap(model, [torch.optim.SGD(model[layer].parameters(), lr=0.01) for layer in (0, 2)])
-    for _ in range(int(steps)):
-        model(torch.randn(4, 8)).square().mean().backward()
-        optimizer.step()
-        optimizer.zero_grad()
-save_file(model.state_dict(), f"{folder}/{name}.safetensors")
-steps_by_update = [event.steps for event in run.events() if type(event).__name__ == "UpdateReady"]
-print(f"final round {optimizer.final_round}, steps {steps_by_update}")
-"""
-
-
-def test_loops_that_end_by_themselves_share_their_last_steps(cleanup: ExitStack, tmp_path: Path) -> None:
-    """Both loops end in the middle of the second round, which must still count the steps that they have made."""
-    run = ExampleRun(tmp_path, cleanup, "--open")
-    command = (sys.executable, "-c", FIXED_STEPS_LOOP, PLAIN_PYTORCH_EXAMPLE, run.address, str(tmp_path))
-
-    ada = start_script(cleanup, command, "ada", ROUND_STEPS + 1)
-    bo = start_script(cleanup, command, "bo", ROUND_STEPS + 2)
-
-    for loop, last_steps in ((ada, 1), (bo, 2)):
-        assert loop.end() == 0, loop.stderr
-        assert loop.stdout.strip() == f"final round 2, steps {[ROUND_STEPS, last_steps]}", loop.stderr
-        assert "lacks" not in loop.stderr, "it must not warn that the Shared Base lacks its last steps"
-    weights_of_bo = run.final_weights("bo")
-    for name, tensor in run.final_weights("ada").items():
-        assert tensor.equal(weights_of_bo[name]), name
-
-
 def wait_for_low_loss(loop: RunningCommand) -> None:
     """Wait until a loop has printed more than three further losses, of which the latest is low."""
     earlier_characters = len(loop.stdout)
@@ -155,7 +121,7 @@ def wait_for_low_loss(loop: RunningCommand) -> None:
     wait_for("a low loss", has_learnt)
 
 
-def test_friends_train_a_vision_net_whose_run_is_steered(tmp_path: Path) -> None:
+def test_friends_train_a_vision_net_whose_run_is_steered(slow_steps: SlowSteps, tmp_path: Path) -> None:
     """Runs the commands of docs/start/own-loop.md, with a restart, a rollback and a new learning rate in between.
 
     The page works in out/loop. It saves the untrained model of examples/vision.py as net.safetensors, founds the run
@@ -184,11 +150,11 @@ def test_friends_train_a_vision_net_whose_run_is_steered(tmp_path: Path) -> None
         # the final accuracy would be a matter of luck.
         run_json("run", "set", *as_founder, "--inner-lr", 0.002)
         wait_for("the new rate", lambda: all("at rate 0.002\n" in loop.stdout for loop in (ada, bo)))
-        wait_for_low_loss(ada)
-
-        reader.run("tapestry run finish")
-        for process in (ada, bo, server):
-            assert process.end() == 0, process.stderr
+        with slow_steps.full_speed():
+            wait_for_low_loss(ada)
+            reader.run("tapestry run finish")
+            for process in (ada, bo, server):
+                assert process.end() == 0, process.stderr
 
     # Both loops end with the server's final model, in which every floating-point tensor has changed.
     folder = tmp_path / "out/loop"

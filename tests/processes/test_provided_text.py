@@ -1,15 +1,13 @@
-"""Tests real peers without data of their own, which get the run's text from the bootstrap node and from each other."""
+"""Tests a real peer without data of its own, in a run that `charter new --share` has given a corpus."""
 
-import re
-import signal
 from contextlib import ExitStack
 from pathlib import Path
 
 from swarm import events
 from tests.processes.charters import ANY_ROUND_COUNTS, new_key, write_model_config, write_open_charter
-from tests.processes.commands import Peer, assert_same_states, run_json, wait_for_bootstrap
+from tests.processes.commands import Peer, run_json, wait_for_bootstrap
 from tests.processes.credentials import write_labelled_text
-from tests.processes.starting import start_bootstrap, start_join, start_peer
+from tests.processes.starting import start_bootstrap, start_peer
 
 
 def write_charter(folder: Path, name: str, *options: object) -> Path:
@@ -27,7 +25,7 @@ def start_server(cleanup: ExitStack, charter: Path, *options: object) -> Peer:
     return start_bootstrap(cleanup, charter.with_name("server"), charter, "--json", "--identity", key, *options)
 
 
-def test_peers_without_data_train_on_the_runs_text(cleanup: ExitStack, tmp_path: Path) -> None:
+def test_peer_without_data_trains_on_the_runs_text(cleanup: ExitStack, tmp_path: Path) -> None:
     corpus = tmp_path / "packed"
     run_json("corpus", "pack", write_labelled_text(tmp_path / "text", "ada"), "--out", corpus, "--name", "laws")
     training = ("--inner-steps", 2, "--batch-size", 2, "--sequence-length", 32, "--chunk-elements", 4096)
@@ -37,33 +35,13 @@ def test_peers_without_data_train_on_the_runs_text(cleanup: ExitStack, tmp_path:
     ada_options = ("--join", server_report["join"], "--identity", tmp_path / "ada.key", "--jurisdiction", "DE")
 
     # Ada trains without `--data`.
-    first_start = start_peer(cleanup, tmp_path / "ada", *ada_options, "--max-rounds", 2)
-    assert first_start.end() == 0, first_start.stderr
-    assert first_start.round == 2, first_start.stderr
-    assert first_start.events_of(events.PolicyInForce)[0].label == "open"
-
-    # She starts again with the text that she has downloaded, and a volunteer joins with nothing but the invite.
-    ada = start_peer(cleanup, tmp_path / "ada", *ada_options)
-    ada.wait_for(events.StateReady)
-    volunteer = start_join(cleanup, tmp_path / "volunteer", server_report["invite"])
-    ada.wait_for(events.FirstCounted)
-    ada.wait_for_round(volunteer.wait_for(events.FirstCounted).round)
-    assert volunteer.end(signal.SIGINT) == 0
-    assert_same_states(first_start, ada, volunteer)
-    assert "text that the run brings" in volunteer.stdout
-    assert re.search(r"given so far: [1-9]\d* rounds? counted", volunteer.stdout)
+    ada = start_peer(cleanup, tmp_path / "ada", *ada_options, "--max-rounds", 2)
+    assert ada.end() == 0, ada.stderr
+    assert ada.round == 2, ada.stderr
+    assert ada.events_of(events.PolicyInForce)[0].label == "open"
 
     # The server's ledger records that it has sent text.
     sent_kinds = {entry["kind"] for entry in server.ledger()}
     assert "corpus" in sent_kinds
     assert "update" not in sent_kinds
     assert run_json("audit", "verify", server.state)["summary"].startswith("Text has left this machine")
-
-
-def test_a_run_that_provides_no_text_says_what_is_missing(cleanup: ExitStack, tmp_path: Path) -> None:
-    server = start_server(cleanup, write_charter(tmp_path, "bare"))
-
-    peer = start_peer(cleanup, tmp_path / "new", "--join", wait_for_bootstrap(server)["join"])
-
-    assert peer.end() == 1
-    assert "bare provides no text of its own: give --data, a folder of text with a policy.toml" in peer.stderr

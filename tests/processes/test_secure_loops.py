@@ -24,12 +24,14 @@ address, listen, name, steps = sys.argv[1:]
 model = torch.nn.Linear(8, 8)
 own_files = dict(identity=f"{name}-peer.key", passport=f"{name}.pass", policy="policy.toml", state=name)
 with swarm.join(charter="charter.toml", bootstrap=address, listen=[listen], **own_files) as run:
-    optimizer = run.wrap(model, torch.optim.SGD(model.parameters(), lr=0.01))
+    optimizer = run.wrap(model, [torch.optim.SGD([parameter], lr=0.01) for parameter in model.parameters()])
     for _ in range(int(steps)):
         model(torch.randn(4, 8)).square().mean().backward()
         optimizer.step()
         optimizer.zero_grad()
 save_model(model, f"{name}.safetensors")
+steps_by_update = [event.steps for event in run.events() if type(event).__name__ == "UpdateReady"]
+print(f"final round {optimizer.final_round}, steps {steps_by_update}")
 """
 OVERLAPPING_LOOP = """
 import sys, time, torch, swarm
@@ -79,7 +81,7 @@ def write_run_files(*charter_options: object) -> None:
 
 
 @pytest.mark.usefixtures("in_tmp_path")
-def test_loop_that_ends_alone_warns_that_its_last_steps_are_not_shared(cleanup: ExitStack) -> None:
+def test_loops_share_their_last_steps_and_one_that_ends_alone_warns(cleanup: ExitStack) -> None:
     write_run_files()
     address = wait_for_address(start_bootstrap(cleanup, Path("server"), "charter.toml"))
     command = (sys.executable, "-c", LOOP, address, LOOPBACK)
@@ -88,8 +90,10 @@ def test_loop_that_ends_alone_warns_that_its_last_steps_are_not_shared(cleanup: 
 
     for loop in (ada, bo, cy):
         assert loop.end() == 0, loop.stderr
-    assert LOST_STEPS_WARNING not in ada.stderr
-    assert LOST_STEPS_WARNING not in bo.stderr
+    # Ada and bo end in the middle of the second round, which must still count their two steps.
+    for loop in (ada, bo):
+        assert loop.stdout.strip() == f"final round 2, steps {[ROUND_STEPS, 2]}", loop.stderr
+        assert LOST_STEPS_WARNING not in loop.stderr
     assert LOST_STEPS_WARNING in cy.stderr
 
     # All three end with the same trained weights.

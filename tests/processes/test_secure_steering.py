@@ -12,7 +12,14 @@ import pytest
 
 from swarm import events
 from tests.processes.charters import issue_passport, new_key, write_model_config
-from tests.processes.commands import Peer, arguments_of, digests_by_round, run_json, wait_for_bootstrap
+from tests.processes.commands import (
+    STAND_IN_TRAINER,
+    Peer,
+    arguments_of,
+    digests_by_round,
+    run_json,
+    wait_for_bootstrap,
+)
 from tests.processes.member_texts import COUNTRIES, PRIVATE, write_member_text
 from tests.processes.starting import start_bootstrap, start_join
 
@@ -35,6 +42,9 @@ class Consortium:
         for name in (AUXILIARY, *COUNTRIES):
             credentials = ("--identity", f"{name}-peer.key", "--passport", f"{name}.pass")
             options = AUXILIARY_OPTIONS if name == AUXILIARY else ("--data", write_member_text(name))
+            if name == "madrid":
+                # Every round waits for this one, which keeps the two real trainers from filling the cores.
+                options += STAND_IN_TRAINER
             self.peers[name] = start_join(cleanup, Path(name).absolute(), self.invite, *credentials, *options)
 
     def agree_on(self, action: str, *options: object) -> dict[str, Any]:
@@ -95,6 +105,12 @@ def test_members_raise_the_rate_roll_back_finish_and_export_one_model(cleanup: E
     for peer in peers:
         assert peer.wait_for(events.ChainSwitched).fork_round == early_round
 
+    # Train until the model has learnt. The training loss is of a small batch, so it must fall further than the other.
+    paris = run.peers["paris"]
+    untrained_loss = paris.wait_for(events.HeldOutLoss).loss
+    earlier_updates = paris.events_of(events.UpdateReady)
+    paris.wait_for(events.UpdateReady, lambda event: event not in earlier_updates and event.loss < untrained_loss - 1.5)
+
     # Finish. The new rate and the finish are two epochs of the rules, so the rollback has not undone the former.
     last_round = run.agree_on("finish", "--rounds", 3)["last_round"]
     for peer in peers:
@@ -119,8 +135,7 @@ def test_members_raise_the_rate_roll_back_finish_and_export_one_model(cleanup: E
         assert {len(event.trained) for event in commits} == {3}
         assert {event.crossed for event in commits} == {"masked"}
         run_json("audit", "verify", run.peers[name].state)
-    losses = [event.loss for event in run.peers["paris"].events_of(events.HeldOutLoss)]
-    assert losses[-1] < losses[0] - 1
+    assert paris.events_of(events.HeldOutLoss)[-1].loss < untrained_loss - 1
 
     # The rollback gives no privacy budget back: the account grows even where the round numbers repeat.
     consecutive_spendings = list(pairwise(private_peer.events_of(events.PrivacySpent)))

@@ -12,12 +12,12 @@ import pytest
 from msgspec.structs import replace
 
 from swarm import events
-from swarm.charter.signing import run_id
 from swarm.net.invite import Invite, encode
 from tests.long import LAB
 from tests.processes.commands import STAND_IN_TRAINER, Peer, assert_same_states, unwrap
 from tests.processes.conftest import Bootstrap
 from tests.processes.credentials import TINY_MODEL, TRAINING, Credentials
+from tests.processes.slow_steps import SlowSteps
 from tests.processes.starting import start_peer
 from tests.simulated_device import KIND, Card, Machine
 
@@ -58,94 +58,78 @@ def assert_learns_in(precision: str, peer: Peer) -> None:
     assert not peer.events_of(events.StepsSkipped)
 
 
-def test_peers_in_bf16_and_in_fp16_train_one_model_and_outlast_a_game(cleanup: ExitStack, tmp_path: Path) -> None:
-    run = Run(Credentials(tmp_path / "credentials"), tmp_path, cleanup)
-    bf16_machine = Machine(tmp_path / "bf16", [Card(precisions=("bf16",))], starts_like_cuda=True)
-    fp16_machine = Machine(tmp_path / "fp16", [Card(precisions=("fp16",))], starts_like_cuda=True)
-    ada = run.join("ada", bf16_machine)
-    bo = run.join("bo", fp16_machine)
+def assert_uses_memory_mode(memory_mode: str, peer: Peer) -> None:
+    """A memory mode says how a trainer saves memory. The event `TrainerSetUp` has it in the field `rung`."""
+    assert {event.rung for event in peer.events_of(events.TrainerSetUp)} == {memory_mode}
+    assert f"in {memory_mode} mode, as asked" in peer.stdout
 
-    for peer, precision in ((ada, "bf16"), (bo, "fp16")):
-        peer.wait_for_updates_of(run.ids_of("ada", "bo"), after_round=2)
-        assert_learns_in(precision, peer)
 
-    # While a game fills ada's card, she stays in the run without sending updates.
-    round_before_game = ada.round
-    bf16_machine.fill(Card().memory_bytes)
-    ada.wait_for_note("the trainer waits", "programs hold")
-    ada.wait_for(
-        events.RoundCommitted, lambda event: event.round > round_before_game and ada.id not in event.contributors
+def check_outlasts_a_game(peer: Peer, machine: Machine) -> None:
+    """Check that a peer stays in the run without updates while a game fills its card, and then trains again."""
+    round_before_game = peer.round
+    machine.fill(Card().memory_bytes)
+    peer.wait_for_note("the trainer waits", "programs hold")
+    peer.wait_for(
+        events.RoundCommitted, lambda event: event.round > round_before_game and peer.id not in event.contributors
     )
 
-    # After the game she trains again.
-    bf16_machine.fill(0)
-    ada.wait_for_note("has memory again")
-    ada.wait_for_own_update(after_round=ada.round)
-    assert "the trainer waits" in ada.stdout
-    assert_same_states(ada, bo)
-
-    for peer in (ada, bo):
-        peer.process.send_signal(signal.SIGINT)
-    for peer in (ada, bo):
-        assert peer.end() == 0, peer.stderr
-        assert (peer.state / "shared-base" / "model.safetensors").exists()
+    machine.fill(0)
+    peer.wait_for_note("has memory again")
+    peer.wait_for_own_update(after_round=peer.round)
+    assert "the trainer waits" in peer.stdout
 
 
-def test_a_peer_whose_driver_breaks_names_the_remedy_and_trains_again_after_it(
-    cleanup: ExitStack, tmp_path: Path
-) -> None:
-    credentials = Credentials(tmp_path / "credentials")
-    only_ada = replace(credentials.charter.genesis, peers=(credentials.peers["ada"].peer_id,))
-    credentials.charter = replace(credentials.charter, genesis=only_ada)
-    credentials.run_id = run_id(credentials.charter)
-    credentials.sign(credentials.charter, credentials.charter_path)
-    run = Run(credentials, tmp_path, cleanup)
-    machine = Machine(tmp_path)
-    peer = run.start("ada", machine=machine)
-    peer.wait_for_own_update()
-
+def check_ends_when_its_driver_breaks(peer: Peer, machine: Machine) -> None:
+    """Break the driver, check that the peer names the remedy, and repair the driver."""
     machine.break_driver()
 
     assert peer.end() == 1
     assert "driver has stopped working" in unwrap(peer.stderr)
     assert "restart the machine" in unwrap(peer.stderr)
-
     machine.fill(0)  # this also repairs the driver, as a restart of the machine would
-    last_round = peer.round
-    restarted = run.start("ada", machine=machine)
-    restarted.wait_for_own_update(after_round=last_round)
 
 
-def test_peers_on_all_memory_modes_commit_one_base_and_one_restarts_on_another(
-    cleanup: ExitStack, tmp_path: Path
+def test_peers_in_all_precisions_and_memory_modes_train_one_model_through_faults(
+    slow_steps: SlowSteps, cleanup: ExitStack, tmp_path: Path
 ) -> None:
-    """A memory mode says how a trainer saves memory. The event `TrainerSetUp` has it in the field `rung`."""
-    run = Run(Credentials(tmp_path / "credentials"), tmp_path, cleanup)
-    peer_ids = run.ids_of("ada", "bo", "cy")
-    ada = run.start("ada", "--memory-mode", "float32")
-    bo = run.start("bo", "--memory-mode", "lean")
-    cy = run.start("cy", "--memory-mode", "streamed", machine=Machine(tmp_path, [Card(pinnable_bytes=0)]))
+    slow_steps.set_delay(0.4)
+    run = Run(Credentials(tmp_path / "credentials", genesis=("ada", "bo")), tmp_path, cleanup)
+    peer_ids = run.ids_of("ada", "bo")
+    bf16_machine = Machine(tmp_path / "bf16", [Card(precisions=("bf16",), pinnable_bytes=0)], starts_like_cuda=True)
+    fp16_machine = Machine(tmp_path / "fp16", [Card(precisions=("fp16",))], starts_like_cuda=True)
+    ada = run.start("ada", "--memory-mode", "float32", machine=bf16_machine)
+    bo = run.join("bo", fp16_machine)
 
-    for peer, memory_mode in ((ada, "float32"), (bo, "lean"), (cy, "streamed")):
+    for peer, precision in ((ada, "bf16"), (bo, "fp16")):
         peer.wait_for_updates_of(peer_ids, after_round=2)
-        assert {event.rung for event in peer.events_of(events.TrainerSetUp)} == {memory_mode}
-        assert f"in {memory_mode} mode, as asked" in peer.stdout
-    assert "pinned memory was refused" in cy.stdout
+        with slow_steps.full_speed():
+            assert_learns_in(precision, peer)
+    assert_uses_memory_mode("float32", ada)
+    check_outlasts_a_game(bo, fp16_machine)
+    check_ends_when_its_driver_breaks(ada, bf16_machine)
 
-    # Cy restarts in another mode, and keeps its optimizer's state.
-    assert cy.end(signal.SIGINT) == 0, cy.stderr
-    restarted = run.start("cy", "--memory-mode", "float32")
-    last_round_of_cy = cy.round
-    for peer in (ada, bo, restarted):
-        peer.wait_for_updates_of(peer_ids, after_round=last_round_of_cy + 1)
-    (set_up,) = restarted.events_of(events.TrainerSetUp)
-    assert set_up.rung == "float32"
+    # Ada returns to the repaired card in another mode.
+    streamed = run.start("ada", "--memory-mode", "streamed", machine=bf16_machine)
+    streamed.wait_for_updates_of(peer_ids, after_round=bo.round + 1)
+    assert_uses_memory_mode("streamed", streamed)
+    assert "pinned memory was refused" in streamed.stdout
+    assert streamed.end(signal.SIGINT) == 0, streamed.stderr
+
+    # She moves to the CPU in a third mode, and keeps her optimizer's state.
+    lean = run.start("ada", "--memory-mode", "lean")
+    lean.wait_for_updates_of(peer_ids, after_round=bo.round + 1)
+    assert_uses_memory_mode("lean", lean)
+    (set_up,) = lean.events_of(events.TrainerSetUp)
     assert "the inner optimizer resumes from round" in set_up.reason
+    untrained_loss = ada.events_of(events.UpdateReady)[0].loss
+    lean.wait_for(events.UpdateReady, lambda event: event.loss < untrained_loss - 0.2)
+    assert_same_states(ada, streamed, lean, bo)
 
-    first_updates = [peer.events_of(events.UpdateReady)[0] for peer in (ada, bo, cy)]
-    untrained_loss = min(first_updates, key=lambda update: update.round).loss
-    restarted.wait_for(events.UpdateReady, lambda event: event.loss < untrained_loss - 0.2)
-    assert_same_states(ada, bo, cy, restarted)
+    for peer in (lean, bo):
+        peer.process.send_signal(signal.SIGINT)
+    for peer in (lean, bo):
+        assert peer.end() == 0, peer.stderr
+        assert (peer.state / "shared-base" / "model.safetensors").exists()
 
 
 def wait_until_training_again(peer: Peer) -> None:
