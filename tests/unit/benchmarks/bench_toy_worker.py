@@ -3,8 +3,7 @@
 The plan's `codec` chooses how it behaves in a round:
 
     honest    averages its vector with the others', through files in the rendezvous folder
-    loner     averages with nobody, and says so
-    liar      averages with nobody, but claims a full group
+    loner     averages with nobody; it says so in odd rounds, and claims a full group in even ones
     raiser    raises an error
     crasher   dies
     silent    never ends the round
@@ -63,7 +62,8 @@ class ToyWorker:
             await asyncio.sleep(_HOARD_S)
             del hoard
 
-        group_size = 1 if behaviour == "loner" else self.context.world_size
+        admits_being_alone = behaviour == "loner" and self.rounds % 2 == 1
+        group_size = 1 if admits_being_alone else self.context.world_size
         return RoundFigures(form_s=FORM_S, data_s=DATA_S, group_size=group_size)
 
     async def collect(self) -> None:

@@ -14,6 +14,7 @@ from benchmarks.home.consortium.setup import MOE_PARAMETERS, ConsortiumSetup, dr
 from benchmarks.memory_network import run_virtual
 from swarm.chain.run import Run
 from swarm.net.tasks import Signal
+from tests.long import LONG
 from tests.unit.benchmarks.home_runs import STORED_RESULT, run_bench_home
 
 SMALL_RUN = ConsortiumSetup(members=4, parameters=10**9, tflops=1000, rounds=4)
@@ -45,6 +46,7 @@ def test_all_of_the_jobs_time_is_accounted_for(healthy_run: Any) -> None:
     assert healthy_run["compute_share"] == pytest.approx(shares["computing"] / (1 - shares["loading"]), abs=0.001)
 
 
+@LONG
 def test_under_the_rules_of_0_10_a_dead_node_makes_everybody_send_again() -> None:
     document = play(replace(SMALL_RUN, members=5, rules="0.10", failure_share=0.1), notify=lambda line: None)
 

@@ -60,10 +60,10 @@ def test_a_broken_worker_ends_the_bench_with_one_line(behaviour: str, cause: str
 
 
 @LONG
-@pytest.mark.parametrize("behaviour", ["loner", "liar"])
-def test_rounds_that_did_not_average_with_everybody_are_not_counted(behaviour: str) -> None:
+def test_rounds_that_did_not_average_with_everybody_are_not_counted() -> None:
+    """The workers admit it in one of the two rounds, and lie in the other."""
     with pytest.raises(BenchError, match="only 0 of 2 rounds were complete"):
-        measure_one_round(make_plan(behaviour, peers=2))
+        measure_one_round(make_plan("loner", peers=2))
 
 
 @LONG

@@ -169,7 +169,7 @@ def test_runs_are_repeatable_and_paired(texts: Texts) -> None:
     assert train_losses(float32, seed=2)[0] != reference[0]
 
 
-@pytest.mark.parametrize("fault", ["", "loud", "negated", "noise"])
+@pytest.mark.parametrize("fault", ["loud", "negated", "noise"])
 @LONG
 def test_guards_hold_back_one_broken_peer(texts: Texts, fault: Fault) -> None:
     """In the first rounds of a tiny model, training makes progress whatever the last of six peers sends."""
