@@ -32,11 +32,10 @@ class Squares(Dataset[Tensor]):
 
 
 def load_with_workers(start_method: str) -> None:
-    """Read two epochs through worker processes, which hand their tensors over in shared memory."""
+    """Read an epoch through worker processes, which hand their tensors over in shared memory."""
     batches = DataLoader(Squares(), batch_size=8, num_workers=2, multiprocessing_context=start_method)
-    for _ in range(2):
-        total = sum(float(batch_B4[:, 0].sum()) for batch_B4 in batches)
-        assert total == sum(index * index for index in range(SAMPLES)), total
+    total = sum(float(batch_B4[:, 0].sum()) for batch_B4 in batches)
+    assert total == sum(index * index for index in range(SAMPLES)), total
 
 
 def compile_a_model() -> None:

@@ -31,6 +31,7 @@ from swarm.diloco.buffers import vector_by_config
 from swarm.diloco.optimizer import SwarmOptimizer
 from swarm.node.lifecycle.paths import LOCAL_WEIGHTS_NAME
 from swarm.node.training.messages import TrainerHello
+from swarm.platform.program import Program
 from tests.long import LONG
 from tests.processes.commands import run_json
 from tests.unit.diloco.fake_node import FakeNode
@@ -113,7 +114,14 @@ def test_the_bias_that_a_job_moves_reaches_other_trainers_and_the_export(tmp_pat
 
 @LONG
 @pytest.mark.parametrize("members", [(), MEMBER_OPTIONS], ids=["bias outside the vector", "bias in the vector"])
-def test_newcomer_derives_the_initial_weights_from_its_own_copy(tmp_path: Path, members: tuple[str, ...]) -> None:
+def test_newcomer_derives_the_initial_weights_from_its_own_copy(
+    tmp_path: Path, members: tuple[str, ...], forked_python: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def forked_program(command: list[str], stdout: int, stderr: int) -> Program:
+        module_and_arguments = command[command.index("-m") + 1 :]
+        return Program([*forked_python, *module_and_arguments], stdout=stdout, stderr=stderr)
+
+    monkeypatch.setattr("peers.models.initial_state_file.Program", forked_program)
     checkpoint = write_tiny_checkpoint("deepseek_v3", tmp_path / "model")
     charter = found_run(tmp_path / "run", "--adopt", checkpoint, *members)
     state_folder = tmp_path / "state"

@@ -3,12 +3,10 @@
 import os
 import random
 import shutil
-from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import numpy as np
 import pytest
 import torch
@@ -25,8 +23,7 @@ from peers.provenance.mark import is_sovereign
 from peers.tools.build import plan, worker
 from peers.tools.build.auto import learner, stage
 from peers.tools.build.auto.peer import copy_trainer_state
-from peers.tools.build.jobs import FromWorker, HeldOutPart, Job, Step, Stopped
-from peers.tools.build.sandboxed import WorkerOutcome
+from peers.tools.build.jobs import HeldOutPart
 from peers.tools.cli import build_auto, build_inputs
 from peers.training.inner_optimizer import inner_optimizer, make_states
 from peers.training.state.files import RECENT_STEPS_FILE, STATE_FILE, remove_saved_state
@@ -42,32 +39,13 @@ from tests.processes.commands import run_as_process, run_in_process
 from tests.unit.peers.data.own_text import make_trainer_data
 from tests.unit.peers.tools.build.command_line import WRONG_USAGE
 from tests.unit.peers.tools.build.inputs import PRIVATE_NOTES, MemberData, make_text
+from tests.unit.peers.tools.build.local_worker import LocalWorker
 from tests.unit.peers.tools.export.adopted_run import make_chat_model, tapestry_json, write_adopted_state_folder
 from tests.unit.peers.tools.export.builds import add_stage, begin_build
 from tests.unit.peers.tools.lineage.state_folders import OWN_IDENTITY
 
 # peft itself uses the deprecated property.
 pytestmark = pytest.mark.filterwarnings("ignore:`is_gradient_checkpointing` is deprecated")
-
-
-class LocalWorker:
-    """Runs jobs in this process, notes their steps, and presses Ctrl+C during the step `stop_at`."""
-
-    def __init__(self) -> None:
-        self.steps: list[int] = []
-        self.stop_at = 0
-
-    def __call__(self, job: Job, _folder: Path, *, show: Callable[[FromWorker], None], **_: object) -> WorkerOutcome:
-        def send(message: FromWorker) -> None:
-            show(message)
-            if isinstance(message, Step):
-                self.steps.append(message.step)
-
-        received = msgspec.json.decode(msgspec.json.encode(job), type=Job)
-        done = worker.run_job(received, send, lambda: self.steps[-1] == self.stop_at)
-        if isinstance(done, Stopped):
-            raise KeyboardInterrupt
-        return WorkerOutcome(done, "none")
 
 
 @pytest.fixture(autouse=True)

@@ -35,6 +35,7 @@ from tests.unit.peers.tools.build.inputs import (
     make_text,
     pack_like_peer,
 )
+from tests.unit.peers.tools.build.local_worker import LocalWorker
 from tests.unit.peers.tools.build.manifests import make_data_used, make_manifest, make_stage, write_weights
 
 SHORT_SEQUENCES = ("--sequence-length", 64)
@@ -322,8 +323,9 @@ def test_broken_gpu_is_an_error_unless_cpu_is_requested(build: Path, monkeypatch
 
 
 def test_a_build_under_the_policy_from_join_scores_what_the_peer_holds_out(
-    state_folder: Path, member_data: MemberData, tmp_path: Path
+    state_folder: Path, member_data: MemberData, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("peers.tools.build.stages.run_sandboxed", LocalWorker())
     (member_data.folder / "held/de.txt").write_text(make_text("de", seed=2, words=10_000))
     (member_data.folder / "policy.toml").write_text(suggested_policy(member_data.folder, "DE"))
     state = shutil.copytree(state_folder, tmp_path / "state")

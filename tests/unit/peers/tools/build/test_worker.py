@@ -478,14 +478,15 @@ def test_stage_begun_in_fp16_resumes_in_bf16_and_keeps_float32_weights(
 def test_two_devices_train_the_same_model_as_one(base: Path, member_data: MemberData, tmp_path: Path) -> None:
     settings = make_settings(steps=4, batch_size=4, learning_rate=1e-3, checkpoint_steps=2)
 
-    def train_in_processes(ranks: int) -> dict[str, torch.Tensor]:
-        folder = tmp_path / str(ranks)
-        job = make_job(base, member_data, work_folder(folder), method="full", settings=settings)
-        run_sandboxed(job, folder, read=[base, member_data.folder], required=NONE, show=lambda _: None, ranks=ranks)
-        return load_file(Path(job.out, "model", "model.safetensors"))
+    alone = make_job(base, member_data, tmp_path / "one", method="full", settings=settings)
+    folder = tmp_path / "two"
+    shared = make_job(base, member_data, work_folder(folder), method="full", settings=settings)
 
-    on_one = train_in_processes(ranks=1)
-    on_two = train_in_processes(ranks=2)
+    run_worker(alone)
+    run_sandboxed(shared, folder, read=[base, member_data.folder], required=NONE, show=lambda _: None, ranks=2)
+
+    on_one = load_file(Path(alone.out, "model", "model.safetensors"))
+    on_two = load_file(Path(shared.out, "model", "model.safetensors"))
 
     assert on_one.keys() == on_two.keys()
     for name in on_one:

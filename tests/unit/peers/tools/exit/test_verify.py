@@ -198,7 +198,7 @@ def test_signed_manifest_cannot_name_a_path_outside_the_bundle(
         check_bundle_bytes(forged_bundle.read_bytes(), run_id)
 
 
-def assert_verifies_in_new_process(bundle: Path, run_id: str, empty_folder: Path, prefix: Sequence[str] = ()) -> None:
+def assert_verifies_in_new_process(bundle: Path, run_id: str, empty_folder: Path, prefix: Sequence[str]) -> None:
     """Verify the bundle with an empty folder as home. `prefix` is a command that starts the process."""
     command = [*prefix, sys.executable, "-m", "peers", "exit", "verify", str(bundle), "--run-id", run_id]
     environment = {
@@ -214,9 +214,8 @@ def assert_verifies_in_new_process(bundle: Path, run_id: str, empty_folder: Path
     assert result.stdout.startswith("verified: "), result.stderr
 
 
-@LONG
-def test_bundle_verifies_with_only_the_right_run_id(bundle: Path, run_id: str, tmp_path: Path) -> None:
-    assert_verifies_in_new_process(bundle, run_id, tmp_path)
+def test_bundle_verifies_only_with_the_right_run_id(bundle: Path, run_id: str) -> None:
+    assert tapestry("exit", "verify", bundle, "--run-id", run_id).startswith("verified: ")
     assert "is the charter of run" in tapestry("exit", "verify", bundle, "--run-id", OTHER_RUN_ID, code=1)
 
 
