@@ -170,7 +170,8 @@ def unknown_options(text: str, own_options: set[str]) -> set[str]:
     for in_backticks, bare in _COMMAND_LINE.findall(text):
         line = in_backticks or bare
         # `strings_from` writes X in place of each expression in an f-string.
-        commands = [name for name in OPTIONS if re.match(f"(tapestry )?{name}[ X]", line)]
+        words = line.removeprefix("tapestry ")
+        commands = [name for name in OPTIONS if words.startswith((f"{name} ", f"{name}X"))]
         if commands:
             unknown |= set(_OPTION.findall(line)) - OPTIONS[max(commands, key=len)]
         elif line.startswith("tapestry "):

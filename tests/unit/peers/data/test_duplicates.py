@@ -7,7 +7,6 @@ is, used to measure the loss. That measurement would flatter a model which had t
 import random
 import re
 from collections.abc import Iterable
-from itertools import islice
 from pathlib import Path
 
 import numpy as np
@@ -163,8 +162,9 @@ def test_no_scored_document_is_trained_on_in_any_shard(
         scored = set[str]()
         # Each shard is read alone, because a peer may have only one of them.
         for shard in verify_corpus(corpus).shards:
-            sampler = PackedSampler([corpus / shard.name], batch_size=1, sequence_length=sequence_length, seed=1)
-            two_epochs = [batch[0] for batch in islice(sampler.batches(), 2 * sampler.count)]
+            paths = [corpus / shard.name]
+            sampler = PackedSampler(paths, batch_size=1, sequence_length=sequence_length, seed=1)
+            two_epochs = next(PackedSampler(paths, 2 * sampler.count, sequence_length, seed=1).batches())
             trained |= find_marks(two_epochs, corpus_tokenizer)
             scored |= find_marks(sampler.held_out(), corpus_tokenizer)
         assert scored

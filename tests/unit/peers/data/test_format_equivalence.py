@@ -24,7 +24,7 @@ from peers.data.formats.cells import parse_structure
 from peers.data.formats.remarks import Remarks
 from peers.data.formats.rows import documents
 from swarm.errors import DataError
-from tests.long import LONG, example_count
+from tests.long import IS_THOROUGH, LONG, example_count
 from tests.unit.peers.data.chat_encoder import CHATML_WITH_TOOLS_AND_REASONING
 from tests.unit.peers.data.conversation_files import (
     FILE_NAMES,
@@ -140,7 +140,7 @@ def test_the_same_data_gives_the_same_tokens_and_unread_fields(layout: str, tmp_
     elif layout == "chosen":
         expected_unread = {"source": 2, "rejected": 4}
 
-    for seed in range(example_count(2)):
+    for seed in range(10 if IS_THOROUGH else 2):
         rng = random.Random(f"{layout} {seed}")
         rows = [draw_row(layout, number, rng) for number in range(4)]
 

@@ -12,6 +12,7 @@ EU = "12D3KooW" + "EuEu" * 11
 ASIA = "12D3KooW" + "JpKr" * 11
 SEA = "12D3KooW" + "ViId" * 11
 LATE = "12D3KooW" + "Late" * 11
+PLOTS = ("bits_per_byte", "loss", "rounds", "bytes_sent")
 DIGEST = "ab" * 32
 """The digest of the final Shared Base."""
 

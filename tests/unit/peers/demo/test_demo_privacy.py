@@ -26,7 +26,6 @@ from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.permit import Kind
 from swarm.vector.codec import make_codec
 from swarm.vector.grid import Grid
-from tests.long import LONG
 from tests.unit.peers.demo.sample_result import ASIA, EU, LATE, SEA, as_json_document, make_result, read_page_text
 from tests.unit.peers.demo.sample_texts import write_region_texts
 
@@ -170,7 +169,7 @@ def render_report_text(
     return read_page_text(write_report(as_json_document(result), folder))
 
 
-@LONG
+@pytest.mark.usefixtures("blank_plots")
 def test_the_page_shows_tier_and_epsilon_of_every_peer(tmp_path: Path) -> None:
     text = render_report_text(tmp_path, "dp", spending=SPENDING)
 
@@ -192,7 +191,7 @@ def test_the_page_shows_tier_and_epsilon_of_every_peer(tmp_path: Path) -> None:
     assert text.count("2.345") == 4, "once for each of the three private peers, and once as their maximum"
 
 
-@LONG
+@pytest.mark.usefixtures("blank_plots")
 def test_the_page_shows_what_masked_sums_put_on_the_wire(tmp_path: Path) -> None:
     masked = MaskedWire(
         masked_parts=72_000,

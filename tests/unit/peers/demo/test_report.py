@@ -13,12 +13,12 @@ from msgspec.structs import replace
 from peers.demo import findings, plots
 from peers.demo.report import write_report
 from peers.demo.result import LanguageScore, PrivacyOfRun, Result, Steering
-from tests.long import LONG
 from tests.unit.peers.demo.sample_result import (
     ASIA,
     DIGEST,
     EU,
     LATE,
+    PLOTS,
     SEA,
     ParsedPage,
     as_json_document,
@@ -27,7 +27,6 @@ from tests.unit.peers.demo.sample_result import (
 )
 
 PNG_SIGNATURE = b"\x89PNG\r\n\x1a\n"
-PLOTS = ("bits_per_byte", "loss", "rounds", "bytes_sent")
 
 
 @pytest.fixture(scope="module")
@@ -112,7 +111,7 @@ def test_headline_compares_the_shared_base_with_the_best_region(shared_bits: flo
     assert headline.replace("\N{NO-BREAK SPACE}", " ") == expected
 
 
-@LONG
+@pytest.mark.usefixtures("blank_plots")
 def test_differing_base_digests_are_shown(tmp_path: Path) -> None:
     result = replace(make_result(), base_digests={EU: DIGEST, ASIA: DIGEST, LATE: "cd" * 32})
 
@@ -123,7 +122,7 @@ def test_differing_base_digests_are_shown(tmp_path: Path) -> None:
     assert text.count("differs") == 1
 
 
-@LONG
+@pytest.mark.usefixtures("blank_plots")
 def test_everything_from_the_document_is_escaped(tmp_path: Path) -> None:
     markup = '<script>"&'
     result = replace(
