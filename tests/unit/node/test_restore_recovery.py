@@ -22,7 +22,7 @@ from swarm.sovereignty.gaps import Gap
 from swarm.sovereignty.ledger import Ledger
 from swarm.storage.restores import LostPrivacy, Restores, read_restores, save_restores
 from tests.async_tests import in_real_time
-from tests.legacy_charters import legacy_charter
+from tests.charters import consortium_charter
 from tests.simulation import Simulation, peer_identity
 
 GAP = Gap(kept_entries=0, signed_entries=9, first_round=0, last_round=0, since_s=0.0, until_s=1.0)
@@ -54,7 +54,7 @@ async def recovering(
     monkeypatch.setattr("swarm.node.engine.Engine.run", run_no_rounds)
     save_restores(folder, Restores(gaps=(gap,), is_recovering=True))
 
-    simulation = Simulation(legacy_charter(3))
+    simulation = Simulation(consortium_charter(3))
     peer = await simulation.start(0, trains=False)
     peer.on_event = on_event
     await has_started.wait()

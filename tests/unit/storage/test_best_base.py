@@ -17,14 +17,14 @@ from swarm.storage.kept_bases import FOR_WITHDRAWAL
 from swarm.storage.scoreboard import SCOREBOARD_NAME
 from swarm.storage.scores import Point, Series, write_scores
 from swarm.storage.store import KEPT_SNAPSHOTS, DiskStore, pinned_ranges
-from tests.legacy_charters import legacy_charter
+from tests.charters import consortium_charter
 from tests.scoreboards import shared_loss, write_scoreboard
 from tests.simulated.swarm_helpers import start_swarm
 
 ROUNDS = 40
 BEST_ROUND = 11
 """It comes just before a checkpoint, so it needs the most results."""
-CHARTER = legacy_charter(1, elements=600)
+CHARTER = consortium_charter(1, elements=600)
 
 
 def losses_until(last_round: int) -> dict[int, float]:

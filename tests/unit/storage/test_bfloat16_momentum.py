@@ -30,11 +30,12 @@ from swarm.sync.download_file import Target
 from swarm.sync.partial import DownloadStore
 from swarm.vector.bfloat16 import from_bfloat16
 from swarm.vector.digest import chunk_bytes, state_digest
-from tests.legacy_charters import legacy_charter, with_timed_rounds
+from tests.charters import open_charter
+from tests.legacy_charters import legacy_charter
 from tests.simulated.chaos import invariants
 from tests.simulated.features.helpers import assert_all_follow_restart, start_auxiliary
 from tests.simulated.steering import roll_back
-from tests.simulation import Simulation, initial_weights
+from tests.simulation import Simulation, with_initial_state_digest
 from tests.unit.chain.samples import make_chain, save_round
 
 ELEMENTS = 701
@@ -44,14 +45,11 @@ BFLOAT16_NESTEROV = Nesterov(lr=1.0, state_dtype="bfloat16", schedule="adaptive"
 STATE_BYTES = (4 + 2) * ELEMENTS
 
 
-def bfloat16_charter(genesis_peers: int) -> Charter:
-    plain = legacy_charter(genesis_peers, elements=ELEMENTS, chunk_elements=CHUNK_ELEMENTS, ceiling_s=10.0)
-    run = Run(replace(plain, outer=BFLOAT16_NESTEROV))
-    digest = state_digest(run.grid, initial_weights(ELEMENTS), run.outer_optimizer.zero_state(ELEMENTS)).hex()
-    return with_needs(replace(run.charter, model=replace(run.charter.model, state_digest=digest)))
+def with_bfloat16_momentum(charter: Charter) -> Charter:
+    return with_needs(with_initial_state_digest(replace(charter, outer=BFLOAT16_NESTEROV)))
 
 
-RUN = Run(bfloat16_charter(genesis_peers=3))
+RUN = Run(with_bfloat16_momentum(legacy_charter(3, elements=ELEMENTS, chunk_elements=CHUNK_ELEMENTS)))
 ROUND_1, ROUND_2 = make_chain(RUN, rounds=2)
 
 
@@ -146,7 +144,8 @@ def test_bfloat16_file_is_refused_as_initial_weights(tmp_path: Path) -> None:
 
 def test_newcomer_and_rollback_reach_the_same_state_as_all_peers() -> None:
     async def main() -> None:
-        sim = Simulation(with_timed_rounds(bfloat16_charter(genesis_peers=1)))
+        charter = open_charter(elements=ELEMENTS, chunk_elements=CHUNK_ELEMENTS, ceiling_s=10.0)
+        sim = Simulation(with_bfloat16_momentum(charter))
         await start_auxiliary(sim)
         await sim.start(1)
         await sim.until_round(4)

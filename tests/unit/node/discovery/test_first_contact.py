@@ -16,7 +16,7 @@ from swarm.node.chain_sync import CATCH_UP_TRIES
 from swarm.node.discovery.contacts import Contacts
 from swarm.node.discovery.entry import MAX_REMEMBERED_DIALLED
 from tests.async_tests import in_virtual_time
-from tests.legacy_charters import legacy_charter
+from tests.charters import consortium_charter
 from tests.simulation import SimPeer, Simulation, peer_identity
 from tests.unit.node.discovery.sample_announcements import address_of
 
@@ -70,7 +70,7 @@ async def start_newcomer(simulation: Simulation, network: Any, remembered_peers:
 
 @in_virtual_time
 async def test_state_is_fetched_from_any_known_peer_that_comes_online() -> None:
-    simulation = Simulation(legacy_charter(1))
+    simulation = Simulation(consortium_charter(1))
     await simulation.start(FOUNDER)
     await simulation.until_round(1)
     network = FakeNetwork()
@@ -89,7 +89,7 @@ async def test_state_is_fetched_from_any_known_peer_that_comes_online() -> None:
 
 @in_virtual_time
 async def test_waiting_ends_with_a_network_error_if_no_peer_answers() -> None:
-    simulation = Simulation(legacy_charter(1))
+    simulation = Simulation(consortium_charter(1))
     offline_peers = range(200, 200 + MAX_REMEMBERED_DIALLED)
 
     with pytest.raises(NetworkError):

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from swarm.sovereignty import statements
+from tests.charters import consortium_charter
 from tests.governing import change_charter
-from tests.legacy_charters import legacy_charter
 from tests.simulation import CREATED_S
 from tests.unit.peers.cli.audit_command import run_audit
 from tests.unit.peers.cli.invoking import expect_refusal, expect_usage_error, run_for_json
@@ -157,7 +157,7 @@ def test_a_notary_without_heads_is_reported_but_is_no_failure(ada: PeerWithLedge
 
 def test_data_set_can_be_withdrawn_after_the_original_charter_expiry(tmp_path: Path) -> None:
     """An amendment may have moved the expiry, and the Shared Base keeps the data's influence past any expiry."""
-    expired_charter = change_charter(legacy_charter(3, elements=600), run={"expires": CREATED_S + 10**6})
+    expired_charter = change_charter(consortium_charter(3, elements=600), run={"expires": CREATED_S + 10**6})
     write_state_folder(tmp_path / "state", rounds=2, charter=expired_charter)
 
     report = run_for_json("audit", "withdraw", "manuals", "--state", tmp_path / "state")

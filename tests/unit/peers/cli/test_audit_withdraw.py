@@ -25,8 +25,8 @@ from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import Restrictions
 from swarm.sovereignty.ledger import LEDGER_NAME, Ledger
 from swarm.sovereignty.withdrawn import read_withdrawn
+from tests.charters import consortium_charter
 from tests.command_line import tapestry
-from tests.legacy_charters import legacy_charter
 from tests.simulation import MEMBER_KEYS, Simulation, peer_identity
 from tests.unit.peers.cli.invoking import run_command, run_for_json
 from tests.unit.peers.tools.lineage.state_folders import make_data_used, save_first_peers_store, write_state_folder
@@ -73,7 +73,7 @@ def replacements_state(tmp_path: Path) -> Path:
     """The folder of a peer that has replaced its member's lost one after round 2, and has trained on "manuals"."""
     state = tmp_path / REPLACEMENT_PEER
     state.mkdir()
-    charter = legacy_charter(4, members=3, elements=600)
+    charter = consortium_charter(4, members=3, elements=600)
     files.write(state / "charter.toml", sign_charter(SignedCharter(charter=charter), MEMBER_KEYS[0]))
 
     async def simulate_run() -> None:

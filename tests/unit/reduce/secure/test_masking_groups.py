@@ -24,6 +24,7 @@ from swarm.net import wire
 from swarm.reduce.plan import ReducePlan
 from swarm.reduce.secure.masking_groups import form_masking_groups
 from swarm.vector.secure_codes import SecureCodes
+from tests.charters import consortium_charter
 from tests.legacy_charters import legacy_charter
 from tests.simulation import Simulation
 
@@ -148,9 +149,17 @@ async def simulate_until_aborted(charter: Charter) -> AbortedRound:
     return aborted
 
 
-def test_leader_does_not_announce_a_roster_with_too_few_members() -> None:
-    aggregation = make_secure_sum(across_regions=True)
-    charter = legacy_charter(PEER_COUNT, members=2, aggregation=aggregation, min_contributors=3)
+@pytest.mark.parametrize(
+    "charter",
+    [
+        consortium_charter(PEER_COUNT, is_secure=True, faults=0),
+        legacy_charter(PEER_COUNT, aggregation=make_secure_sum(across_regions=True), min_contributors=3),
+    ],
+    ids=["current rules", "legacy rules"],
+)
+def test_leader_does_not_announce_a_roster_with_too_few_members(charter: Charter) -> None:
+    genesis = msgspec.structs.replace(charter.genesis, members=("m0", "m1", "m0", "m1"))
+    charter = msgspec.structs.replace(charter, members=charter.members[:2], genesis=genesis)
 
     aborted = run_virtual(simulate_until_aborted(charter))
 

@@ -17,10 +17,11 @@ from benchmarks.memory_network import run_virtual
 from peers.data.shards.encoding import ByteEncoding, Encoding
 from peers.data.shards.own import create_copy_folder, packed_text
 from swarm.charter import files
-from swarm.charter.manifest import Charter
+from swarm.charter.manifest import Charter, Recipe
 from swarm.charter.model import Model
 from swarm.charter.signing import SignedCharter, sign_charter
-from tests.legacy_charters import legacy_charter
+from tests.charters import consortium_charter
+from tests.governing import change_charter
 from tests.processes.credentials import TINY_MODEL
 from tests.simulation import MEMBER_KEYS, Simulation
 from tests.unit.peers.data.own_text import make_trainer_data
@@ -60,13 +61,21 @@ def write_model_state_folder(state: Path, rounds: int = ROUNDS, checkpoint: Path
     simulate_run_into(state, charter, initial_weights_N, rounds)
 
 
+def charter_for_tiny_model() -> Charter:
+    """Return the rules of a consortium, whose model the caller must replace."""
+    # A simulation's time grows with the number of chunks.
+    charter = consortium_charter(_PEERS, chunk_elements=6144)
+    # Builds take these settings from the run, and those of simulations only suit made-up updates.
+    return change_charter(charter, training={"inner_lr": 0.002, "recipe": Recipe()})
+
+
 def make_model_charter(state: Path, checkpoint: Path | None = None) -> tuple[Charter, np.ndarray]:
     """Return the charter of a tiny model or a checkpoint, and its weights. A tokenizer is stored in `state`."""
     from peers.data.tokenizer import keep_tokenizer
     from peers.models.checkpoint import adopt
     from peers.models.initial_state import initial_state
 
-    charter = legacy_charter(_PEERS)
+    charter = charter_for_tiny_model()
     if checkpoint is None:
         config_json = json.dumps({**TINY_MODEL, "max_position_embeddings": CONTEXT_LENGTH})
         seed = 0

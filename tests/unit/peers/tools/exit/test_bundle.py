@@ -15,7 +15,6 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from msgspec.structs import replace
 
 from peers.provenance.dsse import read_statement
 from peers.provenance.statement import Lineage
@@ -25,7 +24,6 @@ from peers.tools.exit.write import Extras, write_bundle
 from peers.tools.lineage.sign import sign_state
 from swarm.charter import passport as passports
 from swarm.charter.documents import write_document
-from swarm.charter.needs import with_needs
 from swarm.errors import LineageError, PassportError, StateError, TapestryError
 from swarm.identity.peer_id import PeerId
 from swarm.sovereignty import statements
@@ -33,8 +31,8 @@ from swarm.sovereignty.entry import Tier
 from swarm.sovereignty.sessions import read_sessions
 from swarm.storage.resume import resume
 from swarm.storage.store import DiskStore
+from tests.charters import open_charter
 from tests.command_line import tapestry
-from tests.legacy_charters import legacy_charter
 from tests.simulation import CREATED_S, MEMBER_KEYS, peer_identity
 from tests.unit.peers.tools.exit.bundles import BUNDLE_ROUNDS, BUNDLE_TIME_S, read_run
 from tests.unit.peers.tools.lineage.state_folders import OWN_IDENTITY, SECRET_NAME, write_policy, write_state_folder
@@ -205,10 +203,8 @@ def test_a_running_peer_is_copied_up_to_its_last_whole_line(state_copy: Path, tm
 
 
 def test_a_volunteer_without_a_checkpoint_still_leaves_with_its_evidence(tmp_path: Path) -> None:
-    charter = legacy_charter(3, members=1, elements=600)
     state = tmp_path / "state"
-    with_committee = replace(charter, quorum=replace(charter.quorum, kind="committee"))
-    write_state_folder(state, rounds=BUNDLE_ROUNDS, charter=with_needs(with_committee))
+    write_state_folder(state, rounds=BUNDLE_ROUNDS, charter=open_charter(3, elements=600))
     shutil.rmtree(state / "snapshots")
     shutil.rmtree(state / "results")
 

@@ -17,9 +17,8 @@ from peers.models.lora.options import Lora
 from swarm.charter.model import Model
 from swarm.corpora import frozen, model_files
 from tests.command_line import tapestry
-from tests.legacy_charters import legacy_charter
 from tests.unit.peers.models.checkpoints import write_llama_checkpoint
-from tests.unit.peers.tools.build.inputs import ROUNDS, simulate_run_into
+from tests.unit.peers.tools.build.inputs import ROUNDS, charter_for_tiny_model, simulate_run_into
 
 ORIGIN = f"acme/loom@{'a' * 40}"
 """The repository and commit on Hugging Face that the run's charter names as the source of the model."""
@@ -66,7 +65,7 @@ def write_adopted_state_folder(state: Path, checkpoint: Path, lora: Lora | None 
     The founder's file of initial weights, `charter.state0.safetensors`, is written beside the folder. With `lora`, the
     run trains only an adapter, and the folder also gets a copy of the frozen weights.
     """
-    charter = legacy_charter(3)
+    charter = charter_for_tiny_model()
     adopted = adopt(checkpoint, charter.outer, charter.reduce, lora)
     model = make_model_table(adopted)
     state.mkdir()
@@ -80,7 +79,7 @@ def write_adopted_state_folder(state: Path, checkpoint: Path, lora: Lora | None 
     save_file({"base": adopted.state.base, **model_files.as_tensors(adopted.files)}, initial_weights_file)
     model_files.unpack(initial_weights_file, model.files_digest, state)
 
-    charter = msgspec.structs.replace(charter, model=model, needs="0.9")
+    charter = msgspec.structs.replace(charter, model=model)
     simulate_run_into(state, charter, adopted.state.base, ROUNDS)
     return state
 

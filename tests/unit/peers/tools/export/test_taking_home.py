@@ -13,12 +13,13 @@ import pytest
 from benchmarks.memory_network import run_virtual
 from swarm import events
 from swarm.charter import restart as restarts
-from swarm.charter.manifest import Charter, Quorum
+from swarm.charter.manifest import Quorum
 from swarm.errors import NetworkError
 from swarm.observer.model_download import DownloadedBase, ModelDownload
 from swarm.storage.resume import resume
 from swarm.storage.stored_chain import encode_restarts
 from swarm.vector.digest import merkle_root
+from tests.charters import consortium_charter
 from tests.legacy_charters import legacy_charter
 from tests.simulated.swarm_helpers import wait_until
 from tests.simulation import MEMBER_KEYS, REGIONS, Simulation, peer_identity
@@ -27,10 +28,6 @@ from tests.unit.peers.tools.export.visitor import VISITOR_ID, make_visitor_downl
 NEWEST_ROUND = None
 SERVER_NUMBER = 7
 """The number of a witness that is no voter, and so knows as little as a consortium's bootstrap node."""
-
-
-def make_one_region_charter() -> Charter:
-    return legacy_charter(3, regions=REGIONS[:1])
 
 
 async def fetch_from_all_peers(
@@ -45,7 +42,7 @@ def test_recent_rounds_download_exactly_and_unavailable_ones_are_reported() -> N
     last_round = 21
 
     async def scenario() -> None:
-        sim = await simulate_rounds(make_one_region_charter(), rounds=last_round)
+        sim = await simulate_rounds(consortium_charter(3), rounds=last_round)
         download = make_visitor_download(sim)
 
         for round_number in (NEWEST_ROUND, 20, 19, 18):
@@ -75,7 +72,7 @@ def test_an_earlier_round_is_unavailable_in_a_run_of_several_regions() -> None:
     """It would have to be recomputed from that round's means, and those are not requested across regions."""
 
     async def scenario() -> None:
-        sim = await simulate_rounds(legacy_charter(3), rounds=2)
+        sim = await simulate_rounds(consortium_charter(3, regions=REGIONS, min_contributors=1), rounds=2)
 
         with pytest.raises(NetworkError, match="round 1"):
             await fetch_from_all_peers(sim, make_visitor_download(sim), round_number=1)
@@ -86,7 +83,7 @@ def test_an_earlier_round_is_unavailable_in_a_run_of_several_regions() -> None:
 
 def test_rounds_that_founders_rolled_back_are_ignored() -> None:
     async def scenario() -> None:
-        sim = await simulate_rounds(make_one_region_charter(), rounds=3)
+        sim = await simulate_rounds(consortium_charter(3), rounds=3)
         # The founders sign a restart from round 1, and only one peer has heard of it.
         first_record = sim.decided(0, round_number=1).digest.hex()
         restart = restarts.Restart(
@@ -105,7 +102,7 @@ def test_rounds_that_founders_rolled_back_are_ignored() -> None:
 
 def test_download_picks_the_better_of_two_forks() -> None:
     async def scenario() -> None:
-        # With this quorum, both sides of a partition keep committing rounds.
+        # With this quorum of earlier releases, both sides of a partition keep committing rounds.
         charter = msgspec.structs.replace(legacy_charter(3), quorum=Quorum(kind="available"))
         sim = await simulate_rounds(charter, rounds=5, until=1)
         download = make_visitor_download(sim)
@@ -126,7 +123,7 @@ def test_download_picks_the_better_of_two_forks() -> None:
 
 def test_bootstrap_node_without_records_does_not_present_round_0_as_the_newest() -> None:
     async def scenario() -> None:
-        sim = await simulate_rounds(make_one_region_charter(), rounds=2)
+        sim = await simulate_rounds(consortium_charter(3), rounds=2)
         server = await sim.start_witness(SERVER_NUMBER)
         download = make_visitor_download(sim)
 
@@ -143,7 +140,7 @@ def test_bootstrap_node_without_records_does_not_present_round_0_as_the_newest()
 
 def test_peer_that_missed_the_start_does_not_present_round_0_as_the_newest() -> None:
     async def scenario() -> None:
-        sim = Simulation(make_one_region_charter())
+        sim = Simulation(consortium_charter(3))
         lone_peer = await sim.start(0)
         download = make_visitor_download(sim)
         await wait_until(lambda: lone_peer.events_of(events.StateReady))
@@ -167,7 +164,7 @@ def test_peer_that_missed_the_start_does_not_present_round_0_as_the_newest() -> 
 
 def test_round_from_a_peer_that_was_offline_comes_with_a_warning() -> None:
     async def scenario() -> None:
-        sim = Simulation(make_one_region_charter())
+        sim = Simulation(consortium_charter(3))
         cut_off, second, third = await asyncio.gather(sim.start(0), sim.start(1), sim.start(2))
         await sim.until_round(2)
         sim.network.partition([cut_off.id, VISITOR_ID], [second.id, third.id])
@@ -189,7 +186,7 @@ def test_round_from_a_peer_that_was_offline_comes_with_a_warning() -> None:
 
 def test_records_of_an_earlier_visit_show_that_a_node_lags() -> None:
     async def scenario() -> None:
-        sim = await simulate_rounds(make_one_region_charter(), rounds=2)
+        sim = await simulate_rounds(consortium_charter(3), rounds=2)
         server = await sim.start_witness(SERVER_NUMBER)
         first_visit = make_visitor_download(sim)
         await fetch_from_all_peers(sim, first_visit, NEWEST_ROUND)

@@ -31,7 +31,8 @@ from swarm.storage.disk import replace_file
 from swarm.storage.policies import keep_policy
 from swarm.storage.stored_chain import Archive
 from swarm.storage.tensors import safetensors_parts
-from tests.legacy_charters import legacy_charter
+from tests.charters import consortium_charter
+from tests.governing import change_charter
 from tests.simulation import MEMBER_KEYS, Simulation, peer_identity
 
 SECRET_NAME = "letters of the cabinet"
@@ -102,7 +103,9 @@ def write_state_folder(
         scores: How each peer, by its number, scores the Shared Base for its quality votes.
         scenario: What happens in the run, in place of `rounds` undisturbed rounds.
     """
-    charter = charter or legacy_charter(3, elements=elements)
+    charter = charter or consortium_charter(3, elements=elements)
+    # The weights are made up, so tools must not look for an architecture or a tokenizer.
+    charter = change_charter(charter, model={"config_json": "", "tokenizer_digest": ""})
     state.mkdir(parents=True)
     files.write(state / "charter.toml", sign_charter(SignedCharter(charter=charter), MEMBER_KEYS[0]))
     policy = read_policy(write_policy(state.parent / "policy.toml"))
@@ -173,8 +176,7 @@ def save_first_peers_store(sim: Simulation, state: Path, rounds: int) -> None:
         replace_file(state / "restarts", [restarts])
 
     weights_N = sim.initial_weights()
-    momentum_N = np.zeros_like(weights_N)
-    save_checkpoint(state, 0, (weights_N, momentum_N))
+    save_checkpoint(state, 0, (weights_N, *run.outer_optimizer.zero_state(weights_N.size)))
 
 
 def save_checkpoint(state: Path, number: int, vectors: tuple[np.ndarray, ...]) -> None:

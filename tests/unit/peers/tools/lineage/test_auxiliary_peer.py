@@ -11,8 +11,8 @@ from peers.tools.exit.write import Extras, write_bundle
 from peers.tools.lineage.base import verify_base
 from peers.tools.lineage.history import spans_of
 from swarm.sync.folder import verify_folder
+from tests.charters import open_charter
 from tests.command_line import tapestry
-from tests.legacy_charters import legacy_charter, with_timed_rounds
 from tests.simulated.swarm_helpers import counted_peers, run_more_rounds, voting_peers
 from tests.simulation import Simulation, peer_identity
 from tests.unit.peers.tools.exit.bundles import BUNDLE_TIME_S, check_bundle_bytes
@@ -42,7 +42,7 @@ async def add_auxiliary_peer_and_let_a_voter_leave(sim: Simulation) -> None:
 
 def test_only_trainers_are_credited_and_everything_verifies(key: Path, tmp_path: Path) -> None:
     state = tmp_path / "state"
-    charter = with_timed_rounds(legacy_charter(1, elements=600), ROUND_S)
+    charter = open_charter(round_s=ROUND_S, elements=600)
     write_state_folder(state, charter=charter, scenario=add_auxiliary_peer_and_let_a_voter_leave)
     base = verify_base(state, round_number=None)
     rounds = list(verify_folder(base.run, state, base.position.round))

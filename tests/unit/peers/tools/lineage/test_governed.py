@@ -17,13 +17,14 @@ from peers.provenance.statement import Measure
 from peers.tools.exit.write import Extras, write_bundle
 from peers.tools.lineage.measures import ACCEPTING, CHANGE, REJECTING
 from swarm.chain.position import last_position
+from swarm.chain.restarts import ballot_term
 from swarm.charter import restart as restarts
 from swarm.charter.manifest import Charter, QualityVotes
 from swarm.charter.restart import Restart, SignedRestart
 from swarm.charter.signing import run_id
+from tests.charters import consortium_charter, open_charter
 from tests.command_line import tapestry
 from tests.governing import make_amendment
-from tests.legacy_charters import legacy_charter
 from tests.simulation import MEMBER_KEYS, Simulation, peer_identity
 from tests.unit.peers.tools.lineage.state_folders import OWN_IDENTITY, Scenario, write_state_folder
 from tests.unit.peers.tools.lineage.statements import read_lineage, resign_statement, sign_lineage
@@ -34,8 +35,8 @@ OWN_PEER = 0
 
 
 async def amend_the_rules(sim: Simulation) -> None:
-    """Nine of the twelve members raise `min_contributors` from round 3 on, which begins a new epoch of the rules."""
-    amendment = make_amendment(sim.run_info.rules, MEMBER_KEYS[:9], from_round=3, reduce={"min_contributors": 2})
+    """Nine of the twelve members shorten the deadlines from round 3 on, which begins a new epoch of the rules."""
+    amendment = make_amendment(sim.run_info.rules, MEMBER_KEYS[:9], from_round=3, deadlines={"ceiling_s": 20.0})
     await sim.peers[1].store.save_document("dropped.json", amendment)
     await sim.until_round(5, OWN_PEER)
 
@@ -57,6 +58,7 @@ async def restart_with_one_peer(sim: Simulation) -> None:
         round=stalled_round - 1,
         record=sim.decided(OWN_PEER, stalled_round - 1).digest.hex(),
         peers=(peer_identity(OWN_PEER).peer_id,),
+        members=(sim.charter.members[0].name,),
     )
     signed = restarts.sign_restart(SignedRestart(restart=restart), sim.charter, MEMBER_KEYS[0])
     peer = sim.peers[OWN_PEER]
@@ -64,13 +66,21 @@ async def restart_with_one_peer(sim: Simulation) -> None:
     peer.engine.restart((restarts.encode(signed),))
     await sim.until_round(stalled_round + 2, OWN_PEER)
 
-    assert last_position(sim.run_info, peer.store.load_record).voter_set.term == 1
+    assert last_position(sim.run_info, peer.store.load_record).voter_set.term == ballot_term(sim.run_info, restart)
 
 
-@pytest.mark.parametrize("scenario", [amend_the_rules, restart_with_one_peer])
-def test_the_chain_is_followed_through_changes_of_its_rules(scenario: Scenario, tmp_path: Path, key: Path) -> None:
+@pytest.mark.parametrize(
+    ("scenario", "rules"),
+    [
+        pytest.param(amend_the_rules, consortium_charter(3, elements=MODEL_WEIGHTS), id="amendment"),
+        pytest.param(restart_with_one_peer, open_charter(3, elements=MODEL_WEIGHTS), id="restart"),
+    ],
+)
+def test_the_chain_is_followed_through_changes_of_its_rules(
+    scenario: Scenario, rules: Charter, tmp_path: Path, key: Path
+) -> None:
     state = tmp_path / "state"
-    charter = write_state_folder(state, elements=MODEL_WEIGHTS, scenario=scenario)
+    charter = write_state_folder(state, charter=rules, scenario=scenario)
     sign_lineage(state, key)
 
     coverage = json.loads(tapestry("lineage", "verify", state, "--state", state, "--json"))["coverage"]
@@ -95,7 +105,7 @@ def rising_loss(weights_N: np.ndarray) -> float:
 
 
 def make_charter_with_quality_votes() -> Charter:
-    return replace(legacy_charter(3, elements=MODEL_WEIGHTS), quality=QualityVotes())
+    return replace(consortium_charter(3, elements=MODEL_WEIGHTS), quality=QualityVotes())
 
 
 def test_statement_has_exactly_the_members_quality_votes(tmp_path: Path, key: Path) -> None:

@@ -5,8 +5,6 @@ import shutil
 from dataclasses import dataclass
 from pathlib import Path
 
-from msgspec.structs import replace
-
 from benchmarks.memory_network import run_virtual
 from swarm.charter import epochs, files
 from swarm.charter import restart as restarts
@@ -54,7 +52,6 @@ def sign_withdrawal(run_id: str, withdrawal: Withdrawal, signer: Identity = OWNE
 def write_withdrawn_run(parent: Path) -> WithdrawnRun:
     """Simulate the run, and write the state folders into `parent`."""
     charter, initial_weights_N = make_model_charter(parent)
-    charter = replace(charter, needs="0.11")
 
     def save(sim: Simulation, name: str, rounds: int) -> Path:
         state = parent / name
