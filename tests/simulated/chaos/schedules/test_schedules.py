@@ -4,13 +4,14 @@
 """
 
 from collections import Counter
+from collections.abc import Sequence
 from dataclasses import replace
 
 import pytest
 
 from swarm.net import wire
 from swarm.round import acceptor
-from tests.charters import founded_charter, shrink_charter
+from tests.charters import FOUR_MEMBERS, founded_charter, shrink_charter
 from tests.governing import change_charter
 from tests.long import LAB, LONG
 from tests.simulated.chaos.arbitrary import moods
@@ -24,16 +25,24 @@ from tests.simulated.chaos.schedules.swarm import Swarm
 from tests.simulated.chaos.secure_phases import Phase
 
 TODAYS_FAMILIES = [family for family in Family if not family.is_legacy]
-MIXED_SEEDS = (52, 54, 58, 69, 70, 75, 81, 89, 91, 95, 109, 111, 115, 116, 125, 135, 156, 157, 166, 168)
+MIXED_SEEDS = (
+    54, 69, 75, 89, 100, 115, 116, 117, 121, 135, 152, 157,
+    168, 170, 171, 176, 207, 324, 337, 424, 453, 591, 653, 779, 879,
+)  # fmt: skip
 """These were chosen for reaching many rare branches of the protocol in little time."""
 
 
-def four_members(family: Family, seed: int = 0) -> Plan:
+def consortium_plan(family: Family, countries: Sequence[str] = FOUR_MEMBERS, seed: int = 0) -> Plan:
     """Return the plan of a consortium without faults."""
-    charter = shrink_charter(founded_charter(family, round_s=2.0), chunks=4)
+    charter = shrink_charter(founded_charter(family, round_s=2.0, countries=countries), chunks=3)
     charter = change_charter(charter, run={"name": f"seed-{seed}"}, deadlines={"floor_s": 1.0, "ceiling_s": 3.0})
-    machines = {number: Machine(member=number) for number in range(4)}
+    machines = {number: Machine(number, country) for number, country in enumerate(countries)}
     return Plan(seed, family, faults=(), late_threads=False, charter=charter, machines=machines)
+
+
+def with_faulty_member(plan: Plan) -> Plan:
+    machines = {**plan.machines, 0: replace(plan.machines[0], is_faulty=True)}
+    return replace(plan, faults=(Faults.MEMBER,), machines=machines)
 
 
 @pytest.mark.parametrize("family", TODAYS_FAMILIES)
@@ -92,13 +101,28 @@ def test_a_run_survives_a_dropout_in_each_phase_in_turn(monkeypatch: pytest.Monk
     monkeypatch.setattr(faults, "draw_faults", lambda swarm: [drop_out_in_each_phase])
     monkeypatch.setattr(faults, "MAX_AWAY_S", 1.0)
     monkeypatch.setattr("tests.simulated.chaos.schedules.play.STORMS_S", [200.0])
-    charter = shrink_charter(founded_charter("secure", countries=("DE",) * 7), chunks=3)
-    two_groups = change_charter(charter, aggregation={"group_size": 4}, deadlines={"floor_s": 1.0, "ceiling_s": 3.0})
-    machines = {number: Machine(member=number) for number in range(7)}
+    plan = consortium_plan(Family.SECURE, ["DE"] * 7)
+    two_groups = change_charter(plan.charter, aggregation={"group_size": 4})
 
-    outcome = play_plan(replace(four_members(Family.SECURE), charter=two_groups, machines=machines))
+    outcome = play_plan(replace(plan, charter=two_groups))
 
     assert outcome.counts["dropouts"].keys() >= set(Phase)
+
+
+@LONG
+def test_connected_member_that_sends_no_chunks_does_not_stop_two_regions(monkeypatch: pytest.MonkeyPatch) -> None:
+    def drop_chunks(_mood: moods.Mood, subject: tuple[str, ...], _peer: str | None) -> moods.Rule | None:
+        is_own_chunk = "sent" in subject and not {"Part", "ChunkResult"}.isdisjoint(subject)
+        return moods.Rule(moods.Action.DROP, chance=1.0, victims=frozenset(), seed=None) if is_own_chunk else None
+
+    monkeypatch.setattr(moods, "_CHANCE_OF_COMMON_LIES", dict.fromkeys(moods.Lie, 0.0))
+    monkeypatch.setattr(moods.Mood, "rule_for", drop_chunks)
+    plan = with_faulty_member(consortium_plan(Family.PLAIN, ["DE", "JP"] * 3))
+
+    outcome = play_plan(replace(plan, charter=shrink_charter(plan.charter, chunks=8)))
+
+    assert outcome.counts["faulty_peers"]
+    assert outcome.rounds >= MORE_ROUNDS
 
 
 @LONG
@@ -110,7 +134,7 @@ def test_expelling_the_signer_of_an_amendment_is_diagnosed_as_a_known_defect(mon
 
     monkeypatch.setattr(governance, "draw_actions", lambda swarm: [amend_and_expel])
 
-    assert play_plan(four_members(Family.PLAIN)).known_defect == "replayed rules differ from recorded rules"
+    assert play_plan(consortium_plan(Family.PLAIN)).known_defect == "replayed rules differ from recorded rules"
 
 
 # --- a weakened protocol ----------------------------------------------------------------------------------------------
@@ -125,8 +149,7 @@ def attacks_on_locks(monkeypatch: pytest.MonkeyPatch) -> list[Plan]:
     monkeypatch.setattr(faults, "draw_faults", lambda swarm: [faults.interrupt_votes])
     monkeypatch.setattr(moods, "_CHANCE_OF_COMMON_LIES", dict.fromkeys(moods.Lie, 0.0) | {moods.Lie.IGNORE_LOCKS: 1.0})
     monkeypatch.setattr(moods.Mood, "rule_for", lambda *_: None)
-    machines = {number: Machine(member=number, is_faulty=number == 0) for number in range(4)}
-    return [replace(four_members(Family.PLAIN, seed), faults=(Faults.MEMBER,), machines=machines) for seed in range(10)]
+    return [with_faulty_member(consortium_plan(Family.PLAIN, seed=seed)) for seed in range(10)]
 
 
 @LONG
