@@ -5,63 +5,56 @@ from typing import Any
 
 from tests.reference.results.table import Rows, Source, format_percent, format_verdict, read, table
 
-_SETTING_BY_FILE = {
-    "schedules": "rounds due after steps",
-    "clocked": "rounds due after seconds",
-    "anyrules": "any due rule and quorum, secure sums, rollbacks",
-    "grouped": "secure sums in groups, with dropouts in every phase",
-    "adaptive": "adaptive outer momentum",
+_SCHEDULES = "faults/schedules.json"
+_RUN_BY_FAMILY = {
+    "public": "public run",
+    "plain": "consortium with plain means",
+    "secure": "consortium with secure sums",
+    "legacy": "rules that `found` no longer writes",
     "upgraded": "stored states of releases 0.8 and 0.9",
-    "threads": "worker threads that are late at random",
 }
 
 
 @table("Random faults", "Simulated")
 def schedules() -> Rows:
-    """Each schedule runs the real protocol code in virtual time and injects random faults, such as kills, partitions
-    and slow links. Recovery ends when every live peer has taken part in a round again, and a schedule fails if it
-    breaks an invariant or does not recover in time. When rounds follow each other without a pause, a late peer on a
-    distant link catches up slowly.
+    """Each schedule runs the real protocol code in virtual time, and mixes crashes, partitions, broken hardware,
+    rollbacks and the members' other commands. In some, a member or a volunteer also drops, delays, alters and invents
+    messages. A schedule fails if it breaks an invariant, for example by a fork or by blaming an honest peer, or if the
+    run does not recover once the honest peers are connected again.
+
+    A run has recovered when two new rounds have honest updates, and every honest peer has taken part. Deadlines have a
+    ceiling of 3 or 10 s instead of 60 s, so real recoveries take longer.
     """
-    yield "setting", "schedules", "rounds", "failed", "median recovery, s", "longest, s"
-    for stem, setting in _SETTING_BY_FILE.items():
-        name = f"faults/{stem}.json"
-        run = read(name)
-        median_s = run["recovery_s"]["middle"]
-        longest_s = run["recovery_s"]["most"]
-        yield (
-            setting,
-            f"{run['seeds']:,}",
-            f"{run['rounds']:,}",
-            len(run["failed"]),
-            f"{median_s:.1f}",
-            f"{longest_s:.0f}",
-        )
-        yield Source(name)
+    yield "kind of run", "schedules passed", "rounds", "median recovery, s", "longest, s"
+    families = read(_SCHEDULES)["families"]
+    for family, name in _RUN_BY_FAMILY.items():
+        if family in families:
+            figures = families[family]
+            median_s = figures["recovery_s"]["middle"]
+            longest_s = figures["recovery_s"]["most"]
+            yield name, f"{figures['passed']:,}", f"{figures['rounds']:,}", f"{median_s:.1f}", f"{longest_s:.0f}"
+    yield Source(_SCHEDULES)
 
 
-@table("An arbitrary member", "Simulated")
-def arbitrary_member() -> Rows:
-    """In each schedule, one member drops, delays, duplicates, alters and invents messages, and signs what it alters.
-    The honest members crash and are partitioned meanwhile. A schedule fails if a round can have two records, if an
-    honest member is named, or if rounds with honest updates do not resume once the honest members are connected.
-
-    Deadlines have a ceiling of 3 s instead of 60 s, so real recoveries take longer. Under secure aggregation, the
-    faulty member also spoils masks, and withholds or falsifies its statements about the sums.
+@table("Outcomes of the random faults", "Simulated")
+def schedule_outcomes() -> Rows:
+    """A known defect ends some schedules early, and these do not count as passed. Commands and starting peers derive
+    the rules without the records' order, and so can get other rules, for example after the signer of an amendment was
+    expelled. The rows on faults and commands count only the schedules that passed.
     """
-    name = "faults/arbitrary.json"
-    run = read(name)
+    run = read(_SCHEDULES)
     yield "figure", "value"
     yield "schedules", f"{run['seeds']:,}"
     yield "failed", len(run["failed"])
-    yield "rounds", f"{run['rounds']:,}"
-    yield "median recovery, s", f"{run['recovery_s']['middle']:.1f}"
-    yield "longest recovery, s", f"{run['recovery_s']['most']:.0f}"
-    for trait, count in sorted(run["swarms"].items()):
-        yield f"schedules with {trait}", f"{count:,}"
-    yield "actions of the faulty members", f"{sum(run['faulty_peers'].values()):,}"
+    for defect, seeds in run["known_defects"].items():
+        yield f"ended because {defect}", len(seeds)
+    yield "passed with a faulty member or volunteer", f"{run['fault_groups']['member']:,}"
+    yield "actions of the faulty peers", f"{sum(run['faulty_peers'].values()):,}"
     yield "crashes, partitions and other faults", f"{sum(run['faults'].values()):,}"
-    yield Source(name)
+    for command, count in sorted(run["commands"].items()):
+        yield f"commands completed: {command}", f"{count:,}"
+    yield "commands that failed or timed out", f"{sum(run.get('failed_commands', {}).values()):,}"
+    yield Source(_SCHEDULES)
 
 
 @table("Model checking", "Measured")
