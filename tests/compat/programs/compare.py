@@ -10,6 +10,7 @@
 A "slot" is anything that takes a value: a parameter, a field, an argument or an option.
 """
 
+import re
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
@@ -109,13 +110,20 @@ def _slots(owner: str, promised: dict[str, Any], now: dict[str, Any], agrees: Ag
             yield Break(f"{owner}{name}", "to work without it", "required", AS_BEFORE)
 
 
+def _without_address(default: object) -> object:
+    """Remove the memory address from a default such as "<Ranks object at 0x7f2a>", since every process has another."""
+    return re.sub(r" at 0x[0-9a-f]+>", ">", default) if isinstance(default, str) else default
+
+
 def _slot(place: str, old: dict[str, Any], new: dict[str, Any], agrees: Agrees) -> Iterator[Break]:
     """Yield the breaks in one slot's type, default, position, limits and environment variables."""
     if not agrees(old["type"], new["type"]):
         yield Break(place, old["type"], new["type"], WIDEN if agrees is _accepts else SAME)
     if "default" in old and "default" not in new:
         yield Break(place, "to work without it", "required", AS_BEFORE)
-    elif "default" in old and old["default"] != new["default"] and not _is_alias(new):
+    elif (
+        "default" in old and _without_address(old["default"]) != _without_address(new["default"]) and not _is_alias(new)
+    ):
         yield Break(place, f"the default {old['default']!r}", repr(new["default"]), "give it the old default back")
     if old.get("position") != new.get("position") and "position" in old:
         yield Break(place, f"place {old['position']}", f"place {new.get('position')}", "put new parameters last")

@@ -21,19 +21,17 @@ import pytest
 from swarm import events
 from swarm.sovereignty.auditing.audit import audit
 from tests.compat.released.stored import PEERS, PUBLISHED, WITNESS, StoredRelease
-from tests.long import LAB, LONG, lab_after
+from tests.long import LONG, lab_after
 from tests.processes.commands import run_in_process, run_json, wait_for
 from tests.processes.conftest import Bootstrap, Fleet
 from tests.processes.vector_files import VECTORS_IN_FILES, vector_files
 
 pytestmark = LONG
 ONLY_FIRST_RELEASE_IN_CI = pytest.mark.parametrize("stored", lab_after(1, PUBLISHED), indirect=True)
-# In CI, `test_runs.py` continues runs of these releases instead.
-_COVERED_BY_OTHER_RUNS = ("4de837a", "ba25376")
-_RELEASES = [pytest.param(commit, marks=LAB if commit in _COVERED_BY_OTHER_RUNS else ()) for commit in PUBLISHED]
 
 
-@pytest.fixture(scope="module", params=_RELEASES)
+# From the third release on, CI continues the runs of `test_runs.py` instead.
+@pytest.fixture(scope="module", params=lab_after(2, PUBLISHED))
 def stored(request: pytest.FixtureRequest, unpacked: Callable[[str], Path]) -> StoredRelease:
     return StoredRelease(unpacked(request.param))
 

@@ -24,14 +24,16 @@ ADAPTER_RUNS = [name for name in stored_runs() if name.endswith("-adapter")]
 QUICK_RUNS = {f"{NEWEST}-found", f"{NEWEST}-consortium"}
 CONTINUED_IN_CI = {
     "4de837a-adapter",
-    "4de837a-found",
     "4de837a-secure",
     "ba25376-consortium",
     "ba25376-gateway",
     "56a979c-governed",
     f"{NEWEST}-found",
 }
-"""The oldest run of each kind, and the newest open run. CI opens the others without starting their peers."""
+"""One run of each kind, mostly the oldest. CI opens the others without starting their peers.
+
+tests/processes/test_upgrade.py also continues an older run of the kind "found".
+"""
 
 
 def runs_marked(mark: pytest.MarkDecorator, *, except_for: set[str]) -> list[object]:

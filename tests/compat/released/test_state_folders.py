@@ -397,7 +397,8 @@ def test_fingerprints_spare_hashing_the_same_files_again(stored: StoredRelease, 
 
     # Unpacking has changed the file's path and rounded its time, so make the cache and the file match again.
     os.utime(text_file, ns=(modified_ns, modified_ns))
-    cache.write_text(cache.read_text().replace(original_path, str(text_file)))
+    # The entries of other files are left out, because dropping them would also replace the cache.
+    cache.write_text(json.dumps({str(text_file): entries[original_path]}))
     inode_before = cache.stat().st_ino
 
     assert fingerprint_training_data(stored, peer_copy)
