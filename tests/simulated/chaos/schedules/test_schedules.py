@@ -26,8 +26,8 @@ from tests.simulated.chaos.secure_phases import Phase
 
 TODAYS_FAMILIES = [family for family in Family if not family.is_legacy]
 MIXED_SEEDS = (
-    54, 69, 75, 89, 100, 115, 116, 117, 121, 135, 152, 157,
-    168, 170, 171, 176, 207, 324, 337, 424, 453, 591, 653, 779, 879,
+    54, 69, 75, 89, 100, 115, 116, 121, 135, 157, 168, 170,
+    207, 324, 337, 424, 453, 591, 653, 761, 778, 779, 879,
 )  # fmt: skip
 """These were chosen for reaching many rare branches of the protocol in little time."""
 
