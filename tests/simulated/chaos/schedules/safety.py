@@ -14,6 +14,7 @@ import pytest
 from swarm import events
 from swarm.chain.position import walk_stored_chain
 from swarm.chain.records import Decided, Record, Value, value_digest
+from swarm.chain.restarts import read_restart
 from swarm.charter.epochs import digest_of
 from swarm.charter.manifest import CROSSING_MEMBERS
 from swarm.identity.key import Identity
@@ -194,7 +195,11 @@ class SafetyWatch:
         swarm = self._swarm
         honest = {member.name for number, member in enumerate(swarm.charter.members) if number not in swarm.faulty}
         for round_number, voter_set in invariants.voter_sets_by_round(swarm, chain).items():
-            without_vote = honest - {member for _, member in voter_set.members}
+            voting_members = {member for _, member in voter_set.members}
+            # Unlike a rollback, `run recover` gives votes only to the dialable peers that answer it.
+            if voter_set.restarts and not read_restart(voter_set.restarts[-1], swarm.run_info).undoes:
+                honest &= voting_members
+            without_vote = honest - voting_members
             if voter_set.term == 0:
                 without_vote |= set(swarm.charter.genesis.witnesses) - voter_set.witnesses
             assert not without_vote, f"{sorted(without_vote)} have no vote in round {round_number}"
