@@ -2,8 +2,8 @@
 
 The `stored` fixture has the release's files. The peers are named for their state folders: state1 keeps every round
 (`--archive`), state2 is an ordinary peer, and state3 was killed in the middle of a round. The bootstrap node is a
-witness. All are started as their owners would start them, with the same keys, data and state folders. Only
-state1 has the built-in trainer, because the others would only repeat what it does.
+witness. All are started as their owners would start them, with the same keys, data and state folders. They need the
+built-in trainer, because any other is refused a folder with held-out text.
 
 The tests share one running fleet for each release, and the later ones stop its peers, so their order matters.
 """
@@ -12,7 +12,7 @@ import json
 import shutil
 import signal
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -42,10 +42,10 @@ def copy_release(stored: StoredRelease, into: Path) -> StoredRelease:
 
 
 @contextmanager
-def open_fleet(release: StoredRelease, states: Path, stand_ins: Collection[str]) -> Iterator[Fleet]:
+def open_fleet(release: StoredRelease, states: Path) -> Iterator[Fleet]:
     """Yield a fleet of a release's peers on the state folders in `states`, and kill its processes afterwards."""
     bootstrap = Bootstrap(release, release.folder / WITNESS)
-    fleet = Fleet(release, bootstrap, states, stand_ins)
+    fleet = Fleet(release, bootstrap, states)
     try:
         yield fleet
     finally:
@@ -57,7 +57,7 @@ def open_fleet(release: StoredRelease, states: Path, stand_ins: Collection[str])
 def fleet(stored: StoredRelease, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Fleet]:
     """The peers of a release's run, which have just committed a round together. state3 keeps its vectors in files."""
     release = copy_release(stored, tmp_path_factory.mktemp("resumed"))
-    with open_fleet(release, states=release.folder, stand_ins=("state2", "state3")) as fleet:
+    with open_fleet(release, states=release.folder) as fleet:
         fleet.start("state1", "--archive")
         fleet.start("state3", *VECTORS_IN_FILES)
         yield fleet.start_all()
@@ -74,7 +74,7 @@ def test_peer_resumes_from_its_exit_bundle(stored: StoredRelease, tmp_path: Path
     (restored / "state").rename(restored / "state1")
     last_stored_round = max(stored.committed("state1"))
 
-    with open_fleet(copy_release(stored, tmp_path), states=restored, stand_ins=PEERS) as fleet:
+    with open_fleet(copy_release(stored, tmp_path), states=restored) as fleet:
         peer = fleet.start("state1")
 
         assert peer.wait_for(events.StateReady).round == last_stored_round
