@@ -45,7 +45,7 @@ class LargeModelSimulation(Simulation):
             consortium_charter(peers, elements=ELEMENTS, chunk_elements=CHUNK_ELEMENTS),
             deadlines=msgspec.structs.replace(deadlines, slowest_bps=round(deadlines.slowest_bps / self.scale)),
         )
-        super().__init__(charter, seed=seed, link=Link(window_bytes=4 * CHUNK_ELEMENTS))
+        super().__init__(charter, seed=seed, link=Link(window_bytes=2 * CHUNK_ELEMENTS))
         self.disk_bytes_per_s = DISK_BYTES_PER_S / self.scale
         self.training_s = lambda: self.random.uniform(60.0, 90.0)
         self._link_bytes_per_s = mbit_s * 1e6 / 8 / self.scale

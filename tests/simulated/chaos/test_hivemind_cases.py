@@ -74,8 +74,8 @@ def update_of(number: int) -> np.ndarray:
 async def start_case(case: Case, monkeypatch: pytest.MonkeyPatch) -> Simulation:
     """Start the case's peers. They send float32, so the result differs from the exact mean only by rounding."""
     charter = consortium_charter(len(case.kinds), codec="float32", chunk_elements=case.chunk_elements, ceiling_s=10.0)
-    # hivemind limits nobody's weight.
-    charter = change_charter(charter, weights=Weights(policy="tokens", cap_percent=100))
+    # hivemind limits nobody's weight, and does not lengthen slow peers' updates.
+    charter = change_charter(charter, weights=Weights(policy="tokens", cap_percent=100), outer={"full_lr_peers": 0})
     sim = Simulation(charter, seed=2, rounds=ROUNDS)
     sim.training_s = lambda: 1.0
 

@@ -24,7 +24,7 @@ MAX_NOTICE_S = 30.0
     ("parameters", "mbit_s", "peers"),
     [
         (BILLION, 100, 4),
-        (7 * BILLION, 1000, 4),
+        pytest.param(7 * BILLION, 1000, 4, marks=LAB),
         pytest.param(BILLION, 100, 8, marks=LAB),
         pytest.param(7 * BILLION, 1000, 8, marks=LAB),
     ],

@@ -87,6 +87,7 @@ async def test_early_sum_from_a_non_owner_changes_nothing(
     charter = change_charter(
         consortium_charter(len(COUNTRIES), chunk_elements=256, regions=REGIONS, min_contributors=1),
         reduce={"levels": 2},
+        aggregation={"guarded": False},  # Guards would already refuse the forged sum for its length.
     )
     sim = Simulation(charter, seed=1, rounds=ROUNDS)
 

@@ -184,9 +184,9 @@ async def test_the_sum_after_a_failed_one_has_nothing_of_the_spent_updates(layou
         await sim.until_round(7)
 
     assert sim.batches_in_round(3, of_peer=0) == [0, 1, 2]
-    assert sim.batches_in_round(4, of_peer=0) == [4], "the failed sum has spent batches 1 to 3"
-    assert sim.batches_in_round(5, of_peer=0) == [2, 3, 4, 5], "another fragment loses nothing"
-    assert sim.batches_in_round(7, of_peer=0) == [5, 6, 7]
+    assert sim.decided(0, 4).value.is_empty, "the next attempt begins before anybody has a new batch"
+    assert sim.batches_in_round(5, of_peer=0) == [2, 3, 4], "another fragment loses nothing"
+    assert sim.batches_in_round(7, of_peer=0) == [4, 5, 6], "the failed sum has spent batches 1 to 3"
     sim.check()
 
 

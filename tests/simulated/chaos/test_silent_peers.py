@@ -165,12 +165,12 @@ async def test_deadlines_adapt_to_links_that_became_slower(
     silence.is_on = is_rogue_silent
     link = Link(min_latency_s=0.2, max_latency_s=0.25)
     sim = await start_two_regions(levels=levels, chunk_elements=768, link=link, seed=seed)
-    await sim.until_round(8, *HONEST, within_s=2000)
+    await sim.until_round(20, *HONEST, within_s=2000)
 
     for number in slow_peers:
         sim.network.slow(id_of(number), 5.0)
     last_fast_round = latest_honest_round(sim)
-    last_round = last_fast_round + 24
+    last_round = last_fast_round + 50
     await sim.until_round(last_round, *HONEST, within_s=4000)
 
     rounds = rounds_led_by_honest_peers(sim, first=last_fast_round + 1, last=last_round)

@@ -23,6 +23,7 @@ from swarm.round.lead import Leader
 from swarm.round.outcome import AttemptError
 from swarm.sync.state_server import StateServer
 from tests.charters import consortium_charter
+from tests.governing import change_charter
 from tests.legacy_charters import legacy_charter
 from tests.simulated.chaos import invariants
 from tests.simulated.chaos.disk import Disk
@@ -55,7 +56,7 @@ VOTERS = {0, 1, 2, 3}
 
 async def start_four_voters(until_round: int = 2) -> Simulation:
     charter = consortium_charter(len(VOTERS), faults=0, round_s=ROUND_S, ceiling_s=10.0)
-    return await start_swarm(charter, until_round=until_round)
+    return await start_swarm(change_charter(charter, governance={"amend_threshold": 1}), until_round=until_round)
 
 
 async def fork_by_leader(sim: Simulation, monkeypatch: pytest.MonkeyPatch) -> tuple[int, int]:
@@ -76,7 +77,8 @@ async def fork_by_leader(sim: Simulation, monkeypatch: pytest.MonkeyPatch) -> tu
             return await honest_commit(leader)
         if not withheld_records:
             withheld_records.append(wire.encode(Record(leader._candidate.encoded, leader._certificate)))
-            ballot = next(ctx.ballot(attempt) for attempt in count(2) if ctx.ballot(attempt).leader == ctx.me)
+            ballots = (ctx.ballot(attempt) for attempt in count(2) if attempt % 8)  # Every eighth omits updates.
+            ballot = next(ballot for ballot in ballots if ballot.leader == ctx.me)
             ctx.call_to(ballot.attempt)
             await ctx.peer.push(sorted(ids_of(VOTERS - {faulty})), wire.CallToAttempt(ctx.round, ballot))
             raise AttemptError("it keeps the certificate to itself")

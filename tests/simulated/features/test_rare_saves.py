@@ -27,7 +27,7 @@ from tests.simulated.swarm_helpers import (
 )
 from tests.simulation import SimPeer
 
-CHECKPOINT_INTERVAL = 12
+CHECKPOINT_INTERVAL = 10
 STATE_BYTES = Run(open_charter()).state_bytes
 """The Shared Base and the outer momentum, in float32."""
 

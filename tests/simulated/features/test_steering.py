@@ -360,6 +360,7 @@ def test_a_ban_by_several_members_collects_the_founders_restart_too() -> None:
             consortium_charter(genesis=4, members=3, round_s=ROUND_S),
             founders=unanimous_founders(2),
             governance={"amend_threshold": 2},
+            weights={"cap_percent": 100},  # so that one member may continue alone
         )
         sim = Simulation(charter)
         for number in range(4):

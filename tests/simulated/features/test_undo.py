@@ -248,7 +248,7 @@ def test_founder_is_notified_of_a_stall_the_decay_a_pause_and_the_expiry(monkeyp
     monkeypatch.setattr(notices, "_MIN_PAUSE_S", 60.0)
 
     async def main() -> None:
-        charter = public_charter()
+        charter = change_charter(public_charter(), run={"rests_after_plan": False})
         sim = await start_timed_run(trainers=1, behind_nat=[1], rounds=2, charter=charter)
         score_every_model(sim, 1)
         server = sim.peers[0].engine

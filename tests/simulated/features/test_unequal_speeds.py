@@ -23,7 +23,7 @@ from swarm.node.training.interface import Update
 from swarm.node.training.round_length import another_step_fits
 from swarm.storage.head import Head
 from tests import simulation
-from tests.charters import consortium_charter
+from tests.legacy_charters import legacy_charter
 from tests.long import LONG
 from tests.simulation import Simulation
 
@@ -161,7 +161,7 @@ def run_swarm(
     weights: Weights | None = None,
 ) -> FinishedRun:
     """Run one peer for each pace, in tokens per second, and check the simulation's invariants."""
-    charter = consortium_charter(genesis=len(paces))
+    charter = legacy_charter(genesis=len(paces))
     charter = msgspec.structs.replace(charter, training=training, weights=weights or charter.weights)
     trainers = [PacedTrainer(pace, inner_steps) for pace in paces]
     sim = Simulation(charter, seed=2, rounds=rounds)
@@ -284,7 +284,7 @@ def test_newcomer_that_gets_every_base_late_joins_the_roster_and_displaces_nobod
     async def main() -> None:
         training = msgspec.structs.replace(WITH_TARGET, late=late)
         link = Link(min_latency_s=0.1, max_latency_s=0.1)
-        sim = Simulation(msgspec.structs.replace(consortium_charter(genesis=3), training=training), link=link)
+        sim = Simulation(msgspec.structs.replace(legacy_charter(genesis=3), training=training), link=link)
         await sim.start(0, trains=peer_0_trains)
         established = [await sim.start(1), await sim.start(2)]
         await sim.until_round(2)

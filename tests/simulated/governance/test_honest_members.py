@@ -52,7 +52,7 @@ async def test_peer_can_restart_in_an_extended_run_after_a_signer_of_the_extensi
     await run.amend(SetOptions(days=365), signers=[0, 1, 3])
     await run.expel(3, signers=[0, 1, 2])
     await run.train()
-    run.skipped_s = 100 * DAY_S
+    run.skipped_s = run.charter.run.expires - run.charter.run.created + DAY_S
 
     run.kill(1)
     await run.join(1)
@@ -81,9 +81,9 @@ async def test_admission_survives_the_return_of_a_member_and_a_rollback() -> Non
     decided = Decisions.of(run.rules)
 
     await run.roll_back(0, signers=[0, 1, 2, 3])
-    await run.train()
 
     assert Decisions.of(run.rules) == decided, "the rollback changed the rules"
+    await run.train()
 
 
 @pytest.mark.xfail(reason=JUDGED_AGAIN, raises=pytest.RaisesExc(AssertionError, match="changed the rules"))

@@ -247,6 +247,8 @@ class SafetyWatch:
             expected.append("a ballot that no attempt")  # Each chain has its own leaders.
         if Faults.GOVERNANCE in swarm.plan.faults:
             expected.append("not admitted")  # A ban or an admission does not reach all peers at once.
+        # An honest leader may propose a faulty owner's mean before its own check of that mean has ended.
+        expected += [f"a value with a mean of {owner}" for owner in swarm.owner_fault.struck]
         reasons = [event.reason for event in swarm_events(swarm, events.FrameRefused)]
         unexpected = Counter(reason for reason in reasons if not any(part in reason for part in expected))
         assert not unexpected, f"honest peers refused each other's frames: {dict(unexpected)}"
