@@ -1,4 +1,4 @@
-# CI runs `check`, `docs`, `test`, `processes` and `newest`. Every target sets up what it needs, from a bare clone.
+# CI runs `check`, `docs`, `test`, `test-long` and `newest`. Every target sets up what it needs, from a bare clone.
 PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
@@ -10,10 +10,8 @@ export PYTHONHASHSEED ?= 0
 # Tests start hundreds of processes, and each would compile the sources anew.
 unexport PYTHONDONTWRITEBYTECODE
 
-# Three workers keep two cores busy, since tests of processes also wait. The tests of a file share its fixtures.
-WORKERS ?= 3
-PYTEST := $(BIN)/pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder
-MARKED := not long and not lab
+# The tests of a file share its fixtures, so one worker runs them all.
+PYTEST = $(BIN)/pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder
 PIP := $(BIN)/pip install --quiet --no-compile --constraint constraints.txt
 # pip would compile on one core, also the libraries' own tests and hundreds of unused models.
 # Some files are for other Pythons, and fail.
@@ -21,14 +19,15 @@ COMPILE := $(BIN)/python -W ignore -m compileall -qq -x '/tests/|/transformers/m
 # Only the command line names a lab: some systems have NAME in their environment.
 NAME :=
 
-.PHONY: help setup check test processes newest reference docs demo bench gpu wheel released clean lab
+.PHONY: help setup check test test-long newest reference docs demo bench gpu wheel released clean lab
 
 setup: $(READY) ## installs Tapestry and its tools into .venv
 	@$(BIN)/python -m compileall -q swarm peers bootstrap benchmarks
 
+# Without python3-venv, venv fails after it has made bin/python, so only bin/pip shows that it has finished.
 $(READY): pyproject.toml constraints.txt $(wildcard swarm/vector/*.[ch])
 	@$(PYTHON) -c 'import sys; sys.exit(0 if (3, 11) <= sys.version_info < (3, 15) else "Tapestry needs Python 3.11 to 3.14: make PYTHON=python3.12 setup")'
-	@test -x $(BIN)/python || $(PYTHON) -m venv $(VENV) || { echo "venv is missing: apt-get install python3-venv"; exit 1; }
+	@test -x $(BIN)/python -a -x $(BIN)/pip || $(PYTHON) -m venv $(VENV) || { echo "venv is missing: apt-get install python3-venv"; exit 1; }
 	@echo "setting up $(VENV) (a few minutes, once)"
 	@rm -f swarm/vector/_*.so
 	$(PIP) setuptools torch==2.13.0
@@ -46,11 +45,14 @@ check: setup ## ruff, pyright and import-linter
 	$(BIN)/pyright --project pyright-windows.json
 	$(BIN)/lint-imports
 
-test: setup ## unit, simulated and compatibility tests, and one swarm of real processes
-	$(PYTEST) -m "$(MARKED)"
+test: WORKERS ?= 2
+test: setup ## the quick tests of every package, and one swarm of real processes; needs no network
+	$(PYTEST) --suite quick
 
-processes: setup ## the other tests of real processes, and the long cases that `test` leaves out
-	$(PYTEST) -m "long and not lab"
+# It takes three workers to keep two cores busy, since tests of processes also wait.
+test-long: WORKERS ?= 3
+test-long: setup ## all other tests: real peers, real models, long simulations and the Spin models
+	$(PYTEST) --suite long
 
 # The newest torch that users can get hides the one in .venv, whose other packages are found behind it.
 .cache/cuda/.ready: tests/lab/cuda/requirements.txt | $(READY)
@@ -60,7 +62,7 @@ processes: setup ## the other tests of real processes, and the long cases that `
 	@touch $@
 
 newest: setup .cache/cuda/.ready ## the training tests again, with the newest torch that users can get (6 GB of disk)
-	.cache/cuda/bin/python -m pytest -n 2 -m "$(MARKED)" tests/unit/diloco tests/unit/peers/training tests/unit/peers/models
+	.cache/cuda/bin/python -m pytest -n 2 -m "not long and not lab" tests/unit/diloco tests/unit/peers/training tests/unit/peers/models
 
 reference: setup ## regenerates docs/reference and the README's figures from the code and the result files
 	$(BIN)/python -m tests.reference

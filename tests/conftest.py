@@ -15,17 +15,19 @@ from hypothesis import settings
 from typer.main import get_command
 
 from tests.hash_seed import hold_hash_seed
-from tests.long import IS_THOROUGH, LONG, example_count
+from tests.long import IS_THOROUGH, example_count
 from tests.no_buses import NO_BUSES
+from tests.suites import is_long_file, suite_of
 
 PROCESSES = Path(__file__).with_name("processes")
 LONGEST = (
     "test_consortium_life",
     "test_continued",
     "test_resuming",
-    "test_library",
-    "test_several_ranks",
+    "test_runs",
     "test_on_device",
+    "test_libraries",
+    "test_spec",
     "test_schedules",
 )
 """The test files that take longest, and therefore run first."""
@@ -89,13 +91,22 @@ def pytest_configure(config: pytest.Config) -> None:
     hold_hash_seed(before=capture.stop_global_capturing if capture is not None else lambda: None)
 
 
-@pytest.hookimpl(tryfirst=True)  # before `-m` selects
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark every test in tests/processes as long, except those of test_swarm.py, and put the slow files first."""
-    for item in items:
-        if item.path.parent == PROCESSES and item.path.stem != "test_swarm":
-            item.add_marker(LONG)
-    # Long files begin first, so that no core idles at the end.
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--suite", choices=("quick", "long"), help="only the tests of `make test` or `make test-long`")
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    if config.getoption("suite") == "quick" and collection_path.is_file() and is_long_file(collection_path):
+        return True
+    return None  # pytest's own rules decide
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Keep only the chosen suite, and put the slow files first, so that no core idles at the end."""
+    suite = config.getoption("suite")
+    if suite:
+        config.hook.pytest_deselected(items=[item for item in items if suite_of(item) != suite])
+        items[:] = [item for item in items if suite_of(item) == suite]
     items.sort(key=lambda item: (item.path.stem not in LONGEST, item.path.parent != PROCESSES))
 
 

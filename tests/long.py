@@ -1,4 +1,4 @@
-"""Marks for tests that `make test` leaves out: `make processes` runs LONG ones, `make lab NAME=cases` LAB ones."""
+"""Marks for tests that `make test` leaves out: `make test-long` runs LONG ones, `make lab NAME=cases` LAB ones."""
 
 import os
 from collections.abc import Iterable
