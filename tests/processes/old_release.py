@@ -19,6 +19,7 @@ KERNELS = Path("swarm/vector/_kernels.c")
 RELEASE_0_8 = "7b796c8"
 RELEASE_0_9 = "4de837a"
 RELEASE_0_10 = "ba25376"
+RELEASE_0_11 = "56a979c"
 MEMFD_CREATE = "import ctypes, os\nos.memfd_create = lambda name: ctypes.CDLL(None).memfd_create(name.encode(), 1)\n"
 """Releases before 0.9 need this function, which conda-forge's Python lacks. The flag is MFD_CLOEXEC."""
 

@@ -22,7 +22,7 @@ from swarm.versioning.serialization import CURRENT_RELEASE, FIRST_RELEASE
 from tests.compat.released.stored import FIRST
 from tests.compat.released.stored_runs import INVITE, SERVER, StoredRun
 from tests.lab.screens.swarm import Dashboard, observer_credentials
-from tests.long import LAB
+from tests.long import LAB, lab_after
 from tests.processes.commands import (
     COMMAND,
     STAND_IN_TRAINER,
@@ -35,7 +35,7 @@ from tests.processes.commands import (
 )
 from tests.processes.conftest import LOOPBACK, Bootstrap, free_port
 from tests.processes.credentials import Credentials
-from tests.processes.old_release import RELEASE_0_8, RELEASE_0_9, RELEASE_0_10, install_release
+from tests.processes.old_release import RELEASE_0_8, RELEASE_0_9, RELEASE_0_10, RELEASE_0_11, install_release
 from tests.processes.starting import start_peer
 
 FIRST_STAND_IN = Path(__file__).with_name("first_stand_in.txt")
@@ -268,7 +268,9 @@ class TimedRun:
 
 
 @pytest.mark.parametrize("ending", ["all upgrade", pytest.param("finish while mixed", marks=LAB)])
-@pytest.mark.parametrize(("release", "commit"), [("0.10", RELEASE_0_10), pytest.param("0.9", RELEASE_0_9, marks=LAB)])
+@pytest.mark.parametrize(
+    ("release", "commit"), lab_after(1, [("0.11", RELEASE_0_11), ("0.10", RELEASE_0_10), ("0.9", RELEASE_0_9)])
+)
 def test_peers_of_two_releases_share_the_rounds_of_a_run_with_round_seconds(
     release: str, commit: str, ending: str, old_packages: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
