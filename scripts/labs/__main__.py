@@ -2,6 +2,7 @@
 
 import argparse
 import difflib
+import signal
 import sys
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -61,4 +62,5 @@ def main(root: Path, arguments: Sequence[str]) -> int:
 
 
 if __name__ == "__main__":
+    signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # `make lab | head` ends without a traceback
     sys.exit(main(Path(__file__).parents[2], sys.argv[1:]))
