@@ -10,6 +10,8 @@ import pytest
 from benchmarks.home import charters as home_charters
 from peers.cli.run.set_ import SetOptions, amend_charter
 from peers.founding.claims import member_cap_percent
+from peers.founding.hyperparameters import DAY_S
+from peers.founding.options import RunOptions
 from swarm.chain.lengths import Lengths, MeanLimits
 from swarm.chain.participant import Participant
 from swarm.chain.roster import Roster
@@ -154,7 +156,7 @@ def test_a_round_counts_in_full_up_to_four_times_its_plan() -> None:
 
 
 def test_the_plan_of_a_round_agrees_with_that_of_the_run() -> None:
-    rounds = (CHARTER.run.expires - CHARTER.run.created) / CHARTER.training.round_seconds
+    rounds = RunOptions.valid_days * DAY_S / CHARTER.training.round_seconds  # the expiry adds spare days
 
     assert CHARTER.weights.round_tokens * rounds == pytest.approx(CHARTER.lr_decay.tokens, rel=0.01)
 

@@ -28,7 +28,7 @@ WIKIPEDIA_EXTRACT = (
 zstd = compressed._zstd()
 COMPRESSORS: dict[str, Callable[[bytes], bytes]] = {
     "": bytes,
-    ".gz": partial(gzip.compress, compresslevel=1),
+    ".gz": gzip.compress,
     ".zst": zstd.compress,
     ".zstd": zstd.compress,
     ".xz": partial(lzma.compress, preset=0),
