@@ -145,9 +145,10 @@ async def test_restart_abandons_a_value_that_dead_voters_may_have_decided() -> N
         if states[-1].round != 4 or vote is None:
             return
         voted_values[number] = vote.value
-        if len(voted_values) == 3 and number != number_of(sim, vote.ballot.leader):
+        leader = number_of(sim, vote.ballot.leader)
+        if len(voted_values) == 3 and number != leader:
             survivors.append(number)
-            survivors.append(min(set(PEERS) - voted_values.keys()))
+            survivors.append(min(set(PEERS) - voted_values.keys() - {leader}))
             for dead in set(PEERS) - set(survivors):
                 sim.kill(dead)
 
