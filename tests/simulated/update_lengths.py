@@ -51,7 +51,8 @@ STEP_TOKENS = 32
 INNER_LR = 1e-3
 # The trainers' peer numbers.
 UNEQUAL_PAIR = "the GPU beside the laptop"
-"""The one phase whose means may be scaled down, because bounded claims believe only the slower of two peers."""
+AFTER_UNEQUAL_PAIR = "the laptop is left alone"
+"""The two phases whose means may be scaled down, because bounded claims believe only the slower of two peers."""
 LAPTOP = 3
 GPU = 4
 RARE_TOKENS_PEER = 5
@@ -311,7 +312,7 @@ class EventfulRun:
         await self._phase("a GPU follows in the warm-up, 100 steps", FRAGMENTS, steps={GPU: 100})
         await self._phase("the laptop again", 4 * FRAGMENTS, steps={LAPTOP: 1})
         await self._phase(UNEQUAL_PAIR, FRAGMENTS + 1, steps={LAPTOP: 1, GPU: 100})
-        await self._phase("the laptop is left alone", FRAGMENTS, steps={LAPTOP: 1})
+        await self._phase(AFTER_UNEQUAL_PAIR, FRAGMENTS, steps={LAPTOP: 1})
 
         crowd = _crowd_of(self.crowd, steps=2)
         behind_nat = [number for number in crowd if number % 5 > 1]

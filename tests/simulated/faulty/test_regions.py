@@ -11,6 +11,8 @@ import msgspec
 import numpy as np
 import pytest
 
+from swarm.chain.roster import result_digest
+from swarm.charter.manifest import CROSSING_MEMBERS
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.reduce.open_sums import OpenSums
@@ -31,12 +33,27 @@ MASKED_BY_REGION_WITHOUT_GROUPS = Layout(
 
 
 def count_forwarded_inputs(scenario: Scenario) -> Counter[str]:
-    """Count the frames with the values of a mean's inputs from now on, as "inside" a region or "across" the border."""
+    """Count the frames with the values of a mean's inputs from now on, as "inside" a region or "across" the border.
+
+    The sum of a whole region may cross, and is not counted.
+    """
     counts = Counter[str]()
     is_near = {id_of(number): scenario.is_near(number) for number in scenario.sim.peers}
+    whole_sums: set[tuple[bytes, bytes]] = set()  # the contributors' bitmap and the digest of each
+
+    def note_whole_sums(listed: wire.InputList) -> None:
+        for entry in listed.inputs:
+            if int.from_bytes(entry.contributors).bit_count() >= CROSSING_MEMBERS:
+                whole_sums.add((entry.contributors, wire.unseal(entry.statement, wire.MeanMade).digest))
+
+    def is_whole_sum(data: memoryview) -> bool:
+        return any(result_digest(bitmap, data) == digest for bitmap, digest in whole_sums)
 
     def count(source: PeerId, target: PeerId, frame: bytes) -> None:
-        if frame_kind(frame) == "InputData":
+        kind = frame_kind(frame)
+        if kind == "InputListIs":
+            note_whole_sums(wire.decode(wire.decode(frame, wire.InputListIs).data, wire.InputList))
+        elif kind == "InputData" and not is_whole_sum(wire.decode(frame, wire.InputData).data):
             counts["inside" if is_near[source] == is_near[target] else "across"] += 1
 
     scenario.sim.network.on_frame = count

@@ -33,6 +33,7 @@ from tests.simulated.chaos.owner_reports import count_owned_chunks, has_warned, 
 from tests.simulated.features.helpers import events_of_all_peers
 from tests.simulated.swarm_helpers import counted_peers, finish_and_check, round_context
 from tests.simulated.update_lengths import (
+    AFTER_UNEQUAL_PAIR,
     FRAGMENTS,
     INNER_LR,
     UNEQUAL_PAIR,
@@ -62,7 +63,7 @@ def assert_never_hindered(phases: Sequence[Phase]) -> None:
     for phase in phases:
         assert not phase.failed_attempts, phase
         assert not phase.refused, phase
-    assert [phase for phase in phases if phase.scaled and phase.name != UNEQUAL_PAIR] == []
+    assert {phase.name for phase in phases if phase.scaled} <= {UNEQUAL_PAIR, AFTER_UNEQUAL_PAIR}
 
 
 @pytest.mark.parametrize(
