@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.archives import DATA_FILTER
 from tests.compat.released.stored import FIRST
 from tests.extensions import CAN_COMPILE, compile_into
 from tests.paths import ROOT
@@ -37,7 +38,7 @@ def install_release(commit: str, folder: Path, *further_paths: str) -> Sequence[
     if archive.returncode:
         pytest.skip(f"the history of commit {commit} is not here: {archive.stderr.decode().strip()}")
     with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as sources:
-        sources.extractall(folder, filter="data")
+        sources.extractall(folder, **DATA_FILTER)
 
     if commit in (FIRST, RELEASE_0_8) and not hasattr(os, "memfd_create"):
         (folder / "sitecustomize.py").write_text(MEMFD_CREATE)

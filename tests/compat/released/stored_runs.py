@@ -31,6 +31,7 @@ from contextlib import ExitStack, chdir, contextmanager
 from pathlib import Path
 from typing import Any
 
+from tests.archives import DATA_FILTER
 from tests.processes.commands import Peer, RunningCommand, wait_for_bootstrap
 from tests.processes.conftest import LOOPBACK
 
@@ -78,7 +79,7 @@ class StoredRun:
     def unpack(cls, name: str, into: Path) -> "StoredRun":
         """Unpacks a run below `into`, with absolute links as the release made them."""
         with tarfile.open(RUNS / f"{name}{SUFFIX}") as archive:
-            archive.extractall(into, filter="data")
+            archive.extractall(into, **DATA_FILTER)
         folder = into / name.partition("-")[2]
         relink(folder, Path.resolve)
         return cls(folder)
