@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from benchmarks.memory_network import run_virtual
 from swarm import events
+from swarm.chain.absent_voters import AbsentVoter
 from swarm.chain.records import Record
 from swarm.chain.run import Run
 from swarm.charter import passport as passports
@@ -59,6 +60,12 @@ def record_with_forged_vote() -> bytes:
     return wire.encode(Record(ROUND_2.encoded, (first, second, replace(third, signature=second.signature))))
 
 
+def record_with_invented_voter() -> bytes:
+    """Return a record that all peers voted for, and which gives a stranger the vote of an absent peer."""
+    stranger = AbsentVoter(peer_identity(70).peer_id, member="m0", dialable=True, passport=b"")
+    return record_voted_by(FLEET, wire.encode(replace(ROUND_2.value, absent=(stranger,))))
+
+
 def record_with_passport(passport: bytes) -> bytes:
     """Return a record that all peers voted for, and in whose roster the first peer has this passport."""
     joins = [make_join(RUN, ROUND_1.after, peer, ROUND_2.ballot, member=index) for index, peer in enumerate(FLEET)]
@@ -98,6 +105,7 @@ def offer_as_round_2(record: bytes) -> Answer:
             id="strangers vote",
         ),
         pytest.param(record_voted_by([FLEET[0]] * 3), "with 1 of 3 votes", id="one vote three times"),
+        pytest.param(record_with_invented_voter(), "lists other absent voters", id="invented absent voter"),
         pytest.param(
             record_with_passport(changed_passport(NON_MEMBER_KEY)),
             "refused: bad_signature",

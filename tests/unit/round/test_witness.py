@@ -5,12 +5,15 @@ round). Because it cannot check a proposed value's state, the leader must show i
 """
 
 import asyncio
+from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 
 from swarm.chain.run import Run
 from swarm.errors import ProtocolError
 from swarm.net import wire
+from swarm.round import witness_client
 from swarm.round.acceptor import Acceptor, AcceptorState
 from swarm.round.witness import Elsewhere, Witness
 from swarm.storage.memory_store import MemoryStore
@@ -126,3 +129,23 @@ def test_a_value_that_cannot_follow_its_chain_gets_no_vote() -> None:
         asyncio.run(witness.vote(wire.AskVote(proposal_of_old_value, ROUND_1.encoded, votes=()), leader.peer_id))
 
     assert witness.acceptor.state == UNTOUCHED
+
+
+def test_a_value_that_the_leader_has_not_signed_gets_no_vote() -> None:
+    witness = make_witness()
+    leader = next(peer for peer in ROUND_1.fleet if peer.peer_id == ROUND_1.ballot.leader)
+    proposal_of_other_value = wire.seal(leader, wire.Proposal(RUN.id, 1, ROUND_1.ballot, ROUND_2.digest))
+
+    with pytest.raises(ProtocolError, match="whose value is another one"):
+        asyncio.run(witness.vote(wire.AskVote(proposal_of_other_value, ROUND_1.encoded, votes=()), leader.peer_id))
+
+    assert witness.acceptor.state == UNTOUCHED
+
+
+def test_leader_gives_up_on_a_witness_that_keeps_asking_for_the_same_records() -> None:
+    leader = AsyncMock()
+    leader.caller.ask.side_effect = [wire.NeedRecords(1), wire.NeedRecords(1)]
+    replica = SimpleNamespace(round=2, voter_set=ROUND_2.before.voter_set, store=MemoryStore())
+
+    with pytest.raises(ProtocolError, match="does not take the records"):
+        asyncio.run(witness_client.ask_promise(leader, replica, WITNESS_KEY.peer_id, ROUND_2.ballot))
