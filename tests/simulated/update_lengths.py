@@ -49,10 +49,10 @@ SERVERS = 3
 FRAGMENTS = 4
 STEP_TOKENS = 32
 INNER_LR = 1e-3
-# The trainers' peer numbers.
 UNEQUAL_PAIR = "the GPU beside the laptop"
 AFTER_UNEQUAL_PAIR = "the laptop is left alone"
-"""The two phases whose means may be scaled down, because bounded claims believe only the slower of two peers."""
+"""The names of the two phases whose means hold the steps of two very unequal peers."""
+# The trainers' peer numbers.
 LAPTOP = 3
 GPU = 4
 RARE_TOKENS_PEER = 5

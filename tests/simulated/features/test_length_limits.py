@@ -12,13 +12,14 @@ import pytest
 from msgspec.structs import replace
 
 from benchmarks.memory_network import run_virtual
+from benchmarks.shared_work import memoised
 from peers.founding.pacing import OVERLAPPED_OUTER
 from peers.founding.presets import FROM_SCRATCH_OUTER
 from swarm import events
 from swarm.chain.committee import barred_owners
 from swarm.chain.lengths import MAX_REACHES
 from swarm.chain.roster import Roster
-from swarm.charter.manifest import Charter, Outer
+from swarm.charter.manifest import Charter
 from swarm.charter.needs import with_needs
 from swarm.identity.peer_id import PeerId
 from swarm.node.training.interface import Update
@@ -48,6 +49,7 @@ ELEMENTS = 4096
 CHUNK_ELEMENTS = 256
 STEPS = 8
 """The inner steps of each trainer in a round."""
+UNEQUAL_PHASES = (UNEQUAL_PAIR, AFTER_UNEQUAL_PAIR)
 HONEST = range(10, 15)
 BROKEN = range(20, 26)
 FAULTS: dict[str, Callable[[Vector], Vector]] = {
@@ -60,25 +62,34 @@ FAULTS: dict[str, Callable[[Vector], Vector]] = {
 
 
 def assert_never_hindered(phases: Sequence[Phase]) -> None:
+    """Assert that no attempt has failed, and that no mean was refused or, among peers of similar speed, scaled down."""
     for phase in phases:
         assert not phase.failed_attempts, phase
         assert not phase.refused, phase
-    assert {phase.name for phase in phases if phase.scaled} <= {UNEQUAL_PAIR, AFTER_UNEQUAL_PAIR}
+        if phase.name not in UNEQUAL_PHASES:
+            assert not phase.scaled, phase
 
 
-@pytest.mark.parametrize(
-    "outer", [pytest.param(FROM_SCRATCH_OUTER, marks=LONG), pytest.param(OVERLAPPED_OUTER, marks=LAB)]
+@pytest.fixture(
+    scope="module", params=[pytest.param(FROM_SCRATCH_OUTER, marks=LONG), pytest.param(OVERLAPPED_OUTER, marks=LAB)]
 )
-def test_an_honest_run_loses_no_attempt_and_only_an_unequal_pairs_means_are_scaled(outer: Outer) -> None:
-    """In an `EventfulRun`, trainers, learning rates and round lengths change abruptly from phase to phase."""
-    fleet = Fleet(ModelFreeLearner(ELEMENTS), CHUNK_ELEMENTS, warmup_steps=500, outer=outer)
+def phases(request: pytest.FixtureRequest) -> list[Phase]:
+    """The phases of an honest run, between which trainers, learning rates and round lengths change abruptly."""
+    fleet = Fleet(ModelFreeLearner(ELEMENTS), 2 * CHUNK_ELEMENTS, warmup_steps=500, outer=request.param)
+    with memoised():
+        return run_virtual(EventfulRun(fleet, crowd=6).play())
 
-    phases = run_virtual(EventfulRun(fleet, crowd=6).play())
 
+def test_an_honest_run_stays_within_the_limits(phases: list[Phase]) -> None:
     assert_never_hindered(phases)
     assert max(phase.most_counted for phase in phases) == 6
     # The limits are still tight enough to refuse a typical mean that is multiplied by a thousand.
     assert max(phase.refused_from for phase in phases) < 1000
+
+
+@pytest.mark.xfail(reason="bounded claims believe only the slower of two peers", raises=AssertionError)
+def test_means_of_a_gpu_beside_a_laptop_are_not_scaled_down(phases: list[Phase]) -> None:
+    assert not any(phase.scaled for phase in phases if phase.name in UNEQUAL_PHASES)
 
 
 @LAB
