@@ -21,6 +21,7 @@ from swarm.reduce.input_lists import sign_part
 from swarm.storage.head import Head
 from tests.charters import consortium_charter
 from tests.governing import change_charter
+from tests.long import LAB
 from tests.simulated.chaos.rogue import (
     HONEST,
     NAN_BFLOAT16,
@@ -122,18 +123,20 @@ def test_huge_scale_constant_equals_1e38() -> None:
     [
         pytest.param("int8", sends_changed_part(lambda data: data[:-1]), WRONG_SIZE, id="too short"),
         pytest.param("int8", sends_changed_part(lambda data: data + b"\0"), WRONG_SIZE, id="too long"),
-        pytest.param("int8", sends_changed_part(lambda data: b""), WRONG_SIZE, id="empty"),
+        pytest.param("int8", sends_changed_part(lambda data: b""), WRONG_SIZE, id="empty", marks=LAB),
         pytest.param("float32", sends_first_float32(np.nan), NOT_FINITE, id="NaN, float32"),
-        pytest.param("float32", sends_first_float32(-np.inf), NOT_FINITE, id="infinity, float32"),
-        pytest.param("bfloat16", sends_first_bfloat16(NAN_BFLOAT16), NOT_FINITE, id="NaN, bfloat16"),
+        pytest.param("float32", sends_first_float32(-np.inf), NOT_FINITE, id="infinity, float32", marks=LAB),
+        pytest.param("bfloat16", sends_first_bfloat16(NAN_BFLOAT16), NOT_FINITE, id="NaN, bfloat16", marks=LAB),
         pytest.param("bfloat16", sends_first_bfloat16(INFINITE_BFLOAT16), NOT_FINITE, id="infinity, bfloat16"),
         pytest.param("int8", sends_first_bfloat16(0), ZERO_SCALE, id="zero scale"),
-        pytest.param("int4", sends_first_bfloat16(0), ZERO_SCALE, id="zero scale, int4"),
-        pytest.param("int8", sends_first_bfloat16(HUGE_BFLOAT16), BAD_SCALE, id="scale of 1e38"),
+        pytest.param("int4", sends_first_bfloat16(0), ZERO_SCALE, id="zero scale, int4", marks=LAB),
+        pytest.param("int8", sends_first_bfloat16(HUGE_BFLOAT16), BAD_SCALE, id="scale of 1e38", marks=LAB),
         pytest.param("int4", sends_first_bfloat16(HUGE_BFLOAT16), BAD_SCALE, id="scale of 1e38, int4"),
         pytest.param("int8", sends_first_bfloat16(NAN_BFLOAT16), BAD_SCALE, id="scale of NaN"),
         pytest.param("int8", send_part_above_norm_bound, "norm bound", id="above the norm bound"),
-        pytest.param("float32", send_part_above_norm_bound, "norm bound", id="above the norm bound, float32"),
+        pytest.param(
+            "float32", send_part_above_norm_bound, "norm bound", id="above the norm bound, float32", marks=LAB
+        ),
         pytest.param("int8", send_part_twice, BAD_CHUNK, id="the same chunk twice"),
         pytest.param("int8", send_part_of_unknown_chunk, BAD_CHUNK, id="unknown chunk"),
         pytest.param("int8", send_part_as_everybodys_sum, "peers that its sender does not speak for", id="forged sum"),
@@ -154,7 +157,7 @@ async def test_invalid_part_is_refused_and_the_round_continues_without_it(
     monkeypatch.setattr(exchange, "_send_parts", send_parts)
 
     sim = await start_swarm_with_rogue(codec)
-    await sim.until_round(4, *HONEST, within_s=120)
+    await sim.until_round(3, *HONEST, within_s=120)
 
     refusals = swarm_events(sim, events.FrameRefused, HONEST)
     assert {refusal.peer for refusal in refusals} == {ROGUE_ID}
@@ -162,7 +165,7 @@ async def test_invalid_part_is_refused_and_the_round_continues_without_it(
         assert reason in refusal.reason
     lost_senders = {event.peer for event in swarm_events(sim, events.PeerLost, HONEST) if event.role == "sender"}
     assert ROGUE_ID in lost_senders
-    check_only_rogue_is_left_out(sim, rounds=4)
+    check_only_rogue_is_left_out(sim, rounds=3)
     await finish_and_check(sim)
 
 

@@ -24,7 +24,7 @@ from swarm.reduce.inspector import Inspector, Mean
 from swarm.round.checks import MeanChecks
 from tests.charters import consortium_charter, open_charter
 from tests.faulty_owner import OwnerFault
-from tests.long import LAB
+from tests.long import LAB, lab_after
 from tests.simulated.chaos.owner_reports import count_owned_chunks, has_warned, refused_owners, result_lengths
 from tests.simulated.swarm_helpers import (
     ROUND_S,
@@ -211,8 +211,10 @@ async def test_voters_refuse_a_leader_that_proposes_its_own_wrong_result(owner_f
     await finish_and_check(sim)
 
 
-@pytest.mark.parametrize("groups", ["regions", "cohorts"])
-@pytest.mark.parametrize("wrong_means", ["sums", "results"])
+@pytest.mark.parametrize(
+    ("wrong_means", "groups"),
+    lab_after(2, [("sums", "regions"), ("results", "cohorts"), ("sums", "cohorts"), ("results", "regions")]),
+)
 @in_virtual_time
 async def test_a_wrong_mean_blames_no_owner_above_or_below(
     groups: str, wrong_means: str, owner_fault: OwnerFault, monkeypatch: pytest.MonkeyPatch

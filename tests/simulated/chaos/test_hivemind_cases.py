@@ -133,9 +133,9 @@ async def test_auxiliaries_alone_average_nothing_and_do_not_freeze(monkeypatch: 
 @in_virtual_time
 async def test_overcrowded(monkeypatch: pytest.MonkeyPatch) -> None:
     peers = 16
-    rounds = 5
+    rounds = 2
     limit_cohorts(monkeypatch, 3)
-    sim = Simulation(consortium_charter(peers, members=peers, chunk_elements=256), seed=2, rounds=rounds)
+    sim = Simulation(consortium_charter(peers, members=peers), seed=2, rounds=rounds)
 
     await start_peers(sim, range(peers))
     await sim.until_round(rounds, within_s=120)

@@ -23,7 +23,8 @@ MAX_NOTICE_S = 30.0
 @pytest.mark.parametrize(
     ("parameters", "mbit_s", "peers"),
     [
-        (BILLION, 100, 4),
+        # CI has the harder case of the same swarm, in which one link is slower.
+        pytest.param(BILLION, 100, 4, marks=LAB),
         pytest.param(7 * BILLION, 1000, 4, marks=LAB),
         pytest.param(BILLION, 100, 8, marks=LAB),
         pytest.param(7 * BILLION, 1000, 8, marks=LAB),

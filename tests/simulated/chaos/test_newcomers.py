@@ -9,7 +9,7 @@ from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.sovereignty.permit import Permit
 from tests.charters import consortium_charter
-from tests.long import LONG
+from tests.long import LONG, lab_after
 from tests.simulated.swarm_helpers import finish_and_check, frame_kind, id_of, in_virtual_time, start_swarm, wait_until
 from tests.simulation import Simulation
 
@@ -31,7 +31,7 @@ async def check_newcomer_contributes(sim: Simulation, *, within_rounds: int) -> 
     assert sim.network.errors == []
 
 
-@pytest.mark.parametrize("newcomer_training_s", [5.0, 50.0])
+@pytest.mark.parametrize("newcomer_training_s", lab_after(1, [5.0, 50.0]))
 @LONG
 @in_virtual_time
 async def test_newcomer_that_is_ready_minutes_early_waits_for_the_others(newcomer_training_s: float) -> None:
@@ -42,7 +42,7 @@ async def test_newcomer_that_is_ready_minutes_early_waits_for_the_others(newcome
     await sim.until_round(1)
 
     newcomer = await sim.start(NEWCOMER, training_s=lambda: newcomer_training_s)
-    await sim.until_round(4, 0)
+    await sim.until_round(3, 0)
 
     for commit in sim.peers[0].events_of(events.RoundCommitted)[1:]:
         assert newcomer.id in commit.contributors

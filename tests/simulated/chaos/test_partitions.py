@@ -71,7 +71,7 @@ async def run_random_partitions_under_majority(seed: int) -> None:
     await finish_and_check(sim)
 
 
-@pytest.mark.parametrize("seeds", [range(3), pytest.param(range(3, 6), marks=LAB)], ids=str)
+@pytest.mark.parametrize("seeds", [range(1), pytest.param(range(1, 6), marks=LAB)], ids=str)
 @LONG
 def test_no_round_ever_has_two_results_whatever_is_cut_off_from_what(seeds: range) -> None:
     for seed in seeds:

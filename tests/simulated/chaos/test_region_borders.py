@@ -24,6 +24,7 @@ from swarm.round.outcome import Offer
 from swarm.vector.stored import INT8_CODEC, Int8Chunks
 from tests.charters import consortium_charter
 from tests.governing import change_charter
+from tests.long import lab_after
 from tests.simulated.swarm_helpers import (
     contributors_by_chunk,
     finish_and_check,
@@ -111,7 +112,7 @@ def make_simulation(countries: Sequence[str], *, chunks: int, min_contributors: 
     return Simulation(charter, seed=4, rounds=ROUNDS)
 
 
-@pytest.mark.parametrize("regions", [2, 3])
+@pytest.mark.parametrize("regions", lab_after(1, [3, 2]))
 @in_virtual_time
 async def test_bytes_over_the_border_grow_with_regions_and_not_with_peers(regions: int) -> None:
     chunks = 18

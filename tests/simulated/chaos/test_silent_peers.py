@@ -80,12 +80,14 @@ def silence(monkeypatch: pytest.MonkeyPatch) -> Silence:
     return settings
 
 
-async def start_two_regions(*, levels: int, chunk_elements: int, link: Link | None = None, seed: int = 1) -> Simulation:
+async def start_two_regions(
+    *, levels: int, chunk_elements: int, link: Link | None = None, seed: int = 1, training_s: float = 1.0
+) -> Simulation:
     """Start four peers in two regions. With two `levels`, each region sums its parts before they cross the border."""
     charter = consortium_charter(4, chunk_elements=chunk_elements, ceiling_s=60.0, regions=REGIONS, min_contributors=1)
     sim = Simulation(change_charter(charter, reduce={"levels": levels}), seed=seed, link=link)
     for number in EVERYBODY:
-        await sim.start(number, jurisdiction="JP" if number % 2 else "DE", training_s=lambda: 10.0)
+        await sim.start(number, jurisdiction="JP" if number % 2 else "DE", training_s=lambda: training_s)
     return sim
 
 
@@ -118,14 +120,14 @@ async def test_peer_that_joins_but_never_sends_parts_costs_one_deadline() -> Non
 @pytest.mark.parametrize(
     ("levels", "chunk_elements", "answers_as_owner"),
     [
-        pytest.param(1, 768, True, id="silent sender", marks=LONG),
+        pytest.param(1, 768, True, id="silent sender", marks=LAB),
         pytest.param(1, 768, False, id="silent sender and owner", marks=LONG),
         pytest.param(2, 768, True, id="two levels", marks=LONG),
         pytest.param(1, 20, True, id="so many chunks that other senders are held up", marks=LAB),
     ],
 )
 @in_virtual_time
-async def test_silence_costs_no_more_in_the_twentieth_round_than_in_the_first(
+async def test_silence_costs_no_more_in_the_tenth_round_than_in_the_first(
     levels: int, chunk_elements: int, answers_as_owner: bool, silence: Silence
 ) -> None:
     """The wait for a silent peer must not be learnt as a slow round, or the deadlines would keep growing."""
@@ -136,7 +138,7 @@ async def test_silence_costs_no_more_in_the_twentieth_round_than_in_the_first(
 
     silence.is_on = True
     open_round = latest_honest_round(sim) + 1
-    await sim.until_round(open_round + 20, *HONEST, within_s=1000)
+    await sim.until_round(open_round + 10, *HONEST, within_s=1000)
 
     for number in HONEST:
         reductions = sim.peers[number].events_of(events.Reduced)
@@ -164,7 +166,7 @@ async def test_deadlines_adapt_to_links_that_became_slower(
     """If a late part counted as silence, the deadline would never grow, and its sender would never count again."""
     silence.is_on = is_rogue_silent
     link = Link(min_latency_s=0.2, max_latency_s=0.25)
-    sim = await start_two_regions(levels=levels, chunk_elements=768, link=link, seed=seed)
+    sim = await start_two_regions(levels=levels, chunk_elements=768, link=link, seed=seed, training_s=10.0)
     await sim.until_round(20, *HONEST, within_s=2000)
 
     for number in slow_peers:

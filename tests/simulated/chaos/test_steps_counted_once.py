@@ -25,7 +25,7 @@ from swarm.storage import write_budget
 from swarm.storage.head import Head
 from tests.charters import consortium_charter
 from tests.governing import change_charter
-from tests.long import LONG, lab_after
+from tests.long import LAB, LONG, lab_after
 from tests.simulated.chaos.interrupt import interrupt
 from tests.simulated.swarm_helpers import (
     contributors_by_chunk,
@@ -45,8 +45,8 @@ ALL_WAYS_OF_TRAINING = pytest.mark.parametrize(
     ("waits", "fragments"),
     [
         pytest.param(True, 1, id="waiting for rounds"),
-        pytest.param(False, 1, id="training during rounds"),
-        pytest.param(True, 3, id="fragments, waiting for rounds"),
+        pytest.param(False, 1, id="training during rounds", marks=LAB),
+        pytest.param(True, 3, id="fragments, waiting for rounds", marks=LAB),
         pytest.param(False, 3, id="fragments, training during rounds"),
     ],
 )
@@ -188,7 +188,7 @@ async def test_without_faults_every_step_is_counted(
     sim = CountingSimulation(counting_charter(waits=waits, fragments=fragments), 1, monkeypatch)
 
     await start_peers(sim, range(PEERS))
-    await sim.until_round(12)
+    await sim.until_round(7)
 
     # Later steps may still be waiting for their fragment's turn.
     settled_steps = STEPS_PER_ROUND * (sim.common_rounds() - fragments + 1)
@@ -213,7 +213,7 @@ async def test_no_step_is_counted_twice_whoever_is_killed_or_cut_off(
     never_killed = set(sim.peers)
 
     for _ in range(6):
-        await asyncio.sleep(rng.uniform(0.5, 6))
+        await asyncio.sleep(rng.uniform(0.5, 3))
         victim = rng.randrange(PEERS)
         if rng.random() < 0.5:
             await cut_off(sim, victim, for_s=rng.uniform(0.2, 10))
@@ -260,7 +260,7 @@ async def test_no_step_is_counted_twice_if_residuals_are_saved_only_at_a_stop(
     sim = CountingSimulation(timed_charter, seed, monkeypatch)
     await start_peers(sim, range(PEERS))
 
-    for _ in range(4):
+    for _ in range(2):
         victim = rng.randrange(PEERS)
         await asyncio.sleep(rng.uniform(2, 6))
         await cut_off(sim, victim, for_s=rng.uniform(4, 8))

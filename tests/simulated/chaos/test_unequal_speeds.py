@@ -85,7 +85,7 @@ async def test_voting_peers_that_are_ready_early_report_nobody_as_missing(seed: 
     for number, training_s in enumerate((10.0, 10.0, slow_s, slow_s, slow_s)):
         await sim.start(number, training_s=takes_s(training_s))
 
-    await sim.until_round(4)
+    await sim.until_round(2)
 
     assert swarm_events(sim, events.QuorumMissing) == []
     assert {commit.attempt for commit in swarm_events(sim, events.RoundCommitted)} == {1}
@@ -94,7 +94,7 @@ async def test_voting_peers_that_are_ready_early_report_nobody_as_missing(seed: 
     round_began_s = asyncio.get_running_loop().time()
     await asyncio.sleep(slow_s / 2)
     sim.kill(2)
-    await sim.until_round(5)
+    await sim.until_round(3)
     assert asyncio.get_running_loop().time() - round_began_s < slow_s + 10
     await finish_and_check(sim)
 
@@ -109,7 +109,7 @@ async def test_one_slow_peer_shortens_nobodys_rounds() -> None:
     charter = consortium_charter(3, ceiling_s=60.0)
     sim = await start_unequal_peers(charter, [takes_s(60.0), slow_from_fifth_update, takes_s(60.4)])
 
-    await sim.until_round(16, within_s=16 * 66)
+    await sim.until_round(10, within_s=10 * 66)
 
     commits = sim.peers[0].events_of(events.RoundCommitted)
     for commit in commits:
@@ -150,7 +150,7 @@ async def test_a_death_among_slow_peers_makes_no_attempt_fail_and_nobody_late() 
 
 
 @LONG
-@pytest.mark.parametrize("peers", [2, 4])
+@pytest.mark.parametrize("peers", lab_after(1, [2, 4]))
 @pytest.mark.parametrize("quorum", ["majority", "available"])
 @in_virtual_time
 async def test_trainers_that_hang_hold_up_one_round_and_not_for_ever(

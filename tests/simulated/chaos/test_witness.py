@@ -3,13 +3,13 @@
 import pytest
 
 from tests.charters import consortium_charter
-from tests.long import long_after
+from tests.long import lab_after
 from tests.simulated.swarm_helpers import finish_and_check, id_of, in_virtual_time, start_swarm, wait_until
 from tests.simulation import Simulation
 
 WITNESS = 9
 # The victim dies at every third of its next 40 frames. The first five cases span that range, and are not marked LONG.
-FATAL_FRAMES = long_after(5, [1, 10, 19, 28, 37, 4, 13, 22, 31, 7, 16, 25, 34])
+FATAL_FRAMES = lab_after(5, [1, 10, 19, 28, 37, 4, 13, 22, 31, 7, 16, 25, 34])
 
 
 async def start_two_peers(*, with_witness: bool) -> Simulation:

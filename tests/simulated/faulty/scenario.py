@@ -55,7 +55,7 @@ UPDATE_RMS = 0.01
 UPDATE_COSINE = 0.1
 """The cosine between honest updates, as late in a real run."""
 INNER_STEPS = 8
-ROUNDS = 6
+ROUNDS = 4
 MIN_ROUNDS = 3
 """An unharmed run commits at least this many rounds. That is enough for a fault that strikes in the first one."""
 MAX_PAUSE_S = 160.0

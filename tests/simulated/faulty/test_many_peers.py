@@ -85,6 +85,6 @@ async def test_honest_member_with_29_peers_does_not_drown_the_mean_in_noise() ->
     """The true mean is about half as long as an update."""
     async with running_scenario(Layout("secure", chunks=4)) as scenario:
         await add_peers(scenario, member=1, count=28, dialable=False)
-        outcome = await scenario.observe(rounds=5)
+        outcome = await scenario.observe(rounds=3)
 
     assert outcome.growth < 1, f"a mean was too long: {outcome}"

@@ -16,6 +16,7 @@ from swarm.reduce.owner import Owner
 from swarm.reduce.secure.driver import SecureSumDriver
 from swarm.round import follow
 from swarm.round.context import Context
+from tests.long import LAB
 from tests.simulated.faulty.forgeries import is_faulty_owner, shift_masked_codes
 from tests.simulated.faulty.scenario import (
     MIN_ROUNDS,
@@ -53,9 +54,9 @@ async def send_nothing(*_: Any) -> None:
     ("kind", "norm", "claim_factor"),
     [
         # The update is twice as long as an honest one.
-        ("plain", 2.0, 1),
+        pytest.param("plain", 2.0, 1, marks=LAB),
         ("secure", 2.0, 1),
-        ("open", 2.0, 1),
+        pytest.param("open", 2.0, 1, marks=LAB),
         # It is eight times as long, and claims sixteen times the tokens to justify that.
         ("plain", 8.0, 16),
         ("open", 8.0, 16),

@@ -18,7 +18,7 @@ from swarm.node.discovery.announcements import ANNOUNCEMENT_LIFETIME_S, MAX_CLOC
 from swarm.round.deadlines import Phase
 from swarm.round.joining import make_signed_join
 from tests.charters import consortium_charter
-from tests.long import LONG, long_after
+from tests.long import LONG, lab_after
 from tests.simulated.swarm_helpers import (
     choose_peer,
     finish_and_check,
@@ -281,7 +281,7 @@ async def test_peer_that_joins_and_leaves_is_reported_and_not_waited_for() -> No
     assert all(newcomer.id not in roster.peers for roster in closed_rosters(sim))
 
 
-@pytest.mark.parametrize("skew_s", long_after(2, [-2 * MAX_CLOCK_SKEW_S, -200.0, 200.0, 2 * MAX_CLOCK_SKEW_S]))
+@pytest.mark.parametrize("skew_s", lab_after(2, [-2 * MAX_CLOCK_SKEW_S, 200.0, -200.0, 2 * MAX_CLOCK_SKEW_S]))
 @in_virtual_time
 async def test_peer_with_a_wrong_clock_takes_part_and_warns_if_the_skew_is_large(skew_s: float) -> None:
     skewed_peer = 3

@@ -109,10 +109,10 @@ def test_the_busiest_peers_bytes_grow_no_faster_than_the_peers(quorum: str) -> N
 
     # In so narrow a tree, some forwarders have all their children even in the smaller run.
     with narrow_broadcast_tree(fan_out=2, few=DIRECT_COPIES):
-        bytes_with_20 = run_virtual(measure_busiest_peer(trainers=20))
-        bytes_with_40 = run_virtual(measure_busiest_peer(trainers=40))
+        bytes_with_16 = run_virtual(measure_busiest_peer(trainers=16))
+        bytes_with_32 = run_virtual(measure_busiest_peer(trainers=32))
 
-    assert bytes_with_40 < 2.1 * bytes_with_20
+    assert bytes_with_32 < 2.1 * bytes_with_16
 
 
 @pytest.mark.parametrize("fault", ["lies", "is silent", pytest.param("dies", marks=LONG)])

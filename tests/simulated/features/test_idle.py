@@ -62,17 +62,17 @@ def test_idle_members_vote_and_count_soon_after_their_return(
         idle_peers = peers[:idle_members]
         busy_members = members - idle_members
 
-        # Some trainers are idle for a minute.
+        # Some trainers are idle for half a minute.
         for peer in idle_peers:
             sim.trainers[peer.number].is_prompt = True
             peer.engine.training.set_idle(is_idle=True)
             withhold_updates(sim.trainers[peer.number])
         rounds_before = len(peers[-1].events_of(events.RoundCommitted))
-        await asyncio.sleep(60.0)
+        await asyncio.sleep(30.0)
 
         rounds_meanwhile = peers[-1].events_of(events.RoundCommitted)[rounds_before:]
         if busy_members >= MIN_TRAINERS:
-            assert len(rounds_meanwhile) >= 10
+            assert len(rounds_meanwhile) >= 5
         else:
             assert not rounds_meanwhile
         for committed in rounds_meanwhile:

@@ -15,6 +15,7 @@ from swarm.node.resting import COST_OF_WAITING, TRAINER_WAIT_S
 from swarm.storage.tokens import TokensOnRecord
 from tests.charters import founded_charter, open_charter, shrink_charter
 from tests.governing import change_charter
+from tests.long import lab_after
 from tests.simulated.chaos.interrupt import say_goodbye
 from tests.simulated.features.commands import run_finish, run_rollback, run_set, run_sign_file
 from tests.simulated.features.public_page import PublicPage
@@ -167,7 +168,7 @@ async def test_fragment_that_an_empty_round_skips_is_averaged_before_the_rest() 
     await finish_and_check(sim)
 
 
-@pytest.mark.parametrize("dialable", [True, False])
+@pytest.mark.parametrize("dialable", lab_after(1, [False, True]))
 @in_virtual_time
 async def test_own_loop_commits_rounds_beside_resting_peers(tmp_path: Path, dialable: bool) -> None:
     sim = await train_past_the_plan(fragments=4)
@@ -243,7 +244,7 @@ async def test_auxiliary_peer_reaches_its_last_round_beside_a_trainer_that_conti
 def short_plan_charter(kind: str) -> Charter:
     """Return the charter of four members that tolerate a faulty one, with a short plan."""
     charter = change_charter(founded_charter(kind), run={"rests_after_plan": True}, lr_decay={"tokens": PLANNED_TOKENS})
-    return shrink_charter(charter)
+    return shrink_charter(charter, chunks=2)
 
 
 @pytest.mark.usefixtures("in_temporary_folder", "simulated_date")

@@ -41,7 +41,7 @@ from tests.simulation import MEMBER_KEYS, FakeTrainer, Simulation, peer_identity
 
 
 def public_charter(round_s: float = ROUND_S) -> Charter:
-    return open_charter(round_s=round_s, ceiling_s=10.0)
+    return open_charter(round_s=round_s, ceiling_s=10.0, chunk_elements=2048)
 
 
 async def start_run(*, trainers: int, rounds: int, round_s: float = ROUND_S) -> Simulation:

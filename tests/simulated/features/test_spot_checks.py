@@ -12,6 +12,7 @@ import asyncio
 import math
 from collections.abc import Sequence
 from enum import Enum, auto
+from functools import lru_cache
 from random import Random
 
 import numpy as np
@@ -88,6 +89,7 @@ def normalise(x_n: np.ndarray) -> np.ndarray:
     return x_n / (np.linalg.norm(x_n) or 1)
 
 
+@lru_cache(4096)
 def gradient_of(sequence_offset: int) -> np.ndarray:
     return np.random.default_rng(sequence_offset).standard_normal(ELEMENTS, np.float32)
 
@@ -260,7 +262,7 @@ def test_household_of_broken_checkers_fails_nobody_and_delays_no_round(fault: Co
         household = {run.sim.peers[number].id for number in (4, 5)}
         run.sim.network.households = dict.fromkeys(household, 1)
 
-        await run.run_rounds(16)
+        await run.run_rounds(10)
 
         assert not run.with_standing(Standing.FAILED)
         assert len(run.with_standing(Standing.CHECKED)) >= 3

@@ -312,9 +312,9 @@ def test_auxiliary_newcomer_joins_the_roster_even_if_rounds_are_very_fast() -> N
         await sim.until_round(3)
 
         auxiliary = await sim.start(AUXILIARY, trains=False, dialable=False)
-        await wait_for_rounds_with_updates(sim, count=40)
-
-        assert any(auxiliary.id in event.peers for event in sim.peers[0].events_of(events.RoundCommitted))
+        while auxiliary.id not in sim.peers[0].events_of(events.RoundCommitted)[-1].peers:
+            assert sim.committed(0) < 40
+            await wait_for_rounds_with_updates(sim, count=1)
         await finish_and_check(sim)
 
     run_virtual(main())

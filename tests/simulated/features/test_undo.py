@@ -49,7 +49,7 @@ def with_shared_text(charter: Charter) -> Charter:
 
 
 def public_charter(round_s: float = ROUND_S) -> Charter:
-    charter = open_charter(round_s=ROUND_S, ceiling_s=10.0)
+    charter = open_charter(round_s=ROUND_S, ceiling_s=10.0, chunk_elements=2048)
     return with_shared_text(change_charter(charter, training={"round_seconds": round_s}))
 
 

@@ -24,7 +24,7 @@ from swarm.node.training.round_length import another_step_fits
 from swarm.storage.head import Head
 from tests import simulation
 from tests.legacy_charters import legacy_charter
-from tests.long import LONG
+from tests.long import LONG, lab_after
 from tests.simulation import Simulation
 
 FAST = 1000.0
@@ -182,7 +182,7 @@ def run_swarm(
     return FinishedRun(sim, trainers)
 
 
-@pytest.mark.parametrize("fast_peers", [2, 5])
+@pytest.mark.parametrize("fast_peers", lab_after(1, [2, 5]))
 @LONG
 def test_a_peer_ten_times_slower_costs_next_to_nothing_and_nobody_waits(fast_peers: int) -> None:
     paces = [FAST] * fast_peers + [FAST / 10]

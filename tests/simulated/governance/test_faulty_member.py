@@ -9,7 +9,6 @@ from msgspec.structs import replace
 
 from swarm.charter import epochs, proposal
 from swarm.charter.cosigning import with_signature
-from swarm.charter.holdings import MAX_OWN_REVOCATIONS
 from swarm.charter.key_change import KEY_CHANGE_DOMAIN, SignedKeyChange, key_change_bytes, new_key_change
 from swarm.charter.revocation import REVOCATION_DOMAIN, Revocation, SignedRevocation, revocation_bytes
 from swarm.identity.key import Identity
@@ -22,6 +21,8 @@ from tests.simulation import peer_identity
 
 pytestmark = pytest.mark.usefixtures("simulated_date", "in_temporary_folder")
 
+QUOTA = 4
+"""How many bans a member may sign alone here. The real number only takes longer to reach."""
 FAULTY = 3
 NEW_KEY = peer_identity(600)
 SPLITS_THE_VOTERS = pytest.mark.xfail(
@@ -49,10 +50,13 @@ def change_own_key(run: Consortium) -> SignedKeyChange:
     )
 
 
-@pytest.mark.parametrize("bans", [0, pytest.param(MAX_OWN_REVOCATIONS + 1, marks=SPLITS_THE_VOTERS)])
+@pytest.mark.parametrize("bans", [0, pytest.param(QUOTA + 1, marks=SPLITS_THE_VOTERS)])
 @in_virtual_time
-async def test_three_honest_members_continue_whatever_documents_the_fourth_has_sent(bans: int) -> None:
+async def test_three_honest_members_continue_whatever_documents_the_fourth_has_sent(
+    bans: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Only peer 0 gets the old key's bans. They use up the quota, so it refuses the one ban that the others apply."""
+    monkeypatch.setattr("swarm.charter.holdings.MAX_OWN_REVOCATIONS", QUOTA)
     run = await start_consortium(4)
     old_bans = [ban_own_peer(run, run.keys[FAULTY], 2000 + index) for index in range(bans)]
     key_change = epochs.encode(change_own_key(run))
