@@ -61,6 +61,7 @@ def test_a_line_in_a_wrong_encoding_is_left_out(text: str, written_as: str, read
         (JAPANESE.encode("iso2022_jp").decode().replace("\x1b", ""), ""),
         ("\x1b[1;31mred", "red"),
         ("(cid:51)(cid:72)", ""),
+        ("(cid:51)(cid: is a prefix)", "(cid: is a prefix)"),
         ("=?utf-8?B?RsOkaHJl?=", ""),
         ("=D0=9F=D0=B0=D1=80=D0=BE=D0=BC", ""),
     ],
