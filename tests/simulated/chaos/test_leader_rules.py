@@ -272,8 +272,10 @@ async def test_roster_is_not_committed_if_too_few_of_its_peers_remain_for_the_ne
         return real_check(leader, *arguments)
 
     monkeypatch.setattr(Leader, "_check_contributors", lose_newcomers)
-    for number in (founder, *newcomers):
-        await sim.start(number)
+    await sim.start(founder)
+    # Behind NAT they own no chunks. The attempt would otherwise fail anyway, because dead owners show no inputs.
+    for number in newcomers:
+        await sim.start(number, dialable=False)
 
     await sim.until_round(5, founder)
 
