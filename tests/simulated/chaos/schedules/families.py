@@ -138,6 +138,8 @@ def _draw_parameters(rng: random.Random) -> int:
 def _shrink(rng: random.Random, charter: Charter, faults: Collection[Faults]) -> Charter:
     # Peers poll, so every virtual second costs real time. A faulty member makes them wait for many deadlines.
     ceiling_s = 3.0 if Faults.MEMBER in faults else 10.0
+    if charter.training.fragments > 1:
+        ceiling_s *= 3  # Voters ask an owner for its many chunks one by one, within half of the ceiling.
     charter = change_charter(charter, deadlines={"floor_s": 1.0, "ceiling_s": ceiling_s})
     chunks = MIN_CHUNKS_PER_FRAGMENT if charter.training.fragments > 1 else rng.choice((2, 3, 4, 4, 6))
     return shrink_charter(charter, chunks)

@@ -243,6 +243,11 @@ async def spoil_means(swarm: Swarm) -> None:
     """Make one owner compute wrong means until the storm ends."""
     number = await _catch_a_sender(swarm)
     factor = swarm.random.choice((1e6, 1e6, 0.0, math.nan))
+    # Only a recomputation exposes zeros, which may end after the commit. If the run tolerates no fault and a member's
+    # peer is to blame, it then rightly halts (faulty/test_committed_forgeries.py).
+    may_halt = swarm.run_info.verifies_means and not swarm.charter.quorum.faults
+    if factor == 0.0 and may_halt and swarm.machines[number].member is not None:
+        factor = 1e6
     if not swarm.owner_fault.factors:
         swarm.log_fault("faulty owner", f"{number}, by {factor:g}")
         swarm.owner_fault.factors[id_of(number)] = factor
