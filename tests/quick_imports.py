@@ -1,8 +1,7 @@
 """Shortens the imports that the tests of one CI run repeat in hundreds of processes, above all torch and transformers.
 
 `python -m tests.quick_imports` copies this file into the virtual environment, where sandboxed processes find it too.
-It acts only where TAPESTRY_QUICK_IMPORTS is set, as in `.ci/run`, and only once a process imports a patched module.
-Processes give the same answers as without it.
+It acts only where TAPESTRY_QUICK_IMPORTS is set, as in `.ci/run`. Processes give the same answers as without it.
 """
 
 import atexit
@@ -12,6 +11,7 @@ import os
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import cache, wraps
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from importlib.util import source_hash
 from types import CodeType, FrameType, ModuleType, SimpleNamespace
@@ -23,7 +23,7 @@ _FILES = SourceFileLoader(_INSTALLED, __file__)
 """Reads and writes files as imports do, so that tests which replace `open` do not notice."""
 
 
-def _collect_less(_: ModuleType) -> None:
+def _collect_less() -> None:
     """Collect garbage less often, because it takes a fifth of the import time, and up to two seconds at exit."""
     gc.set_threshold(20_000)  # as in pytest's own process
     atexit.register(gc.freeze)
@@ -95,10 +95,29 @@ def _leave_out_scipy(module: ModuleType) -> None:
     module.is_scipy_available = lambda: False
 
 
+def _defer_compiling(_: ModuleType) -> None:
+    """Let bitsandbytes call `torch.compile` on a kernel at its first use, since that imports the whole compiler."""
+    torch = sys.modules["torch"]
+    real_compile = torch.compile
+
+    @wraps(real_compile)
+    def compile_at_first_call(function: Callable[..., object], **options: object) -> Callable[..., object]:
+        compiled = cache(lambda: real_compile(function, **options))
+        return lambda *args, **kwargs: compiled()(*args, **kwargs)
+
+    torch.compile = compile_at_first_call
+
+
+def _restore_compiling(_: ModuleType) -> None:
+    torch = sys.modules["torch"]
+    torch.compile = torch.compile.__wrapped__
+
+
 _AFTER: dict[str, Callable[[ModuleType], None]] = {
+    "bitsandbytes.backends.default": _defer_compiling,
+    "bitsandbytes.backends.default.ops": _restore_compiling,
     "dataclasses": _compile_methods_once,
     "torch.library": _find_modules_by_name,
-    "torch.version": _collect_less,  # among the first of torch's modules
     "torch._library.utils": _name_callers_directly,
     "transformers.utils": _leave_out_scipy,
     "transformers.utils.import_utils": _list_models_once,
@@ -140,4 +159,5 @@ def _install() -> None:
 if __name__ == "__main__":
     _install()
 elif __name__ == _INSTALLED:
+    _collect_less()
     sys.meta_path.insert(0, _Importer)

@@ -2,6 +2,7 @@
 
 import os
 import re
+import runpy
 import shlex
 import signal
 import subprocess
@@ -160,6 +161,10 @@ def _run(line: str) -> str:
     program, *argv = shlex.split(line)
     if program == "cd":
         os.chdir(*argv)
+        return ""
+    if "--save-model" in argv:  # the test imports this example's libraries anyway
+        with patch("sys.argv", argv):
+            runpy.run_path(argv[0], run_name="__main__")
         return ""
     if program == "tapestry":
         result = run_in_process(*argv)  # this process has imported torch already

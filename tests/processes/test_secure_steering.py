@@ -1,6 +1,7 @@
 """Tests that three members can steer a run with secure sums, from the charter to the final model.
 
-Each change needs the signatures of all three. Berlin also trains with differential privacy.
+Each change needs the signatures of all three. Berlin trains with differential privacy, and the others have stand-in
+trainers. test_tutorial.py shows that a model learns under secure sums.
 """
 
 from contextlib import ExitStack
@@ -21,6 +22,7 @@ from tests.processes.commands import (
     wait_for_bootstrap,
 )
 from tests.processes.member_texts import COUNTRIES, PRIVATE, write_member_text
+from tests.processes.slow_steps import SlowSteps
 from tests.processes.starting import start_bootstrap, start_join
 
 AUXILIARY = "helper"
@@ -42,8 +44,7 @@ class Consortium:
         for name in (AUXILIARY, *COUNTRIES):
             credentials = ("--identity", f"{name}-peer.key", "--passport", f"{name}.pass")
             options = AUXILIARY_OPTIONS if name == AUXILIARY else ("--data", write_member_text(name))
-            if name == "madrid":
-                # Every round waits for this one, which keeps the two real trainers from filling the cores.
+            if name not in (AUXILIARY, PRIVATE):
                 options += STAND_IN_TRAINER
             self.peers[name] = start_join(cleanup, Path(name).absolute(), self.invite, *credentials, *options)
 
@@ -84,7 +85,10 @@ def write_charter_and_passports() -> None:
 
 @pytest.mark.timeout(900)
 @pytest.mark.usefixtures("in_tmp_path")
-def test_members_raise_the_rate_roll_back_finish_and_export_one_model(cleanup: ExitStack) -> None:
+def test_members_raise_the_rate_roll_back_finish_and_export_one_model(
+    slow_steps: SlowSteps, cleanup: ExitStack
+) -> None:
+    slow_steps.set_delay(0.2)
     run = Consortium(cleanup)
     peers = list(run.peers.values())
     private_peer = run.peers[PRIVATE]
@@ -105,12 +109,6 @@ def test_members_raise_the_rate_roll_back_finish_and_export_one_model(cleanup: E
     for peer in peers:
         assert peer.wait_for(events.ChainSwitched).fork_round == early_round
 
-    # Train until the model has learnt. The training loss is of a small batch, so it must fall further than the other.
-    paris = run.peers["paris"]
-    untrained_loss = paris.wait_for(events.HeldOutLoss).loss
-    earlier_updates = paris.events_of(events.UpdateReady)
-    paris.wait_for(events.UpdateReady, lambda event: event not in earlier_updates and event.loss < untrained_loss - 1.5)
-
     # Finish. The new rate and the finish are two epochs of the rules, so the rollback has not undone the former.
     last_round = run.agree_on("finish", "--rounds", 3)["last_round"]
     for peer in peers:
@@ -129,13 +127,12 @@ def test_members_raise_the_rate_roll_back_finish_and_export_one_model(cleanup: E
         assert Path(f"{name}-model/model.safetensors").read_bytes() == final_weights
         assert (peer.state / "final-model/model.safetensors").read_bytes() == final_weights
 
-    # Every round has summed three masked updates, and the model has learnt.
+    # Every round has summed three masked updates.
     for name in COUNTRIES:
         commits = run.peers[name].events_of(events.RoundCommitted)
         assert {len(event.trained) for event in commits} == {3}
         assert {event.crossed for event in commits} == {"masked"}
         run_json("audit", "verify", run.peers[name].state)
-    assert paris.events_of(events.HeldOutLoss)[-1].loss < untrained_loss - 1
 
     # The rollback gives no privacy budget back: the account grows even where the round numbers repeat.
     consecutive_spendings = list(pairwise(private_peer.events_of(events.PrivacySpent)))

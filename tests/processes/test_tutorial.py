@@ -31,12 +31,10 @@ pytestmark = pytest.mark.usefixtures("in_tmp_path")
 
 
 def follow_tutorial(
-    slow_steps: SlowSteps, cleanup: ExitStack, changed_options: dict[str, object], round_limit_s: float
+    tutorial: Tutorial, slow_steps: SlowSteps, cleanup: ExitStack, round_limit_s: float
 ) -> dict[str, Any]:
-    """Run all steps of the page, with other values for some options, and return the reports of step 4 by command."""
-    tutorial = Tutorial(changed_options)
+    """Run the page's steps from the start of the server on, and return the reports of step 4 by command."""
     terminals = Terminals(cleanup)
-    tutorial.prepare()
     with slow_steps.full_speed():
         peers = tutorial.train(terminals.start).values()
 
@@ -70,6 +68,13 @@ def follow_tutorial(
     return reports
 
 
+def shorten_conversations(rows: int) -> None:
+    """Keep only the beginning of each member's text, because tokenising it all takes longer than a tiny run."""
+    for path in Path("text").glob("*/conversations.jsonl"):
+        lines = path.read_bytes().splitlines(keepends=True)
+        path.write_bytes(b"".join(lines[:rows]))
+
+
 def words_in(text: str) -> set[str]:
     return set(re.findall(r"\w+", text.lower()))
 
@@ -88,10 +93,14 @@ def is_german(text: str) -> bool:
 @pytest.mark.timeout(900)
 def test_tutorial_commands_tune_a_tiny_model(slow_steps: SlowSteps, cleanup: ExitStack, tmp_path: Path) -> None:
     model = write_tiny_checkpoint("llama", tmp_path / "tiny")
+    tutorial = Tutorial({"--adopt": model, "--rounds": 2, "--max-rounds": 2})
+    tutorial.prepare()
+    # The next test relies on `is_german`, which needs the tutorial's text and is therefore checked here.
+    assert is_german("Es wird angezeigt, was getan wird.")
+    assert not is_german("It explains what is being done.")
+    shorten_conversations(rows=300)
 
-    reports = follow_tutorial(
-        slow_steps, cleanup, {"--adopt": model, "--rounds": 2, "--max-rounds": 2}, round_limit_s=LIMIT_S
-    )
+    reports = follow_tutorial(tutorial, slow_steps, cleanup, round_limit_s=LIMIT_S)
 
     untrained = run_json("eval", model, "--text=text/held-out/berlin", "--jurisdiction=DE", "--max-tokens=4096")
     assert reports["eval"]["loss"] < untrained["loss"] - 0.05
@@ -100,15 +109,14 @@ def test_tutorial_commands_tune_a_tiny_model(slow_steps: SlowSteps, cleanup: Exi
     assert reports["sample"]["tokens"]
     assert code_blocks(PAGE, "toml") == [Path("text/berlin/policy.toml").read_text()]
 
-    # The next test relies on `is_german`, which needs the tutorial's text and is therefore checked here.
-    assert is_german("Es wird angezeigt, was getan wird.")
-    assert not is_german("It explains what is being done.")
-
 
 @LAB
 @pytest.mark.timeout(7200)
 def test_tutorial_commands_give_a_model_that_answers_in_german(slow_steps: SlowSteps, cleanup: ExitStack) -> None:
-    reports = follow_tutorial(slow_steps, cleanup, changed_options={}, round_limit_s=REAL_ROUND_S)
+    tutorial = Tutorial({})
+    tutorial.prepare()
+
+    reports = follow_tutorial(tutorial, slow_steps, cleanup, round_limit_s=REAL_ROUND_S)
 
     assert reports["eval"]["change_percent"] <= -10
     assert is_german(reports["sample"]["text"]), reports["sample"]["text"]

@@ -40,6 +40,7 @@ def load_with_workers(start_method: str) -> None:
 
 def compile_a_model() -> None:
     """Use the inductor's C++ backend, which needs a compiler, a folder to keep code in, and threads of its own."""
+    os.environ["TORCHINDUCTOR_VEC_ISA_OK"] = "0"  # testing and compiling vector instructions takes half a minute
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(8, 16), nn.GELU(), nn.Linear(16, 2))
     compiled = torch.compile(model)

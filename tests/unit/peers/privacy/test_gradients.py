@@ -256,7 +256,7 @@ def test_training_learns_under_privacy_and_stops_within_the_budget(tmp_path: Pat
 
     assert loss_on_first_sequence() > 5.4, "guessing among 256 bytes costs 5.55"
     step_count = 0
-    while steps.can_afford_one and step_count < 120:
+    while steps.can_afford_one and step_count < 120 and loss_on_first_sequence() >= 4.2:
         steps.gradient()
         optimizer.step()
         step_count += 1

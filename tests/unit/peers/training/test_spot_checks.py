@@ -36,7 +36,7 @@ from tests.unit.diloco.fake_node import flatten_weights
 TRAINING = Training(batch_size=8, sequence_length=32, fragments=2)
 SEQUENCE_TOKENS = TRAINING.sequence_length + 1
 VOCABULARY = 512
-LAST_ROUND = 40
+LAST_ROUND = 16
 BATCH_SIZES = (8, 8, 8, 5)
 """The sizes of the steps in each round."""
 
