@@ -10,6 +10,7 @@ export PYTHONHASHSEED ?= 0
 # Tests start hundreds of processes, and each would compile the sources anew.
 unexport PYTHONDONTWRITEBYTECODE
 
+WORKERS ?= 2
 # The tests of a file share its fixtures, so one worker runs them all.
 PYTEST = $(BIN)/pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder
 PIP := $(BIN)/pip install --quiet --no-compile --constraint constraints.txt
@@ -38,21 +39,24 @@ $(READY): pyproject.toml constraints.txt $(wildcard swarm/vector/*.[ch])
 help:
 	@awk -F ':.* ## ' '/^[a-z-]+:/ && NF == 2 { printf "  %-11s %s\n", $$1, $$2 }' Makefile
 
+# The pass for Windows checks all portable code, so the one for Linux needs only the files that may differ from it.
+check: NOT_PORTABLE = bootstrap benchmarks swarm/platform/posix swarm/sandbox \
+	$$(grep -rlE '(sys|swarm)\.platform' --include='*.py' --exclude-dir=windows swarm peers)
 check: setup ## ruff, pyright and import-linter
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
-	$(BIN)/pyright
+	$(BIN)/pyright $(NOT_PORTABLE)
 	$(BIN)/pyright --project pyright-windows.json
 	$(BIN)/lint-imports
 
-test: WORKERS ?= 2
 test: setup ## the quick tests of every package, and one swarm of real processes; needs no network
 	$(PYTEST) --suite quick
 
-# It takes three workers to keep two cores busy, since tests of processes also wait.
-test-long: WORKERS ?= 3
+# Real peers keep making rounds while their test waits, so a slow test also costs more. Simulations have no deadlines
+# in real time, and therefore run beside them at a low priority.
 test-long: setup ## all other tests: real peers, real models, long simulations and the Spin models
-	$(PYTEST) --suite long
+	nice $(PYTEST) --suite long --timeout 3000 tests/simulated & \
+	$(PYTEST) --suite long --ignore tests/simulated; status=$$?; wait $$! && exit $$status
 
 # The newest torch that users can get hides the one in .venv, whose other packages are found behind it.
 .cache/cuda/.ready: tests/lab/cuda/requirements.txt | $(READY)
