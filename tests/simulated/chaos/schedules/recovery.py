@@ -157,7 +157,20 @@ def _can_continue_without(swarm: Swarm, lost: set[int]) -> bool:
         has_source = any(value_digest(encoded) in swarm.peers[number].disk.results for number in sources)
         if not has_source and not value.is_empty:
             return False
+        # If faults are tolerated, a join has only the digest of a voted value, and the leader dials its voter for it.
+        if head.voter_set.faults and not swarm.has_relays and not _has_voted_for(swarm, sources, encoded):
+            return False
 
     can_vote = all(voters.has_quorum(ids_of(alive)) and voters.peers & ids_of(sources) for voters in voter_sets)
     has_head = any(positions[number].round == head.round for number in sources)
-    return can_vote and has_head and bool(_summable_trainers(swarm, alive - {WITNESS}))
+    trainers = _summable_trainers(swarm, alive - {WITNESS})
+    members = {swarm.machines[number].member for number in trainers}
+    # No member may have more than the charter's share of the weight, so a lone one may be unable to train.
+    can_train = len(members) * swarm.charter.weights.cap_percent >= 100
+    return can_vote and has_head and can_train
+
+
+def _has_voted_for(swarm: Swarm, numbers: Collection[int], encoded_value: bytes) -> bool:
+    """Return whether any of these peers has voted for a value."""
+    states = [state for number in numbers for state in swarm.peers[number].disk.promises]
+    return any(state.accepted is not None and state.accepted.value == encoded_value for state in states)

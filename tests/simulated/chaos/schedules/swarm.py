@@ -84,7 +84,7 @@ class Swarm(Consortium):
             for number in self.machines:
                 self.network.declare_rates(id_of(number), rng.choice(_RATES_BPS), rng.choice(_RATES_BPS))
         # A ban may remove the last dialable holder of some results, which only a relay can make up for.
-        self._has_relays = rng.random() < 0.5 or Faults.GOVERNANCE in self.plan.faults
+        self.has_relays = rng.random() < 0.5 or Faults.GOVERNANCE in self.plan.faults
 
         # In timed rounds, the trainer's last step must end within the grace time.
         step_s = 0.5 if self.charter.training.round_seconds else _UNTIMED_STEP_S
@@ -130,7 +130,7 @@ class Swarm(Consortium):
         peer.on_event = lambda event: self.log(f"  {number} {event}")
 
     def transport_for(self, peer: SimPeer, *, dialable: bool) -> Transport:
-        return self.network.transport(peer.id, dialable=dialable or self._has_relays)
+        return self.network.transport(peer.id, dialable=dialable or self.has_relays)
 
     async def _live(self, peer: SimPeer, training_s: Callable[[], float]) -> None:
         try:
