@@ -8,7 +8,7 @@ from tests.simulated.swarm_helpers import finish_and_check, id_of, in_virtual_ti
 from tests.simulation import Simulation
 
 WITNESS = 9
-# The victim dies at every third of its next 40 frames. The first five cases span that range, and are not marked LONG.
+# The victim dies at every third of its next 40 frames. The first five cases span that range, and run in CI.
 FATAL_FRAMES = lab_after(5, [1, 10, 19, 28, 37, 4, 13, 22, 31, 7, 16, 25, 34])
 
 

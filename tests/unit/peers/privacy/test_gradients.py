@@ -244,7 +244,7 @@ def make_private_steps(
 
 
 @LONG
-def test_training_learns_under_privacy_and_stops_within_the_budget(tmp_path: Path) -> None:
+def test_training_learns_under_privacy_within_the_budget(tmp_path: Path) -> None:
     model = build_model(LLAMA)
     text = b"the quick brown fox jumps over the lazy dog. " * 3000
     steps = make_private_steps(tmp_path, model, text, noise_multiplier=0.8)
