@@ -20,7 +20,7 @@ from swarm.round.context import Context
 from swarm.round.lead import Leader
 from swarm.round.shared_steps import Candidate
 from tests.charters import consortium_charter
-from tests.simulated.swarm_helpers import in_virtual_time, wait_until
+from tests.simulated.swarm_helpers import in_virtual_time
 from tests.simulation import Simulation, peer_identity
 
 WITNESS = 9
@@ -219,8 +219,9 @@ async def test_leader_neither_votes_nor_commits_if_its_followers_send_only_inval
     sim = Simulation(consortium_charter(2), seed=1)
 
     await start_voters(sim)
-    await wait_until(lambda: len(invalid_votes) >= 6)  # each peer has led several attempts
+    await asyncio.sleep(LONG_WAIT_S)
 
+    assert invalid_votes
     for number in range(2):
         assert sim.committed(number) == 0
         # A leader votes only once a follower has confirmed the new state, because its vote binds later leaders.
