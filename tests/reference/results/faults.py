@@ -41,8 +41,6 @@ def schedule_outcomes() -> Rows:
     """A known defect ends some schedules early, and these do not count as passed. Commands and starting peers derive
     the rules without the records' order, and so can get other rules, for example after the signer of an amendment was
     expelled. The rows on faults and commands count only the schedules that passed.
-
-    The three failures are false alarms of the checks at the measured commit, and those seeds pass with today's checks.
     """
     run = read(_SCHEDULES)
     yield "figure", "value"
