@@ -3,10 +3,13 @@
 The workers run a toy engine, whose behaviour each test chooses by name (see `bench_toy_worker.py`).
 """
 
+import multiprocessing
 import os
 import signal
 import subprocess
 import sys
+from collections.abc import Iterator
+from multiprocessing import forkserver
 from pathlib import Path
 
 import pytest
@@ -18,6 +21,22 @@ from tests.long import LONG
 from tests.unit.benchmarks.bench_toy_worker import DATA_S, FORM_S, TOY_WORKER
 
 
+@pytest.fixture(scope="module")
+def fork_server() -> Iterator[None]:
+    """A process that has imported torch, which takes most of a worker's start."""
+    forkserver.set_forkserver_preload(["benchmarks.workers.process"])
+    forkserver.ensure_running()
+    yield
+    forkserver._forkserver._stop()
+
+
+@pytest.fixture
+def forked_workers(fork_server: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Fork the workers from that process, instead of spawning them."""
+    context = multiprocessing.get_context("forkserver")
+    monkeypatch.setattr(multiprocessing, "get_context", lambda method: context)
+
+
 def make_plan(behaviour: str, *, peers: int = 1, timeout_s: float = 60.0) -> Plan:
     return Plan(worker=TOY_WORKER, sites=(Site(),) * peers, codec=behaviour, elements=1_000, timeout_s=timeout_s)
 
@@ -27,6 +46,7 @@ def measure_one_round(plan: Plan) -> None:
 
 
 @LONG
+@pytest.mark.usefixtures("forked_workers")
 def test_counts_rounds_after_warm_up_and_finds_the_average_exact() -> None:
     rounds = 3
     progress: list[str] = []
@@ -44,6 +64,7 @@ def test_counts_rounds_after_warm_up_and_finds_the_average_exact() -> None:
 
 
 @LONG
+@pytest.mark.usefixtures("forked_workers")
 @pytest.mark.parametrize(
     ("behaviour", "cause"),
     [
@@ -60,6 +81,7 @@ def test_a_broken_worker_ends_the_bench_with_one_line(behaviour: str, cause: str
 
 
 @LONG
+@pytest.mark.usefixtures("forked_workers")
 def test_rounds_that_did_not_average_with_everybody_are_not_counted() -> None:
     """The workers admit it in one of the two rounds, and lie in the other."""
     with pytest.raises(BenchError, match="only 0 of 2 rounds were complete"):
@@ -67,6 +89,7 @@ def test_rounds_that_did_not_average_with_everybody_are_not_counted() -> None:
 
 
 @LONG
+@pytest.mark.usefixtures("forked_workers")
 def test_an_engine_that_does_not_exist_is_named() -> None:
     plan = Plan(worker="benchmarks.no_such_engine:Worker", sites=(Site(),), codec="int8", elements=10)
 

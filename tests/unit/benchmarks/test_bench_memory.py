@@ -9,7 +9,8 @@ from tests.unit.benchmarks.bench_toy_worker import TOY_WORKER
 
 
 @LONG
-def test_memory_per_parameter_of_a_peer_is_measured() -> None:
+def test_memory_per_parameter_of_a_peer_is_measured(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("benchmarks.allreduce.rounds._MEMORY_ROUNDS", 3)  # the toy engine's rounds are all alike
     # Beside its float32 vector, the toy engine "hoarder" allocates a float64 for each element.
     plan = Plan(worker=TOY_WORKER, sites=(Site(),), codec="hoarder", elements=20_000_000)
 

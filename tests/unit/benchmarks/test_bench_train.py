@@ -6,6 +6,7 @@ import pytest
 from typer.testing import CliRunner
 
 from benchmarks.cli import app
+from peers.demo.settings import PILOT_MODEL
 from tests.long import LONG
 
 
@@ -13,6 +14,10 @@ from tests.long import LONG
 def test_both_loops_are_measured(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("torch.compile", lambda loss, **_: loss)  # compiling would take a minute
     monkeypatch.setattr("benchmarks.train.measure._MATRIX_SIZE", 512)
+    monkeypatch.setattr(
+        "benchmarks.device.measure.PILOT_MODEL",
+        PILOT_MODEL | {"num_hidden_layers": 1, "hidden_size": 32, "intermediate_size": 64},
+    )
 
     outcome = CliRunner().invoke(app, ["train", "--device", "cpu", "--steps", "2", "--pairs", "1", "--json"])
 

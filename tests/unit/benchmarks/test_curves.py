@@ -209,6 +209,11 @@ def document() -> Document:
     )
 
 
+@pytest.fixture
+def without_plot(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(report, "plot", lambda document: b"")
+
+
 def load_document(folder: Path) -> Document:
     return msgspec.json.decode((folder / "curves.json").read_bytes(), type=Document)
 
@@ -231,6 +236,7 @@ def test_the_table_judges_the_worst_seed(document: Document) -> None:
     assert "kept" not in table
 
 
+@pytest.mark.usefixtures("without_plot")
 def test_saving_keeps_earlier_results_and_replaces_only_rows_of_the_same_name(
     document: Document, tmp_path: Path
 ) -> None:
@@ -276,6 +282,7 @@ def test_committed_curves_meet_the_targets() -> None:
         assert max(map(abs, result.difference_percent)) <= max_difference_percent
 
 
+@pytest.mark.usefixtures("without_plot")
 def test_a_file_without_a_commit_loads_and_its_rows_get_no_newer_one(document: Document, tmp_path: Path) -> None:
     old_fields = msgspec.to_builtins(document)
     del old_fields["commit"]
