@@ -8,10 +8,12 @@ from tests.processes.commands import Peer
 from tests.processes.conftest import LOOPBACK
 
 ROUNDS = 2
+LOG_LINES = 300_000
 TEXT = "something to learn from"
 PROBING_SCRIPT = """
-import json, os, socket
+import json, os, socket, sys
 import torch
+from torch.utils.data import DataLoader, TensorDataset
 import swarm
 
 def outcome_of(action):
@@ -21,27 +23,36 @@ def outcome_of(action):
         return type(error).__name__
     return "done"
 
-{preamble}
-torch.manual_seed(0)
-model = torch.nn.Linear(4, 2)
-run = swarm.join()
-optimizer = run.wrap(model, torch.optim.SGD(model.parameters(), lr=0.1))
-text = open({data!r}).read()
-while not optimizer.is_finished:
-    model(torch.ones(1, 4)).square().mean().backward()
-    optimizer.step()
-    optimizer.zero_grad()
-run.close()
-print("trained on", len(text), "characters")
-report = dict(
-    connection=outcome_of(lambda: socket.create_connection(("127.0.0.1", {port}), timeout=5)),
-    key=outcome_of(lambda: open({key!r})),
-    state=outcome_of(lambda: open({state!r} + "/ledger.jsonl")),
-    scratch=outcome_of(lambda: open(os.environ["TAPESTRY_SCRATCH"] + "/mine", "w").close()),
-)
-json.dump(report, open(os.environ["TAPESTRY_SCRATCH"] + "/report.json", "w"))
+if __name__ == "__main__":
+    for file in (sys.stderr, sys.stdout):
+        file.write("line of a log\\n" * {log_lines})
+
+    torch.manual_seed(0)
+    model = torch.compile(torch.nn.Linear(4, 2), backend="aot_eager")
+    run = swarm.join()
+    optimizer = run.wrap(model, torch.optim.SGD(model.parameters(), lr=0.1))
+    text = open({data!r}).read()
+    loader = DataLoader(TensorDataset(torch.randn(64, 4)), batch_size=8, num_workers=2)
+    while not optimizer.is_finished:
+        for (points_B4,) in loader:
+            model(points_B4).square().mean().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+    run.close()
+    print("read", len(text), "characters, and had batches from", loader.num_workers, "workers")
+
+    report = dict(
+        connection=outcome_of(lambda: socket.create_connection(("127.0.0.1", {port}), timeout=5)),
+        key=outcome_of(lambda: open({key!r})),
+        state=outcome_of(lambda: open({state!r} + "/ledger.jsonl")),
+        scratch=outcome_of(lambda: open(os.environ["TAPESTRY_SCRATCH"] + "/mine", "w").close()),
+    )
+    json.dump(report, open(os.environ["TAPESTRY_SCRATCH"] + "/report.json", "w"))
 """
-"""Trains, and then reports whether it can reach the bootstrap node, the peer's key, its ledger and a scratch folder."""
+"""Logs a lot, and trains a compiled model on what workers load.
+
+It then reports whether it can reach the bootstrap node, the peer's key, its ledger and a scratch folder.
+"""
 POLICY = f"""
 version = 2
 isolation = "{levels.NONE}"
@@ -89,21 +100,18 @@ class OwnScriptRun:
         (self._data / "policy.toml").write_text(POLICY)
         (folder / "own").mkdir()
 
-    def start_peer(
-        self, name: str, address: str, *options: object, script: str = PROBING_SCRIPT, preamble: str = ""
-    ) -> Peer:
+    def start_peer(self, name: str, address: str, *options: object, script: str = PROBING_SCRIPT) -> Peer:
         """Start a peer with a new state folder, which trains for `ROUNDS` rounds.
 
         Args:
             name: The name of the state folder and of the script's file.
             address: The address of the bootstrap node.
             script: The source of the trainer.
-            preamble: Code that `PROBING_SCRIPT` runs before it joins the run.
         """
         state = self.folder / name
         port = address.split("/")[4]  # /ip4/HOST/tcp/PORT/...
         source = script.format(
-            preamble=preamble, data=str(self._data / "a.txt"), key=str(self._peer_key), state=str(state), port=port
+            log_lines=LOG_LINES, data=str(self._data / "a.txt"), key=str(self._peer_key), state=str(state), port=port
         )
         script_path = self.folder / "own" / f"{name}.py"
         script_path.write_text(source)

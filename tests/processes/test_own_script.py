@@ -10,40 +10,37 @@ import pytest
 from swarm import events
 from swarm.sandbox import levels
 from tests.processes.commands import Peer, wait_for, wait_for_address
-from tests.processes.own_script import ROUNDS, TEXT, OwnScriptRun
+from tests.processes.own_script import LOG_LINES, ROUNDS, TEXT, OwnScriptRun
 from tests.processes.starting import start_bootstrap
 
-LINE_AFTER_LOOP = f"trained on {len(TEXT)} characters"
-"""The default script prints this after its training loop."""
-COMPILED_SCRIPT = """
+FLOODING_SCRIPT = """
+import os, time
+os.write(int(os.environ["TAPESTRY_CONTROL_FD"]), b"x" * 100_000)
+time.sleep(600)
+"""
+SCRIPT_WITH_LONG_STEPS = """
+import os, time
 import torch
-from torch.utils.data import DataLoader, TensorDataset
 import swarm
 
-if __name__ == "__main__":
-    torch.manual_seed(0)
-    model = torch.compile(torch.nn.Linear(4, 2), backend="aot_eager")
-    run = swarm.join()
-    optimizer = run.wrap(model, torch.optim.SGD(model.parameters(), lr=0.1))
-    loader = DataLoader(TensorDataset(torch.randn(64, 4)), batch_size=8, num_workers=2)
-    while not optimizer.is_finished:
-        for (points_B4,) in loader:
-            model(points_B4).square().mean().backward()
-            optimizer.step()
-            optimizer.zero_grad()
-    run.close()
-    print("batches from", loader.num_workers, "workers")
-"""
-MAKE_STEPS_SLOW = """
-import time
-real_step = torch.optim.SGD.step
-def slow_step(self, closure=None):
-    open(os.environ["TAPESTRY_SCRATCH"] + "/stepping", "w").close()
-    began_s = time.process_time()
-    while time.process_time() - began_s < 4.0:
-        pass
-    return real_step(self, closure)
-torch.optim.SGD.step = slow_step
+class SlowSGD(torch.optim.SGD):
+    def step(self, closure=None):
+        open(os.environ["TAPESTRY_SCRATCH"] + "/stepping", "w").close()
+        began_s = time.process_time()
+        while time.process_time() - began_s < 4.0:
+            pass
+        return super().step(closure)
+
+torch.manual_seed(0)
+model = torch.nn.Linear(4, 2)
+run = swarm.join()
+optimizer = run.wrap(model, SlowSGD(model.parameters(), lr=0.1))
+while not optimizer.is_finished:
+    model(torch.ones(1, 4)).square().mean().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+run.close()
+print("after the loop")
 """
 
 
@@ -63,17 +60,25 @@ def trainer_output(peer: Peer) -> str:
     return (peer.state / "trainer/output.log").read_text()
 
 
-def test_a_script_trains_in_the_sandbox_and_logs_as_much_as_it_likes(run: OwnScriptRun, address: str) -> None:
-    log_lines = 300_000
-    log_a_lot = f"import sys; [file.write('line of a log\\n' * {log_lines}) for file in (sys.stderr, sys.stdout)]"
-
-    peer = run.start_peer("good", address, preamble=log_a_lot)
-
+@pytest.fixture(scope="module")
+def peer(run: OwnScriptRun, address: str) -> Peer:
+    """A peer that has run `PROBING_SCRIPT` to its end."""
+    peer = run.start_peer("good", address)
     assert peer.end() == 0, peer.stderr
-    assert peer.round == ROUNDS
-    assert LINE_AFTER_LOOP in trainer_output(peer)
-    assert trainer_output(peer).count("line of a log") == log_lines, "the log keeps one of the two streams"
+    return peer
 
+
+def test_a_compiled_model_learns_from_what_workers_load(peer: Peer) -> None:
+    """`torch.compile` renames parameters, which must still match the run's. The sandbox's tests run a C++ compiler."""
+    assert peer.round == ROUNDS
+    assert f"read {len(TEXT)} characters, and had batches from 2 workers" in trainer_output(peer)
+
+
+def test_a_script_logs_as_much_as_it_likes(peer: Peer) -> None:
+    assert trainer_output(peer).count("line of a log") == LOG_LINES, "the log keeps one of the two streams"
+
+
+def test_a_script_runs_in_the_sandbox(peer: Peer) -> None:
     # The script can write to its scratch folder, but cannot reach the bootstrap node.
     scratch = peer.state / "trainer"
     outcomes = json.loads((scratch / "report.json").read_text())
@@ -89,9 +94,7 @@ def test_a_script_trains_in_the_sandbox_and_logs_as_much_as_it_likes(run: OwnScr
 
 
 def test_script_that_floods_its_control_socket_ends_the_peer(run: OwnScriptRun, address: str) -> None:
-    flood = "os.write(int(os.environ['TAPESTRY_CONTROL_FD']), b'x' * 100_000)"
-
-    peer = run.start_peer("flood", address, preamble=flood)
+    peer = run.start_peer("flood", address, script=FLOODING_SCRIPT)
 
     assert peer.end() == 1
     (error,) = [line for line in peer.stderr.splitlines() if line.startswith("tapestry: ")]
@@ -102,21 +105,12 @@ def test_script_that_floods_its_control_socket_ends_the_peer(run: OwnScriptRun, 
 
 def test_ctrl_c_lets_a_long_step_end(run: OwnScriptRun, address: str) -> None:
     """The script is not killed, but continues after its loop."""
-    peer = run.start_peer("slow", address, preamble=MAKE_STEPS_SLOW)
+    peer = run.start_peer("slow", address, script=SCRIPT_WITH_LONG_STEPS)
     wait_for("a step", lambda: (peer.state / "trainer" / "stepping").exists() or not peer.is_running)
 
     assert peer.end(signal.SIGINT) == 0, peer.stderr
 
-    assert LINE_AFTER_LOOP in trainer_output(peer)
-
-
-def test_a_compiled_model_learns_from_what_workers_load(run: OwnScriptRun, address: str) -> None:
-    """`torch.compile` renames parameters, which must still match the run's. The sandbox's tests run a C++ compiler."""
-    peer = run.start_peer("compiled", address, script=COMPILED_SCRIPT)
-
-    assert peer.end() == 0, peer.stderr
-    assert peer.round == ROUNDS
-    assert "batches from 2 workers" in trainer_output(peer)
+    assert "after the loop" in trainer_output(peer)
 
 
 def test_missing_accelerator_stops_the_peer_before_its_node_starts(run: OwnScriptRun, address: str) -> None:

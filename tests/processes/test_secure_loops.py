@@ -13,26 +13,11 @@ from tests.processes.charters import issue_passport, new_key
 from tests.processes.commands import run_json, wait_for_address
 from tests.processes.conftest import LOOPBACK
 from tests.processes.starting import start_bootstrap, start_script
+from tests.unit.fork_server import start_fork_server
 
 ROUND_STEPS = 3
 STEPS_BY_MEMBER = {"ada": 5, "bo": 5, "cy": 8}
 """All three have steps for two rounds, but only cy has any for a third."""
-LOOP = """
-import sys, torch, swarm
-from safetensors.torch import save_model
-address, listen, name, steps = sys.argv[1:]
-model = torch.nn.Linear(8, 8)
-own_files = dict(identity=f"{name}-peer.key", passport=f"{name}.pass", policy="policy.toml", state=name)
-with swarm.join(charter="charter.toml", bootstrap=address, listen=[listen], **own_files) as run:
-    optimizer = run.wrap(model, [torch.optim.SGD([parameter], lr=0.01) for parameter in model.parameters()])
-    for _ in range(int(steps)):
-        model(torch.randn(4, 8)).square().mean().backward()
-        optimizer.step()
-        optimizer.zero_grad()
-save_model(model, f"{name}.safetensors")
-steps_by_update = [event.steps for event in run.events() if type(event).__name__ == "UpdateReady"]
-print(f"final round {optimizer.final_round}, steps {steps_by_update}")
-"""
 OVERLAPPING_LOOP = """
 import sys, time, torch, swarm
 address, listen, name, step_s = sys.argv[1:]
@@ -62,7 +47,7 @@ LOST_STEPS_WARNING = "lacks this loop's last steps"
 
 
 def write_run_files(*charter_options: object) -> None:
-    """Write the charter, and the keys, passports and policy that `LOOP` reads, into the current folder."""
+    """Write the charter, and the keys, passports and policy that the loops read, into the current folder."""
     save_model(torch.nn.Linear(8, 8), "untrained.safetensors")
     Path("policy.toml").write_text(POLICY)
 
@@ -84,7 +69,8 @@ def write_run_files(*charter_options: object) -> None:
 def test_loops_share_their_last_steps_and_one_that_ends_alone_warns(cleanup: ExitStack) -> None:
     write_run_files()
     address = wait_for_address(start_bootstrap(cleanup, Path("server"), "charter.toml"))
-    command = (sys.executable, "-c", LOOP, address, LOOPBACK)
+    forked_python = cleanup.enter_context(start_fork_server("torch._dynamo"))
+    command = (*forked_python, "tests.processes.secure_loop", address, LOOPBACK)
 
     ada, bo, cy = (start_script(cleanup, command, name, steps) for name, steps in STEPS_BY_MEMBER.items())
 
