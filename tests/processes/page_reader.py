@@ -21,6 +21,7 @@ from tests.pages import runnable_commands
 from tests.paths import ROOT
 from tests.processes.commands import ENVIRONMENT, LIMIT_S, Peer, RunningCommand, Terminal, run_in_process, wait_for
 from tests.processes.conftest import LOOPBACK
+from tests.processes.forking import forked_interpreter, write_forked_interpreter
 
 _PYDOC_LINE = re.compile(r"python3? -m pydoc (?P<modules>[\w ]+) > (?P<file>\S+)")
 _CHARACTERS_PER_MODULE = 40_000
@@ -70,8 +71,9 @@ class PageReader(ExitStack):
         return _run(self._advance_to(beginning, *options))
 
     def answer(self, beginning: str, answers: Mapping[str, str], *options: object) -> None:
-        """Run a command in a terminal and answer its questions. Each key of `answers` is a part of a question."""
-        argv = shlex.split(self._advance_to(beginning, *options))
+        """Run a `tapestry` command in a terminal and answer it. Each key of `answers` is a part of a question."""
+        _, *arguments = shlex.split(self._advance_to(beginning, *options))
+        argv = [*forked_interpreter(), "-m", "peers", *arguments]
         with closing(Terminal()) as terminal, ExitStack() as stack:
             process = RunningCommand(command=argv, terminal_fd=terminal.fd)
             stack.callback(lambda: print(terminal.text))
@@ -84,7 +86,12 @@ class PageReader(ExitStack):
 
     def start(self, beginning: str, *options: object) -> RunningCommand:
         """Start a script in the background."""
-        return self._start_script(shlex.split(self._advance_to(beginning, *options)))
+        argv = shlex.split(self._advance_to(beginning, *options))
+        if argv[0] == "python":
+            argv[:1] = forked_interpreter()
+        elif argv[0] == "torchrun":
+            argv[:0] = ["env", f"PYTHON_EXEC={write_forked_interpreter(self._folder)}"]
+        return self._start_script(argv)
 
     def restart(self, ended: RunningCommand) -> RunningCommand:
         """Start a script again with the same arguments."""

@@ -3,7 +3,6 @@
 import re
 import runpy
 import signal
-import sys
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
@@ -21,6 +20,7 @@ from tests.long import LAB
 from tests.pages import START_PAGES
 from tests.processes.charters import new_key
 from tests.processes.commands import (
+    ENVIRONMENT,
     LIMIT_S,
     TORCHRUN_TWO_RANKS,
     RunningCommand,
@@ -33,12 +33,11 @@ from tests.processes.commands import (
 from tests.processes.conftest import LOOPBACK
 from tests.processes.credentials import write_labelled_text
 from tests.processes.examples import FSDP_EXAMPLE, PLAIN_PYTORCH_EXAMPLE, VISION_EXAMPLE
+from tests.processes.forking import forked_interpreter, write_forked_interpreter
 from tests.processes.page_reader import PageReader
 from tests.processes.slow_steps import SlowSteps
 from tests.processes.starting import start_bootstrap, start_script
 
-PLAIN_LOOP = (sys.executable, PLAIN_PYTORCH_EXAMPLE)
-FSDP_LOOP = (*TORCHRUN_TWO_RANKS, FSDP_EXAMPLE)
 ROUND_STEPS = 3
 
 
@@ -71,11 +70,13 @@ class ExampleRun:
         run_json("charter", "sign", self.charter, "--identity", folder / "founder.key")
         self.address = wait_for_address(start_bootstrap(cleanup, folder / "bootstrap", self.charter))
 
-    def start_example(self, name: str, command: Sequence[str], *options: object) -> RunningCommand:
-        """Start an example script as the peer `name`."""
+    def start_example(self, name: str, script: str, *options: object) -> RunningCommand:
+        """Start an example script as the peer `name`. The two ranks of the FSDP example are one peer."""
+        launcher = TORCHRUN_TWO_RANKS if script == FSDP_EXAMPLE else forked_interpreter()
         arguments: list[object] = ["--bootstrap", self.address, "--listen", LOOPBACK, "--state", self.folder / name]
         arguments += ["--identity", self.folder / f"{name}.key", "--out", self.folder / f"{name}.safetensors"]
-        return start_script(self._cleanup, command, *arguments, *options)
+        with patch.dict(ENVIRONMENT, PYTHON_EXEC=str(write_forked_interpreter(self.folder))):
+            return start_script(self._cleanup, launcher, script, *arguments, *options)
 
     def final_weights(self, name: str) -> dict:
         """Return the weights that a peer's script has saved at its end."""
@@ -85,18 +86,20 @@ class ExampleRun:
 @pytest.mark.parametrize(
     ("loop_of_ada", "charter_options"),
     [
-        pytest.param(FSDP_LOOP, ("--mode", "diloco"), id="fsdp"),  # its two ranks are one peer
-        pytest.param(PLAIN_LOOP, ("--mode", "gradient", "--outer", "adamw", "--outer-lr", 0.01), id="gradient"),
+        pytest.param(FSDP_EXAMPLE, ("--mode", "diloco"), id="fsdp"),
+        pytest.param(
+            PLAIN_PYTORCH_EXAMPLE, ("--mode", "gradient", "--outer", "adamw", "--outer-lr", 0.01), id="gradient"
+        ),
     ],
 )
 def test_two_loops_end_with_the_same_shared_base(
-    cleanup: ExitStack, tmp_path: Path, loop_of_ada: Sequence[str], charter_options: Sequence[object]
+    cleanup: ExitStack, tmp_path: Path, loop_of_ada: str, charter_options: Sequence[object]
 ) -> None:
     rounds = 4
     run = ExampleRun(tmp_path, cleanup, "--open", *charter_options)
 
     ada = run.start_example("ada", loop_of_ada, "--rounds", rounds, "--charter", run.charter)
-    bo = run.start_example("bo", PLAIN_LOOP, "--rounds", rounds, "--seed", 1)  # it fetches the charter
+    bo = run.start_example("bo", PLAIN_PYTORCH_EXAMPLE, "--rounds", rounds, "--seed", 1)  # it fetches the charter
 
     for loop in (ada, bo):
         assert loop.end() == 0, loop.stderr
@@ -188,7 +191,7 @@ def test_friends_train_a_vision_net_whose_run_is_steered(slow_steps: SlowSteps, 
 @LAB
 def test_ctrl_c_saves_a_model_and_the_next_start_resumes(cleanup: ExitStack, tmp_path: Path) -> None:
     run = ExampleRun(tmp_path, cleanup, "--open", peers=("ada",))
-    endless = run.start_example("ada", PLAIN_LOOP, "--charter", run.charter, "--rounds", 1_000_000)
+    endless = run.start_example("ada", PLAIN_PYTORCH_EXAMPLE, "--charter", run.charter, "--rounds", 1_000_000)
     wait_for("round 2", lambda: "round 2: loss " in endless.stdout or not endless.is_running)
 
     assert endless.end(signal.SIGINT) == 0, endless.stderr
@@ -201,7 +204,7 @@ def test_ctrl_c_saves_a_model_and_the_next_start_resumes(cleanup: ExitStack, tmp
     assert run.final_weights("ada").keys() == load_file(run.untrained).keys()
 
     next_round = saved_round + 1
-    resumed = run.start_example("ada", PLAIN_LOOP, "--charter", run.charter, "--rounds", next_round)
+    resumed = run.start_example("ada", PLAIN_PYTORCH_EXAMPLE, "--charter", run.charter, "--rounds", next_round)
     assert resumed.end() == 0, resumed.stderr
     assert f"resuming with round {next_round}" in resumed.stdout
     assert f"Shared Base of round {next_round} in" in resumed.stdout

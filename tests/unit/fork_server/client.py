@@ -7,6 +7,7 @@ It imports only the standard library, so that it starts quickly.
 
 import json
 import os
+import signal
 import socket
 import sys
 
@@ -22,6 +23,8 @@ def run_forked(address: str, argv: list[str]) -> int:
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as server:
         server.connect(address)
         socket.send_fds(server, [json.dumps(request).encode()], descriptors)
+        pid = int(server.recv(16))
+        signal.signal(signal.SIGINT, lambda number, _: os.kill(pid, number))
         return int(server.recv(16))
 
 

@@ -61,9 +61,10 @@ def _reap(pid_by_client: dict[socket.socket, int]) -> None:
 
 
 def take_over_from(client: socket.socket) -> None:
-    """Give this process the client's open files, working folder, environment and arguments."""
+    """Tell the client this process's id, and take its open files, working folder, environment and arguments."""
     with client:
         message, received, _, _ = socket.recv_fds(client, _MAX_REQUEST_BYTES, _MAX_DESCRIPTORS)
+        client.send(b"%d" % os.getpid())
     request = json.loads(message)
 
     # A file may have arrived under the number that another one needs, so all first move out of the way.
