@@ -15,6 +15,8 @@ from collections.abc import AsyncIterator, Awaitable, Sequence
 from concurrent.futures import Future
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
+from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import msgpack
 import pytest
@@ -41,6 +43,7 @@ from swarm.net.dht.node import COPIES, KademliaNode
 from swarm.net.dht.validation import Accept
 from tests.async_tests import in_real_time
 from tests.long import LONG
+from tests.unit.net.keys import make_key_file
 
 RUN_ID = "run"
 RUN_KEY = DHTID.generate(source=f"tapestry/{RUN_ID}")
@@ -76,8 +79,15 @@ def get_peer_id(daemon: P2P | DHTNode) -> PeerId:
 
 
 async def start_daemon(initial_peers: Sequence[Multiaddr] | None = None) -> P2P:
-    """Start a daemon on loopback. By default, hivemind would also ask the machine's router to forward a port."""
-    return await P2P.create(initial_peers=initial_peers, nat_port_map=False)
+    """Start a daemon on loopback, with a key like a peer's.
+
+    By default, hivemind would ask the machine's router to forward a port, and p2pd would be slow to make an RSA key.
+    """
+    with TemporaryDirectory() as folder:
+        key_file = make_key_file(Path(folder, "peer.key"))
+        return await P2P.create(
+            initial_peers=initial_peers, identity_path=str(key_file), check_if_identity_free=False, nat_port_map=False
+        )
 
 
 @asynccontextmanager
