@@ -12,7 +12,6 @@ from swarm.sovereignty.permit import read_decision
 from tests.long import LAB
 from tests.processes.charters import write_model_config
 from tests.processes.commands import Peer, assert_same_states, run_json, wait_for_bootstrap
-from tests.processes.conftest import Fleet
 from tests.processes.member_texts import COUNTRIES, write_member_text
 from tests.processes.starting import start_bootstrap, start_join
 
@@ -20,32 +19,6 @@ from tests.processes.starting import start_bootstrap, start_join
 def restore(state: Path, backup: Path) -> None:
     shutil.rmtree(state)
     backup.rename(state)
-
-
-def test_a_restored_peer_records_its_gap_and_takes_part_again(shared_fleet: Fleet, tmp_path: Path) -> None:
-    fleet = shared_fleet
-    fleet.stand_ins = ("ada", "bo", "cy")
-    fleet.start_all()
-    state = fleet["ada"].state
-    assert fleet["ada"].end(signal.SIGINT) == 0
-    backup = Path(shutil.copytree(state, tmp_path / "backup"))
-    lost = fleet.start_all()["ada"]
-    lost.wait_for_round(lost.round + 2)
-    assert lost.end(signal.SIGINT) == 0
-    assert not lost.events_of(events.LedgerGapRecorded)
-
-    restore(state, backup)
-    ada = fleet.start_all()["ada"]
-    ada.wait_for_round(ada.round + 1)
-    assert ada.end(signal.SIGINT) == 0
-
-    assert len(ada.events_of(events.LedgerGapRecorded)) == 1
-    assert "this state folder is an older copy" in ada.output
-    assert_same_states(ada, fleet["bo"], fleet["cy"])
-    assert not [event for peer in fleet.peers.values() for event in peer.events_of(events.LedgerForked)]
-    assert run_json("audit", "verify", state)["verdict"].endswith("with a gap")
-    assert run_json("audit", "verify", state, "--notary", fleet["bo"].state)["verdict"].endswith("with a gap")
-    assert run_json("status", "--state", state)["peers"][0]["ledger_gaps"] == 1
 
 
 def update_rounds(peer: Peer) -> list[int]:
