@@ -42,10 +42,10 @@ class Run:
         environment = machine.environment if machine else None
         return start_peer(self._cleanup, self._folder / name, *arguments, environment=environment)
 
-    def join(self, name: str, machine: Machine) -> Peer:
+    def join(self, name: str, *options: object, machine: Machine) -> Peer:
         """Start `tapestry join`."""
         invite = encode(Invite(self._credentials.run_id, (self._address,)))
-        arguments = (invite, *self._credentials.of(name).options())
+        arguments = (invite, *self._credentials.of(name).options(), *options)
         state = self._folder / name
         return start_peer(self._cleanup, state, *arguments, subcommand="join", environment=machine.environment)
 
@@ -80,13 +80,17 @@ def check_outlasts_a_game(peer: Peer, machine: Machine) -> None:
 
 
 def check_ends_when_its_driver_breaks(peer: Peer, machine: Machine) -> None:
-    """Break the driver, check that the peer names the remedy, and repair the driver."""
+    """Break the driver, and check that the peer ends and names the remedy."""
     machine.break_driver()
 
     assert peer.end() == 1
     assert "driver has stopped working" in unwrap(peer.stderr)
     assert "restart the machine" in unwrap(peer.stderr)
-    machine.fill(0)  # this also repairs the driver, as a restart of the machine would
+
+
+def check_saves_the_model_at_ctrl_c(peer: Peer) -> None:
+    assert peer.end(signal.SIGINT) == 0, peer.stderr
+    assert (peer.state / "shared-base" / "model.safetensors").exists()
 
 
 def test_peers_in_all_precisions_and_memory_modes_train_one_model_through_faults(
@@ -97,25 +101,21 @@ def test_peers_in_all_precisions_and_memory_modes_train_one_model_through_faults
     peer_ids = run.ids_of("ada", "bo")
     bf16_machine = Machine(tmp_path / "bf16", [Card(precisions=("bf16",), pinnable_bytes=0)], starts_like_cuda=True)
     fp16_machine = Machine(tmp_path / "fp16", [Card(precisions=("fp16",))], starts_like_cuda=True)
-    ada = run.start("ada", "--memory-mode", "float32", machine=bf16_machine)
-    bo = run.join("bo", fp16_machine)
+    ada = run.start("ada", "--memory-mode", "streamed", machine=bf16_machine)
+    bo = run.join("bo", "--memory-mode", "float32", machine=fp16_machine)
 
     for peer, precision in ((ada, "bf16"), (bo, "fp16")):
         peer.wait_for_updates_of(peer_ids, after_round=2)
         with slow_steps.full_speed():
             assert_learns_in(precision, peer)
-    assert_uses_memory_mode("float32", ada)
+    assert_uses_memory_mode("streamed", ada)
+    assert "pinned memory was refused" in ada.stdout
+    assert {event.rung for event in bo.events_of(events.TrainerSetUp)} == {"float32"}
+    assert "in float32 mode, as asked" in bo.events_of(events.TrainerSetUp)[0].reason  # `join` prints no such details
     check_outlasts_a_game(bo, fp16_machine)
-    check_ends_when_its_driver_breaks(ada, bf16_machine)
+    check_saves_the_model_at_ctrl_c(ada)
 
-    # Ada returns to the repaired card in another mode.
-    streamed = run.start("ada", "--memory-mode", "streamed", machine=bf16_machine)
-    streamed.wait_for_updates_of(peer_ids, after_round=bo.round + 1)
-    assert_uses_memory_mode("streamed", streamed)
-    assert "pinned memory was refused" in streamed.stdout
-    assert streamed.end(signal.SIGINT) == 0, streamed.stderr
-
-    # She moves to the CPU in a third mode, and keeps her optimizer's state.
+    # Ada moves to the CPU in a third mode, and keeps her optimizer's state.
     lean = run.start("ada", "--memory-mode", "lean")
     lean.wait_for_updates_of(peer_ids, after_round=bo.round + 1)
     assert_uses_memory_mode("lean", lean)
@@ -123,13 +123,10 @@ def test_peers_in_all_precisions_and_memory_modes_train_one_model_through_faults
     assert "the inner optimizer resumes from round" in set_up.reason
     untrained_loss = ada.events_of(events.UpdateReady)[0].loss
     lean.wait_for(events.UpdateReady, lambda event: event.loss < untrained_loss - 0.2)
-    assert_same_states(ada, streamed, lean, bo)
+    assert_same_states(ada, lean, bo)
 
-    for peer in (lean, bo):
-        peer.process.send_signal(signal.SIGINT)
-    for peer in (lean, bo):
-        assert peer.end() == 0, peer.stderr
-        assert (peer.state / "shared-base" / "model.safetensors").exists()
+    check_ends_when_its_driver_breaks(bo, fp16_machine)
+    check_saves_the_model_at_ctrl_c(lean)
 
 
 def wait_until_training_again(peer: Peer) -> None:
