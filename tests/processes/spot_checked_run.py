@@ -9,8 +9,8 @@ from tests.processes.credentials import TINY_MODEL, write_labelled_text
 from tests.processes.founded_run import FoundedRun
 
 
-def start_spot_checked_run(folder: Path, stack: ExitStack, text: str) -> list[Peer]:
-    """Found a run on `text`, and return its running server followed by four volunteers with the built-in trainer."""
+def found_spot_checked_run(folder: Path, stack: ExitStack, text: str) -> FoundedRun:
+    """Found a run that provides `text` to its volunteers."""
     data = write_labelled_text(folder / "text", "ada")
     (data / "text.txt").write_text(text)
     run_json("corpus", "pack", data, "--out", folder / "packed", "--vocabulary", 512)
@@ -19,8 +19,12 @@ def start_spot_checked_run(folder: Path, stack: ExitStack, text: str) -> list[Pe
     small_chunks = patch("peers.founding.presets.usual_chunk_elements", return_value=16_384)
     wider_model = patch.dict(TINY_MODEL, hidden_size=64, intermediate_size=512)
     with small_chunks, wider_model:
-        run = FoundedRun(folder, stack, "--corpus", folder / "packed", "--tokens", "1B", "--sequence-length", 64)
+        return FoundedRun(folder, stack, "--corpus", folder / "packed", "--tokens", "1B", "--sequence-length", 64)
 
+
+def start_spot_checked_run(folder: Path, stack: ExitStack, text: str) -> list[Peer]:
+    """Found a run on `text`, and return its running server followed by four volunteers with the built-in trainer."""
+    run = found_spot_checked_run(folder, stack, text)
     server = run.bootstrap()
     volunteers = [run.join(name) for name in ("ada", "bo", "cy", "di")]
     return [server, *volunteers]

@@ -13,15 +13,19 @@ from benchmarks.python_reference import reference_pages
 from swarm import events
 from tests.processes.commands import assert_same_states
 from tests.processes.slow_steps import SlowSteps
-from tests.processes.spot_checked_run import start_spot_checked_run
+from tests.processes.spot_checked_run import found_spot_checked_run
 
 
 @pytest.mark.timeout(900)
-def test_trainer_spot_checks_the_others_for_the_server(
-    slow_steps: SlowSteps, cleanup: ExitStack, tmp_path: Path
-) -> None:
-    server, *volunteers = start_spot_checked_run(tmp_path, cleanup, text="\n".join(reference_pages()))
-    for volunteer in volunteers:
+def test_trainer_spot_checks_another_for_the_server(slow_steps: SlowSteps, cleanup: ExitStack, tmp_path: Path) -> None:
+    """Checks need four trainers. Two are stand-ins, which list no text and therefore neither check nor are checked."""
+    run = found_spot_checked_run(tmp_path, cleanup, text="\n".join(reference_pages()))
+    server = run.bootstrap()
+    trainers = [run.join(name) for name in ("ada", "bo")]
+    for trainer in trainers:
+        trainer.wait_for(events.StateReady)
+    stand_ins = [run.train(name) for name in ("cy", "di")]
+    for volunteer in (*trainers, *stand_ins):
         volunteer.wait_for(events.FirstCounted)
 
     with slow_steps.full_speed():  # a check advances by a few sequences in each step
@@ -30,5 +34,6 @@ def test_trainer_spot_checks_the_others_for_the_server(
     t_statistic_by_peer = spot_check.t
     assert any(t_statistic_by_peer.values()), spot_check
     assert spot_check.auditor not in t_statistic_by_peer, "the checker must not check itself"
+    assert {spot_check.auditor, *t_statistic_by_peer} == {trainer.id for trainer in trainers}
     assert spot_check.seconds > 0, spot_check
-    assert_same_states(server, *volunteers)
+    assert_same_states(server, *trainers, *stand_ins)
