@@ -21,14 +21,16 @@ RELEASE_0_8 = "7b796c8"
 RELEASE_0_9 = "4de837a"
 RELEASE_0_10 = "ba25376"
 RELEASE_0_11 = "56a979c"
+QUICK_BUILD = ("-O1",)
+"""Compiler flags for runs of tiny models, whose kernels take longer to optimise than to run."""
 MEMFD_CREATE = "import ctypes, os\nos.memfd_create = lambda name: ctypes.CDLL(None).memfd_create(name.encode(), 1)\n"
 """Releases before 0.9 need this function, which conda-forge's Python lacks. The flag is MFD_CLOEXEC."""
 
 
-def install_release(commit: str, folder: Path, *further_paths: str) -> Sequence[str]:
+def install_release(commit: str, folder: Path, *further_paths: str, c_flags: Sequence[str] = ()) -> Sequence[str]:
     """Unpack the packages of a release and `further_paths` into `folder`, and return its command `tapestry`.
 
-    The test is skipped if the history does not have the commit.
+    `c_flags` go to the compiler of its kernels. The test is skipped if the history does not have the commit.
     """
     archive = subprocess.run(
         ["git", "-C", ROOT, "archive", commit, "swarm", "peers", "bootstrap", "benchmarks", *further_paths],
@@ -43,6 +45,6 @@ def install_release(commit: str, folder: Path, *further_paths: str) -> Sequence[
     if commit in (FIRST, RELEASE_0_8) and not hasattr(os, "memfd_create"):
         (folder / "sitecustomize.py").write_text(MEMFD_CREATE)
     if CAN_COMPILE:  # without its C kernels, every process of the release would import torch
-        compile_into(folder / KERNELS.parent, folder / KERNELS, "-ffp-contract=off")
+        compile_into(folder / KERNELS.parent, folder / KERNELS, "-ffp-contract=off", *c_flags)
     compileall.compile_dir(folder, quiet=1)  # once, instead of in every process
     return ("env", f"PYTHONPATH={folder}", *COMMAND)

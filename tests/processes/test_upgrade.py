@@ -35,7 +35,14 @@ from tests.processes.commands import (
 )
 from tests.processes.conftest import LOOPBACK, Bootstrap, free_port
 from tests.processes.credentials import Credentials
-from tests.processes.old_release import RELEASE_0_8, RELEASE_0_9, RELEASE_0_10, RELEASE_0_11, install_release
+from tests.processes.old_release import (
+    QUICK_BUILD,
+    RELEASE_0_8,
+    RELEASE_0_9,
+    RELEASE_0_10,
+    RELEASE_0_11,
+    install_release,
+)
 from tests.processes.starting import start_peer
 
 FIRST_STAND_IN = Path(__file__).with_name("first_stand_in.txt")
@@ -162,7 +169,7 @@ class UntimedRun:
 def test_a_run_without_round_seconds_keeps_one_chain_while_it_is_upgraded(
     credentials: Credentials, old_packages: Path, tmp_path: Path, cleanup: ExitStack
 ) -> None:
-    first_release = install_release(FIRST, old_packages)
+    first_release = install_release(FIRST, old_packages, c_flags=QUICK_BUILD)
     old_stand_in = shutil.copy(FIRST_STAND_IN, old_packages / "stand_in.py")
     run = UntimedRun(credentials, tmp_path, cleanup, first_release)
     ada, bo, cy = (run.start_old(name, *script_as_trainer(old_stand_in)) for name in NAMES)
@@ -243,7 +250,7 @@ class TimedRun:
         return wait_for_bootstrap(self.peers[SERVER])["invite"]
 
     def start(self, name: str, command: Sequence[str], trainer_options: Sequence[str]) -> None:
-        """Start the stored command of the server or a volunteer with a release's `command`, and wait for its state."""
+        """Start the stored command of the server or a volunteer with a release's `command`."""
         subcommand, *arguments = (self.invite if word == INVITE else word for word in self._stored.commands[name])
         if name == SERVER:
             arguments += ["--listen", self._server_address]
@@ -254,9 +261,10 @@ class TimedRun:
 
         self.peers[name] = Peer(self._stored.folder / name, *arguments, subcommand=subcommand, command=command)
         self._cleanup.callback(self.peers[name].kill)
-        self.peers[name].wait_for(events.StateReady)
 
     def wait_for_updates_of_both(self) -> int:
+        for peer in self.peers.values():
+            peer.wait_for(events.StateReady)
         return wait_for_updates(self.peers.values(), [self.peers["ada"].id, self.peers["bo"].id])
 
     def upgrade(self, name: str) -> None:
@@ -275,7 +283,7 @@ def test_peers_of_two_releases_share_the_rounds_of_a_run_with_round_seconds(
     release: str, commit: str, ending: str, old_packages: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     stand_in = "tests/processes/stand_in.py"
-    old_command = install_release(commit, old_packages, stand_in)
+    old_command = install_release(commit, old_packages, stand_in, c_flags=QUICK_BUILD)
     stored = StoredRun.unpack(f"{commit}-found", tmp_path)
     monkeypatch.chdir(stored.folder)
 
