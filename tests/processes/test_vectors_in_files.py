@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from swarm import events
+from tests.long import LAB
 from tests.processes.commands import ENVIRONMENT, Peer, assert_same_states, digests_by_round, wait_for
 from tests.processes.credentials import TINY_MODEL
 from tests.processes.founded_run import FoundedRun
@@ -90,7 +91,9 @@ def test_peers_with_both_placements_hold_the_same_state(run: MixedRun) -> None:
     assert not vector_files(bo)
 
 
-@pytest.mark.parametrize(("name", "fault"), [("ada", "kill"), ("server", "kill"), ("ada", "full")])
+@pytest.mark.parametrize(
+    ("name", "fault"), [pytest.param("ada", "kill", marks=LAB), ("server", "kill"), ("ada", "full")]
+)
 def test_peer_that_dies_in_an_outer_step_resumes_from_its_own_disk(run: MixedRun, name: str, fault: str) -> None:
     dying = run.peers[name]
     trigger = dying.state / f"trigger-{fault}"
