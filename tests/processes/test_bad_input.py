@@ -22,7 +22,7 @@ from swarm.clock import unix_s
 from swarm.identity.key import Identity
 from tests.needs import NEEDS_USER_NAMESPACES
 from tests.processes.charters import write_model_config
-from tests.processes.commands import ENVIRONMENT, run_as_process, run_in_process, wait_for
+from tests.processes.commands import ENVIRONMENT, STAND_IN_TRAINER, run_as_process, run_in_process, wait_for
 from tests.processes.conftest import LOOPBACK, Bootstrap
 from tests.processes.credentials import DAY_S, TINY_MODEL, Credentials, write_labelled_text
 from tests.processes.starting import start_bootstrap
@@ -45,7 +45,8 @@ def state(tmp_path: Path) -> Path:
 def peer_command(credentials: Credentials, bootstrap: Bootstrap, state: Path) -> PeerCommand:
     """A function that returns the arguments of a working `tapestry peer`, with the mistakes that it is given.
 
-    For example, `max_rounds=0` sets `--max-rounds 0`, and `passport=None` leaves out `--passport`.
+    For example, `max_rounds=0` sets `--max-rounds 0`, and `passport=None` leaves out `--passport`. The peer has the
+    stand-in trainer, unless `trainer=None` asks for the built-in one.
     """
     ada = credentials.of("ada")
     working_options = {
@@ -55,6 +56,7 @@ def peer_command(credentials: Credentials, bootstrap: Bootstrap, state: Path) ->
         "passport": ada.passport,
         "state": state,
         "listen": LOOPBACK,
+        "trainer": STAND_IN_TRAINER[1],
     }
 
     def build(**changes: object) -> list[object]:
@@ -169,6 +171,30 @@ def test_folder_in_place_of_a_key_file_is_refused(peer_command: PeerCommand, sta
     assert not state.exists()
 
 
+def test_passport_of_another_peer_is_refused(
+    peer_command: PeerCommand, credentials: Credentials, tmp_path: Path
+) -> None:
+    passport_of_bo = credentials.passport("bo", tmp_path / "passport")
+
+    assert "wrong peer" in immediate_error_of(peer_command(passport=passport_of_bo))
+
+
+def test_peer_is_refused_if_it_has_an_expired_passport(
+    peer_command: PeerCommand, credentials: Credentials, tmp_path: Path
+) -> None:
+    yesterday_s = unix_s() - DAY_S
+    passport = credentials.passport("ada", tmp_path / "old", now_s=yesterday_s - DAY_S, expires_s=yesterday_s)
+
+    assert "expired" in immediate_error_of(peer_command(passport=passport))
+
+
+def test_peer_is_refused_if_it_has_a_malformed_passport(peer_command: PeerCommand, tmp_path: Path) -> None:
+    garbage = tmp_path / "garbage"
+    garbage.write_text("{}")
+
+    assert "passport" in immediate_error_of(peer_command(passport=garbage))
+
+
 @pytest.mark.parametrize("command", ["weave", "peer --weave", "bootstrap", "passport issue"])
 def test_unknown_or_incomplete_commands_point_to_the_help(command: str) -> None:
     assert "--help" in immediate_error_of(list(command.split()), exit_code=WRONG_USAGE)
@@ -178,7 +204,7 @@ def test_unknown_or_incomplete_commands_point_to_the_help(command: str) -> None:
 
 
 def test_peer_without_data_is_refused_by_a_run_without_text(peer_command: PeerCommand) -> None:
-    assert "provides no text of its own: give --data" in error_of(peer_command(data=None))
+    assert "provides no text of its own: give --data" in error_of(peer_command(data=None, trainer=None))
 
 
 def test_dead_address_is_reported_as_unreachable(peer_command: PeerCommand) -> None:
@@ -199,30 +225,6 @@ def test_missing_passport_is_refused(peer_command: PeerCommand) -> None:
     assert "give --passport" in error_of(peer_command(passport=None))
 
 
-def test_passport_of_another_peer_is_refused(
-    peer_command: PeerCommand, credentials: Credentials, tmp_path: Path
-) -> None:
-    passport_of_bo = credentials.passport("bo", tmp_path / "passport")
-
-    assert "wrong peer" in error_of(peer_command(passport=passport_of_bo))
-
-
-def test_peer_is_refused_if_it_has_an_expired_passport(
-    peer_command: PeerCommand, credentials: Credentials, tmp_path: Path
-) -> None:
-    yesterday_s = unix_s() - DAY_S
-    passport = credentials.passport("ada", tmp_path / "old", now_s=yesterday_s - DAY_S, expires_s=yesterday_s)
-
-    assert "expired" in error_of(peer_command(passport=passport))
-
-
-def test_peer_is_refused_if_it_has_a_malformed_passport(peer_command: PeerCommand, tmp_path: Path) -> None:
-    garbage = tmp_path / "garbage"
-    garbage.write_text("{}")
-
-    assert "passport" in error_of(peer_command(passport=garbage))
-
-
 def test_run_with_another_id_than_requested_is_refused(peer_command: PeerCommand) -> None:
     assert "you asked for" in error_of(peer_command(run_id="0" * 64))
 
@@ -231,7 +233,7 @@ def test_data_too_short_to_train_on_is_refused(peer_command: PeerCommand, tmp_pa
     data = write_labelled_text(tmp_path / "data", "x")
     (data / "text.txt").write_text("short")
 
-    error = error_of(peer_command(data=data))
+    error = error_of(peer_command(data=data, trainer=None))
 
     # The text has five bytes and a separator. A sequence needs 32 tokens and the target of the last.
     assert "all text together has 6 tokens; a training sequence needs 33" in error
@@ -267,7 +269,7 @@ def test_state_folder_in_use_is_refused(peer_command: PeerCommand, state: Path) 
     with (state / "lock").open("wb") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
 
-        assert "another peer is using the state folder" in error_of(peer_command())
+        assert "another peer is using the state folder" in immediate_error_of(peer_command())
 
 
 def test_state_folder_of_another_run_is_refused_and_kept(
@@ -325,7 +327,7 @@ def error_on_tiny_disk(arguments: list[object], state: Path) -> str:
 @NEEDS_USER_NAMESPACES
 def test_full_disk_is_reported_in_one_line(peer_command: PeerCommand, state: Path) -> None:
     # The peer notices in advance that the disk is too small.
-    assert " of disk, and this machine has " in error_on_tiny_disk(peer_command(), state)
+    assert " of disk, and this machine has " in error_on_tiny_disk(peer_command(trainer=None), state)
 
     # If it is told to start anyway, it fills the disk.
     error = error_on_tiny_disk([*peer_command(), "--anyway"], state)
@@ -337,7 +339,7 @@ def test_unwritable_state_folder_is_reported(peer_command: PeerCommand, tmp_path
     not_a_folder = tmp_path / "file"
     not_a_folder.write_text("")
 
-    assert "cannot use the state folder" in error_of(peer_command(state=not_a_folder / "state"))
+    assert "cannot use the state folder" in immediate_error_of(peer_command(state=not_a_folder / "state"))
 
 
 # --- charters ---------------------------------------------------------------------------------------------------------

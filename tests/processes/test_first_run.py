@@ -20,7 +20,7 @@ from swarm import events
 from tests.command_line import tapestry
 from tests.long import LAB
 from tests.pages import START_PAGES
-from tests.processes.commands import LIMIT_S, is_alive, run_json, wait_for
+from tests.processes.commands import LIMIT_S, Peer, digests_after_round, is_alive, run_json, wait_for
 from tests.processes.conftest import LOOPBACK
 from tests.processes.page_reader import PageReader
 from tests.processes.slow_steps import SlowSteps
@@ -48,6 +48,7 @@ def test_a_founder_and_a_volunteer_improve_a_model(
         server = founder.bootstrap()
         invite = founder.values["INVITE"]
         if not real_model:
+            initial_digest = check_export_before_training(invite, adopted=Path(model))
             follow_volunteer_page(invite, home=tmp_path / "pc")
 
         # Train and watch.
@@ -55,6 +56,7 @@ def test_a_founder_and_a_volunteer_improve_a_model(
         peer.wait_for(events.FirstCounted)
         with slow_steps.full_speed():
             peer.wait_for_round(peer.round + 3)
+        check_exports_during_training(invite, peer)
         assert "only one peer votes" in server.stderr
         assert "my run" in founder.run("tapestry watch")
         founder.run("tapestry page")
@@ -74,7 +76,47 @@ def test_a_founder_and_a_volunteer_improve_a_model(
         untrained = trained["round0"] if real_model else run_json("eval", model, "--text=held-out", "--max-tokens=4096")
         assert trained["loss"] < untrained["loss"]
         assert founder.run("tapestry sample")
+        if not real_model:
+            check_exports_after_training(invite, peer, initial_digest)
+
+        # Without the server, an export fails and leaves no folder behind.
         assert server.end(signal.SIGINT) == 0
+        assert "nobody answers" in tapestry("export", invite, "--out", "never", code=1)
+        assert not list(tmp_path.glob("*never*"))
+
+
+def check_export_before_training(invite: str, adopted: Path) -> str:
+    """Check that the export is the adopted model, and return the digest of its state."""
+    untrained = run_json("export", invite, "--out", "untrained")
+    assert untrained["round"] == 0
+    assert not untrained["warnings"]
+    for name in ("model.safetensors", "LICENSE", "tokenizer.json"):
+        assert Path("untrained", name).read_bytes() == (adopted / name).read_bytes()
+    return untrained["state_digest"]
+
+
+def check_exports_during_training(invite: str, peer: Peer) -> None:
+    """Check that the invite and a state folder both give a current, committed state, without disturbing the peer."""
+    for out, source in (("by-invite", invite), ("by-folder", peer.state)):
+        round_before_export = peer.round
+        exported = run_json("export", source, "--out", out)
+        peer.wait_for_round(exported["round"] + 1)
+        assert exported["round"] >= round_before_export
+        assert digests_after_round(exported["round"], peer) == {exported["state_digest"]}
+
+    assert run_json("sample", invite, "The river", "--max-tokens", 4)["tokens"]
+    assert not peer.events_of(events.FrameRefused)
+    assert not peer.events_of(events.PeerLost)
+
+
+def check_exports_after_training(invite: str, peer: Peer, initial_digest: str) -> None:
+    """Check that the latest round and round 0 are both still available after the peer has left."""
+    text = ("--text=held-out", "--max-tokens=512")
+    scores = run_json("eval", invite, *text)
+    assert scores["loss"] < scores["round0"]["loss"]
+    assert run_json("eval", peer.state, *text)["round0"] == scores["round0"]
+    assert run_json("export", invite, "--out", "latest")["round"] >= peer.round
+    assert run_json("export", invite, "--out", "round-0", "--round", 0)["state_digest"] == initial_digest
 
 
 def follow_volunteer_page(invite: str, home: Path) -> None:

@@ -1,6 +1,7 @@
-"""Tests a run of three real members in two regions: ledgers, observers, a late joiner, and peers that die and return.
+"""Tests a run of three real members in two regions: ledgers, observers, newcomers, and peers that die and return.
 
 The `fleet` fixture has the running peers ada and bo in Germany, and cy in Japan. Only cy has the built-in trainer.
+The tests share these peers, so their order matters.
 """
 
 import json
@@ -9,14 +10,22 @@ import re
 import signal
 import urllib.request
 from collections import Counter
-from contextlib import closing
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 import msgspec
 from prometheus_client.parser import text_string_to_metric_families
 
 from swarm import events
+from swarm.charter import passport as passports
+from swarm.charter.documents import write_document
+from swarm.charter.epochs import Rules, apply_document
+from swarm.charter.manifest import Member
+from swarm.clock import unix_s
+from swarm.errors import PassportError
+from swarm.identity.key import Identity
 from swarm.net import wire
+from swarm.net.invite import Invite, encode
 from swarm.sandbox.levels import LADDER
 from swarm.sovereignty.auditing.audit import audit
 from swarm.sovereignty.auditing.reconcile import reconcile
@@ -26,21 +35,26 @@ from swarm.storage.kept_bases import read_kept_bases
 from swarm.storage.past_rounds import restorable_rounds
 from swarm.storage.store import KEPT_SNAPSHOTS
 from swarm.telemetry.view import View
+from tests.governing import make_amendment, make_revocation
 from tests.lab.screens.swarm import Dashboard, observer_credentials
 from tests.processes.commands import (
     PEER_SUBPROCESSES,
     STAND_IN_TRAINER,
     Peer,
     Terminal,
+    arguments_of,
     assert_ends_when_subprocess_dies,
     assert_same_states,
     command_line,
     descendants,
     digests_by_round,
+    run_in_process,
     wait_for,
     wait_until_ended,
 )
 from tests.processes.conftest import Fleet, free_port
+from tests.processes.credentials import write_labelled_text
+from tests.processes.starting import start_join
 
 CTRL_C = "\x03"
 
@@ -181,6 +195,86 @@ def test_stopped_node_catches_up_while_the_others_continue(fleet: Fleet) -> None
     assert_same_states(fleet["ada"], fleet["bo"], cy)
 
 
+def test_killing_the_supervisor_ends_all_children_and_the_same_command_resumes(fleet: Fleet) -> None:
+    """This leaves cy with the stand-in trainer."""
+    cy = fleet["cy"]
+    command_lines = [command_line(pid) for pid in descendants(cy.pid)]
+    for name in PEER_SUBPROCESSES:
+        assert any(name in line for line in command_lines)
+    round_before_kill = cy.round
+    cy_id = cy.id
+    first_record = cy.state / "records" / f"{1:09d}"
+    first_record_written_ns = first_record.stat().st_mtime_ns
+
+    kill_supervisor(cy)
+    fleet.wait_for_rounds_without_cy()
+
+    # Restarted in a terminal, it is the same peer, has lost no round, and shows its status line.
+    terminal = Terminal()
+    restarted = fleet.start("cy", terminal_fd=terminal.fd)
+    restarted.wait_for_own_update()
+    assert restarted.id == cy_id
+    assert restarted.events_of(events.StateReady)[0].round >= round_before_kill
+    status_line = r"(?s)3 peers · loss \d\.\d+ · [\d,]+ tokens/s.*given so far"
+    wait_for("the status line", lambda: re.search(status_line, terminal.text) is not None)
+
+    # Ctrl+C reaches every process of the terminal. The peer stops cleanly and says what it has saved.
+    terminal.type(CTRL_C)
+    assert restarted.end() == 0, terminal.text
+    terminal.close()
+    stopped = restarted.events_of(events.NodeStopped)[-1]
+    assert stopped.round == restarted.round
+    assert str(restarted.state) in stopped.saved
+    assert f"saved {stopped.saved}" in terminal.text
+    assert f"Shared Base of round {stopped.round}" in terminal.text
+    assert "Traceback" not in terminal.text
+
+    # The next start resumes from what was saved.
+    fleet.stand_ins = (*fleet.stand_ins, "cy")
+    resumed = fleet.start("cy")
+    fleet.start_all()
+    (ready,) = resumed.events_of(events.StateReady)
+    assert ready.round >= stopped.round
+    assert first_record.stat().st_mtime_ns == first_record_written_ns, "it must not download its records again"
+
+
+def assert_refused(arguments: list[str], cause: str) -> None:
+    """Check that a command fails with one line that contains `cause`."""
+    result = run_in_process(*arguments)
+    assert result.returncode == 1
+    assert cause in result.stderr
+    assert result.stderr.count("\n") == 1
+
+
+def test_member_admits_a_waiting_peer(fleet: Fleet, cleanup: ExitStack, tmp_path: Path) -> None:
+    credentials = fleet.credentials
+    invite = encode(Invite(credentials.run_id, (fleet.bootstrap.start(),)))
+    member_key = tmp_path / "ada.key"
+    credentials.members["ada"].save(member_key)
+    stranger_key = tmp_path / "stranger.key"
+    Identity.generate().save(stranger_key)
+
+    # A peer without a passport waits, and prints the command with which a member can admit it.
+    data = write_labelled_text(tmp_path / "data", "newcomer")
+    newcomer = start_join(cleanup, tmp_path / "state", invite, "--data", data, *STAND_IN_TRAINER)
+    wait_for("the command for a member", lambda: "waiting until a member" in newcomer.stdout)
+    (admit_command,) = re.findall(r"tapestry admit .*", newcomer.stdout)
+
+    # The command fails for a peer that is not waiting, and with the key of somebody who is no member.
+    for_another_peer = re.sub(r"(?<= )12D3\w+", Identity.generate().peer_id, admit_command)  # peer ids begin with 12D3
+    assert_refused(arguments_of(for_another_peer, KEY=member_key, COUNTRY="Germany"), "waits for this run")
+    assert_refused(arguments_of(admit_command, KEY=stranger_key, COUNTRY="Germany"), "is not the key of a member")
+    assert newcomer.events_of(events.NodeStarted) == []
+
+    # With a member's key it succeeds, and the newcomer trains as a peer of that member.
+    admitted = run_in_process(*arguments_of(admit_command, KEY=member_key, COUNTRY="Germany"))
+    assert admitted.returncode == 0, admitted.stderr
+    assert "DE (Germany)" in admitted.stdout, admitted.stderr
+    newcomer.wait_for_own_update()
+    assert newcomer.events_of(events.NodeStarted)[0].member == "ada"
+    assert newcomer.end(signal.SIGTERM) == 0, newcomer.stderr
+
+
 def scrape_metrics(port: int) -> Counter[str]:
     """Read a peer's metrics as Prometheus does, and return the sum of the samples of each name."""
     with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=20) as answer:
@@ -271,43 +365,54 @@ def test_killed_peer_rejoins_through_known_peers_when_the_bootstrap_node_is_dead
     restarted.wait_for_own_update()
 
 
-def test_killing_the_supervisor_ends_all_children_and_the_same_command_resumes(fleet: Fleet) -> None:
-    cy = fleet["cy"]
-    command_lines = [command_line(pid) for pid in descendants(cy.pid)]
-    for name in PEER_SUBPROCESSES:
-        assert any(name in line for line in command_lines)
-    round_before_kill = cy.round
-    cy_id = cy.id
-    first_record = cy.state / "records" / f"{1:09d}"
-    first_record_written_ns = first_record.stat().st_mtime_ns
+def members_by_peer(dashboard: Dashboard) -> dict[str, str]:
+    return {row.peer: row.member for row in dashboard.view().peers}
 
-    kill_supervisor(cy)
-    fleet.wait_for_rounds_without_cy()
 
-    # Restarted in a terminal, it is the same peer, has lost no round, and shows its status line.
-    terminal = Terminal()
-    restarted = fleet.start("cy", terminal_fd=terminal.fd)
-    restarted.wait_for_own_update()
-    assert restarted.id == cy_id
-    assert restarted.events_of(events.StateReady)[0].round >= round_before_kill
-    status_line = r"(?s)3 peers · loss \d\.\d+ · [\d,]+ tokens/s.*given so far"
-    wait_for("the status line", lambda: re.search(status_line, terminal.text) is not None)
+def test_member_is_admitted_and_its_peer_revoked_while_the_run_continues(fleet: Fleet, tmp_path: Path) -> None:
+    """A node picks up amendments and revocations from its folder `governance`, and passes them on to the others.
 
-    # Ctrl+C reaches every process of the terminal. The peer stops cleanly and says what it has saved.
-    terminal.type(CTRL_C)
-    assert restarted.end() == 0, terminal.text
-    terminal.close()
-    stopped = restarted.events_of(events.NodeStopped)[-1]
-    assert stopped.round == restarted.round
-    assert str(restarted.state) in stopped.saved
-    assert f"saved {stopped.saved}" in terminal.text
-    assert f"Shared Base of round {stopped.round}" in terminal.text
-    assert "Traceback" not in terminal.text
+    This changes the run's rules for good, so it comes last.
+    """
+    credentials = fleet.credentials
+    first_peers = [fleet[name] for name in credentials.members]
 
-    # The next start resumes from what was saved.
-    resumed = fleet.start("cy", *STAND_IN_TRAINER)
-    fleet.start_all()
-    (ready,) = resumed.events_of(events.StateReady)
-    assert ready.round >= stopped.round
-    assert first_record.stat().st_mtime_ns == first_record_written_ns, "it must not download its records again"
-    resumed.kill()  # other tests expect cy to have the built-in trainer
+    # All members sign an amendment that adds the member "di", and it is given to one peer.
+    new_member = Identity.generate()
+    first_rules = Rules.genesis(credentials.charter)
+    signers = list(credentials.members.values())
+    members = (*credentials.charter.members, Member(name="di", key=new_member.peer_id))
+    admission = make_amendment(first_rules, signers, members=members, reason="di joins the consortium")
+    (fleet["ada"].state / "governance" / "di joins.json").write_bytes(admission)
+    for peer in first_peers:
+        peer.wait_for(events.RulesInForce, lambda event: event.epoch == 1)
+    fleet["cy"].wait_for_round(fleet["cy"].round + 1)
+
+    # The new member's peer joins. It learns the amendment from the bootstrap node, which got it from the others.
+    credentials.peers["eve"] = Identity.generate()
+    newcomer_id = credentials.peers["eve"].peer_id
+    charter = apply_document(first_rules, admission).charter
+    passport = passports.issue(
+        new_member, charter, newcomer_id, "DE", charter.run.expires, unix_s(), run=credentials.run_id
+    )
+    passport_path = tmp_path / "di.passport"
+    write_document(passport_path, passports.encode(passport), PassportError)
+    newcomer = fleet.start("eve", "--passport", passport_path, *STAND_IN_TRAINER)
+    newcomer.wait_for_updates_of([newcomer_id])
+    assert newcomer.events_of(events.NodeStarted)[-1].member == "di"
+    with closing(Dashboard(fleet.bootstrap.start())) as dashboard:
+        wait_for("the newcomer on a stranger's dashboard", lambda: members_by_peer(dashboard).get(newcomer_id) == "di")
+
+    # The member revokes that passport, which ends the peer with a short message.
+    revoked = make_revocation(credentials.run_id, new_member.peer_id, [new_member], passport=passports.digest(passport))
+    (fleet["bo"].state / "governance" / "stolen.json").write_bytes(revoked)
+    assert newcomer.end() == 1
+    assert "no longer admits this peer (revoked)" in newcomer.stderr
+    assert newcomer.stderr.count("\n") <= 2
+
+    # The others continue without it, and agree on the state.
+    later_round = max(peer.round for peer in first_peers) + 2
+    for peer in first_peers:
+        peer.wait_for_round(later_round)
+        assert newcomer_id not in peer.events_of(events.RoundCommitted)[-1].peers
+    assert len(digests_by_round(*first_peers)[later_round]) == 1

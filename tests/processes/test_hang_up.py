@@ -3,9 +3,12 @@
 import os
 import pty
 import signal
+from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from datetime import datetime
 from pathlib import Path
+
+import pytest
 
 from swarm import events
 from tests.processes.commands import STAND_IN_TRAINER, Peer, run_in_process, run_json, wait_for
@@ -38,21 +41,19 @@ def assert_stops_on_hang_up(state: Path, subcommand: str, *options: object, afte
         assert peer.events_of(events.NodeStopped)
 
 
-def test_a_closed_terminal_stops_a_peer_cleanly(cleanup: ExitStack, tmp_path: Path) -> None:
-    run = FoundedRun(tmp_path, cleanup)
-    run.bootstrap("--plain")
-    options = (run.invite, "--yes", "--data", run.data, *STAND_IN_TRAINER)
+@pytest.fixture(scope="module")
+def run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FoundedRun]:
+    """A run whose server has stopped cleanly after a hang-up, and runs again on the same state folder."""
+    with ExitStack() as cleanup:
+        run = FoundedRun(tmp_path_factory.mktemp("run"), cleanup)
+        assert_stops_on_hang_up(
+            run.folder / "server", "bootstrap", "--charter", run.charter, after=events.VotersChanged
+        )
+        run.bootstrap()
+        yield run
 
-    assert_stops_on_hang_up(tmp_path / "ada", "join", *options, after=events.FirstCounted)
 
-
-def test_bootstrap_node_survives_a_hangup_and_its_invite_works_as_an_address(
-    cleanup: ExitStack, tmp_path: Path
-) -> None:
-    run = FoundedRun(tmp_path, cleanup)
-    assert_stops_on_hang_up(tmp_path / "server", "bootstrap", "--charter", run.charter, after=events.VotersChanged)
-    run.bootstrap()  # on the same state folder
-
+def test_bootstrap_node_survives_a_hangup_and_its_invite_works_as_an_address(run: FoundedRun) -> None:
     # Commands accept an invite that a line break has split in two.
     split_invite = (run.invite[:60], run.invite[60:])
     watch = run_in_process("watch", "--once", *split_invite)
@@ -60,9 +61,19 @@ def test_bootstrap_node_survives_a_hangup_and_its_invite_works_as_an_address(
     assert "\nWaiting · Tokens 0 (" in watch.stdout
     assert run_json("invite", "--charter", run.charter, "--address", *split_invite)["invite"] == run.invite
 
-    # A peer that joins outside its working hours waits for them, and can be stopped meanwhile.
+
+def test_a_peer_waits_for_its_working_hours_and_can_be_stopped_meanwhile(run: FoundedRun) -> None:
     hour = datetime.now().hour
     later_hours = f"{(hour + 3) % 24} {EN_DASH} {(hour + 5) % 24}"
-    waiting_peer = run.join("ada", "--no-trainer", "--hours", later_hours)
+
+    waiting_peer = run.join("bo", "--no-trainer", "--hours", later_hours)
+
     wait_for("the pause", lambda: "resting until" in waiting_peer.stdout)
     assert waiting_peer.end(signal.SIGINT) == 0, waiting_peer.stderr
+
+
+def test_a_closed_terminal_stops_a_peer_cleanly(run: FoundedRun) -> None:
+    """This adds tokens to the run, so it comes last."""
+    options = (run.invite, "--yes", "--data", run.data, *STAND_IN_TRAINER)
+
+    assert_stops_on_hang_up(run.folder / "ada", "join", *options, after=events.FirstCounted)

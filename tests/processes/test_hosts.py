@@ -34,11 +34,11 @@ STAND_IN_GPU_TRAINER = shlex.join(["python", str(HERE / "trainer.py"), str(Path(
 """A trainer that makes the system calls of a GPU's driver, and then sends random updates."""
 CASES = [pytest.param(host, cards, id=f"{host.name}-{cards}") for host in HOSTS for cards in (1, 2)]
 EVERY_HOST_AND_LAB_CASES = [
-    pytest.param(host, cards, id=f"{host.name}-{cards}", marks=LAB if cards == 2 and host != HOSTS[0] else ())
+    pytest.param(host, cards, id=f"{host.name}-{cards}", marks=() if cards == (2 if host == HOSTS[0] else 1) else LAB)
     for host in HOSTS
     for cards in (1, 2)
 ]
-"""CI tries every host with one card, and the first with two as well."""
+"""CI tries the first host with two cards, because the built-in trainer tries it with one, and the others with one."""
 FIRST_CASE_AND_LAB_CASES = [CASES[0], *(pytest.param(*case.values, id=case.id, marks=LAB) for case in CASES[1:])]
 
 
