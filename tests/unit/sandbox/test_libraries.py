@@ -11,11 +11,10 @@ from tests.unit.sandbox.launch import PROGRAMS_FOLDER, run_in_sandbox
 
 
 @LONG
-@pytest.mark.parametrize("feature", ["fork", "spawn", "gloo", "compile"])
-def test_torch_works_in_the_sandbox(tmp_path: Path, feature: str) -> None:
+def test_torch_works_in_the_sandbox(tmp_path: Path) -> None:
     (tmp_path / "data").mkdir()
 
-    result = run_in_sandbox(tmp_path, [sys.executable, str(PROGRAMS_FOLDER / "use_torch.py"), feature])
+    result = run_in_sandbox(tmp_path, [sys.executable, str(PROGRAMS_FOLDER / "use_torch.py")])
 
     if not levels.is_enough(result.isolation, levels.NAMESPACES):
         pytest.skip(f"this machine reaches only {result.isolation}: {result.detail}")

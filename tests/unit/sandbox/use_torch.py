@@ -1,13 +1,10 @@
 """A program that uses torch as training scripts do. test_libraries.py runs it in the sandbox.
 
-    python use_torch.py fork|spawn|compile|gloo
-
-`fork` and `spawn` load data with workers that start in that way, `compile` compiles a model, and `gloo` makes an
-all-reduce between two processes. The exit code is 0 if it worked.
+It loads data with workers, makes an all-reduce between two processes, and compiles a model. All of that happens in one
+program, because importing torch takes seconds. The exit code is 0 if everything worked.
 """
 
 import os
-import sys
 from datetime import timedelta
 from pathlib import Path
 
@@ -31,9 +28,9 @@ class Squares(Dataset[Tensor]):
         return torch.full((4,), float(index * index))
 
 
-def load_with_workers(start_method: str) -> None:
+def load_with_workers(start_method: str, workers: int) -> None:
     """Read an epoch through worker processes, which hand their tensors over in shared memory."""
-    batches = DataLoader(Squares(), batch_size=8, num_workers=2, multiprocessing_context=start_method)
+    batches = DataLoader(Squares(), batch_size=8, num_workers=workers, multiprocessing_context=start_method)
     total = sum(float(batch_B4[:, 0].sum()) for batch_B4 in batches)
     assert total == sum(index * index for index in range(SAMPLES)), total
 
@@ -42,7 +39,8 @@ def compile_a_model() -> None:
     """Use the inductor's C++ backend, which needs a compiler, a folder to keep code in, and threads of its own."""
     os.environ["TORCHINDUCTOR_VEC_ISA_OK"] = "0"  # testing and compiling vector instructions takes half a minute
     torch.manual_seed(0)
-    model = nn.Sequential(nn.Linear(8, 16), nn.GELU(), nn.Linear(16, 2))
+    # Only the forward pass of this model needs generated code, which takes seconds to compile.
+    model = nn.Sequential(nn.GELU(), nn.Linear(8, 2, bias=False))
     compiled = torch.compile(model)
     points_B8 = torch.randn(4, 8)
 
@@ -67,20 +65,15 @@ def run_rank(rank: int, store_port: int) -> None:
 
 def reduce_among_ranks() -> None:
     store = dist.TCPStore("127.0.0.1", 0, RANKS, is_master=True, wait_for_workers=False, timeout=TIMEOUT)
-    multiprocessing.spawn(run_rank, (store.port,), nprocs=RANKS)
+    multiprocessing.start_processes(run_rank, (store.port,), nprocs=RANKS, start_method="fork")
 
 
 def main() -> None:
     torch.set_num_threads(1)
-    match sys.argv[1]:
-        case "fork" | "spawn" as start_method:
-            load_with_workers(start_method)
-        case "compile":
-            compile_a_model()
-        case "gloo":
-            reduce_among_ranks()
-        case unknown:
-            sys.exit(f"unknown feature: {unknown}")
+    load_with_workers("fork", workers=2)
+    load_with_workers("spawn", workers=1)  # each of these imports torch again
+    reduce_among_ranks()
+    compile_a_model()
 
 
 if __name__ == "__main__":
