@@ -14,6 +14,7 @@ them. The types have no fields for what only a data set's owner sees, such as it
 the job of `dsse.py`.
 """
 
+from functools import cache
 from pathlib import Path
 from typing import Literal
 
@@ -295,11 +296,16 @@ def check_private_data(lineage: Lineage, run: Run) -> None:
 
 def installed_code() -> Code:
     """Return the version and the digest of the packages that are installed here. The digest reveals a changed copy."""
-    root = Path(swarm.__file__).parent.parent
+    return Code(version=running_version(), digest=_hash_sources(Path(swarm.__file__).parent.parent))
+
+
+@cache
+def _hash_sources(root: Path) -> str:
+    """Return the digest of all source files. They are read once, although one command may sign several statements."""
     hasher = blake3()
     for package in _PACKAGES:
         for path in sorted((root / package).rglob("*.py")):
             data = path.read_bytes()
             hasher.update(f"{path.relative_to(root).as_posix()}\0{len(data)}\0".encode())
             hasher.update(data)
-    return Code(version=running_version(), digest=hasher.hexdigest())
+    return hasher.hexdigest()
