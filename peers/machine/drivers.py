@@ -10,6 +10,7 @@ import sys
 from collections.abc import Set
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import cache
 from importlib.metadata import entry_points
 from pathlib import Path
 
@@ -233,11 +234,17 @@ def _pci_cards(vendor: str, root: Path) -> list[str]:
     return addresses
 
 
-def _third_party_backends() -> set[str]:
+def _third_party_backends() -> frozenset[str]:
     """Return the names of the out-of-tree backends that `import torch` would load."""
     if os.environ.get("TORCH_DEVICE_BACKEND_AUTOLOAD", "1") != "1":
-        return set()
-    return set(entry_points(group="torch.backends").names)
+        return frozenset()
+    return _installed_backends()
+
+
+@cache
+def _installed_backends() -> frozenset[str]:
+    """Return the backends that installed packages offer. Finding them reads the metadata of every package."""
+    return frozenset(entry_points(group="torch.backends").names)
 
 
 def amd_loads(root: Path, *, has_trainer: bool = False) -> list[Load]:
