@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from peers.data.formats import compressed, lines
 from peers.data.formats.rows import documents
 from swarm.errors import DataError
-from tests.long import example_count
+from tests.long import LAB, example_count
 from tests.unit.peers.data.file_formats import COMPRESSORS, ENCODERS, encode_json_lines, read_documents
 
 MIB = 2**20
@@ -95,8 +95,16 @@ class CountingFile(io.BytesIO):
         return data
 
 
-@pytest.mark.parametrize("ending", COMMON_ENDINGS)
-@pytest.mark.parametrize("name", ["a.txt", "a.jsonl", "a.json", "a.csv"])
+@pytest.mark.parametrize(
+    ("name", "ending"),
+    [
+        *((name, "") for name in ("a.txt", "a.jsonl", "a.json", "a.csv")),
+        ("a.txt", ".zst"),
+        ("a.jsonl", ".gz"),
+        *(pytest.param(name, ".zst", marks=LAB) for name in ("a.jsonl", "a.json", "a.csv")),
+        *(pytest.param(name, ".gz", marks=LAB) for name in ("a.txt", "a.json", "a.csv")),
+    ],
+)
 def test_first_document_arrives_before_the_whole_file_is_read(name: str, ending: str) -> None:
     rng = random.Random(1)
     content = encode_file([rng.randbytes(5000).hex() for _ in range(800)], name, ending)
@@ -247,7 +255,8 @@ def test_plain_file_with_the_ending_of_a_compressed_one_is_reported(ending: str)
 @pytest.mark.parametrize("name", ["a.txt", "a.jsonl", "a.csv", "a.parquet"])
 def test_decompression_bomb_is_refused(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(compressed, "ALWAYS_ALLOWED_BYTES", MIB)
-    bomb = COMPRESSORS[".zst"](b"\n" * 4 * MIB)
+    blank_line = b" " * 1023 + b"\n"
+    bomb = COMPRESSORS[".zst"](blank_line * 4096)
 
     with pytest.raises(DataError, match="unpacks to more than 250 times its size"):
         read_documents(bomb, f"{name}.zst")

@@ -140,7 +140,7 @@ def test_the_same_data_gives_the_same_tokens_and_unread_fields(layout: str, tmp_
     elif layout == "chosen":
         expected_unread = {"source": 2, "rejected": 4}
 
-    for seed in range(10 if IS_THOROUGH else 2):
+    for seed in range(10 if IS_THOROUGH else 1):
         rng = random.Random(f"{layout} {seed}")
         rows = [draw_row(layout, number, rng) for number in range(4)]
 

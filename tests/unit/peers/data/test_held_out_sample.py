@@ -6,7 +6,8 @@ Every word of the generated text is unique, so a word shows where its text has g
 import json
 import random
 import re
-from itertools import count
+import shutil
+from itertools import count, product
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -32,7 +33,10 @@ LENGTH = 64
 WORD = re.compile(r"w(\d{5})x\1")
 """A word has its number twice, so that the halves of two words do not make a third."""
 FILES = {"book": "m.txt", "chat": "m.jsonl", "rows": "m.jsonl"}
-SEEDS = lab_after(2, range(20))
+VARIANTS_AND_SEEDS = [("bytes", 0), ("tokenizer", 0), ("many shards", 1)]
+VARIANTS_AND_SEEDS += [
+    case for case in product(["bytes", "tokenizer", "many shards"], range(20)) if case not in VARIANTS_AND_SEEDS
+]
 
 
 class Member:
@@ -122,10 +126,19 @@ class Member:
         return self.words_in(decode_tokens(passage.scored + passage.content) for passage in passages)
 
 
-@pytest.fixture
-def member(tmp_path: Path) -> Member:
-    member = Member(tmp_path)
+@pytest.fixture(scope="module")
+def first_copy(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The packed copy of the text that every new `Member` has."""
+    member = Member(tmp_path_factory.mktemp("member"))
     member.pack()
+    return member.copy
+
+
+@pytest.fixture
+def member(first_copy: Path, tmp_path: Path) -> Member:
+    """A member whose text has been packed."""
+    member = Member(tmp_path)
+    shutil.copytree(first_copy.parent, member.copy.parent)
     return member
 
 
@@ -149,8 +162,7 @@ def interrupt_packing(member: Member, step: str) -> None:
             member.pack()
 
 
-@pytest.mark.parametrize("seed", SEEDS)
-@pytest.mark.parametrize("variant", ["bytes", "tokenizer", "many shards"])
+@pytest.mark.parametrize(("variant", "seed"), lab_after(3, VARIANTS_AND_SEEDS))
 def test_growing_text_keeps_its_sample_out_of_all_batches(
     variant: str, seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

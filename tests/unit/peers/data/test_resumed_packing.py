@@ -236,13 +236,12 @@ def pack_in_child(data: Path, out: Path, *, cores: int, signal_number: int = 0) 
 
 @LONG
 def test_real_signals_and_any_number_of_cores_give_the_same_bytes(data: Path, tmp_path: Path) -> None:
-    uninterrupted = pack_in_child(data, tmp_path / "whole", cores=1)
+    pack_corpus(data, tmp_path / "whole", "--vocabulary", 270)  # on all cores of this machine
 
-    killed = pack_in_child(data, tmp_path / "out", cores=4, signal_number=signal.SIGKILL)
-    terminated = pack_in_child(data, tmp_path / "out", cores=2, signal_number=signal.SIGTERM)
+    killed = pack_in_child(data, tmp_path / "out", cores=1, signal_number=signal.SIGKILL)
+    terminated = pack_in_child(data, tmp_path / "out", cores=4, signal_number=signal.SIGTERM)
     finished = pack_in_child(data, tmp_path / "out", cores=3)
 
-    assert uninterrupted.returncode == 0
     assert killed.returncode == -signal.SIGKILL
     assert "the same command resumes" in terminated.stderr
     assert "resuming after 1," in finished.stderr  # between 1,000 and 1,999 tokens

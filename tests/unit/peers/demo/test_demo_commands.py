@@ -5,7 +5,9 @@ the learning rate, and kills that member's first peer.
 """
 
 import io
+from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 from unittest.mock import MagicMock, Mock, PropertyMock, patch
 
 import numpy as np
@@ -26,6 +28,7 @@ from swarm import events
 from swarm.charter import manifest
 from swarm.errors import TapestryError
 from tests.long import LONG
+from tests.unit.peers.cli.invoking import run_for_json
 from tests.unit.peers.demo.sample_texts import write_region_texts
 from tests.unit.peers.demo.unstarted_peers import make_unstarted_peer
 
@@ -54,13 +57,20 @@ def test_leaving_the_context_stops_commands_and_lets_no_more_start(tmp_path: Pat
         commands.start("keys", "new", tmp_path / "late.key")
 
 
+class CommandsFoundingInProcess(Commands):
+    """Runs `tapestry found` in this process, which has imported torch already."""
+
+    def run(self, *args: object, wrapper: Sequence[str] = ()) -> dict[str, Any]:
+        return run_for_json(*args) if args[0] == "found" else super().run(*args, wrapper=wrapper)
+
+
 @LONG
 def test_the_charter_masks_across_regions_and_one_tokenizer_serves_all(tmp_path: Path) -> None:
     vocabulary_size = 300
     settings = Settings(rounds=2, out=tmp_path / "out", seed=0, data=write_region_texts(tmp_path / "data"))
     with (
         patch.object(Settings, "setup", PropertyMock(return_value=TrainingSetup(vocabulary=vocabulary_size))),
-        Commands() as commands,
+        CommandsFoundingInProcess() as commands,
     ):
         pilot_data = prepare_data(settings, lambda _: None)
         consortium = Consortium(settings, pilot_data, commands)

@@ -4,7 +4,9 @@ The report compares the Shared Base with the model that each region would have t
 byte, so lower is better.
 """
 
+from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import patch
 
 import msgspec
 import pytest
@@ -27,6 +29,13 @@ from tests.unit.peers.demo.sample_result import (
 )
 
 PNG_SIGNATURE = b"\x89PNG\r\n\x1a\n"
+
+
+@pytest.fixture(scope="module", autouse=True)
+def coarse_plots() -> Iterator[None]:
+    """Draw with few pixels, which is faster. No test looks at them."""
+    with patch.object(plots, "_DPI", 40):
+        yield
 
 
 @pytest.fixture(scope="module")

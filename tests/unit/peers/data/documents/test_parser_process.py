@@ -20,7 +20,7 @@ from peers.data.gather import DataFile, documents_in
 from swarm.errors import DataError, TapestryError
 from swarm.sandbox import levels
 from swarm.sovereignty.files.formats import FileKind
-from tests.long import LONG, long_after
+from tests.long import LAB, LONG
 from tests.paths import ROOT
 from tests.processes.commands import is_alive, wait_for
 from tests.unit.peers.data.documents.parser_faults import FAULTY_WORKER, faulty_parser, make_plain_mail  # noqa: F401
@@ -44,7 +44,7 @@ def parser_processes(parent: int | None = None) -> list[psutil.Process]:
     ("fault", "limits", "cause"),
     [
         ("crash", ParserLimits(), r"it crashes its parser \(Segmentation fault"),
-        ("spin", ParserLimits(base_s=1.5), "more than 1.5 seconds of processor time"),
+        ("spin", ParserLimits(base_s=0.5), "more than 0.5 seconds of processor time"),
         ("sleep", ParserLimits(blocked_s=1), "did nothing for 1 seconds"),
         ("grow", ParserLimits(memory_bytes=200 * 2**20), "more than 200 MiB of memory"),
     ],
@@ -202,7 +202,14 @@ def test_a_hanging_process_dies_with_its_parent(tmp_path: Path) -> None:
     wait_for("the end of the parser process", lambda: not is_alive(child.pid), 30)
 
 
-@pytest.mark.parametrize("level", long_after(1, reversed(levels.LADDER)))
+@pytest.mark.parametrize(
+    "level",
+    [
+        levels.CONFINED,
+        pytest.param(levels.FILTERED, marks=LONG),
+        *(pytest.param(level, marks=LAB) for level in (levels.NAMESPACES, levels.NETWORK_NAMESPACE, levels.NONE)),
+    ],
+)
 def test_documents_are_read_and_a_crash_is_survived_in_the_sandbox(tmp_path: Path, level: str) -> None:
     data = tmp_path / "data"
     data.mkdir()
