@@ -6,12 +6,12 @@ Face cache, and the other does not. The lab's result says under "bars" whether e
 
 import json
 import subprocess
-import sys
 
 import pytest
 
 from tests.needs import NEEDS_USER_NAMESPACES
 from tests.processes.commands import ENVIRONMENT
+from tests.processes.forking import forked_interpreter
 
 # Without these settings, glibc would map and clear the 50 MB of logits anew in every step.
 KEEP_FREED_MEMORY = {"MALLOC_MMAP_MAX_": "0", "MALLOC_TRIM_THRESHOLD_": str(2**30)}
@@ -20,7 +20,7 @@ KEEP_FREED_MEMORY = {"MALLOC_MMAP_MAX_": "0", "MALLOC_TRIM_THRESHOLD_": str(2**3
 @pytest.mark.timeout(1800)
 @NEEDS_USER_NAMESPACES
 def test_two_volunteers_teach_an_open_model_german_and_anybody_takes_it_home() -> None:
-    command = [sys.executable, "-m", "tests.lab.continued", "--model", "EleutherAI/pythia-14m"]
+    command = [*forked_interpreter(), "-m", "tests.lab.continued", "--model", "EleutherAI/pythia-14m"]
     command += ["--tokens", "18000", "--scored", "german", "english", "--scored-tokens", "4000"]
 
     lab = subprocess.run(command, capture_output=True, text=True, env=ENVIRONMENT | KEEP_FREED_MEMORY, check=False)
