@@ -10,10 +10,26 @@ from tests.long import LAB
 ELEMENT_BYTES = 4
 MB = 1_000_000
 FIGURES_WITH_SPREAD = ("form_s", "data_s", "cpu_s_per_peer", "wire_bytes_per_peer", "rss_extra_bytes")
+TAPESTRY_WITH_FORKED_WORKERS = """
+import multiprocessing
+context = multiprocessing.get_context("forkserver")
+context.set_forkserver_preload(["benchmarks.workers.process", "benchmarks.engines.tapestry_worker"])
+multiprocessing.get_context = lambda method: context
+
+from peers.cli import main
+main()
+"""
+"""The benchmark starts its peers five times, and each would import torch if it were spawned."""
+TAPESTRY_WITH_SHORT_TIMING = """
+import runpy
+from benchmarks.device import speed
+speed.MEASURED_S = 0.1
+runpy.run_module("peers", run_name="__main__")
+"""
 
 
 def test_two_peers_average_with_the_whole_protocol() -> None:
-    command = [sys.executable, "-c", "from peers.cli import main; main()", "bench", "allreduce"]
+    command = [sys.executable, "-c", TAPESTRY_WITH_FORKED_WORKERS, "bench", "allreduce"]
     # CPU time is counted in ticks of 10 ms, so the round of a smaller vector could seem to take none.
     command += ["--peers", "2", "--mb", "16", "--rounds", "2", "--json"]
 
@@ -58,7 +74,7 @@ def test_bare_bench_trains_the_real_model_beside_a_users_packages(tmp_path: Path
     """The current folder has modules with the names of Tapestry's packages, which no process may import."""
     for name in ("benchmarks", "bootstrap", "peers", "swarm"):
         (tmp_path / f"{name}.py").write_text("raise SystemExit('this file belongs to the user')\n")
-    command = [sys.executable, "-P", "-m", "peers", "bench", "--device", "cpu", "--json"]
+    command = [sys.executable, "-P", "-c", TAPESTRY_WITH_SHORT_TIMING, "bench", "--device", "cpu", "--json"]
 
     bench = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=240, check=False)
 
