@@ -56,10 +56,17 @@ class Page(HTMLParser):
         self.text += data
 
 
+@pytest.fixture(scope="module")
+def original_state(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    folder = tmp_path_factory.mktemp("run") / "state"
+    write_state_folder(folder, rounds=2)
+    return folder
+
+
 @pytest.fixture
-def state(tmp_path: Path) -> Path:
-    write_state_folder(tmp_path / "state", rounds=2)
-    return tmp_path / "state"
+def state(original_state: Path, tmp_path: Path) -> Path:
+    """A peer's state folder after two rounds, which a test may change."""
+    return Path(shutil.copytree(original_state, tmp_path / "state"))
 
 
 def send(state: Path, recipient: str, kind: Kind, payload: bytes = b"x", at_s: float = CREATED_S) -> None:

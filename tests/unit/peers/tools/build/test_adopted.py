@@ -20,7 +20,7 @@ from peers.tools.exit.write import Extras, write_bundle
 from peers.tools.lineage.history import read_run
 from swarm.errors import LineageError
 from tests.command_line import tapestry
-from tests.long import LONG
+from tests.long import LONG, lab_after
 from tests.unit.peers.models.checkpoints import write_llama_checkpoint
 from tests.unit.peers.tools.build.command_line import create_build
 from tests.unit.peers.tools.build.inputs import ROUNDS, MemberData, write_model_state_folder
@@ -67,7 +67,13 @@ def assert_build_gets_tokenizer(build: Path, base: Path, member_data: MemberData
 
 
 @LONG
-@pytest.mark.parametrize("is_scored", [False, True], ids=["unscored", "scored on held-out text"])
+@pytest.mark.parametrize(
+    ("state_of_any_version", "is_scored"),
+    lab_after(
+        2, [("current layout", False), ("earlier layout", True), ("current layout", True), ("earlier layout", False)]
+    ),
+    indirect=["state_of_any_version"],
+)
 def test_signed_base_can_be_built_on(
     is_scored: bool, state_of_any_version: Path, checkpoint: Path, key: Path, member_data: MemberData, tmp_path: Path
 ) -> None:

@@ -70,9 +70,9 @@ def adapter_state(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture
 def data(member_data: MemberData) -> MemberData:
     """Enough text for both halves of the held-out part, and little for evaluation."""
-    member_data.add(PRIVATE_NOTES, "notes.txt", make_text("de", seed=1, words=60_000), label="private")
+    member_data.add(PRIVATE_NOTES, "notes.txt", make_text("de", seed=1, words=30_000), label="private")
     (member_data.folder / "held/de.txt").write_text(make_text("de", seed=2, words=20))
-    (member_data.folder / "held/fr.txt").write_text(make_text("fr", seed=3, words=300))
+    (member_data.folder / "held/fr.txt").write_text(make_text("fr", seed=3, words=80))
     return member_data
 
 
@@ -83,6 +83,9 @@ def auto(build: Path, state: Path, data: MemberData, steps: int = 4) -> tuple[ob
 def test_build_is_compared_exported_and_signed(
     adapter_state: Path, data: MemberData, tmp_path: Path, local_worker: LocalWorker
 ) -> None:
+    # Intervals need more text.
+    data.add(PRIVATE_NOTES, "notes.txt", make_text("de", seed=1, words=60_000), label="private")
+    (data.folder / "held/fr.txt").write_text(make_text("fr", seed=3, words=300))
     build = tmp_path / "build"
     command = auto(build, adapter_state, data)
 
@@ -119,6 +122,7 @@ def test_stage_adapter_turns_the_base_into_the_model(adapter_state: Path, data: 
     assert weights_of(merged).dist(wanted) < 0.1 * change  # both folders are rounded to bfloat16
 
 
+@LAB  # CI interrupts a build that starts from the trainer's state, below.
 def test_interrupted_build_gives_the_same_model(
     adapter_state: Path, data: MemberData, tmp_path: Path, local_worker: LocalWorker
 ) -> None:
@@ -154,15 +158,19 @@ def test_build_starts_from_the_trainers_state_also_after_an_interruption(
 ) -> None:
     state = copy_with_trainer_state(adapter_state, data, tmp_path / "state", mean_step=1e-5)
     whole = tapestry_json(*auto(tmp_path / "whole", state, data))
+    command = auto(tmp_path / "resumed", state, data)
     local_worker.stop_at = 1
-    tapestry(*auto(tmp_path / "resumed", state, data), code=1)
+    assert "the same command resumes" in tapestry(*command, code=1)
     remove_saved_state(state / "trainer")
 
-    resumed = tapestry_json(*auto(tmp_path / "resumed", state, data))
+    resumed = tapestry_json(*command)
+    repeated = tapestry_json(*command)
 
     assert (whole["auto"]["is_warm"], whole["auto"]["repeated_steps"]) == (True, 6)
     assert whole["auto"]["build"]["best_step"] == 4
     assert resumed["result"] == whole["result"]
+    assert repeated["auto"] == whole["auto"]
+    assert local_worker.steps == [1, 2, 3, 4] * 2
     assert not list((tmp_path / "resumed").rglob(RECENT_STEPS_FILE))
 
 

@@ -50,7 +50,7 @@ from tests.long import LAB, LONG, long_after
 from tests.simulated_device import KIND, Card, Machine
 from tests.unit.peers.models.checkpoints import write_llama_checkpoint
 from tests.unit.peers.models.operations import OperationRecorder
-from tests.unit.peers.tools.build.inputs import MemberData
+from tests.unit.peers.tools.build.inputs import MemberData, make_text
 from tests.unit.peers.tools.build.manifests import write_weights
 from tests.unit.peers.tools.build.sync_recorder import SyncRecorder
 from tests.unit.peers.tools.export.one_letter_model import write_one_letter_model
@@ -66,6 +66,14 @@ def base(state_folder: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("build") / "base"
     write_base(verify_base(state_folder, round_number=None), folder)
     return folder
+
+
+@pytest.fixture
+def member_data(member_data: MemberData) -> MemberData:
+    """The usual folder with less held-out text, since every job scores all of it with two or three models."""
+    for seed, language in enumerate(("de", "fr"), start=2):
+        (member_data.folder / "held" / f"{language}.txt").write_text(make_text(language, seed, words=100), "utf-8")
+    return member_data
 
 
 def make_settings(steps: int, batch_size: int = 2, sequence_length: int = 64, **others: Any) -> Settings:

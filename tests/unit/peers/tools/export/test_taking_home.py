@@ -42,7 +42,7 @@ def test_recent_rounds_download_exactly_and_unavailable_ones_are_reported() -> N
     last_round = 21
 
     async def scenario() -> None:
-        sim = await simulate_rounds(consortium_charter(3), rounds=last_round)
+        sim = await simulate_rounds(consortium_charter(3, elements=1000), rounds=last_round)
         download = make_visitor_download(sim)
 
         for round_number in (NEWEST_ROUND, 20, 19, 18):
