@@ -16,6 +16,7 @@ import runpy
 import signal
 import sys
 import textwrap
+from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
@@ -51,6 +52,12 @@ GROUP_SIZE = 8
 """GRPO samples this many answers to each prompt."""
 SEQUENCE_TOKENS = 8
 """A toy prompt and its answer have this many words."""
+
+# With a higher rate, the tiny model learns its task in shorter rounds than the page's.
+HIGH_RATE = ("--inner-lr", 0.008)
+DPO_STEPS = 4
+GRPO_STEPS = 6
+
 CHAT_TEMPLATE = (
     "{% for message in messages %}{{ message.content }} "
     "{% if message.role == 'assistant' %}<end> {% endif %}{% endfor %}"
@@ -86,6 +93,13 @@ def autoencoder_loss(weights: Path | str) -> Tensor:
     return model.loss(example["draw_waves"](1000))
 
 
+def shorten_epochs(script: Path) -> None:
+    """Give a copy of the example shorter epochs, because it prints its loss only at their ends."""
+    source = script.read_text()
+    assert source.count("500 * BATCH_SIZE") == 1
+    script.write_text(source.replace("500 * BATCH_SIZE", "80 * BATCH_SIZE"))
+
+
 def spoil_weights(checkpoint_path: Path) -> int:
     """Overwrite the weights in a Lightning checkpoint with nonsense, and return the checkpoint's step."""
     checkpoint = torch.load(checkpoint_path, weights_only=True)
@@ -96,24 +110,24 @@ def spoil_weights(checkpoint_path: Path) -> int:
 
 
 def test_lightning_peers_resume_and_end_with_the_exported_model(slow_steps: SlowSteps, tmp_path: Path) -> None:
+    slow_steps.set_delay(0.02)  # so that a round has about as many steps on a fast machine as on a busy one
     checkpoint_of_bo = Path("bo/lightning/last.ckpt")
     with PageReader(PAGE, tmp_path, sections=("Prepare", "Lightning")) as reader:
         # Both peers train until the model is good.
         reader.run("tapestry found", "--round-seconds", 0.5)
+        shorten_epochs(Path("lightning_loop.py"))
         server = reader.bootstrap()
         ada = reader.start("python lightning_loop.py INVITE --state ada", "--listen", LOOPBACK)
         bo = reader.start("python lightning_loop.py INVITE --state bo", "--listen", LOOPBACK)
         server.wait_for(events.RoundCommitted, lambda event: len(event.trained) == 2)
-        with slow_steps.full_speed():
-            wait_for("a low loss", lambda: any(loss < LOW_LOSS for loss in printed_losses(ada)))
+        wait_for("a low loss", lambda: any(loss < LOW_LOSS for loss in printed_losses(ada)))
 
         # After a restart, bo must take its step from the checkpoint, but its weights from the run.
         assert bo.end(signal.SIGINT) == 0, bo.stderr
         saved_step = spoil_weights(checkpoint_of_bo)
         bo = reader.restart(bo)
         wait_for("the restart", lambda: "starting at step" in bo.stdout or not bo.is_running)
-        with slow_steps.full_speed():
-            wait_for("an epoch after the restart", lambda: bool(printed_losses(bo)))
+        wait_for("an epoch after the restart", lambda: bool(printed_losses(bo)))
         assert f"starting at step {saved_step}," in bo.stdout
         assert printed_losses(bo)[0] < 2 * LOW_LOSS
 
@@ -249,9 +263,9 @@ def seed_by_member(reader: PageReader, script: Path) -> None:
     script.write_text("import sys\n" + source.replace("secrets.randbits(31)", "sum(sys.argv[1].encode())"))
 
 
-def start_members(reader: PageReader, *options: str) -> list[Peer]:
+def start_members(reader: PageReader, *options: str, training: Sequence[object] = ("--inner-lr", 0.003)) -> list[Peer]:
     """Found the section's run, and start its server and both peers. In `options`, NAME stands for the member."""
-    reader.run("tapestry found", "--inner-lr", 0.003)
+    reader.run("tapestry found", *training)
     server = reader.start_peer("tapestry bootstrap", "--state", "server", "--json")
     peers = []
     for name in MEMBERS:
@@ -312,11 +326,11 @@ def preference_margins(model: PeftModel, tokenizer_folder: Path, pairs: list[dic
 def test_dpo_peers_learn_both_members_preferences(tiny_model: Path) -> None:
     with follow_trl_section("DPO", tiny_model) as reader:
         seed_by_member(reader, Path("trl_dpo.py"))
-        peers = start_members(reader)
+        peers = start_members(reader, training=("--inner-steps", DPO_STEPS, *HIGH_RATE))
         model = finish_and_export(reader, peers, tiny_model, Path("dpo-adapter"))
 
         tokens_per_pair = 2 * (SEQUENCE_TOKENS + 1)  # both answers count, each with its prompt and its end token
-        assert_tokens_per_update(peers, ROUND_STEPS * BATCH_SIZE * tokens_per_pair)
+        assert_tokens_per_update(peers, DPO_STEPS * BATCH_SIZE * tokens_per_pair)
         for name in MEMBERS:
             pairs = read_rows(f"{name}-data/pairs.jsonl")
             with model.disable_adapter():
@@ -330,10 +344,10 @@ def test_dpo_peers_learn_both_members_preferences(tiny_model: Path) -> None:
 def test_grpo_peers_learn_both_members_answers(tiny_model: Path) -> None:
     with follow_trl_section("GRPO", tiny_model) as reader:
         seed_by_member(reader, Path("trl_grpo.py"))
-        peers = start_members(reader)
+        peers = start_members(reader, training=("--inner-steps", GRPO_STEPS, *HIGH_RATE))
         model = finish_and_export(reader, peers, tiny_model, Path("grpo-adapter"))
 
-        assert_tokens_per_update(peers, ROUND_STEPS * BATCH_SIZE * GROUP_SIZE * SEQUENCE_TOKENS)
+        assert_tokens_per_update(peers, GRPO_STEPS * BATCH_SIZE * GROUP_SIZE * SEQUENCE_TOKENS)
         for name in MEMBERS:
             problems = read_rows(f"{name}-data/problems.jsonl")
             with model.disable_adapter():
