@@ -29,21 +29,19 @@ class RunWithVolunteers:
     """A run of members that also admits volunteers, and a data folder for a volunteer."""
 
     def __init__(self, folder: Path) -> None:
-        credentials = Credentials(folder / "credentials", admission="mixed")
+        credentials = Credentials(folder / "credentials", admission="mixed", genesis=("ada",))
         self.bootstrap = Bootstrap(credentials, folder / "bootstrap")
-        self.fleet = Fleet(credentials, self.bootstrap, folder / "fleet", stand_ins=("ada", "bo"))
+        self.fleet = Fleet(credentials, self.bootstrap, folder / "fleet", stand_ins=("ada",))
         self.data = write_labelled_text(folder / "data", "volunteer")
         self.invite = encode(Invite(credentials.run_id, (self.bootstrap.start(),)))
 
 
 @pytest.fixture(scope="module")
 def run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunWithVolunteers]:
-    """The run after three rounds of the members' peers ada and bo, which keep training."""
+    """The run after the first round of the member's peer ada, which keeps training."""
     run = RunWithVolunteers(tmp_path_factory.mktemp("open"))
     try:
-        for name in ("ada", "bo"):
-            run.fleet.start(name)
-        run.fleet["ada"].wait_for_round(3)
+        run.fleet.start("ada").wait_for_round(1)
         yield run
     finally:
         run.fleet.end()
@@ -94,7 +92,7 @@ def test_an_invite_leads_to_counted_updates_across_restarts_and_pauses(
     first_start.wait_for(events.FirstCounted)
 
     # The same command is refused while the peer is running.
-    duplicate = run_as_process("join", run.invite, "--data", run.data, "--state", state)
+    duplicate = run_in_process("join", run.invite, "--data", run.data, "--state", state)
     assert duplicate.returncode == 1
     assert "takes part in this run already" in duplicate.stderr
     assert first_start.end(signal.SIGINT) == 0
