@@ -14,6 +14,12 @@ def name_of(path: Path) -> str:
     return path.relative_to(ROOT).as_posix()
 
 
+@cache
+def syntax_nodes(path: Path) -> tuple[ast.AST, ...]:
+    """Return all nodes of a file's syntax tree, the module first. Callers share them, and must not change them."""
+    return tuple(ast.walk(ast.parse(path.read_bytes())))
+
+
 @dataclass(frozen=True)
 class Source:
     """The names that one source file imports, accesses and calls."""
@@ -28,11 +34,11 @@ class Source:
 
 @cache
 def read(path: Path) -> Source:
-    """Parses a file, once for all rules that look at it."""
+    """Collect the names in a file, once for all rules that look at it."""
     imports: set[str] = set()
     attributes: list[tuple[str | None, str, int]] = []
     calls: list[tuple[str, int]] = []
-    for node in ast.walk(ast.parse(path.read_text())):
+    for node in syntax_nodes(path):
         match node:
             case ast.Import(names):
                 imports.update(alias.name.split(".")[0] for alias in names)

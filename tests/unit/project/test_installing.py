@@ -20,7 +20,7 @@ from swarm.platform.memory import make_shared_fd
 from swarm.version import RELEASE, running_version, source_version
 from tests.long import LONG
 from tests.paths import ROOT
-from tests.source_files import SHIPPED, name_of
+from tests.source_files import SHIPPED, name_of, syntax_nodes
 
 SETTINGS = tomllib.loads((ROOT / "pyproject.toml").read_text())
 PINS = {
@@ -134,7 +134,8 @@ def test_method_named_like_a_module_in_its_annotation_counts_as_shadowing() -> N
 @LONG
 def test_annotations_mean_the_same_on_every_python() -> None:
     for path in SHIPPED:
-        for node in ast.parse(path.read_bytes()).body:
+        module = syntax_nodes(path)[0]
+        for node in module.body:
             if isinstance(node, ast.ClassDef):
                 assert shadowed_names(node) == set(), f"{name_of(path)}: {node.name}"
 

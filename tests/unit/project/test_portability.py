@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.source_files import SHIPPED, name_of
+from tests.source_files import SHIPPED, name_of, syntax_nodes
 
 SYSTEM_SPECIFIC = (
     "swarm/platform/",
@@ -96,7 +96,7 @@ def test_shipped_code_is_portable() -> None:
     for path in SHIPPED:
         name = name_of(path)
         must_be_portable = not name.startswith(SYSTEM_SPECIFIC)
-        for node in ast.walk(ast.parse(path.read_bytes())):
+        for node in syntax_nodes(path):
             if lacks_encoding(node):
                 faults.append(f"{name}:{node.lineno}: name the encoding")
             if must_be_portable and is_system_specific(node):

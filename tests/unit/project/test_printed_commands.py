@@ -11,7 +11,7 @@ import re
 import stat
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import pytest
@@ -22,7 +22,7 @@ from peers.cli.app import app
 from peers.terminal.wrapping import print_line
 from swarm.identity.key import Identity
 from swarm.text.escaping import one_line, shell_word
-from tests.source_files import SHIPPED, name_of
+from tests.source_files import SHIPPED, name_of, syntax_nodes
 
 PROGRAMS = "tapestry|chmod|chown|rm|mv|cp|ln|mkdir|sudo|systemctl|ssh|scp|rsync|iconv|unzip|ocrmypdf|pip install"
 COMMAND = re.compile(
@@ -108,21 +108,21 @@ def as_template(node: ast.AST) -> str:
             return "{" + re.sub(r"[{}` ]", "", ast.unparse(node)) + "}"
 
 
-def quoted_variables(tree: ast.AST) -> set[str]:
+def quoted_variables(nodes: Sequence[ast.AST]) -> set[str]:
     """Return the variables that are assigned the result of `shell_word`."""
     variables: set[str] = set()
-    for node in ast.walk(tree):
+    for node in nodes:
         is_computed = isinstance(node, ast.Assign) and isinstance(node.value, ast.Call | ast.IfExp)
         if is_computed and "shell_word(" in ast.unparse(node.value):
             variables.add(ast.unparse(node.targets[0]))
     return variables
 
 
-def unquoted_expressions(source: str) -> Iterator[tuple[int, str]]:
+def unquoted_expressions(nodes: Sequence[ast.AST]) -> Iterator[tuple[int, str]]:
     """Yield the line and the text of each expression that a module puts into a command without quoting it."""
-    tree = ast.parse(source)
-    quoted = quoted_variables(tree) if "shell_word(" in source else set()
-    for node in ast.walk(tree):
+    names = {node.id for node in nodes if isinstance(node, ast.Name)}
+    quoted = quoted_variables(nodes) if "shell_word" in names else set()
+    for node in nodes:
         match node:
             case ast.JoinedStr() | ast.BinOp(op=ast.Add()) | ast.Call(func=ast.Attribute(value=ast.Constant())):
                 commands = " ".join(COMMAND.findall(as_template(node)))
@@ -140,7 +140,7 @@ def test_every_path_and_name_in_a_command_is_quoted() -> None:
     for path in SHIPPED:
         if path.name == "escaping.py":  # it implements `shell_word`
             continue
-        for line, expression in unquoted_expressions(path.read_text()):
+        for line, expression in unquoted_expressions(syntax_nodes(path)):
             if expression not in NEED_NO_QUOTES and f"{path.name}:{expression}" not in NEED_NO_QUOTES:
                 unquoted.add(f"{name_of(path)}:{line}: {expression}")
 
@@ -160,7 +160,9 @@ def test_every_path_and_name_in_a_command_is_quoted() -> None:
     ],
 )
 def test_check_recognises_each_way_to_write_a_command(source: str) -> None:
-    assert set(unquoted_expressions(source)) == {(1, "out")}
+    nodes = list(ast.walk(ast.parse(source)))
+
+    assert set(unquoted_expressions(nodes)) == {(1, "out")}
 
 
 def parse_with_bash(line: str) -> list[str]:
