@@ -373,6 +373,9 @@ def test_last_committed_round_survives_a_kill_at_any_disk_operation(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each pass allows one more disk operation before the kill, until the two rounds complete."""
+    # Opening a store tries to remove a whole batch of half-written records, and each attempt would cost a pass.
+    monkeypatch.setattr("swarm.storage.store.RECORDS_AT_ONCE", 2)
+
     for allowed_operations in itertools.count():
         folder = tmp_path / str(allowed_operations)
         asyncio.run(DiskStore(folder).save_snapshot(0, HEADS[0].vectors))

@@ -13,7 +13,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from benchmarks.memory_network import run_virtual
+from benchmarks.memory_network import Link, run_virtual
 from swarm import events
 from swarm.chain.run import Run
 from swarm.clock import monotonic_s
@@ -306,7 +306,8 @@ def test_source_that_violates_the_protocol_is_dropped_and_others_supply_the_stat
 @pytest.mark.parametrize("answer", long_after(1, [send_keepalives, flood_with_keepalives]))
 def test_source_that_only_sends_keepalives_is_dropped_and_delays_nobody(answer: Answer) -> None:
     async def main() -> None:
-        sources = SourcePeers(RUN, CHAIN)
+        # A flood fills the whole window at once. This one still holds many times the keep-alives that are allowed.
+        sources = SourcePeers(RUN, CHAIN, link=Link(bytes_per_s=20e6, window_bytes=64 * PIECE_BYTES))
         bad = await sources.add(50, answer)
         honest = await add_honest(sources, 51)
 
