@@ -2,15 +2,17 @@
 
 from contextlib import ExitStack
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 from safetensors.torch import load_file
 
 from peers.data.shards.layout import Shard
 from swarm import events
+from swarm.charter import files
 from tests.command_line import tapestry
 from tests.long import LAB
-from tests.processes.charters import SHORT_ROUNDS, write_model_config
+from tests.processes.charters import SHORT_ROUNDS
 from tests.processes.commands import Peer, run_json, wait_for_bootstrap
 from tests.processes.credentials import write_labelled_text
 from tests.processes.starting import start_bootstrap, start_peer
@@ -33,7 +35,12 @@ def start_peer_with_text(cleanup: ExitStack, folder: Path, address: str, *option
 def test_all_of_an_adopted_model_reaches_the_shared_base_and_the_bundle(cleanup: ExitStack, tmp_path: Path) -> None:
     """A bundle is the file with which a peer takes everything home when it leaves a run (`tapestry exit`)."""
     model = write_tiny_checkpoint("gemma4_text", tmp_path / "model")
-    address = start_run(cleanup, tmp_path, "--adopt", model)
+    # `found` splits only larger models into fragments. Here each of the two rounds trains one.
+    small_chunks = patch("peers.founding.presets.usual_chunk_elements", return_value=1024)
+    two_fragments = patch("peers.founding.presets.usual_fragments", return_value=2)
+    with small_chunks, two_fragments:
+        address = start_run(cleanup, tmp_path, "--adopt", model)
+    assert files.read(tmp_path / "run/charter.toml").charter.training.fragments == 2
 
     peer = start_peer_with_text(cleanup, tmp_path, address, "--max-rounds", 2)
     assert peer.end() == 0, peer.stderr
@@ -71,26 +78,3 @@ def test_weights_in_a_snapshot_of_links_are_not_downloaded(cleanup: ExitStack, t
     assert ready.source == "disk"
     assert ready.bytes_received == 0
     assert not list(peer.state.glob("brought*")), "the temporary copy of the weights must be removed"
-
-
-@pytest.mark.usefixtures("slow_steps")
-def test_a_trainer_waits_for_the_tokenizer_of_the_corpus_that_found_was_given(
-    cleanup: ExitStack, tmp_path: Path
-) -> None:
-    """The sandbox's overlay file system would permanently hide a file that the trainer had looked for too early."""
-    packed = tmp_path / "packed"
-    tapestry(
-        "corpus", "pack", write_labelled_text(tmp_path / "corpus-text", "ada"), "--out", packed, "--vocabulary", 300
-    )
-    address = start_run(cleanup, tmp_path, "--config", write_model_config(tmp_path), "--corpus", packed)
-
-    # The server cannot hand out the tokenizer until the peer has warned of that.
-    hidden_tokenizer = (packed / "tokenizer").rename(tmp_path / "hidden")
-    peer = start_peer_with_text(cleanup, tmp_path, address, "--max-rounds", 1)
-    peer.wait_for(events.Note, lambda note: note.is_warning and "nobody gives the model's tokenizer" in note.text)
-    hidden_tokenizer.rename(packed / "tokenizer")
-
-    assert peer.end() == 0, peer.stderr
-    assert peer.round == 1, peer.stderr
-    assert (peer.state / "shared-base/tokenizer.json").read_text() == (packed / "tokenizer/tokenizer.json").read_text()
-    assert not list(peer.state.rglob("*.tokens.bin")), "a peer with its own text must not download the corpus"

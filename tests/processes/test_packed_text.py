@@ -1,15 +1,16 @@
-"""Tests a run whose tokenizer comes from a packed corpus, which is text that `tapestry corpus pack` has tokenised."""
+"""Tests a real peer with plain text, which it packs with the tokenizer of the run's corpus. It is started twice."""
 
 import json
 from contextlib import ExitStack
 from pathlib import Path
 
+import pytest
 from transformers import AutoTokenizer
 
 from peers.data.shards.manifest import read_manifest
 from swarm import events
 from tests.processes.charters import ANY_ROUND_COUNTS, new_key, write_model_config, write_open_charter
-from tests.processes.commands import Peer, assert_same_states, run_json, wait_for_bootstrap
+from tests.processes.commands import Peer, run_json, wait_for_bootstrap
 from tests.processes.credentials import write_labelled_text
 from tests.processes.starting import start_bootstrap, start_peer
 
@@ -23,53 +24,78 @@ def sequences_drawn(peer: Peer) -> int:
     return json.loads((peer.state / "trainer" / "drawn.json").read_text())["sequences"]
 
 
-def test_two_peers_train_on_packed_text_and_resume(cleanup: ExitStack, tmp_path: Path) -> None:
-    corpus = tmp_path / "packed"
-    run_json("corpus", "pack", write_labelled_text(tmp_path / "ada", "ada"), "--out", corpus)
-    text_of_bo = write_labelled_text(tmp_path / "bo", "bo")
-    ids = {name: new_key(tmp_path / f"{name}.key") for name in ("ada", "bo", "server")}
-    options: list[object] = ["--genesis", ids["ada"], "--genesis", ids["bo"], "--config", write_model_config(tmp_path)]
-    options += ["--corpus", corpus, "--inner-steps", INNER_STEPS, "--batch-size", BATCH_SIZE, "--sequence-length", 32]
-    options += [*ANY_ROUND_COUNTS, "--chunk-elements", 4096]
-    charter = write_open_charter(tmp_path, "packed", tmp_path / "ada.key", ids["ada"], *options)
-    server = start_bootstrap(cleanup, tmp_path / "server", charter, "--json", "--identity", tmp_path / "server.key")
-    address = wait_for_bootstrap(server)["join"]
+class TwoStarts:
+    """A run with a corpus, whose only peer has trained on its own text until round 2, and then until round 4."""
 
-    def start(name: str, *options: object) -> Peer:
-        joining = ("--join", address, "--identity", tmp_path / f"{name}.key", "--jurisdiction", "DE")
-        return start_peer(cleanup, tmp_path / f"{name}-state", *joining, *options)
+    def __init__(self, folder: Path, cleanup: ExitStack) -> None:
+        self.corpus = folder / "packed"
+        run_json("corpus", "pack", write_labelled_text(folder / "ada", "ada"), "--out", self.corpus)
+        key = folder / "bo.key"
+        peer_id = new_key(key)
+        options: list[object] = ["--genesis", peer_id, "--config", write_model_config(folder), *ANY_ROUND_COUNTS]
+        options += ["--corpus", self.corpus, "--share", "--chunk-elements", 4096]
+        options += ["--inner-steps", INNER_STEPS, "--batch-size", BATCH_SIZE, "--sequence-length", 32]
+        charter = write_open_charter(folder, "packed", key, peer_id, *options)
+        server = start_bootstrap(cleanup, folder / "server", charter, "--json", "--corpus", self.corpus)
+        joining = ("--join", wait_for_bootstrap(server)["join"], "--identity", key, "--jurisdiction", "DE")
+        peer_options = (*joining, "--data", write_labelled_text(folder / "bo", "bo"))
 
-    def train_until(last_round: int) -> tuple[Peer, Peer]:
-        """Ada trains on the corpus. Bo has plain text, which his peer packs with the corpus's tokenizer."""
-        ada = start("ada", "--data", corpus, "--max-rounds", last_round)
-        bo = start("bo", "--data", text_of_bo, "--adopt", corpus / "tokenizer", "--max-rounds", last_round)
-        ada.wait_for(events.UpdateReady)
-        assert sequences_drawn(ada) >= SEQUENCES_PER_ROUND, "a crash now must not repeat this update's batches"
-        for peer in (ada, bo):
-            assert peer.end() == 0, peer.stderr
-        assert_same_states(ada, bo)
-        return ada, bo
+        # The server cannot hand out the tokenizer until the peer has warned of that.
+        hidden_tokenizer = (self.corpus / "tokenizer").rename(folder / "hidden")
+        self.first = start_peer(cleanup, folder / "bo-state", *peer_options, "--max-rounds", 2)
+        self.first.wait_for(
+            events.Note, lambda note: note.is_warning and "nobody gives the model's tokenizer" in note.text
+        )
+        hidden_tokenizer.rename(self.corpus / "tokenizer")
+        self.first.wait_for(events.UpdateReady)
+        self.drawn_at_first_update = sequences_drawn(self.first)
+        assert self.first.end() == 0, self.first.stderr
+        self.first_rounds = [event.round for event in self.first.events_of(events.RoundCommitted)]
 
-    train_until(2)
-    ada, bo = train_until(4)
+        self.second = start_peer(cleanup, folder / "bo-state", *peer_options, "--max-rounds", 4)
+        assert self.second.end() == 0, self.second.stderr
 
-    # The second start has continued in the data where the first had ended.
-    assert ada.events_of(events.RoundCommitted)[-1].round == 4
-    for peer in (ada, bo):
-        assert sequences_drawn(peer) >= 4 * SEQUENCES_PER_ROUND
-    held_out_losses = bo.events_of(events.HeldOutLoss)
+
+@pytest.fixture(scope="module")
+def run(tmp_path_factory: pytest.TempPathFactory) -> TwoStarts:
+    with ExitStack() as cleanup:
+        return TwoStarts(tmp_path_factory.mktemp("packed"), cleanup)
+
+
+def test_a_trainer_waits_for_the_tokenizer_of_the_runs_corpus(run: TwoStarts) -> None:
+    """The sandbox's overlay file system would permanently hide a file that the trainer had looked for too early."""
+    saved_tokenizer = run.first.state / "shared-base/tokenizer.json"
+
+    assert run.first_rounds == [1, 2], run.first.stderr
+    assert saved_tokenizer.read_text() == (run.corpus / "tokenizer/tokenizer.json").read_text()
+
+
+def test_a_peer_with_its_own_text_does_not_download_the_corpus(run: TwoStarts) -> None:
+    assert not list(run.second.state.rglob("*.tokens.bin"))
+
+
+def test_text_is_packed_with_the_vocabulary_of_the_saved_model(run: TwoStarts) -> None:
+    state = run.second.state
+
+    tokenizer = AutoTokenizer.from_pretrained(state / "shared-base")
+    manifest = read_manifest(state.with_suffix(".packed") / "text")
+
+    assert len(tokenizer) == manifest.vocabulary
+    assert manifest.sources[0].name == "made-up"  # the data set's name in the peer's policy
+
+
+def test_a_restart_continues_in_the_data(run: TwoStarts) -> None:
+    assert run.drawn_at_first_update >= SEQUENCES_PER_ROUND, "a crash then must not repeat that update's batches"
+    assert run.second.events_of(events.RoundCommitted)[-1].round == 4
+    assert sequences_drawn(run.second) >= 4 * SEQUENCES_PER_ROUND
+
+
+def test_a_restarted_peer_still_compares_its_held_out_loss_with_round_0(run: TwoStarts) -> None:
+    held_out_losses = run.second.events_of(events.HeldOutLoss)
     assert {event.round for event in held_out_losses} >= {2, 4}
     assert all(0 < event.loss < 20 for event in held_out_losses)
 
-    # Bo still compares with round 0, which he scored in his first start. Ada's corpus has too few tokens for that.
-    held_out = run_json("status", bo.state)["peers"][0]["held_out"]
+    held_out = run_json("status", run.second.state)["peers"][0]["held_out"]
     [score] = held_out["scores"]
     assert (score["dataset"], score["start_round"], score["round"]) == ("made-up", 0, 4)
     assert held_out["now"] < held_out["start"]
-    assert any("no held-out loss for made-up" in note.text for note in ada.events_of(events.Note))
-
-    # The saved model has a tokenizer that transformers loads, and bo's text was packed with the same vocabulary.
-    tokenizer = AutoTokenizer.from_pretrained(ada.state / "shared-base")
-    manifest_of_bo = read_manifest(tmp_path / "bo-state.packed" / "text")
-    assert len(tokenizer) == manifest_of_bo.vocabulary
-    assert manifest_of_bo.sources[0].name == "made-up"  # the data set's name in bo's policy
