@@ -8,7 +8,12 @@ from collections import defaultdict
 from collections.abc import Iterator
 from typing import Any
 
+from typer.main import get_command
+
 from peers.cli.app import app
+
+_TAPESTRY = get_command(app)
+"""Calling `app` would build this tree of commands anew each time, which takes longer than most commands."""
 
 
 class JsonRecorder:
@@ -34,7 +39,7 @@ def run(*arguments: object, out: io.StringIO) -> tuple[int, str]:
     errors = io.StringIO()
     with contextlib.redirect_stdout(out), contextlib.redirect_stderr(errors), _own_signals():
         try:
-            app([str(argument) for argument in arguments])
+            _TAPESTRY([str(argument) for argument in arguments])
         except SystemExit as end:
             return int(end.code or 0), errors.getvalue()
         except Exception as error:  # noqa: BLE001 - the command is broken, and the comparison says which one
