@@ -42,11 +42,12 @@ class Driver:
     def memory_info(self, index: int) -> tuple[int, int]:
         """Return the free and the total bytes of a card."""
         self._start()
-        if self.machine.taken_bytes(index) == BROKEN:
+        taken_bytes = self.machine.taken_bytes(index)
+        if taken_bytes == BROKEN:
             raise RuntimeError("CUDA error: unknown error\nFor debugging consider passing CUDA_LAUNCH_BLOCKING=1")
         total_bytes = self.machine.cards[index].memory_bytes
         own_bytes = self.reserved_bytes if index == self.index else 0
-        return max(0, total_bytes - self.machine.taken_bytes(index) - own_bytes), total_bytes
+        return max(0, total_bytes - taken_bytes - own_bytes), total_bytes
 
     def allocate(self, size_bytes: int) -> None:
         """Take memory from the cache or else from the card, or raise `torch.OutOfMemoryError`."""

@@ -19,8 +19,25 @@ from .streams import FIRST, Stream, next_kernel
 aten: Any = torch.ops.aten
 _C: Any = torch._C
 _CPU = torch.device("cpu")
+_CARD = torch.device("privateuseone", 0)
+"""The simulated device, which `install` has not yet renamed to `KIND`."""
 _ON_CPU = _C.DispatchKeySet(_C.DispatchKey.CPU)
 _PRODUCTS = (aten.mm, aten.addmm, aten.bmm, aten.baddbmm)
+_FREQUENT: dict[Any, Callable[..., Tensor]] = {
+    aten.add.Tensor: torch.add,
+    aten.sub.Tensor: torch.sub,
+    aten.mul.Tensor: torch.mul,
+    aten.div.Tensor: torch.div,
+    aten.neg.default: torch.neg,
+    aten.rsqrt.default: torch.rsqrt,
+    aten.pow.Tensor_Scalar: torch.pow,
+    aten.sum.dim_IntList: torch.sum,
+    aten.mean.dim: torch.mean,
+    aten.cat.default: torch.cat,
+    aten.mm.default: torch.mm,
+    aten.silu.default: torch.nn.functional.silu,
+}
+"""Most kernels of a training step. For the fallback, torch would allocate their results by a second call to Python."""
 _TAKE_CPU_INDICES = (aten.index, aten._index_put_impl_)
 _VIEWS = (aten.as_strided, aten.view, aten._reshape_alias, aten.unfold)
 _AUTOCAST = (aten.linear, aten.matmul, aten.mm, aten.addmm, aten.bmm, aten.scaled_dot_product_attention)
@@ -37,8 +54,9 @@ class _Allocation:
 
     def __init__(self, host: torch.UntypedStorage) -> None:
         self._free: Callable[[], None] = lambda: None
-        DRIVER.allocate(host.nbytes())
-        self._free = partial(DRIVER.free, host.nbytes())
+        size_bytes = host.nbytes()
+        DRIVER.allocate(size_bytes)
+        self._free = partial(DRIVER.free, size_bytes)
         self.host = host
         self.kernel = next_kernel()
         """The last kernel that used this memory. An allocator hands out memory that queued kernels still use."""
@@ -55,6 +73,8 @@ def register() -> list[torch.library.Library]:
     fallbacks.fallback(_on_host, "PrivateUse1")
     for op in (aten.empty.memory_format, aten.empty_strided.default):
         ops.impl(op, partial(_empty, getattr(torch, op.overloadpacket.__name__)), "PrivateUse1")
+    for op, compute in _FREQUENT.items():
+        ops.impl(op, partial(_into_new_tensor, op, compute), "PrivateUse1")
     ops.impl("_copy_from", _copy, "PrivateUse1")
     ops.impl("_to_copy", _to_copy, "PrivateUse1")
     ops.impl("record_stream", lambda tensor, stream: None, "PrivateUse1")
@@ -77,7 +97,7 @@ def register() -> list[torch.library.Library]:
 def _storage_over(host: torch.UntypedStorage) -> Any:
     """Return a device storage over the bytes of a CPU storage, which counts towards the card's memory."""
     allocation = _Allocation(host)
-    storage = _C._construct_storage_from_data_pointer(host.data_ptr(), torch.device(KIND, 0), host.nbytes())
+    storage = _C._construct_storage_from_data_pointer(host.data_ptr(), _CARD, host.nbytes())
     storage.allocation = allocation
     return storage
 
@@ -130,7 +150,7 @@ def _host(tensor: Any) -> Tensor:
 def _mapped(change: Callable[[Any], Any], value: Any) -> Any:
     """Apply `change` to a value, or to every value inside nested lists and tuples."""
     if type(value) in (list, tuple):
-        return type(value)(_mapped(change, element) for element in value)
+        return type(value)([_mapped(change, element) for element in value])
     return change(value)
 
 
@@ -140,24 +160,36 @@ def _tensor_positions(op: Any) -> list[int]:
     return [position for position, declared in enumerate(op._schema.arguments) if str(declared.type) == "Tensor"]
 
 
+def _kernel_input(op: Any, value: Any) -> Any:
+    """Return what an operator's CPU kernel gets in place of an argument."""
+    if not isinstance(value, Tensor):
+        return _CPU if isinstance(value, torch.device) else value
+    if value.device == _CARD:
+        _note_kernel(value)
+        return _host(value)
+    # As on a GPU, a CPU tensor is allowed only as a scalar or as an index.
+    if value.ndim and op.overloadpacket not in _TAKE_CPU_INDICES:
+        raise RuntimeError(f"{op}: expected all tensors on one device, and found {KIND} and {value.device}")
+    return value
+
+
+def _into_new_tensor(op: Any, compute: Callable[..., Tensor], *args: Any, **kwargs: Any) -> Tensor:
+    """Run an operator that changes none of its arguments, and returns one new tensor."""
+    result = compute(*_mapped(partial(_kernel_input, op), args), **kwargs)
+    if op.overloadpacket in _PRODUCTS:
+        PRODUCTS.add(result.dtype)
+    return _on_card(result)
+
+
 def _on_host(op: Any, *args: Any, **kwargs: Any) -> Any:
     """Run an operator's CPU kernel on device tensors. A collective uses the gloo backend of its group."""
     inputs_by_host_id: dict[int, tuple[Tensor, Tensor]] = {}
 
     def to_host(value: Any) -> Any:
-        if isinstance(value, torch.device):
-            return _CPU
-        if not isinstance(value, Tensor):
-            return value
-        if value.device.type == KIND:
-            host = _host(value)
-            _note_kernel(value)
+        host = _kernel_input(op, value)
+        if host is not value and isinstance(host, Tensor):
             inputs_by_host_id[id(host)] = (value, host)
-            return host
-        # As on a GPU, a CPU tensor is allowed only as a scalar or as an index.
-        if value.ndim and op.overloadpacket not in _TAKE_CPU_INDICES:
-            raise RuntimeError(f"{op}: expected all tensors on one device, and found {KIND} and {value.device}")
-        return value
+        return host
 
     def to_device(value: Any) -> Any:
         if not isinstance(value, Tensor):
@@ -191,7 +223,7 @@ def _note_kernel(tensor: Any) -> None:
 
 
 def _bytes_on_host(tensor: Tensor) -> Tensor:
-    return _host(tensor) if tensor.device.type == KIND else tensor.detach()
+    return _host(tensor) if tensor.device == _CARD else tensor.detach()
 
 
 def _copy(source: Tensor, target: Tensor, non_blocking: bool = False) -> Tensor:
@@ -199,7 +231,7 @@ def _copy(source: Tensor, target: Tensor, non_blocking: bool = False) -> Tensor:
     source_data = _bytes_on_host(source)
     target_data = _bytes_on_host(target)
     stream = Stream.current
-    on_card = target if target.device.type == KIND else source
+    on_card = target if target.device == _CARD else source
     if non_blocking and source.device != target.device and source.dtype != target.dtype:
         _Allocation(torch.UntypedStorage(on_card.nbytes))  # CUDA converts on the card then, in a temporary tensor
 
@@ -238,6 +270,9 @@ def _spoil(tensor: Tensor) -> None:
 def _to_copy(source: Tensor, **options: Any) -> Tensor:
     if options.get("non_blocking") and options.get("device") == _CPU:  # torch's own kernel would ask for pinned memory
         return _copy(source, torch.empty(source.shape, dtype=options.get("dtype") or source.dtype), non_blocking=True)
+    if source.device == _CARD and options.get("device") in (None, _CARD):  # spares two more calls to Python
+        layout = options.get("memory_format") or torch.preserve_format
+        return _on_card(_host(source).to(options.get("dtype") or source.dtype, copy=True, memory_format=layout))
     return aten._to_copy.default._op_dk(_C.DispatchKey.CompositeExplicitAutograd, source, **options)
 
 
