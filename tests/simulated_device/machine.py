@@ -51,7 +51,13 @@ class Machine:
         about.mkdir()
         (about / "METADATA").write_text(f"Metadata-Version: 2.1\nName: {_PACKAGE}\nVersion: 1\n")
         (about / "entry_points.txt").write_text(f"[torch.backends]\n{KIND} = {_PACKAGE}.backend:install\n")
-        described = {"cards": [asdict(card) for card in cards], "starts_like_cuda": starts_like_cuda}
+        self._starts_like_cuda = starts_like_cuda
+        self.install_cards(cards)
+
+    def install_cards(self, cards: Sequence[Card]) -> None:
+        """Replace the cards by these free ones, for processes that start from now on."""
+        package = self._packages / _PACKAGE
+        described = {"cards": [asdict(card) for card in cards], "starts_like_cuda": self._starts_like_cuda}
         (package / _CARDS).write_text(json.dumps(described))
         (package / _TAKEN).write_bytes(bytes(_COUNT.size * len(cards)))
 

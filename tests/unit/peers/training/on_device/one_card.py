@@ -12,6 +12,7 @@ from dataclasses import replace
 from importlib import import_module
 from itertools import repeat
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -308,8 +309,10 @@ def test_the_held_out_loss_takes_less_memory_or_is_left_out() -> None:
 
 
 @pytest.mark.usefixtures("without_float64")
-def test_a_quality_vote_takes_less_memory_or_is_left_out(tmp_path: Path) -> None:
+def test_a_quality_vote_takes_less_memory_or_is_left_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """For a quality vote, the node asks the trainer to score a base on pieces of the peer's own text."""
+    monkeypatch.setattr("peers.models.scoring.MAX_PIECES", 4)
+    text = TEXT[: 8 * LENGTH]  # two windows in each piece
     step = make_step(CARD)
     warnings: list[str] = []
     reading = Reading(folder=None, tokenizer=None, boundary=0)
@@ -327,7 +330,7 @@ def test_a_quality_vote_takes_less_memory_or_is_left_out(tmp_path: Path) -> None
 
         end_game()
         on_free_card = ask_for_score(0)
-        assert len(on_free_card.pieces) == 16
+        assert len(on_free_card.pieces) == 4
 
         start_game(leaving_bytes=one_window_bytes)
         assert ask_for_score(1).pieces == pytest.approx(on_free_card.pieces)
@@ -336,15 +339,19 @@ def test_a_quality_vote_takes_less_memory_or_is_left_out(tmp_path: Path) -> None
         assert ask_for_score(2) == Scored(number=2, loss=None)
         node.stop(BASE_N, round_number=1)
 
-    run_training_loop(step, tmp_path, node_script, make_vote_scorer(reading, TEXT, LENGTH, ALONE, warnings.append))
+    run_training_loop(step, tmp_path, node_script, make_vote_scorer(reading, text, LENGTH, ALONE, warnings.append))
 
     assert len(warnings) == 1
     assert warnings[0].startswith("this peer casts no quality votes while")
 
 
 @pytest.mark.usefixtures("without_float64")
-def test_private_steps_take_less_memory_and_waiting_costs_no_budget(tmp_path: Path) -> None:
+def test_private_steps_take_less_memory_and_waiting_costs_no_budget(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Under differential privacy, every step that has drawn its examples is charged to the peer's account."""
+    # Counting steps needs no Opacus, whose import takes seconds.
+    monkeypatch.setitem(sys.modules, "opacus", SimpleNamespace(__version__="unused"))
     (tmp_path / "a.txt").write_bytes(TEXT * 20)
     model: Any = build(json.dumps(MODEL_CONFIG)).to("sim").train()
     # With next to no noise and always the same examples, every step has the same gradient.
@@ -446,14 +453,19 @@ def test_bench_scaling_trains_on_a_card_as_on_the_processor(monkeypatch: pytest.
     assert relative_error(change_of_weights_on("cpu"), change_of_weights_on("sim")) < 0.05
 
 
+@pytest.fixture(scope="module")
+def nf4_loss_on_cpu() -> float:
+    step = make_adapter_step(cpu(), AdapterLayout("nf4", "bf16", uses_checkpointing=True))
+    return float(step(TOKENS_BL[:1]))
+
+
 @pytest.mark.parametrize("when", ["in a step", "at the start"])
-def test_frozen_weights_go_to_nf4_if_16_bits_do_not_fit(when: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_frozen_weights_go_to_nf4_if_16_bits_do_not_fit(
+    when: str, nf4_loss_on_cpu: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """An adapter's trainer then quantises the frozen weights, which take about 3 MB here, to four bits."""
     monkeypatch.setattr("peers.models.lora.frozen.MOVE_PIECE_ELEMENTS", 2**13)
-    tokens_BL = TOKENS_BL[:1]
     reports: list[str] = []
-    nf4_step_on_cpu = make_adapter_step(cpu(), AdapterLayout("nf4", "bf16", uses_checkpointing=True))
-    expected_loss = float(nf4_step_on_cpu(tokens_BL))
     bf16_layout = AdapterLayout("bf16", "bf16", uses_checkpointing=True)
 
     if when == "at the start":
@@ -468,9 +480,9 @@ def test_frozen_weights_go_to_nf4_if_16_bits_do_not_fit(when: str, monkeypatch: 
         start_game(leaving_bytes=300_000)
     step.accumulator.report("")  # as the trainer does after its set-up
 
-    loss = float(step(tokens_BL))
+    loss = float(step(TOKENS_BL[:1]))
 
-    assert loss == pytest.approx(expected_loss, rel=1e-3)
+    assert loss == pytest.approx(nf4_loss_on_cpu, rel=1e-3)
     assert reports[-1].startswith("frozen weights in NF4, since bf16 does not fit")
     assert step.updater.pop_step_outcomes() == [True]
     assert len(step.inner.state) == 6 * 2 * 2, "six layers, each with two targets of two matrices"

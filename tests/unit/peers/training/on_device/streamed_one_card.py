@@ -68,11 +68,15 @@ def free_card_afterwards() -> Iterator[None]:
     DRIVER.fraction = 1.0  # lifts any limit that the trainer has set for torch
 
 
-def compute_gradient(step: InnerStep, tokens_BL: torch.Tensor = TOKENS_BL) -> torch.Tensor:
-    """Make the passes over a batch, and return the gradient without fp16's loss scale."""
-    step.accumulator.backward(tokens_BL)
+def read_gradient(step: InnerStep) -> torch.Tensor:
+    """Return the gradient without fp16's loss scale."""
     scaled_N = flatten_on_cpu(parameter.grad.float() for parameter in step.model.parameters())
     return scaled_N / step.accumulator.scaler.get_scale()
+
+
+def compute_gradient(step: InnerStep, tokens_BL: torch.Tensor = TOKENS_BL) -> torch.Tensor:
+    step.accumulator.backward(tokens_BL)
+    return read_gradient(step)
 
 
 @pytest.fixture(scope="module")
@@ -170,8 +174,8 @@ def test_streamed_pass_that_does_not_fit_is_made_smaller() -> None:
     options = replace(STREAMED, host_bytes=2**20)
     step = make_step(CARD, options, reports=reports, num_hidden_layers=5, intermediate_size=16)
     set_micro_batch(step, sequences=1)
-    expected_gradient = compute_gradient(step)
     passage_bytes = measure_peak_bytes(lambda: step.accumulator.backward(TOKENS_BL))
+    expected_gradient = read_gradient(step)
 
     start_game(leaving_bytes=passage_bytes - 4096)
 

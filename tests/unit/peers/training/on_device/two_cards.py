@@ -354,6 +354,7 @@ def test_all_ranks_use_the_first_ranks_timing(monkeypatch: pytest.MonkeyPatch) -
     plain_s = 2.0
     compiled_s = 1.0 if RANKS.is_first else 3.0
     monkeypatch.setattr("peers.training.compiling.median", Mock(side_effect=[plain_s, compiled_s]))
+    monkeypatch.setattr("peers.training.compiling._MAX_TIMINGS", 4)  # the ranks still have to agree on the last one
     monkeypatch.setattr("torch.compile", lambda loss, **_: loss)
     step = make_step(CARDS, REPLICATED)
 
