@@ -16,6 +16,7 @@ from transformers import AutoConfig, AutoModelForCausalLM
 
 from benchmarks.harness import fingerprint
 from tests.summary import write_summary
+from tests.unit.peers.cluster import rank_server
 from tests.unit.peers.cluster.scripted_gateway import (
     BATCH_SIZE,
     SEQUENCE_LENGTH,
@@ -167,7 +168,8 @@ def main() -> None:
     machine = fingerprint()
     results = dict[str, Any]()
     os.environ |= {"HF_HUB_OFFLINE": "1", "HF_DATASETS_OFFLINE": "1"}
-    with tempfile.TemporaryDirectory() as scratch, job_launcher("tests/lab/titan/job.py", str(PYTHON)) as start:
+    server_command = [str(PYTHON), rank_server.__file__]
+    with tempfile.TemporaryDirectory() as scratch, job_launcher("tests/lab/titan/job.py", server_command) as start:
         restarts = _restarts(start, Path(scratch, "restarts"))
         for number, name in enumerate(options.case or CASES):
             results[name] = _case(start, Path(scratch, str(number)), *CASES[name])

@@ -5,15 +5,17 @@ Each check returns its figures as a dictionary. Those reports call a trainer's m
 
 import json
 import subprocess
-import sys
 from itertools import product
 from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
 from benchmarks.device.memory_modes import Job, MemoryModeFacts, measure
 from peers.machine.accelerator import cpu
 from tests.lab.gpu import checks
+from tests.lab.gpu.__main__ import main
 from tests.long import LONG
 
 
@@ -46,9 +48,13 @@ def test_the_steps_have_a_real_vocabulary(monkeypatch: pytest.MonkeyPatch) -> No
 
 
 @pytest.fixture
-def quick_measurements(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Measure each memory mode briefly, with a small vocabulary, and in this process instead of a new one."""
+def small_vocabulary(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("benchmarks.device.measure.VOCABULARY_SIZE", 512)
+
+
+@pytest.fixture
+def quick_measurements(small_vocabulary: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Measure each memory mode briefly, with a small vocabulary, and in this process instead of a new one."""
     monkeypatch.setattr("benchmarks.device.memory_modes.MEASURED_S", 0.0)
     monkeypatch.setattr("benchmarks.device.memory_modes.measure_in_subprocess", lambda job, notify: measure(job, cpu()))
 
@@ -95,6 +101,7 @@ def test_an_adapter_trains_on_frozen_weights_in_bf16_and_in_nf4() -> None:
     assert report["nf4"]["predicted_bytes"] < report["bf16"]["predicted_bytes"]
 
 
+@pytest.mark.usefixtures("small_vocabulary")
 @LONG
 def test_a_batch_that_does_not_fit_is_cut_into_micro_batches() -> None:
     assert checks.out_of_memory(cpu()) == {"asked_for": 8, "micro_batch": 2}
@@ -102,14 +109,21 @@ def test_a_batch_that_does_not_fit_is_cut_into_micro_batches() -> None:
 
 @pytest.mark.skipif(any(Path("/dev").glob("nvidia[0-9]*")), reason="this machine may have an accelerator")
 @LONG
-def test_without_an_accelerator_the_remedy_is_printed(tmp_path: Path) -> None:
+def test_without_an_accelerator_the_remedy_is_printed(
+    tmp_path: Path, forked_python: list[str], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def run_forked(command: list[str], **options: Any) -> subprocess.CompletedProcess[str]:
+        return subprocess.run([*forked_python, *command[command.index("-m") + 1 :]], **options)
+
     report_file = tmp_path / "gpu.json"
-    command = [sys.executable, "-m", "tests.lab.gpu", "--out", report_file]
+    monkeypatch.setattr("tests.lab.gpu.__main__.subprocess", SimpleNamespace(**vars(subprocess) | {"run": run_forked}))
+    monkeypatch.setattr("sys.argv", ["gpu", "--out", str(report_file)])
 
-    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    with pytest.raises(SystemExit) as ended:
+        main()
 
-    assert result.returncode == 1
-    assert "--device cpu" in result.stdout
+    assert ended.value.code == 1
+    assert "--device cpu" in capsys.readouterr().out
     report = json.loads(report_file.read_text())
     assert not report["passed"]
     assert list(report["checks"]) == ["device"], "no further check is run"

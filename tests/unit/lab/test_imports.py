@@ -1,7 +1,6 @@
 """Every lab still imports, although CI runs few of them."""
 
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -12,12 +11,12 @@ from tests.unit.lab import import_labs
 
 
 @LONG
-def test_every_lab_module_imports() -> None:
+def test_every_lab_module_imports(forked_python: list[str]) -> None:
     paths = sorted(path.relative_to(ROOT) for path in ROOT.glob("tests/lab/**/*.py") if path.stem != "__init__")
     modules = [".".join(path.with_suffix("").parts) for path in paths]
 
     # Some labs patch libraries when they are imported, which must not affect other tests.
-    command = [sys.executable, "-m", import_labs.__name__, *modules]
+    command = [*forked_python, import_labs.__name__, *modules]
     process = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
 
     assert modules

@@ -6,12 +6,9 @@ specifies this protocol. The fake follows it, but shares no code with the real g
 """
 
 import json
-import os
-import signal
 import subprocess
-import sys
 import time
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
 from functools import cached_property
 from pathlib import Path
@@ -210,10 +207,14 @@ StartJob = Callable[..., ScriptedGateway]
 
 
 @contextmanager
-def job_launcher(script: str, python: str = sys.executable) -> Generator[StartJob]:
-    """Yield a function that starts jobs, each of whose ranks runs the script's `main` in a process of its own."""
-    command = [python, Path(__file__).with_name("rank_server.py"), script]
-    with subprocess.Popen(command, stdin=subprocess.PIPE, text=True, cwd=ROOT, start_new_session=True) as server:
+def job_launcher(script: str, server_command: Sequence[str]) -> Generator[StartJob]:
+    """Yield a function that starts jobs, each of whose ranks runs the script's `main` in a process of its own.
+
+    Args:
+        server_command: Runs `rank_server.py`, which ends its last job and itself when its input is closed.
+    """
+    command = [*server_command, script]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, text=True, cwd=ROOT) as server:
 
         def start(ranks: int, folder: Path, *arguments: object) -> ScriptedGateway:
             gateway = ScriptedGateway(folder, lambda: server.poll() is None and not (folder / "failed").exists())
@@ -221,8 +222,4 @@ def job_launcher(script: str, python: str = sys.executable) -> Generator[StartJo
             print(json.dumps(request), file=server.stdin, flush=True)
             return gateway
 
-        try:
-            yield start
-        finally:
-            if server.poll() is None:
-                os.killpg(server.pid, signal.SIGKILL)
+        yield start

@@ -15,6 +15,7 @@ from transformers import LlamaConfig, LlamaForCausalLM
 
 from peers.training.muon import Muon
 from tests.long import LONG, lab_after
+from tests.unit.peers.cluster import rank_server
 from tests.unit.peers.cluster.scripted_gateway import (
     BATCH_SIZE,
     SEQUENCE_LENGTH,
@@ -36,8 +37,8 @@ LEARNING_RATE = 0.01
 
 
 @pytest.fixture(scope="module")
-def start_job() -> Iterator[StartJob]:
-    with job_launcher("tests/unit/peers/cluster/mesh_jobs.py") as start:
+def start_job(forked_python: list[str]) -> Iterator[StartJob]:
+    with job_launcher("tests/unit/peers/cluster/mesh_jobs.py", [*forked_python, rank_server.__name__]) as start:
         yield start
 
 

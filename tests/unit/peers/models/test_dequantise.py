@@ -8,6 +8,7 @@ import json
 import re
 import shlex
 import subprocess
+import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -190,13 +191,15 @@ def test_a_failure_leaves_nothing_behind(tmp_path: Path) -> None:
 
 
 @LONG
-def test_the_printed_command_gives_a_model_that_can_be_adopted(tmp_path: Path) -> None:
+def test_the_printed_command_gives_a_model_that_can_be_adopted(tmp_path: Path, forked_python: list[str]) -> None:
     quantised = write_mxfp4_checkpoint(tmp_path / "gpt oss")  # the space needs quoting in the command
     with pytest.raises(ModelError, match="quantised weights") as refusal:
         adopt(quantised, Nesterov(momentum=0.0), Reduce())
     (suggested_command,) = re.findall("`(.*)`", str(refusal.value))
+    program, flag, *module_and_arguments = shlex.split(suggested_command)
+    assert (program, flag) == (sys.executable, "-m")
 
-    subprocess.run(shlex.split(suggested_command), cwd=tmp_path, check=True)
+    subprocess.run([*forked_python, *module_and_arguments], cwd=tmp_path, check=True)
 
     checkpoint = adopt(tmp_path / "dequantised", Nesterov(momentum=0.0), Reduce())
     assert checkpoint.dtype == "bfloat16"
