@@ -29,17 +29,21 @@ from tests.needs import NEEDS_USER_NAMESPACES
 
 # This runs after STAND_IN_DRIVER, which imports `sys` and `discovery`.
 ANSWER_REQUESTS_SCRIPT = """
-import dataclasses, json
+import dataclasses, functools, json
 from pathlib import Path
-from peers.tools.doctor import sandbox
+from peers.machine import sandbox_level
 from peers.machine.sandbox_level import AllowedLevels, choose_level
 from swarm.errors import TapestryError
 
+# The host does not change between requests, so each trial is made only once.
+sandbox_level.run_inside = functools.cache(sandbox_level.run_inside)
+
 def answer(ranks=1, device="auto", needs_all=False, visible_paths=(), doctor=False, **allowed):
     if doctor:
+        from peers.tools.doctor import sandbox
         findings = (sandbox.check_trainer(), *sandbox.check_accelerator_isolation(device))
         return [f"{finding.verdict}: {finding.found}: {finding.remedy}" for finding in findings]
-    paths = [Path(path) for path in visible_paths]
+    paths = tuple(Path(path) for path in visible_paths)
     try:
         found_device = discovery.find(device, paths)
         chosen = choose_level(found_device, ranks, AllowedLevels(**allowed), paths, needs_all=needs_all)
