@@ -27,12 +27,20 @@ from peers.models.weights import adopted_buffers, buffers_of
 from peers.training.step import InnerStep
 from swarm.charter.manifest import Charter
 from tests.command_line import tapestry
+from tests.long import LAB
 from tests.unit.peers.models.adopted_runs import found_adopted_run
 from tests.unit.peers.models.architectures import BOS, EOS, TINY_CONFIGS, write_tiny_checkpoint
 
 TEXT = "Am Hafen zählte sie die Boote."
 ROUTER_LOSS_FACTOR = 0.1
 """The weight of the load-balancing term in the configs of models with experts."""
+DISTINCT_LAYOUTS = ("llama", "gemma3", "gemma4_text", "mixtral", "deepseek_v3", "gpt_neox", "gpt2")
+"""Between them, these store tied and separate heads, renamed tensors, a vision tower, experts and buffers."""
+ONCE_FOR_EACH_LAYOUT = pytest.mark.parametrize(
+    "adopted",
+    [name if name in DISTINCT_LAYOUTS else pytest.param(name, marks=LAB) for name in TINY_CONFIGS],
+    indirect=True,
+)
 
 
 @dataclass(frozen=True)
@@ -140,6 +148,7 @@ def test_training_changes_no_buffer(adopted: Adopted) -> None:
     torch.testing.assert_close(buffers_of(model), buffers_before, rtol=0, atol=0)
 
 
+@ONCE_FOR_EACH_LAYOUT
 def test_lineage_verifies_the_export(adopted: Adopted, tmp_path: Path) -> None:
     """`tapestry lineage` certifies that a model's weights are a run's Shared Base."""
     export = shutil.copytree(adopted.export, tmp_path / "export")
@@ -149,6 +158,7 @@ def test_lineage_verifies_the_export(adopted: Adopted, tmp_path: Path) -> None:
     assert "the weights are the base" in tapestry("lineage", "verify", export, "--state", adopted.state)
 
 
+@ONCE_FOR_EACH_LAYOUT
 def test_lineage_signs_no_changed_export(adopted: Adopted, tmp_path: Path) -> None:
     export = Path(shutil.copytree(adopted.export, tmp_path / "export"))
     tensors = load_file(export / "model.safetensors")
