@@ -69,6 +69,7 @@ def test_update_passes_its_spot_check_and_the_previous_update_does_not(
     model = model_for(json.dumps(TINY_MODEL | {"vocab_size": VOCABULARY, "hidden_size": 64, "intermediate_size": 256}))
     run = make_run(model.num_parameters())
     step = InnerStep(model, TRAINING, probe(), StepOptions(memory_mode=memory_mode))
+    step.accumulator.micro_batch = TRAINING.batch_size  # a CPU in the lean mode would make a pass for each sequence
     files = SpotCheckFiles(tmp_path)
     turn = mailbox.Turn(epoch=0, shard=("text", 3), path=str(english_shard))
     mailbox.write_offer(tmp_path, mailbox.ShardOffer(turns=(turn,)))
