@@ -25,6 +25,7 @@ from swarm.storage.head import Head
 from swarm.vector.flatten import named_parameters, tensor_spans, write_spans
 from tests.charters import consortium_charter
 from tests.governing import change_charter
+from tests.long import LAB
 from tests.simulated.swarm_helpers import finish_and_check, start_peers
 from tests.simulation import ELEMENTS, FakeTrainer, Simulation, initial_weights, with_initial_state_digest
 
@@ -33,6 +34,18 @@ STEPS_PER_ROUND = 3
 SPEEDS = (1, 1, 2)
 """For each peer, how many steps it makes while the slowest makes one."""
 BATCH_TOKENS = Training().batch_size * Training().sequence_length
+# A codec, its tolerance, and the outer schedule.
+EXACT = ("float32", 1e-6, "constant")
+QUANTISED = ("int8", 1e-2, "constant")
+ADAPTIVE = ("float32", 1e-6, "adaptive")
+ARITHMETIC_IN_CI = {
+    (1, 0, "strided"): [EXACT],
+    (1, 2, "strided"): [ADAPTIVE],
+    (2, 0, "strided"): [EXACT],
+    (2, 2, "strided"): [QUANTISED, ADAPTIVE],
+    (2, 2, "contiguous"): [EXACT],
+}
+"""By the number of fragments, the delay and the layout. The other combinations are left to the lab."""
 
 
 class Learner:
@@ -106,12 +119,12 @@ def train_in_one_process(run: Run, delay_steps: int) -> np.ndarray:
 
 
 @pytest.mark.parametrize(
-    ("fragments", "delay_steps", "layout"),
-    [(1, 0, "strided"), (1, 2, "strided"), (2, 0, "strided"), (2, 2, "strided"), (2, 2, "contiguous")],
-)
-@pytest.mark.parametrize(
-    ("codec", "tolerance", "schedule"),
-    [("float32", 1e-6, "constant"), ("int8", 1e-2, "constant"), ("float32", 1e-6, "adaptive")],
+    ("fragments", "delay_steps", "layout", "codec", "tolerance", "schedule"),
+    [
+        pytest.param(*shape, *arithmetic, marks=() if arithmetic in arithmetic_in_ci else LAB)
+        for shape, arithmetic_in_ci in ARITHMETIC_IN_CI.items()
+        for arithmetic in (EXACT, QUANTISED, ADAPTIVE)
+    ],
 )
 def test_a_swarm_computes_the_base_of_the_algorithm(
     monkeypatch: pytest.MonkeyPatch,
