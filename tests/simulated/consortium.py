@@ -164,7 +164,7 @@ class Consortium(RelayedSimulation):
 
 async def start_consortium(members: int) -> Consortium:
     """Found a run with plain means, start each member's peer, and wait for two rounds."""
-    consortium = Consortium(shrink_charter(founded_charter("plain", countries=("DE",) * members), chunks=4))
+    consortium = Consortium(shrink_charter(founded_charter("plain", countries=("DE",) * members), chunks=1))
     for number in range(members):
         peer = await consortium.start(number)
         peer.store.keeps_initial_state = True

@@ -89,10 +89,12 @@ class ModelFreeLearner:
         weights_N += movement_N
 
 
-def charter_for(base_N: Vector, chunk_elements: int, warmup_steps: int, servers: int, outer: Outer) -> Charter:
+def charter_for(
+    base_N: Vector, chunk_elements: int, warmup_steps: int, servers: int, outer: Outer, round_s: float
+) -> Charter:
     """Return a charter with the settings of `tapestry found` for home links, for these initial weights."""
     charter = open_charter(
-        servers, round_s=ROUND_S, codec="int2", elements=base_N.size, chunk_elements=chunk_elements, ceiling_s=10.0
+        servers, round_s=round_s, codec="int2", elements=base_N.size, chunk_elements=chunk_elements, ceiling_s=10.0
     )
     charter = change_charter(charter, outer=outer)
 
@@ -120,8 +122,9 @@ class Fleet:
         warmup_steps: int,
         servers: int = SERVERS,
         outer: Outer = OVERLAPPED_OUTER,
+        round_s: float = ROUND_S,
     ) -> None:
-        self.sim = Simulation(charter_for(learner.base_N, chunk_elements, warmup_steps, servers, outer))
+        self.sim = Simulation(charter_for(learner.base_N, chunk_elements, warmup_steps, servers, outer, round_s))
         self.sim._base_N = learner.base_N.copy()
         self._learner = learner
         self.steps: dict[int, int] = {}
@@ -325,14 +328,15 @@ class EventfulRun:
     async def _change_rules(self) -> None:
         fleet = self.fleet
         two_peers = _crowd_of(2, steps=2)
+        round_s = fleet.sim.charter.training.round_seconds
         await fleet.amend(training={"inner_lr": 10 * INNER_LR})
         await self._phase("ten times the rate", FRAGMENTS + 2, two_peers)
 
-        await fleet.amend(training={"inner_lr": INNER_LR, "round_seconds": 10 * ROUND_S})
+        await fleet.amend(training={"inner_lr": INNER_LR, "round_seconds": 10 * round_s})
         await self._phase("the first rate, and rounds ten times as long", FRAGMENTS + 2, _crowd_of(2, steps=20))
 
         decay = {"from_round": fleet.sim.committed(0) + 2, "rounds": FRAGMENTS}
-        await fleet.amend(training={"round_seconds": ROUND_S}, lr_decay=decay)
+        await fleet.amend(training={"round_seconds": round_s}, lr_decay=decay)
         await self._phase("decay to a hundredth", 5 * FRAGMENTS, two_peers)
 
         await fleet.amend(lr_decay={"from_round": 0})

@@ -1,7 +1,7 @@
 """Charters, peers and waits that several tests of features share. Peers are named by their numbers in a simulation."""
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 
 from msgspec.structs import replace
 
@@ -11,18 +11,32 @@ from swarm.charter.manifest import Charter, Corpus, Governance
 from swarm.charter.restart import Restart
 from swarm.identity.peer_id import PeerId
 from swarm.storage.history import History
-from tests.charters import consortium_charter
-from tests.simulated.swarm_helpers import counted_peers, round_context
+from tests.charters import consortium_charter, open_charter
+from tests.simulated.swarm_helpers import counted_peers, round_context, start_timed_run
 from tests.simulation import Simulation
 
 HELD_OUT_CORPUS = Corpus(name="text", digest="ab" * 32, bytes=1, tokens=1, licences=("CC0-1.0",))
 """A shared corpus, which a charter needs before its peers report held-out losses."""
+ONE_CHUNK = 256
+"""The elements of a model with a single chunk, for tests that are not about averaging. Each chunk costs CPU time."""
+SHORT_ROUND_S = 2.0
+"""A round that is just longer than a trainer's step. Peers poll twice a second, so a longer one only costs more."""
 _PLENTY_BYTES = 10**9
 
 
-def secure_charter(ceiling_s: float = 10.0) -> Charter:
+def small_public_charter(round_s: float = SHORT_ROUND_S, chunks: int = 1) -> Charter:
+    """Return the charter of a server and its volunteers, with rounds that are cheap to simulate."""
+    return open_charter(round_s=round_s, ceiling_s=10.0, elements=chunks * ONE_CHUNK, chunk_elements=ONE_CHUNK)
+
+
+async def start_small_run(trainers: int, *, behind_nat: Collection[int] = (), rounds: int = 3) -> Simulation:
+    """Start a run as `start_timed_run` does, but with a `small_public_charter`."""
+    return await start_timed_run(trainers, behind_nat=behind_nat, rounds=rounds, charter=small_public_charter())
+
+
+def secure_charter(ceiling_s: float = 10.0, elements: int = ONE_CHUNK) -> Charter:
     """Return a charter of three members that hide their updates in secure sums. Any two may amend it."""
-    charter = consortium_charter(genesis=3, members=3, is_secure=True, ceiling_s=ceiling_s)
+    charter = consortium_charter(genesis=3, members=3, is_secure=True, elements=elements, ceiling_s=ceiling_s)
     return replace(charter, governance=Governance(amend_threshold=2))
 
 

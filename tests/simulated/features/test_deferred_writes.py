@@ -13,10 +13,9 @@ from swarm.chain.run import Run
 from swarm.errors import StateError
 from swarm.storage import write_budget
 from swarm.storage.resume import resume
-from tests.charters import open_charter
 from tests.simulated.chaos.interrupt import say_goodbye
+from tests.simulated.features.helpers import SHORT_ROUND_S, small_public_charter
 from tests.simulated.swarm_helpers import (
-    ROUND_S,
     counted_peers,
     finish_and_check,
     flip_bit,
@@ -26,7 +25,8 @@ from tests.simulated.swarm_helpers import (
 )
 from tests.simulation import SimPeer, Simulation
 
-STATE_BYTES = Run(open_charter()).state_bytes
+CHARTER = small_public_charter(chunks=2)
+STATE_BYTES = Run(CHARTER).state_bytes
 
 
 @pytest.fixture(autouse=True)
@@ -37,7 +37,7 @@ def deferred_writes(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def start_with_a_non_voter() -> tuple[Simulation, SimPeer]:
-    sim = await start_timed_run(trainers=1, behind_nat=[1], rounds=3)
+    sim = await start_timed_run(trainers=1, behind_nat=[1], rounds=3, charter=CHARTER)
     return sim, sim.peers[1]
 
 
@@ -75,7 +75,7 @@ def test_a_non_voter_writes_only_records_and_holds_the_newest_results() -> None:
 
 def test_a_non_voter_still_writes_checkpoints_within_the_reduced_budget(monkeypatch: pytest.MonkeyPatch) -> None:
     interval_rounds = 9
-    checkpoints_a_day = write_budget.DAY_S / ((interval_rounds - 0.5) * ROUND_S)
+    checkpoints_a_day = write_budget.DAY_S / ((interval_rounds - 0.5) * SHORT_ROUND_S)
     monkeypatch.setattr(write_budget, "BYTES_A_DAY", 8 * STATE_BYTES * checkpoints_a_day)
 
     async def main() -> None:
@@ -117,7 +117,7 @@ def test_a_new_voter_with_a_slow_disk_has_its_state_there_before_it_votes() -> N
     async def main() -> None:
         sim, volunteer = await start_with_a_non_voter()
         assert volunteer.mount is not None
-        volunteer.mount.bytes_per_s = STATE_BYTES / (1.5 * ROUND_S)
+        volunteer.mount.bytes_per_s = STATE_BYTES / (4.5 * SHORT_ROUND_S)
         assert volunteer.engine is not None
         ctx = volunteer.engine.ctx
         assert ctx is not None

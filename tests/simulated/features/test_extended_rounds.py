@@ -11,13 +11,13 @@ from swarm.clock import monotonic_s
 from swarm.node.training.interface import Update
 from swarm.storage.head import Head
 from tests import simulation
-from tests.charters import open_charter
 from tests.governing import change_charter
 from tests.simulated.features.commands import run_finish, run_set
+from tests.simulated.features.helpers import small_public_charter
 from tests.simulated.swarm_helpers import counted_peers, finish_and_check, in_virtual_time, start_timed_run, wait_until
 from tests.simulation import FakeTrainer, Simulation
 
-ROUND_S = 10.0
+ROUND_S = 4.0
 ROUND_TOKENS = 4000
 PLANNED_ROUNDS = 6
 
@@ -42,7 +42,7 @@ async def start_run(monkeypatch: pytest.MonkeyPatch, speed_share: float) -> Simu
 
     monkeypatch.setattr(simulation, "FakeTrainer", SteadyTrainer)
     charter = change_charter(
-        open_charter(round_s=ROUND_S, ceiling_s=10.0),
+        small_public_charter(ROUND_S),
         run={"rests_after_plan": True},
         lr_decay={"tokens": PLANNED_ROUNDS * ROUND_TOKENS},
         training={"min_round_tokens": ROUND_TOKENS},
@@ -105,7 +105,7 @@ async def test_final_rounds_are_not_extended(monkeypatch: pytest.MonkeyPatch) ->
 async def test_typed_length_is_not_extended(monkeypatch: pytest.MonkeyPatch) -> None:
     sim = await start_run(monkeypatch, speed_share=1 / 3)
 
-    await run_set(sim, SetOptions(round_seconds=15))
+    await run_set(sim, SetOptions(round_seconds=1.5 * ROUND_S))
 
-    assert await time_next_round(sim) == pytest.approx(15, rel=0.1)
+    assert await time_next_round(sim) == pytest.approx(1.5 * ROUND_S, rel=0.1)
     await finish_and_check(sim)

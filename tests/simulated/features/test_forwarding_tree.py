@@ -25,9 +25,13 @@ from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from tests.charters import consortium_charter, open_charter
 from tests.long import LAB, LONG
-from tests.simulated.features.helpers import events_of_all_peers, number_of
+from tests.simulated.features.helpers import (
+    SHORT_ROUND_S,
+    events_of_all_peers,
+    number_of,
+    start_small_run,
+)
 from tests.simulated.swarm_helpers import (
-    ROUND_S,
     counted_peers,
     finish_and_check,
     narrow_broadcast_tree,
@@ -69,9 +73,9 @@ class TrafficMeter:
 async def start_large_run(trainers: int, *, dialable_every: int = 3, quorum: str = "committee") -> Simulation:
     """Start a run, and wait until a round has counted all trainers."""
     make_charter = open_charter if quorum == "committee" else consortium_charter
-    charter = make_charter(genesis=1, round_s=ROUND_S, elements=512, ceiling_s=10.0)
+    charter = make_charter(genesis=1, round_s=SHORT_ROUND_S, elements=512, ceiling_s=10.0)
     behind_nat = {number for number in range(trainers + 1) if number % dialable_every != 0}
-    sim = await start_timed_run(trainers, behind_nat=behind_nat, rounds=2, charter=charter)
+    sim = await start_timed_run(trainers, behind_nat=behind_nat, rounds=1, charter=charter)
     while len(counted_peers(sim, 0)) < trainers:
         await run_more_rounds(sim, 1)
     return sim
@@ -140,7 +144,7 @@ def test_a_bad_forwarder_costs_its_children_a_wait_and_no_round(fault: str, monk
         assert children
         assert counted_peers(sim, 0) >= others - {0}
         assert count_failed_attempts(sim) == failed_attempts_before
-        assert monotonic_s() - began_s < ROUND_S + 2 + sim.charter.deadlines.floor_s
+        assert monotonic_s() - began_s < SHORT_ROUND_S + 2 + sim.charter.deadlines.floor_s
         blamed = {event.peer for event in events_of_all_peers(sim, events.FrameRefused)}
         assert blamed == ({sim.peers[forwarder].id} if fault == "lies" else set())
         await finish_and_check(sim)
@@ -232,7 +236,7 @@ def test_volunteer_sends_no_update_if_its_roster_entry_differs_from_its_join(fal
     """In a large roster, the leader writes unsigned entries for the volunteers that do not vote."""
 
     async def main() -> None:
-        sim = await start_timed_run(trainers=5, behind_nat={3, 4, 5})
+        sim = await start_small_run(trainers=5, behind_nat={3, 4, 5})
         victim = sim.peers[max({3, 4, 5} - voting_peers(sim, 0))]
 
         def pack_false_entries(participants: Sequence[Participant]) -> bytes:

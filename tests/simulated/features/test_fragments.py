@@ -118,7 +118,7 @@ def test_round_of_many_chunks_survives_an_owners_death_with_few_events(
 
     async def main() -> None:
         charter = consortium_charter(
-            4, elements=48 * CHUNK_ELEMENTS, chunk_elements=CHUNK_ELEMENTS, is_secure=is_secure
+            4, elements=24 * CHUNK_ELEMENTS, chunk_elements=CHUNK_ELEMENTS, is_secure=is_secure
         )
         sim = Simulation(with_needs(charter), rounds=2)
         peers = [await sim.start(number) for number in range(4)]
@@ -130,8 +130,8 @@ def test_round_of_many_chunks_survives_an_owners_death_with_few_events(
         await sim.until_round(2)
         await finish_and_check(sim)
 
-        # The dead owner's twelve chunks go to three others, with one event for each.
+        # The dead owner's six chunks go to three others, with one event for each.
         taken_over = [event.chunks for event in peers[0].events_of(events.ChunkTakenOver)]
-        assert taken_over == [4, 4, 4]
+        assert taken_over == [2, 2, 2]
 
     run_virtual(main())

@@ -19,14 +19,13 @@ from swarm.charter.manifest import Charter, Quorum
 from swarm.charter.needs import with_needs
 from swarm.errors import ProtocolError
 from swarm.round.followers import group_by_address
-from tests.charters import open_charter
+from tests.simulated.features.helpers import small_public_charter
 from tests.simulated.swarm_helpers import ROUND_S, finish_and_check, run_more_rounds, start_timed_run, voting_peers
 from tests.unit.chain.committee_rosters import roster_with_traits
 
 
 def committee_charter(*, spread: bool = True) -> Charter:
-    charter = open_charter(round_s=ROUND_S, ceiling_s=10.0)
-    return with_needs(replace(charter, quorum=Quorum(kind="committee", spread=spread)))
+    return with_needs(replace(small_public_charter(), quorum=Quorum(kind="committee", spread=spread)))
 
 
 @pytest.mark.parametrize(("spread", "voters"), [(True, {0, 1, 3}), (False, {0, 1, 2})], ids=["spread", "not spread"])
@@ -44,11 +43,11 @@ def test_only_spread_voters_survive_a_power_cut_in_the_oldest_household(spread: 
         for number in household:
             sim.kill(number)
         round_at_power_cut = sim.committed(0)
-        await asyncio.sleep(10 * ROUND_S)
 
         if spread:
-            assert sim.committed(0) >= round_at_power_cut + 5
+            await sim.until_round(round_at_power_cut + 5, 0, within_s=10 * ROUND_S)
         else:
+            await asyncio.sleep(10 * ROUND_S)
             assert sim.committed(0) == round_at_power_cut
         await sim.finish()
 

@@ -15,7 +15,10 @@ from swarm import events
 from swarm.charter.manifest import MEASURED_DEADLINES, Charter
 from tests.charters import consortium_charter
 from tests.long import LONG, lab_after
-from tests.simulated.features.helpers import wait_for_rounds_with_updates
+from tests.simulated.features.helpers import (
+    ONE_CHUNK,
+    wait_for_rounds_with_updates,
+)
 from tests.simulated.swarm_helpers import finish_and_check, wait_until
 from tests.simulation import FakeTrainer, SimPeer, Simulation
 
@@ -23,7 +26,7 @@ MIN_TRAINERS = 3
 
 
 def secure_charter_of(members: int) -> Charter:
-    return consortium_charter(genesis=members, members=members, is_secure=True)
+    return consortium_charter(genesis=members, members=members, is_secure=True, elements=ONE_CHUNK)
 
 
 async def start_peers(sim: Simulation, count: int) -> list[SimPeer]:
@@ -97,7 +100,9 @@ def test_idle_members_vote_and_count_soon_after_their_return(
 
 def test_a_job_that_takes_long_to_load_holds_the_run_up_only_once() -> None:
     async def main() -> None:
-        sim = Simulation(replace(consortium_charter(genesis=4, members=4), deadlines=MEASURED_DEADLINES), seed=1)
+        sim = Simulation(
+            replace(consortium_charter(genesis=4, members=4, elements=ONE_CHUNK), deadlines=MEASURED_DEADLINES), seed=1
+        )
         gateway = (await start_peers(sim, 4))[0]
         await sim.until_round(2, within_s=60.0)
 

@@ -31,7 +31,10 @@ from tests.governing import change_charter
 from tests.long import LAB, LONG
 from tests.simulated import update_lengths
 from tests.simulated.chaos.owner_reports import count_owned_chunks, has_warned, refused_owners, result_lengths
-from tests.simulated.features.helpers import events_of_all_peers
+from tests.simulated.features.helpers import (
+    SHORT_ROUND_S,
+    events_of_all_peers,
+)
 from tests.simulated.swarm_helpers import counted_peers, finish_and_check, round_context
 from tests.simulated.update_lengths import (
     AFTER_UNEQUAL_PAIR,
@@ -75,7 +78,9 @@ def assert_never_hindered(phases: Sequence[Phase]) -> None:
 )
 def phases(request: pytest.FixtureRequest) -> list[Phase]:
     """The phases of an honest run, between which trainers, learning rates and round lengths change abruptly."""
-    fleet = Fleet(ModelFreeLearner(ELEMENTS), 2 * CHUNK_ELEMENTS, warmup_steps=500, outer=request.param)
+    fleet = Fleet(
+        ModelFreeLearner(ELEMENTS), 2 * CHUNK_ELEMENTS, warmup_steps=500, outer=request.param, round_s=SHORT_ROUND_S
+    )
     with memoised():
         return run_virtual(EventfulRun(fleet, crowd=6).play())
 
@@ -114,7 +119,7 @@ def test_only_consecutive_rounds_of_useless_updates_cause_a_warning(monkeypatch:
     monkeypatch.setattr("swarm.round.checks.useful_contributors", useful_contributors)
 
     async def main() -> None:
-        fleet = Fleet(ModelFreeLearner(ELEMENTS), CHUNK_ELEMENTS, warmup_steps=0, servers=1)
+        fleet = Fleet(ModelFreeLearner(ELEMENTS), 2 * CHUNK_ELEMENTS, warmup_steps=0, servers=1, round_s=SHORT_ROUND_S)
         sim = fleet.sim
         with fleet.training():
             await fleet.start_servers()
@@ -174,7 +179,7 @@ def test_model_still_learns_with_six_broken_and_five_honest_peers(faults: list[s
 
     async def main() -> None:
         learner = PartlyBrokenLearner(fault_by_peer)
-        fleet = Fleet(learner, CHUNK_ELEMENTS, warmup_steps=0, servers=1)
+        fleet = Fleet(learner, CHUNK_ELEMENTS, warmup_steps=0, servers=1, round_s=SHORT_ROUND_S)
         sim = fleet.sim
         with fleet.training(), faulty_owners() as owner_faults:
             await fleet.start_servers()
@@ -219,7 +224,7 @@ def test_an_owner_that_grows_its_results_slowly_meets_the_charters_bound(monkeyp
     trainer = HONEST[0]
 
     async def main() -> None:
-        fleet = Fleet(ModelFreeLearner(ELEMENTS), CHUNK_ELEMENTS, warmup_steps=0, servers=1)
+        fleet = Fleet(ModelFreeLearner(ELEMENTS), 2 * CHUNK_ELEMENTS, warmup_steps=0, servers=1, round_s=SHORT_ROUND_S)
         sim = fleet.sim
         with fleet.training(), faulty_owners() as owner_faults:
             await fleet.start_servers()

@@ -7,11 +7,14 @@ from msgspec.structs import replace
 from benchmarks.memory_network import run_virtual
 from swarm import events
 from swarm.charter.manifest import Data
-from tests.charters import open_charter
 from tests.long import LONG
-from tests.simulated.features.helpers import HELD_OUT_CORPUS, keep_reporting_loss
+from tests.simulated.features.helpers import (
+    HELD_OUT_CORPUS,
+    keep_reporting_loss,
+    small_public_charter,
+)
 from tests.simulated.features.observed_swarm import ObservedServer
-from tests.simulated.swarm_helpers import ROUND_S, finish_and_check, run_more_rounds, start_timed_run
+from tests.simulated.swarm_helpers import finish_and_check, run_more_rounds, start_timed_run
 
 
 def true_loss(round_number: int) -> float:
@@ -21,7 +24,7 @@ def true_loss(round_number: int) -> float:
 @LONG
 def test_peers_without_a_trainer_newcomers_and_observers_raise_the_alarm() -> None:
     async def main() -> None:
-        charter = replace(open_charter(round_s=ROUND_S, ceiling_s=10.0), data=Data(corpora=(HELD_OUT_CORPUS,)))
+        charter = replace(small_public_charter(), data=Data(corpora=(HELD_OUT_CORPUS,)))
         sim = await start_timed_run(trainers=3, rounds=2, charter=charter)
         reporters = [
             asyncio.create_task(keep_reporting_loss(sim, 1, true_loss)),

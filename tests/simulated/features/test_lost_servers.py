@@ -21,7 +21,11 @@ from swarm.round import handover
 from swarm.round.polling import receive_documents
 from swarm.versioning.serialization import CURRENT_RELEASE
 from tests.simulated.features.commands import run_finish
-from tests.simulated.features.helpers import has_finished
+from tests.simulated.features.helpers import (
+    has_finished,
+    small_public_charter,
+    start_small_run,
+)
 from tests.simulated.swarm_helpers import in_virtual_time, round_context, start_timed_run, wait_until
 from tests.simulation import Simulation, peer_identity
 
@@ -30,6 +34,11 @@ pytestmark = pytest.mark.usefixtures("simulated_date", "in_temporary_folder")
 SERVER = peer_identity(2)
 OLD_ADDRESS = f"/dns/old.example/tcp/1/p2p/{SERVER.peer_id}"
 NEW_ADDRESS = f"/dns/new.example/tcp/1/p2p/{SERVER.peer_id}"
+
+
+async def start_slow_run(trainers: int) -> Simulation:
+    """Start a run with peer 1 behind NAT. Its rounds are long, so that little happens while a test waits."""
+    return await start_timed_run(trainers, behind_nat=[1], rounds=1, charter=small_public_charter(round_s=20.0))
 
 
 def start_watch(
@@ -65,7 +74,7 @@ def statement(sim: Simulation, address: str) -> wire.Sealed:
 
 @in_virtual_time
 async def test_peer_behind_nat_learns_the_new_invite_from_a_dialable_peer() -> None:
-    sim = await start_timed_run(trainers=2, behind_nat=[1], rounds=1)
+    sim = await start_slow_run(trainers=2)
     seen: list[object] = []
     dial_lists: list[list[str]] = []
     watching = start_watch(sim, OLD_ADDRESS, seen, server_at=NEW_ADDRESS, dial_lists=dial_lists)
@@ -84,7 +93,7 @@ async def test_peer_behind_nat_learns_the_new_invite_from_a_dialable_peer() -> N
 
 @in_virtual_time
 async def test_outdated_address_from_another_peer_is_not_shown_as_the_new_invite() -> None:
-    sim = await start_timed_run(trainers=1, behind_nat=[1], rounds=1)
+    sim = await start_slow_run(trainers=1)
     seen: list[object] = []
     watching = start_watch(sim, NEW_ADDRESS, seen, server_at=None)
 
@@ -100,7 +109,7 @@ async def test_outdated_address_from_another_peer_is_not_shown_as_the_new_invite
 
 @in_virtual_time
 async def test_peer_that_nobody_can_tell_says_once_what_to_type() -> None:
-    sim = await start_timed_run(trainers=1, behind_nat=[1], rounds=1)
+    sim = await start_slow_run(trainers=1)
     seen: list[object] = []
     watching = start_watch(sim, OLD_ADDRESS, seen, server_at=None)
 
@@ -126,7 +135,7 @@ def notices_of(sim: Simulation, authors: Sequence[int], last_round: int, terms_a
 
 async def finish_without_peer_2(authors: Sequence[int]) -> tuple[Simulation, int, FinishNotices, tuple[bytes, ...]]:
     """Return a run whose other peers have finished and gone, its last round, their notices, and the amendment."""
-    sim = await start_timed_run(trainers=2, behind_nat=[2], rounds=3)
+    sim = await start_small_run(trainers=2, behind_nat=[2], rounds=3)
     sim.network.partition([sim.peers[2].id])
     last_round = (await run_finish(sim, rounds=2)).fields["last_round"]
     await wait_until(lambda: has_finished(sim, 0) and has_finished(sim, 1))
@@ -173,7 +182,7 @@ async def test_single_volunteers_notice_only_warns_a_peer_without_a_quorum(monke
 
 @in_virtual_time
 async def test_false_notice_does_not_end_a_peer_whose_voters_are_there() -> None:
-    sim = await start_timed_run(trainers=2, rounds=1)
+    sim = await start_small_run(trainers=2, rounds=1)
     last_round = (await run_finish(sim, rounds=50)).fields["last_round"]
     ctx = round_context(sim, 1)
     await wait_until(lambda: all(round_context(sim, number).head.rules.last_round for number in range(3)))

@@ -22,8 +22,8 @@ from tests.charters import consortium_charter, open_charter
 from tests.governing import change_charter, make_amendment
 from tests.long import LONG
 from tests.simulated.chaos.invariants import check_bugs, check_replay
-from tests.simulated.chaos.quality_votes import falling_loss, quality_charter, start_scoring_swarm
-from tests.simulated.features.helpers import number_of
+from tests.simulated.chaos.quality_votes import falling_loss, start_scoring_swarm
+from tests.simulated.features.helpers import ONE_CHUNK, SHORT_ROUND_S, number_of
 from tests.simulated.steering import roll_back
 from tests.simulated.swarm_helpers import (
     ROUND_S,
@@ -38,6 +38,8 @@ from tests.simulation import MEMBER_KEYS, FakeTrainer, Simulation
 
 PLANNED_TOKENS = 240_000
 """120 rounds of two trainers."""
+CHUNK_ELEMENTS = 4096
+"""Holds the whole model, which is large enough for its loss to be smooth."""
 
 
 def step_settings(sim: Simulation, number: int = 0) -> OuterStep:
@@ -91,7 +93,7 @@ def test_pauses_restarts_and_rollbacks_during_the_fade_cause_no_fork_or_loss_jum
         return update
 
     monkeypatch.setattr(FakeTrainer, "make_update", make_decayed_update)
-    charter = open_charter(round_s=ROUND_S, ceiling_s=10.0, chunk_elements=2048)
+    charter = open_charter(round_s=SHORT_ROUND_S, ceiling_s=10.0, chunk_elements=CHUNK_ELEMENTS)
     charter = change_charter(charter, lr_decay=RateDecay(tokens=PLANNED_TOKENS))
 
     async def main() -> None:
@@ -158,7 +160,9 @@ def test_quality_votes_do_not_reject_the_same_momentum_for_ever() -> None:
     """Momentum overshoots the bottom of the quadratic, so voters reject the worse model. The next round must differ."""
 
     async def main() -> None:
-        charter = quality_charter(4, QualityVotes(tolerance_percent=1.0))
+        charter = replace(
+            consortium_charter(4, chunk_elements=CHUNK_ELEMENTS), quality=QualityVotes(tolerance_percent=1.0)
+        )
         sim = await start_scoring_swarm(dict.fromkeys(range(4), falling_loss), charter)
 
         await sim.until_round(14)
@@ -177,7 +181,7 @@ def has_refused_outer_step(sim: Simulation, number: int) -> bool:
 
 def test_outer_step_chosen_by_the_leader_itself_is_not_committed(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
-        sim = await start_scoring_swarm({}, consortium_charter(genesis=3))
+        sim = await start_scoring_swarm({}, consortium_charter(genesis=3, elements=ONE_CHUNK))
         await sim.until_round(2)
         next_leader = number_of(sim, round_context(sim, 0).replica.ballot(1).leader)
         honest = sorted(sim.peers.keys() - {next_leader})
@@ -196,7 +200,7 @@ def test_outer_step_chosen_by_the_leader_itself_is_not_committed(monkeypatch: py
 
 def test_round_that_carries_an_order_to_finish_also_has_updates_and_begins_the_fade() -> None:
     async def main() -> None:
-        charter = change_charter(consortium_charter(genesis=3), governance={"amend_threshold": 1})
+        charter = change_charter(consortium_charter(genesis=3, elements=ONE_CHUNK), governance={"amend_threshold": 1})
         sim = await start_scoring_swarm({}, charter)
         await sim.until_round(2)
 

@@ -17,6 +17,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.node.chain_sync import CATCH_UP_TRIES, MAX_SOURCES, choose_sources
 from tests.charters import consortium_charter, open_charter
+from tests.simulated.features.helpers import small_public_charter
 from tests.simulated.swarm_helpers import counted_peers, finish_and_check, round_context, start_timed_run, wait_until
 from tests.simulation import FakeTrainer, Simulation, peer_identity
 
@@ -82,7 +83,7 @@ def test_a_peer_waits_for_the_state_of_a_verified_record_and_does_not_train(
 
     async def main() -> None:
         # The lagging peer misses round 5. Then only the server, peer 0, is left to catch up from.
-        sim = await start_timed_run(trainers=2, behind_nat=(1, 2), rounds=2)
+        sim = await start_timed_run(trainers=2, behind_nat=(1, 2), rounds=2, charter=small_public_charter(chunks=2))
         lagging = 3 if case == "new" else 2
         if case == "cut off":
             sim.network.partition([sim.peers[0].id, sim.peers[1].id], [sim.peers[2].id])

@@ -27,6 +27,7 @@ from swarm.telemetry.view import View, view
 from tests.charters import consortium_charter
 from tests.governing import change_charter, make_amendment
 from tests.legacy_charters import legacy_charter
+from tests.simulated.features.helpers import ONE_CHUNK
 from tests.simulated.steering import sign_as_founder
 from tests.simulated.swarm_helpers import round_context
 from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation, peer_identity
@@ -98,7 +99,7 @@ def sign_restart(sim: Simulation, *, after_round: int, voters: tuple[PeerId, ...
 
 def test_amended_rules_are_followed() -> None:
     async def main() -> None:
-        sim = await start_genesis_peers(Simulation(consortium_charter(genesis=3)))
+        sim = await start_genesis_peers(Simulation(consortium_charter(genesis=3, elements=ONE_CHUNK)))
         amendment = make_amendment(sim.run_info.rules, MEMBER_KEYS[:9], from_round=4, reduce={"min_contributors": 2})
         await sim.peers[1].store.save_document("dropped.json", amendment)
         await sim.until_round(6)
@@ -119,7 +120,9 @@ def test_rejected_round_is_shown_with_its_votes_and_no_contributors() -> None:
         return 1.0 / float(np.dot(base_N, base_N))
 
     async def main() -> None:
-        sim = Simulation(msgspec.structs.replace(consortium_charter(genesis=3), quality=QualityVotes()))
+        sim = Simulation(
+            msgspec.structs.replace(consortium_charter(genesis=3, elements=ONE_CHUNK), quality=QualityVotes())
+        )
         sim.scores.update(dict.fromkeys(range(3), worsening_loss))
         await start_genesis_peers(sim)
         observer = Observer(sim.charter)
@@ -139,7 +142,7 @@ def test_rejected_round_is_shown_with_its_votes_and_no_contributors() -> None:
 def test_observer_switches_to_a_founders_restart_whatever_it_saw_before() -> None:
     async def main() -> None:
         # The observer first follows the majority side of a partition.
-        sim = await start_genesis_peers(Simulation(consortium_charter(genesis=5, faults=0)))
+        sim = await start_genesis_peers(Simulation(consortium_charter(genesis=5, faults=0, elements=ONE_CHUNK)))
         sim.network.partition(PEER_IDS[:2], PEER_IDS[2:])
         await asyncio.sleep(12)
         fork_round = sim.committed(0)
@@ -173,7 +176,7 @@ def test_observer_switches_to_a_founders_restart_whatever_it_saw_before() -> Non
 def test_a_fork_is_found_further_back_than_one_answer_reaches() -> None:
     async def main() -> None:
         # Without a cap on its weight, one member may continue alone.
-        charter = change_charter(consortium_charter(genesis=3), weights={"cap_percent": 100})
+        charter = change_charter(consortium_charter(genesis=3, elements=ONE_CHUNK), weights={"cap_percent": 100})
         sim = await start_genesis_peers(Simulation(charter))
         await sim.until_round(3)
         sim.network.partition(PEER_IDS[:1], PEER_IDS[1:3])
@@ -200,7 +203,9 @@ def test_observer_follows_the_heavier_side_of_a_partition() -> None:
     """With the quorum "available", both sides keep committing."""
 
     async def main() -> None:
-        charter = msgspec.structs.replace(legacy_charter(genesis=5), quorum=Quorum(kind="available"))
+        charter = msgspec.structs.replace(
+            legacy_charter(genesis=5, elements=ONE_CHUNK), quorum=Quorum(kind="available")
+        )
         sim = await start_genesis_peers(Simulation(charter))
         sim.network.partition(PEER_IDS[:2], PEER_IDS[2:])
         await asyncio.sleep(20)
@@ -231,7 +236,7 @@ def with_broken_signature(record: bytes) -> bytes:
 
 def test_records_that_extend_no_known_record_are_refused() -> None:
     async def main() -> None:
-        sim = await start_genesis_peers(Simulation(consortium_charter(genesis=3)))
+        sim = await start_genesis_peers(Simulation(consortium_charter(genesis=3, elements=ONE_CHUNK)))
         await sim.until_round(4)
         observer = Observer(sim.charter)
         await observer.catch_up_with(sim, 0)
@@ -261,7 +266,7 @@ def test_old_records_are_discarded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("swarm.observer.observed_chain.KEPT_ROUNDS", 3)
 
     async def main() -> None:
-        sim = await start_genesis_peers(Simulation(consortium_charter(genesis=3)))
+        sim = await start_genesis_peers(Simulation(consortium_charter(genesis=3, elements=ONE_CHUNK)))
         await sim.until_round(6)
         observer = Observer(sim.charter)
 

@@ -30,8 +30,9 @@ from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.permit import Kind, Permit
 from tests.charters import consortium_charter
+from tests.simulated.features.helpers import ONE_CHUNK, start_small_run
 from tests.simulated.features.observed_swarm import HOST, NOW_S, OBSERVER, ObservedServer
-from tests.simulated.swarm_helpers import finish_and_check, start_timed_run
+from tests.simulated.swarm_helpers import finish_and_check
 from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation, peer_identity
 
 LIMIT_S = 5.0
@@ -54,7 +55,7 @@ def make_passport(charter: Charter, *, role: Literal["peer", "observer"] = "obse
     return passports.encode(issue(MEMBER_KEYS[0], charter, OBSERVER.peer_id, "DE", expires_s, CREATED_S, role))
 
 
-MEMBERS_CHARTER = consortium_charter(genesis=3)
+MEMBERS_CHARTER = consortium_charter(genesis=3, elements=ONE_CHUNK)
 OBSERVER_PASSPORT = make_passport(MEMBERS_CHARTER)
 
 
@@ -336,7 +337,7 @@ def test_impossible_figures_in_a_peers_summary_are_refused(changes: dict[str, An
 
 def test_an_observer_of_a_small_public_run_is_warned_of_its_troubles() -> None:
     async def main() -> None:
-        simulation = await start_timed_run(trainers=1)
+        simulation = await start_small_run(trainers=1)
         server = ObservedServer(simulation)
         await server.listen()
         server.status.see(NOW_S, events.TooSlow(round=2, step_s=90.0, limit_s=60.0))

@@ -27,11 +27,16 @@ from swarm.net.transport import StreamLostError
 from swarm.node.discovery.naming import Naming
 from swarm.storage.name_registry import load_names, read_name
 from swarm.storage.tokens import TokensOnRecord
-from tests.charters import open_charter
 from tests.governing import make_amendment, make_revocation
 from tests.simulated.chaos.interrupt import say_goodbye
 from tests.simulated.features.commands import run_ban, run_set
-from tests.simulated.features.helpers import HELD_OUT_CORPUS, keep_reporting_loss, number_of
+from tests.simulated.features.helpers import (
+    HELD_OUT_CORPUS,
+    keep_reporting_loss,
+    number_of,
+    small_public_charter,
+    start_small_run,
+)
 from tests.simulated.features.public_page import PublicPage
 from tests.simulated.steering import sign_as_founder
 from tests.simulated.swarm_helpers import (
@@ -40,7 +45,6 @@ from tests.simulated.swarm_helpers import (
     finish_and_check,
     round_context,
     run_more_rounds,
-    start_timed_run,
     wait_until,
 )
 from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation
@@ -87,7 +91,7 @@ def sign_name(sim: Simulation, number: int, *, country: str = "DE") -> wire.Seal
 
 def test_auxiliary_peers_keep_the_newest_name_of_each_contributor(tmp_path: Path) -> None:
     async def main() -> None:
-        sim = await start_timed_run(trainers=2, behind_nat={2}, rounds=1)
+        sim = await start_small_run(trainers=2, behind_nat={2}, rounds=1)
         await sim.start(3, trains=False)
         services = NameServices(sim, tmp_path)
         services.start(1, "attic")
@@ -126,7 +130,7 @@ def test_auxiliary_peers_keep_the_newest_name_of_each_contributor(tmp_path: Path
 
 def test_ban_by_name_needs_a_unique_match_and_all_name_keepers_online(tmp_path: Path) -> None:
     async def main() -> None:
-        sim = await start_timed_run(trainers=3, rounds=1)
+        sim = await start_small_run(trainers=3, rounds=1)
         second_keeper = await sim.start(4, trains=False)
         services = NameServices(sim, tmp_path)
         names = {1: "attic", 2: "Attic", 3: "<b>"}
@@ -154,7 +158,7 @@ def test_ban_by_name_needs_a_unique_match_and_all_name_keepers_online(tmp_path: 
 
 def test_page_shows_a_finished_run_as_finished(tmp_path: Path) -> None:
     async def main() -> None:
-        sim = await start_timed_run(trainers=1, rounds=1)
+        sim = await start_small_run(trainers=1, rounds=1)
         page = PublicPage(sim, tmp_path)
         order_to_finish = make_amendment(sim.run_info.rules, MEMBER_KEYS[:1], run={"final_rounds": 2})
 
@@ -171,7 +175,7 @@ def test_page_shows_a_finished_run_as_finished(tmp_path: Path) -> None:
 
 def test_status_agrees_with_the_page_and_names_its_address(tmp_path: Path) -> None:
     async def main() -> None:
-        sim = await start_timed_run(trainers=1)
+        sim = await start_small_run(trainers=1)
         await sim.start(2)
         await run_set(sim, SetOptions(tokens=10**6, page="https://example.org/run"))
         await run_more_rounds(sim, 3)
@@ -196,7 +200,7 @@ def test_status_continues_a_count_that_ran_out_of_time(tmp_path: Path, monkeypat
     monkeypatch.setattr("peers.tools.page.own_credit._RECORDS_PER_BATCH", 2)
 
     async def train() -> tuple[Simulation, Figures]:
-        sim = await start_timed_run(trainers=1, rounds=3)
+        sim = await start_small_run(trainers=1, rounds=3)
         figures = await PublicPage(sim, tmp_path).update()
         await sim.finish()
         return sim, figures
@@ -242,7 +246,7 @@ def test_the_page_follows_a_jump_a_rollback_a_ban_and_a_pause(tmp_path: Path) ->
         return 6.0 if round_number >= 4 else 3.0
 
     async def main() -> None:
-        charter = replace(open_charter(round_s=ROUND_S, ceiling_s=10.0), data=Data(corpora=(HELD_OUT_CORPUS,)))
+        charter = replace(small_public_charter(ROUND_S), data=Data(corpora=(HELD_OUT_CORPUS,)))
         sim = Simulation(charter)
         page = PublicPage(sim, tmp_path)
         await sim.start(0, trains=False)

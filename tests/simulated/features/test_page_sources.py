@@ -24,6 +24,7 @@ from swarm.net.invite import Invite
 from swarm.observer.visitor_chain import VisitorChain
 from swarm.storage.memory_store import MemoryStore
 from tests.charters import consortium_charter
+from tests.simulated.features.helpers import ONE_CHUNK
 from tests.simulated.steering import InMemoryEntrance
 from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation
 from tests.unit.peers.tools.export.visitor import VISITOR_ID, make_visitor_download, simulate_rounds
@@ -55,7 +56,7 @@ async def publish_page(sim: Simulation, reachable: list[PeerId], folder: Path) -
 
 def test_page_that_reaches_only_the_bootstrap_node_warns_and_keeps_its_rounds(tmp_path: Path) -> None:
     async def main() -> None:
-        sim = await simulate_rounds(consortium_charter(genesis=3), 2)
+        sim = await simulate_rounds(consortium_charter(genesis=3, elements=ONE_CHUNK), 2)
         training_peers = [peer.id for peer in sim.peers.values()]
         # The charter does not name this witness, so it gets no records, like a consortium's bootstrap node.
         bootstrap_node = await sim.start_witness(7)
@@ -83,7 +84,7 @@ def test_page_that_reaches_only_the_bootstrap_node_warns_and_keeps_its_rounds(tm
 
 def test_page_that_reaches_only_a_partitioned_peer_warns(tmp_path: Path) -> None:
     async def main() -> None:
-        sim = Simulation(consortium_charter(genesis=3))
+        sim = Simulation(consortium_charter(genesis=3, elements=ONE_CHUNK))
         cut_off, second, third = await asyncio.gather(sim.start(0), sim.start(1), sim.start(2))
         await sim.until_round(2)
         sim.network.partition([cut_off.id, VISITOR_ID], [second.id, third.id])
@@ -101,7 +102,7 @@ def test_page_that_reaches_only_a_partitioned_peer_warns(tmp_path: Path) -> None
 def test_page_built_from_a_consortiums_run_folder_warns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     (tmp_path / "run").mkdir()
-    charter = sign_charter(SignedCharter(charter=consortium_charter(genesis=3)), MEMBER_KEYS[0])
+    charter = sign_charter(SignedCharter(charter=consortium_charter(genesis=3, elements=ONE_CHUNK)), MEMBER_KEYS[0])
     files.write(tmp_path / "run/charter.toml", charter)
 
     result = CliRunner().invoke(app, ["page", str(tmp_path / "run"), "--out", str(tmp_path / "site"), "--json"])

@@ -16,8 +16,8 @@ from swarm.node.discovery.presence import ANNOUNCE_EVERY_S
 from swarm.node.membership import OVERTIME_S
 from swarm.round.local_peer import VOLUNTEER_S
 from swarm.round.polling import receive_documents
-from tests.charters import open_charter
 from tests.governing import change_charter, make_amendment, make_revocation
+from tests.simulated.features.helpers import SHORT_ROUND_S, small_public_charter
 from tests.simulated.swarm_helpers import (
     ROUND_S,
     counted_peers,
@@ -33,9 +33,9 @@ SERVER = 0
 ALL_PEERS = range(4)
 
 
-async def start_run(*, days: int, round_s: float = ROUND_S) -> Simulation:
+async def start_run(*, days: int, round_s: float = SHORT_ROUND_S) -> Simulation:
     """Start a server and three volunteers, with the passports that `found` and `join` make."""
-    charter = open_charter(round_s=round_s, ceiling_s=10.0)
+    charter = small_public_charter(round_s)
     sim = Simulation(change_charter(charter, run={"expires": CREATED_S + days * DAY_S}))
     await sim.start(SERVER, trains=False, expires_in_s=RUN_END - CREATED_S)
     for number in (1, 2, 3):

@@ -34,16 +34,17 @@ from tests.simulated.features.commands import (
     run_sign_open,
     unanimous_founders,
 )
+from tests.simulated.features.helpers import ONE_CHUNK
 from tests.simulated.steering import run_as_member
 from tests.simulated.swarm_helpers import counted_peers, finish_and_check, round_context, run_more_rounds, wait_until
 from tests.simulation import MEMBER_KEYS, Simulation
 
 pytestmark = pytest.mark.usefixtures("simulated_date", "in_temporary_folder")
 
-THREE_MEMBERS = consortium_charter(genesis=3, members=3)
+THREE_MEMBERS = consortium_charter(genesis=3, members=3, elements=ONE_CHUNK)
 THREE_FOUNDERS = replace(THREE_MEMBERS, founders=unanimous_founders(3))
-FOUR_WITH_SECURE_SUMS = consortium_charter(genesis=4, members=4, is_secure=True)
-FOUR_WITHOUT_GROUPS = legacy_charter(genesis=4, members=4, aggregation=SecureSum(block_elements=512))
+FOUR_WITH_SECURE_SUMS = consortium_charter(genesis=4, members=4, is_secure=True, elements=ONE_CHUNK)
+FOUR_WITHOUT_GROUPS = legacy_charter(genesis=4, members=4, elements=512, aggregation=SecureSum(block_elements=512))
 NO_PROPOSALS = "proposals=()"
 
 
@@ -81,7 +82,7 @@ async def run_invite(sim: Simulation, name: str) -> Outcome:
 @pytest.mark.parametrize(("member_count", "round_s"), [(6, 20), pytest.param(200, 300, marks=LAB)])
 def test_proposal_reaches_every_peer_and_the_last_signature_enacts_it(member_count: int, round_s: int) -> None:
     async def main() -> None:
-        charter = consortium_charter(member_count, round_s=round_s, members=member_count)
+        charter = consortium_charter(member_count, round_s=round_s, members=member_count, elements=ONE_CHUNK)
         sim = await start_members(charter, behind_nat=member_count - 1)
         needed = 2 * member_count // 3 + 1
 
@@ -106,7 +107,7 @@ def test_proposal_reaches_every_peer_and_the_last_signature_enacts_it(member_cou
 
 def test_a_run_of_0_10_adopts_faults_by_amendment_and_survives_a_crash(capsys: pytest.CaptureFixture[str]) -> None:
     async def main() -> None:
-        charter = with_timed_rounds(legacy_charter(4, members=4), kind="majority")
+        charter = with_timed_rounds(legacy_charter(4, members=4, elements=ONE_CHUNK), kind="majority")
         sim = Simulation(change_charter(charter, needs="0.10", aggregation=Mean(guarded=True, checked=True)))
         for number in range(4):
             await sim.start(number)
@@ -252,7 +253,7 @@ def test_a_member_that_leaves_does_not_report_the_others_as_missing(leaving: int
 
 def test_a_rollback_keeps_an_amendment_whose_signer_has_left() -> None:
     async def main() -> None:
-        sim = await start_members(consortium_charter(genesis=4, members=4))
+        sim = await start_members(consortium_charter(genesis=4, members=4, elements=ONE_CHUNK))
         await sim.until_round(2)
         await run_set(sim, SetOptions(days=5))
         await run_sign_open(sim, member=1)

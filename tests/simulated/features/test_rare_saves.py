@@ -14,11 +14,10 @@ from swarm.chain.run import Run
 from swarm.node.lifecycle.stopping import leave
 from swarm.storage import write_budget
 from swarm.storage.residual import read_saved_residual
-from tests.charters import open_charter
 from tests.long import LONG
 from tests.simulated.chaos.interrupt import say_goodbye
+from tests.simulated.features.helpers import SHORT_ROUND_S, small_public_charter
 from tests.simulated.swarm_helpers import (
-    ROUND_S,
     counted_peers,
     finish_and_check,
     run_more_rounds,
@@ -28,14 +27,15 @@ from tests.simulated.swarm_helpers import (
 from tests.simulation import SimPeer
 
 CHECKPOINT_INTERVAL = 10
-STATE_BYTES = Run(open_charter()).state_bytes
+CHARTER = small_public_charter(chunks=2)
+STATE_BYTES = Run(CHARTER).state_bytes
 """The Shared Base and the outer momentum, in float32."""
 
 
 @pytest.fixture(autouse=True)
 def small_budget(monkeypatch: pytest.MonkeyPatch) -> None:
     """Allow just over one checkpoint in `CHECKPOINT_INTERVAL` rounds."""
-    checkpoints_a_day = write_budget.DAY_S / ((CHECKPOINT_INTERVAL - 0.5) * ROUND_S)
+    checkpoints_a_day = write_budget.DAY_S / ((CHECKPOINT_INTERVAL - 0.5) * SHORT_ROUND_S)
     monkeypatch.setattr(write_budget, "BYTES_A_DAY", STATE_BYTES * checkpoints_a_day)
 
 
@@ -55,7 +55,7 @@ def has_saved_residual(peer: SimPeer) -> bool:
 @LONG
 def test_checkpoints_keep_to_the_budget_and_a_crash_is_replayed_from_the_disk() -> None:
     async def main() -> None:
-        sim = await start_timed_run(trainers=2, behind_nat=[2], rounds=1)
+        sim = await start_timed_run(trainers=2, behind_nat=[2], rounds=1, charter=CHARTER)
         volunteer = sim.peers[2]
         await wait_until(lambda: newest_checkpoint(volunteer) > 5)
         checkpoint = newest_checkpoint(volunteer)
@@ -83,7 +83,7 @@ def test_checkpoints_keep_to_the_budget_and_a_crash_is_replayed_from_the_disk() 
 
 def test_a_clean_stop_saves_all_and_the_next_start_uses_the_residual_once() -> None:
     async def main() -> None:
-        sim = await start_timed_run(trainers=2, behind_nat=[2])
+        sim = await start_timed_run(trainers=2, behind_nat=[2], charter=CHARTER)
         volunteer = sim.peers[2]
 
         await say_goodbye(sim, 2)
@@ -108,7 +108,7 @@ def test_a_clean_stop_saves_all_and_the_next_start_uses_the_residual_once() -> N
 
 def test_a_node_that_leaves_waits_for_a_slow_disk() -> None:
     async def main() -> None:
-        sim = await start_timed_run(trainers=3, behind_nat=[3])
+        sim = await start_timed_run(trainers=3, behind_nat=[3], charter=CHARTER)
         volunteer = sim.peers[3]
         assert volunteer.engine is not None
         assert volunteer.task is not None

@@ -31,6 +31,7 @@ from tests.charters import consortium_charter, open_charter
 from tests.long import LAB
 from tests.simulated.chaos import invariants
 from tests.simulated.chaos.disk import Disk
+from tests.simulated.features.helpers import ONE_CHUNK, SHORT_ROUND_S, start_small_run
 from tests.simulated.steering import make_entrance, sign_as_founder
 from tests.simulated.swarm_helpers import (
     ROUND_S,
@@ -38,7 +39,6 @@ from tests.simulated.swarm_helpers import (
     finish_and_check,
     round_context,
     run_more_rounds,
-    start_timed_run,
     voting_peers,
     wait_until,
 )
@@ -98,7 +98,7 @@ async def assert_all_end_on_chain_of(sim: Simulation, restart: Restart) -> None:
 
 def test_a_lost_majority_is_recovered_and_a_living_one_is_left_alone() -> None:
     async def main() -> None:
-        sim = await start_timed_run(trainers=4)
+        sim = await start_small_run(trainers=4)
         server, lost_voter, survivor = sorted(voting_peers(sim, 0))
         with pytest.raises(StateError, match="3 of 3 voters answer"):
             await recover(sim, through=survivor)
@@ -123,7 +123,7 @@ def test_a_lost_majority_is_recovered_and_a_living_one_is_left_alone() -> None:
 def test_a_record_whose_state_is_gone_is_given_up() -> None:
     async def main() -> None:
         # The only survivor has the record of a round, but not its results.
-        sim = await start_timed_run(trainers=2, rounds=2)
+        sim = await start_small_run(trainers=2, rounds=2)
         sim.kill(2)
         lost_round = sim.committed(2) + 1
         await sim.until_round(lost_round, 0)
@@ -147,7 +147,7 @@ def test_a_record_whose_state_is_gone_is_given_up() -> None:
 
 def test_restart_from_an_unavailable_record_blocks_the_run_until_the_next_restart() -> None:
     async def main() -> None:
-        sim = await start_timed_run(trainers=1, rounds=1)
+        sim = await start_small_run(trainers=1, rounds=1)
         last_round = sim.committed(0)
 
         give_restart(sim, 0, replace(restart_from_head_of(sim, 0), round=9, record="a" * 64))
@@ -164,7 +164,7 @@ def test_restart_from_an_unavailable_record_blocks_the_run_until_the_next_restar
 
 def test_recovery_fails_if_only_peers_behind_nat_remain() -> None:
     async def main() -> None:
-        sim = await start_timed_run(trainers=1, behind_nat=[1], rounds=1)
+        sim = await start_small_run(trainers=1, behind_nat=[1], rounds=1)
         sim.kill(0)
 
         with pytest.raises(NetworkError, match="open port"):
@@ -178,7 +178,7 @@ def test_recovery_fails_if_only_peers_behind_nat_remain() -> None:
 @pytest.mark.parametrize(("lost_rounds", "restart_count"), [(12, 1), (1, 2), pytest.param(70, 2, marks=LAB)])
 def test_lost_voters_that_return_give_up_their_later_records(lost_rounds: int, restart_count: int) -> None:
     async def main() -> None:
-        sim = await start_timed_run(trainers=2)
+        sim = await start_small_run(trainers=2)
         cut_off_peer_2_with_the_founder(sim)
         await run_more_rounds(sim, lost_rounds, 0, 1)
         sim.kill(0)
@@ -202,7 +202,7 @@ def test_lost_voters_that_return_give_up_their_later_records(lost_rounds: int, r
 @pytest.mark.parametrize("later_wins", [True, pytest.param(False, marks=LAB)])
 def test_of_two_restarts_of_one_term_all_follow_the_same(later_wins: bool) -> None:
     async def main() -> None:
-        sim = await start_timed_run(trainers=2)
+        sim = await start_small_run(trainers=2)
         run = sim.run_info
         cut_off_peer_2_with_the_founder(sim)
         earlier = restart_from_head_of(sim, 2)
@@ -215,9 +215,8 @@ def test_of_two_restarts_of_one_term_all_follow_the_same(later_wins: bool) -> No
         # Both sides continue for more rounds than peers keep results for.
         give_restart(sim, 2, earlier)
         give_restart(sim, 0, later)
-        await asyncio.sleep((run.kept_rounds + 4) * ROUND_S)
-        assert sim.committed(2) > earlier.round + run.kept_rounds
-        assert sim.committed(0) > later.round + run.kept_rounds
+        await sim.until_round(earlier.round + run.kept_rounds + 2, 2, within_s=(run.kept_rounds + 4) * ROUND_S)
+        await sim.until_round(later.round + run.kept_rounds + 2, 0, within_s=ROUND_S)
 
         sim.network.heal()
         await assert_all_end_on_chain_of(sim, later if later_wins else earlier)
@@ -232,7 +231,7 @@ def test_position_long_after_a_restart_is_read_from_few_records(
     """A position is what a peer knows after a record, including the voters and their term."""
 
     async def main() -> None:
-        sim = Simulation(make_charter(genesis=1, round_s=2.0))
+        sim = Simulation(make_charter(genesis=1, round_s=SHORT_ROUND_S, elements=ONE_CHUNK))
         store = (await sim.start(0)).store
         for term in (1, 2):
             await run_more_rounds(sim, 2)
@@ -251,7 +250,7 @@ def test_position_long_after_a_restart_is_read_from_few_records(
 def test_a_sole_voter_that_has_lost_its_disk_signs_no_round_twice() -> None:
     async def main() -> None:
         # The server, which votes alone, commits two rounds that only peer 2 sees.
-        sim = await start_timed_run(trainers=1, rounds=2)
+        sim = await start_small_run(trainers=1, rounds=2)
         server = sim.peers[0]
         sim.kill(1)
         await sim.start(2, dialable=False)

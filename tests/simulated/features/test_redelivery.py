@@ -16,6 +16,7 @@ from swarm.observer.steering import Steering
 from swarm.observer.visitor_chain import BOOTSTRAP
 from swarm.sovereignty.ledger import Ledger
 from tests.governing import make_amendment
+from tests.simulated.features.helpers import start_small_run
 from tests.simulated.steering import FOUNDER, make_caller, make_entrance
 from tests.simulated.swarm_helpers import (
     finish_and_check,
@@ -24,7 +25,6 @@ from tests.simulated.swarm_helpers import (
     partition,
     round_context,
     run_more_rounds,
-    start_timed_run,
 )
 from tests.simulation import MEMBER_KEYS, Simulation
 
@@ -62,7 +62,7 @@ async def start_plain_bootstrap_node(sim: Simulation) -> list[bytes]:
 
 @in_virtual_time
 async def test_an_amendment_that_only_a_bootstrap_node_has_taken_reaches_the_peers_once_they_answer() -> None:
-    sim = await start_timed_run(trainers=1, rounds=1)
+    sim = await start_small_run(trainers=1, rounds=1)
     at_bootstrap_node = await start_plain_bootstrap_node(sim)
     partition(sim, [FOUNDER, BOOTSTRAP_NODE], sim.peers)
     entrance = await make_entrance(sim, make_caller(sim, FOUNDER))

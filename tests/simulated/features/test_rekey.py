@@ -27,7 +27,11 @@ from tests.governing import change_charter
 from tests.legacy_charters import charter_of_0_10
 from tests.simulated.chaos.invariants import check_bugs, check_records, check_replay
 from tests.simulated.features.commands import read_proposal, run_rollback, run_sign_file, unanimous_founders
-from tests.simulated.features.helpers import secure_charter, wait_for_rounds_with_updates
+from tests.simulated.features.helpers import (
+    ONE_CHUNK,
+    secure_charter,
+    wait_for_rounds_with_updates,
+)
 from tests.simulated.steering import run_with_key
 from tests.simulated.swarm_helpers import (
     counted_peers,
@@ -198,7 +202,9 @@ async def test_a_recovery_after_a_lost_quorum_takes_the_new_key() -> None:
 
 @in_virtual_time
 async def test_a_member_of_an_earlier_run_adds_a_recovery_key_first() -> None:
-    sim = await start_run(charter_of_0_10(3, aggregation=SecureSum(block_elements=64, initial_rms=0.1)))
+    sim = await start_run(
+        charter_of_0_10(3, elements=ONE_CHUNK, aggregation=SecureSum(block_elements=64, initial_rms=0.1))
+    )
     recovery_file = Path("recovery.key")
     with pytest.raises(CharterError, match=r"Upgrade every peer.*--new-recovery"):
         await rekey(sim, OLD, Request(new=NEW_FILE))

@@ -11,13 +11,15 @@ from peers.cli.run.set_ import SetOptions
 from swarm import events
 from swarm.charter.manifest import Charter
 from swarm.charter.needs import with_needs
+from swarm.charter.rules import MIN_CHUNKS_PER_FRAGMENT
 from swarm.node.resting import COST_OF_WAITING, TRAINER_WAIT_S
 from swarm.storage.tokens import TokensOnRecord
-from tests.charters import founded_charter, open_charter, shrink_charter
+from tests.charters import founded_charter, shrink_charter
 from tests.governing import change_charter
 from tests.long import lab_after
 from tests.simulated.chaos.interrupt import say_goodbye
 from tests.simulated.features.commands import run_finish, run_rollback, run_set, run_sign_file
+from tests.simulated.features.helpers import SHORT_ROUND_S, small_public_charter
 from tests.simulated.features.public_page import PublicPage
 from tests.simulated.swarm_helpers import (
     ROUND_S,
@@ -33,18 +35,16 @@ from tests.simulation import Simulation
 PLANNED_TOKENS = 8000
 
 
-async def start_run(*, rests: bool = True, fragments: int = 1) -> Simulation:
-    charter = open_charter(
-        round_s=ROUND_S, elements=16 * 128 * fragments, chunk_elements=128 if fragments > 1 else 1024, ceiling_s=10.0
-    )
+async def start_run(*, rests: bool = True, fragments: int = 1, round_s: float = SHORT_ROUND_S) -> Simulation:
+    charter = small_public_charter(round_s, chunks=MIN_CHUNKS_PER_FRAGMENT * fragments if fragments > 1 else 1)
     charter = change_charter(charter, run={"rests_after_plan": rests}, lr_decay={"tokens": PLANNED_TOKENS})
     charter = change_charter(charter, training={"fragments": fragments})
     return await start_timed_run(trainers=2, behind_nat={2}, charter=with_needs(charter))
 
 
-async def train_past_the_plan(*, rests: bool = True, fragments: int = 1) -> Simulation:
-    sim = await start_run(rests=rests, fragments=fragments)
-    await asyncio.sleep((5 + fragments) * ROUND_S)
+async def train_past_the_plan(*, rests: bool = True, fragments: int = 1, round_s: float = SHORT_ROUND_S) -> Simulation:
+    sim = await start_run(rests=rests, fragments=fragments, round_s=round_s)
+    await asyncio.sleep((5 + fragments) * round_s)
     return sim
 
 
@@ -130,7 +130,7 @@ async def test_peers_page_and_finish_agree_that_the_rest_follows_a_whole_pass(tm
     plan_round = await reach_the_plan(sim)
     assert not (await page.update()).waiting
 
-    await asyncio.sleep(6 * ROUND_S)
+    await asyncio.sleep(6 * SHORT_ROUND_S)
 
     assert rests_of(sim, 1)[0].round == sim.committed(0) == plan_round + 3
     assert "the run rests" in (await page.update()).waiting[0]
@@ -228,7 +228,7 @@ async def test_auxiliary_peer_does_not_wait_for_ever_for_its_last_round() -> Non
 
 @in_virtual_time
 async def test_auxiliary_peer_reaches_its_last_round_beside_a_trainer_that_continues() -> None:
-    sim = await train_past_the_plan()
+    sim = await train_past_the_plan(round_s=ROUND_S)
     sim.rounds = sim.committed(0) + round(TRAINER_WAIT_S / ROUND_S)
     await sim.start(3, trains=False)
     await asyncio.sleep(TRAINER_WAIT_S / 2)
@@ -244,7 +244,7 @@ async def test_auxiliary_peer_reaches_its_last_round_beside_a_trainer_that_conti
 def short_plan_charter(kind: str) -> Charter:
     """Return the charter of four members that tolerate a faulty one, with a short plan."""
     charter = change_charter(founded_charter(kind), run={"rests_after_plan": True}, lr_decay={"tokens": PLANNED_TOKENS})
-    return shrink_charter(charter, chunks=2)
+    return shrink_charter(charter, chunks=1)
 
 
 @pytest.mark.usefixtures("in_temporary_folder", "simulated_date")

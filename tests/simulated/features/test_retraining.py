@@ -207,7 +207,7 @@ async def test_retraining_waits_for_trainers_and_keeps_its_end_through_another_r
 async def test_pending_finish_keeps_its_round_and_no_leader_can_state_another() -> None:
     run = Consortium()
     await run.train()
-    last_round = (await run_finish(run, rounds=25)).fields["last_round"]
+    last_round = (await run_finish(run, rounds=14)).fields["last_round"]
 
     clean_round = (await run.sign(await run.withdraw())).fields["round"]
     await run.until_ended(*PEERS)

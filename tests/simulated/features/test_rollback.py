@@ -16,7 +16,6 @@ from benchmarks.memory_network import run_virtual
 from swarm import events
 from swarm.chain.restarts import ballot_term
 from swarm.charter import epochs, proposal
-from swarm.charter.manifest import Charter
 from swarm.charter.restart import Restart
 from swarm.charter.revocation import Revocation, SignedRevocation
 from swarm.errors import NetworkError, StateError
@@ -30,23 +29,25 @@ from swarm.storage.head import Head
 from swarm.storage.history import bytes_needed_to_vote
 from swarm.storage.restorer import Restorer
 from swarm.sync.download_file import Target
-from tests.charters import consortium_charter, open_charter
+from tests.charters import consortium_charter
 from tests.long import LAB, LONG
 from tests.simulated.chaos import invariants
 from tests.simulated.chaos.interrupt import say_goodbye
-from tests.simulated.features.helpers import assert_all_follow_restart, start_auxiliary
+from tests.simulated.features.helpers import (
+    ONE_CHUNK,
+    SHORT_ROUND_S,
+    assert_all_follow_restart,
+    small_public_charter,
+    start_auxiliary,
+)
 from tests.simulated.steering import FOUNDER, OTHER_FOUNDER, begin_rollback, make_caller, roll_back, sign_as_founder
-from tests.simulated.swarm_helpers import ROUND_S, counted_peers, round_context, run_more_rounds, voting_peers
+from tests.simulated.swarm_helpers import counted_peers, round_context, run_more_rounds, voting_peers
 from tests.simulation import MEMBER_KEYS, FakeTrainer, Simulation, peer_identity
 
 
-def public_charter(round_s: float = ROUND_S) -> Charter:
-    return open_charter(round_s=round_s, ceiling_s=10.0, chunk_elements=2048)
-
-
-async def start_run(*, trainers: int, rounds: int, round_s: float = ROUND_S) -> Simulation:
+async def start_run(*, trainers: int, rounds: int, round_s: float = SHORT_ROUND_S, chunks: int = 1) -> Simulation:
     """Start the auxiliary peer and some trainers, and wait for `rounds` rounds."""
-    sim = Simulation(public_charter(round_s))
+    sim = Simulation(small_public_charter(round_s, chunks))
     await start_auxiliary(sim)
     for number in range(1, trainers + 1):
         await sim.start(number)
@@ -126,8 +127,8 @@ def test_rollback_succeeds_while_half_of_the_peers_are_offline(monkeypatch: pyte
 def test_peer_stopped_while_catching_up_requests_no_rolled_back_state() -> None:
     async def main() -> None:
         # A peer has saved the records of two more rounds, but was stopped before it got their results.
-        sim = await start_run(trainers=4, rounds=20)
-        stopped = min({1, 2, 3, 4} - voting_peers(sim, 0))
+        sim = await start_run(trainers=3, rounds=20)
+        stopped = min({1, 2, 3} - voting_peers(sim, 0))
         sim.kill(stopped)
         head_round = sim.committed(stopped)
         await sim.until_round(head_round + 2, 0)
@@ -170,7 +171,7 @@ def test_no_update_made_on_a_rolled_back_base_is_counted(monkeypatch: pytest.Mon
     async def main() -> None:
         nonlocal has_rolled_back
         sim = await start_run(trainers=2, rounds=4)
-        await asyncio.sleep(ROUND_S / 2)
+        await asyncio.sleep(SHORT_ROUND_S / 2)
         assert not np.array_equal(round_context(sim, 0).head.base_N[:], sim.initial_weights())
 
         has_rolled_back = True
@@ -187,7 +188,7 @@ def test_no_update_made_on_a_rolled_back_base_is_counted(monkeypatch: pytest.Mon
 
 def test_only_sound_states_are_offered_and_exported() -> None:
     async def main() -> None:
-        sim = await start_run(trainers=1, rounds=26)
+        sim = await start_run(trainers=1, rounds=26, chunks=2)
         sim.kill(1)
         server = sim.peers[0]
         damage_checkpoint(sim, 12)
@@ -294,7 +295,7 @@ def test_a_voter_that_stops_with_the_restart_on_disk_keeps_its_state(
     It keeps two checkpoints, of rounds 0 and 6. A third, which it writes at a clean stop or just before the kill, must
     not displace the one that the rollback needs.
     """
-    sim = Simulation(public_charter())
+    sim = Simulation(small_public_charter())
     real_begin_term = Acceptor.begin_term
     real_prepare = Restorer.prepare
     is_stuck = asyncio.Event()
@@ -405,7 +406,7 @@ def test_two_rollbacks_on_both_sides_of_a_partition_end_in_one_model(deeper_wins
         await asyncio.gather(
             first_client.deliver(sign_as_founder(sim, deep)), second_client.deliver(sign_as_founder(sim, shallow))
         )
-        await asyncio.sleep(3 * ROUND_S)
+        await asyncio.sleep(3 * SHORT_ROUND_S)
         sim.network.heal()
 
         winner = deep if deeper_wins else shallow
@@ -419,7 +420,7 @@ def test_two_rollbacks_on_both_sides_of_a_partition_end_in_one_model(deeper_wins
 @pytest.mark.parametrize("trainers", [7, pytest.param(24, marks=LAB)])
 def test_more_peers_than_a_source_serves_at_once_all_download_the_old_state(trainers: int) -> None:
     async def main() -> None:
-        sim = await start_run(trainers=1, rounds=19, round_s=40.0)
+        sim = await start_run(trainers=1, rounds=19, round_s=40.0, chunks=2)
         for number in range(2, trainers + 1):
             await sim.start(number)
         await sim.until_round(21)
@@ -434,7 +435,7 @@ def test_more_peers_than_a_source_serves_at_once_all_download_the_old_state(trai
 
 @LONG
 def test_a_full_disk_costs_old_checkpoints_and_no_round() -> None:
-    sim = Simulation(public_charter())
+    sim = Simulation(small_public_charter())
     store = sim._machine(0).store
     capacity_in_states = 100
 
@@ -473,15 +474,15 @@ def test_small_budget_keeps_hourly_checkpoints_and_the_last_before_damage(monkey
         return 9.0 if round_number > 6 else 5 - round_number / 9
 
     score_age = 0
-    monkeypatch.setattr("swarm.storage.checkpoint_ranking.HOUR_S", 2 * ROUND_S)
+    monkeypatch.setattr("swarm.storage.checkpoint_ranking.HOUR_S", 2 * SHORT_ROUND_S)
     monkeypatch.setattr("swarm.round.joining._held_out", lambda ctx, _: (loss_at(ctx.head.round), score_age))
 
     async def main() -> None:
-        sim = Simulation(public_charter())
+        sim = Simulation(small_public_charter())
         await start_auxiliary(sim, states=4)
         await sim.start(1)
         await sim.until_round(17)
-        await asyncio.sleep(ROUND_S - 0.5)
+        await asyncio.sleep(SHORT_ROUND_S - 0.5)
         assert sim.peers[0].store.snapshots() == [16, 14, 12, 10, 8, 6, 0]
 
         await sim.until_round(21)
@@ -501,7 +502,7 @@ def test_run_of_members_with_a_witness_rolls_back() -> None:
 
     async def main() -> None:
         witness = peer_identity(9).peer_id
-        sim = Simulation(consortium_charter(genesis=3, round_s=ROUND_S, witnesses=(witness,)))
+        sim = Simulation(consortium_charter(genesis=3, round_s=SHORT_ROUND_S, witnesses=(witness,), elements=ONE_CHUNK))
         await sim.start_witness(9)
         for number in range(3):
             await sim.start(number)

@@ -147,7 +147,7 @@ async def test_run_waits_for_a_holder_that_dies_half_way_or_goes_further_back(re
 
 @in_virtual_time
 async def test_peer_behind_nat_is_no_holder_if_it_may_run_an_older_release() -> None:
-    sim = await start_run(charter_of_0_10(3, elements=600))
+    sim = await start_run(charter_of_0_10(3, elements=512))
 
     restart = await (await begin_rollback(sim, through=1)).plan(OLD_ROUND, or_earlier=True)
 

@@ -34,13 +34,14 @@ from swarm.versioning.serialization import CURRENT_RELEASE
 from tests.charters import consortium_charter
 from tests.legacy_charters import charter_of_0_10
 from tests.simulated.features.commands import run_rollback, unanimous_founders
+from tests.simulated.features.helpers import ONE_CHUNK
 from tests.simulated.steering import run_as_member
 from tests.simulated.swarm_helpers import finish_and_check, id_of, in_virtual_time, swarm_events, wait_until
 from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation
 
 pytestmark = pytest.mark.usefixtures("simulated_date", "in_temporary_folder")
 
-CHARTER = replace(consortium_charter(genesis=3, members=3), founders=unanimous_founders(1))
+CHARTER = replace(consortium_charter(genesis=3, members=3, elements=ONE_CHUNK), founders=unanimous_founders(1))
 NAMES = [member.name for member in CHARTER.members]
 FORBIDDING = ActivePolicy("", Restrictions(), score_rules=None)
 SPREAD_S = 4 * MIN_PAUSE_S
@@ -227,7 +228,7 @@ async def test_stopping_peers_wait_a_limited_time_for_the_last_scores(scoring_s:
 
 @in_virtual_time
 async def test_peers_of_an_older_release_are_sent_no_scores() -> None:
-    sim, members = await start_members(charter_of_0_10(len(NAMES)))
+    sim, members = await start_members(charter_of_0_10(len(NAMES), elements=ONE_CHUNK))
     await asyncio.sleep(SPREAD_S)
 
     assert [list(member.curves()) for member in members] == [[name] for name in NAMES]

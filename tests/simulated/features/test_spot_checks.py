@@ -44,7 +44,7 @@ ELEMENTS = 3072
 SEQUENCE_LENGTH = 7
 USUAL_SEQUENCES = 40
 """How many sequences a volunteer trains on in a round."""
-ROUND_S = 5.0
+ROUND_S = 2.5
 USUAL_BUDGET_SHARE = coordinator.BUDGET_SHARE
 
 
@@ -81,7 +81,9 @@ def generous_budget(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def spot_checked_charter() -> Charter:
-    charter = open_charter(round_s=ROUND_S, corpora=(TEXT,), elements=ELEMENTS, ceiling_s=10.0)
+    charter = open_charter(
+        round_s=ROUND_S, corpora=(TEXT,), elements=ELEMENTS, chunk_elements=ELEMENTS // 2, ceiling_s=10.0
+    )
     return change_charter(charter, training={"sequence_length": SEQUENCE_LENGTH})
 
 

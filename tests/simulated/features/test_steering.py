@@ -31,7 +31,13 @@ from tests.simulated.features.commands import (
     run_sign_file,
     unanimous_founders,
 )
-from tests.simulated.features.helpers import has_finished
+from tests.simulated.features.helpers import (
+    ONE_CHUNK,
+    SHORT_ROUND_S,
+    has_finished,
+    small_public_charter,
+    start_small_run,
+)
 from tests.simulated.steering import run_as_member, visitor_id
 from tests.simulated.swarm_helpers import (
     ROUND_S,
@@ -65,8 +71,8 @@ def learning_rates(sim: Simulation) -> set[float]:
 
 def test_new_values_count_from_the_round_that_the_command_names() -> None:
     async def main() -> None:
-        sim = await start_timed_run(trainers=2, behind_nat=[2], rounds=2)
-        new_round_s = 2 * ROUND_S
+        sim = await start_small_run(trainers=2, behind_nat=[2], rounds=2)
+        new_round_s = 4 * SHORT_ROUND_S
 
         outcome = await run_set(sim, SetOptions(inner_lr=0.001, round_seconds=new_round_s, tokens=10**9, days=10))
 
@@ -91,7 +97,7 @@ def test_new_values_count_from_the_round_that_the_command_names() -> None:
 
 def test_harmful_mistakes_are_refused() -> None:
     async def main() -> None:
-        sim = await start_timed_run(trainers=2, rounds=2)
+        sim = await start_small_run(trainers=2, rounds=2)
         # A new rate may be ten times the run's highest so far, 0.02, however low the current one is.
         await run_set(sim, SetOptions(inner_lr=1e-9))
 
@@ -112,7 +118,7 @@ def test_harmful_mistakes_are_refused() -> None:
 
 def test_one_of_two_simultaneous_commands_wins_and_the_other_reports_it() -> None:
     async def main() -> None:
-        sim = await start_timed_run(trainers=2, rounds=2)
+        sim = await start_small_run(trainers=2, rounds=2)
         rates = [0.001, 0.003]
 
         outcomes = await asyncio.gather(
@@ -137,7 +143,7 @@ def test_one_of_two_simultaneous_commands_wins_and_the_other_reports_it() -> Non
 @LONG
 def test_peers_with_rival_amendments_agree_on_one_and_forget_the_others() -> None:
     async def main() -> None:
-        sim = await start_timed_run(trainers=3, rounds=2)
+        sim = await start_small_run(trainers=3, rounds=2)
 
         for number, rate in enumerate([0.01, 0.02, 0.03, 0.04]):
             rival = make_amendment(sim.run_info.rules, MEMBER_KEYS[:1], training={"inner_lr": rate})
@@ -158,7 +164,7 @@ def test_ban_succeeds_even_if_the_banned_peers_hold_a_quorum(obedient_count: int
     """Only some of the six banned peers stop. The others ignore the ban and keep committing among themselves."""
 
     async def main() -> None:
-        sim = await start_timed_run(trainers=6)
+        sim = await start_small_run(trainers=6)
         banned = set(range(1, 7))
         honest = set(range(7, 12))
         for number in sorted(honest):
@@ -193,7 +199,7 @@ def test_ban_succeeds_even_if_the_banned_peers_hold_a_quorum(obedient_count: int
 @LONG
 def test_a_ban_finds_peers_that_are_off_and_reaches_those_that_missed_it() -> None:
     async def main() -> None:
-        sim = await start_timed_run(trainers=4, behind_nat=[3, 4], rounds=2)
+        sim = await start_small_run(trainers=4, behind_nat=[3, 4], rounds=2)
         cut_off = sim.peers[3]
         switched_off = sim.peers[4]
         sim.kill(switched_off.number)
@@ -221,7 +227,7 @@ def test_a_ban_finds_peers_that_are_off_and_reaches_those_that_missed_it() -> No
 
 def test_closing_a_run_ends_its_volunteers_and_leaves_a_quorum() -> None:
     async def main() -> None:
-        sim = await start_timed_run(trainers=2, rounds=2)
+        sim = await start_small_run(trainers=2, rounds=2)
 
         outcome = await run_set(sim, SetOptions(closed=True))
 
@@ -236,7 +242,7 @@ def test_closing_a_run_ends_its_volunteers_and_leaves_a_quorum() -> None:
 
 def test_finish_promises_no_download_if_the_invite_has_no_server_with_the_model() -> None:
     async def main() -> None:
-        sim = await start_timed_run(trainers=1, rounds=2)
+        sim = await start_small_run(trainers=1, rounds=2)
 
         outcome = await run_finish(sim, rounds=4, through=1)
 
@@ -249,7 +255,7 @@ def test_finish_promises_no_download_if_the_invite_has_no_server_with_the_model(
 
 def test_finish_stops_all_peers_on_one_round_and_a_late_peer_gets_that_model() -> None:
     async def main() -> None:
-        sim = await start_timed_run(trainers=3, behind_nat=[3], rounds=2)
+        sim = await start_small_run(trainers=3, behind_nat=[3], rounds=2)
         sim.kill(3)
 
         outcome = await run_finish(sim, rounds=4)
@@ -279,7 +285,7 @@ def test_finish_stops_all_peers_on_one_round_and_a_late_peer_gets_that_model() -
 
 def test_finish_proceeds_on_time_without_trainers_and_can_be_cancelled() -> None:
     async def main() -> None:
-        sim = await start_timed_run(trainers=1, rounds=1)
+        sim = await start_timed_run(trainers=1, rounds=1, charter=small_public_charter(ROUND_S))
         sim.kill(1)
 
         await run_finish(sim, rounds=50)
@@ -301,7 +307,7 @@ def test_finish_proceeds_on_time_without_trainers_and_can_be_cancelled() -> None
 def test_a_peer_that_wakes_after_all_have_ended_ends_too() -> None:
     async def main() -> None:
         # Peer 2 knows of an end in 40 rounds, but misses that it is brought forward.
-        sim = await start_timed_run(trainers=2, behind_nat=[1, 2], rounds=1)
+        sim = await start_small_run(trainers=2, behind_nat=[1, 2], rounds=1)
         outcome = await run_finish(sim, rounds=40)
         await sim.until_round(outcome.fields["from_round"])
         sim.kill(2)
@@ -326,7 +332,9 @@ def test_a_peer_that_wakes_after_all_have_ended_ends_too() -> None:
 @pytest.mark.parametrize("has_timed_rounds", [True, pytest.param(False, marks=LONG)])
 def test_members_sign_one_after_the_other(has_timed_rounds: bool) -> None:
     async def main() -> None:
-        charter = consortium_charter(genesis=3, members=3, round_s=ROUND_S if has_timed_rounds else None)
+        charter = consortium_charter(
+            genesis=3, members=3, round_s=SHORT_ROUND_S if has_timed_rounds else None, elements=ONE_CHUNK
+        )
         sim = Simulation(charter)
         for number in range(3):
             await sim.start(number)
@@ -357,7 +365,7 @@ def test_members_sign_one_after_the_other(has_timed_rounds: bool) -> None:
 def test_a_ban_by_several_members_collects_the_founders_restart_too() -> None:
     async def main() -> None:
         charter = change_charter(
-            consortium_charter(genesis=4, members=3, round_s=ROUND_S),
+            consortium_charter(genesis=4, members=3, round_s=SHORT_ROUND_S, elements=ONE_CHUNK),
             founders=unanimous_founders(2),
             governance={"amend_threshold": 2},
             weights={"cap_percent": 100},  # so that one member may continue alone
@@ -390,7 +398,7 @@ def test_a_ban_by_several_members_collects_the_founders_restart_too() -> None:
 async def start_finishing_run() -> tuple[Simulation, int]:
     """Start a run with two founders, and order it to finish in four rounds. Return it and the first of these."""
     charter = change_charter(
-        consortium_charter(genesis=3, members=3, round_s=ROUND_S),
+        consortium_charter(genesis=3, members=3, round_s=SHORT_ROUND_S, elements=ONE_CHUNK),
         founders=unanimous_founders(2),
         governance={"amend_threshold": 1},
     )
@@ -437,7 +445,7 @@ def test_finished_run_that_is_rolled_back_finishes_again_on_its_server() -> None
         sim, first_round = await start_finishing_run()
         await wait_until(lambda: all(has_finished(sim, number) for number in sim.peers))
         server = asyncio.create_task(stay_as_bootstrap_node(sim))
-        await asyncio.sleep(ROUND_S)
+        await asyncio.sleep(SHORT_ROUND_S)
 
         await roll_back_with_both_founders(sim, to_round=first_round)
 

@@ -36,10 +36,15 @@ from tests.simulated.chaos.interrupt import say_goodbye
 from tests.simulated.chaos.invariants import check_bugs, check_records, check_replay
 from tests.simulated.chaos.secure_tap import SecureSumTap, track_spent_updates
 from tests.simulated.features.commands import run_finish, run_set, run_sign_file
-from tests.simulated.features.helpers import events_of_all_peers, secure_charter, wait_for_rounds_with_updates
+from tests.simulated.features.helpers import (
+    ONE_CHUNK,
+    events_of_all_peers,
+    secure_charter,
+    wait_for_rounds_with_updates,
+)
 from tests.simulated.steering import begin_rollback, roll_back, run_as_member, sign_as_founder
 from tests.simulated.swarm_helpers import counted_peers, finish_and_check, round_context, voting_peers, wait_until
-from tests.simulation import FakeTrainer, Simulation, peer_identity
+from tests.simulation import ELEMENTS, FakeTrainer, Simulation, peer_identity
 
 pytestmark = pytest.mark.usefixtures("simulated_date", "in_temporary_folder")
 
@@ -137,7 +142,7 @@ def test_auxiliary_peer_owns_chunks_of_secure_sums_and_sees_only_masked_parts(
     monkeypatch.setattr(FakeTrainer, "make_update", make_constant_update)
 
     async def main() -> None:
-        sim = await start_members(secure_charter())
+        sim = await start_members(secure_charter(elements=ELEMENTS))
         auxiliary = await sim.start(AUXILIARY, trains=False)
         tap = SecureSumTap(sim)
         received_parts = list[np.ndarray]()
@@ -308,7 +313,7 @@ def test_update_without_tokens_does_not_count_towards_a_secure_sums_minimum(monk
 @LONG
 def test_auxiliary_newcomer_joins_the_roster_even_if_rounds_are_very_fast() -> None:
     async def main() -> None:
-        sim = await start_members(consortium_charter(genesis=3), training_s=0.3)
+        sim = await start_members(consortium_charter(genesis=3, elements=ONE_CHUNK), training_s=0.3)
         await sim.until_round(3)
 
         auxiliary = await sim.start(AUXILIARY, trains=False, dialable=False)
@@ -322,7 +327,7 @@ def test_auxiliary_newcomer_joins_the_roster_even_if_rounds_are_very_fast() -> N
 
 def test_rollback_to_round_0_is_refused_if_its_state_was_discarded_after_planning() -> None:
     async def main() -> None:
-        sim = await start_members(consortium_charter(genesis=3))
+        sim = await start_members(consortium_charter(genesis=3, elements=ONE_CHUNK))
         await sim.until_round(2)
         client = await begin_rollback(sim)
         restart = await client.plan(0)
@@ -340,7 +345,7 @@ def test_rollback_to_round_0_is_refused_if_its_state_was_discarded_after_plannin
 @pytest.mark.parametrize("to_round", [0, 2])
 def test_a_rollback_is_on_its_voters_disk_before_the_voter_confirms_it(to_round: int) -> None:
     async def main() -> None:
-        sim = await start_members(consortium_charter(genesis=3))
+        sim = await start_members(consortium_charter(genesis=3, elements=ONE_CHUNK))
         await sim.until_round(4)
         client = await begin_rollback(sim)
         restart = await client.plan(to_round, or_earlier=True)
@@ -358,7 +363,7 @@ def test_a_rollback_is_on_its_voters_disk_before_the_voter_confirms_it(to_round:
 
 def test_a_voter_that_leaves_during_long_inner_steps_is_replaced_and_costs_no_step() -> None:
     async def main() -> None:
-        sim = await start_members(consortium_charter(genesis=3), training_s=200.0)
+        sim = await start_members(consortium_charter(genesis=3, elements=ONE_CHUNK), training_s=200.0)
         await sim.until_round(1)
         await asyncio.sleep(50)
 
@@ -392,10 +397,10 @@ def test_corpus_upload_without_an_auxiliary_peer_is_manual_or_refused() -> None:
         finally:
             await finish_and_check(sim)
 
-    untimed = consortium_charter(genesis=3)
+    untimed = consortium_charter(genesis=3, elements=ONE_CHUNK)
     assert "copy the text to its server" in run_virtual(try_upload(untimed)).lines[0]
     with pytest.raises(NetworkError, match="no auxiliary peer of a member is online"):
-        run_virtual(try_upload(open_charter(genesis=3)))
+        run_virtual(try_upload(open_charter(genesis=3, elements=ONE_CHUNK)))
 
 
 # --- peers of earlier releases, which do not state their release ------------------------------------------------------
@@ -403,7 +408,7 @@ def test_corpus_upload_without_an_auxiliary_peer_is_manual_or_refused() -> None:
 
 def test_a_rollback_waits_until_the_voters_of_an_old_run_are_upgraded() -> None:
     async def main() -> None:
-        sim = await start_members(legacy_charter(genesis=3))
+        sim = await start_members(legacy_charter(genesis=3, elements=ONE_CHUNK))
         await sim.until_round(3)
         client = await begin_rollback(sim)
         old_peer = sim.peers[1].id
@@ -422,7 +427,7 @@ def test_a_witness_of_an_earlier_release_is_named_and_holds_a_rollback_back() ->
 
     async def main() -> None:
         witness = peer_identity(9).peer_id
-        sim = await start_members(legacy_charter(genesis=3, witnesses=(witness,)))
+        sim = await start_members(legacy_charter(genesis=3, witnesses=(witness,), elements=ONE_CHUNK))
         await sim.start_witness(9)
         await sim.until_round(3)
         client = await begin_rollback(sim)
@@ -443,7 +448,7 @@ def test_a_witness_of_an_earlier_release_is_named_and_holds_a_rollback_back() ->
 
 def test_a_join_of_an_earlier_release_is_told_to_upgrade() -> None:
     async def main() -> None:
-        sim = await start_members(legacy_charter(genesis=3))
+        sim = await start_members(legacy_charter(genesis=3, elements=ONE_CHUNK))
         await sim.until_round(1)
         ctx = round_context(sim, 0)
         with patch("swarm.round.joining.stated_release", lambda charter: ""):

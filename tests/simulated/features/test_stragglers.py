@@ -15,18 +15,19 @@ from tests.simulated.swarm_helpers import round_context
 from tests.simulation import SimPeer, Simulation, peer_identity
 
 ROUND_S = 100.0
+ELEMENTS = 2**17
 SLOWEST_BPS = 50_000
 """The slowest link that the charter allows for, which takes 21 s for an update."""
 
 
-def slow_links_charter() -> Charter:
-    charter = open_charter(round_s=ROUND_S, elements=64 * 2048, chunk_elements=2048)
+def slow_links_charter(chunks: int) -> Charter:
+    charter = open_charter(round_s=ROUND_S, elements=ELEMENTS, chunk_elements=ELEMENTS // chunks)
     return with_needs(replace(charter, deadlines=replace(charter.deadlines, slowest_bps=SLOWEST_BPS)))
 
 
 async def run_third_round_with_slow_link(slow_peer: int, *, bytes_per_s: int) -> Simulation:
     """Run a server and three trainers behind NAT, and slow down one peer's link after round 2."""
-    sim = Simulation(slow_links_charter(), link=Link(window_bytes=8192))
+    sim = Simulation(slow_links_charter(chunks=16), link=Link(window_bytes=8192))
     await sim.start(0, trains=False)
     for number in (1, 2, 3):
         await sim.start(number, dialable=False)
@@ -88,7 +89,7 @@ def count_chunks_owned(sim: Simulation, owner: SimPeer, *, round_number: int) ->
 @LONG
 def test_a_slow_owner_steps_aside_and_owns_nothing_for_a_while() -> None:
     async def main() -> None:
-        sim = Simulation(slow_links_charter(), link=Link(window_bytes=2048))
+        sim = Simulation(slow_links_charter(chunks=32), link=Link(window_bytes=2048))
         for number in range(5):
             is_server = number == 0
             rate_bps = 10**7 if is_server else SLOWEST_BPS

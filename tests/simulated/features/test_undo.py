@@ -25,7 +25,15 @@ from tests.governing import change_charter
 from tests.legacy_charters import legacy_charter, with_timed_rounds
 from tests.long import LONG
 from tests.simulated.features.commands import run_finish, run_rollback, run_set, run_sign_file, unanimous_founders
-from tests.simulated.features.helpers import HELD_OUT_CORPUS, has_finished, secure_charter
+from tests.simulated.features.helpers import (
+    HELD_OUT_CORPUS,
+    ONE_CHUNK,
+    SHORT_ROUND_S,
+    has_finished,
+    secure_charter,
+    small_public_charter,
+    start_small_run,
+)
 from tests.simulated.swarm_helpers import (
     ROUND_S,
     finish_and_check,
@@ -48,8 +56,8 @@ def with_shared_text(charter: Charter) -> Charter:
     return change_charter(charter, data=Data(corpora=(HELD_OUT_CORPUS,)), model={"tokenizer_digest": "cd" * 32})
 
 
-def public_charter(round_s: float = ROUND_S) -> Charter:
-    charter = open_charter(round_s=ROUND_S, ceiling_s=10.0, chunk_elements=2048)
+def public_charter(round_s: float = SHORT_ROUND_S) -> Charter:
+    charter = small_public_charter()
     return with_shared_text(change_charter(charter, training={"round_seconds": round_s}))
 
 
@@ -67,7 +75,7 @@ def rate_on_record(sim: Simulation) -> float:
 )
 def test_a_rollback_takes_back_a_raised_rate(new_rate: float, keep_rate: bool, rate_after_rollback: float) -> None:
     async def main() -> None:
-        sim = await start_timed_run(trainers=2, rounds=1)
+        sim = await start_small_run(trainers=2, rounds=1)
         amended_round = (await run_set(sim, SetOptions(inner_lr=new_rate))).fields["from_round"]
         await run_more_rounds(sim, 1)
 
@@ -92,7 +100,7 @@ def file_in(suggested_command: str) -> str:
 def test_members_sign_the_lower_rate_and_then_the_rollback() -> None:
     async def main() -> None:
         charter = change_charter(
-            consortium_charter(genesis=3, members=3, round_s=ROUND_S),
+            consortium_charter(genesis=3, members=3, round_s=SHORT_ROUND_S, elements=ONE_CHUNK),
             founders=unanimous_founders(2),
             governance={"amend_threshold": 2},
         )
@@ -125,7 +133,7 @@ def score_every_model(sim: Simulation, number: int, *, final_score_s: float = 0)
     training.updates.next_offer = score_and_train
 
 
-@pytest.mark.parametrize(("round_s", "trainers_stay"), [(ROUND_S, True), (0, True), (ROUND_S, False)])
+@pytest.mark.parametrize(("round_s", "trainers_stay"), [(SHORT_ROUND_S, True), (0, True), (SHORT_ROUND_S, False)])
 def test_the_last_record_waits_for_the_score_of_the_final_model(round_s: float, trainers_stay: bool) -> None:
     async def main() -> None:
         sim = await start_timed_run(trainers=2, behind_nat=[1, 2], rounds=1, charter=public_charter(round_s))
@@ -168,7 +176,7 @@ def test_after_a_decay_the_last_record_waits_for_a_trainer_that_can_score(sequel
     real_next_offer = UpdateTracker.next_offer
 
     async def main() -> None:
-        sim = await start_timed_run(trainers=2, behind_nat=[1, 2], rounds=1, charter=public_charter())
+        sim = await start_timed_run(trainers=2, behind_nat=[1, 2], rounds=1, charter=public_charter(ROUND_S))
         score_every_model(sim, 1)
         await sim.until_round(4)
         final_model_round = (await run_finish(sim, rounds=16)).fields["last_round"] - 1
@@ -203,7 +211,7 @@ def test_after_a_decay_the_last_record_waits_for_a_trainer_that_can_score(sequel
     run_virtual(main())
 
 
-@pytest.mark.parametrize("round_s", [ROUND_S, 0])
+@pytest.mark.parametrize("round_s", [SHORT_ROUND_S, 0])
 def test_the_final_model_is_scored_under_secure_sums(round_s: float) -> None:
     async def main() -> None:
         charter = change_charter(
@@ -230,7 +238,9 @@ def test_the_final_model_is_scored_under_secure_sums(round_s: float) -> None:
 
 def test_a_run_that_older_peers_can_join_finishes_without_an_empty_round() -> None:
     async def main() -> None:
-        charter_for_older_releases = with_needs(with_shared_text(with_timed_rounds(legacy_charter(1), ROUND_S)))
+        charter_for_older_releases = with_needs(
+            with_shared_text(with_timed_rounds(legacy_charter(1, elements=ONE_CHUNK), SHORT_ROUND_S))
+        )
         sim = await start_timed_run(trainers=1, rounds=1, charter=charter_for_older_releases)
 
         outcome = await run_finish(sim, rounds=2)
@@ -248,7 +258,7 @@ def test_founder_is_notified_of_a_stall_the_decay_a_pause_and_the_expiry(monkeyp
     monkeypatch.setattr(notices, "_MIN_PAUSE_S", 60.0)
 
     async def main() -> None:
-        charter = change_charter(public_charter(), run={"rests_after_plan": False})
+        charter = change_charter(public_charter(ROUND_S), run={"rests_after_plan": False})
         sim = await start_timed_run(trainers=1, behind_nat=[1], rounds=2, charter=charter)
         score_every_model(sim, 1)
         server = sim.peers[0].engine

@@ -25,9 +25,10 @@ from swarm.storage.head import Head
 from tests import simulation
 from tests.legacy_charters import legacy_charter
 from tests.long import LONG, lab_after
+from tests.simulated.features.helpers import ONE_CHUNK
 from tests.simulation import Simulation
 
-FAST = 1000.0
+FAST = 2500.0
 """The tokens per second of a fast peer."""
 SEQUENCE_TOKENS = 100
 TARGET_TOKENS = 100_000
@@ -161,7 +162,7 @@ def run_swarm(
     weights: Weights | None = None,
 ) -> FinishedRun:
     """Run one peer for each pace, in tokens per second, and check the simulation's invariants."""
-    charter = legacy_charter(genesis=len(paces))
+    charter = legacy_charter(genesis=len(paces), elements=ONE_CHUNK)
     charter = msgspec.structs.replace(charter, training=training, weights=weights or charter.weights)
     trainers = [PacedTrainer(pace, inner_steps) for pace in paces]
     sim = Simulation(charter, seed=2, rounds=rounds)
@@ -255,7 +256,7 @@ def test_weights_follow_the_tokens_where_the_charter_says_so() -> None:
 @pytest.mark.parametrize("late", ["carry", "drop"])
 @LONG
 def test_late_updates_are_carried_or_dropped_as_the_charter_says(late: str) -> None:
-    """One sequence of the slow peer takes 90 s, and a round only 50 s."""
+    """One sequence of the slow peer takes 36 s, and a round only 20 s."""
     run = run_swarm([FAST, FAST, FAST / 900], msgspec.structs.replace(WITH_TARGET, late=late))
 
     slow_peer = run.sim.peers[2]
@@ -284,11 +285,13 @@ def test_newcomer_that_gets_every_base_late_joins_the_roster_and_displaces_nobod
     async def main() -> None:
         training = msgspec.structs.replace(WITH_TARGET, late=late)
         link = Link(min_latency_s=0.1, max_latency_s=0.1)
-        sim = Simulation(msgspec.structs.replace(legacy_charter(genesis=3), training=training), link=link)
+        sim = Simulation(
+            msgspec.structs.replace(legacy_charter(genesis=3, elements=ONE_CHUNK), training=training), link=link
+        )
         await sim.start(0, trains=peer_0_trains)
         established = [await sim.start(1), await sim.start(2)]
         await sim.until_round(2)
-        await asyncio.sleep(20.0)
+        await asyncio.sleep(8.0)
 
         newcomer = await sim.start(3, dialable=False)
         sim.network.slow(newcomer.id, 4.0)

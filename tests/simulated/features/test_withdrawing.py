@@ -46,10 +46,10 @@ from tests.unit.peers.tools.lineage.state_folders import make_data_used
 
 POLICY = ActivePolicy("ab" * 32, Restrictions())
 LARGE_DISK_BYTES = 10**12
-BEYOND_CHECKPOINTS = 20
+BEYOND_CHECKPOINTS = 12
 """After this many rounds, the ordinary checkpoints no longer reach back."""
 THREE_MEMBERS = consortium_charter(3, members=3, elements=600)
-THREE_MEMBERS_OF_0_10 = charter_of_0_10(3, elements=600)
+THREE_MEMBERS_OF_0_10 = charter_of_0_10(3, elements=512)
 
 
 class Consortium:
