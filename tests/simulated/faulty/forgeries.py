@@ -17,8 +17,8 @@ from swarm.round.context import Context
 from swarm.round.convictions import Convictions
 from swarm.round.sample_check import RosterMeans
 from swarm.round.verification import Verifier
-from tests.charters import CHUNK_ELEMENTS, CHUNKS
-from tests.simulated.faulty.scenario import DIRECTION_N, Scenario
+from tests.charters import CHUNK_ELEMENTS
+from tests.simulated.faulty.scenario import Scenario
 from tests.simulated.swarm_helpers import id_of, ids_of
 
 SUBTLE_FACTOR = 1.02
@@ -103,8 +103,8 @@ def check_slowly(scenario: Scenario, number: int) -> None:
 
 def shift_masked_codes(scenario: Scenario, offset: int) -> None:
     """Let the faulty peer shift each of its masked bytes by `offset` against the honest direction."""
-    shift_N = (-offset * np.sign(DIRECTION_N)).astype(np.int32).astype(np.uint8)
-    shift_by_chunk = shift_N.reshape(CHUNKS, CHUNK_ELEMENTS)
+    shift_N = (-offset * np.sign(scenario.direction_N)).astype(np.int32).astype(np.uint8)
+    shift_by_chunk = shift_N.reshape(-1, CHUNK_ELEMENTS)
 
     def is_faulty(parts: MaskedParts, _chunk: int) -> bool:
         return parts.driver.roster.peers[parts.driver.index] == scenario.faulty_ctx.me

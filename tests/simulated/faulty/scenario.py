@@ -1,7 +1,7 @@
 """A simulated swarm with one faulty peer, and the measurement of what that peer achieves.
 
 A swarm is of one of three kinds: four members with a "plain" mean, four members with a "secure" sum, or an "open" run
-with the founder's server and eight volunteers, which is founded as public. A `Layout` varies these.
+with the founder's server and four volunteers, which is founded as public. A `Layout` varies these.
 
 Honest updates are a common direction plus noise. The *progress* of a round is its committed mean along that direction,
 so an honest round has a progress of about 1, and a negative one undoes training.
@@ -46,22 +46,20 @@ from tests.simulated.swarm_helpers import id_of, number_of, round_context, swarm
 from tests.simulation import FakeTrainer, Simulation
 
 MEMBERS = len(FOUR_MEMBERS)
-OPEN_RUN_PEERS = 9
+OPEN_RUN_PEERS = 5
 SERVER = 0
 WITNESS = 90
-DIALABLE_PEERS = {0, 1, 2, 3, 4}
+DIALABLE_PEERS = {0, 1, 2, 3}
 """The other volunteers of an open run are behind NAT."""
 UPDATE_RMS = 0.01
 UPDATE_COSINE = 0.1
 """The cosine between honest updates, as late in a real run."""
 INNER_STEPS = 8
-ROUNDS = 4
 MIN_ROUNDS = 3
 """An unharmed run commits at least this many rounds. That is enough for a fault that strikes in the first one."""
 MAX_PAUSE_S = 160.0
 """Followers give up on a leader that is still connected after 141 s."""
 WITHHOLDING_WARNING = "has again not shown how it computed a mean"
-KINDS = ("plain", "secure", "open")
 TWO_REGIONS = ("DE",) * 3 + ("JP",) * 3
 LOSS_PER_ROUND = 0.1
 """The share by which a step of one honest mean lowers the held-out loss."""
@@ -72,12 +70,9 @@ def common_direction(chunks: int) -> np.ndarray:
     return np.random.default_rng(1).standard_normal(CHUNK_ELEMENTS * chunks).astype(np.float32)
 
 
-DIRECTION_N = common_direction(CHUNKS)
-
-
 @dataclass(frozen=True)
 class Layout:
-    """A swarm of one of the `KINDS`, and how it differs from the usual one."""
+    """A swarm of one of the three kinds, and how it differs from the usual one."""
 
     kind: str = "plain"
     countries: tuple[str, ...] = FOUR_MEMBERS
@@ -104,7 +99,12 @@ class Layout:
         return shrink_charter(change_charter(charter, **self.tables), self.chunks)
 
 
-THREE_MEMBERS = Layout(countries=("DE",) * 3)
+# Each chunk costs time, so the members of the usual layouts own only one each.
+PLAIN = Layout(chunks=MEMBERS)
+SECURE = Layout("secure", chunks=MEMBERS)
+OPEN = Layout("open", honest_rounds=3)
+EACH_KIND = [pytest.param(layout, id=layout.kind) for layout in (PLAIN, SECURE, OPEN)]
+THREE_MEMBERS = Layout(countries=("DE",) * 3, chunks=3)
 THREE_AND_A_WITNESS = replace(THREE_MEMBERS, has_witness=True)
 
 
@@ -317,7 +317,9 @@ class Scenario:
         rounds = range(self.first_round, self.sim.committed(number) + 1)
         return [self.sim.decided(number, round_number) for round_number in rounds]
 
-    async def observe(self, *faults: Coroutine[Any, Any, None], rounds: int = ROUNDS, limit_s: int = 200) -> Outcome:
+    async def observe(
+        self, *faults: Coroutine[Any, Any, None], rounds: int = MIN_ROUNDS, limit_s: int = 200
+    ) -> Outcome:
         """Run `faults` until `rounds` rounds of updates are committed or time is up, and judge by the honest disks."""
         tasks = [asyncio.create_task(fault) for fault in faults]
         for _ in range(limit_s):
@@ -453,15 +455,13 @@ class Scenario:
 
 
 @asynccontextmanager
-async def running_scenario(layout: Layout | str, *, leads: bool = False) -> AsyncGenerator[Scenario]:
+async def running_scenario(layout: Layout, *, leads: bool = False) -> AsyncGenerator[Scenario]:
     """Start a swarm and choose its faulty peer. At the end, stop it and undo all overrides.
 
     Args:
-        layout: A layout, or one of the `KINDS`, which then begins with three honest rounds.
+        layout: The swarm.
         leads: Whether the faulty peer leads the first attempt of the fault's first round. A volunteer cannot.
     """
-    if isinstance(layout, str):
-        layout = Layout(layout, honest_rounds=3)
     with pytest.MonkeyPatch.context() as patch:
         scenario = Scenario(layout, patch)
         try:

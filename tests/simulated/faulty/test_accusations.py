@@ -20,7 +20,15 @@ from swarm.reduce.kept_inputs import MeanInputs
 from swarm.round import service
 from swarm.round.context import Context
 from swarm.round.convictions import _MAX_ACCUSATIONS
-from tests.simulated.faulty.scenario import MIN_ROUNDS, SERVER, TWO_REGIONS, Layout, Scenario, running_scenario
+from tests.simulated.faulty.scenario import (
+    MIN_ROUNDS,
+    PLAIN,
+    SERVER,
+    TWO_REGIONS,
+    Layout,
+    Scenario,
+    running_scenario,
+)
 from tests.simulated.swarm_helpers import id_of, in_virtual_time, number_of, round_context, run_more_rounds
 
 FLOOD = 20
@@ -88,7 +96,7 @@ def has_parts(frames: list[wire.Frame]) -> bool:
 @in_virtual_time
 async def test_false_forged_and_replayed_accusations_name_nobody_and_cost_a_few_requests() -> None:
     """Each round brings a flood of another kind. The last one is about a roster that the voters have forgotten."""
-    async with running_scenario(Layout()) as scenario:
+    async with running_scenario(PLAIN) as scenario:
         victim = 0
         request_counts: list[Counter[PeerId]] = []
 

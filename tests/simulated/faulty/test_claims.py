@@ -17,7 +17,7 @@ from swarm.storage.tokens import TokensOnRecord, limit_claims
 from tests.charters import CHUNKS, founded_charter
 from tests.governing import change_charter, make_amendment
 from tests.simulated.faulty import scenario as scenarios
-from tests.simulated.faulty.scenario import KINDS, Layout, Scenario, running_scenario
+from tests.simulated.faulty.scenario import OPEN, PLAIN, Layout, Scenario, running_scenario
 from tests.simulated.swarm_helpers import in_virtual_time, round_context, run_more_rounds, wait_until
 from tests.simulation import MEMBER_KEYS
 
@@ -50,10 +50,10 @@ async def amend(scenario: Scenario, **tables: Any) -> None:
     await wait_until(lambda: ctx.head.rules.epoch > epoch)
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("layout", [Layout(), Layout("secure"), OPEN], ids=["plain", "secure", "open"])
 @in_virtual_time
-async def test_a_claimed_link_gains_at_most_half_of_the_chunks_even_if_all_others_are_slow(kind: str) -> None:
-    async with running_scenario(kind) as scenario:
+async def test_a_claimed_link_gains_at_most_half_of_the_chunks_even_if_all_others_are_slow(layout: Layout) -> None:
+    async with running_scenario(layout) as scenario:
         for number, peer in scenario.sim.peers.items():
             rate_bps = CLAIMED_BPS if number == scenario.faulty else HOME_BPS
             scenario.sim.network.declare_rates(peer.id, rate_bps, rate_bps)
@@ -71,10 +71,10 @@ async def test_a_claimed_link_gains_at_most_half_of_the_chunks_even_if_all_other
 
 @in_virtual_time
 async def test_a_token_claim_gains_a_third_of_the_weight_while_another_member_is_absent() -> None:
-    async with running_scenario(Layout()) as scenario:
+    async with running_scenario(PLAIN) as scenario:
         claim_absurd_tokens(scenario)
         scenario.sim.kill(scenario.honest.pop())
-        outcome = await scenario.observe(rounds=4)
+        outcome = await scenario.observe()
         roster = last_record(scenario).roster
 
     index = roster.index[scenario.faulty_ctx.me]
@@ -91,7 +91,7 @@ async def test_an_amendment_limits_later_rounds_and_leaves_the_count_of_earlier_
     unbounded = change_charter(founded_charter("plain"), weights={"bounded_claims": False, "round_tokens": 0})
     monkeypatch.setattr(scenarios, "founded_charter", lambda *_, **__: unbounded)
 
-    async with running_scenario(Layout()) as scenario:
+    async with running_scenario(PLAIN) as scenario:
         sim = scenario.sim
         honest_round_tokens = sum(sim.decided(0, 1).roster.claimed_tokens())
         claim_absurd_tokens(scenario)

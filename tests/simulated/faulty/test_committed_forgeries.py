@@ -16,7 +16,13 @@ from swarm.round.examination import prove_forgery
 from swarm.vector.digest import chunk_digest
 from swarm.versioning import serialization
 from tests.simulated.faulty.forgeries import check_slowly, forge_subtly, hide_inputs, sample_nothing
-from tests.simulated.faulty.scenario import MIN_ROUNDS, THREE_MEMBERS, Layout, Scenario, running_scenario
+from tests.simulated.faulty.scenario import (
+    MIN_ROUNDS,
+    THREE_MEMBERS,
+    Layout,
+    Scenario,
+    running_scenario,
+)
 from tests.simulated.swarm_helpers import id_of, in_virtual_time, round_context, swarm_events, voting_peers, wait_until
 
 

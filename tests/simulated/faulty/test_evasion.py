@@ -20,12 +20,12 @@ from swarm.round.context import Context
 from swarm.round.followers import FollowerConnection
 from swarm.round.lead import Leader
 from swarm.round.verification import Verifier
-from tests.charters import CHUNK_ELEMENTS, CHUNKS, founded_charter, shrink_charter
+from tests.charters import CHUNK_ELEMENTS, founded_charter, shrink_charter
 from tests.governing import change_charter
 from tests.simulated.chaos.interrupt import say_goodbye
 from tests.simulated.faulty.scenario import (
-    DIRECTION_N,
     MEMBERS,
+    PLAIN,
     THREE_AND_A_WITNESS,
     UPDATE_RMS,
     Layout,
@@ -44,7 +44,7 @@ from tests.simulated.swarm_helpers import (
 from tests.simulation import Simulation
 
 
-@pytest.mark.parametrize("layout", [Layout(), THREE_AND_A_WITNESS], ids=["four members", "with a witness"])
+@pytest.mark.parametrize("layout", [PLAIN, THREE_AND_A_WITNESS], ids=["four members", "with a witness"])
 @in_virtual_time
 async def test_a_leader_cannot_evade_the_checks_by_sending_its_roster_to_nobody(layout: Layout) -> None:
     """It also leaves out one member, which might otherwise endorse the value without having to check it."""
@@ -60,7 +60,7 @@ async def test_a_leader_cannot_evade_the_checks_by_sending_its_roster_to_nobody(
         async def sign_invented_results(_honest: Any, ctx: Context, reduction: Reduction) -> None:
             inspector = reduction._attempt.inspector
             assert inspector is not None
-            for chunk, direction_n in enumerate(DIRECTION_N.reshape(CHUNKS, CHUNK_ELEMENTS)):
+            for chunk, direction_n in enumerate(scenario.direction_N.reshape(-1, CHUNK_ELEMENTS)):
                 data = ctx.run.result_codec.encode(-0.5 * UPDATE_RMS * direction_n)
                 result = wire.ChunkResult(chunk, reduction.roster.update_bitmap, memoryview(bytes(data)))
                 reduction.results.adopt(inspector.sign(result, bytes(32)))
@@ -78,13 +78,13 @@ async def test_a_leader_cannot_evade_the_checks_by_sending_its_roster_to_nobody(
 
 @in_virtual_time
 async def test_a_leader_cannot_deny_a_member_the_credit_for_its_update() -> None:
-    async with running_scenario(Layout(), leads=True) as scenario:
+    async with running_scenario(PLAIN, leads=True) as scenario:
 
         async def leave_out_a_contributor(honest: Any, leader: Leader, roster: Roster, empty: records.Value) -> Any:
             candidate = await honest(leader, roster, empty)
             victim = roster.index[id_of(scenario.honest[0])]
             others = roster.bitmap(index for index in range(MEMBERS) if index != victim)
-            contributors = (others,) * CHUNKS
+            contributors = (others,) * scenario.layout.chunks
             service = leader._check_contributors(roster, contributors)
             ctx = leader._ctx
             step = ctx.replica.step_for(ctx.run, roster, contributors)
@@ -104,7 +104,7 @@ async def test_a_leader_cannot_deny_a_member_the_credit_for_its_update() -> None
 
 @in_virtual_time
 async def test_an_owner_is_not_suspected_if_its_result_arrives_during_the_verification() -> None:
-    async with running_scenario(Layout()) as scenario:
+    async with running_scenario(PLAIN) as scenario:
         late_results: list[int] = []
 
         def miss_one_result(honest: Any, verifier: Verifier, value: records.Value, roster: Roster) -> Any:
@@ -117,21 +117,21 @@ async def test_an_owner_is_not_suspected_if_its_result_arrives_during_the_verifi
             return verifier is scenario.faulty_ctx.verifier
 
         scenario.override(Verifier, "_own_statements", is_slow, miss_one_result)
-        await scenario.observe(rounds=4)
+        await scenario.observe(rounds=2)
 
         assert late_results
         assert not scenario.faulty_ctx.means.suspects._withheld
 
 
 async def start_members(trainers: range = range(MEMBERS)) -> Simulation:
-    """Start one peer for each of four members, and run two rounds."""
+    """Start one peer for each of four members, and run one round."""
     charter = founded_charter("plain")
     if len(trainers) == 1:
         charter = change_charter(charter, weights={"cap_percent": 100})
-    sim = Simulation(shrink_charter(charter), seed=1)
+    sim = Simulation(shrink_charter(charter, chunks=MEMBERS), seed=1)
     for number in range(MEMBERS):
         await sim.start(number, trains=number in trainers)
-    await sim.until_round(2)
+    await sim.until_round(1)
     return sim
 
 

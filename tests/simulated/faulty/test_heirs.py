@@ -36,7 +36,7 @@ async def test_the_means_of_heirs_are_recomputed_and_nobody_is_named(
     countries: tuple[str, ...], last_frame: str, count: int
 ) -> None:
     """The owner dies as it sends its frame number `count` of the kind `last_frame`."""
-    async with running_scenario(Layout(countries=countries, chunks=16)) as scenario:
+    async with running_scenario(Layout(countries=countries, chunks=8)) as scenario:
         sim = scenario.sim
         checked: set[tuple[int, int, PeerId]] = set()
 

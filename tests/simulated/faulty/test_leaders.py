@@ -31,15 +31,17 @@ from swarm.round.outcome import AttemptError
 from swarm.round.shared_steps import Candidate
 from swarm.round.verification import Verifier
 from swarm.storage.tokens import count_tokens, limit_claims
-from tests.charters import CHUNK_ELEMENTS, CHUNKS, ROUND_S, founded_charter
-from tests.long import LAB
+from tests.charters import CHUNK_ELEMENTS, ROUND_S, founded_charter
+from tests.long import LAB, lab_after
 from tests.simulated.faulty.forgeries import skip_own_checks
 from tests.simulated.faulty.scenario import (
     DIALABLE_PEERS,
-    DIRECTION_N,
-    KINDS,
+    EACH_KIND,
     MIN_ROUNDS,
+    OPEN,
     OPEN_RUN_PEERS,
+    PLAIN,
+    SECURE,
     SERVER,
     THREE_AND_A_WITNESS,
     UPDATE_RMS,
@@ -60,9 +62,7 @@ from tests.simulated.swarm_helpers import (
     wait_until,
 )
 
-PLAIN = pytest.param(Layout("plain"), id="plain")
-SECURE = pytest.param(Layout("secure"), id="secure")
-WITNESSED = pytest.param(THREE_AND_A_WITNESS, id="three and a witness")
+BOTH_AGGREGATIONS = (pytest.param(PLAIN, id="plain"), pytest.param(SECURE, id="secure"))
 NO_SUCH_BALLOT = "a ballot that no attempt of round # has"
 NO_QUORUM = "votes: no quorum"
 
@@ -82,7 +82,7 @@ def negate_results(scenario: Scenario, *, signs_them: bool = False) -> None:
         await honest(ctx, reduction)
         await asyncio.sleep(1.0)  # all peers hold the true results by then
         codec = ctx.run.result_codec
-        for chunk in range(CHUNKS):
+        for chunk in range(scenario.layout.chunks):
             true_result = reduction.results[chunk]
             assert true_result.made is not None
             if signs_them and true_result.made.author == ctx.me:
@@ -147,10 +147,10 @@ def assert_only_the_server_has_voted(scenario: Scenario) -> None:
     assert {record.roster.ballot.leader for record in scenario.records()} == {id_of(SERVER)}
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("layout", EACH_KIND)
 @in_virtual_time
-async def test_an_honest_swarm_progresses_and_accuses_nobody(kind: str) -> None:
-    async with running_scenario(kind) as scenario:
+async def test_an_honest_swarm_progresses_and_accuses_nobody(layout: Layout) -> None:
+    async with running_scenario(layout) as scenario:
         outcome = await scenario.observe(rounds=MIN_ROUNDS)
 
     outcome.assert_unharmed()
@@ -161,14 +161,23 @@ async def test_an_honest_swarm_progresses_and_accuses_nobody(kind: str) -> None:
 # --- forging ----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("layout", [PLAIN, SECURE, WITNESSED])
-@pytest.mark.parametrize("seizes_every_round", [False, True], ids=["in its turn", "calling"])
+@pytest.mark.parametrize(
+    ("layout", "seizes_every_round"),
+    [
+        pytest.param(PLAIN, True, id="plain, calling"),
+        pytest.param(SECURE, False, id="secure, in its turn"),
+        pytest.param(THREE_AND_A_WITNESS, False, id="witness, in its turn"),
+        pytest.param(PLAIN, False, id="plain, in its turn", marks=LAB),
+        pytest.param(SECURE, True, id="secure, calling", marks=LAB),
+        pytest.param(THREE_AND_A_WITNESS, True, id="witness, calling", marks=LAB),
+    ],
+)
 @in_virtual_time
 async def test_a_leader_cannot_commit_results_that_no_owner_made(layout: Layout, seizes_every_round: bool) -> None:
     async with running_scenario(layout, leads=True) as scenario:
         negate_results(scenario)
         faults = [scenario.keep_calling()] if seizes_every_round else []
-        outcome = await scenario.observe(*faults, rounds=6)
+        outcome = await scenario.observe(*faults, rounds=4)
 
     outcome.assert_unharmed()
     outcome.assert_convicted("unsigned_result")
@@ -184,7 +193,7 @@ async def test_a_leader_cannot_commit_results_that_no_owner_made(layout: Layout,
 @in_virtual_time
 async def test_a_forging_leader_that_shows_nothing_is_refused_without_proof(signs_them: bool, reason: str) -> None:
     """Silence proves nothing to a third party, because a crash looks the same."""
-    async with running_scenario(Layout(), leads=True) as scenario:
+    async with running_scenario(PLAIN, leads=True) as scenario:
 
         async def close_stream(*_: Any) -> None:
             return None
@@ -199,10 +208,10 @@ async def test_a_forging_leader_that_shows_nothing_is_refused_without_proof(sign
     assert not outcome.proofs
 
 
-@pytest.mark.parametrize("is_calling", [False, True], ids=["silently", "calling"])
+@pytest.mark.parametrize("is_calling", lab_after(1, [False, True]), ids=["silently", "calling"])
 @in_virtual_time
 async def test_a_volunteer_cannot_commit_results_that_no_owner_made(is_calling: bool) -> None:
-    async with running_scenario("open") as scenario:
+    async with running_scenario(OPEN) as scenario:
         push_own_records(scenario, forged_for=lambda _: True)
         faults = [scenario.keep_calling()] if is_calling else []
         outcome = await scenario.observe(*faults, rounds=MIN_ROUNDS)
@@ -215,7 +224,7 @@ async def test_a_volunteer_cannot_commit_results_that_no_owner_made(is_calling: 
 # --- stalling, and taking over the vote -------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("layout", [PLAIN, SECURE, pytest.param(THREE_AND_A_WITNESS, id="witness", marks=LAB)])
+@pytest.mark.parametrize("layout", [*BOTH_AGGREGATIONS, pytest.param(THREE_AND_A_WITNESS, id="witness", marks=LAB)])
 @in_virtual_time
 async def test_a_voter_cannot_stall_the_run_by_calling_attempts_that_it_never_closes(layout: Layout) -> None:
     async with running_scenario(layout, leads=True) as scenario:
@@ -234,19 +243,9 @@ async def test_a_voter_cannot_stall_the_run_by_calling_attempts_that_it_never_cl
 
 
 @in_virtual_time
-async def test_a_volunteer_cannot_stall_the_run_by_calling_attempts() -> None:
-    async with running_scenario("open") as scenario:
-        outcome = await scenario.observe(scenario.keep_calling(), rounds=MIN_ROUNDS)
-
-    outcome.assert_unharmed()
-    assert outcome.has_accusation(NO_SUCH_BALLOT)
-    scenario.assert_calls_ignored()
-
-
-@in_virtual_time
 async def test_a_leader_cannot_gain_a_veto_by_leaving_members_out() -> None:
     """A round's roster decides the next voters. The leader drops one whenever it can, and then it stops."""
-    async with running_scenario(Layout(), leads=True) as scenario:
+    async with running_scenario(PLAIN, leads=True) as scenario:
         ctx = scenario.faulty_ctx
 
         def all_other_voters_but_one() -> set[int]:
@@ -264,7 +263,7 @@ async def test_a_leader_cannot_gain_a_veto_by_leaving_members_out() -> None:
             scenario.sim.kill(scenario.faulty)
 
         admit_only(scenario, all_other_voters_but_one)
-        outcome = await scenario.observe(call_and_then_stop())
+        outcome = await scenario.observe(call_and_then_stop(), rounds=MIN_ROUNDS + 1)
         assert not scenario.sim.is_alive(scenario.faulty)
 
     outcome.assert_unharmed()
@@ -277,9 +276,9 @@ async def test_a_leader_cannot_gain_a_veto_by_leaving_members_out() -> None:
 
 
 @in_virtual_time
-async def test_a_volunteer_with_two_keys_cannot_gain_a_quorum_by_leaving_the_server_out() -> None:
+async def test_a_volunteer_with_two_keys_can_neither_stall_the_run_nor_gain_a_quorum_without_the_server() -> None:
     """It would have to lead in order to leave anybody out, so it calls the others to attempts of its own."""
-    async with running_scenario("open") as scenario:
+    async with running_scenario(OPEN) as scenario:
         second_key = await scenario.sim.start(OPEN_RUN_PEERS)
         admit_only(scenario, lambda: {second_key.number})
         outcome = await scenario.observe(scenario.keep_calling(), rounds=5)
@@ -287,13 +286,14 @@ async def test_a_volunteer_with_two_keys_cannot_gain_a_quorum_by_leaving_the_ser
     outcome.assert_unharmed()
     assert {scenario.faulty, second_key.number} <= counted_peers(scenario.sim, SERVER)
     assert outcome.has_accusation(NO_SUCH_BALLOT)
+    scenario.assert_calls_ignored()
     assert_only_the_server_has_voted(scenario)
 
 
 @in_virtual_time
 async def test_fresh_identities_cannot_come_to_hold_the_committee() -> None:
     """Three new keys follow the protocol and stay online, while each honest volunteer is off for three rounds."""
-    async with running_scenario("open") as scenario:
+    async with running_scenario(OPEN) as scenario:
 
         async def restart_volunteers_in_turn() -> None:
             for number in range(1, OPEN_RUN_PEERS):
@@ -306,7 +306,7 @@ async def test_fresh_identities_cannot_come_to_hold_the_committee() -> None:
         new_peers = range(OPEN_RUN_PEERS, OPEN_RUN_PEERS + 3)
         await start_peers(scenario.sim, new_peers)
         scenario.honest = [SERVER]  # only its disk has every round
-        await scenario.observe(restart_volunteers_in_turn(), rounds=10)
+        await scenario.observe(restart_volunteers_in_turn(), rounds=OPEN_RUN_PEERS + 1)
 
     rosters = [set(record.roster.peers) for record in scenario.records()[1:]]
     always_present = set.intersection(*rosters)
@@ -323,7 +323,7 @@ async def test_a_leader_cannot_end_the_learning_rate_schedule_with_invented_volu
 
     Only the server leads. The owners refuse to average without most of the weight, so it invents the results too.
     """
-    async with running_scenario("open") as scenario:
+    async with running_scenario(OPEN) as scenario:
         server = round_context(scenario.sim, SERVER)
         invented_ids = [id_of(number) for number in range(90, 100)]
         claimed_tokens = scenario.sim.charter.lr_decay.tokens // len(invented_ids)
@@ -339,7 +339,7 @@ async def test_a_leader_cannot_end_the_learning_rate_schedule_with_invented_volu
             return honest(run, voter_set, number, ballot, (*joins, *invented), *rest)
 
         async def invent_results(_honest: Any, ctx: Context, reduction: Reduction) -> None:
-            for chunk, mean_n in enumerate((UPDATE_RMS * DIRECTION_N).reshape(CHUNKS, -1)):
+            for chunk, mean_n in enumerate((UPDATE_RMS * scenario.direction_N).reshape(-1, CHUNK_ELEMENTS)):
                 data = memoryview(ctx.run.result_codec.encode(mean_n))
                 replace_result(reduction, wire.ChunkResult(chunk, reduction.roster.update_bitmap, data))
 
@@ -371,7 +371,7 @@ def test_one_roster_cannot_use_up_the_tokens_of_a_full_size_public_run() -> None
 # --- forking ----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("layout", [PLAIN, SECURE, WITNESSED])
+@pytest.mark.parametrize("layout", [*BOTH_AGGREGATIONS, pytest.param(THREE_AND_A_WITNESS, id="witness")])
 @in_virtual_time
 async def test_a_leader_cannot_fork_the_run_by_having_two_values_voted_on(layout: Layout) -> None:
     """The leader withholds the certificate of one value, and proposes another valid value in its next attempt.
@@ -439,7 +439,7 @@ async def test_a_leader_cannot_fork_the_run_by_having_two_values_voted_on(layout
 
 @in_virtual_time
 async def test_a_volunteer_cannot_fork_the_run_with_records_of_its_own() -> None:
-    async with running_scenario("open") as scenario:
+    async with running_scenario(OPEN) as scenario:
         victim = max(DIALABLE_PEERS)
         push_own_records(scenario, forged_for=lambda number: number == victim)
         outcome = await scenario.observe(rounds=MIN_ROUNDS)
@@ -450,8 +450,17 @@ async def test_a_volunteer_cannot_fork_the_run_with_records_of_its_own() -> None
     assert not swarm_events(scenario.sim, events.RunHalted)
 
 
-@pytest.mark.parametrize("layout", [PLAIN, SECURE, pytest.param(THREE_AND_A_WITNESS, id="witness", marks=LAB)])
-@pytest.mark.parametrize("has_results", [False, True])
+@pytest.mark.parametrize(
+    ("layout", "has_results"),
+    [
+        pytest.param(PLAIN, True, id="plain, with results"),
+        pytest.param(SECURE, False, id="secure, without results"),
+        pytest.param(PLAIN, False, id="plain, without results", marks=LAB),
+        pytest.param(SECURE, True, id="secure, with results", marks=LAB),
+        pytest.param(THREE_AND_A_WITNESS, True, id="witness, with results", marks=LAB),
+        pytest.param(THREE_AND_A_WITNESS, False, id="witness, without results", marks=LAB),
+    ],
+)
 @in_virtual_time
 async def test_a_voter_cannot_harm_the_run_by_reporting_a_vote_that_never_was(
     layout: Layout, has_results: bool
@@ -489,7 +498,7 @@ async def test_a_volunteer_cannot_choose_the_value_by_reporting_a_vote(has_resul
 
     The volunteer reports a vote for that value, whose results it holds, or for one whose results nobody has.
     """
-    async with running_scenario("open") as scenario:
+    async with running_scenario(OPEN) as scenario:
         invented_votes: dict[int, wire.Accepted] = {}
 
         async def propose_and_fail(honest: Any, leader: Leader, voting: Any) -> None:

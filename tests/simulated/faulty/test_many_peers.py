@@ -12,7 +12,7 @@ from swarm.round.aggregation import Aggregator
 from swarm.storage.head import Head
 from tests.long import LONG
 from tests.simulated.faulty.forgeries import shift_masked_codes
-from tests.simulated.faulty.scenario import MEMBERS, Layout, Scenario, running_scenario
+from tests.simulated.faulty.scenario import MEMBERS, SECURE, Scenario, running_scenario
 from tests.simulated.swarm_helpers import ids_of, in_virtual_time
 from tests.simulation import FakeTrainer
 
@@ -36,7 +36,7 @@ async def add_peers(scenario: Scenario, member: int, count: int, *, dialable: bo
 @in_virtual_time
 async def test_member_with_four_peers_cannot_inflate_the_mean(claim_factor: int) -> None:
     """All its peers claim this multiple of their tokens, and one of them shifts its masked bytes."""
-    async with running_scenario("secure") as scenario:
+    async with running_scenario(SECURE) as scenario:
         sim = scenario.sim
         own_peers = [scenario.faulty, *await add_peers(scenario, scenario.faulty, 3, dialable=True)]
         own_ids = ids_of(own_peers)
@@ -72,9 +72,9 @@ async def test_member_with_all_its_permitted_peers_cannot_stop_the_sums(monkeypa
     """Its peers are unmodified. The limits on a member and on a group are both divided by 8, to save minutes."""
     monkeypatch.setattr(group_codes, "MAX_GROUP_CONTRIBUTORS", group_codes.MAX_GROUP_CONTRIBUTORS // 8)
     monkeypatch.setattr(voter_set, "MAX_PEERS_PER_MEMBER", voter_set.MAX_PEERS_PER_MEMBER // 8)
-    async with running_scenario(Layout("secure", chunks=4)) as scenario:
+    async with running_scenario(SECURE) as scenario:
         await add_peers(scenario, scenario.faulty, voter_set.MAX_PEERS_PER_MEMBER - 1, dialable=False)
-        outcome = await scenario.observe(rounds=4, limit_s=100)
+        outcome = await scenario.observe(rounds=4, limit_s=50)
 
     assert outcome.rounds >= 4, f"the sums have stopped: {outcome}"
 
@@ -83,7 +83,7 @@ async def test_member_with_all_its_permitted_peers_cannot_stop_the_sums(monkeypa
 @in_virtual_time
 async def test_honest_member_with_29_peers_does_not_drown_the_mean_in_noise() -> None:
     """The true mean is about half as long as an update."""
-    async with running_scenario(Layout("secure", chunks=4)) as scenario:
+    async with running_scenario(SECURE) as scenario:
         await add_peers(scenario, member=1, count=28, dialable=False)
         outcome = await scenario.observe(rounds=3)
 

@@ -15,7 +15,7 @@ from swarm.round.verification import Verifier
 from swarm.round.vote_collection import VoteCollection
 from tests.charters import CHUNK_ELEMENTS
 from tests.simulated.faulty.forgeries import is_faulty_owner, skip_own_checks
-from tests.simulated.faulty.scenario import Layout, Scenario, running_scenario
+from tests.simulated.faulty.scenario import PLAIN, Scenario, running_scenario
 from tests.simulated.swarm_helpers import id_of, in_virtual_time, refusal_reasons, wait_until
 
 BARELY_TOO_LONG = 1.005
@@ -56,7 +56,7 @@ def show_long_result_to_one_voter(scenario: Scenario, objector: int) -> None:
 @in_virtual_time
 async def test_a_voter_drops_its_objection_to_a_value_on_which_the_others_are_locked() -> None:
     """The leader stops once two voters are locked, so the round can end only if the third endorses their value."""
-    async with running_scenario(Layout(), leads=True) as scenario:
+    async with running_scenario(PLAIN, leads=True) as scenario:
         objector = scenario.honest[-1]
 
         async def never_collect(*_: Any) -> None:

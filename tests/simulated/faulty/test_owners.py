@@ -22,14 +22,15 @@ from swarm.reduce.guarded_sum import GuardedSum
 from swarm.reduce.inspector import Inspector
 from swarm.reduce.open_sums import ClosedSum, GuardedOpenSums
 from swarm.reduce.recomputation import Recomputation
-from tests.charters import CHUNKS
+from tests.charters import CHUNK_ELEMENTS
 from tests.faulty_owner import faulty_owners
 from tests.simulated.faulty.forgeries import hide_inputs, skip_own_checks
 from tests.simulated.faulty.scenario import (
-    DIRECTION_N,
-    KINDS,
+    EACH_KIND,
     MEMBERS,
     MIN_ROUNDS,
+    OPEN,
+    PLAIN,
     UPDATE_RMS,
     WITHHOLDING_WARNING,
     Layout,
@@ -38,7 +39,7 @@ from tests.simulated.faulty.scenario import (
 )
 from tests.simulated.swarm_helpers import has_noted, id_of, in_virtual_time, round_context
 
-WITH_AUXILIARY_OWNER = Layout(is_faulty_peer_auxiliary=True)
+WITH_AUXILIARY_OWNER = replace(PLAIN, is_faulty_peer_auxiliary=True)
 
 
 def claim_a_fast_link(scenario: Scenario) -> None:
@@ -81,27 +82,27 @@ def owns_chunks(scenario: Scenario, roster: Roster) -> bool:
     return bool(plan.owned(roster.index[scenario.faulty_id]))
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("layout", EACH_KIND)
 @in_virtual_time
-async def test_an_owner_cannot_hide_a_wrong_mean_behind_consistent_figures(kind: str) -> None:
+async def test_an_owner_cannot_hide_a_wrong_mean_behind_consistent_figures(layout: Layout) -> None:
     """The owner lists the true inputs, and signs the true length of its forgery, which is within the limits."""
-    async with running_scenario(kind) as scenario:
+    async with running_scenario(layout) as scenario:
         claim_a_fast_link(scenario)
         skip_own_checks(scenario)
         with faulty_owners() as fault:
             fault.factors[scenario.faulty_id] = -2.0  # multiplies its means
-            outcome = await scenario.observe(rounds=4)
+            outcome = await scenario.observe(rounds=MIN_ROUNDS)
 
     outcome.assert_unharmed()
     outcome.assert_convicted()
     assert outcome.has_accusation("is not the mean of the updates that it lists")
 
 
-@pytest.mark.parametrize("kind", ["plain", "open"])
+@pytest.mark.parametrize("layout", [PLAIN, replace(OPEN, open_peers=9)], ids=["plain", "open"])
 @in_virtual_time
-async def test_an_owner_cannot_count_only_its_own_update(kind: str) -> None:
+async def test_an_owner_cannot_count_only_its_own_update(layout: Layout) -> None:
     """Its mean is exact, and all its figures are true."""
-    async with running_scenario(kind) as scenario:
+    async with running_scenario(layout) as scenario:
 
         def is_own_update_alone(_run: Any, roster: Roster, indices: frozenset[int]) -> bool:
             return indices == {roster.index.get(scenario.faulty_id)}
@@ -110,7 +111,7 @@ async def test_an_owner_cannot_count_only_its_own_update(kind: str) -> None:
         scenario.override(owner, "lacks_weight", is_own_update_alone, lambda *_: False)
         skip_own_checks(scenario)
         scenario.oppose_updates(norm=2.0)
-        outcome = await scenario.observe(rounds=4)
+        outcome = await scenario.observe(rounds=MIN_ROUNDS)
 
     outcome.assert_unharmed(min_progress=scenario.progress_with_one_opposed())
     outcome.assert_convicted()
@@ -122,7 +123,7 @@ async def test_an_owner_cannot_count_only_its_own_update(kind: str) -> None:
 @in_virtual_time
 async def test_an_owner_whose_guards_leave_out_most_updates_sends_empty_means_and_is_not_blamed() -> None:
     """Nobody can tell this from parts that came late. The updates stay in their senders' residuals."""
-    async with running_scenario(Layout()) as scenario:
+    async with running_scenario(PLAIN) as scenario:
         count_only_own_update(scenario)
         outcome = await scenario.observe(rounds=MIN_ROUNDS)
 
@@ -135,13 +136,13 @@ async def test_an_owner_whose_guards_leave_out_most_updates_sends_empty_means_an
 
 @in_virtual_time
 async def test_an_owner_cannot_choose_its_own_part_to_outweigh_the_others() -> None:
-    async with running_scenario(Layout()) as scenario:
+    async with running_scenario(PLAIN) as scenario:
         ctx = scenario.faulty_ctx
 
         def outweigh(chunk: int, signed_input: SignedInput) -> SignedInput:
             if signed_input.statement.author != ctx.me:
                 return signed_input
-            part_n = np.float32(-4 * UPDATE_RMS) * DIRECTION_N.reshape(CHUNKS, -1)[chunk]
+            part_n = np.float32(-4 * UPDATE_RMS) * scenario.direction_N.reshape(-1, CHUNK_ELEMENTS)[chunk]
             assert ctx.verifier.attempt is not None
             return ctx.verifier.attempt.kept.sign_part(chunk, ctx.run.codec.encode(part_n))
 
@@ -155,7 +156,7 @@ async def test_an_owner_cannot_choose_its_own_part_to_outweigh_the_others() -> N
 
 @in_virtual_time
 async def test_an_owner_cannot_scale_the_other_parts_to_nothing() -> None:
-    async with running_scenario(Layout()) as scenario:
+    async with running_scenario(PLAIN) as scenario:
 
         def shrink(_chunk: int, signed_input: SignedInput) -> SignedInput:
             is_own = signed_input.statement.author == scenario.faulty_id
@@ -172,7 +173,7 @@ async def test_an_owner_cannot_scale_the_other_parts_to_nothing() -> None:
 @in_virtual_time
 async def test_an_owner_cannot_scale_its_whole_mean_to_nothing() -> None:
     """An honest owner scales a mean only as far as the round's limit."""
-    async with running_scenario(Layout()) as scenario:
+    async with running_scenario(PLAIN) as scenario:
 
         def is_faulty(inspector: Inspector, *_: Any) -> bool:
             return inspector.identity.peer_id == scenario.faulty_id
@@ -226,7 +227,7 @@ async def test_an_auxiliary_owner_cannot_pass_a_forgery_off_as_its_carried_error
 
 @in_virtual_time
 async def test_an_owner_that_withholds_its_inputs_from_one_voter_loses_its_chunks_and_stops_nothing() -> None:
-    async with running_scenario(Layout()) as scenario:
+    async with running_scenario(PLAIN) as scenario:
         victim = 0
         hide_inputs(scenario, lambda asker, _: asker == id_of(victim))
         outcome = await scenario.observe(rounds=4)

@@ -5,6 +5,7 @@ the sums into the *result*. The faulty peer is in the first region, whose voters
 """
 
 from collections import Counter
+from dataclasses import replace
 from typing import Any
 
 import msgspec
@@ -23,13 +24,12 @@ from tests.simulated.faulty.forgeries import forge_subtly, sample_nothing, skip_
 from tests.simulated.faulty.scenario import TWO_REGIONS, Layout, Scenario, running_scenario
 from tests.simulated.swarm_helpers import frame_kind, id_of, in_virtual_time, number_of, round_context
 
-PLAIN = Layout(countries=TWO_REGIONS)
-MASKED_ACROSS = Layout("secure", TWO_REGIONS, tables={"aggregation": {"group_size": 0}})
+PLAIN = Layout(countries=TWO_REGIONS, chunks=len(TWO_REGIONS))
+SECURE = replace(PLAIN, kind="secure")
+MASKED_ACROSS = replace(SECURE, tables={"aggregation": {"group_size": 0}})
 """Without groups, the regions' sums stay masked."""
-MASKED_BY_REGION = Layout("secure", TWO_REGIONS, tables={"aggregation": {"across_regions": False}})
-MASKED_BY_REGION_WITHOUT_GROUPS = Layout(
-    "secure", TWO_REGIONS, tables={"aggregation": {"across_regions": False, "group_size": 0}}
-)
+MASKED_BY_REGION = replace(SECURE, tables={"aggregation": {"across_regions": False}})
+MASKED_BY_REGION_WITHOUT_GROUPS = replace(SECURE, tables={"aggregation": {"across_regions": False, "group_size": 0}})
 
 
 def count_forwarded_inputs(scenario: Scenario) -> Counter[str]:
@@ -71,7 +71,7 @@ def near_voters(scenario: Scenario) -> list[int]:
         pytest.param(PLAIN, False, id="result"),
         pytest.param(MASKED_BY_REGION, True, id="unmasked sum"),
         pytest.param(MASKED_BY_REGION_WITHOUT_GROUPS, True, id="unmasked sum of 16 bits"),
-        pytest.param(MASKED_BY_REGION, False, id="unmasked result", marks=LAB),
+        pytest.param(replace(MASKED_BY_REGION, chunks=8), False, id="unmasked result", marks=LAB),
     ],
 )
 @in_virtual_time

@@ -19,13 +19,22 @@ from swarm.round.context import Context
 from tests.long import LAB
 from tests.simulated.faulty.forgeries import is_faulty_owner, shift_masked_codes
 from tests.simulated.faulty.scenario import (
+    EACH_KIND,
     MIN_ROUNDS,
+    OPEN,
+    PLAIN,
+    SECURE,
     THREE_MEMBERS,
     Layout,
     Scenario,
     running_scenario,
 )
 from tests.simulated.swarm_helpers import contributors_by_chunk, in_virtual_time, swarm_events
+
+WARM_SECURE = replace(SECURE, honest_rounds=3)
+"""The range of a sum's codes has adapted to the honest updates."""
+LAYOUTS = {"plain": replace(PLAIN, honest_rounds=3), "secure": WARM_SECURE, "open": replace(OPEN, open_peers=9)}
+"""An open run needs many volunteers, so that one volunteer's share is much smaller than a member's."""
 
 
 def withhold_parts(scenario: Scenario) -> None:
@@ -64,7 +73,7 @@ async def send_nothing(*_: Any) -> None:
 )
 @in_virtual_time
 async def test_an_opposed_update_costs_at_most_its_share(kind: str, norm: float, claim_factor: int) -> None:
-    async with running_scenario(kind) as scenario:
+    async with running_scenario(LAYOUTS[kind]) as scenario:
         scenario.oppose_updates(norm, claim_factor)
         outcome = await scenario.observe()
         roster = scenario.records()[-1].roster
@@ -82,7 +91,7 @@ async def test_an_opposed_update_costs_at_most_its_share(kind: str, norm: float,
 @in_virtual_time
 async def test_a_long_opposed_update_under_a_mask_costs_at_most_its_share() -> None:
     """It is eight times as long as an honest one, and claims sixteen times the tokens. Only held-out text shows it."""
-    async with running_scenario("secure") as scenario:
+    async with running_scenario(WARM_SECURE) as scenario:
         scenario.score_on_held_out_text()
         scenario.oppose_updates(8.0, 16)
         outcome = await scenario.observe()
@@ -98,7 +107,7 @@ async def test_a_long_opposed_update_under_a_mask_costs_at_most_its_share() -> N
 @pytest.mark.parametrize("offset", [117, 20], ids=["any mask", "within the range of a sum"])
 @in_virtual_time
 async def test_a_wrong_mask_costs_at_most_its_share(offset: int) -> None:
-    async with running_scenario("secure") as scenario:
+    async with running_scenario(WARM_SECURE) as scenario:
         scenario.score_on_held_out_text()
         shift_masked_codes(scenario, offset)
         outcome = await scenario.observe(limit_s=120)
@@ -111,7 +120,7 @@ async def test_a_wrong_mask_costs_at_most_its_share(offset: int) -> None:
 @in_virtual_time
 async def test_a_wrong_mask_cannot_inflate_the_mean_even_if_nobody_scores_it() -> None:
     """Each mean widens the range of the next sum, in which the same shift then goes further."""
-    async with running_scenario("secure") as scenario:
+    async with running_scenario(WARM_SECURE) as scenario:
         shift_masked_codes(scenario, 20)
         outcome = await scenario.observe(rounds=8)
 
@@ -125,7 +134,7 @@ async def test_a_wrong_mask_cannot_inflate_the_mean_even_if_nobody_scores_it() -
 @in_virtual_time
 async def test_three_quarters_of_the_sums_commit_although_one_of_five_members_always_spoils(fault: str) -> None:
     rounds = 16
-    async with running_scenario(Layout("secure", ("DE",) * 5)) as scenario:
+    async with running_scenario(Layout("secure", ("DE",) * 5, chunks=5)) as scenario:
         if fault == "wrong mask":
             shift_masked_codes(scenario, 117)
         else:
@@ -139,18 +148,18 @@ async def test_three_quarters_of_the_sums_commit_although_one_of_five_members_al
     assert any("left out in turn" in note.text for note in notes)
 
 
-@pytest.mark.parametrize("kind", ["plain", "secure", "open"])
+@pytest.mark.parametrize("layout", EACH_KIND)
 @in_virtual_time
-async def test_a_member_that_drops_out_of_every_attempt_does_not_stop_the_run(kind: str) -> None:
+async def test_a_member_that_drops_out_of_every_attempt_does_not_stop_the_run(layout: Layout) -> None:
     """It joins with an update, and then does not send it, or in a secure sum withholds the mask that opens the sum."""
-    async with running_scenario(kind) as scenario:
-        if kind == "secure":
+    async with running_scenario(layout) as scenario:
+        if layout.kind == "secure":
             withhold_self_mask(scenario)
         else:
             withhold_parts(scenario)
-        outcome = await scenario.observe(rounds=4, limit_s=120)
+        outcome = await scenario.observe(limit_s=120)
 
-    scenario.require_struck("_reveal" if kind == "secure" else "_send_parts")
+    scenario.require_struck("_reveal" if layout.kind == "secure" else "_send_parts")
     outcome.assert_unharmed()
     first_record = scenario.records()[0]
     assert first_record.roster.is_contributor(scenario.faulty_id)

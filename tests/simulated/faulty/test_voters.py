@@ -13,7 +13,14 @@ from tests.charters import ROUND_S
 from tests.governing import make_revocation
 from tests.simulated.chaos.interrupt import say_goodbye
 from tests.simulated.faulty.other_records import signers_of
-from tests.simulated.faulty.scenario import MEMBERS, MIN_ROUNDS, THREE_AND_A_WITNESS, WITNESS, Layout, running_scenario
+from tests.simulated.faulty.scenario import (
+    MEMBERS,
+    MIN_ROUNDS,
+    PLAIN,
+    THREE_AND_A_WITNESS,
+    WITNESS,
+    running_scenario,
+)
 from tests.simulated.swarm_helpers import (
     counted_peers,
     in_virtual_time,
@@ -33,7 +40,7 @@ FLOOD = 200
 
 @in_virtual_time
 async def test_a_crashed_member_keeps_its_vote_and_needs_it_when_another_one_crashes() -> None:
-    async with running_scenario(Layout()) as scenario:
+    async with running_scenario(PLAIN) as scenario:
         sim = scenario.sim
         sim.kill(3)
         await run_more_rounds(sim, 2)
@@ -53,7 +60,7 @@ async def test_a_crashed_member_keeps_its_vote_and_needs_it_when_another_one_cra
 @in_virtual_time
 async def test_a_member_that_is_away_causes_no_empty_records_while_nobody_trains() -> None:
     """Without faults, a record would replace the missing voter. Here none can, so asking for one would never end."""
-    async with running_scenario(Layout()) as scenario:
+    async with running_scenario(PLAIN) as scenario:
         sim = scenario.sim
         for number in EVERYBODY:
             sim.kill(number)
@@ -72,7 +79,7 @@ async def test_a_member_that_is_away_causes_no_empty_records_while_nobody_trains
 @pytest.mark.parametrize("departure", ["leaves", "is expelled"])
 @in_virtual_time
 async def test_a_member_loses_its_vote_by_a_signed_departure_or_a_revocation(departure: str) -> None:
-    async with running_scenario(Layout()) as scenario:
+    async with running_scenario(PLAIN) as scenario:
         sim = scenario.sim
         if departure == "leaves":
             await say_goodbye(sim, 3)
@@ -105,7 +112,7 @@ async def test_a_witness_is_the_third_vote_while_one_of_three_members_is_down() 
 
 @in_virtual_time
 async def test_a_follower_that_floods_its_leader_with_endorsements_is_cut_off_at_the_second() -> None:
-    async with running_scenario(Layout()) as scenario:
+    async with running_scenario(PLAIN) as scenario:
 
         def is_endorsing(connection: LeaderConnection, frame: wire.Frame, *_: Any) -> bool:
             return scenario.is_faulty(connection._ctx) and isinstance(frame, wire.CastEndorsement)
@@ -125,7 +132,7 @@ async def test_a_follower_that_floods_its_leader_with_endorsements_is_cut_off_at
 
 @in_virtual_time
 async def test_a_leader_that_floods_its_followers_with_endorsements_gets_no_vote() -> None:
-    async with running_scenario(Layout(), leads=True) as scenario:
+    async with running_scenario(PLAIN, leads=True) as scenario:
 
         def is_faulty(follower: FollowerConnection, frame: wire.Frame) -> bool:
             return follower.join.ballot.leader == scenario.faulty_id and isinstance(frame, wire.EndorsementsAre)
