@@ -21,8 +21,8 @@ from tests.simulated.swarm_helpers import (
 )
 from tests.simulation import REGIONS, Simulation
 
-CHUNKS = 10
-CHUNK_ELEMENTS = 128
+CHUNKS = 5
+CHUNK_ELEMENTS = 256
 FAULTY_ROUND = 2
 ONE_GROUP = (5, 16)
 TWO_GROUPS = (8, 4)

@@ -47,6 +47,16 @@ def rounds_led_by_honest_peers(sim: Simulation, *, first: int, last: int) -> lis
     return [number for number in range(first, last + 1) if sim.decided(0, number).roster.ballot.leader != ROGUE_ID]
 
 
+async def until_honest_peers_have_led(sim: Simulation, rounds: int) -> int:
+    """Wait until the `HONEST` peers have led this many of the first rounds, and return the last of those."""
+    last_round = 0
+    while len(rounds_led_by_honest_peers(sim, first=1, last=last_round)) < rounds:
+        last_round += 1
+        assert last_round <= 2 * rounds, "the rogue leads most rounds"
+        await sim.until_round(last_round, *HONEST, within_s=120)
+    return last_round
+
+
 def check_only_rogue_is_left_out(sim: Simulation, *, rounds: int) -> None:
     """Check that the first rounds lack parts of the `ROGUE`, and that honest owners counted all honest peers."""
     honest_rounds = rounds_led_by_honest_peers(sim, first=1, last=rounds)

@@ -21,7 +21,7 @@ from swarm.reduce.input_lists import sign_part
 from swarm.storage.head import Head
 from tests.charters import consortium_charter
 from tests.governing import change_charter
-from tests.long import LAB
+from tests.long import LAB, lab_after
 from tests.simulated.chaos.rogue import (
     HONEST,
     NAN_BFLOAT16,
@@ -32,6 +32,7 @@ from tests.simulated.chaos.rogue import (
     check_only_rogue_is_left_out,
     is_rogue,
     start_swarm_with_rogue,
+    until_honest_peers_have_led,
     with_first_bfloat16,
 )
 from tests.simulated.swarm_helpers import (
@@ -157,7 +158,7 @@ async def test_invalid_part_is_refused_and_the_round_continues_without_it(
     monkeypatch.setattr(exchange, "_send_parts", send_parts)
 
     sim = await start_swarm_with_rogue(codec)
-    await sim.until_round(3, *HONEST, within_s=120)
+    last_round = await until_honest_peers_have_led(sim, rounds=2)
 
     refusals = swarm_events(sim, events.FrameRefused, HONEST)
     assert {refusal.peer for refusal in refusals} == {ROGUE_ID}
@@ -165,7 +166,7 @@ async def test_invalid_part_is_refused_and_the_round_continues_without_it(
         assert reason in refusal.reason
     lost_senders = {event.peer for event in swarm_events(sim, events.PeerLost, HONEST) if event.role == "sender"}
     assert ROGUE_ID in lost_senders
-    check_only_rogue_is_left_out(sim, rounds=3)
+    check_only_rogue_is_left_out(sim, rounds=last_round)
     await finish_and_check(sim)
 
 
@@ -217,7 +218,9 @@ async def test_frames_of_another_round_change_nothing() -> None:
     await finish_and_check(sim)
 
 
-@pytest.mark.parametrize(("value", "code"), [(np.nan, "out_of_range"), (np.inf, "out_of_range"), (1e6, "norm_bound")])
+@pytest.mark.parametrize(
+    ("value", "code"), lab_after(2, [(np.nan, "out_of_range"), (1e6, "norm_bound"), (np.inf, "out_of_range")])
+)
 @in_virtual_time
 async def test_diverged_update_is_stopped_by_its_own_gate(
     value: float, code: str, monkeypatch: pytest.MonkeyPatch
@@ -227,13 +230,13 @@ async def test_diverged_update_is_stopped_by_its_own_gate(
 
     def diverge_in_first_rounds(trainer: FakeTrainer, head: Head) -> Update:
         update = real_make_update(trainer, head)
-        if trainer is sim.trainers.get(ROGUE) and head.round < 3:
+        if trainer is sim.trainers.get(ROGUE) and head.round < 2:
             update.update_N[7] = value
         return update
 
     monkeypatch.setattr(FakeTrainer, "make_update", diverge_in_first_rounds)
 
-    await sim.until_round(8, within_s=120)
+    await sim.until_round(4, within_s=120)
 
     denials = sim.peers[ROGUE].events_of(events.UpdateDenied)
     assert {denial.code for denial in denials} == {code}

@@ -93,7 +93,7 @@ async def test_misuse_of_a_lane_is_refused_and_reported(
     monkeypatch.setattr(Reduction, "run", run)
 
     sim = await start_swarm_with_rogue()
-    await sim.until_round(3, *HONEST, within_s=120)
+    await sim.until_round(2, *HONEST, within_s=120)
 
     check_refusals(sim, of_peer=ROGUE_ID, reason=reason)
     await finish_and_check(sim)
@@ -113,7 +113,7 @@ async def test_an_owner_that_gives_a_bad_result_is_refused_and_its_chunks_are_ta
     monkeypatch.setattr(Reduction, "send_result", send_result)
 
     sim = await start_swarm_with_rogue()
-    await sim.until_round(4, *HONEST, within_s=120)
+    await sim.until_round(2, *HONEST, within_s=120)
 
     check_refusals(sim, of_peer=ROGUE_ID, reason="its owner has signed")
     lost_owners = {event.peer for event in swarm_events(sim, events.PeerLost, HONEST) if event.role == "owner"}

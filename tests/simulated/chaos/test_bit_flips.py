@@ -18,6 +18,7 @@ from swarm.clock import monotonic_s
 from swarm.storage.head import Head, Successor, compute_successor
 from swarm.vector.outer import OuterStep
 from tests.charters import consortium_charter, open_charter
+from tests.long import lab_after
 from tests.simulated.swarm_helpers import (
     ROUND_S,
     choose_peer,
@@ -57,17 +58,31 @@ def miscompute_outer_steps(monkeypatch: pytest.MonkeyPatch, sim: Simulation, num
     monkeypatch.setattr("swarm.round.replica.compute_successor", compute)
 
 
-@pytest.mark.parametrize("hardware", ["memory", "processor"])
-@pytest.mark.parametrize("leads", [True, False], ids=["leader", "follower"])
-@pytest.mark.parametrize("voters", [1, 3])
+# The first four cases have each pair of values.
+@pytest.mark.parametrize(
+    ("voters", "role", "hardware"),
+    lab_after(
+        4,
+        [
+            (1, "leader", "processor"),
+            (1, "follower", "memory"),
+            (3, "leader", "memory"),
+            (3, "follower", "processor"),
+            (1, "leader", "memory"),
+            (1, "follower", "processor"),
+            (3, "leader", "processor"),
+            (3, "follower", "memory"),
+        ],
+    ),
+)
 @in_virtual_time
 async def test_flipped_bit_is_reported_and_repaired(
-    voters: int, leads: bool, hardware: str, monkeypatch: pytest.MonkeyPatch
+    voters: int, role: str, hardware: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # If both trainers are behind NAT, the server votes alone.
     sim = await start_timed_run(trainers=2, behind_nat={1, 2} if voters == 1 else (), rounds=3)
     assert len(voting_peers(sim, 0)) == voters
-    faulty = choose_peer(sim, leads=leads)
+    faulty = choose_peer(sim, leads=role == "leader")
 
     if hardware == "memory":
         flip_bit(sim, faulty)

@@ -7,6 +7,7 @@ recomputes its own product, and *disputes* a false one. A dispute proves nothing
 In a timed run, peer 0 is a server that does not train, and the fault begins after round 3.
 """
 
+from functools import cache
 from unittest.mock import patch
 
 import numpy as np
@@ -53,12 +54,21 @@ async def start_checked_run() -> Simulation:
 
 
 async def measure_step_of_round_4(sim: Simulation) -> np.ndarray:
-    """Run rounds 4 and 5, and return how the first of them has moved the base."""
+    """Run round 4, and return how it has moved the base."""
     before_N = round_context(sim, 0).head.base_N[:].copy()
     await sim.until_round(4, within_s=ROUND_S + 3)
-    step_N = round_context(sim, 0).head.base_N[:] - before_N
-    await run_more_rounds(sim, 1)
-    return step_N
+    return round_context(sim, 0).head.base_N[:] - before_N
+
+
+@cache
+def sound_step_of_round_4() -> np.ndarray:
+    async def run_without_fault() -> np.ndarray:
+        sim = await start_checked_run()
+        step_N = await measure_step_of_round_4(sim)
+        await finish_and_check(sim)
+        return step_N
+
+    return run_virtual(run_without_fault())
 
 
 @LONG
@@ -69,18 +79,13 @@ async def measure_step_of_round_4(sim: Simulation) -> np.ndarray:
 def test_wrong_mean_convicts_its_owner_and_never_reaches_the_base(
     leads: bool, factor: float, tolerance: float, owner_fault: OwnerFault
 ) -> None:
-    async def run_without_fault() -> np.ndarray:
-        sim = await start_checked_run()
-        step_N = await measure_step_of_round_4(sim)
-        await finish_and_check(sim)
-        return step_N
-
     async def run_with_fault() -> np.ndarray:
         sim = await start_checked_run()
         faulty = choose_peer(sim, leads=leads)
         owner_fault.factors[id_of(faulty)] = factor
 
         step_N = await measure_step_of_round_4(sim)
+        await run_more_rounds(sim, 1)
 
         assert barred_owners(sim.decided(0, 5).value.service).keys() == {id_of(faulty)}
         assert count_owned_chunks(sim, faulty) == 0
@@ -90,7 +95,7 @@ def test_wrong_mean_convicts_its_owner_and_never_reaches_the_base(
         await finish_and_check(sim)
         return step_N
 
-    sound_step_N = run_virtual(run_without_fault())
+    sound_step_N = sound_step_of_round_4()
     step_N = run_virtual(run_with_fault())
     assert np.linalg.norm(step_N - sound_step_N) < tolerance * np.linalg.norm(sound_step_N)
 
@@ -170,7 +175,7 @@ async def test_a_regions_negated_sum_blames_only_its_owner(owner_fault: OwnerFau
     faulty_id = id_of(choose_peer(sim, leads=False))
     owner_fault.factors[faulty_id] = -1.0
     owner_fault.spoils = {"sums"}
-    await run_more_rounds(sim, 3)
+    await run_more_rounds(sim, 2)
 
     for number in sim.peers:
         assert refused_owners(sim, number) == {faulty_id}

@@ -18,6 +18,7 @@ from swarm.vector import chunk_store
 from swarm.vector.digest import state_digest
 from tests.charters import open_charter
 from tests.governing import change_charter
+from tests.long import lab_after
 from tests.simulated.chaos.invariants import check_slots
 from tests.simulated.chaos.strict_chunk_stores import StrictStore
 from tests.simulated.swarm_helpers import (
@@ -35,6 +36,7 @@ CHUNKS = 8
 CHUNK_ELEMENTS = 256
 FRAGMENTS = 4
 SERVER = 0
+TRAINER = 1
 
 
 async def start_fragmented_run(placement: Placement) -> Simulation:
@@ -114,8 +116,10 @@ async def test_successors_do_not_pile_up_and_a_released_one_is_computed_again(mo
     await finish_and_check(sim)
 
 
-@pytest.mark.parametrize("number", [SERVER, 1], ids=["server", "trainer"])
-@pytest.mark.parametrize("fault", ["full disk", "kill"])
+@pytest.mark.parametrize(
+    ("fault", "number"),
+    lab_after(2, [("full disk", TRAINER), ("kill", SERVER), ("full disk", SERVER), ("kill", TRAINER)]),
+)
 @in_virtual_time
 async def test_peer_resumes_after_a_fault_in_the_middle_of_an_outer_step(
     fault: str, number: int, monkeypatch: pytest.MonkeyPatch

@@ -8,14 +8,14 @@ from swarm.node.training.interface import Update
 from swarm.node.training.update_states import TOO_LARGE
 from swarm.storage.head import Head
 from tests.charters import consortium_charter
+from tests.long import lab_after
 from tests.simulated.swarm_helpers import finish_and_check, in_virtual_time
 from tests.simulation import FakeTrainer, Simulation
 
 DIVERGED_ROUND = 3
 
 
-@pytest.mark.parametrize("peers", [1, 3])
-@pytest.mark.parametrize("value", [np.nan, 1e6])
+@pytest.mark.parametrize(("peers", "value"), lab_after(2, [(1, 1e6), (3, np.nan), (1, np.nan), (3, 1e6)]))
 @in_virtual_time
 async def test_run_continues_after_every_update_of_a_round_diverges(
     peers: int, value: float, monkeypatch: pytest.MonkeyPatch

@@ -79,7 +79,7 @@ def owners_hide_their_lengths() -> Generator[None]:
 @pytest.mark.parametrize(
     ("role", "factor"),
     [
-        ("follower", 1000.0),
+        pytest.param("follower", 1000.0, marks=LAB),
         ("leader", 50.0),
         ("follower", 0.0),
         ("follower", math.nan),

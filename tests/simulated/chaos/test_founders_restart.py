@@ -26,6 +26,7 @@ from tests.governing import change_charter
 from tests.legacy_charters import legacy_charter
 from tests.long import LONG
 from tests.simulated.chaos.invariants import check_records
+from tests.simulated.chaos.slow_trainers import sleep_with_slow_trainers
 from tests.simulated.swarm_helpers import (
     finish_and_check,
     has_noted,
@@ -97,6 +98,10 @@ async def start_and_lose_majority(charter: Charter | None = None) -> Simulation:
     return sim
 
 
+async def until_in_new_term(sim: Simulation, numbers: Sequence[int]) -> None:
+    await wait_until(lambda: all(round_context(sim, number).voter_set.term > 0 for number in numbers), within_s=20)
+
+
 def stored_value(sim: Simulation, number: int, round_number: int) -> bytes:
     """Return the encoded outcome of a round, from a peer's disk."""
     return wire.decode(sim.decided(number, round_number).record, Record).value
@@ -113,14 +118,14 @@ async def test_run_that_lost_its_majority_resumes_only_after_a_founders_restart(
 
     # Peer 0 gets the restart, and passes it on.
     deliver(sim, make_restart(sim, stalled_at, voters=SURVIVORS))
-    await sim.until_round(stalled_at + 3, *SURVIVORS)
+    await sim.until_round(stalled_at + 1, *SURVIVORS)
     assert [event.term for event in sim.peers[1].events_of(events.Restarted)] == [1]
 
     # A newcomer joins the new term, and so does a returning voter of the old one.
     newcomer = await sim.start(5)
-    await sim.until_round(stalled_at + 6)
+    await sim.until_round(stalled_at + 3)
     returned = await sim.start(2)
-    await sim.until_round(stalled_at + 9)
+    await sim.until_round(stalled_at + 5)
     assert returned.engine is not None
     await finish_and_check(sim)
 
@@ -180,14 +185,14 @@ async def test_the_higher_term_wins_over_a_majority_that_was_only_away() -> None
     majority = (2, 3, 4)
     sim = await start_swarm(founders_charter(), until_round=2)
     partition(sim, minority, majority)
-    await asyncio.sleep(12)
+    await sleep_with_slow_trainers(sim, 12, training_s=4.0)
 
     fork_round = sim.committed(0)
     deliver(sim, make_restart(sim, fork_round, voters=minority))
     await sim.until_round(fork_round + 3, *minority)
     assert sim.committed(2) > fork_round, "the majority has continued meanwhile"
     sim.network.heal()
-    await asyncio.sleep(20)
+    await until_in_new_term(sim, majority)
     await sim.until_round(latest_round(sim) + 2)
 
     for number in majority:
@@ -205,8 +210,8 @@ async def test_rolled_back_round_is_not_committed_again_in_the_new_term() -> Non
     abandoned_digest = sim.decided(0, abandoned_round).digest
 
     deliver(sim, make_restart(sim, abandoned_round - 1, voters=PEERS))
-    await asyncio.sleep(20)
-    await sim.until_round(latest_round(sim) + 1)
+    await until_in_new_term(sim, PEERS)
+    await sim.until_round(abandoned_round + 1)
 
     for peer in sim.peers.values():
         position = last_position(sim.run_info, peer.store.load_record)
@@ -226,10 +231,10 @@ async def test_witness_that_missed_a_rollback_votes_again() -> None:
 
     sim.kill(WITNESS)
     deliver(sim, make_restart(sim, abandoned_round - 1, voters=(0, 1), witnesses=witnesses))
-    await asyncio.sleep(20)
+    await until_in_new_term(sim, (0, 1))
     await sim.until_round(abandoned_round + 2, 0, 1)
     await sim.start_witness(WITNESS)
-    await asyncio.sleep(10)
+    await sleep_with_slow_trainers(sim, 10, training_s=4.0)
 
     # Without peer 1, peer 0 needs the witness for two of three votes.
     sim.kill(1)

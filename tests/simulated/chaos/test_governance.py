@@ -18,6 +18,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.round.polling import receive_documents
 from tests.charters import consortium_charter
 from tests.governing import make_amendment
+from tests.simulated.chaos.slow_trainers import sleep_with_slow_trainers
 from tests.simulated.swarm_helpers import (
     finish_and_check,
     frame_kind,
@@ -184,7 +185,7 @@ async def test_passport_that_expires_mid_round_is_refused_in_later_rounds() -> N
     assert any(expiring.id in roster.peers for roster in early_rosters), "it takes part while its passport is valid"
 
     well_after_expiry_s = 20.0
-    await asyncio.sleep(well_after_expiry_s - asyncio.get_running_loop().time())
+    await sleep_with_slow_trainers(sim, well_after_expiry_s - asyncio.get_running_loop().time(), training_s=4.0)
     later_round = sim.committed(0) + 2
     await sim.until_round(later_round, *others)
 

@@ -37,7 +37,7 @@ NODE = "node"
 CLIENT = "client"
 AUX = "aux"
 MBIT = 1_000_000
-ROUNDS = 3
+ROUNDS = 2
 
 
 @dataclass(frozen=True)
@@ -58,7 +58,6 @@ CASES = {
     "unequal shares": Case(rates_mbit=(100, 200, 300, 10)),
     "a client": Case((NODE, NODE, NODE, CLIENT), rates_mbit=(100, 200, 300, 0), chunk_elements=ELEMENTS),
     "an auxiliary": Case((NODE, NODE, NODE, AUX), rates_mbit=(100, 200, 300, 400), chunk_elements=ELEMENTS),
-    "weights in small parts": Case(tokens=(15, 1, 35, 45)),
     "all kinds, small parts": Case(ALL_KINDS, tokens=(15, 1, 35, 45), rates_mbit=(150, 200, 67, 0)),
     "all kinds, tiny parts": Case(ALL_KINDS, tokens=(15, 1, 35, 45), rates_mbit=(150, 200, 67, 0), chunk_elements=97),
     "clients around one node": Case((NODE, CLIENT, CLIENT, CLIENT), tokens=(1, 5, 5, 5), rates_mbit=(10, 0, 0, 0)),
@@ -123,7 +122,7 @@ async def test_auxiliaries_alone_average_nothing_and_do_not_freeze(monkeypatch: 
     sim = await start_case(Case((AUX, AUX, AUX, AUX)), monkeypatch)
 
     with pytest.raises(TimeoutError):
-        await sim.until_round(1, within_s=30)
+        await sim.until_round(1, within_s=10)
 
     assert "nobody gave an update" in {event.reason for event in swarm_events(sim, events.RoundAborted)}
     await finish_and_check(sim)

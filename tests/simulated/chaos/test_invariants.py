@@ -68,7 +68,7 @@ def complains(check: Callable[[Simulation], object], sim: Simulation) -> bool:
 
 @in_virtual_time
 async def test_a_sound_swarm_passes() -> None:
-    sim = await run_swarm(seconds=8.0)
+    sim = await run_swarm(seconds=6.0)
 
     assert sim.committed(0) >= 3
     sim.check()
@@ -139,7 +139,7 @@ async def test_commit_with_too_few_votes_is_detected() -> None:
     with patch.object(VoterSet, "has_quorum", lambda _self, peers: bool(set(peers))):
         await start_peers(sim, range(PEERS))
         partition(sim, [0], [1], [2])
-        await asyncio.sleep(60.0)
+        await sim.until_round(2, within_s=60.0)
         await sim.finish()
 
     assert complains(check_heads, sim)

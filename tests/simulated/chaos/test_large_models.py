@@ -15,6 +15,8 @@ from tests.simulated.swarm_helpers import finish_and_check, id_of, in_virtual_ti
 from tests.simulation import SimPeer
 
 BILLION = 10**9
+SMALLEST_MODEL = BILLION // 4
+"""Its parts take longer than a fixed ceiling on a link of 20 Mbit/s. Simulating longer transfers costs more."""
 VICTIM = 2
 MAX_NOTICE_S = 30.0
 """How soon a silent peer must be given up, for a model of any size."""
@@ -23,7 +25,7 @@ MAX_NOTICE_S = 30.0
 @pytest.mark.parametrize(
     ("parameters", "mbit_s", "peers"),
     [
-        # CI has the harder case of the same swarm, in which one link is slower.
+        # CI has the harder case, in which one link is slower.
         pytest.param(BILLION, 100, 4, marks=LAB),
         pytest.param(7 * BILLION, 1000, 4, marks=LAB),
         pytest.param(BILLION, 100, 8, marks=LAB),
@@ -57,11 +59,11 @@ async def test_a_fixed_ceiling_leaves_parts_out() -> None:
         await finish_and_check(sim)
 
 
-@pytest.mark.parametrize("peers", lab_after(1, [4, 8]))
+@pytest.mark.parametrize(("parameters", "peers"), lab_after(1, [(SMALLEST_MODEL, 3), (BILLION, 4), (BILLION, 8)]))
 @LONG
 @in_virtual_time
-async def test_a_link_that_is_five_times_slower_is_waited_for(peers: int) -> None:
-    sim = LargeModelSimulation(BILLION, mbit_s=100, peers=peers)
+async def test_a_link_that_is_five_times_slower_is_waited_for(parameters: int, peers: int) -> None:
+    sim = LargeModelSimulation(parameters, mbit_s=100, peers=peers)
     with sim.real_costs():
         await sim.start_all(slowdowns={VICTIM: 5.0})
         await sim.until_round(2, within_s=PATIENCE_S)

@@ -203,10 +203,17 @@ def vote_signed_by_a_stranger(ctx: Context, vote: wire.Vote) -> wire.Sealed:
     return wire.seal(peer_identity(7), vote)
 
 
-@pytest.mark.parametrize("falsify", [vote_for_another_value, vote_with_a_forged_signature, vote_signed_by_a_stranger])
+@pytest.mark.parametrize(
+    ("falsify", "duration_s"),
+    [
+        (vote_for_another_value, 15.0),
+        (vote_signed_by_a_stranger, 15.0),
+        (vote_with_a_forged_signature, LONG_WAIT_S),  # So many attempts fail that their saved values are evicted.
+    ],
+)
 @in_virtual_time
 async def test_leader_neither_votes_nor_commits_if_its_followers_send_only_invalid_votes(
-    falsify: Callable[[Context, wire.Vote], wire.Sealed], monkeypatch: pytest.MonkeyPatch
+    falsify: Callable[[Context, wire.Vote], wire.Sealed], duration_s: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     invalid_votes: list[wire.Sealed] = []
 
@@ -219,7 +226,7 @@ async def test_leader_neither_votes_nor_commits_if_its_followers_send_only_inval
     sim = Simulation(consortium_charter(2), seed=1)
 
     await start_voters(sim)
-    await asyncio.sleep(LONG_WAIT_S)
+    await asyncio.sleep(duration_s)
 
     assert invalid_votes
     for number in range(2):

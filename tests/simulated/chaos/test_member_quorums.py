@@ -1,10 +1,9 @@
 """Tests that quorums count members and not peers, so a member gains no power by issuing more passports."""
 
-import asyncio
-
 from swarm import events
 from tests.charters import consortium_charter
 from tests.governing import change_charter
+from tests.simulated.chaos.slow_trainers import sleep_with_slow_trainers
 from tests.simulated.swarm_helpers import (
     finish_and_check,
     in_virtual_time,
@@ -32,7 +31,7 @@ async def test_member_with_most_peers_is_no_quorum_but_two_small_members_are() -
 
     partition(sim, PEERS_OF_LARGE_MEMBER, PEERS_OF_TWO_SMALL_MEMBERS)
     last_shared_round = max(sim.committed(number) for number in PEERS_OF_LARGE_MEMBER)
-    await asyncio.sleep(40)
+    await sleep_with_slow_trainers(sim, 40, training_s=6.0)
 
     for number in PEERS_OF_LARGE_MEMBER:
         assert sim.committed(number) <= last_shared_round

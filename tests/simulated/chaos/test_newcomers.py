@@ -76,7 +76,7 @@ async def test_a_newcomer_killed_in_its_download_comes_back_and_takes_part() -> 
     assert sent_pieces > pieces_before_restart
 
 
-@pytest.mark.parametrize("liar", [0, 2])
+@pytest.mark.parametrize("liar", lab_after(1, [0, 2]))
 @in_virtual_time
 async def test_source_that_corrupts_every_piece_is_dropped_from_the_download(
     liar: int, monkeypatch: pytest.MonkeyPatch

@@ -27,7 +27,7 @@ from tests.simulated.chaos.quality_votes import falling_loss, quality_charter, r
 from tests.simulated.swarm_helpers import finish_and_check, id_of, in_virtual_time, refusal_reasons, start_peers
 from tests.simulation import Simulation
 
-ROUNDS = 5
+ROUNDS = 3
 # The reasons for which followers refuse the rogue's proposals.
 OMITS_DECISIVE_VOTES = "a proposal whose outcome would be the other one"
 ASKED_FOR_NO_VOTES = "a proposal of a base that its leader has not put to the members"

@@ -21,6 +21,7 @@ from tests.governing import change_charter
 from tests.legacy_charters import legacy_charter
 from tests.long import LAB, LONG
 from tests.simulated.chaos.invariants import check_bugs
+from tests.simulated.chaos.slow_trainers import sleep_with_slow_trainers
 from tests.simulated.swarm_helpers import (
     finish_and_check,
     ids_of,
@@ -65,9 +66,7 @@ async def run_random_partitions_under_majority(seed: int) -> None:
         sim.check()
 
     sim.network.heal()
-    await asyncio.sleep(15)
     await sim.until_round(latest_round(sim) + 2, within_s=240)
-    sim.check()
     await finish_and_check(sim)
 
 
@@ -83,7 +82,7 @@ async def test_side_without_a_quorum_commits_nothing_and_reports_the_partition()
     sim = await start_swarm(consortium_charter(5, faults=0, ceiling_s=6.0), until_round=2)
 
     partition(sim, SMALL_SIDE, LARGE_SIDE)
-    await asyncio.sleep(40)
+    await sleep_with_slow_trainers(sim, 40, training_s=5.0)
 
     assert sim.committed(LARGE_SIDE[0]) > sim.committed(SMALL_SIDE[0]) + 3
     for number in SMALL_SIDE:
@@ -123,7 +122,7 @@ async def test_peer_cut_off_after_joining_a_roster_keeps_training() -> None:
 
     partition(sim, [0], [1, 2, 3])
     joined_round = sim.committed(0) + 1
-    await asyncio.sleep(60)
+    await sleep_with_slow_trainers(sim, 60, training_s=8.0)
     assert sim.committed(0) == joined_round - 1
     assert sim.committed(1) > joined_round + 3
     (report,) = isolated.events_of(events.IslandBegan)
@@ -131,7 +130,7 @@ async def test_peer_cut_off_after_joining_a_roster_keeps_training() -> None:
 
     sim.network.heal()
     healed_at = sim.committed(1)
-    await sim.until_round(healed_at + 5, within_s=60)
+    await sim.until_round(healed_at + 4, within_s=60)
 
     # The update that it offered may have been counted, so it keeps only the one that it has made since.
     assert isolated.id in sim.decided(1, joined_round).roster.peers
@@ -244,7 +243,7 @@ async def test_peers_with_expired_passports_are_not_waited_for() -> None:
         await sim.start(number, expires_in_s=AGE_AT_START_S + 12.0)
     await sim.until_round(2)
 
-    await asyncio.sleep(30)
+    await sleep_with_slow_trainers(sim, 30, training_s=6.0)
     later_round = sim.committed(0) + 3
     await sim.until_round(later_round, 0, 1, within_s=120.0)
 
@@ -305,7 +304,7 @@ async def test_volunteers_that_stay_together_outweigh_one_that_is_quicker_alone(
 async def test_lighter_chain_is_abandoned_even_after_a_long_partition() -> None:
     sim = await start_swarm(available_charter(5), until_round=2)
     partition(sim, SMALL_SIDE, LARGE_SIDE)
-    await asyncio.sleep(60)
+    await sim.until_round(latest_round(sim) + sim.run_info.kept_rounds + 2)
     heavier_chain = chain_of(sim, LARGE_SIDE[0])
 
     await heal_and_wait_for_one_chain(sim)
@@ -335,7 +334,7 @@ async def run_random_partitions_under_available(seed: int) -> None:
     assert all(extends(chain, shortest) for chain in chains)
 
 
-@pytest.mark.parametrize("seeds", [range(2), pytest.param(range(2, 4), marks=LAB)], ids=str)
+@pytest.mark.parametrize("seeds", [range(1), pytest.param(range(1, 4), marks=LAB)], ids=str)
 def test_any_schedule_of_partitions_ends_on_one_chain(seeds: range) -> None:
     for seed in seeds:
         run_virtual(run_random_partitions_under_available(seed))

@@ -25,7 +25,7 @@ from swarm.sovereignty.gate import ActivePolicy
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import Restrictions
 from tests.charters import consortium_charter
-from tests.long import LONG
+from tests.long import LONG, lab_after
 from tests.simulated.chaos.quality_votes import (
     ONE_PERCENT_TOLERANCE,
     falling_loss,
@@ -212,11 +212,10 @@ async def run_with_random_verdicts_and_kills(seed: int) -> set[bool]:
     return {sim.decided(0, round_number).value.is_rejected for round_number in range(1, last_disturbed + 1)}
 
 
+@pytest.mark.parametrize("seed", lab_after(1, range(3)))
 @LONG
-def test_a_newcomer_follows_a_chain_with_rejections_and_kills_lose_none() -> None:
-    verdicts = set[bool]()
-    for seed in range(3):
-        verdicts |= run_virtual(run_with_random_verdicts_and_kills(seed))
+def test_a_newcomer_follows_a_chain_with_rejections_and_kills_lose_none(seed: int) -> None:
+    verdicts = run_virtual(run_with_random_verdicts_and_kills(seed))
 
     assert verdicts == {True, False}, "both rejected and accepted rounds must have happened"
 

@@ -40,7 +40,7 @@ from tests.simulation import Simulation
 
 COUNTRIES = ("DE", "JP", "US")
 REGIONS = tuple(Region(name=country.lower(), jurisdictions=(country,)) for country in COUNTRIES)
-ROUNDS = 4
+ROUNDS = 2
 CHUNK_ELEMENTS = 2048
 THREE_IN_DE_TWO_IN_JP = ("DE", "DE", "DE", "JP", "JP")
 

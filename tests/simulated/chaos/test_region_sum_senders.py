@@ -27,7 +27,7 @@ from tests.simulation import REGIONS, Simulation
 
 COUNTRIES = ("DE", "DE", "DE", "JP", "JP", "JP")
 ROGUE_ID = id_of(5)
-ROUNDS = 4
+ROUNDS = 2
 
 MakeFrame = Callable[[Reduction, int, bytes], wire.Sum | wire.GetReduced]
 """Makes the rogue's frame from its all-reduce, a chunk, and the bitmap of the other peers in its region."""
@@ -95,7 +95,7 @@ async def test_early_sum_from_a_non_owner_changes_nothing(
         await sim.start(number, jurisdiction=country)
     await sim.until_round(ROUNDS, within_s=120)
 
-    assert len(attacked_rounds) >= ROUNDS - 1
+    assert len(attacked_rounds) == ROUNDS
     for round_number in attacked_rounds:
         for contributors in contributors_by_chunk(sim.decided(0, round_number)):
             assert contributors == ids_of(sim.peers)

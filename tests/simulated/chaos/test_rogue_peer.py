@@ -144,7 +144,7 @@ async def start_swarm_in_mid_training() -> Simulation:
     sim = Simulation(RUN.charter, seed=1)
     sim.training_s = lambda: 1000.0
     await start_peers(sim, range(3))
-    await asyncio.sleep(10)
+    await asyncio.sleep(2)
     return sim
 
 

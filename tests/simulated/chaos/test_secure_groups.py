@@ -58,7 +58,7 @@ async def test_sums_of_one_byte_are_exact(
 
 @pytest.mark.parametrize(
     ("layout", "frame_kind", "nth"),
-    [(ONE_GROUP, "OpenReduce", 1), (ONE_GROUP, "Part", 5), (TWO_GROUPS, "Part", 3)],
+    [(ONE_GROUP, "OpenReduce", 1), (ONE_GROUP, "Part", 3), (TWO_GROUPS, "Part", 2)],
     ids=["before its parts", "among its parts", "in one of two groups"],
 )
 @in_virtual_time

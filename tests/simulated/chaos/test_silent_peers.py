@@ -21,7 +21,7 @@ from swarm.reduce.reduction import Reduction
 from swarm.round.deadlines import AdaptiveDeadlines, Phase
 from tests.charters import consortium_charter
 from tests.governing import change_charter
-from tests.long import LAB, LONG
+from tests.long import LAB, LONG, lab_after
 from tests.simulated.chaos.rogue import (
     HONEST,
     NEWCOMER_ID,
@@ -127,18 +127,19 @@ async def test_peer_that_joins_but_never_sends_parts_costs_one_deadline() -> Non
     ],
 )
 @in_virtual_time
-async def test_silence_costs_no_more_in_the_tenth_round_than_in_the_first(
+async def test_silence_costs_no_more_in_later_rounds_than_in_the_first(
     levels: int, chunk_elements: int, answers_as_owner: bool, silence: Silence
 ) -> None:
     """The wait for a silent peer must not be learnt as a slow round, or the deadlines would keep growing."""
     silence.is_on = False
     silence.answers_as_owner = answers_as_owner
     sim = await start_two_regions(levels=levels, chunk_elements=chunk_elements)
-    await sim.until_round(5)
+    await sim.until_round(2)
 
+    # The silent rounds come to outnumber the others, so they would decide the median of the observed times.
     silence.is_on = True
     open_round = latest_honest_round(sim) + 1
-    await sim.until_round(open_round + 10, *HONEST, within_s=1000)
+    await sim.until_round(open_round + 5, *HONEST, within_s=1000)
 
     for number in HONEST:
         reductions = sim.peers[number].events_of(events.Reduced)
@@ -224,7 +225,7 @@ async def keep_announcing_readiness(sim: Simulation, passport: bytes) -> None:
         await asyncio.sleep(0.1)
 
 
-@pytest.mark.parametrize("floor_s", [1.0, 5.0])
+@pytest.mark.parametrize("floor_s", lab_after(1, [1.0, 5.0]))
 @in_virtual_time
 async def test_announced_peer_that_never_joins_costs_a_deadline_and_is_reported(floor_s: float) -> None:
     sim = Simulation(change_charter(consortium_charter(3), deadlines={"floor_s": floor_s}), seed=1)

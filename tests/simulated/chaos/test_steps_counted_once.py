@@ -188,7 +188,7 @@ async def test_without_faults_every_step_is_counted(
     sim = CountingSimulation(counting_charter(waits=waits, fragments=fragments), 1, monkeypatch)
 
     await start_peers(sim, range(PEERS))
-    await sim.until_round(7)
+    await sim.until_round(fragments + 3)
 
     # Later steps may still be waiting for their fragment's turn.
     settled_steps = STEPS_PER_ROUND * (sim.common_rounds() - fragments + 1)

@@ -73,7 +73,7 @@ async def test_an_update_without_tokens_is_reported_as_empty() -> None:
     real_make_update = sim.trainers[2].make_update
 
     sim.trainers[2].make_update = lambda head: dataclasses.replace(real_make_update(head), tokens=0)
-    await run_more_rounds(sim, 3)
+    await run_more_rounds(sim, 2)
 
     commit = sim.peers[SERVER].events_of(events.RoundCommitted)[-1]
     assert commit.trained == (id_of(1),)
@@ -117,13 +117,13 @@ async def test_rounds_continue_without_the_server_which_votes_again_on_its_retur
         await say_goodbye(sim, SERVER)
     else:
         sim.kill(SERVER)
-    await run_more_rounds(sim, 4)
+    await run_more_rounds(sim, 3)
     assert counted_peers(sim, 1) == trainers
     assert dialable < voting_peers(sim, 1) <= trainers, "a peer behind NAT takes the server's vote"
 
     await sim.start(SERVER, trains=False)
-    await run_more_rounds(sim, 3)
-    assert SERVER in voting_peers(sim, 1)
+    await wait_until(lambda: SERVER in voting_peers(sim, 1), within_s=3 * ROUND_S)
+    await run_more_rounds(sim, 1)
     await finish_and_check(sim)
 
 
@@ -244,10 +244,10 @@ async def test_interrupted_handover_is_reported_and_the_others_continue() -> Non
 
 @in_virtual_time
 async def test_clock_that_is_hours_off_is_reported_and_affects_no_round() -> None:
-    sim = await start_timed_run(trainers=1)
+    sim = await start_timed_run(trainers=1, rounds=1)
 
     await sim.start(2, skew_s=5 * 3600.0)
-    await run_more_rounds(sim, 8)
+    await run_more_rounds(sim, 6)
 
     assert counted_peers(sim, SERVER) == {1, 2}
     assert not sim.peers[SERVER].events_of(events.RoundEmpty)

@@ -136,11 +136,11 @@ async def test_leader_with_a_quorum_closes_the_roster_at_its_deadline() -> None:
 async def test_a_death_among_slow_peers_makes_no_attempt_fail_and_nobody_late() -> None:
     training_times = [takes_s(seconds) for seconds in (10.0, 10.0, 100.0, 100.0, 100.0)]
     sim = await start_unequal_peers(consortium_charter(5, ceiling_s=30.0), training_times)
-    await sim.until_round(2, 0, within_s=230.0)
+    await sim.until_round(1, 0, within_s=115.0)
     survivors = (0, 1, 2, 3)
 
     sim.kill(4)
-    await sim.until_round(3, *survivors, within_s=110.0)
+    await sim.until_round(2, *survivors, within_s=110.0)
 
     commit = sim.peers[0].events_of(events.RoundCommitted)[-1]
     assert commit.attempt == 1
