@@ -71,7 +71,7 @@ def near_voters(scenario: Scenario) -> list[int]:
         pytest.param(PLAIN, False, id="result"),
         pytest.param(MASKED_BY_REGION, True, id="unmasked sum"),
         pytest.param(MASKED_BY_REGION_WITHOUT_GROUPS, True, id="unmasked sum of 16 bits"),
-        pytest.param(replace(MASKED_BY_REGION, chunks=8), False, id="unmasked result", marks=LAB),
+        pytest.param(MASKED_BY_REGION, False, id="unmasked result", marks=LAB),
     ],
 )
 @in_virtual_time
