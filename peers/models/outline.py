@@ -11,7 +11,6 @@ from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from typing import Any
 
-import torch
 from torch import Tensor, nn
 from torch.nn.modules.module import register_module_parameter_registration_hook
 
@@ -26,26 +25,17 @@ Relocate = Callable[[str, Tensor], Tensor]
 def weightless() -> Generator[None]:
     """Give modules built in this context floating-point parameters on the meta device. Buffers are made as usual."""
     register = nn.Module.register_parameter
-    draw_normal = Tensor.normal_
 
     def without_memory(self: nn.Module, name: str, param: nn.Parameter | None) -> None:
         if param is not None and not param.is_meta and param.is_floating_point():  # a tied one stays the same object
             param = nn.Parameter(param.to("meta"), param.requires_grad)
         register(self, name, param)
 
-    def draw_unless_meta(
-        self: Tensor, mean: float = 0, std: float = 1, *, generator: torch.Generator | None = None
-    ) -> Tensor:
-        # For a meta tensor, torch imitates the draw in Python, which changes nothing and is slow.
-        return self if self.is_meta else draw_normal(self, mean, std, generator=generator)
-
     nn.Module.register_parameter = without_memory
-    Tensor.normal_ = draw_unless_meta
     try:
         yield
     finally:
         nn.Module.register_parameter = register
-        Tensor.normal_ = draw_normal
 
 
 class Outline:
