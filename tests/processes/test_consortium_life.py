@@ -18,10 +18,10 @@ SIZES = "--sequence-length 64 --batch-size 2 --inner-steps 2 --inner-lr 0.01 --r
 @pytest.mark.timeout(900)
 @pytest.mark.usefixtures("in_tmp_path")
 def test_consortium_outlives_a_key_its_server_and_a_data_set(slow_steps: SlowSteps, cleanup: ExitStack) -> None:
-    slow_steps.set_delay(0.5)
+    slow_steps.set_delay(0.6)
     machines = {name: Machine(name, cleanup, listen=LOOPBACK) for name in ("server", *COUNTRIES)}
     machines["new-server"] = Machine("new-server", cleanup, listen=OTHER_LOOPBACK)
-    life = Life(machines, stand_ins=("berlin", "paris"))  # only Madrid's text matters to the story
+    life = Life(machines)
 
     life.enrol(SIZES)
     life.add_documents()

@@ -11,7 +11,6 @@ The page has six steps:
 """
 
 import re
-from collections.abc import Collection
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -32,12 +31,9 @@ pytestmark = pytest.mark.usefixtures("in_tmp_path")
 
 
 def follow_tutorial(
-    tutorial: Tutorial, slow_steps: SlowSteps, cleanup: ExitStack, round_limit_s: float, stand_ins: Collection[str] = ()
+    tutorial: Tutorial, slow_steps: SlowSteps, cleanup: ExitStack, round_limit_s: float
 ) -> dict[str, Any]:
-    """Run the page's steps from the start of the server on, and return the reports of step 4 by command.
-
-    The members in `stand_ins` have the stand-in trainer in step 6.
-    """
+    """Run the page's steps from the start of the server on, and return the reports of step 4 by command."""
     terminals = Terminals(cleanup)
     with slow_steps.full_speed():
         peers = tutorial.train(terminals.start).values()
@@ -68,7 +64,7 @@ def follow_tutorial(
     assert loss["build"] < loss["base"] < loss["start"]
 
     slow_steps.set_delay(0.3)  # the members mostly wait for signatures and for Rome's start
-    add_a_fourth_member(tutorial, terminals, round_limit_s, stand_ins)
+    add_a_fourth_member(tutorial, terminals, round_limit_s)
     return reports
 
 
@@ -104,7 +100,7 @@ def test_tutorial_commands_tune_a_tiny_model(slow_steps: SlowSteps, cleanup: Exi
     assert not is_german("It explains what is being done.")
     shorten_conversations(rows=300)
 
-    reports = follow_tutorial(tutorial, slow_steps, cleanup, round_limit_s=LIMIT_S, stand_ins=("paris", "madrid"))
+    reports = follow_tutorial(tutorial, slow_steps, cleanup, round_limit_s=LIMIT_S)
 
     untrained = run_json("eval", model, "--text=text/held-out/berlin", "--jurisdiction=DE", "--max-tokens=4096")
     assert reports["eval"]["loss"] < untrained["loss"] - 0.05

@@ -2,10 +2,8 @@
 
 The `stored` fixture has the release's files. The peers are named for their state folders: state1 keeps every round
 (`--archive`), state2 is an ordinary peer, and state3 was killed in the middle of a round. The bootstrap node is a
-witness. All are started as their owners would start them, with the same keys, data and state folders.
-
-The first release stored nothing of its trainers, so its fleet has stand-ins, which start much faster. The peer that is
-restored from its exit bundle has the built-in trainer.
+witness. All are started as their owners would start them, with the same keys, data and state folders. They need the
+built-in trainer, because any other is refused a folder with held-out text.
 
 The tests share one running fleet for each release, and the later ones stop its peers, so their order matters.
 """
@@ -24,7 +22,7 @@ from swarm import events
 from swarm.sovereignty.auditing.audit import audit
 from tests.compat.released.stored import PEERS, PUBLISHED, WITNESS, StoredRelease
 from tests.long import LONG, lab_after
-from tests.processes.commands import STAND_IN_TRAINER, Peer, run_in_process, run_json, wait_for
+from tests.processes.commands import run_in_process, run_json, wait_for
 from tests.processes.conftest import Bootstrap, Fleet
 from tests.processes.vector_files import VECTORS_IN_FILES, vector_files
 
@@ -55,81 +53,33 @@ def open_fleet(release: StoredRelease, states: Path) -> Iterator[Fleet]:
         bootstrap.kill()
 
 
-def trainer_options(release: StoredRelease, state: str) -> list[object]:
-    """Return the options for a stand-in trainer, or none if the built-in one has stored files to resume from."""
-    if (release.folder / state / "trainer" / "inner-optimizer.safetensors").exists():
-        return []
-
-    # Only the built-in trainer may see held-out text, which is all but the policy's first data set.
-    data = release.of(state).data
-    preamble, trained_data_set, *_ = (data / "policy.toml").read_text().split("[[dataset]]")
-    (data / "policy.toml").write_text(f"{preamble}[[dataset]]{trained_data_set}")
-    for file in data.glob("*.txt"):
-        if file.name not in trained_data_set:
-            file.unlink()
-    return list(STAND_IN_TRAINER)
-
-
 @pytest.fixture(scope="module")
 def fleet(stored: StoredRelease, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Fleet]:
     """The peers of a release's run, which have just committed a round together. state3 keeps its vectors in files."""
     release = copy_release(stored, tmp_path_factory.mktemp("resumed"))
     with open_fleet(release, states=release.folder) as fleet:
-        fleet.start("state1", *trainer_options(release, "state1"), "--archive")
-        fleet.start("state2", *trainer_options(release, "state2"))
-        fleet.start("state3", *trainer_options(release, "state3"), *VECTORS_IN_FILES)
+        fleet.start("state1", "--archive")
+        fleet.start("state3", *VECTORS_IN_FILES)
         yield fleet.start_all()
 
 
-@pytest.fixture(scope="module")
-def restored_peer(stored: StoredRelease, tmp_path_factory: pytest.TempPathFactory) -> Peer:
-    """The peer of state1, which was restored from its exit bundle, has trained for a round, and has been stopped.
-
-    The peer and the witness alone are a quorum. This runs before `fleet` starts, or the peer would join that.
-    """
-    folder = tmp_path_factory.mktemp("bundle")
-    restored = folder / "restored"
+@ONLY_FIRST_RELEASE_IN_CI
+def test_peer_resumes_from_its_exit_bundle(stored: StoredRelease, tmp_path: Path) -> None:
+    """The peer and the witness alone are a quorum. This runs before `fleet` starts, or the peer would join that."""
+    restored = tmp_path / "restored"
     restore = run_in_process(
         "exit", "restore", stored.folder / "bundle.tapestry", "--run-id", stored.run.id, "--out", restored
     )
     assert restore.returncode == 0
     (restored / "state").rename(restored / "state1")
-
-    with open_fleet(copy_release(stored, folder), states=restored) as fleet:
-        peer = fleet.start("state1")
-        peer.wait_for_own_update()
-        peer.end(signal.SIGINT)
-    return peer
-
-
-@ONLY_FIRST_RELEASE_IN_CI
-def test_peer_resumes_from_its_exit_bundle(restored_peer: Peer, stored: StoredRelease) -> None:
     last_stored_round = max(stored.committed("state1"))
 
-    assert restored_peer.events_of(events.StateReady)[0].round == last_stored_round
-    assert restored_peer.events_of(events.RoundCommitted)[0].round == last_stored_round + 1
-    assert restored_peer.process.returncode == 0
+    with open_fleet(copy_release(stored, tmp_path), states=restored) as fleet:
+        peer = fleet.start("state1")
 
-
-@ONLY_FIRST_RELEASE_IN_CI
-def test_build_is_rebased_onto_the_newer_shared_base(
-    restored_peer: Peer, stored: StoredRelease, tmp_path: Path
-) -> None:
-    """A build is a member's private tuning of the Shared Base. Rebasing repeats it on a later round."""
-    release = copy_release(stored, tmp_path)
-    # The build's manifest names its data by absolute paths, and the data has moved since.
-    build = release.folder / "build"
-    manifest_text = (build / "build.json").read_text()
-    original_folder = Path(json.loads(manifest_text)["data_folder"]).parent
-    (build / "build.json").write_text(manifest_text.replace(str(original_folder), str(release.folder)))
-
-    report = run_json("build", "rebase", build, "--base", restored_peer.state, "--out", tmp_path / "newer")
-
-    old_base_round = report["rebased"]["base"]["round"]
-    assert old_base_round == max(stored.committed("state1"))
-    assert report["base"]["round"] > old_base_round
-    assert report["result"] is not None
-    assert not report["refused"]
+        assert peer.wait_for(events.StateReady).round == last_stored_round
+        assert peer.wait_for(events.RoundCommitted).round == last_stored_round + 1
+        assert peer.end(signal.SIGINT) == 0
 
 
 def test_peers_resume_at_their_rounds_and_agree_on_the_base(fleet: Fleet, stored: StoredRelease) -> None:
@@ -171,3 +121,22 @@ def test_ledger_continues_from_the_heads_that_the_release_signed(fleet: Fleet, s
     assert report["verdict"] == "witnessed"
     assert report["peer"] == stored_report["peer"]
     assert report["witnessed_entries"] > stored_report["entries"]
+
+
+@ONLY_FIRST_RELEASE_IN_CI
+def test_build_is_rebased_onto_the_newer_shared_base(fleet: Fleet, stored: StoredRelease, tmp_path: Path) -> None:
+    """A build is a member's private tuning of the Shared Base. Rebasing repeats it on a later round."""
+    fleet["state1"].end(signal.SIGINT)
+    # The build's manifest names its data by absolute paths, and the data has moved since.
+    build = fleet.folder / "build"
+    manifest_text = (build / "build.json").read_text()
+    original_folder = Path(json.loads(manifest_text)["data_folder"]).parent
+    (build / "build.json").write_text(manifest_text.replace(str(original_folder), str(fleet.folder)))
+
+    report = run_json("build", "rebase", build, "--base", fleet.folder / "state1", "--out", tmp_path / "newer")
+
+    old_base_round = report["rebased"]["base"]["round"]
+    assert old_base_round == max(stored.committed("state1"))
+    assert report["base"]["round"] > old_base_round
+    assert report["result"] is not None
+    assert not report["refused"]

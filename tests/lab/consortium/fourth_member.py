@@ -3,22 +3,20 @@
 import json
 import shutil
 import subprocess
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from contextlib import ExitStack, chdir
 from pathlib import Path
 from typing import Any
 
 from benchmarks.wan import namespace
 from swarm import events
-from tests.lab.consortium.tutorial import Tutorial, value_of
-from tests.processes.commands import LIMIT_S, STAND_IN_COMMAND, Peer, digests_by_round, run_json, wait_for
+from tests.lab.consortium.tutorial import Tutorial
+from tests.processes.commands import LIMIT_S, Peer, digests_by_round, run_json, wait_for
 from tests.processes.conftest import LOOPBACK
 from tests.processes.person import Person
 
 REAL_ROUND_S = 1800.0
 """Four trainers of the real model may share two cores."""
-_STAND_IN_TRAINER = ("--trainer", f"{STAND_IN_COMMAND} --seconds 3 --scale 0.1")
-"""Its updates are as slow and as short as the real trainers' after the planned rounds, or those would reject sums."""
 
 
 class Terminals:
@@ -40,13 +38,8 @@ class Terminals:
         return peer
 
 
-def add_a_fourth_member(
-    tutorial: Tutorial, terminals: Terminals, round_s: float = LIMIT_S, stand_ins: Collection[str] = ()
-) -> dict[str, Any]:
-    """Type the tutorial's last commands, check each outcome, and return the rounds in which they took effect.
-
-    Those of the first three members that `stand_ins` names restart with the stand-in trainer.
-    """
+def add_a_fourth_member(tutorial: Tutorial, terminals: Terminals, round_s: float = LIMIT_S) -> dict[str, Any]:
+    """Type the tutorial's last commands, check each outcome, and return the rounds in which they took effect."""
     start = terminals.start
     people = terminals.people
 
@@ -54,10 +47,7 @@ def add_a_fourth_member(
         return run_json(*(invite if word == "INVITE" else word for word in argv), *more)
 
     first, second, third, invites, joins, *signs, leaves = tutorial.fourth_member
-    peers: list[Peer] = []
-    for argv in (first, second, third):
-        trainer_options = _STAND_IN_TRAINER if value_of("--state", argv) in stand_ins else ()
-        peers.append(tutorial.join(start, [*argv, *trainer_options]))
+    peers = [tutorial.join(start, argv) for argv in (first, second, third)]
     invite = people["berlin"].wait_for_match(r"the run's invite.*: (\w+)\s")
     tutorial.invitations["rome"] = run(invites)["invitation"]
     rome = tutorial.join(start, joins)

@@ -1,6 +1,5 @@
 """A member of the consortium, with its machine, its text and what it has learnt from its screens."""
 
-import shlex
 import shutil
 from functools import cache
 from pathlib import Path
@@ -8,7 +7,6 @@ from pathlib import Path
 from benchmarks.python_reference import reference_pages
 from swarm import events
 from tests.lab.life.machines import Machine, Screen, wait_until
-from tests.processes.commands import STAND_IN_TRAINER
 
 COUNTRIES = {"berlin": "DE", "paris": "FR", "madrid": "ES"}
 DATA_FOLDER = "docs"
@@ -20,12 +18,10 @@ _decode_line = cache(events.decode_line)
 class Member:
     """An institution with one machine, whose peer uses the default state folder and the policy that `join` writes."""
 
-    def __init__(self, machine: Machine, invitation_line: str, *, has_stand_in: bool = False) -> None:
+    def __init__(self, machine: Machine, invitation_line: str) -> None:
         self.machine = machine
         self.name = machine.name
         self.join_line = f"{invitation_line} --data {DATA_FOLDER}"
-        if has_stand_in:
-            self.join_line += f" {shlex.join(STAND_IN_TRAINER)}"
         self._write_text()
         self.screen = machine.start(self.join_line)
         """The terminal of the latest `join`."""

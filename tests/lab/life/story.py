@@ -6,7 +6,7 @@ Only `found` gets other options than the manual's, which make the model and its 
 import json
 import shlex
 import shutil
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 from peers.privacy.extraction import read_canaries
@@ -23,14 +23,10 @@ _HEALTHY_ROUNDS = 2
 
 
 class Life:
-    """A secure run of three members. `machines` has one for each member, a "server" and a "new-server".
+    """A secure run of three members. `machines` has one for each member, a "server" and a "new-server"."""
 
-    The members in `stand_ins` send random updates in place of those of the built-in trainer.
-    """
-
-    def __init__(self, machines: Mapping[str, Machine], stand_ins: Collection[str] = ()) -> None:
+    def __init__(self, machines: Mapping[str, Machine]) -> None:
         self._machines = machines
-        self._stand_ins = stand_ins
         self.members: dict[str, Member] = {}
         self.figures: dict[str, Any] = {}
 
@@ -39,17 +35,16 @@ class Life:
         machine = self._machines["server"]
         members = " ".join(f"--member {name}={country}" for name, country in COUNTRIES.items())
         config = write_model_config(machine.home, hidden_size=64, intermediate_size=128)
-        founded = machine.report(f"tapestry found run --name life --secure {members} --config {config} {sizes}")
-        self._server_line = founded["next"]
+        founded = machine.run(f"tapestry found run --name life --secure {members} --config {config} {sizes}")
+        self._server_line = founded.read(r"(tapestry bootstrap .*)")
         self._server = machine.start(self._server_line)
 
         for name in COUNTRIES:
             invitation_line = self._server.read(rf"{name}: (tapestry join \w+)")
-            self.members[name] = Member(self._machines[name], invitation_line, has_stand_in=name in self._stand_ins)
+            self.members[name] = Member(self._machines[name], invitation_line)
         for member in self.members.values():
             member.read_enrolment()
-            if member.name not in self._stand_ins:
-                member.screen.read(r"would read your .* of text about \d+ times")
+            member.screen.read(r"would read your .* of text about \d+ times")
         self._wait_until_healthy()
 
     def add_documents(self) -> None:
