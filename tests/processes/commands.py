@@ -9,8 +9,8 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -33,7 +33,8 @@ COMMAND = (sys.executable, "-m", "peers")
 TORCHRUN_TWO_RANKS = (sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2")
 PEER_SUBPROCESSES = ("swarm.node", "peers.training.trainer", "p2pd")
 """A peer's node, trainer and libp2p daemon, each by a word in its command line."""
-STAND_IN_TRAINER = ("--trainer", shlex.join(["python", str(Path(__file__).with_name("stand_in.py"))]))
+STAND_IN_COMMAND = shlex.join(["python", str(Path(__file__).with_name("stand_in.py"))])
+STAND_IN_TRAINER = ("--trainer", STAND_IN_COMMAND)
 """Options that replace a peer's trainer with a script that starts at once and sends random updates."""
 _HAS_ENDED = (FileNotFoundError, ProcessLookupError)
 """Errors of reading about an ended process in /proc. The latter comes if it ends between opening and reading."""
@@ -267,6 +268,17 @@ def kill_all_processes(peer: RunningCommand) -> None:
             os.kill(pid, signal.SIGKILL)
     peer.kill()
     wait_until_ended(subprocesses)
+
+
+@contextmanager
+def stand_in_paused(peer: Peer) -> Generator[None]:
+    """Suspend a peer's stand-in trainer during a block, so that it makes no rounds while a real trainer starts."""
+    pid = peer.child("stand_in.py")
+    os.kill(pid, signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        os.kill(pid, signal.SIGCONT)
 
 
 def assert_ends_when_subprocess_dies(peer: Peer, victim: str, *, name_in_error: str) -> None:
