@@ -24,7 +24,7 @@ from swarm.sovereignty.privacy import Receipt
 from swarm.sovereignty.reasons import Reason
 from swarm.vector.secure_codes import Uint16Vector
 from tests.legacy_charters import legacy_charter
-from tests.long import LONG, lab_after
+from tests.long import LONG, long_after
 from tests.simulated.chaos.rogue import omit_one_join
 from tests.simulated.chaos.secure_tap import SecureSumTap, committed_mean, track_spent_updates
 from tests.simulated.swarm_helpers import (
@@ -162,7 +162,7 @@ async def test_a_death_in_any_phase_costs_at_most_an_update(
     await sim.finish()
 
 
-@pytest.mark.parametrize(("seed", "across_regions"), lab_after(1, [(11, False), (12, True)]))
+@pytest.mark.parametrize(("seed", "across_regions"), long_after(1, [(11, False), (12, True)]))
 @in_virtual_time
 async def test_random_deaths_and_restarts_never_reuse_a_spent_update(
     seed: int, across_regions: bool, monkeypatch: pytest.MonkeyPatch

@@ -296,9 +296,9 @@ async def test_a_peer_that_keeps_claiming_another_history_is_asked_less_and_less
 
     monkeypatch.setattr(StateServer, "give_records", note_and_give)
     first_round = latest_round(sim)
-    await asyncio.sleep(40.0)
+    await asyncio.sleep(70.0)
 
     assert 2 <= len(asked_at_s) <= 4, "after pauses of at least 5, 10 and 20 seconds"
-    assert latest_round(sim) >= first_round + 5
+    assert latest_round(sim) >= first_round + 10
     assert_no_evidence(sim)
     await finish_and_check(sim)

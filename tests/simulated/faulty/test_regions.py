@@ -71,7 +71,6 @@ def near_voters(scenario: Scenario) -> list[int]:
         pytest.param(PLAIN, False, id="result"),
         pytest.param(MASKED_BY_REGION, True, id="unmasked sum"),
         pytest.param(MASKED_BY_REGION_WITHOUT_GROUPS, True, id="unmasked sum of 16 bits"),
-        pytest.param(MASKED_BY_REGION, False, id="unmasked result", marks=LAB),
     ],
 )
 @in_virtual_time
@@ -88,6 +87,20 @@ async def test_near_voters_prove_a_forgery_and_far_ones_believe_them_without_see
     assert sorted(outcome.proofs) == near_voters(scenario)
     assert outcome.has_accusation("who keep the proof")
     assert forwarded["inside"] > 0
+    assert forwarded["across"] == 0
+    assert scenario.records()[-1].roster.digest not in forged, "it has lost its chunks"
+
+
+@LAB
+@in_virtual_time
+async def test_every_voter_can_prove_a_forged_result_whose_inputs_are_sums_of_whole_regions() -> None:
+    async with running_scenario(MASKED_BY_REGION) as scenario:
+        forwarded = count_forwarded_inputs(scenario)
+        forged = forge_subtly(scenario, is_sum=False)
+        outcome = await scenario.observe(rounds=3)
+
+    outcome.assert_unharmed()
+    assert outcome.named_by == sorted(outcome.proofs) == scenario.honest
     assert forwarded["across"] == 0
     assert scenario.records()[-1].roster.digest not in forged, "it has lost its chunks"
 
