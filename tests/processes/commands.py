@@ -33,8 +33,7 @@ COMMAND = (sys.executable, "-m", "peers")
 TORCHRUN_TWO_RANKS = (sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2")
 PEER_SUBPROCESSES = ("swarm.node", "peers.training.trainer", "p2pd")
 """A peer's node, trainer and libp2p daemon, each by a word in its command line."""
-STAND_IN_COMMAND = shlex.join(["python", str(Path(__file__).with_name("stand_in.py"))])
-STAND_IN_TRAINER = ("--trainer", STAND_IN_COMMAND)
+STAND_IN_TRAINER = ("--trainer", shlex.join(["python", str(Path(__file__).with_name("stand_in.py"))]))
 """Options that replace a peer's trainer with a script that starts at once and sends random updates."""
 _HAS_ENDED = (FileNotFoundError, ProcessLookupError)
 """Errors of reading about an ended process in /proc. The latter comes if it ends between opening and reading."""

@@ -4,7 +4,6 @@ The built-in trainer imports for several seconds, and the rounds of a tiny model
 at once, sleeps through its inner steps, and hands over a random pseudo-gradient.
 """
 
-import argparse
 import os
 import socket
 import sys
@@ -27,8 +26,8 @@ _MAX_NOISE_ELEMENTS = 2**21
 """A larger update repeats the same noise, which saves time and memory."""
 
 
-def train(node: TrainerEnd, steps_s: float = STEPS_S, scale: float = 1.0) -> None:
-    """Answer each new Shared Base with a random update after `steps_s`, until the node says to stop."""
+def train(node: TrainerEnd) -> None:
+    """Answer each new Shared Base with a random update after `STEPS_S`, until the node says to stop."""
     charter = files.decode_toml(node.await_charter()).charter
     training = charter.training
     rng = np.random.default_rng()
@@ -39,12 +38,12 @@ def train(node: TrainerEnd, steps_s: float = STEPS_S, scale: float = 1.0) -> Non
 
     due_round = 0  # the round for which the node awaits an update, or 0 if it awaits none
     while True:
-        match node.wait(steps_s if due_round else None):
+        match node.wait(STEPS_S if due_round else None):
             case messages.Base(round=due_round):
-                node.send(messages.Progress(due_round, steps, LOSS, tokens, tokens / steps_s))
+                node.send(messages.Progress(due_round, steps, LOSS, tokens, tokens / STEPS_S))
             case None:  # the time for the steps has passed
-                _fill_with_noise(update_F, rng, scale * training.inner_lr)
-                node.send(messages.UpdateMade(due_round, tokens, LOSS, steps, tokens / steps_s, steps_s / steps))
+                _fill_with_noise(update_F, rng, training.inner_lr)
+                node.send(messages.UpdateMade(due_round, tokens, LOSS, steps, tokens / STEPS_S, STEPS_S / steps))
                 due_round = 0
             case messages.Release():
                 node.send(messages.Released())
@@ -62,12 +61,8 @@ def _fill_with_noise(update_F: np.ndarray, rng: np.random.Generator, deviation: 
 
 
 if __name__ == "__main__":
-    parser = argparse.ArgumentParser()
-    parser.add_argument("--seconds", type=float, default=STEPS_S, help="how long a round's steps seem to take")
-    parser.add_argument("--scale", type=float, default=1.0, help="an update's deviation, in inner learning rates")
-    options = parser.parse_args()
     ignore_stop_signals()
     try:
-        train(TrainerEnd(socket.socket(fileno=int(os.environ[CONTROL_VARIABLE]))), options.seconds, options.scale)
+        train(TrainerEnd(socket.socket(fileno=int(os.environ[CONTROL_VARIABLE]))))
     except NetworkError:
         sys.exit(NODE_GONE)
