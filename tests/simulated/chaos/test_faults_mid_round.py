@@ -41,7 +41,6 @@ UNDIALABLE = 5
 """This peer can own no chunks, so it plays the sender."""
 WARM_ROUNDS = 5
 """Rounds before the fault, from which the peers learn their deadlines."""
-WARM_ROUNDS_IN_CI = 2
 SLOWDOWN = 2000.0
 """On a link that is this many times slower, a frame takes seconds."""
 COME_BACK_S = 120.0
@@ -172,7 +171,7 @@ def assign_roles(plan: ReducePlan, leader: int, chunks: int) -> dict[str, int]:
 
 
 def make_cases() -> list[object]:
-    """Pair each fault with each role. CI runs only the i-th fault with the i-th role, unless that fault is "none"."""
+    """Pair each fault with each role. CI runs only the i-th fault with the i-th role, which covers all of both."""
     roles = []
     for levels, names in ROLES_BY_LEVELS.items():
         roles += [(levels, name) for name in names]
@@ -181,24 +180,21 @@ def make_cases() -> list[object]:
     cases = []
     for fault_index, fault_name in enumerate(FAULTS):
         for role_index, (levels, role) in enumerate(roles):
-            if fault_index == role_index and fault_name != "none":
-                cases.append(pytest.param(fault_name, levels, role, WARM_ROUNDS_IN_CI))
-            else:
-                cases.append(pytest.param(fault_name, levels, role, WARM_ROUNDS, marks=LAB))
+            cases.append(pytest.param(fault_name, levels, role, marks=() if fault_index == role_index else LAB))
     return cases
 
 
-@pytest.mark.parametrize(("fault_name", "levels", "role", "warm_rounds"), make_cases())
-def test_survivors_commit_and_nobody_is_lost(fault_name: str, levels: int, role: str, warm_rounds: int) -> None:
-    round_s = run_virtual(run_and_check_fault(FAULTS[fault_name], levels, role, warm_rounds))
+@pytest.mark.parametrize(("fault_name", "levels", "role"), make_cases())
+def test_survivors_commit_and_nobody_is_lost(fault_name: str, levels: int, role: str) -> None:
+    round_s = run_virtual(run_and_check_fault(FAULTS[fault_name], levels, role))
 
     if fault_name == "none" and role != "heir":
         assert round_s == pytest.approx(run_virtual(time_unwatched_round(levels))), "watching alone changes the round"
 
 
-async def run_and_check_fault(fault: Fault, levels: int, role: str, warm_rounds: int) -> float:
+async def run_and_check_fault(fault: Fault, levels: int, role: str) -> float:
     """Let a fault strike in one round, check the swarm's reaction, and return how long that round took."""
-    sim = await start_warm_swarm(levels, warm_rounds)
+    sim = await start_warm_swarm(levels)
     injector = FaultInjector(sim, fault, role)
     sim.network.on_frame = injector.on_frame
     await wait_until(lambda: injector.has_struck, every_s=0.01, within_s=60)
@@ -213,7 +209,7 @@ async def run_and_check_fault(fault: Fault, levels: int, role: str, warm_rounds:
     victim_died = fault.effect in ("kill", "leave")
     dead_owners = 0 if injector.dead_owner is None else 1
     deaths = dead_owners + 1 if victim_died else dead_owners
-    usual_s = median(slowest_round_time_s(sim, number) for number in range(2, warm_rounds + 1))
+    usual_s = median(slowest_round_time_s(sim, number) for number in range(2, WARM_ROUNDS + 1))
     if fault.effect in ("slow", "freeze"):
         allowed_s = (2 + deaths) * usual_s + deaths * deadline_s + max_cost_of_silence_s(sim, survivors)
     elif victim_died and deaths == 1:
@@ -245,7 +241,7 @@ async def run_and_check_fault(fault: Fault, levels: int, role: str, warm_rounds:
 
 async def time_unwatched_round(levels: int) -> float:
     """Return how long the same round takes without a `FaultInjector`."""
-    sim = await start_warm_swarm(levels, WARM_ROUNDS)
+    sim = await start_warm_swarm(levels)
     open_round = latest_round(sim) + 1
     await sim.until_round(open_round)
     await sim.finish()
@@ -256,13 +252,13 @@ async def start_peer(sim: Simulation, number: int) -> None:
     await sim.start(number, dialable=number != UNDIALABLE, jurisdiction="JP" if number % 2 else "DE")
 
 
-async def start_warm_swarm(levels: int, rounds: int) -> Simulation:
+async def start_warm_swarm(levels: int) -> Simulation:
     charter = consortium_charter(PEERS, chunk_elements=512, ceiling_s=15.0, regions=REGIONS, min_contributors=1)
     sim = Simulation(change_charter(charter, reduce={"levels": levels}), seed=3)
     sim.training_s = lambda: 1.0
     for number in range(PEERS):
         await start_peer(sim, number)
-    await sim.until_round(rounds)
+    await sim.until_round(WARM_ROUNDS)
     return sim
 
 
