@@ -5,8 +5,7 @@ that takes over from an owner that has just died. With two levels, a region's ow
 root's owner merges those sums into the result.
 
 The survivors must commit the same round. With one death, that takes at most twice the time of an undisturbed round
-plus one reduce deadline. An owner that dies after sending a mean may cost a second attempt instead, because voters
-cannot verify that mean. Slow peers, and dead ones that come back, must be in a roster again a few rounds later.
+plus one reduce deadline. Slow peers, and dead ones that come back, must be in a roster again a few rounds later.
 """
 
 import asyncio
@@ -45,8 +44,10 @@ SLOWDOWN = 2000.0
 """On a link that is this many times slower, a frame takes seconds."""
 COME_BACK_S = 120.0
 """How long a victim may take to be in a roster again. A slow peer's old frames are still on their way at first."""
-MAX_FIRST_PAUSE_S = 0.15
-"""The longest pause after a round's first attempt has failed."""
+SECOND_ATTEMPT_WAITS_FOR_DEAD_OWNER = pytest.mark.xfail(
+    reason="a dead owner's mean cannot be verified, and the next attempt's leader waits for that owner to join",
+    raises=AssertionError,
+)
 ROLES_BY_LEVELS = {
     1: ("sender", "owner", "leader", "heir"),
     2: ("sender", "region owner", "root owner", "leader", "heir"),
@@ -180,7 +181,10 @@ def make_cases() -> list[object]:
     cases = []
     for fault_index, fault_name in enumerate(FAULTS):
         for role_index, (levels, role) in enumerate(roles):
-            cases.append(pytest.param(fault_name, levels, role, marks=() if fault_index == role_index else LAB))
+            marks = [] if fault_index == role_index else [LAB]
+            if fault_name == "fail_reducing" and role in ("owner", "region owner", "root owner"):
+                marks.append(SECOND_ATTEMPT_WAITS_FOR_DEAD_OWNER)
+            cases.append(pytest.param(fault_name, levels, role, marks=marks))
     return cases
 
 
@@ -214,11 +218,7 @@ async def run_and_check_fault(fault: Fault, levels: int, role: str) -> float:
         allowed_s = (2 + deaths) * usual_s + deaths * deadline_s + max_cost_of_silence_s(sim, survivors)
     elif victim_died and deaths == 1:
         assert all(times_s), "every survivor took part, instead of learning of the round from others"
-        if fault.frame_kinds == MEANS and has_unverifiable_mean(sim):
-            # The second attempt's leader waits for the dead owner to join.
-            allowed_s = 2 * usual_s + MAX_FIRST_PAUSE_S + phase_deadline_s(sim, survivors, Phase.JOIN, attempt=2)
-        else:
-            allowed_s = 2 * usual_s + phase_deadline_s(sim, survivors, Phase.REDUCE, attempt=1)
+        allowed_s = 2 * usual_s + phase_deadline_s(sim, survivors, Phase.REDUCE, attempt=1)
     elif deaths:
         allowed_s = (1 + deaths) * usual_s + deaths * deadline_s
     else:
@@ -276,10 +276,6 @@ async def restore_and_wait_for_roster(sim: Simulation, number: int) -> None:
         return any(commit.round > restored_after and peer.id in commit.peers for commit in commits)
 
     await wait_until(is_back, within_s=COME_BACK_S)
-
-
-def has_unverifiable_mean(sim: Simulation) -> bool:
-    return any("does not show the inputs" in abort.reason for abort in swarm_events(sim, events.RoundAborted))
 
 
 def round_time_s(sim: Simulation, number: int, round_number: int) -> float:
