@@ -53,11 +53,12 @@ def parse_sandbox_level(text: str | None) -> str | None:
     return level
 
 
-def _option(panel: str, text: str, *names: str, **settings: Any) -> Any:
+def _option(panel: str | None, text: str, *names: str, **settings: Any) -> Any:
     return typer.Option(*names, help=text, rich_help_panel=panel, **settings)
 
 
-# Each of these declares an option in one panel of `--help`.
+# Each of these declares an option in one panel of `--help`. The panel without a name comes first.
+_common = partial(_option, None)
 _run = partial(_option, "Run")
 _data = partial(_option, "Data")
 _trainer = partial(_option, "Trainer")
@@ -74,14 +75,21 @@ class _FirstOptions:
     invite: Annotated[str | None, typer.Argument(help="As `tapestry bootstrap` or `tapestry invite` printed it.")] = (
         None
     )
+
+    name: Annotated[
+        str | None, _common('A public name for the run\'s page. It is remembered; "" withdraws it.', metavar="TEXT")
+    ] = None
+    data: Annotated[Path | None, _common("Folder of your text, with a policy.toml; the run's text if left out.")] = None
+    hours: Annotated[str | None, _common("Train at these local hours only, such as 22-7.", metavar="FROM-TO")] = None
+    monthly_gb: Annotated[float | None, _common(_MONTHLY_HELP, metavar="GB")] = None
+    memory_gb: Annotated[float | None, _common(MEMORY_HELP, metavar="GB")] = None
+    state: Annotated[Path | None, _common("State folder, one per peer; in ~/.local/state/tapestry if left out.")] = None
+    yes: Annotated[bool, _common("Ask no questions; say what was assumed.", "--yes")] = False
+
     join: Annotated[
         list[str] | None, _run("An invite, or the multiaddr of a bootstrap node or any peer. Repeatable.")
     ] = None
     run_id: Annotated[str | None, _run("Refuse any other run than this one.")] = None
-    yes: Annotated[bool, _run("Ask no questions; say what was assumed.", "--yes")] = False
-    name: Annotated[
-        str | None, _run('A public name for the run\'s page. It is remembered; "" withdraws it.', metavar="TEXT")
-    ] = None
     fingerprint: Annotated[
         str | None, _run("With an invitation: sign only the charter with this fingerprint.", metavar="F")
     ] = None
@@ -95,7 +103,6 @@ class _FirstOptions:
         None
     )
 
-    data: Annotated[Path | None, _data("Folder of your text, with a policy.toml; the run's text if left out.")] = None
     policy: Annotated[Path | None, _data("Policy file that labels the data, instead of the folder's.")] = None
     jurisdiction: Annotated[
         str | None, _data("The country whose law applies here: a name or an ISO 3166 code.", metavar="COUNTRY")
@@ -119,18 +126,14 @@ class PeerOptions(TrainerOptions, _FirstOptions):
     ] = False
 
     machine: Annotated[Literal["auto", "shared", "dedicated"], _limits(_MACHINE_HELP)] = "auto"
-    hours: Annotated[str | None, _limits("Train at these local hours only, such as 22-7.", metavar="FROM-TO")] = None
     max_rounds: Annotated[int | None, _limits("Stop when the Shared Base has reached this round.", min=1)] = None
     upload_limit: Annotated[float | None, _limits("Send no faster than this.", metavar="MBIT/S", min=0.1)] = None
-    monthly_gb: Annotated[float | None, _limits(_MONTHLY_HELP, metavar="GB")] = None
-    memory_gb: Annotated[float | None, _limits(MEMORY_HELP, metavar="GB")] = None
     anyway: Annotated[bool, _limits("Start even if this machine is too small for the run.", "--anyway")] = False
 
     listen: Annotated[list[str] | None, _network("Multiaddr to listen on; one lasting TCP port if left out.")] = None
     announce: Annotated[list[str] | None, _network(ANNOUNCE_HELP, metavar="HOST[:PORT]")] = None
     forward_port: Annotated[bool, _network(FORWARD_HELP, "--forward-port")] = False
 
-    state: Annotated[Path | None, _disk("State folder, one per peer; in ~/.local/state/tapestry if left out.")] = None
     data_disk: Annotated[float, _disk("Disk space for the run's text.", metavar="GB", min=0.001)] = DEFAULT_DISK_GB
     checkpoint_disk: Annotated[float | None, _disk(CHECKPOINT_DISK_HELP, metavar="GB")] = None
     archive: Annotated[
