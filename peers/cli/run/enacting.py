@@ -124,7 +124,7 @@ async def enact(
 
     first_round = position.rules.since
     text = f"the record of round {first_round} carries it: it counts from that round on"
-    outcome.add(text, in_force=True, from_round=first_round)
+    outcome.add_detail(text, in_force=True, from_round=first_round)
     if position.rules.last_round:
         last_round = max(first_round, position.rules.last_round)
         outcome.add(f"the run finishes with round {last_round}", last_round=last_round)

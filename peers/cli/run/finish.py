@@ -4,7 +4,9 @@ The command signs an amendment to the charter. `steering` is its view of the run
 all amendments so far, and `end` is the newest commit record.
 """
 
+from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -12,7 +14,7 @@ from msgspec.structs import replace
 
 from peers.cli.output import JsonFlag
 from peers.cli.run.enacting import describe_documents, enact, open_steering
-from peers.cli.run.visit import InviteArgument, KeyOption, Outcome, Visit, check_member, visit_run
+from peers.cli.run.visit import InviteArgument, KeyOption, Outcome, Visit, check_member, show_visit, visit_quietly
 from peers.terminal.figures import format_count, format_duration
 from swarm.charter import proposal
 from swarm.charter.epochs import Rules
@@ -36,6 +38,7 @@ _MIN_SCORING_WAIT_S = 1
 _MAX_SCORING_WAIT_S = 86_400
 _WAKING_S = 60
 """The time that the trainers of a resting run get to announce themselves for the last round."""
+_WHERE_THE_MODEL_GOES = "then every running peer writes the model to final-model in its state folder, and ends"
 _NO_SCORE = f"the final model gets no score on record: {HOW_TO_SCORE}"
 
 
@@ -50,6 +53,9 @@ def finish(
     ] = None,
     now: Annotated[bool, typer.Option("--now", help="End with the next round, without a decay.")] = False,
     cancel: Annotated[bool, typer.Option("--cancel", help="Call off an end that is not reached yet.")] = False,
+    verbose: Annotated[
+        bool, typer.Option("--verbose", help="Also show the amendment, the held-out loss and the last score.")
+    ] = False,
     as_json: JsonFlag = False,
 ) -> None:
     """End the run: the learning rate falls to a hundredth, then every peer exports the model and ends."""
@@ -57,9 +63,39 @@ def finish(
         raise UsageError("give only one of --rounds, --now and --cancel")
     if cancel:
         rounds = 0
-    elif now:
-        rounds = 1
-    visit_run(invite, identity, check_member, partial(finish_run, rounds)).show(as_json=as_json)
+    with show_visit(invite, identity) as report:
+        outcome = request_finish(invite, identity, now=now, rounds=rounds, report=report)
+    if not (verbose or cancel):
+        outcome = outcome.without_details()
+    outcome.show(as_json=as_json)
+
+
+def request_finish(
+    invite: str,
+    key_file: Path,
+    *,
+    now: bool = False,
+    rounds: int | None = None,
+    report: Callable[[str], None] = lambda activity: None,
+) -> Outcome:
+    """Sign the end of the invite's run, and return the outcome without printing it. Call this from the main thread.
+
+    The outcome's field `in_force` is false while other members have to sign. Otherwise the call returns once a record
+    carries the amendment, and the field `last_round` has the run's last round, unless nothing had to change.
+
+    Args:
+        now: Whether to end with the next round, without a decay.
+        rounds: Otherwise the length of the decay, as for `finish_run`.
+        report: Receives descriptions of the progress.
+
+    Raises:
+        StateError: The run has finished.
+        UsageError: It is finishing already, and neither `now` nor `rounds` changes that.
+        CharterError: The key is no member's.
+        NetworkError: Nobody answers, or no record comes in time.
+    """
+    work = partial(finish_run, 1 if now else rounds)
+    return visit_quietly(invite, key_file, check_member, work, report)
 
 
 async def finish_run(rounds: int | None, visit: Visit) -> Outcome:
@@ -123,19 +159,23 @@ async def _schedule_end(visit: Visit, steering: "Steering", rounds: int) -> Outc
     reason = f"the run finishes after {format_count(rounds, 'more round')}"
     amendment = proposal.next_epoch(rules, replace(charter, run=run), reason)
     outcome = describe_documents([amendment], rules)
+    effects = list(outcome.lines)
     _check_ends_in_time(charter, rounds)
 
     if rounds > 1:
         outcome.add(_describe_decay(charter, rounds))
     if curve is not None and curve.recent:
         _add_held_out_loss(outcome, curve, position.round)
-    outcome.add(*(_describe_scoring(scoring_wait_s) if is_scored else [_NO_SCORE]))
+    outcome.add_detail(*(_describe_scoring(scoring_wait_s) if is_scored else [_NO_SCORE]))
 
-    where_to_get_it = _where_to_get_the_model(visit)
-    await enact(visit, steering, [amendment], outcome)
-    outcome.add(
-        f"then every running peer writes the model to final-model in its state folder, and ends. {where_to_get_it}"
-    )
+    about_the_model = [_WHERE_THE_MODEL_GOES, _where_to_get_the_model(visit)]
+    enacted = Outcome()
+    await enact(visit, steering, [amendment], enacted)
+    if enacted.fields["in_force"]:
+        outcome.details.update(effects, enacted.details)  # The number of the last round says it all.
+        outcome.add(*enacted.lines, *about_the_model, **enacted.fields)
+    else:  # The next step comes last, and that is for the others to sign.
+        outcome.add(*about_the_model, *enacted.lines, **enacted.fields)
     return outcome
 
 
@@ -170,7 +210,7 @@ def _describe_decay(charter: Charter, rounds: int) -> str:
 def _add_held_out_loss(outcome: Outcome, curve: "Curve", current_round: int) -> None:
     """Report the newest held-out loss on record, and an earlier round if that had a lower one."""
     scored_round, loss = curve.recent[-1]
-    outcome.add(
+    outcome.add_detail(
         f"the held-out loss is {loss:.3f} after round {scored_round}, and the run stands at round {current_round}",
         held_out=loss,
         held_out_round=scored_round,

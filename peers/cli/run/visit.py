@@ -8,7 +8,8 @@ run's nodes keep, and are written into a file for keys that are kept offline.
 import asyncio
 import hashlib
 import sys
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Generator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, TypeVar
@@ -52,11 +53,22 @@ class Outcome:
 
     fields: dict[str, object] = field(default_factory=dict[str, object])
     lines: list[str] = field(default_factory=list[str])
+    details: set[str] = field(default_factory=set[str])
+    """Those of the lines that a command with `--verbose` prints only on request."""
 
     def add(self, *lines: str, **fields: object) -> None:
         """Append lines, and set fields."""
         self.lines += lines
         self.fields |= fields
+
+    def add_detail(self, *lines: str, **fields: object) -> None:
+        """Like `add`, for lines that most users do not need."""
+        self.add(*lines, **fields)
+        self.details.update(lines)
+
+    def without_details(self) -> "Outcome":
+        """Return the outcome with only the lines that everybody needs, and all its fields."""
+        return Outcome(self.fields, [line for line in self.lines if line not in self.details])
 
     def show(self, *, as_json: bool) -> None:
         """Print the result."""
@@ -108,17 +120,42 @@ class Visit:
 def visit_run(
     invite: str, identity: Path, check_key: Callable[["Run", PeerId], None], work: Callable[[Visit], Awaitable[T]]
 ) -> T:
+    """Like `visit_quietly`, but print the visit's progress."""
+    with show_visit(invite, identity) as report:
+        return visit_quietly(invite, identity, check_key, work, report)
+
+
+@contextmanager
+def show_visit(invite: str, identity: Path) -> Generator[Callable[[str], None]]:
+    """Tell the user if the invite's server has moved, and yield the function that prints a visit's progress."""
+    from peers.cli.invite import read_invite
+
+    read_invite(invite, identity)
+    with interrupt_on_signals(), ProgressReporter() as progress:
+        yield progress.report
+
+
+def visit_quietly(
+    invite: str,
+    identity: Path,
+    check_key: Callable[["Run", PeerId], None],
+    work: Callable[[Visit], Awaitable[T]],
+    report: Callable[[str], None],
+) -> T:
     """Connect to the run of the invite, and return the result of `work`.
 
-    `check_key` is called first, and raises if the key in `identity` may not do this work.
+    `check_key` is called first, and raises if the key in `identity` may not do this work. The visit runs its own event
+    loop and handles Ctrl+C, so only the main thread can make one.
     """
-    from peers.cli.invite import read_invite
+    from peers.running.invites import current_invite, invite_to_dial
     from peers.running.visiting import recovery_passport, run_until_signal, visitor_passport
-    from swarm.net.invite import encode
+    from swarm.net.invite import decode, encode
     from swarm.node.discovery.network import Network, fresh_identity, run_as_client
     from swarm.observer.entrance import Visitor, enter
 
-    current_invite, dialled_invite = read_invite(invite, identity)
+    typed_invite = decode(invite)
+    shown_invite = encode(current_invite(typed_invite, identity))
+    dialled_invite = invite_to_dial(typed_invite, identity)
     if not identity.is_file():  # `load` advises a new key, which could sign nothing here
         raise UsageError(
             f"--identity: there is no file {identity}; `tapestry found RUN` wrote RUN-founder.key beside RUN, and "
@@ -126,7 +163,7 @@ def visit_run(
         )
     key = Identity.load(identity)
 
-    with interrupt_on_signals(), ProgressReporter() as progress, fresh_identity() as visitor_key_file:
+    with fresh_identity() as visitor_key_file:
 
         def issue_passport(run: "Run") -> SignedPassport:
             check_key(run, key.peer_id)
@@ -139,9 +176,9 @@ def visit_run(
         async def enter_and_work(network: Network) -> T:
             entrance = await enter(network, dialled_invite, Visitor(visitor_key_file, issue_passport))
             await entrance.read_dht()
-            return await work(Visit(entrance, key, encode(current_invite), progress.report))
+            return await work(Visit(entrance, key, shown_invite, report))
 
-        progress.report("looking for the run")
+        report("looking for the run")
         return run_until_signal(run_as_client(visitor_key_file, enter_and_work))
 
 
