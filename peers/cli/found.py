@@ -17,16 +17,11 @@ from peers.cli.long_work import ProgressReporter, interrupt_on_signals
 from peers.cli.output import JsonFlag, print_result
 from peers.founding import corpora, expected_swarm
 from peers.founding.options import ChatTemplateOption, LoraOption, LoraTargetsOption, RunOptions, option
-from peers.machine.scratch import hidden_beside
-from swarm.charter import files, passport, rules
+from swarm.charter import rules
 from swarm.charter.checks import check_unique, fold_name
-from swarm.charter.documents import write_document
-from swarm.charter.manifest import Charter, Codec
-from swarm.charter.signing import sign_charter
-from swarm.errors import PassportError, UsageError
+from swarm.charter.manifest import Codec
+from swarm.errors import UsageError
 from swarm.identity.key import Identity
-from swarm.node.lifecycle.paths import BOOTSTRAP_KEY_NAME, BOOTSTRAP_PASSPORT_NAME, CHARTER_NAME, OPENING_KEY_NAME
-from swarm.platform.files import rename_path
 
 # Each of these declares an option in one panel of `--help`.
 _members = partial(option, "Several members")
@@ -160,9 +155,7 @@ def found(
 
     With --member the charter is a draft, which the members sign when they join. `tapestry charter new` has all rules.
     """
-    from peers.founding import families, members
-    from peers.founding.charter import write_charter
-    from swarm.governance.draft import Invitee, save_invitees
+    from peers.founding import members, new_run
 
     # Check the options.
     arguments.require_new_file(folder)
@@ -192,7 +185,7 @@ def found(
         raise UsageError("--rounds and --epsilon plan rounds of equal steps: leave out --tokens and --round-seconds")
     if replay is not None and not corpus:
         raise UsageError("--replay is mixed into the run's new text: give that with --corpus")
-    is_own_model = adopt is not None and adopt.is_file()  # bare weights, which only the founder's own script can train
+    is_own_model = new_run.is_own_model(adopt)
     if monthly_gb and round_seconds:
         raise UsageError("--monthly-gb chooses the length of a round: leave it or --round-seconds out")
     if monthly_gb and (invited or is_own_model):
@@ -206,12 +199,8 @@ def found(
     if not peers and invited and not is_own_model:
         peers = len(invited)  # expect one peer for each member
 
-    # The *opening key* counts as a second founder, and stays with the bootstrap node, which begins the run with it. The
-    # founder's own key can therefore stay off the server.
     key_file = identity or arguments.require_new_file(folder.with_name(f"{folder.name}-founder.key"))
     founder = Identity.generate() if identity is None else Identity.load(identity)
-    node = Identity.generate()
-    opening = Identity.generate()
 
     options = RunOptions(
         name=name,
@@ -256,30 +245,19 @@ def found(
 
     if invited:
         options = members.with_members(options, invited, [arguments.parse_region(text) for text in region or ()])
-    else:
-        options = families.with_lone_founder(
-            options, founder=founder.peer_id, opening_key=opening.peer_id, server=node.peer_id
-        )
     if not is_own_model:
         options = expected_swarm.ask_for_expected_swarm(options)
-    preset = families.choose_preset(options, is_own_model=is_own_model)
 
-    # The folder gets its name only when it is complete. The next attempt removes what a killed one has left.
-    with interrupt_on_signals(), hidden_beside(folder, "tapestry found") as staging, ProgressReporter() as progress:
-        node.save(staging / BOOTSTRAP_KEY_NAME)
-        charter, warnings = write_charter(staging / CHARTER_NAME, options, preset, progress.report)
+    with interrupt_on_signals(), ProgressReporter() as progress:
         if invited:
-            invitees = [Invitee(name=member_name, country=country) for member_name, country in invited.items()]
-            save_invitees(staging / CHARTER_NAME, invitees)
+            run = new_run.draft_with_members(folder, options, invited, progress.report)
         else:
-            opening.save(staging / OPENING_KEY_NAME)
-            _sign_as_lone_founder(staging, charter, founder)
-            if identity is None:
-                founder.save(key_file)
-        rename_path(staging, folder)
+            new_key_file = key_file if identity is None else None
+            run = new_run.found_alone(folder, options, founder, progress.report, save_key_as=new_key_file)
 
-    people = report_draft(charter, options, invited) if invited else report_lone_founder(charter, key_file)
-    report = report_run(folder, charter, options, warnings, people, is_own_model=is_own_model)
+    charter = run.charter
+    people = report_draft(charter, run.options, invited) if invited else report_lone_founder(charter, key_file)
+    report = report_run(folder, charter, run.options, run.warnings, people, is_own_model=is_own_model)
     print_result(report.fields, "\n".join(report.lines), as_json=as_json)
 
 
@@ -295,11 +273,3 @@ def _parse_invited(members: list[str]) -> dict[str, str]:
     invited = [arguments.parse_member_country(text, "--member") for text in members]
     check_unique("--member: the name", (fold_name(name) for name, _ in invited))
     return dict(invited)
-
-
-def _sign_as_lone_founder(folder: Path, charter: Charter, founder: Identity) -> None:
-    """Sign the charter, and issue the bootstrap node's passport."""
-    files.write_signatures(folder / CHARTER_NAME, sign_charter(files.read(folder / CHARTER_NAME), founder))
-    (node,) = charter.genesis.peers
-    issued = passport.issue(founder, charter, node, rules.UNNAMED_JURISDICTION, passport.RUN_END, charter.run.created)
-    write_document(folder / BOOTSTRAP_PASSPORT_NAME, passport.encode(issued), PassportError)
