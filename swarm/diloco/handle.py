@@ -189,8 +189,8 @@ class Swarm:
                 The state folder keeps their values, which this call loads after a restart.
 
         Raises:
-            UsageError: This run has already wrapped a model, or it cannot have local parameters because it averages
-                gradients or demands differential privacy.
+            UsageError: This run has already wrapped a model, a pattern in `local` matches nothing, or the run cannot
+                have local parameters because it averages gradients or demands differential privacy.
             StateError: The stored local parameters are damaged.
             NetworkError: The node process has ended, for example because this model is not the charter's.
             ModelError: Nothing keeps the models of several ranks in sync, or the model's adapter, frozen weights or

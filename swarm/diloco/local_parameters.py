@@ -46,7 +46,11 @@ def read_patterns(patterns: Iterable[str] | str) -> tuple[str, ...]:
 
 
 class LocalParameters:
-    """The parameters and buffers of one model that stay on this machine. Without patterns there are none."""
+    """The parameters and buffers of one model that stay on this machine. Without patterns there are none.
+
+    Raises:
+        UsageError: A pattern matches nothing, so the tensor that it was meant for would be shared.
+    """
 
     def __init__(self, model: nn.Module | None = None, patterns: Sequence[str] = ()) -> None:
         self.patterns = tuple(patterns)
@@ -58,6 +62,14 @@ class LocalParameters:
             pattern: {id(tensor) for name, tensor in self._tensors.items() if _matches(pattern, name)}
             for pattern in patterns
         }
+        unmatched = [pattern for pattern, ids in self._ids_by_pattern.items() if not ids]
+        if unmatched:
+            raise UsageError(
+                f"the local pattern {list_names(map(repr, unmatched))} matches nothing in this model"
+                f"{self._guess(unmatched[0])}, so a private tensor might be shared: use the names of "
+                "model.named_parameters(), with * for any text"
+            )
+
         self._ids = set(chain.from_iterable(self._ids_by_pattern.values()))
         self._unnamed: list[str] = []
         """The trained parameters that neither a pattern nor the run has."""
@@ -97,7 +109,7 @@ class LocalParameters:
 
         The run may have the tensors of some patterns and lack those of the others. The first subset has none of them.
         """
-        groups = [ids for ids in self._ids_by_pattern.values() if ids]
+        groups = list(self._ids_by_pattern.values())
         sizes = dict.fromkeys([0, len(groups), *range(1, len(groups))])  # none and all are the likeliest
         subsets = chain.from_iterable(combinations(groups, size) for size in sizes)
         for subset in islice(subsets, _MAX_SUBSETS):
@@ -118,23 +130,12 @@ class LocalParameters:
     # --- warnings -----------------------------------------------------------------------------------------------------
 
     def warnings_about_model(self) -> list[str]:
-        """Return a warning if patterns match nothing, and one if they keep more tensors local than they name."""
-        warnings: list[str] = []
-        unmatched = [pattern for pattern, ids in self._ids_by_pattern.items() if not ids]
-        if unmatched:
-            warnings.append(
-                f"the local pattern {list_names(map(repr, unmatched))} matches nothing in this model"
-                f"{self._guess(unmatched[0])}, so it keeps nothing from being shared. Use the names of "
-                "model.named_parameters(), with * for any text"
-            )
-
+        """Return a warning if the patterns keep more tensors local than they name."""
         tied = [name for name, tensor in self._tensors.items() if tensor in self and not self.matches(name)]
-        if tied:
-            warnings.append(
-                f"a local parameter is tied to {list_names(map(plain_name, tied))}, which is therefore local too. "
-                "Untie them to share it"
-            )
-        return warnings
+        if not tied:
+            return []
+        names = list_names(map(plain_name, tied))
+        return [f"a local parameter is tied to {names}, which is therefore local too. Untie them to share it"]
 
     def warnings_about_run(self, *, is_secure: bool) -> list[str]:
         """Return warnings if the patterns are not those that the run was founded for, once its vector has been found.

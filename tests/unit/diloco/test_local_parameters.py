@@ -5,6 +5,7 @@ steps. Vectors of all shared weights end in `_N`.
 """
 
 import copy
+import re
 import stat
 from collections.abc import Callable, Generator, Iterable, Mapping
 from contextlib import closing, contextmanager
@@ -234,37 +235,52 @@ def test_a_parameter_that_is_tied_to_a_local_one_is_local_and_named(tmp_path: Pa
         ("head.1", {"head.1.weight", "head.1.bias"}),
         ("*.bias", {"body.bias", "head.0.bias", "head.1.bias"}),
         ("head.?.running_*", {"head.0.running_mean", "head.0.running_var"}),
-        ("hea", set()),
-        ("", set()),
-        ("(head[", set()),
     ],
 )
 def test_a_pattern_names_tensors_or_whole_modules_whatever_wraps_them(pattern: str, expected: set[str]) -> None:
     assert set(LocalParameters(nn.DataParallel(Network()), [pattern]).slots()) == expected
 
 
+@pytest.mark.parametrize("pattern", ["hea", "", "(head["])
+def test_a_part_of_a_name_matches_nothing(pattern: str) -> None:
+    with pytest.raises(UsageError, match="matches nothing"):
+        LocalParameters(nn.DataParallel(Network()), [pattern])
+
+
 # --- bad input --------------------------------------------------------------------------------------------------------
 
 
-def test_a_mistyped_pattern_is_named_and_the_head_stays_local(site: Site, caplog: LogCaptureFixture) -> None:
+@pytest.mark.parametrize(
+    ("local", "message"),
+    [
+        (["haed"], "'haed' matches nothing in this model (did you mean 'head'?)"),
+        (["head", "\x1b[2Jtail"], r"'\x1b[2Jtail' matches nothing"),
+    ],
+)
+def test_a_pattern_that_matches_nothing_is_refused_before_the_model_is_linked_to_the_run(
+    tmp_path: Path, local: list[str], message: str
+) -> None:
+    with start_site(tmp_path, WHOLE) as site:
+        head = site.head
+
+        with pytest.raises(UsageError, match=re.escape(message)):
+            site.begin(local)
+
+        site.assert_head_is(head)
+        assert site.run.round == 0
+    assert not local_folder(tmp_path).exists()
+
+
+def test_a_trained_parameter_that_neither_the_run_nor_a_pattern_has_stays_local(
+    site: Site, caplog: LogCaptureFixture
+) -> None:
     site.name_tensors()
 
-    site.begin(["haed"])
+    site.begin(["head.1"])
     site.train_last_round()
 
-    unmatched, unshared = caplog.messages[:2]
-    assert "'haed' matches nothing in this model (did you mean 'head'?)" in unmatched
-    assert "trains head.0.weight" in unshared
-    assert load_file(stored_file(site.run.state))["head.1.weight"].equal(site.model.head[1].weight)
-
-
-def test_a_pattern_that_matches_nothing_leaves_the_run_as_it_is(tmp_path: Path, caplog: LogCaptureFixture) -> None:
-    with start_site(tmp_path, WHOLE) as site:
-        site.begin(["\x1b[2Jtail"])
-
-        assert np.all(flatten_weights(site.model) == BASE_VALUE)
-    assert r"'\x1b[2Jtail' matches nothing" in caplog.text
-    assert not local_folder(tmp_path).exists()
+    assert "trains head.0.weight" in caplog.messages[0]
+    assert load_file(stored_file(site.run.state))["head.0.weight"].equal(site.model.head[0].weight)
 
 
 def test_a_member_without_patterns_is_told_about_them(site: Site) -> None:
