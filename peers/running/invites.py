@@ -12,7 +12,8 @@ from swarm.net.invite import MAX_ADDRESSES, Invite
 from swarm.node.discovery.address_book import ADDRESSES_NAME, addresses_of, read_announcements
 from swarm.node.discovery.entry import MAX_REMEMBERED_DIALLED
 from swarm.node.discovery.server_book import SERVERS_NAME, ServerBook
-from swarm.node.lifecycle.paths import CHARTER_NAME
+from swarm.node.lifecycle.paths import CHARTER_NAME, INVITE_NAME
+from swarm.text.escaping import shell_word
 
 _KEY_SUFFIXES = ("-member.key", "-recovery.key")
 
@@ -23,6 +24,18 @@ def state_folder_beside(key_file: Path) -> Path | None:
         if key_file.name.endswith(suffix):
             return key_file.parent / key_file.name.removesuffix(suffix)
     return None
+
+
+def sign_command(invite: str, member_key: Path | str) -> str:
+    """Return the command that signs a proposal, without the arguments that it finds from any folder of this machine."""
+    key_file = shell_word(member_key)
+    state = state_folder_beside(Path(member_key))
+    if state is None or not (state / INVITE_NAME).is_file():
+        return f"tapestry run sign {invite} --identity {key_file}"
+    with suppress(UsageError):  # there is no home folder
+        if state.resolve() in map(Path.resolve, state_folders.default_folders()):
+            return "tapestry run sign"
+    return f"tapestry run sign --identity {key_file}"
 
 
 def current_invite(invite: Invite, key_file: Path | None = None) -> Invite:

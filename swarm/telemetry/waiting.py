@@ -1,5 +1,6 @@
 """Says which members and signatures a run is waiting for, in the same words on every screen."""
 
+import re
 from collections.abc import Iterable
 
 from swarm import events
@@ -7,7 +8,9 @@ from swarm.text.escaping import printable
 from swarm.text.names import format_names
 
 NEEDS_THREE_MEMBERS = "secure aggregation needs three members"
-HOW_TO_SIGN = "tapestry run sign INVITE --identity KEY"
+HOW_TO_SIGN = "tapestry run sign"
+_SIGNATURES = re.compile(r".* \((\d+ of \d+ signatures; .*)\)")
+"""Matches a line of `swarm.governance.wording.describe_proposal`. Its group is the part that a signature changes."""
 
 
 def waiting_for(members: Iterable[str], cause: str) -> str:
@@ -39,9 +42,28 @@ def describe_awaited(awaited: events.MembersAwaited) -> list[str]:
 def describe_news(before: events.MembersAwaited | None, now: events.MembersAwaited, how_to_sign: str) -> list[str]:
     """Return the lines that a log adds when the run waits for something else than `before`."""
     old_lines = [] if before is None else describe_awaited(before)
-    lines = [line for line in describe_awaited(now) if line not in old_lines]
-    if now.needs_signature and any(printable(proposal) in lines for proposal in now.proposals):
+    lines = [line for line in (*describe_absence(now), *map(printable, now.invited)) if line not in old_lines]
+
+    known_names = {_name_of(line) for line in old_lines}
+    has_new_proposal = False
+    for proposal in map(printable, now.proposals):
+        if proposal in old_lines:
+            continue
+        signatures = _SIGNATURES.fullmatch(proposal)
+        if signatures and _name_of(proposal) in known_names:  # The log has said what it does.
+            lines.append(f"{_name_of(proposal)}: {signatures[1]}")
+        else:
+            lines.append(proposal)
+            has_new_proposal = True
+
+    was_asked = before is not None and before.needs_signature
+    if now.needs_signature and (has_new_proposal or not was_asked):
         lines.append(f"to read and sign: {how_to_sign}")
     if before is not None and before.absent and not now.absent:
         lines.insert(0, f"no longer waiting for {format_names(before.absent)}")
     return lines
+
+
+def _name_of(proposal: str) -> str:
+    """Return the beginning of a proposal's line, which has its id."""
+    return proposal.partition(":")[0]

@@ -153,12 +153,14 @@ def test_run_outlives_a_move_of_its_server_and_a_late_member_gets_the_final_mode
     # The members finish the run with the old invite, while Paris is off.
     assert paris.command.end(signal.SIGINT) == 0
     proposed = run_in_process("run", "finish", old_invite, "--identity", lille.key, "--rounds", 2)
-    assert f"tapestry run sign {new_invite} " in proposed.stdout
+    assert new_invite in proposed.stderr
     assert "Leave the server running" in proposed.stdout
-    assert lyon.wait_for_text(r"tapestry run sign (\w+) ") == new_invite
+    assert lyon.wait_for_text(r"to read and sign: (.*)\n") == "tapestry run sign"
     (proposal,) = re.findall(r"show proposal (\w+)", proposed.stdout)
     sign = ("run", "sign", old_invite, "--yes", "--proposal", proposal, "--identity")
-    run_json(*sign, lyon.key)
+    with monkeypatch.context() as on_lyons_machine:  # Its folder has the old invite, and the server's new address.
+        on_lyons_machine.setenv("XDG_STATE_HOME", str(lyon.home))
+        assert new_invite in run_json("run", "sign", "--yes", "--proposal", proposal)["next"]
     last_round = run_json(*sign, paris.key)["last_round"]
     for member in (lille, lyon):
         assert member.command.end() == 0, member.command.stderr

@@ -1,7 +1,7 @@
 """`tapestry run`: founders and members steer a run, from any machine.
 
-Every command visits the run (`visit.py`). Most build a signed document, and either put it in force (`enacting.py`) or
-leave it there as a proposal that others sign with `tapestry run sign`.
+Every command finds its invite and key (`access.py`), and visits the run (`visit.py`). Most build a signed document, and
+either put it in force (`enacting.py`) or leave it there as a proposal that others sign with `tapestry run sign`.
 """
 
 import typer

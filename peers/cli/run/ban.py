@@ -7,9 +7,10 @@ from typing import Annotated
 import typer
 
 from peers.cli.output import JsonFlag
+from peers.cli.run.access import InviteArgument, KeyOption, find_access, split_invite
 from peers.cli.run.enacting import enact, open_steering
 from peers.cli.run.peer_names import Purpose, resolve_peer
-from peers.cli.run.visit import InviteArgument, KeyOption, Outcome, Visit, check_member, visit_run
+from peers.cli.run.visit import Outcome, Visit, check_member, visit_run
 from swarm.charter.admission import member_named
 from swarm.charter.amendment import check_reason
 from swarm.charter.epochs import Rules
@@ -27,11 +28,11 @@ BANNING = Purpose(
 
 
 def ban(
-    invite: InviteArgument,
+    invite: InviteArgument = None,
     peers: Annotated[
-        list[str], typer.Argument(metavar="PEER...", help="Names on the page, peer ids, or their last letters.")
-    ],
-    identity: KeyOption,
+        list[str] | None, typer.Argument(metavar="PEER...", help="Names on the page, peer ids, or their last letters.")
+    ] = None,
+    identity: KeyOption = None,
     reason: Annotated[str, typer.Option(help="Why, in a sentence that the banned peers show.")] = NO_REASON,
     anyway: Annotated[bool, typer.Option("--anyway", help="Also ban a server: a member's auxiliary peer.")] = False,
     as_json: JsonFlag = False,
@@ -40,9 +41,13 @@ def ban(
 
     A ban does not undo their updates: `tapestry run rollback` does.
     """
+    invite, peers = split_invite(invite, peers or ())
+    if not peers:
+        raise UsageError("missing argument PEER: name the peers to ban")
     check_reason(reason)
     if len(peers) > MAX_DOCUMENTS:
         raise UsageError(f"at most {MAX_DOCUMENTS} peers at once: name the others in a second command")
+    invite, identity = find_access(invite, identity, check_member)
     outcome = visit_run(invite, identity, check_member, partial(ban_peers, peers, reason, anyway=anyway))
     outcome.show(as_json=as_json)
 
@@ -108,7 +113,7 @@ def _check_quota(rules: Rules, signer: PeerId, documents: Sequence[SignedRevocat
     if own_bans and not may_revoke_alone(rules, signer, own_bans):
         raise UsageError(
             f"a member can sign {MAX_OWN_REVOCATIONS} withdrawals and bans alone, and this would exceed that, so "
-            "nobody was banned. Use `tapestry run rekey INVITE --identity KEY --new NEW_KEY --drop PEER` instead"
+            "nobody was banned. Use `tapestry run rekey --new NEW_KEY --drop PEER` instead"
         )
 
 

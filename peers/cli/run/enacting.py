@@ -73,7 +73,7 @@ def _describe_new_faults(amended: Charter, rules: Rules) -> list[str]:
     if has_become_possible and not amended.quorum.faults and _could_adopt_faults(amended):
         lines.append(
             f"{votes} votes are enough to tolerate a dishonest member: once this is in force, propose that with "
-            "`tapestry run set INVITE --identity KEY --faults 1`"
+            "`tapestry run set --faults 1`"
         )
     return lines
 

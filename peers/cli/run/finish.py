@@ -13,8 +13,9 @@ import typer
 from msgspec.structs import replace
 
 from peers.cli.output import JsonFlag
+from peers.cli.run.access import InviteArgument, KeyOption, find_access
 from peers.cli.run.enacting import describe_documents, enact, open_steering
-from peers.cli.run.visit import InviteArgument, KeyOption, Outcome, Visit, check_member, show_visit, visit_quietly
+from peers.cli.run.visit import Outcome, Visit, check_member, show_visit, visit_quietly
 from peers.terminal.figures import format_count, format_duration
 from swarm.charter import proposal
 from swarm.charter.epochs import Rules
@@ -43,8 +44,8 @@ _NO_SCORE = f"the final model gets no score on record: {HOW_TO_SCORE}"
 
 
 def finish(
-    invite: InviteArgument,
-    identity: KeyOption,
+    invite: InviteArgument = None,
+    identity: KeyOption = None,
     rounds: Annotated[
         int | None,
         typer.Option(
@@ -63,6 +64,7 @@ def finish(
         raise UsageError("give only one of --rounds, --now and --cancel")
     if cancel:
         rounds = 0
+    invite, identity = find_access(invite, identity, check_member)
     with show_visit(invite, identity) as report:
         outcome = request_finish(invite, identity, now=now, rounds=rounds, report=report)
     if not (verbose or cancel):

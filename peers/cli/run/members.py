@@ -8,18 +8,9 @@ import typer
 
 from peers.cli import arguments
 from peers.cli.output import JsonFlag, print_message
+from peers.cli.run.access import InviteArgument, KeyOption, find_access, split_last_argument
 from peers.cli.run.enacting import open_steering
-from peers.cli.run.visit import (
-    InviteArgument,
-    KeyOption,
-    Outcome,
-    Visit,
-    YesFlag,
-    check_member,
-    fetch_board,
-    should_ask,
-    visit_run,
-)
+from peers.cli.run.visit import Outcome, Visit, YesFlag, check_member, fetch_board, should_ask, visit_run
 from swarm.charter import proposal
 from swarm.charter.checks import fold_name
 from swarm.charter.epochs import Rules
@@ -32,9 +23,11 @@ from swarm.identity.peer_id import PeerId
 
 
 def invite(
-    invite: InviteArgument,
-    member: Annotated[str, typer.Argument(metavar="NAME=COUNTRY", help="The new member, and where its text is.")],
-    identity: KeyOption,
+    invite: InviteArgument = None,
+    member: Annotated[
+        str | None, typer.Argument(metavar="NAME=COUNTRY", help="The new member, and where its text is.")
+    ] = None,
+    identity: KeyOption = None,
     as_json: JsonFlag = False,
 ) -> None:
     """Invite a new member. When it has typed the printed line, the members admit it with `tapestry run sign`."""
@@ -42,7 +35,9 @@ def invite(
     from swarm.governance.invitations import VALID_DAYS
     from swarm.net.invite import SECRET_BYTES, Invitation, decode, encode
 
+    invite, member = split_last_argument(invite, member, "NAME=COUNTRY")
     name, country = arguments.parse_member_country(member, "the member")
+    invite, identity = find_access(invite, identity, check_member)
     secret = secrets.token_bytes(SECRET_BYTES)
     outcome = visit_run(invite, identity, check_member, partial(post_invitation, name, country, secret))
 
@@ -100,8 +95,11 @@ async def post_invitation(name: str, country: str, secret: bytes, visit: Visit) 
     return outcome
 
 
-def leave(invite: InviteArgument, identity: KeyOption, yes: YesFlag = False, as_json: JsonFlag = False) -> None:
+def leave(
+    invite: InviteArgument = None, identity: KeyOption = None, yes: YesFlag = False, as_json: JsonFlag = False
+) -> None:
     """Leave the run as a member. Nobody else has to agree. Your peers write their newest model, and end."""
+    invite, identity = find_access(invite, identity, check_member)
     if should_ask(yes=yes):
         for line in visit_run(invite, identity, check_member, cost_of_leaving):
             print_message(line)

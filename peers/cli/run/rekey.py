@@ -19,9 +19,10 @@ import typer
 from msgspec.structs import replace
 
 from peers.cli.output import JsonFlag
+from peers.cli.run.access import InviteArgument, find_access
 from peers.cli.run.enacting import describe_documents, enact, open_steering
 from peers.cli.run.kept_peers import PeerChoice, ask_about_peers, choose_peers, describe_peer, is_named_by, peer_beside
-from peers.cli.run.visit import InviteArgument, Outcome, Visit, YesFlag, should_ask, visit_run
+from peers.cli.run.visit import Outcome, Visit, YesFlag, check_member, should_ask, visit_run
 from swarm.charter import epochs, proposal
 from swarm.charter.epochs import Rules
 from swarm.charter.key_advice import replaced_key_advice
@@ -62,8 +63,11 @@ class Delivered:
 
 
 def rekey(
-    invite: InviteArgument,
-    identity: Annotated[Path, typer.Option(metavar="KEY", help="The member's current key, or its recovery key.")],
+    invite: InviteArgument = None,
+    identity: Annotated[
+        Path | None,
+        typer.Option(metavar="KEY", help="The member's recovery key, or its current key, which is found by default."),
+    ] = None,
     new: Annotated[
         Path | None, typer.Option(metavar="KEY", help="The member's new key file, which is made if it is absent.")
     ] = None,
@@ -89,6 +93,8 @@ def rekey(
     """
     if not (new or new_recovery or keep or drop):
         raise UsageError("give --new with the file for the new key, which is made if it does not exist")
+    # A recovery key overrules the current one, so it signs only if the user names it.
+    invite, identity = find_access(invite, identity, check_member)
     choice = PeerChoice(keep=tuple(keep or ()), drop=tuple(drop or ()), keeps_all=keep_all, own=peer_beside(identity))
     request = Request(new=new, new_recovery=new_recovery, peers=choice)
     if new_recovery and not (new or keep or drop):

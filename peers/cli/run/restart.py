@@ -15,17 +15,9 @@ from msgspec.structs import replace
 
 from peers.cli.charter.restart import restart_fields
 from peers.cli.output import JsonFlag
+from peers.cli.run.access import InviteArgument, KeyOption, find_access
 from peers.cli.run.set_ import with_rate
-from peers.cli.run.visit import (
-    AwaitsSignatures,
-    InviteArgument,
-    KeyOption,
-    Outcome,
-    Visit,
-    check_founder,
-    sign_or_propose,
-    visit_run,
-)
+from peers.cli.run.visit import AwaitsSignatures, Outcome, Visit, check_founder, sign_or_propose, visit_run
 from peers.terminal.figures import format_count, format_duration
 from swarm.charter import proposal
 from swarm.charter import restart as restarts
@@ -42,8 +34,8 @@ _ROLLBACK_ATTEMPTS = 3
 
 
 def recover(
-    invite: InviteArgument,
-    identity: KeyOption,
+    invite: InviteArgument = None,
+    identity: KeyOption = None,
     anyway: Annotated[
         bool, typer.Option("--anyway", help="Also replace voters that answer, and commit nothing.")
     ] = False,
@@ -53,6 +45,7 @@ def recover(
 
     Later rounds are lost, also if their voters return. While the voters have a quorum, nothing is changed.
     """
+    invite, identity = find_access(invite, identity, check_founder)
     visit_run(invite, identity, check_founder, partial(_recover, anyway=anyway)).show(as_json=as_json)
 
 
@@ -84,8 +77,8 @@ async def _recover(visit: Visit, *, anyway: bool) -> Outcome:
 
 
 def rollback(
-    invite: InviteArgument,
-    identity: KeyOption,
+    invite: InviteArgument = None,
+    identity: KeyOption = None,
     round_number: Annotated[
         int | None,
         typer.Option("--round", metavar="N", min=0, max=MAX_RESTART_ROUND, help="Go back to the state after round N."),
@@ -112,6 +105,7 @@ def rollback(
         work = partial(_go_back, round_number, or_earlier=False, keep_rate=keep_rate)
     else:
         work = _list_restorable
+    invite, identity = find_access(invite, identity, check_founder)
     visit_run(invite, identity, check_founder, work).show(as_json=as_json)
 
 
@@ -212,8 +206,8 @@ async def _lower_rate(visit: Visit, rate: float, outcome: Outcome) -> int | None
     amendment = proposal.next_epoch(rules, with_rate(rules.charter, rate), change)
     signed = await sign_or_propose(visit, [amendment], rules)
     if isinstance(signed, AwaitsSignatures):
-        command = signed.fields["next"]
-        outcome.add(f"{change} if other members sign that, best before the rollback: {command}", rate_next=command)
+        advice = f"{change} if other members sign that, best before the rollback: {signed.command}"
+        outcome.add(advice, rate_next=signed.fields["next"])
     else:
         await steering.deliver(signed)
         outcome.add(change)
@@ -270,7 +264,7 @@ async def deliver_rollback(client: "Rollback", document: bytes) -> Outcome:
 
 def _rate_warnings(client: "Rollback", round_number: int) -> list[str]:
     """Return a warning if the learning rate is higher than it was in the restored round, or at the run's start."""
-    remedy = "`tapestry run set INVITE --identity KEY --inner-lr X` lowers it"
+    remedy = "`tapestry run set --inner-lr X` lowers it"
     rate = client.peak_lr
     rate_then = client.peak_lr_in(round_number)
     if rate > rate_then:

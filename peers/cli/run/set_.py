@@ -11,8 +11,9 @@ from msgspec.structs import replace
 
 from peers.cli import arguments
 from peers.cli.output import JsonFlag
+from peers.cli.run.access import InviteArgument, KeyOption, find_access
 from peers.cli.run.enacting import describe_documents, enact, open_steering
-from peers.cli.run.visit import InviteArgument, KeyOption, Outcome, Visit, check_member, visit_run
+from peers.cli.run.visit import Outcome, Visit, check_member, visit_run
 from peers.founding.claims import with_member_cap
 from peers.founding.corpora import parse_corpus_option
 from peers.founding.faults import with_faults
@@ -186,8 +187,8 @@ class SetOptions:
 
 
 def set_(
-    invite: InviteArgument,
-    identity: KeyOption,
+    invite: InviteArgument = None,
+    identity: KeyOption = None,
     inner_lr: Annotated[
         float | None, typer.Option(metavar="X", min=0, max=rules.MAX_RATE, help="Peak learning rate.")
     ] = None,
@@ -263,6 +264,7 @@ def set_(
             "say what to change: --inner-lr, --round-seconds, --corpus, --tokens, --round-tokens, --days, "
             "--faults, --mask-in-groups, --no-wait, --votes, --page, --public or --closed"
         )
+    invite, identity = find_access(invite, identity, check_member)
     visit_run(invite, identity, check_member, partial(set_values, wanted)).show(as_json=as_json)
 
 

@@ -7,12 +7,11 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from peers.cli.output import JsonFlag, print_message
+from peers.cli.run.access import InviteArgument, KeyOption, find_access, split_invite
 from peers.cli.run.enacting import describe_documents, enact, open_steering
 from peers.cli.run.restart import deliver_rollback, open_rollback
 from peers.cli.run.visit import (
     AwaitsSignatures,
-    InviteArgument,
-    KeyOption,
     Outcome,
     Visit,
     YesFlag,
@@ -35,8 +34,8 @@ if TYPE_CHECKING:
 
 
 def sign(
-    invite: InviteArgument,
-    identity: KeyOption,
+    invite: InviteArgument = None,
+    identity: KeyOption = None,
     file: Annotated[Path | None, typer.Argument(help="A proposal's file; the run's open proposal if left out.")] = None,
     name: Annotated[
         str, typer.Option("--proposal", metavar="ID", help="Sign the open proposal with this id, as screens show it.")
@@ -48,16 +47,18 @@ def sign(
 
     It first shows what the proposal does, and asks. A script gives --proposal or a file.
     """
+    if invite is not None and file is None and _is_proposal_file(invite):
+        invite, file = None, Path(invite)
     if file and name:
         raise UsageError("give either a file or --proposal")
     can_ask = should_ask(yes=yes)
+    documents = [] if file is None else _read_proposal_file(file)
+    invite, identity = find_access(invite, identity, _check_signer)
     preview = Outcome()
     if file is None:
         documents, preview = visit_run(invite, identity, _check_signer, partial(find_open_proposal, name))
-    else:
-        documents = _read_proposal_file(file)
-        if can_ask:
-            preview = visit_run(invite, identity, _check_signer, partial(_describe, documents))
+    elif can_ask:
+        preview = visit_run(invite, identity, _check_signer, partial(_describe, documents))
 
     # Without a question, the user must have named the proposal, or else a script would sign whatever is open.
     if can_ask or not (file or name):
@@ -74,6 +75,12 @@ def sign(
     if can_ask:  # The user has just read what the proposal does.
         outcome.lines = [line for line in outcome.lines if line not in preview.lines]
     outcome.show(as_json=as_json)
+
+
+def _is_proposal_file(argument: str) -> bool:
+    """Return whether the command's only argument is meant as a file, and not as the invite."""
+    invite, _ = split_invite(argument)
+    return invite is None and (argument.endswith((".json", ".jsonl")) or Path(argument).exists())
 
 
 def _check_signer(run: "Run", key: PeerId) -> None:

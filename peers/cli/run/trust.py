@@ -13,9 +13,10 @@ from typing import Annotated
 import typer
 
 from peers.cli.output import JsonFlag, print_message
+from peers.cli.run.access import InviteArgument, KeyOption, find_access, split_last_argument
 from peers.cli.run.enacting import open_steering
 from peers.cli.run.peer_names import Purpose, resolve_peer
-from peers.cli.run.visit import InviteArgument, KeyOption, Outcome, Visit, YesFlag, check_member, should_ask, visit_run
+from peers.cli.run.visit import Outcome, Visit, YesFlag, check_member, should_ask, visit_run
 from peers.terminal.figures import format_count
 from swarm.charter import passport as passports
 from swarm.charter.admission import Admitted
@@ -51,11 +52,12 @@ class _Candidate:
 
 
 def trust(
-    invite: InviteArgument,
+    invite: InviteArgument = None,
     name: Annotated[
-        str, typer.Argument(metavar="NAME", help="Its name on the page, its peer id, or the id's last eight letters.")
-    ],
-    identity: KeyOption,
+        str | None,
+        typer.Argument(metavar="NAME", help="Its name on the page, its peer id, or the id's last eight letters."),
+    ] = None,
+    identity: KeyOption = None,
     jurisdiction: Annotated[
         str | None, typer.Option(metavar="COUNTRY", help="The country that it states, if it has not taken part yet.")
     ] = None,
@@ -66,6 +68,8 @@ def trust(
 
     Anybody can choose any name, so compare the peer id with its owner. `tapestry run ban` ends the trust.
     """
+    invite, name = split_last_argument(invite, name, "NAME")
+    invite, identity = find_access(invite, identity, check_member)
     if should_ask(yes=yes):
         candidate = visit_run(invite, identity, check_member, partial(_look_up, name, jurisdiction))
         print_message(printable(f"this is {candidate.describe()}"))

@@ -18,6 +18,7 @@ import typer
 
 from peers.cli.long_work import ProgressReporter, interrupt_on_signals
 from peers.cli.output import print_result
+from peers.cli.run.access import IF_KEY_IS_LOST, CheckKey, load_key
 from peers.terminal.figures import format_count
 from swarm.charter import proposal
 from swarm.charter.documents import write_document
@@ -26,7 +27,7 @@ from swarm.charter.key_advice import lost_key_advice
 from swarm.charter.passport import SignedPassport
 from swarm.charter.rules import OPEN_MEMBER
 from swarm.clock import WallClock, unix_s
-from swarm.errors import CharterError, UsageError
+from swarm.errors import CharterError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.text.escaping import printable, shell_word
@@ -39,11 +40,8 @@ if TYPE_CHECKING:
 
 _FILE_NAME_HEX_DIGITS = 8
 _MAX_MEMBER_BOARDS = 3
-_IF_KEY_IS_LOST = "A member replaces a lost key with `tapestry run rekey INVITE --identity RECOVERY_KEY --new NEW_KEY`"
 T = TypeVar("T")
 
-InviteArgument = Annotated[str, typer.Argument(help="An invite to any peer of the run that answers.")]
-KeyOption = Annotated[Path, typer.Option("--identity", metavar="KEY", help="The founder's or a member's key file.")]
 YesFlag = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask before signing.")]
 
 
@@ -78,8 +76,12 @@ class Outcome:
         print_result(self.fields, "\n".join(lines), as_json=as_json)
 
 
+@dataclass
 class AwaitsSignatures(Outcome):
     """The outcome of signing documents that others must sign too. It tells the user how they do that."""
+
+    command: str = ""
+    """What they type. The field `next` has a form that also works on a machine without the run's folders."""
 
 
 @dataclass(frozen=True)
@@ -117,9 +119,7 @@ class Visit:
         return sorted(peer for peer in auxiliary if self.entrance.member_of(peer) != OPEN_MEMBER)
 
 
-def visit_run(
-    invite: str, identity: Path, check_key: Callable[["Run", PeerId], None], work: Callable[[Visit], Awaitable[T]]
-) -> T:
+def visit_run(invite: str, identity: Path, check_key: CheckKey, work: Callable[[Visit], Awaitable[T]]) -> T:
     """Like `visit_quietly`, but print the visit's progress."""
     with show_visit(invite, identity) as report:
         return visit_quietly(invite, identity, check_key, work, report)
@@ -138,7 +138,7 @@ def show_visit(invite: str, identity: Path) -> Generator[Callable[[str], None]]:
 def visit_quietly(
     invite: str,
     identity: Path,
-    check_key: Callable[["Run", PeerId], None],
+    check_key: CheckKey,
     work: Callable[[Visit], Awaitable[T]],
     report: Callable[[str], None],
 ) -> T:
@@ -156,12 +156,7 @@ def visit_quietly(
     typed_invite = decode(invite)
     shown_invite = encode(current_invite(typed_invite, identity))
     dialled_invite = invite_to_dial(typed_invite, identity)
-    if not identity.is_file():  # `load` advises a new key, which could sign nothing here
-        raise UsageError(
-            f"--identity: there is no file {identity}; `tapestry found RUN` wrote RUN-founder.key beside RUN, and "
-            f"`tapestry join` wrote STATE-member.key beside its state folder. {_IF_KEY_IS_LOST}"
-        )
-    key = Identity.load(identity)
+    key = load_key(identity)
 
     with fresh_identity() as visitor_key_file:
 
@@ -194,7 +189,7 @@ def check_member(run: "Run", key: PeerId) -> None:
         raise CharterError(f"run {name} has no members, so nobody can change its rules: found another run")
     if key not in run.rules.member_keys:
         no_member = f"{key} is no member of run {name}: give --identity with the founder's or a member's key"
-        raise CharterError(run.rules.why_key_is_unusable(key) or f"{no_member}. {_IF_KEY_IS_LOST}")
+        raise CharterError(run.rules.why_key_is_unusable(key) or f"{no_member}. {IF_KEY_IS_LOST}")
 
 
 def check_founder(run: "Run", key: PeerId) -> None:
@@ -265,9 +260,8 @@ def _explain_how_to_sign(
     from swarm.governance.wording import unsigned_by
 
     missing = proposal.count_missing_signatures(signed, rules)
-    command = f"tapestry run sign {visit.invite} --identity KEY"
     if file:
-        next_command = f"{command} {shell_word(Path(file.name))}"
+        next_command = f"tapestry run sign {visit.invite} --identity KEY {shell_word(Path(file.name))}"
     else:
         next_command = f"tapestry run sign {visit.invite} --identity KEY --proposal {short_id}"
 
@@ -280,12 +274,14 @@ def _explain_how_to_sign(
     if missing == len(not_signed):
         outcome.add(*_advise_absent_signers(visit, rules, not_signed))
     if not short_id:
+        outcome.command = next_command
         outcome.add(f"send {file} to one of them, who types this with their key for KEY:", next_command)
         return outcome
 
     if file:
         outcome.add(f"for a key that is kept offline, it is also in {file}")
-    outcome.add(f"their peers show proposal {short_id}. They type this with their key for KEY:", command)
+    outcome.command = f"tapestry run sign --proposal {short_id}"
+    outcome.add(f"their peers show proposal {short_id}. To read and sign it, they type:", outcome.command)
     return outcome
 
 

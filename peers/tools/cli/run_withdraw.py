@@ -19,10 +19,10 @@ import typer
 from peers.cli import arguments
 from peers.cli.long_work import ProgressReporter
 from peers.cli.output import JsonFlag, print_message
-from peers.cli.run.visit import InviteArgument, KeyOption, Outcome, Visit, check_member, should_ask, visit_run
+from peers.cli.run.access import InviteArgument, KeyOption, find_access, split_last_argument
+from peers.cli.run.visit import Outcome, Visit, check_member, should_ask, visit_run
 from peers.terminal.figures import format_count, format_size
 from peers.tools.cli.withdraw import (
-    DataArgument,
     StatesOption,
     UnaffectedOption,
     describe_report,
@@ -63,9 +63,15 @@ class Request:
 
 
 def withdraw(
-    invite: InviteArgument,
-    dataset: DataArgument,
-    identity: KeyOption,
+    invite: InviteArgument = None,
+    dataset: Annotated[
+        str | None,
+        typer.Argument(
+            metavar="DATASET", help="The data set's name in the policy file, or the path of one file or subfolder."
+        ),
+    ] = None,
+    *,
+    identity: KeyOption = None,
     state: StatesOption,
     name: Annotated[str, typer.Option(help="What to call the data in the run's records; nothing if left out.")] = "",
     reason: Annotated[str, typer.Option(help="Why, in a sentence for the run's records.")] = Request.reason,
@@ -86,11 +92,13 @@ def withdraw(
     from peers.tools.cli.ended_run import explain_ended_run
     from peers.tools.lineage.withdrawal import withdraw_locally
 
+    invite, dataset = split_last_argument(invite, dataset, "DATASET")
     check_reason(reason)
     if name:
         check_name("--name", name)
     stopped_peers = frozenset(arguments.parse_peer(text, "--stopped") for text in stopped or ())
     folders = read_arguments(dataset, state, unaffected)
+    invite, identity = find_access(invite, identity, check_member, state)
     _check_target(invite, folders, anyway=anyway)
     if should_ask(yes=yes):
         _confirm_target(folders)
@@ -248,7 +256,7 @@ async def withdraw_in_run(request: Request, visit: Visit, *, signs: bool = True)
         outcome.add(
             f"no rollback is proposed yet, because the peer in {ended_states[0]} keeps the clean base and has ended. "
             "Start it without the data, or as `tapestry join --no-trainer`, and type this command again",
-            f"if it will not return, type `tapestry run rollback INVITE --identity KEY --before {first_round}`",
+            f"if it will not return, type `tapestry run rollback --before {first_round}`",
         )
     else:
         own_peers = [trail.peer for trail in withdrawal.trails if trail.peer is not None]

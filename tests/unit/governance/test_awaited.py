@@ -52,6 +52,17 @@ def test_a_log_gets_only_what_is_new() -> None:
     assert describe_news(WITHOUT_M2, NOTHING_AWAITED, "sign") == ["no longer waiting for m2"]
 
 
+def test_a_further_signature_gets_a_short_line() -> None:
+    line = "proposal ab12: the run lasts 5 days longer (in all 95) ({} of 3 signatures; not signed yet: {})"
+    proposed = replace(NOTHING_AWAITED, proposals=(line.format(1, "m1 and m2"),), needs_signature=True)
+    signed_again = replace(proposed, proposals=(line.format(2, "m2 (has left, and signs by file)"),))
+
+    assert describe_news(None, proposed, "sign") == [*proposed.proposals, "to read and sign: sign"]
+    assert describe_news(proposed, signed_again, "sign") == [
+        "proposal ab12: 2 of 3 signatures; not signed yet: m2 (has left, and signs by file)"
+    ]
+
+
 def test_a_report_is_emitted_once_and_lasts_in_the_folder_while_it_is_renewed(tmp_path: Path) -> None:
     emitted: list[events.AnyEvent] = []
     now_s = 1000.0
