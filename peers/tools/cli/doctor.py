@@ -40,6 +40,10 @@ def doctor(
             help="The optimizer of such a run. By default AdamW, which open weights get, and which needs more."
         ),
     ] = None,
+    is_gateway: Annotated[
+        bool,
+        typer.Option("--gateway", help="With --config or --charter: judge the machine as a cluster's gateway."),
+    ] = False,
     gpu_gb: Annotated[
         float | None,
         typer.Option(metavar="GB", help="Ask about another machine, with such a GPU; 0 for none. Needs --memory-gb."),
@@ -60,12 +64,14 @@ def doctor(
     """Check this machine: libraries, memory, disk, accelerator, sandbox, ports, and with --join, NAT and clock.
 
     Says the largest model that it trains in each mode. With --gpu-gb it only predicts, for the machine described.
-    With --config it also predicts a cluster's gateway, which does not count for the verdict.
+    With --config it also predicts a cluster's gateway, which decides the verdict only with --gateway.
     Takes no part in anything and leaves nothing behind. Exit status 1 if something stands in the way.
     """
     granted_bytes = memory_limit_bytes(memory_gb)
     if charter is not None and (config is not None or inner_optimizer is not None):
         raise UsageError("--charter has its own model and optimizer: leave out --config and --inner-optimizer")
+    if is_gateway and charter is None and config is None:
+        raise UsageError("--gateway judges this machine for a model: give --config or --charter")
     if gpu_gb is not None:
         has_local_options = bool(join or listen or state) or device != "auto"
         _check_other_machine(gpu_gb, memory_gb, has_local_options=has_local_options)
@@ -88,31 +94,38 @@ def doctor(
     is_here = gpu_gb is None  # `--gpu-gb` describes another machine
 
     # Describe the machine, and the run if there is one.
+    if is_gateway:
+        device = "cpu"  # The cluster's job trains, so a faulty GPU on this host is no obstacle.
     if gpu_gb is None:
         planned = needs.plan_here(folder, device, granted_bytes)
     else:
         planned = hypothetical_peer(gpu_gb, memory_gb or 0)
     planned = needs.with_options(planned, link_bps, checkpoints)
     run = None
+    gateway_needs = None
     if charter is not None:
         run = files.read(charter).charter
     if config is not None:
         config_path = config / "config.json" if config.is_dir() else config
         run = planned_run_for_config(read_compact_json(config_path, "--config"), optimizer)
+        gateway_needs = gateway.predict_needs(run, link_bps, checkpoints, is_here=is_here)
 
     # Predict what the run needs, or else which runs would fit.
-    gateway_needs = None
     if run is None:
         predictions = needs.memory_modes(planned_llama_runs(optimizer), planned)
+    elif is_gateway:
+        planned = gateway.as_gateway(planned)
+        if config is not None:
+            run = gateway.cluster_run_for(run, link_bps)
+        predictions = needs.run_findings(run, planned)
     else:
         predictions = needs.run_findings(run, planned)
         if config is not None:
-            gateway_needs = gateway.predict_needs(run, link_bps, checkpoints, is_here=is_here)
             predictions.insert(0, good("model", needs.describe_run(run)))
         if not joins:  # otherwise the network check predicts the day, from the run's real peers
             predictions += needs.daily_findings(run, needs.ASSUMED_PEERS, planned.setup, link_bps)
-        if gateway_needs is not None:
-            predictions += gateway_needs.findings()
+    if gateway_needs is not None:
+        predictions += gateway_needs.findings()
 
     # Run the checks, which are possible only on this machine, and print each finding as it comes.
     report = Report(on_stderr=json)
@@ -124,7 +137,9 @@ def doctor(
             report.add(*windows.check_firewall(joins))
     elif is_here:
         report.add(*machine.all_findings(folder, device), *predictions)
-        report.add(sandbox.check_trainer(), *sandbox.check_accelerator_isolation(device), sandbox.check_node())
+        if not is_gateway:  # A cluster's job has no sandbox.
+            report.add(sandbox.check_trainer(), *sandbox.check_accelerator_isolation(device))
+        report.add(sandbox.check_node())
         ports = machine.check_ports(listens)
         report.add(ports)
         if ports.verdict is not Verdict.WRONG:
@@ -139,11 +154,15 @@ def doctor(
         if gateway_needs is not None:
             document["gateway"] = gateway_needs
         typer.echo(msgspec.json.encode(document).decode())
+    elif is_here and report.is_ready:
+        report.conclude("ready to take part")
     elif is_here:
-        report.conclude("ready to take part" if report.is_ready else "not ready: mend what is marked wrong")
+        hint = "; --gateway judges a cluster's gateway instead" if config and not is_gateway else ""
+        report.conclude(f"not ready: mend what is marked wrong{hint}")
     elif run is not None:
         verdict = "fits" if report.is_ready else "does not fit"
-        report.conclude(f"predicted: the run {verdict} such a machine, with the built-in trainer")
+        role = "as a cluster's gateway" if is_gateway else "with the built-in trainer"
+        report.conclude(f"predicted: the run {verdict} such a machine, {role}")
     if not report.is_ready:
         raise typer.Exit(FAILED)
 

@@ -4,6 +4,7 @@
 exchanges tensors with the job.
 """
 
+from dataclasses import replace
 from statistics import median
 
 import msgspec
@@ -12,6 +13,7 @@ import numpy as np
 from peers.founding.options import RunOptions
 from peers.founding.presets import with_home_link_settings
 from peers.founding.throughput import NODE_CORES, node_cpu_seconds
+from peers.machine.fit import PlannedPeer
 from peers.machine.needs import needs_of
 from peers.machine.trainer_memory import TrainerSetup
 from peers.terminal.figures import format_count, format_duration, format_mbit_s, format_size
@@ -84,17 +86,32 @@ class GatewayNeeds(msgspec.Struct, frozen=True, kw_only=True):
         return [good(f"a gateway's {name}", f"predicted {text}") for name, text in rows.items()]
 
 
+def cluster_run_for(run: Charter, link_bps: float | None) -> Charter:
+    """Return the run that `tapestry found` would plan for clusters with this model."""
+    return with_home_link_settings(run, _cluster_options(run, link_bps))
+
+
+def as_gateway(planned: PlannedPeer) -> PlannedPeer:
+    """Return the same machine as a gateway's host, which does not train."""
+    setup = TrainerSetup(
+        is_gateway=True, checkpoints=planned.setup.checkpoints, memory_bytes=planned.setup.memory_bytes
+    )
+    return replace(planned, setup=setup)
+
+
 def predict_needs(run: Charter, link_bps: float | None, checkpoints: int, *, is_here: bool) -> GatewayNeeds:
     """Predict a gateway's needs in the run that `tapestry found` would plan for clusters with this model.
 
     Args:
         is_here: whether the gateway would run on this machine, whose speed is then measured.
     """
-    link_mbit = (link_bps or _DEFAULT_LINK_BPS) / 1e6
-    options = RunOptions(sequence_length=run.training.sequence_length, tflops=TFLOPS, link_mbit=link_mbit)
-    cluster_run = with_home_link_settings(run, options)
     slowness = measure_slowness() if is_here else 1.0
-    return compute_needs(cluster_run, options, checkpoints, slowness)
+    return compute_needs(cluster_run_for(run, link_bps), _cluster_options(run, link_bps), checkpoints, slowness)
+
+
+def _cluster_options(run: Charter, link_bps: float | None) -> RunOptions:
+    link_mbit = (link_bps or _DEFAULT_LINK_BPS) / 1e6
+    return RunOptions(sequence_length=run.training.sequence_length, tflops=TFLOPS, link_mbit=link_mbit)
 
 
 def measure_slowness() -> float:

@@ -60,6 +60,15 @@ def test_with_half_the_memory_they_do_not_fit(tmp_path: Path) -> None:
     assert "these needs are those of the streamed mode" in str(report["findings"])
 
 
+@pytest.mark.parametrize(("memory_gb", "code", "verdict"), [(16, 0, "fits"), (0.5, 1, "does not fit")])
+def test_a_gateway_is_judged_by_its_own_needs(tmp_path: Path, memory_gb: float, code: int, verdict: str) -> None:
+    config = write_config(tmp_path, THREE_BILLION.config_json)
+
+    result = run_command("doctor", "--config", config, "--gateway", "--gpu-gb", 0, "--memory-gb", memory_gb, code=code)
+
+    assert result.stdout.splitlines()[-1] == f"predicted: the run {verdict} such a machine, as a cluster's gateway"
+
+
 def test_predicts_gateway_needs_for_235_billion_parameters(tmp_path: Path) -> None:
     sizes = {"hidden_size": 4096, "num_hidden_layers": 94, "num_attention_heads": 64, "head_dim": 128}
     experts = {"model_type": "qwen3_moe", "num_experts": 128, "moe_intermediate_size": 1536}
@@ -110,6 +119,7 @@ def test_without_a_model_it_names_the_largest_of_each_memory_mode() -> None:
     ("options", "cause"),
     [
         ("--gpu-gb 12", "--memory-gb"),
+        ("--gateway", "give --config or --charter"),
         ("--gpu-gb -1 --memory-gb 8", "0 for a CPU"),
         ("--gpu-gb nan --memory-gb 8", "0 for a CPU"),
         ("--gpu-gb 8 --memory-gb 0", "--memory-gb 0: give"),
