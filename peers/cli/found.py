@@ -23,7 +23,7 @@ from swarm.charter.manifest import Codec
 from swarm.errors import UsageError
 from swarm.identity.key import Identity
 
-# Each of these declares an option in one panel of `--help`.
+# Each of these declares an option in one panel of `--help`. The common options have no panel, and so come first.
 _members = partial(option, "Several members")
 _page = partial(option, "Public page")
 _costs = partial(option, "Costs for volunteers")
@@ -49,12 +49,9 @@ def found(
         Path | None,
         typer.Option(
             metavar="MODEL",
-            help="A Hugging Face id (owner/name[@revision]), a model folder, or your own safetensors file.",
+            help="A Hugging Face id (owner/name, or with @revision), a model folder, or your own safetensors file.",
         ),
     ] = None,
-    lora: LoraOption = None,
-    lora_targets: LoraTargetsOption = None,
-    chat_template: ChatTemplateOption = None,
     corpus: Annotated[
         list[Path] | None,
         typer.Option(
@@ -73,8 +70,15 @@ def found(
     public: Annotated[
         bool, typer.Option("--public", help="Like --open, but only the peers that you admit vote and lead.")
     ] = False,
+    tokens: Annotated[
+        str | None,
+        typer.Option(metavar="N", help="Tokens of all peers together, such as 20B; chosen for the run if left out."),
+    ] = None,
+    lora: LoraOption = None,
+    lora_targets: LoraTargetsOption = None,
+    chat_template: ChatTemplateOption = None,
     identity: Annotated[
-        Path | None, typer.Option(metavar="KEY", help="Your key file; a new one is made beside FOLDER if left out.")
+        Path | None, option("Keys", "KEY", "Your key file; a new one is made beside FOLDER if left out.")
     ] = None,
     description: Annotated[str, _page("TEXT", "The run's purpose, in up to 1,000 characters.")] = "",
     contact: Annotated[str, _page("TEXT", "Who runs it, and how to reach them.")] = "",
@@ -103,7 +107,13 @@ def found(
         list[str] | None, _members("NAME=COUNTRY,...", "Countries between which single updates may travel. Repeatable.")
     ] = None,
     rounds: Annotated[
-        int | None, _members("N", "Plan this many rounds of equal steps, instead of --tokens.", min=1, max=10**6)
+        int | None,
+        _members(
+            "N",
+            "Plan this many rounds of equal steps, instead of --tokens. Peers train on until `tapestry run finish`.",
+            min=1,
+            max=10**6,
+        ),
     ] = None,
     wait: Annotated[
         bool | None,
@@ -112,9 +122,6 @@ def found(
     votes: Annotated[
         bool | None,
         _members(None, "Members vote on the held-out loss; if left out, where that is cheap.", "--votes/--no-votes"),
-    ] = None,
-    tokens: Annotated[
-        str | None, _training("N", "Tokens of all peers together, such as 20B; the rate decays at their end.")
     ] = None,
     valid_days: Annotated[
         int, _training("N", "Days of the run; a plan for --peers gets up to 15 % more.", 1, 36_500)
@@ -149,9 +156,10 @@ def found(
     ] = False,
     peers: expected_swarm.PeersOption = None,
     tflops: expected_swarm.TflopsOption = None,
+    verbose: Annotated[bool, typer.Option("--verbose", help="Print all settings and predictions.")] = False,
     as_json: JsonFlag = False,
 ) -> None:
-    """Begin a run: keys, a signed charter and initial weights in one folder. Prints its settings and the next command.
+    """Begin a run: keys, a signed charter and initial weights in one folder. Prints its plan and the next command.
 
     With --member the charter is a draft, which the members sign when they join. `tapestry charter new` has all rules.
     """
@@ -258,7 +266,8 @@ def found(
     charter = run.charter
     people = report_draft(charter, run.options, invited) if invited else report_lone_founder(charter, key_file)
     report = report_run(folder, charter, run.options, run.warnings, people, is_own_model=is_own_model)
-    print_result(report.fields, "\n".join(report.lines), as_json=as_json)
+    lines = report.details if verbose else report.overview
+    print_result(report.fields, "\n".join(lines), as_json=as_json)
 
 
 def _refuse_nan(numbers_by_option: dict[str, float | None]) -> None:

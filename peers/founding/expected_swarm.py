@@ -41,6 +41,8 @@ TflopsOption = Annotated[
 def ask_for_expected_swarm(options: RunOptions) -> RunOptions:
     """Return the options with the founder's answers for `--peers` and `--tflops`, if there is a terminal to ask in.
 
+    A founder who has set all sizes is not asked.
+
     Raises:
         UsageError: `--tflops` is not a number, or is too high for an adapter.
     """
@@ -53,7 +55,7 @@ def ask_for_expected_swarm(options: RunOptions) -> RunOptions:
         raise UsageError(
             f"an adapter is not planned for clusters: give --tflops {max_tflops} or less, or leave --lora out"
         )
-    if not (sys.stdin and sys.stdin.isatty() and sys.stderr.isatty()):
+    if options.sets_sizes or not (sys.stdin and sys.stdin.isatty() and sys.stderr.isatty()):
         return options
 
     with redirect_stdout(sys.stderr):  # `input` writes to standard output, which is for the result alone

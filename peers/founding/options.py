@@ -26,6 +26,7 @@ def option(panel: str | None, metavar: str | None, text: str, *names: str, **set
 
 # Each of these declares an option in one panel of `--help`.
 _model = partial(option, None)
+_fine_tuning = partial(option, "Adapters and chat")
 _people = partial(option, PEOPLE_PANEL)
 _quorum = partial(option, "Who commits a round")
 _inner = partial(option, "Inner steps")
@@ -34,9 +35,13 @@ _overlap = partial(option, "Overlapping rounds with inner steps")
 _privacy = partial(option, "What others may see")
 _quality = partial(option, "Votes on quality")
 
-LoraOption = Annotated[int | None, _model("RANK", "Train only a LoRA adapter on --adopt, such as 16.")]
-LoraTargetsOption = Annotated[list[str] | None, _model("NAME,...", "The layers to adapt; all linear ones if left out.")]
-ChatTemplateOption = Annotated[Path | None, _model("FILE_OR_MODEL", "For --adopt: a Jinja file, a model's, or plain.")]
+LoraOption = Annotated[int | None, _fine_tuning("RANK", "Train only a LoRA adapter on --adopt, such as 16.")]
+LoraTargetsOption = Annotated[
+    list[str] | None, _fine_tuning("NAME,...", "The layers to adapt; all linear ones if left out.")
+]
+ChatTemplateOption = Annotated[
+    Path | None, _fine_tuning("FILE_OR_MODEL", "For --adopt: a Jinja file, a model's, or plain.")
+]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -218,6 +223,12 @@ class RunOptions:
         if self.round_seconds and self.wait is None:
             return self.is_secure and self.faults is None  # such a charter stays readable for older releases
         return self.wait
+
+    @property
+    def sets_sizes(self) -> bool:
+        """Whether the founder chose the model and all sizes of its training, which else follow the peers' speed."""
+        has_model = bool(self.config_json or self.adopt)
+        return has_model and all((self.rounds, self.inner_steps, self.batch_size, self.sequence_length))
 
     @property
     def sets_outer(self) -> bool:

@@ -78,7 +78,7 @@ PRESET = Preset(_complete, tries_new_models=False, saves_corpus_locations=False)
 
 def report(charter: Charter, options: RunOptions) -> tuple[dict[str, Any], list[str]]:
     """Return the settings that concern a training loop, as fields for `--json` and as lines for people."""
-    from peers.founding.summary import hyperparameters_json
+    from peers.founding.summary import describe_last_round, hyperparameters_json
 
     training = charter.training
     statistics = charter.model.statistics
@@ -87,18 +87,23 @@ def report(charter: Charter, options: RunOptions) -> tuple[dict[str, Any], list[
     else:
         buffers = "which has no running statistics: if the model has BatchNorm, save its whole state_dict"
 
-    if training.round_seconds:
-        due = f"a round is due every {training.round_seconds:g} s (--round-seconds)"
-    else:
-        due = f"a round is due after {training.round_steps:,} steps of every peer (--inner-steps)"
-
     fields: dict[str, Any] = {"recipe": hyperparameters_json(charter), "statistics": statistics, "warnings": []}
     lines = [
         "each peer trains with a loop of its own, as in examples/vision.py:",
         "  with swarm.join(INVITE) as run:",
         "      optimizer = run.wrap(model, optimizer)",
         f"rounds average the floating-point tensors of {options.adopt}, {buffers}",
-        due,
+        f"a round is due {describe_due(charter)}",
         f"a loop keeps its own learning rate, or follows the run's {training.inner_lr:g} (--inner-lr) with set_rate",
     ]
+    if options.rounds:
+        lines += describe_last_round(charter, options.rounds)
     return fields, lines
+
+
+def describe_due(charter: Charter) -> str:
+    """Return when a round is due, with the option that changes it."""
+    training = charter.training
+    if training.round_seconds:
+        return f"every {training.round_seconds:g} s (--round-seconds)"
+    return f"after {training.round_steps:,} steps of every peer (--inner-steps)"

@@ -1,9 +1,9 @@
 """Explains a new run to its founder: the chosen hyperparameters, their risks, and the machines that the run needs.
 
-`tapestry found` prints this. Most topics have one function that returns fields for `--json`, and one that returns lines
-for people. The JSON keys `recipe`, `rungs` and `enough` are released names for the hyperparameters, the memory modes
-and the useful size of the swarm. A *memory mode* is the way in which a trainer holds the model: `float32`, the more
-compact `lean`, or `streamed`, which copies layers to the GPU one at a time.
+`tapestry found --verbose` prints this. Most topics have one function that returns fields for `--json`, and one that
+returns lines for people. The JSON keys `recipe`, `rungs` and `enough` are released names for the hyperparameters, the
+memory modes and the useful size of the swarm. A *memory mode* is the way in which a trainer holds the model: `float32`,
+the more compact `lean`, or `streamed`, which copies layers to the GPU one at a time.
 """
 
 import json
@@ -33,7 +33,7 @@ from peers.terminal.figures import format_count, format_duration, format_size
 from swarm.chain.run import Run
 from swarm.chain.schedule import MAX_INNER_FACTOR
 from swarm.charter.manifest import DECAY_SHARE, Charter, Corpus, Nesterov
-from swarm.charter.model import text_config
+from swarm.charter.model import Model, text_config
 
 _OPTIMIZER_NAMES = {"adamw": "AdamW", "muon": "Muon; AdamW for embeddings and vectors"}
 _EXAMPLE_SWARM_SIZES = (50, 200, 1000)
@@ -145,13 +145,18 @@ def format_hyperparameters(charter: Charter, options: RunOptions) -> list[str]:
         rows.append(("corpus", f"{corpus.name}: share {100 * corpus.share:.3g}%, {times:,.1f} epochs", "DIR=SHARE"))
 
     if model.origin:
-        licence = f"licence {model.licence}" if model.licence else "no licence in its card"
         verb = "adapt" if model.is_adapter else "continue"
-        title = f"settings to {verb} {model.origin} ({licence}):"
+        title = f"settings to {verb} {describe_origin(model)}:"
     else:
         title = "settings to train from scratch:"
     width = max(len(value) for _, value, _ in rows)
     return [title, *(f"  {name:8} {value:{width}}  {option}" for name, value, option in rows)]
+
+
+def describe_origin(model: Model) -> str:
+    """Return the name and the licence of an adopted model."""
+    licence = f"licence {model.licence}" if model.licence else "no licence in its card"
+    return f"{model.origin} ({licence})"
 
 
 def _round_rows(charter: Charter, options: RunOptions) -> list[_Row]:
@@ -209,45 +214,100 @@ def plan_json(charter: Charter, options: RunOptions) -> dict[str, Any]:
 
 def format_plan(charter: Charter, options: RunOptions) -> list[str]:
     """Return the plan as lines, with how often the text repeats, and a remedy if the tokens do not fit the days."""
-    planned = plan_json(charter, options)
-    peers = options.peers
-    if not peers and planned["tflops"] >= throughput.CLUSTER_TFLOPS:
-        peers = throughput.USUAL_CLUSTERS
-
-    swarm = f"{format_count(peers, 'peer')} at once" if peers else throughput.USUAL_SWARM
-    assumed = " and ".join(f"--{name}" for name in planned["assumed"])
-    hint = f" (assumed; give {assumed} for another swarm)" if assumed else ""
-    decay_start = format_duration(planned["decay_day"] * DAY_S)
-    decay_end = format_duration(planned["decayed_day"] * DAY_S)
-    lines = [
-        f"plan for {swarm}, at {planned['tflops']:g} TFLOP/s each{hint}:",
-        f"  the rate begins to decay after about {decay_start}, and is at a hundredth after {decay_end}",
-    ]
-
-    if planned["waiting_share"] >= MAX_WAIT_SHARE:
-        lines.append(f"  trainers wait {planned['waiting_share']:.0%} of the time: longer rounds lower that share")
-
-    days = _valid_days(charter)
-    if round(planned["decayed_day"], 1) > days:
-        lines.append(
-            f"  the run ends before that, after {format_count(days, 'day')}: lower --tokens, or raise --valid-days"
-        )
-    elif charter.run.rests_after_plan:
-        lines.append("  the peers then rest: end the run with `tapestry run finish`, or plan more tokens")
-    elif planned["decayed_day"] < (1 - DECAY_SHARE) * options.valid_days:
-        lines.append("  later rounds teach little: end the run then with `tapestry run finish`, or plan more tokens")
+    peers = expected_peers(options)
+    if is_speed_unknown(options):
+        lines = [f"plan for {format_count(len(charter.members), 'member')}:"]
+    else:
+        lines = _format_predicted_times(charter, options)
+    lines += [f"  {advice}" for advice in _time_advice(charter, options)]
+    lines += [f"  {line}" for line in _describe_ending(charter, options)]
 
     for corpus, times in _corpora_with_epochs(charter):
         lines.append(f"  by then, corpus {corpus.name} is read {times:,.2f} times")
     if not charter.data.corpora:
         peer_tokens = charter.lr_decay.tokens // (peers or throughput.REFERENCE_PEERS)
         lines.append(f"  by then, each peer reads {peer_tokens:,} tokens, and repeats its own text if that is shorter")
+    return lines + [f"  {advice}" for advice in _cpu_advice(charter, options)]
 
+
+def plan_advice(charter: Charter, options: RunOptions) -> list[str]:
+    """Return those lines of the plan that ask the founder to change something."""
+    return _time_advice(charter, options) + _cpu_advice(charter, options)
+
+
+def expected_peers(options: RunOptions) -> int | None:
+    """Return how many peers train all day, or None if the plan is for the usual swarm of part-time PCs."""
+    if not options.peers and (options.tflops or 0) >= throughput.CLUSTER_TFLOPS:
+        return throughput.USUAL_CLUSTERS
+    return options.peers
+
+
+def is_speed_unknown(options: RunOptions) -> bool:
+    """Return whether the founder neither gave the peers' speed nor needed to, so that no time can be predicted."""
+    return options.sets_sizes and options.tflops is None
+
+
+def describe_last_round(charter: Charter, planned_rounds: int) -> list[str]:
+    """Return two lines, which say that `--rounds` does not stop the peers, and what does."""
+    last_round = planned_rounds * charter.training.fragments  # `--rounds` counts those of each fragment
+    return [
+        f"training goes on past round {last_round} until `tapestry run finish`",
+        f"`tapestry join --max-rounds {last_round}` stops a peer at that round",
+    ]
+
+
+def _format_predicted_times(charter: Charter, options: RunOptions) -> list[str]:
+    planned = plan_json(charter, options)
+    peers = expected_peers(options)
+    swarm = f"{format_count(peers, 'peer')} at once" if peers else throughput.USUAL_SWARM
+    assumed = " and ".join(f"--{name}" for name in planned["assumed"])
+    hint = f" (assumed; give {assumed} for another swarm)" if assumed else ""
+    decay_start = format_duration(planned["decay_day"] * DAY_S)
+    decay_end = format_duration(planned["decayed_day"] * DAY_S)
+    return [
+        f"plan for {swarm}, at {planned['tflops']:g} TFLOP/s each{hint}:",
+        f"  the rate begins to decay after about {decay_start}, and is at a hundredth after {decay_end}",
+    ]
+
+
+def _time_advice(charter: Charter, options: RunOptions) -> list[str]:
+    """Return remedies for trainers that wait much, and for tokens that do not fit into the run's days."""
+    if is_speed_unknown(options):
+        return []
+    advice: list[str] = []
+    waiting_share = throughput.waiting_share(charter, options)
+    if waiting_share >= MAX_WAIT_SHARE:
+        advice.append(f"trainers wait {waiting_share:.0%} of the time: longer rounds lower that share")
+    if _expires_before_decay_ends(charter, options):
+        days = format_count(_valid_days(charter), "day")
+        advice.append(f"the run ends before its plan, after {days}: lower --tokens, or raise --valid-days")
+    return advice
+
+
+def _cpu_advice(charter: Charter, options: RunOptions) -> list[str]:
+    """Return a reminder if the sizes were chosen for assumed GPUs, and this machine has none."""
+    if options.tflops is not None or options.sets_sizes or expected_swarm.has_gpu():
+        return []
     cpu_step_s = peer_step_seconds(charter, RunOptions(tflops=CPU_TFLOPS))
-    if options.tflops is None and not expected_swarm.has_gpu():
-        step = f", and a CPU needs about {format_duration(cpu_step_s)} for a step" if cpu_step_s >= 1 else ""
-        lines.append(f"  this machine has no GPU{step}: if CPUs will train, found with --tflops {CPU_TFLOPS:g}")
-    return lines
+    step = f", and a CPU needs about {format_duration(cpu_step_s)} for a step" if cpu_step_s >= 1 else ""
+    return [f"this machine has no GPU{step}: if CPUs will train, found with --tflops {CPU_TFLOPS:g}"]
+
+
+def _describe_ending(charter: Charter, options: RunOptions) -> list[str]:
+    """Return what follows the plan, or nothing if the run expires about then."""
+    if options.rounds:
+        return describe_last_round(charter, options.rounds)
+    if _expires_before_decay_ends(charter, options):
+        return []
+    if charter.run.rests_after_plan:
+        return ["the peers then rest: end the run with `tapestry run finish`, or plan more tokens"]
+    if plan_json(charter, options)["decayed_day"] < (1 - DECAY_SHARE) * options.valid_days:
+        return ["later rounds teach little: end the run then with `tapestry run finish`, or plan more tokens"]
+    return []
+
+
+def _expires_before_decay_ends(charter: Charter, options: RunOptions) -> bool:
+    return round(plan_json(charter, options)["decayed_day"], 1) > _valid_days(charter)
 
 
 def auxiliary_peers_json(charter: Charter) -> list[dict[str, int]]:
@@ -343,7 +403,8 @@ def format_memory_modes(charter: Charter, gpu_gb: float) -> list[str]:
     """Return a line on the needs of each memory mode, down to the first one that fits the smallest card."""
     lines: list[str] = []
     for memory_mode, needs in _needs_by_memory_mode(charter).items():
-        memory = f"{format_size(needs.without_files_bytes)} of memory"
+        in_memory = needs_of(charter, TrainerSetup(on_accelerator=True, memory_mode=memory_mode))
+        memory = f"{format_size(in_memory.memory_bytes)} of memory"
         wears_disk = wear.is_heavy(needs, wear.min_round_s(charter, needs))
         if wears_disk and needs.without_files_bytes > 1.25 * needs.memory_bytes:
             memory += f", or {format_size(needs.memory_bytes)} with vectors in files"

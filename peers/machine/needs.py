@@ -114,6 +114,16 @@ def needs_of(charter: Charter, setup: TrainerSetup = _ON_A_CPU) -> Needs:
     )
 
 
+def typical_needs(charter: Charter, *, on_accelerator: bool) -> Needs:
+    """Return the needs that `found` and the public page state, since they do not know the machine as `join` does.
+
+    A GPU is quoted with the least memory at which the weights stay on it, and a CPU with its usual float32.
+    """
+    if on_accelerator:
+        return needs_of(charter, TrainerSetup(on_accelerator=True, memory_mode="lean"))
+    return needs_of(charter, _ON_A_CPU)
+
+
 def _min_link_bps(charter: Charter, round_bytes: int) -> float:
     """Return the slowest link that carries a round in time. Without a link speed, the charter limits the seconds."""
     deadlines = charter.deadlines

@@ -5,9 +5,12 @@ That is a folder for the run's server, with the signed charter, the initial weig
 """
 
 import os
+import textwrap
 from pathlib import Path
 
+import numpy as np
 import pytest
+from safetensors.numpy import save_file
 
 from peers.cli.governing import read_rules
 from peers.models.initial_state import initial_state
@@ -22,6 +25,8 @@ from tests.unit.peers.cli.invoking import expect_refusal, expect_usage_error, ru
 from tests.unit.peers.cli.sample_model import write_tiny_config
 
 GROUP_AND_OTHER_PERMISSIONS = 0o077
+CONSORTIUM = "--secure --member berlin=DE --member paris=FR --member madrid=ES"
+SIZES = "--rounds 8 --inner-steps 10 --batch-size 1 --sequence-length 32"
 
 
 @pytest.fixture
@@ -68,6 +73,43 @@ def test_one_command_founds_an_open_run(tmp_path: Path, config: Path) -> None:
         assert key.stat().st_mode & GROUP_AND_OTHER_PERMISSIONS == 0
 
 
+@pytest.mark.parametrize(
+    ("options", "topics"),
+    [
+        pytest.param("--config model.json --public --tflops 10", "plan end costs public votes key server", id="alone"),
+        pytest.param(f"--config model.json {CONSORTIUM} {SIZES}", "plan end members updates votes", id="consortium"),
+        pytest.param("--adopt net.safetensors --open", "loop rounds end public key server", id="own model"),
+    ],
+)
+def test_the_overview_takes_about_a_dozen_rows_and_ends_with_the_next_step(
+    config: Path, monkeypatch: pytest.MonkeyPatch, options: str, topics: str
+) -> None:
+    monkeypatch.chdir(config.parent)
+    save_file({"weight": np.ones(8, dtype=np.float32)}, "net.safetensors")
+
+    lines = tapestry(*found_argv("run"), *options.split()).splitlines()
+
+    rows = [row for line in lines if not line.startswith("warning: ") for row in textwrap.wrap(line, 80)]
+    assert len(rows) <= 13
+    assert set(topics.split()) <= {line.split()[0] for line in lines}
+    assert lines[-1] == "tapestry bootstrap --charter run/charter.toml"
+
+
+@pytest.mark.parametrize("verbosity", [(), ("--verbose",)], ids=["overview", "verbose"])
+def test_planned_rounds_are_said_not_to_stop_the_peers(
+    tmp_path: Path, config: Path, verbosity: tuple[str, ...]
+) -> None:
+    options = ("--config", config, *CONSORTIUM.split(), *SIZES.split(), *verbosity)
+
+    output = tapestry(*found_argv(tmp_path / "run"), *options)
+
+    assert "training goes on past round 8 until `tapestry run finish`" in output
+    assert "join --max-rounds 8" in output
+    # All sizes are given, so the machines' speed is neither known nor needed.
+    assert "--tflops" not in output
+    assert "TFLOP/s" not in output
+
+
 def test_initial_weights_match_the_charter_with_another_chunk_size(
     tmp_path: Path, config: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -86,14 +128,15 @@ def test_found_uses_the_founders_existing_key(tmp_path: Path, config: Path) -> N
     founder = Identity.generate()
     founder.save(tmp_path / "mine.key")
 
-    output = tapestry(*found_argv(tmp_path / "run"), "--config", config, "--identity", tmp_path / "mine.key")
+    options = ("--config", config, "--identity", tmp_path / "mine.key", "--verbose")
+    output = tapestry(*found_argv(tmp_path / "run"), *options)
 
     charter = read_verified_charter(tmp_path / "run")
     assert charter.admission.kind == "member"
     assert [member.key for member in charter.members] == [founder.peer_id]
     assert "the run ends after 90 days, on 20" in output
     assert " kB each way a round, under 1 s at " in output
-    assert output.splitlines()[-1] == f"tapestry bootstrap --stay --charter {tmp_path}/run/charter.toml"
+    assert output.splitlines()[-1] == f"tapestry bootstrap --charter {tmp_path}/run/charter.toml"
     assert sorted(os.listdir(tmp_path)) == ["mine.key", "model.json", "run"]
 
 
@@ -138,7 +181,8 @@ def test_founder_of_an_open_run_amends_the_round_length_and_revokes_a_volunteer(
 ) -> None:
     # Without a config, the command chooses a model that fits the given GPU, and gives advice.
     monkeypatch.chdir(tmp_path)
-    output = tapestry(*found_argv("run"), "--open", "--gpu-gb", 1.12, "--round-seconds", 7, "--contact", "Ada")
+    options = ("--open", "--gpu-gb", 1.12, "--round-seconds", 7, "--contact", "Ada", "--verbose")
+    output = tapestry(*found_argv("run"), *options)
     assert "keep all votes from strangers" in output
     assert "of memory" in output
     assert "no GPU" in output

@@ -48,6 +48,24 @@ def test_a_flag_shows_no_type(command: str) -> None:
     assert "<bool" not in output
 
 
+@pytest.mark.parametrize(
+    ("command", "common"),
+    [("join", {"--name", "--data", "--hours", "--yes"}), ("found", {"--name", "--corpus", "--adopt", "--public"})],
+)
+def test_long_help_leads_with_a_few_common_options(command: str, common: set[str]) -> None:
+    parameters = get_command(app).commands[command].params
+
+    # Typer prints the options without a panel first.
+    leading = {
+        parameter.opts[0]
+        for parameter in parameters
+        if parameter.param_type_name == "option" and not (parameter.rich_help_panel or parameter.hidden)
+    }
+
+    assert common <= leading
+    assert len(leading) <= 10
+
+
 def wrap_for_width(text: str, width: int) -> str:
     """Return the text as Tapestry would print it on a terminal of this width."""
     controller, terminal = os.openpty()

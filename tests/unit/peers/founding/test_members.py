@@ -113,7 +113,7 @@ def test_the_founder_can_ask_for_waiting_and_for_votes() -> None:
 
 
 def test_the_summary_says_why_members_do_not_vote() -> None:
-    summary = run_in_process(*FOUND_COMMAND, *THREE_MEMBERS.split()).stdout
+    summary = run_in_process(*FOUND_COMMAND, *THREE_MEMBERS.split(), "--verbose").stdout
 
     assert "do not vote on the held-out loss, because scoring and waiting" in " ".join(summary.split())
 

@@ -46,6 +46,13 @@ def no_gpu(monkeypatch: pytest.MonkeyPatch) -> None:
         ),
         pytest.param(RunOptions(peers=3), ["CPU"], 3, CPU_TFLOPS, id="only the speed is missing"),
         pytest.param(RunOptions(peers=3, tflops=1), [], 3, 1, id="nothing is missing"),
+        pytest.param(
+            RunOptions(config_json="{}", peers=3, rounds=8, inner_steps=10, batch_size=1, sequence_length=256),
+            [],
+            3,
+            None,
+            id="the founder has set all sizes",
+        ),
     ],
 )
 def test_a_terminal_is_asked_for_what_is_missing(
@@ -68,7 +75,7 @@ def test_a_terminal_is_asked_for_what_is_missing(
     assert completed.tflops == tflops
     assert not capsys.readouterr().out, "questions go to stderr"
     was_asked_for_speed = "answer cpu" in screen.getvalue()
-    assert was_asked_for_speed == (options.tflops is None)
+    assert was_asked_for_speed == (options.tflops is None and bool(typed_lines))
 
 
 def test_plan_states_its_assumptions_without_a_terminal() -> None:

@@ -97,7 +97,7 @@ def test_the_new_text_decides_the_length_of_the_run() -> None:
 
 
 def test_hyperparameters_are_printed_with_their_warnings() -> None:
-    options = "--adopt model --corpus de --tokens 20k --inner-lr 0.002 --batch-size 3"
+    options = "--adopt model --corpus de --tokens 20k --inner-lr 0.002 --batch-size 3 --verbose"
 
     output = tapestry(*FOUND_COMMAND, *options.split())
 

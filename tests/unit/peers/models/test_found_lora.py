@@ -35,7 +35,7 @@ def llama(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def run_folder(llama: Path) -> Path:
     """The folder of a run that trains an adapter of rank 4."""
     folder = llama.with_name("run")
-    output = tapestry("found", folder, "--name", "x", "--adopt", llama, "--lora", 4)
+    output = tapestry("found", folder, "--name", "x", "--adopt", llama, "--lora", 4, "--verbose")
     assert "frozen ones" in output
     assert "LoRA of rank 4" in output
     assert "--replay" not in output
