@@ -16,6 +16,7 @@ import typer
 
 from peers.cli import data, found, invite, keys, passport, pause, peer, run, service
 from peers.cli.bootstrap import commands as bootstrap
+from peers.cli.by_address import with_pinned_address
 from peers.cli.charter import commands as charter
 from peers.cli.corpus import commands as corpus
 from peers.cli.name_clashes import REINSTALL, describe_name_clash, pin_benchmarks, pin_benchmarks_for_workers
@@ -149,7 +150,7 @@ COMMAND_GROUPS: dict[str, dict[str, typer.Typer | Callable[..., None]]] = {
         "corpus": corpus.app,
     },
     "For members": {
-        "admit": passport.admit,
+        "admit": with_pinned_address(passport.admit),
         "keys": keys.app,
         "successor": successor.successor,
         "charter": charter.app,
@@ -174,6 +175,9 @@ app.command("peer", hidden=True)(_with_exporter(peer.peer))
 service.app.command("run", hidden=True)(_with_exporter(service.run))
 # This command of `tapestry run` reads the evidence in state folders, which makes it a tool.
 run.app.command("withdraw")(run_withdraw.withdraw)
+for _steering in run.app.registered_commands:
+    assert _steering.callback is not None
+    _steering.callback = with_pinned_address(_steering.callback)
 
 
 def _print_version(is_requested: bool) -> None:

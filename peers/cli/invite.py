@@ -20,7 +20,7 @@ def invite(
     address: Annotated[
         list[str],
         typer.Option(
-            metavar="MULTIADDR", help="Address of a bootstrap node or any peer; or an earlier invite. Repeat for more."
+            metavar="MULTIADDR", help="Multiaddr or HOST:PORT of any node; or an earlier invite. Repeat for more."
         ),
     ],
     as_json: JsonFlag = False,
@@ -33,9 +33,11 @@ def invite(
     from swarm.net.interfaces import bridged_hosts
     from swarm.net.invite import expand_invites
     from swarm.net.offered import offer_addresses
+    from swarm.node.discovery.resolver import resolve_hosts
 
     run = run_id(verify_charter(files.read(charter)))
-    addresses = (str(parse_join_address(text)) for text in expand_invites(address, run).addresses)
+    entry_points = expand_invites(resolve_hosts(address, print_message, run), run)
+    addresses = (str(parse_join_address(text)) for text in entry_points.addresses)
     offered = offer_addresses(addresses, bridged_hosts())
     text = encode_invite(run, offered)
     if offered.limits:

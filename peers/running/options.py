@@ -34,6 +34,7 @@ MEMORY_HELP = "The most memory to take; what is free if left out. Vectors that d
 FORWARD_HELP = "Ask the router to forward the port to this machine while it runs, by NAT-PMP or UPnP."
 _CLUSTER_HELP = "Be the gateway of a cluster's job that shares this folder. States that the job has no internet."
 _MACHINE_HELP = "shared: low priority, and pauses for games and on battery; auto: shared without --data or a passport."
+_INVITE_HELP = "The run's invite, or its server's multiaddr or HOST[:PORT]."
 _HOOK_HELP = "Gets alarms, a moved server's invite and the finish: a command on its input, a URL as a JSON POST."
 _EXAM_HELP = "Multiple-choice questions in --data, labelled for evaluation, to score the Shared Base on. Repeatable."
 _EXAM_EVERY_HELP = "Rounds between exams; as few as 2 % of the trainer's time allows if left out."
@@ -72,9 +73,7 @@ _output = partial(_option, "Output")
 class _FirstOptions:
     """The options that `--help` lists before `TrainerOptions`. A dataclass begins with the fields of its last base."""
 
-    invite: Annotated[str | None, typer.Argument(help="As `tapestry bootstrap` or `tapestry invite` printed it.")] = (
-        None
-    )
+    invite: Annotated[str | None, typer.Argument(help=_INVITE_HELP)] = None
 
     name: Annotated[
         str | None, _common('A public name for the run\'s page. It is remembered; "" withdraws it.', metavar="TEXT")

@@ -34,6 +34,8 @@ from swarm.diloco.handle import FirstRanksNode, SupervisedNode, Swarm, log_event
 from swarm.diloco.ranks import Ranks, discover_ranks
 from swarm.errors import CharterError, NetworkError, PolicyError, UnlabelledDataError, UsageError
 from swarm.net.invite import Invite, decode, encode, expand_invites
+from swarm.net.typed_address import is_address
+from swarm.node.discovery.resolver import is_host, require_pinned, resolve
 from swarm.node.lifecycle.cgroup import vector_budget_bytes
 from swarm.node.lifecycle.config import ANY_PORT, NO_PASSPORT, NodeConfig, require_label
 from swarm.node.lifecycle.paths import default_state, state_folder_for
@@ -74,8 +76,8 @@ def join(
     all arguments are ignored. With several ranks, rank 0 starts the node, and only its arguments are used.
 
     Args:
-        invite: as `tapestry bootstrap` prints it. If the run needs a passport and this peer has none, the call logs
-            the line that a member must type, and waits.
+        invite: as `tapestry bootstrap` prints it; or the server's multiaddr; or its `HOST[:PORT]`, with `run_id`. If
+            the run needs a passport and this peer has none, the call logs the line that a member must type, and waits.
         charter: charter file; fetched from the swarm if left out.
         bootstrap: invites or multiaddrs to join through, or a single one.
         policy: policy file that labels the data this loop trains on; `policy.toml` beside the charter if there is one.
@@ -104,7 +106,12 @@ def join(
     try:
         if invite is None and not bootstrap and charter is None:
             raise UsageError("give swarm.join an invite; or a charter file, a bootstrap address, or both")
-        contacts = expand_invites([bootstrap] if isinstance(bootstrap, str) else bootstrap, run_id, invite=invite)
+        typed = [bootstrap] if isinstance(bootstrap, str) else list(bootstrap)
+        if invite is not None and is_address(invite):
+            invite = _invite_at(invite, run_id)
+            run_id = decode(invite).run_id  # A fingerprint may have been given in its place.
+        joins = [_invite_at(text, run_id) if is_host(text) else text for text in typed]
+        contacts = expand_invites(joins, run_id, invite=invite)
         decoded_invite = None if invite is None else decode(invite)
         folder = _choose_state_folder(state, decoded_invite)
         data_policy = _load_policy(policy, charter)
@@ -142,6 +149,13 @@ def join(
     except BaseException:
         ranks.broadcast_bytes(lambda: b"")  # the other ranks are waiting in `_join_first_rank`, and must fail too
         raise
+
+
+def _invite_at(address: str, run_id: str | None) -> str:
+    """Return the invite of the run at an address, which must be pinned because a loop's data may be private."""
+    if run_id is None:
+        require_pinned(address, "your own training loop", "run_id=")
+    return encode(resolve(address, _log.warning, run_id))
 
 
 def _choose_state_folder(state: PathText | None, invite: Invite | None) -> Path:

@@ -81,7 +81,7 @@ def with_ports(hosts: Sequence[Multiaddr], port: int) -> list[Multiaddr]:
 
 def _parse_host(text: str) -> Multiaddr:
     try:
-        address = Multiaddr(without_peer(text) if text.startswith("/") else _to_multiaddr(text))
+        address = Multiaddr(without_peer(text) if text.startswith("/") else host_to_multiaddr(text))
     except (MultiaddrError, ValueError):
         raise _not_a_host(text) from None
 
@@ -99,18 +99,18 @@ def _parse_host(text: str) -> Multiaddr:
     return address
 
 
-def _to_multiaddr(text: str) -> str:
-    """Rewrite `HOST`, `HOST:PORT` or `[IPV6]:PORT` as a multiaddr."""
+def host_to_multiaddr(text: str) -> str:
+    """Rewrite `HOST`, `HOST:PORT` or `[IPV6]:PORT` as a multiaddr. Raises ValueError."""
     host = text
     port_suffix = ""
     with_port = _PORT.fullmatch(text)
-    if with_port and not _is_ip(text):  # The last group of a bare IPv6 address can look like a port.
+    if with_port and not is_ip(text):  # The last group of a bare IPv6 address can look like a port.
         host = with_port[1]
         port_suffix = f"/tcp/{with_port[2]}"
     if host.startswith("[") and host.endswith("]"):
         host = host[1:-1]
 
-    if _is_ip(host):
+    if is_ip(host):
         family = "ip6" if ":" in host else "ip4"
         return f"/{family}/{host}{port_suffix}"
     if "/" in host or host.rpartition(".")[2].isdigit():  # A mistyped IPv4 address would otherwise pass as a name.
@@ -118,7 +118,8 @@ def _to_multiaddr(text: str) -> str:
     return f"/dns/{host.encode('idna').decode()}{port_suffix}"
 
 
-def _is_ip(text: str) -> bool:
+def is_ip(text: str) -> bool:
+    """Return whether a text is an IPv4 or IPv6 address."""
     try:
         ipaddress.ip_address(text)
     except ValueError:

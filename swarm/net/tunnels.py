@@ -129,7 +129,7 @@ class Tunnels:
     async def connect(self, addresses: Sequence[Multiaddr]) -> None:
         """Connect to one peer at these addresses. Raises StreamLostError."""
         proxy = self._configured_proxy
-        if proxy is None or self._is_direct or all(is_exempt(_target(address)) for address in addresses):
+        if proxy is None or self._is_direct or all(is_exempt(target_of(address)) for address in addresses):
             await self._daemon.dial(addresses)
             return
 
@@ -226,7 +226,7 @@ class Tunnels:
             is_internal = scope_of(address) != AddressScope.WORLD
             if is_internal or self.open:
                 return False
-        return not is_exempt(_target(address))  # An exempt address never goes through the proxy anyway.
+        return not is_exempt(target_of(address))  # An exempt address never goes through the proxy anyway.
 
     async def _find_target(self, proxy: Proxy, peer: PeerId, addresses: Sequence[Multiaddr]) -> Target:
         """Return the first target at which a libp2p node answers through the proxy.
@@ -234,7 +234,7 @@ class Tunnels:
         Raises:
             ProxyError: No target works. This is the error of the preferred one, which is on port 443 if any is.
         """
-        targets = [target for target in dict.fromkeys(map(_target, addresses)) if not is_exempt(target)]
+        targets = [target for target in dict.fromkeys(map(target_of, addresses)) if not is_exempt(target)]
         targets.sort(key=lambda target: target.port != HTTPS_PORT)
         has_port_443 = targets[0].port == HTTPS_PORT
         # Until a probe ends, the known obstacle is that the proxy has not answered.
@@ -355,7 +355,7 @@ async def _find_direct_address(addresses: Sequence[Multiaddr]) -> Multiaddr | No
 
     async def try_address(address: Multiaddr) -> Multiaddr | None:
         with suppress(*GONE, ValueError):
-            target = _target(address)
+            target = target_of(address)
             reader, writer = await asyncio.open_connection(target.host, target.port)
             if await is_libp2p_node(reader, writer):
                 return address
@@ -374,7 +374,8 @@ async def _find_direct_address(addresses: Sequence[Multiaddr]) -> Multiaddr | No
             probe.cancel()
 
 
-def _target(address: Multiaddr) -> Target:
+def target_of(address: Multiaddr) -> Target:
+    """Return the host and the port in a multiaddr."""
     host = str(address).split("/")[2]  # A multiaddr begins with /<protocol>/<host>.
     return Target(host, port_of([address]))
 

@@ -201,12 +201,13 @@ def _records_folder(state: Path | None, invite: str | None, identity: Path | Non
         yield state
         return
     from peers.tools.export.source import BaseFetcher
-    from swarm.net.invite import decode
+    from swarm.node.discovery.resolver import resolve
 
+    resolved = resolve(invite, print_message)
     with temporary_folder("tapestry-records-") as scratch:
         with interrupt_on_signals(), ProgressReporter() as progress:
             fetcher = BaseFetcher(scratch=Path(scratch), identity=identity, report=progress.report, warn=print_message)
-            folder = fetcher.get_records(decode(invite))
+            folder = fetcher.get_records(resolved)
         try:
             yield folder
         except LineageError as error:

@@ -10,7 +10,7 @@ import typer
 from peers.cli.output import JsonFlag, print_result
 
 Address = Annotated[
-    str | None, typer.Argument(metavar="[INVITE]", help="An invite, or the multiaddr of a bootstrap node or any peer.")
+    str | None, typer.Argument(metavar="[INVITE]", help="An invite, or the multiaddr or HOST[:PORT] of any node.")
 ]
 Events = Annotated[
     Path | None,

@@ -17,6 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from peers.cli.output import print_message
 from peers.models.lora.frozen_sources import provide
 from peers.running import state_folders
 from peers.running.ending import read_ending
@@ -35,7 +36,9 @@ from swarm.corpora.folder import CorpusFolder
 from swarm.errors import NetworkError, PassportError, StateError, TapestryError, UsageError
 from swarm.identity.key import Identity
 from swarm.net.invite import Invite, decode
+from swarm.net.typed_address import is_unambiguous_address
 from swarm.node.discovery.network import fresh_identity
+from swarm.node.discovery.resolver import resolve
 from swarm.node.lifecycle.paths import CHARTER_NAME, IDENTITY_NAME
 from swarm.node.lifecycle.preflight_process import PASSPORT_NAME
 from swarm.sovereignty.ledger import LEDGER_NAME
@@ -53,12 +56,14 @@ def read_source(argument: str) -> Path | Invite | None:
     """Return the state folder or the invite that an argument names, or None if it is neither.
 
     Raises:
-        UsageError: the argument is a damaged invite.
+        TapestryError: the argument is a damaged invite, or an address that does not lead to the expected run.
     """
     # Unlike the methods of `Path`, this treats a name that is too long as missing.
     if os.path.exists(argument):  # noqa: PTH110
         path = Path(argument)
         return path if (path / CHARTER_NAME).is_file() else None
+    if is_unambiguous_address(argument):
+        return resolve(argument, print_message)
     if "/" in argument or "@" in argument or len(argument) < _MIN_INVITE_CHARACTERS:
         return None
     return decode(argument)

@@ -15,7 +15,8 @@ from swarm.chain.run import Run
 from swarm.clock import unix_s
 from swarm.errors import StateError, UsageError
 from swarm.governance.awaited import read_awaited
-from swarm.net.invite import Invite, decode, encode
+from swarm.net.invite import Invite, encode
+from swarm.node.discovery.resolver import resolve
 from swarm.node.discovery.server_book import ServerBook, read_saved_invite
 from swarm.node.lifecycle.paths import BOOTSTRAP_KEY_NAME, OPENING_KEY_NAME
 from swarm.storage.name_registry import load_names
@@ -65,7 +66,7 @@ def choose_invite(
 ) -> str | None:
     """Return the invite for the page's command to join: the value of `--invite`, or else the source's own."""
     if option is not None:
-        invite = decode(option)
+        invite = resolve(option, warn)
         if invite.run_id != run_id:
             raise UsageError(
                 "--invite leads to another run: give the invite that this run's `tapestry bootstrap` printed"

@@ -8,6 +8,7 @@ the user. Each has a subject, under which a later remark replaces it and an empt
 import asyncio
 from pathlib import Path
 
+from peers.cli.output import print_message
 from peers.running.invites import invite_to_dial
 from peers.tools.page.figures import Figures
 from peers.tools.page.mirror import Mirror
@@ -18,8 +19,10 @@ from swarm.clock import WallClock, unix_s
 from swarm.errors import TapestryError, UsageError
 from swarm.identity.key import Identity
 from swarm.net.addresses import parse_join_address
-from swarm.net.invite import Invite, expand_invites, is_invite
+from swarm.net.invite import Invite, encode, expand_invites, is_invite
 from swarm.net.tasks import Signal, first_of
+from swarm.net.typed_address import is_address, is_multiaddr
+from swarm.node.discovery.resolver import resolve
 from swarm.observer import observer
 from swarm.observer.entrance import cached_records
 from swarm.observer.reporting import make_remarker
@@ -81,6 +84,9 @@ class Source:
             if path is not None and not path.exists():
                 raise UsageError(f"{path} does not exist")
 
+        if address is not None and is_address(address) and not is_multiaddr(address):
+            address = encode(resolve(address, print_message, run_id))
+            run_id = None  # It has been checked, and the invite has it.
         target = expand_invites(() if address is None else (address,), run_id)
         addresses = target.addresses
         self._fallback: tuple[str, ...] = ()

@@ -59,6 +59,14 @@ class Authenticated:
 
 async def verify_listener(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, peer: PeerId) -> Authenticated:
     """Play the first half of the dialler's side. Raises ProtocolError unless `peer` answers, or one of `GONE`."""
+    listener = await identify_listener(reader, writer)
+    if listener.proof.listener != peer:
+        raise ProtocolError("another peer answers at its address")
+    return listener
+
+
+async def identify_listener(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> Authenticated:
+    """Like `verify_listener`, but accept whichever node proves its key."""
     private_key = X25519PrivateKey.generate()
     own_key = private_key.public_key().public_bytes_raw()
     try:
@@ -72,10 +80,11 @@ async def verify_listener(reader: asyncio.StreamReader, writer: asyncio.StreamWr
     their_key = await reader.readexactly(KEY_BYTES)
     host, port = _remote_address(writer)
     send_key, receive_key = derive_keys(private_key, their_key, own_key + their_key, _KEY_DOMAIN)
-    connection = Connection(peer, reader, writer, send_key, receive_key)
+    connection = Connection(PeerId(""), reader, writer, send_key, receive_key)
     author, proof = await _receive_proof(connection, own_key, their_key)
-    if author != peer or proof.listener != peer:
+    if proof.listener != author:
         raise ProtocolError("another peer answers at its address")
+    connection.remote = author
     return Authenticated(connection, proof, host, port)
 
 

@@ -101,6 +101,7 @@ NEVER_PRINTED: dict[str, tuple[str, ...]] = {
         *_READERS,
         *_AMENDING,
         "admit",
+        "invite",
         "watch",
         "dashboard",
         "run rollback",
