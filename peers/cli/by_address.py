@@ -10,6 +10,7 @@ import typer
 
 from peers.cli.output import print_message
 from peers.running.options import PeerOptions
+from swarm.errors import UsageError
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.policy import POLICY_NAME, read_policy
 
@@ -64,15 +65,7 @@ def with_pinned_address(command: Callable[..., None]) -> Callable[..., None]:
     """Let a command that signs take an address as its parameter `invite`, and give it the option `--run-id`."""
 
     def resolve_and_run(*, invite: str | None, run_id: str | None, **typed: Any) -> None:
-        from swarm.net.invite import encode
-        from swarm.net.typed_address import is_address
-        from swarm.node.discovery.resolver import require_pinned, resolve
-
-        if invite is not None and run_id is None:
-            require_pinned(invite, "a command that signs", "--run-id")
-        if invite is not None and (is_address(invite) or run_id is not None):
-            invite = encode(resolve(invite, print_message, run_id))
-        command(invite=invite, **typed)
+        command(invite=_resolve_for_signing(invite, run_id), **typed)
 
     signature = inspect.signature(command)
     run_id = inspect.Parameter("run_id", inspect.Parameter.KEYWORD_ONLY, default=None, annotation=_RunId)
@@ -80,3 +73,18 @@ def with_pinned_address(command: Callable[..., None]) -> Callable[..., None]:
     # Typer reads a command's options from its signature.
     cast(Any, resolve_and_run).__signature__ = signature.replace(parameters=[*signature.parameters.values(), run_id])
     return resolve_and_run
+
+
+def _resolve_for_signing(argument: str | None, run_id: str | None) -> str | None:
+    """Return an invite in place of an address. If the invite is left out, the argument may be a name or a file."""
+    from swarm.net.invite import encode, is_invite
+    from swarm.net.typed_address import is_unambiguous_address
+    from swarm.node.discovery.resolver import require_pinned, resolve
+
+    if run_id is None:
+        if argument is None or not is_unambiguous_address(argument):
+            return argument
+        require_pinned(argument, "a command that signs", "--run-id")
+    elif argument is None or not (is_unambiguous_address(argument) or is_invite(argument)):
+        raise UsageError("--run-id goes with an invite or an address: give one, and write a host as HOST:PORT")
+    return encode(resolve(argument, print_message, run_id))

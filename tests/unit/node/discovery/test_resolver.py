@@ -313,3 +313,15 @@ def test_a_command_that_signs_gets_the_invite_of_a_pinned_address(server: Server
     assert received == [Invite(OUR_ID, (server.multiaddr,))] * 2
     with pytest.raises(UsageError, match="leads to run"):
         command(invite=INVITE, run_id=OTHER_ID)
+
+
+@pytest.mark.parametrize("argument", [None, "kyoto", "rome=IT", "proposal-1.jsonl", PEER])
+def test_a_command_that_signs_takes_no_name_or_file_for_a_host(argument: str | None) -> None:
+    received: list[str | None] = []
+    command = with_pinned_address(lambda invite: received.append(invite))
+
+    command(invite=argument, run_id=None)
+
+    assert received == [argument]
+    with pytest.raises(UsageError):
+        command(invite=argument, run_id=OUR_ID)
