@@ -6,9 +6,11 @@ newcomer asks for it. The nodes need not be trusted, since only the member's sig
 
 import asyncio
 import signal
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
+
+from multiaddr import Multiaddr
 
 from peers.running import jurisdiction
 from swarm.chain.run import Run
@@ -114,14 +116,36 @@ async def deliver_passport(invite: Invite, sign: Sign) -> SignedPassport:
         return await run_as_client(key, partial(_sign_and_deliver, invite, sign))
 
 
-async def _sign_and_deliver(invite: Invite, sign: Sign, network: Network) -> SignedPassport:
+async def fetch_run(invite: Invite) -> Run:
+    """Return the invite's run under the newest rules at its nodes. This needs no passport.
+
+    Raises:
+        NetworkError: None of the nodes answers.
+        CharterError: They serve another run.
+    """
+
+    async def ask(network: Network) -> Run:
+        entries = await _dial(invite, network)
+        with Ledger(None, unix_s) as ledger:
+            return await ask_run(Caller(request_only_transport(network.transport, ledger)), entries, invite.run_id)
+
+    with fresh_identity() as key:
+        return await run_as_client(key, ask)
+
+
+async def _dial(invite: Invite, network: Network) -> Sequence[Multiaddr]:
+    """Return the addresses of the invite's nodes that answer, or raise `NetworkError` if none does."""
     addresses = [parse_join_address(text) for text in invite.addresses]
     entries = await dial_all(network.transport, group_by_peer(addresses))
     if not entries:
         cause = f"nobody answers at {' or '.join(invite.addresses)}"
         remedy = f"is the run's bootstrap node running? {IF_MOVED}"
         raise unreachable_error(network.transport, addresses, cause, remedy)
+    return entries
 
+
+async def _sign_and_deliver(invite: Invite, sign: Sign, network: Network) -> SignedPassport:
+    entries = await _dial(invite, network)
     with Ledger(None, unix_s) as ledger:
         caller = Caller(request_only_transport(network.transport, ledger))
         passport = sign(await ask_run(caller, entries, invite.run_id))

@@ -6,17 +6,22 @@ from typing import Annotated
 import typer
 
 from peers.cli import arguments
+from peers.cli.charter.current import InviteOption, find_drafting_rules, read_local_rules
 from peers.cli.governing import CharterOption, DocumentsOption, read_governance_document, read_rules
-from peers.cli.output import JsonFlag, print_result
+from peers.cli.output import JsonFlag, print_message, print_result
 from swarm.charter import epochs, files, proposal
-from swarm.charter.amendment import SignedAmendment, amendment_digest
+from swarm.charter.amendment import SignedAmendment, amendment_digest, changes
 from swarm.charter.documents import write_document
 from swarm.charter.epochs import Rules, amendment_signers
+from swarm.charter.manifest import Charter
+from swarm.charter.signing import check_not_expired
 from swarm.charter.wording import describe_needs
+from swarm.clock import unix_s
 from swarm.compat.charters import passports_end_s
 from swarm.errors import CharterError
 from swarm.identity.key import Identity
 from swarm.text.escaping import shell_word
+from swarm.text.names import format_names
 
 app = typer.Typer(help="Change the rules of a running run: admit members, move its end, change limits.")
 
@@ -35,14 +40,28 @@ def new(
     reason: Annotated[str, typer.Option(help="Why, in a sentence that every peer shows.")],
     from_round: Annotated[int, typer.Option(min=1, help="First round that it may govern.")] = 1,
     documents: DocumentsOption = None,
+    invite: InviteOption = None,
     json: JsonFlag = False,
 ) -> None:
-    """Write an unsigned amendment: the next epoch, with its whole charter."""
+    """Write an unsigned amendment: the next epoch, with its whole charter.
+
+    Without --documents, it follows the newest amendment that the run or this machine's state folders have.
+    """
     arguments.require_new_file(out)
-    rules = read_rules(charter, documents)
     edited = files.read(arguments.require_existing(to, "--to")).charter
+    drafting = find_drafting_rules(charter, documents, invite)
+    rules = drafting.rules
     unsigned = proposal.next_epoch(rules, edited, reason, from_round)
     write_document(out, epochs.encode(unsigned), CharterError)
+
+    if drafting.notice:
+        print_message(drafting.notice)
+    undone = _undone_keys(rules, edited)
+    if undone:
+        print_message(
+            f"warning: this takes {format_names(undone)} back to the founding charter. If you do not mean that, edit "
+            f"what `tapestry charter show {shell_word(charter)} --toml` prints, and draft the amendment again"
+        )
 
     end_s = edited.run.expires
     note = _RENEW_PASSPORTS_NOTE if passports_end_s(rules.charter, end_s) < end_s else ""
@@ -66,8 +85,9 @@ def sign(
     json: JsonFlag = False,
 ) -> None:
     """Add a member's signature to an amendment."""
-    rules = read_rules(charter, documents)
-    signed = proposal.add_signature(_read_amendment(file), rules, Identity.load(identity))
+    amendment = _read_amendment(file)
+    rules = _rules_before(amendment, charter, documents)
+    signed = proposal.add_signature(amendment, rules, Identity.load(identity))
     write_document(file, epochs.encode(signed), CharterError)
     fields = _amendment_fields(signed, rules)
     count = f"signed: {fields['signatures']} valid signatures, {rules.threshold} needed"
@@ -77,8 +97,8 @@ def sign(
 @app.command("verify")
 def verify(file: File, charter: CharterOption, documents: DocumentsOption = None, json: JsonFlag = False) -> None:
     """Print what a valid amendment is; exit 1 with the cause of an invalid one."""
-    rules = read_rules(charter, documents)
     signed = _read_amendment(file)
+    rules = _rules_before(signed, charter, documents)
     epochs.apply_document(rules, epochs.encode(signed))  # This raises if the amendment cannot follow these rules.
     amendment = signed.amendment
     print_result(
@@ -86,6 +106,31 @@ def verify(file: File, charter: CharterOption, documents: DocumentsOption = None
         f"epoch {amendment.epoch} of run {amendment.run_id}, from round {amendment.from_round} on: {amendment.reason}",
         as_json=json,
     )
+
+
+def _undone_keys(rules: Rules, edited: Charter) -> list[str]:
+    """Return the amended keys that have their founding values again, as they do in an edited copy of an old charter."""
+    founding_rules = rules.of_epoch(0) or rules
+    amended = [change.key for change in changes(founding_rules.charter, rules.charter)]
+    still_amended = {change.key for change in changes(founding_rules.charter, edited)}
+    return [key for key in amended if key not in still_amended]
+
+
+def _rules_before(signed: SignedAmendment, charter: Path, documents: list[Path] | None) -> Rules:
+    """Return the rules to judge an amendment by: those after `documents`, or else as this machine's peers have them."""
+    if documents:
+        return read_rules(charter, documents)
+
+    newest = read_local_rules(charter)
+    check_not_expired(newest.charter, unix_s())
+    epoch = signed.amendment.epoch
+    adopted = newest.of_epoch(epoch)
+    if adopted is not None and adopted.digest != amendment_digest(signed.amendment):
+        print_message(
+            f"warning: the run has another amendment as epoch {epoch}, so it will refuse this one: draft it again with "
+            "`tapestry charter amend new`"
+        )
+    return newest.of_epoch(epoch - 1) or newest
 
 
 def _read_amendment(file: Path) -> SignedAmendment:

@@ -6,8 +6,9 @@ from typing import Annotated
 import typer
 
 from peers.cli.charter import amend, new, restart, text
-from peers.cli.governing import DocumentsOption, read_rules
-from peers.cli.output import JsonFlag, print_result
+from peers.cli.charter.current import InviteOption, describe_epoch, find_drafting_rules, read_local_rules
+from peers.cli.governing import DocumentsOption
+from peers.cli.output import JsonFlag, print_message, print_result
 from swarm.charter import files
 from swarm.charter.epochs import Rules
 from swarm.charter.key_change import describe_key_change
@@ -51,25 +52,38 @@ def verify(file: File, json: JsonFlag = False) -> None:
 def show_charter(
     file: File,
     documents: DocumentsOption = None,
+    invite: InviteOption = None,
     toml: Annotated[bool, typer.Option("--toml", help="Print it as unsigned TOML, to edit for an amendment.")] = False,
     json: JsonFlag = False,
 ) -> None:
     """Print a charter as a table: what it fixes, who takes part, and what to be aware of.
 
-    With --documents it is the charter that these amendments and revocations leave.
+    It is shown with the amendments in --documents, at --invite, or else in this machine's state folders. With --toml,
+    the run is asked for newer ones. With --json alone, it is the file's own charter.
     """
-    if toml:
-        if json:
-            raise UsageError("give either --toml or --json")
-        print(files.encode_toml(SignedCharter(charter=read_rules(file, documents).charter)), end="")
-        return
-    if documents:
-        _print_amended_charter(read_rules(file, documents), as_json=json)
+    if toml and json:
+        raise UsageError("give either --toml or --json")
+    if toml or documents or invite is not None:
+        drafting = find_drafting_rules(file, documents, invite)
+        if drafting.notice:
+            print_message(drafting.notice)
+        if toml:
+            print(files.encode_toml(SignedCharter(charter=drafting.rules.charter)), end="")
+        else:
+            _print_amended_charter(drafting.rules, as_json=json)
         return
 
     # A charter that is unsigned or expired is still shown, with the reason why it is not valid.
     signed = files.read(file)
     check_charter(signed.charter)
+    amended = _find_amended_rules(file)
+    if amended is not None and not json:
+        print_message(f"using {describe_epoch(amended)}, which is the newest in this machine's state folders")
+        _print_amended_charter(amended, as_json=False)
+        return
+    if amended is not None:  # Scripts read fields that only the document of a founding charter has.
+        print_message("warning: this is the founding charter, which has been amended: add --invite or --documents")
+
     try:
         check_not_expired(verify_charter(signed), unix_s())
         cause = None
@@ -88,6 +102,16 @@ def show_charter(
         print_result(document, "", as_json=True)
     else:
         text.print_charter(signed, cause)
+
+
+def _find_amended_rules(file: Path) -> Rules | None:
+    """Return a charter's rules as this machine's peers have them, or None unless they are amended and in force."""
+    try:
+        rules = read_local_rules(file)
+        check_not_expired(rules.charter, unix_s())
+    except CharterError:
+        return None
+    return rules if rules.epoch else None
 
 
 def _print_amended_charter(rules: Rules, *, as_json: bool) -> None:
