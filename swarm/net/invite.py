@@ -254,5 +254,5 @@ def _not_an_invite(text: str) -> UsageError:
     shown = text if len(text) <= 60 else f"{text[:60]}..."
     return UsageError(
         f"{shown!r} is no invite: an invite is one long word of letters and digits, which `tapestry bootstrap` and "
-        "`tapestry invite` print"
+        "`tapestry invite` print. To name the run's server instead, write HOST:PORT"
     )

@@ -8,7 +8,7 @@ import msgspec
 import typer
 
 from peers.cli.arguments import read_compact_json
-from peers.cli.output import FAILED, JsonFlag
+from peers.cli.output import FAILED, JsonFlag, print_message
 from peers.running.options import memory_limit_bytes
 from swarm.charter import files
 from swarm.errors import UsageError
@@ -20,7 +20,7 @@ _MAX_GPU_GB = 1e4
 def doctor(
     join: Annotated[
         list[str] | None,
-        typer.Option(help="Invite or multiaddr to ask about the way in, NAT and the clock. Repeatable."),
+        typer.Option(help="Invite, multiaddr or HOST:PORT to ask about the way in, NAT and the clock. Repeatable."),
     ] = None,
     listen: Annotated[
         list[str] | None, typer.Option(help="Multiaddr the peer will listen on; any free TCP port if left out.")
@@ -181,9 +181,10 @@ def _addresses_to_check(joins: list[str]) -> tuple[str, ...]:
     """Return the addresses of `--join`, including those to which the server of an invite is known to have moved."""
     from peers.cli.invite import read_invite
     from swarm.net.invite import encode, expand_invites, is_invite
+    from swarm.node.discovery.resolver import resolve_hosts
 
     texts: list[str] = []
-    for text in joins:
+    for text in resolve_hosts(joins, print_message):
         if is_invite(text):
             _, dialled_invite = read_invite(text, key_file=None)
             texts.append(encode(dialled_invite))

@@ -44,7 +44,8 @@ def _parse_round(text: str) -> "RoundChoice":
 SourceOrModel = Annotated[
     str,
     typer.Argument(
-        metavar="SOURCE_OR_MODEL", help="A state folder, an invite, a build, a model folder or a Hugging Face id."
+        metavar="SOURCE_OR_MODEL",
+        help="A state folder, an invite or address, a build, a model folder or a Hugging Face id.",
     ),
 ]
 Round = Annotated[
@@ -119,7 +120,7 @@ def export(
     if not os.path.isdir(source):  # noqa: PTH112 - unlike `Path`, this treats a name that is too long as missing
         raise UsageError(
             f"{source} is neither a peer's state folder nor an invite, a build or a model folder: give a folder that "
-            "exists, or the invite that `tapestry bootstrap` printed"
+            "exists, the invite that `tapestry bootstrap` printed, or its server's HOST:PORT"
         )
     for option, value in (("--round", round_number), ("--identity", identity)):
         if value is not None:

@@ -39,7 +39,9 @@ class _Output:
 
 
 def page(
-    source: Annotated[str, typer.Argument(help="The folder of `tapestry found`, a state folder, or an invite.")],
+    source: Annotated[
+        str, typer.Argument(help="The folder of `tapestry found`, a state folder, an invite or an address.")
+    ],
     out: Annotated[Path | None, typer.Option(metavar="DIR", help="Write static files into this folder.")] = None,
     serve: Annotated[
         str | None,
@@ -76,7 +78,7 @@ def page(
     if folder_or_invite is None:
         raise UsageError(
             f"{source} is neither a folder with a charter.toml nor an invite: give the folder that `tapestry found` "
-            "made, or the invite that `tapestry bootstrap` printed"
+            "made, the invite that `tapestry bootstrap` printed, or its server's HOST:PORT"
         )
     origin = read_folder_source(folder_or_invite) if isinstance(folder_or_invite, Path) else folder_or_invite
     run_id = origin.run.id if isinstance(origin, FolderSource) else origin.run_id

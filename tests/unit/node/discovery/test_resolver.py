@@ -214,7 +214,7 @@ def test_a_run_that_cannot_be_remembered_only_causes_a_warning(server: Server, t
     assert "cannot be remembered" in messages[-1]
 
 
-@pytest.mark.parametrize("command", ["watch", "dashboard", "page --serve 0"])
+@pytest.mark.parametrize("command", ["watch", "dashboard", "page --serve 0", "doctor --join"])
 def test_an_address_where_nothing_listens_is_one_sentence(command: str) -> None:
     with unserved_port(listens=False) as host:
         refusal = expect_refusal(*command.split(), host)
