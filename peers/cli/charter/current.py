@@ -12,6 +12,7 @@ import typer
 
 from peers.cli.governing import read_rules
 from peers.cli.long_work import ProgressReporter
+from peers.cli.output import print_message
 from swarm.charter import files
 from swarm.charter.epochs import Rules
 from swarm.charter.signing import check_not_expired, verify_charter
@@ -67,14 +68,11 @@ def find_drafting_rules(charter: Path, documents: list[Path] | None, invite: str
 
 def _find_newest(charter: Path, typed_invite: str | None) -> DraftingRules:
     from peers.running.local_runs import find_run
-    from swarm.net.invite import decode
+    from swarm.node.discovery.resolver import resolve
 
     local_rules = read_local_rules(charter)
     if typed_invite is not None:
-        invite = decode(typed_invite)
-        if invite.run_id != local_rules.run_id:
-            raise UsageError(f"the invite leads to another run than {charter}: give the charter and invite of one run")
-        return _ask_run(invite, local_rules)
+        return _ask_run(resolve(typed_invite, print_message, local_rules.run_id), local_rules)
 
     # Scripts and offline machines continue without the run, so these two cases only warn.
     may_be_obsolete = f"this is {describe_epoch(local_rules)}. If the run has been amended since, {_REMEDY}"

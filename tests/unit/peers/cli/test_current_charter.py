@@ -80,7 +80,7 @@ def test_typed_invite_must_answer_and_lead_to_the_charters_run(run: LocalFolders
     show = ("charter", "show", CHARTER, "--toml", "--invite")
 
     assert "nobody answers" in expect_refusal(*show, run.invite)
-    assert "another run" in expect_usage_error(*show, LocalFolders("winds").invite)
+    assert "not to run" in expect_usage_error(*show, LocalFolders("winds").invite)
     assert "either" in expect_usage_error(*show, run.invite, "--documents", "run")
 
 
