@@ -101,6 +101,7 @@ def record_to_seen(run: Run, decided: Decided, chain: int = 0) -> seen.RecordSee
             tokens=participant.tokens,
             weight=weight,
             counted=index in decided.trained,
+            tokens_per_s=participant.tokens_per_s,
         )
         for index, (participant, weight) in enumerate(zip(roster.participants, roster.weights, strict=True))
     )

@@ -116,8 +116,9 @@ async def _connect_watcher(
     # The DHT needs the rules in force, which the watcher tracks once it exists.
     watcher: Watcher | None = None
     dht = await network.join_dht(lambda: run if watcher is None else watcher.run_now, seeds, is_dialable=False)
-    trust = "as the invite or --run-id asked" if run_id else "trusted because it was found there: --run-id pins it"
-    on_observation(Remark(subject="charter", at=unix_s(), text=f"run {run.id[:16]}, {trust}"))
+    if not run_id:
+        text = f"run {run.id[:16]}, trusted because it was found there: --run-id pins it"
+        on_observation(Remark(subject="charter", at=unix_s(), text=text))
     watcher = Watcher(
         run=run,
         caller=Caller(request_only_transport(relayed, ledger, min_release(run.charter)), hello),

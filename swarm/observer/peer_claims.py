@@ -49,6 +49,8 @@ def summary_to_seen(peer: PeerId, summary: wire.Summary, now_s: float) -> seen.P
         seen.Recipient(peer=safe_text(link.peer), region=safe_text(link.region), bytes=link.bytes)
         for link in summary.links
     )
+    # Only the age of the commit is taken from the peer, whose clock may be minutes off.
+    commit_age_s = min((summary.at - part.at for part in summary.rounds), default=None)
     return seen.PeerSummary(
         peer=peer,
         at=now_s,
@@ -66,12 +68,13 @@ def summary_to_seen(peer: PeerId, summary: wire.Summary, now_s: float) -> seen.P
         delta=summary.delta,
         rounds={number: replace(part, committed=True) for number, part in parts.items()},
         links=links,
+        committed_at=None if commit_age_s is None else now_s - max(0.0, commit_age_s),
     )
 
 
 def _check_summary(summary: wire.Summary) -> None:
     """Raise ProtocolError if a summary has a negative, huge or NaN figure, or lists too much."""
-    numbers: list[float | None] = [summary.tokens_per_s, summary.delta, summary.loss, summary.epsilon]
+    numbers: list[float | None] = [summary.at, summary.tokens_per_s, summary.delta, summary.loss, summary.epsilon]
     for part in summary.rounds:
         numbers += [part.at, part.seconds, part.form_s, part.reduce_s, part.loss, part.held_out]
         numbers += [part.round, part.tokens, part.inside_bytes, part.across_bytes]

@@ -22,6 +22,8 @@ def run_seen(run_id: str, charter: Charter, at: float) -> RunSeen:
         parameters=charter.model.parameters,
         frozen_parameters=charter.model.adapter.frozen_parameters,
         regions={region.name: region.jurisdictions for region in charter.regions},
+        members=tuple(member.name for member in charter.members),
+        longest_round_s=charter.training.longest_round_s,
     )
 
 

@@ -48,7 +48,7 @@ from swarm.storage.documents import DocumentStore
 from swarm.storage.memory_store import MemoryStore
 from swarm.sync.client import ChainClient
 from swarm.telemetry import seen, waiting, warnings
-from swarm.telemetry.facts import AWAITED
+from swarm.telemetry.facts import AWAITED, VOTERS
 from swarm.versioning import serialization
 
 POLL_EVERY_S = 2.0
@@ -68,6 +68,8 @@ _FOLLOW_LIMIT_S = 30.0
 _NO_RECORDS = 0
 """As the first round in an `Observe` request, this asks for the peer's figures alone."""
 _MAX_BARRED = 8
+_MISSED_POLLS = 2
+"""A peer that has answered directly counts as gone after missing this many polls in a row."""
 _WITHOUT_SCORES = serialization.RELEASES[: serialization.RELEASES.index(serialization.release_of(wire.GetScores))]
 """The releases from before the scoreboard."""
 _WITHOUT_PASSPORT = "give --identity with a member's key, or with an observer's key and its --passport"
@@ -106,6 +108,12 @@ class Watcher:
         """The latest announcement of each peer."""
         self._online: list[wire.Announcement] | None = None
         """The announcements that the DHT had in the last poll, or None if it did not answer."""
+        self._listed: set[PeerId] = set()
+        """The peers that the DHT had when it last answered."""
+        self._missed_polls: dict[PeerId, int] = {}
+        """For each peer that has ever answered, the number of polls that it has missed since."""
+        self._absence = NOTHING_AWAITED
+        """The absent members, as last reported."""
         self._board = Board(self._rules_and_next_term, self.wall_clock)
         self._scoreboard = Scoreboard(lambda: self._rules, self._may_be_on_chain)
         self._shown_reports: Serials = ()
@@ -172,6 +180,9 @@ class Watcher:
         awaited = NOTHING_AWAITED
         if self._online is not None and not (is_finished or is_expired):
             awaited = find_absent_members(self._board.rules, self._online)
+        if awaited != self._absence:
+            self._absence = awaited
+            self.on_observation(seen.Absence(at=self.wall_clock(), members=awaited.absent, pauses=awaited.pauses))
         self._board.merge()
         awaited = with_open_matters(awaited, self._board, position.round)
         self._remark(AWAITED, "\n".join(waiting.describe_awaited(awaited)))
@@ -281,9 +292,13 @@ class Watcher:
         announcements = (read_announcement(data, run, now_s) for data in entries)
         self._online = [announcement for announcement in announcements if announcement is not None]
         for announcement in self._online:
-            if self.announced.get(announcement.peer) != announcement:
+            if self.announced.get(announcement.peer) != announcement or announcement.peer not in self._listed:
                 self.announced[announcement.peer] = announcement
                 self.on_observation(announcement_to_seen(announcement, now_s))
+        listed = {announcement.peer for announcement in self._online}
+        for peer in sorted(self._listed - listed):
+            self.on_observation(seen.Vanished(peer=peer, at=now_s))
+        self._listed = listed
         await asyncio.gather(*(self._dial(peer, entry) for peer, entry in self.announced.items() if entry.dialable))
 
     async def _dial(self, peer: PeerId, announcement: wire.Announcement) -> None:
@@ -339,11 +354,23 @@ class Watcher:
             self._report_fault(peer, str(error))
         except (StreamLostError, TimeoutError):
             self._heads.pop(peer, None)
+            self._note_missed_poll(peer)
         return records
+
+    def _note_missed_poll(self, peer: PeerId) -> None:
+        """Report a peer that has stopped answering, long before its entry in the DHT expires."""
+        entry = self.announced.get(peer)
+        # The silence of a peer behind NAT may be its relay's.
+        if peer not in self._missed_polls or entry is None or not entry.dialable:
+            return
+        self._missed_polls[peer] += 1
+        if self._missed_polls[peer] == _MISSED_POLLS:
+            self.on_observation(seen.Vanished(peer=peer, at=self.wall_clock()))
 
     def _note_answer(self, peer: PeerId, answer: wire.Observed) -> None:
         self._remark(NO_PASSPORT, "")
         self._heads[peer] = answer.head
+        self._missed_polls[peer] = 0
         self._releases[peer] = answer.release or serialization.FIRST_RELEASE
         if answer.summary is not None:
             self.on_observation(self._read_summary(peer, answer.summary))
@@ -364,7 +391,8 @@ class Watcher:
             return  # without any answers, the charter's first voters would be mistaken for the current ones
         voter_set = self._chain.position.voter_set
         first_voter, *other_voters = voter_set.voters
-        self._remark("voters", "" if other_voters else warnings.one_voter(first_voter))
+        # Only a member can admit further voters.
+        self._remark(VOTERS, warnings.one_voter(first_voter) if self.is_member and not other_voters else "")
         # A peer that has signed a wrong mean may own no chunks for a while.
         owners = sorted(barred_owners(voter_set.origin.service))[:_MAX_BARRED]
         self._remark("owners", ". ".join(map(warnings.owner_barred, owners)))

@@ -18,7 +18,9 @@ from msgspec.structs import replace
 
 from swarm import events
 from swarm.telemetry import waiting, warnings
+from swarm.telemetry.history import History
 from swarm.telemetry.seen import (
+    Absence,
     Announced,
     ChainSwitch,
     LoggedEvent,
@@ -30,12 +32,15 @@ from swarm.telemetry.seen import (
     RunSeen,
     ScoreboardSeen,
     Seen,
+    Vanished,
 )
 
 KEPT_ROUNDS = 240
 KEPT_PEERS = 4096
 AWAITED = "awaited"
 """The subject of the remark on absent members and open proposals."""
+VOTERS = "voters"
+"""The subject of the warning that only one peer votes."""
 
 T = TypeVar("T")
 D = TypeVar("D")
@@ -58,7 +63,8 @@ class PeerFacts(msgspec.Struct, frozen=True):
     """The latest value of each field.
 
     The fields are region, member, phase, round, tokens_per_s, loss, held_out, isolation, reach, bytes_by_kind, links,
-    epsilon, delta and is_auxiliary, and with the prefix "reported_", the counts that the peer reports to an observer.
+    epsilon, delta, is_auxiliary and committed_at, and with the prefix "reported_", the counts that the peer reports to
+    an observer. The fields has_trained and has_assisted are only ever set to True.
     """
     refused: int = 0
     """The number of `FrameRefused` events. `denied` counts `UpdateDenied`, and `aborted` counts `RoundAborted`."""
@@ -66,6 +72,7 @@ class PeerFacts(msgspec.Struct, frozen=True):
     aborted: int = 0
     lost: int = 0
     """How often this peer has lost another one during a round."""
+    vanished_at: float = 0.0
 
 
 class RoundFacts(msgspec.Struct, frozen=True):
@@ -108,6 +115,9 @@ class Facts(msgspec.Struct, frozen=True):
     rollbacks: dict[int, RollbackReport] = {}
     """The first report of each rollback, by its serial number (term)."""
     scoreboard: ScoreboardSeen | None = None
+    absence: Absence | None = None
+    history: History = History()
+    """The peers' figures over the whole run, of which `rounds` has only the end."""
 
 
 def apply(facts: Facts, seen: Seen) -> Facts:
@@ -119,8 +129,12 @@ def apply(facts: Facts, seen: Seen) -> Facts:
         case LoggedEvent():
             return _apply_event(facts, seen)
         case Announced():
-            # An announcement's fields have the same names as a peer's, and include `peer` and `at`.
-            return _update_peer(facts, **msgspec.structs.asdict(seen))
+            return _apply_announcement(facts, seen)
+        case Vanished():
+            return _apply_vanishing(facts, seen)
+        case Absence():
+            newest_absence = max(facts.absence or seen, seen, key=lambda absence: (absence.at, _content_key(absence)))
+            return replace(facts, absence=newest_absence)
         case RecordSeen():
             return _apply_record(facts, seen)
         case ChainSwitch():
@@ -136,12 +150,31 @@ def apply(facts: Facts, seen: Seen) -> Facts:
             return replace(facts, remarks=facts.remarks | {seen.subject: newest_remark})
 
 
+def _apply_announcement(facts: Facts, announced: Announced) -> Facts:
+    if announced.phase in ("training", "ready"):
+        facts = _update_peer(facts, announced.peer, announced.at, has_trained=True)
+    elif announced.phase == "auxiliary":
+        facts = _update_peer(facts, announced.peer, announced.at, has_assisted=True)
+    # An announcement's fields have the same names as a peer's, and include `peer` and `at`.
+    return _update_peer(facts, **msgspec.structs.asdict(announced))
+
+
+def _apply_vanishing(facts: Facts, vanished: Vanished) -> Facts:
+    facts = _update_peer(facts, vanished.peer, 0.0)  # this is no sign of life, so it must not count as one
+    known = facts.peers.get(vanished.peer)
+    if known is None:  # there are too many peers already
+        return facts
+    updated = replace(known, vanished_at=max(known.vanished_at, vanished.at))
+    return replace(facts, peers=facts.peers | {vanished.peer: updated})
+
+
 def _apply_record(facts: Facts, record: RecordSeen) -> Facts:
     known = facts.rounds.get(record.round, RoundFacts())
     newest = max(known.record or record, record, key=lambda decided: (decided.chain, _content_key(decided)))
     facts = _set_round(facts, record.round, replace(known, record=newest))
     for participant in record.participants:  # a record has no time, so any other statement about the peer wins
-        facts = _update_peer(facts, participant.peer, 0.0, region=participant.region, member=participant.member)
+        role = {"has_trained": True} if participant.tokens else {"has_assisted": True}
+        facts = _update_peer(facts, participant.peer, 0.0, region=participant.region, member=participant.member, **role)
     return facts
 
 
@@ -154,6 +187,8 @@ def _apply_event(facts: Facts, logged: LoggedEvent) -> Facts:
         facts = _update_peer(facts, peer, at, phase="halted", tokens_per_s=0.0)
     elif isinstance(event, events.HaltEnded):
         facts = _update_peer(facts, peer, at, phase="training")
+    elif isinstance(event, events.MembersAwaited):
+        facts = apply(facts, Absence(at=at, members=event.absent, pauses=event.pauses))
     if remark is not None:
         return apply(facts, remark)
 
@@ -161,12 +196,13 @@ def _apply_event(facts: Facts, logged: LoggedEvent) -> Facts:
         # The peer's own state.
         case events.NodeStarted():
             facts = apply(facts, Remark(subject=AWAITED, at=at, text=""))  # a new node reports only what it awaits
+            facts = apply(facts, Absence(at=at, members=(), pauses=False))
             facts = _update_peer(facts, peer, at, region=event.region, member=event.member)
             return _update_peer(facts, peer, at, phase="joining", is_auxiliary=event.is_auxiliary)
         case events.Reachable():
             return _update_peer(facts, peer, at, reach=event.how)
         case events.TrainerReady():
-            return _update_peer(facts, peer, at, isolation=event.isolation, phase="training")
+            return _update_peer(facts, peer, at, isolation=event.isolation, phase="training", has_trained=True)
         case events.TrainingProgress():
             return _update_peer(facts, peer, at, loss=finite(event.loss), tokens_per_s=event.tokens_per_s)
         case events.PrivacySpent():
@@ -231,7 +267,7 @@ def _remark_for(logged: LoggedEvent) -> Remark | None:
     event = logged.event
     match event:
         case events.VotersChanged():
-            subject = "voters"
+            subject = VOTERS
             text = warnings.one_voter(event.voters[0]) if len(event.voters) == 1 else ""
         case events.MembersAwaited():
             subject = AWAITED
@@ -286,7 +322,7 @@ def _apply_commit(facts: Facts, peer: str, at: float, event: events.RoundCommitt
     else:
         facts = _merge_round(facts, event.round, accepting=event.accepting, rejecting=event.rejecting)
     facts = _merge_figures(facts, event.round, peer, RoundFigures(at=at, committed=True, seconds=event.seconds))
-    return _update_peer(facts, peer, at, round=event.round, phase="training")
+    return _update_peer(facts, peer, at, round=event.round, phase="training", committed_at=at)
 
 
 def _apply_summary(facts: Facts, summary: PeerSummary) -> Facts:
@@ -304,7 +340,12 @@ def _apply_summary(facts: Facts, summary: PeerSummary) -> Facts:
         reported_lost=summary.lost,
     )
     # A figure that the summary leaves out must not erase one that is known from elsewhere.
-    optional = {"reach": summary.reach, "loss": summary.loss, "links": summary.links}
+    optional = {
+        "reach": summary.reach,
+        "loss": summary.loss,
+        "links": summary.links,
+        "committed_at": summary.committed_at,
+    }
     present = {name: value for name, value in optional.items() if value}
     facts = _update_peer(facts, summary.peer, summary.at, **present)
     if summary.epsilon is not None:
@@ -346,18 +387,27 @@ def _merge_round(facts: Facts, number: int, **fields: object) -> Facts:
 
 
 def _merge_figures(facts: Facts, number: int, peer: str, figures: RoundFigures) -> Facts:
-    """Merge a peer's figures into a round. Known values stay known, and of two values the larger wins."""
+    """Merge a peer's figures into a round, and into the history."""
     known = facts.rounds.get(number, RoundFacts())
-    old_figures = known.figures.get(peer, figures)
-    fields = {
-        name: _larger(getattr(old_figures, name), getattr(figures, name)) for name in RoundFigures.__struct_fields__
-    }
+    merged = _combine_figures(known.figures.get(peer), figures)
+    facts = _set_round(facts, number, replace(known, figures=known.figures | {peer: merged}))
+
+    # The history may still have a round that has been forgotten above, so it merges by itself.
+    in_history = _combine_figures(facts.history.rounds.get(number, {}).get(peer), figures)
+    facts = replace(facts, history=facts.history.with_figures(number, peer, in_history))
+    return _update_peer(facts, peer, figures.at)
+
+
+def _combine_figures(old: RoundFigures | None, new: RoundFigures) -> RoundFigures:
+    """Combine two reports of a peer on one round. Known values stay known, and of two values the larger wins."""
+    if old is None or old == new:
+        return new
+    fields = {name: _larger(getattr(old, name), getattr(new, name)) for name in RoundFigures.__struct_fields__}
     # Their time is that of the commit, and until then that of their newest value.
-    commit_times = [version.at for version in (old_figures, figures) if version.committed]
+    commit_times = [version.at for version in (old, new) if version.committed]
     if commit_times:
         fields["at"] = min(commit_times)
-    facts = _set_round(facts, number, replace(known, figures=known.figures | {peer: replace(figures, **fields)}))
-    return _update_peer(facts, peer, figures.at)
+    return replace(new, **fields)
 
 
 def _set_round(facts: Facts, number: int, round_facts: RoundFacts) -> Facts:

@@ -27,6 +27,10 @@ class RunSeen(_Seen, frozen=True, kw_only=True):
     """The number of frozen parameters in an adapter run, where `parameters` counts only those of the adapter."""
     regions: dict[str, tuple[str, ...]]
     """The countries of each region."""
+    members: tuple[str, ...] = ()
+    """The members' names, in the charter's order."""
+    longest_round_s: float = 0.0
+    """The longest that a round is planned to take, or 0 if rounds are due after steps or tokens."""
 
 
 class LoggedEvent(_Seen, frozen=True, kw_only=True):
@@ -52,6 +56,22 @@ class Announced(_Seen, frozen=True, kw_only=True):
     """How the peer can be reached, such as "direct" or "behind NAT"."""
 
 
+class Vanished(_Seen, frozen=True, kw_only=True):
+    """A peer's entry in the DHT has expired, or the peer has stopped answering. Any later news of it ends that."""
+
+    peer: str
+    at: float
+
+
+class Absence(_Seen, frozen=True, kw_only=True):
+    """The members without a running peer. It replaces an older report."""
+
+    at: float
+    members: tuple[str, ...]
+    pauses: bool
+    """Whether too few members are present for a secure sum."""
+
+
 class Participant(msgspec.Struct, frozen=True, kw_only=True):
     """One peer in a committed round."""
 
@@ -62,6 +82,7 @@ class Participant(msgspec.Struct, frozen=True, kw_only=True):
     weight: int
     counted: bool
     """Whether its update went into the mean of at least one chunk."""
+    tokens_per_s: float = 0.0
 
 
 class RecordSeen(_Seen, frozen=True, kw_only=True):
@@ -138,6 +159,8 @@ class PeerSummary(_Seen, frozen=True, kw_only=True):
     delta: float
     rounds: dict[int, RoundFigures]
     links: tuple[Recipient, ...]
+    committed_at: float | None = None
+    """The time of the peer's last commit, converted to the observer's clock."""
 
 
 class ScoreboardSeen(_Seen, frozen=True, kw_only=True):
@@ -156,5 +179,16 @@ class Remark(_Seen, frozen=True, kw_only=True):
     """One sentence on each line, or "" to withdraw the previous remark."""
 
 
-Seen = RunSeen | LoggedEvent | Announced | RecordSeen | ChainSwitch | PeerSummary | ScoreboardSeen | Remark
+Seen = (
+    RunSeen
+    | LoggedEvent
+    | Announced
+    | Vanished
+    | Absence
+    | RecordSeen
+    | ChainSwitch
+    | PeerSummary
+    | ScoreboardSeen
+    | Remark
+)
 """Any observation."""

@@ -5,7 +5,7 @@ Bytes are payload bytes since the sender's node started.
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from statistics import fmean
 from typing import NamedTuple
 
@@ -20,6 +20,11 @@ SHOWN_LINKS = 24
 """The maximum number of peers in the matrix of links. A larger swarm is shown by region."""
 SILENT_AFTER_S = 45.0
 """A peer that has not been seen for longer than this is shown as silent. Announcements live for 30 s."""
+_MAX_SILENT_AFTER_S = 90.0
+"""In a run with long rounds, peers renew their announcements only once a minute."""
+_GONE_PHASES = ("leaving", "finished", "stopped")
+"""The phases with which a peer says goodbye."""
+_TRAINING_STATES = ("joining", "training", "ready")
 UNPLACED = "elsewhere"
 """The region of a peer whose region is unknown."""
 OTHERS = "others"
@@ -42,6 +47,9 @@ class RegionRow(msgspec.Struct, frozen=True, kw_only=True):
     inside_bytes: int | None
     across_bytes: int | None
     """The bytes sent within and beyond the region by its peers that report them, or None if none does."""
+    trainers: int = 0
+    live_trainers: int = 0
+    """These two count like `peers` and `live`, but without servers."""
 
 
 class PeerRow(msgspec.Struct, frozen=True, kw_only=True):
@@ -53,8 +61,8 @@ class PeerRow(msgspec.Struct, frozen=True, kw_only=True):
     region: str
     member: str
     state: str
-    """One of "training", "ready" (it has an update), "auxiliary", "joining", "halted", "leaving", "stopped" and
-    "silent"."""
+    """One of "training", "ready" (it has an update), "auxiliary", "joining", "halted", "finished", "leaving", "stopped"
+    and "silent"."""
     reports_figures: bool = msgspec.field(name="tells")
     """Whether the peer reports more than the DHT and the records show, namely traffic, refusals and isolation."""
     round: int
@@ -81,6 +89,13 @@ class PeerRow(msgspec.Struct, frozen=True, kw_only=True):
     delta: float | None
     seen_s_ago: float | None
     """The time since it was last seen, or None for a peer that is known only from records."""
+    is_server: bool = False
+    """Whether it takes part without training, as far as is known."""
+
+    @property
+    def is_live(self) -> bool:
+        """Whether the peer still takes part in the run."""
+        return self.state not in ("silent", "leaving", "stopped")
 
 
 class RoundRow(msgspec.Struct, frozen=True, kw_only=True):
@@ -129,6 +144,8 @@ class Links(msgspec.Struct, frozen=True, kw_only=True):
     regions: tuple[str, ...]
     bytes: tuple[tuple[int, ...], ...]
     """The matrix, indexed by sender and then by recipient."""
+    peers: tuple[str, ...] = ()
+    """The id of the peer behind each name, unless the names are those of regions."""
 
 
 class Totals(msgspec.Struct, frozen=True, kw_only=True):
@@ -147,8 +164,17 @@ class Totals(msgspec.Struct, frozen=True, kw_only=True):
     denied: int
     aborted: int
     lost: int
+    """How often a peer has lost another one during a round. `lost_trainers` counts peers instead."""
     epsilon: float | None
     """The largest privacy budget that any peer has spent."""
+    trainers: int = 0
+    live_trainers: int = 0
+    """These two count like `peers` and `live`, but without servers. Displays call them peers."""
+    lost_trainers: int = 0
+    """The trainers that were seen, and have then gone silent without a goodbye."""
+    left_trainers: int = 0
+    """The trainers that have said goodbye, for example to pause."""
+    live_servers: int = 0
 
 
 class View(msgspec.Struct, frozen=True, kw_only=True):
@@ -180,7 +206,7 @@ class _Traffic(NamedTuple):
 
 def view(facts: Facts, now_s: float) -> View:
     """Return the view at `now_s`, in Unix seconds. For the logs of a run that has ended, pass their last time."""
-    peer_rows = (_peer_row(peer, peer_facts, now_s) for peer, peer_facts in facts.peers.items())
+    peer_rows = _peer_rows(facts, now_s)
     peers = tuple(sorted(peer_rows, key=lambda row: (row.region == UNPLACED, row.region, row.member, row.peer)))
     rounds = tuple(_round_rows(facts, {row.peer: row.region for row in peers}))
     committed = [row for row in rounds if row.committed]
@@ -222,12 +248,9 @@ def _latest_traffic(facts: Facts) -> dict[str, _Traffic]:
     return traffic
 
 
-def _is_live(row: PeerRow) -> bool:
-    return row.state not in ("silent", "stopped")
-
-
 def _totals(facts: Facts, peers: Sequence[PeerRow], traffic: dict[str, _Traffic]) -> Totals:
-    live = [row for row in peers if _is_live(row)]
+    live = [row for row in peers if row.is_live]
+    trainers = [row for row in peers if not row.is_server]
     bytes_by_kind = Counter[str]()
     for peer_facts in facts.peers.values():
         bytes_by_kind.update(value_of(peer_facts, "bytes_by_kind", dict, {}))
@@ -245,23 +268,72 @@ def _totals(facts: Facts, peers: Sequence[PeerRow], traffic: dict[str, _Traffic]
         aborted=sum(row.aborted for row in peers),
         lost=sum(row.lost for row in peers),
         epsilon=_max_known(row.epsilon for row in peers),
+        trainers=len(trainers),
+        live_trainers=sum(1 for row in trainers if row.is_live),
+        # Of a peer that is known only from records, nobody here knows how it went.
+        lost_trainers=sum(1 for row in trainers if row.state == "silent" and row.seen_s_ago is not None),
+        left_trainers=sum(1 for row in trainers if row.state in ("leaving", "stopped")),
+        live_servers=sum(1 for row in live if row.is_server),
     )
 
 
-def _peer_row(peer: str, facts: PeerFacts, now_s: float) -> PeerRow:
+def _peer_rows(facts: Facts, now_s: float) -> list[PeerRow]:
+    round_s = 0.0 if facts.run is None else facts.run.longest_round_s
+    silent_after_s = max(SILENT_AFTER_S, min(round_s, _MAX_SILENT_AFTER_S))
+    rows = {
+        peer: _peer_row(peer, known, _state_of(known, now_s - silent_after_s), now_s)
+        for peer, known in facts.peers.items()
+    }
+    if any(row.is_live for row in rows.values()):
+        rows |= _rows_from_logged_roster(facts, rows)
+    return list(rows.values())
+
+
+def _state_of(facts: PeerFacts, seen_since: float) -> str:
+    """Return a peer's state. It counts as gone unless it has been seen since this time, and since it last vanished."""
     phase = value_of(facts, "phase", str, "joining")
+    if facts.seen_at < max(seen_since, facts.vanished_at):
+        return "stopped" if phase in _GONE_PHASES else "silent"
     if phase in ("joining", "training") and value_of(facts, "is_auxiliary", bool, False):
-        phase = "auxiliary"
-    is_silent = now_s - facts.seen_at > SILENT_AFTER_S and phase != "stopped"
+        return "auxiliary"
+    return phase
+
+
+def _is_server(facts: PeerFacts) -> bool:
+    """Return whether a peer only assists. The phase cannot tell, because a trainer that rests is auxiliary too."""
+    assists = value_of(facts, "has_assisted", bool, False) or value_of(facts, "is_auxiliary", bool, False)
+    return assists and not value_of(facts, "has_trained", bool, False)
+
+
+def _rows_from_logged_roster(facts: Facts, rows: dict[str, PeerRow]) -> dict[str, PeerRow]:
+    """Return live rows for the peers whose own logs are not at hand, but which a log names in its last round."""
+    logged_rounds = [number for number, known in facts.rounds.items() if known.peers and record_of(facts, number)]
+    number = max(logged_rounds, default=0)
+    record = record_of(facts, number) if number else None
+    if record is None:
+        return {}
+
+    absent_members = () if facts.absence is None else facts.absence.members
+    live_rows: dict[str, PeerRow] = {}
+    for participant in record.participants:
+        row = rows.get(participant.peer)
+        if row is not None and row.seen_s_ago is None and row.member not in absent_members:
+            state = "training" if participant.tokens else "auxiliary"
+            speed = participant.tokens_per_s if participant.tokens else 0.0
+            live_rows[row.peer] = msgspec.structs.replace(row, state=state, round=number, tokens_per_s=speed)
+    return live_rows
+
+
+def _peer_row(peer: str, facts: PeerFacts, state: str, now_s: float) -> PeerRow:
     return PeerRow(
         peer=peer,
         name=peer[-6:],
         region=value_of(facts, "region", str, "") or UNPLACED,
         member=value_of(facts, "member", str, ""),
-        state="silent" if is_silent else phase,
+        state=state,
         reports_figures=not _SELF_REPORTED_FIELDS.isdisjoint(facts.latest),
         round=value_of(facts, "round", int, 0),
-        tokens_per_s=0.0 if is_silent else float(value_of(facts, "tokens_per_s", float, 0.0)),
+        tokens_per_s=float(value_of(facts, "tokens_per_s", float, 0.0)) if state in _TRAINING_STATES else 0.0,
         loss=value_of(facts, "loss", float, None),
         held_out=value_of(facts, "held_out", float, None),
         held_out_round=value_of(facts, "held_out_round", int, None),
@@ -276,13 +348,14 @@ def _peer_row(peer: str, facts: PeerFacts, now_s: float) -> PeerRow:
         epsilon=value_of(facts, "epsilon", float, None),
         delta=value_of(facts, "delta", float, None),
         seen_s_ago=max(0.0, now_s - facts.seen_at) if facts.seen_at else None,
+        is_server=_is_server(facts),
     )
 
 
 def _round_rows(facts: Facts, region_of: dict[str, str]) -> Iterable[RoundRow]:
     """Yield the recent rounds. A row is made from the peers' reports, and then corrected by the record, if any."""
     traffic_meter = _TrafficMeter()
-    held_out_means = _held_out_means(facts)
+    held_out_by_round = held_out_means({number: known.figures for number, known in facts.rounds.items()})
     for number in sorted(facts.rounds)[-SHOWN_ROUNDS:]:
         known = facts.rounds[number]
         inside_bytes, across_bytes = traffic_meter.measure(number, known)
@@ -312,8 +385,8 @@ def _round_rows(facts: Facts, region_of: dict[str, str]) -> Iterable[RoundRow]:
             tokens=sum(figures.tokens for figures in reports),
             inside_bytes=inside_bytes,
             across_bytes=across_bytes,
-            loss=_losses_by_region(known.figures, region_of),
-            held_out=held_out_means.get(number),
+            loss=mean_losses(known.figures, region_of),
+            held_out=held_out_by_round.get(number),
             state_digest=min(digests, default=""),
             is_empty=known.is_empty,
             accepting=known.accepting,
@@ -322,7 +395,7 @@ def _round_rows(facts: Facts, region_of: dict[str, str]) -> Iterable[RoundRow]:
         yield row if record is None else _with_record(row, record)
 
 
-def _held_out_means(facts: Facts) -> dict[int, float]:
+def held_out_means(reports_by_round: Mapping[int, dict[str, RoundFigures]]) -> dict[int, float]:
     """Return the mean held-out loss of each round that a peer has scored.
 
     Members score different rounds on different texts, so the mean of one round's own scores would jump between their
@@ -330,8 +403,7 @@ def _held_out_means(facts: Facts) -> dict[int, float]:
     """
     latest: dict[str, float] = {}
     means: dict[int, float] = {}
-    for number in sorted(facts.rounds):
-        reports = facts.rounds[number].figures
+    for number, reports in sorted(reports_by_round.items()):
         new_losses = {peer: figures.held_out for peer, figures in reports.items() if figures.held_out is not None}
         latest |= new_losses
         if new_losses:
@@ -385,17 +457,17 @@ class _TrafficMeter:
         return (inside_bytes, across_bytes) if is_known else (None, None)
 
 
-def _losses_by_region(reports: dict[str, RoundFigures], region_of: dict[str, str]) -> dict[str, float]:
-    """Return each region's mean loss, weighted by tokens."""
+def mean_losses(reports: dict[str, RoundFigures], group_of: Mapping[str, str]) -> dict[str, float]:
+    """Return the mean loss of each group of peers, such as a region or a member, weighted by tokens."""
     weighted_sums = defaultdict[str, float](float)
     weights = defaultdict[str, float](float)
     for peer, figures in reports.items():
         if figures.loss is not None:
-            region = region_of.get(peer, UNPLACED)
+            group = group_of.get(peer, UNPLACED)
             weight = float(max(figures.tokens, 1))
-            weighted_sums[region] += figures.loss * weight
-            weights[region] += weight
-    return {region: weighted_sums[region] / weights[region] for region in sorted(weights)}
+            weighted_sums[group] += figures.loss * weight
+            weights[group] += weight
+    return {group: weighted_sums[group] / weights[group] for group in sorted(weights)}
 
 
 def _region_rows(
@@ -409,7 +481,7 @@ def _region_rows(
 
     for name in names:
         rows = [row for row in peers if row.region == name]
-        live = [row for row in rows if _is_live(row)]
+        live = [row for row in rows if row.is_live]
         has_reports = any(row.reports_figures for row in rows)
         losses = [row.loss[name] for row in rounds if name in row.loss]
         yield RegionRow(
@@ -422,6 +494,8 @@ def _region_rows(
             loss=losses[-1] if losses else None,
             inside_bytes=sum(traffic[row.peer].inside_bytes for row in rows) if has_reports else None,
             across_bytes=sum(traffic[row.peer].across_bytes for row in rows) if has_reports else None,
+            trainers=sum(1 for row in rows if not row.is_server),
+            live_trainers=sum(1 for row in live if not row.is_server),
         )
 
 
@@ -470,6 +544,7 @@ def _links_between_peers(facts: Facts, peers: Sequence[PeerRow]) -> Links:
         names=tuple(short_names.get(peer, peer) for peer in order),
         regions=tuple(region_of.get(peer, UNPLACED) for peer in order),
         bytes=_to_matrix(sent_bytes, order),
+        peers=tuple(order),
     )
 
 

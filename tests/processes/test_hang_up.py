@@ -58,7 +58,7 @@ def test_bootstrap_node_survives_a_hangup_and_its_invite_works_as_an_address(run
     split_invite = (run.invite[:60], run.invite[60:])
     watch = run_in_process("watch", "--once", *split_invite)
     assert watch.stdout.startswith("x · round"), watch.stderr  # the run's name is "x"
-    assert "\nWaiting · Tokens 0 (" in watch.stdout
+    assert "\nWaiting for the first round · Tokens 0 (" in watch.stdout
     assert run_json("invite", "--charter", run.charter, "--address", *split_invite)["invite"] == run.invite
 
 

@@ -14,6 +14,7 @@ import msgspec
 from peers.machine.needs import needs_of
 from peers.machine.quote import Quote, quote_typical_pc
 from peers.machine.trainer_memory import TrainerSetup
+from peers.tools.page.pace import planned_rounds
 from peers.tools.page.sums import Point, Sums, Totals
 from swarm.chain.held_out import Curve
 from swarm.chain.loss_alarms import Alarm
@@ -21,7 +22,7 @@ from swarm.chain.verdicts import Standing
 from swarm.charter.countries import name_of
 from swarm.charter.epochs import Rules
 from swarm.charter.manifest import Charter
-from swarm.charter.rules import UNNAMED_JURISDICTION
+from swarm.charter.rules import OPEN_MEMBER, UNNAMED_JURISDICTION
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.node.lifecycle.paths import DEFAULT_DISK_GB
@@ -34,6 +35,14 @@ MAX_PEERS = 20_000
 """The list of peers needs a limit, because anybody can make any number of keys."""
 
 State = Literal["waiting", "training", "paused", "finished", "expired"]
+STATE_LABELS: dict[State, str] = {
+    "waiting": "Waiting for the first round",
+    "training": "Training",
+    "paused": "Stalled",
+    "finished": "Finished",
+    "expired": "Ended",
+}
+RESTING = "Resting"
 
 
 class Loss(msgspec.Struct, frozen=True):
@@ -78,6 +87,8 @@ class Peer(msgspec.Struct, frozen=True):
     """The tokens from rounds in which the peer had passed its latest spot checks."""
     has_failed: bool = False
     """Whether it has failed its latest spot checks."""
+    member: str = ""
+    """The member that it trains for, in a run that has several."""
 
 
 class Machine(msgspec.Struct, frozen=True):
@@ -144,11 +155,28 @@ class Figures(msgspec.Struct, frozen=True, kw_only=True):
     """Sentences on the members or machines that the run is waiting for."""
     proposals: tuple[str, ...] = ()
     """A sentence on each open proposal, if the page's source is a member's."""
+    is_resting: bool = False
+    """Whether the run is paused because it has trained on its planned tokens."""
+    is_blocked: bool = False
+    """Whether too few members are online for a round, which is certain even if later rounds may be missing."""
+    voters: int = 0
+    """The number of machines that vote on the next round, or 0 if that is unknown."""
+    planned_rounds: int | None = None
+    """The last round, if the plan or a finish names one."""
+    remaining_s: int | None = None
+    """The time until the plan is complete at the present pace, or None without a plan or a known pace."""
 
     @property
     def is_over(self) -> bool:
         """Whether the run has finished or expired."""
         return self.state in ("finished", "expired")
+
+    @property
+    def state_label(self) -> str:
+        """The run's state in the words that all displays use."""
+        if self.may_be_behind and not self.is_over and not self.is_blocked:
+            return "State unknown"
+        return RESTING if self.is_resting else STATE_LABELS[self.state]
 
 
 def figures_of(
@@ -193,6 +221,7 @@ def figures_of(
         record=totals.digest.hex(),
         tokens=totals.tokens,
         planned_tokens=charter.lr_decay.tokens or None,
+        planned_rounds=planned_rounds(rules),
         created=charter.run.created,
         expires=charter.run.expires,
         updated=int(now_s),
@@ -230,6 +259,8 @@ def _rank_peers(totals: Totals, rules: Rules, names: Mapping[PeerId, wire.Name],
     # A banned peer has lost all its passports. Revoking a single passport is no ban.
     banned_peers = {entry.peer or entry.key for entry in rules.revoked.of_passports if not entry.passport}
     banned_members = {member.name for member in rules.charter.members if rules.revoked.has_member(member)}
+    # A lone founder admits volunteers under its own name, which says nothing about whose machines they are.
+    has_several_members = len(rules.charter.members) > 1
 
     peers: list[Peer] = []
     for peer_id in totals.ranking():
@@ -247,6 +278,7 @@ def _rank_peers(totals: Totals, rules: Rules, names: Mapping[PeerId, wire.Name],
             is_banned=is_banned,
             checked_tokens=credit.checked_tokens,
             has_failed=credit.standing is Standing.FAILED,
+            member=credit.member if has_several_members and credit.member != OPEN_MEMBER else "",
         )
         peers.append(peer)
     return peers

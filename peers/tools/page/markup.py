@@ -44,13 +44,8 @@ POLICY = f"default-src 'none'; style-src 'sha256-{_STYLE_HASH}'; img-src data:; 
 UV_URL = "https://docs.astral.sh/uv/getting-started/installation/"
 _INSTALL = "uv tool install --python 3.11 --torch-backend auto --compile-bytecode git+"
 """The sandboxed trainer cannot store bytecode, so without that option it would compile torch at every start."""
-_STATE_LABELS = {
-    "waiting": "Waiting for the first round",
-    "training": "Training",
-    "paused": "Paused",
-    "finished": "Finished",
-    "expired": "Ended",
-}
+_MIN_INDEPENDENT_VOTERS = 3
+"""With fewer voters, the rounds depend on one particular machine."""
 _CREDIT_RULE = (
     "Tokens are the peers' own claims, as the commit records weigh them. Rounds that were rolled back count for nobody."
 )
@@ -77,10 +72,7 @@ def _isolate(text: str) -> str:
 
 def _html_document(figures: Figures, title_prefix: str, main: str) -> bytes:
     """Wrap a page's main content in the header and footer that both pages share."""
-    state = _STATE_LABELS[figures.state]
-    if figures.may_be_behind and not figures.is_over:
-        state = "State unknown"
-    verb = "trained" if figures.is_over else "train"
+    state_class = "unknown" if figures.may_be_behind and figures.state == "training" else figures.state
     record = f" \N{MIDDLE DOT} record <code>{figures.record[:16]}</code>" if figures.record else ""
     about = f'<p class="lead" id="description">{_isolate(figures.description)}</p>' if figures.description else ""
     contact = f'<p class="lead" id="contact">Contact: {_isolate(figures.contact)}</p>' if figures.contact else ""
@@ -92,9 +84,9 @@ def _html_document(figures: Figures, title_prefix: str, main: str) -> bytes:
 <title>{title_prefix}{escape(figures.name)}</title><link rel="icon" href="data:,">
 <style>{_STYLE}</style></head>
 <body><header><p class="brand"><span class="mark"></span>A Tapestry run</p>
-<p id="state" class="pill {figures.state}">{state}</p>
+<p id="state" class="pill {state_class}">{figures.state_label}</p>
 <h1>{_isolate(figures.name)}</h1>{about}
-<p class="lead">{_describe_model(figures)}. Its peers {verb} it together, with no coordinator.</p>{contact}</header>
+<p class="lead">{_describe_model(figures)}. {_describe_cooperation(figures)}</p>{contact}</header>
 <main>{_stale_notice(figures)}{main}</main>
 <footer><p>Updated {updated}, at round {figures.round:,}. Peers choose their own names.</p>
 <p>Run <code>{figures.run_id[:16]}</code>{record} \N{MIDDLE DOT} <a href="{FIGURES}">{FIGURES}</a> \N{MIDDLE DOT} \
@@ -110,6 +102,16 @@ def _describe_model(figures: Figures) -> str:
         return f"One adapter of {size} parameters for {frozen_model}"
     origin = f", continued from {_isolate(figures.origin)}" if figures.origin else ""
     return f"One language model of {size} parameters{origin}"
+
+
+def _describe_cooperation(figures: Figures) -> str:
+    if figures.is_over:  # the last voters do not tell who voted during the run
+        return "Its peers trained it together."
+    if figures.voters >= _MIN_INDEPENDENT_VOTERS:
+        return "Its peers train it together, with no coordinator."
+    if figures.voters == 1:
+        return "Its peers train it together, and one machine alone decides the rounds."
+    return "Its peers train it together."
 
 
 def _front_page(figures: Figures) -> str:
@@ -185,16 +187,12 @@ def _bar(share: float, solid_share: float | None = None) -> str:
 
 
 def _loss_section(figures: Figures) -> str:
-    if figures.curve:
-        body = chart(figures)
-    elif figures.round:
-        body = '<p class="empty">No record has a held-out loss. Peers state one if they train on the run\'s text.</p>'
-    else:
-        body = '<p class="empty">The curve begins with the first round.</p>'
     items = "".join(f"<li>{_describe_rollback(rollback)}</li>" for rollback in figures.rollbacks[-_LISTED_ROLLBACKS:])
     rollbacks = f'<ul id="rollbacks">{items}</ul>' if items else ""
+    if not figures.curve:
+        return f'<section id="loss"><h2>Rollbacks</h2>{rollbacks}</section>' if rollbacks else ""
     heading = "<h2>Held-out loss <small>nats a token, over tokens trained</small></h2>"
-    return f'<section id="loss">{heading}{body}{rollbacks}</section>'
+    return f'<section id="loss">{heading}{chart(figures)}{rollbacks}</section>'
 
 
 def _describe_rollback(rollback: Rollback) -> str:
@@ -271,10 +269,10 @@ def _credit_table(figures: Figures) -> str:
 
 
 def _credit_row(rank: int, peer: Peer, country: str, figures: Figures) -> str:
-    if peer.name:
-        name = _isolate(peer.name)
-    elif peer.is_banned:
+    if peer.is_banned:
         name = "<em>banned</em>"
+    elif peer.member or peer.name:
+        name = ": ".join(_isolate(text) for text in (peer.member, peer.name) if text)
     else:
         name = "<em>no name</em>"
     dot = '<i class="on" role="img" aria-label="training now"></i>' if peer.is_training else ""

@@ -8,11 +8,13 @@
 import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from itertools import pairwise
 from pathlib import Path
 
 import msgspec
 
 from peers.tools.page.figures import Figures, State, figures_of
+from peers.tools.page.pace import Pace
 from peers.tools.page.records import Records
 from peers.tools.page.sums import Sums
 from swarm import events
@@ -34,12 +36,10 @@ _RECORDS_PER_BATCH = 200
 _SAVE_EVERY_S = 60.0
 _REPUBLISH_S = 60
 """Unchanged figures are published again after this time, because the page shows the minute of its last update."""
-
-# A run counts as paused if it has had no updates for several times `round_seconds`. If that setting is 0, so that
-# rounds are due by steps or tokens, a fixed time applies.
-_PAUSE_ROUNDS = 3
-_MIN_PAUSE_S = 60.0
-_UNTIMED_PAUSE_S = 1800.0
+_TIMED_RECORDS = 16
+"""The number of recent records whose times give the run's pace."""
+OVERDUE = "Waiting for the next round, which is overdue"
+NO_TRAINER = "Waiting for a machine that trains: none is online"
 
 
 @dataclass(frozen=True)
@@ -66,13 +66,15 @@ def refresh_interval_s(run: Run) -> float:
     return min(max(1.0, round_s / 10), 30.0)
 
 
-def _describe_wait(status: SourceStatus, *, is_resting: bool) -> tuple[str, ...]:
+def _describe_wait(status: SourceStatus, state: State, *, is_resting: bool) -> tuple[str, ...]:
     """Return the sentences on whom the run is waiting for."""
     if is_resting:
         return (f"Waiting for its founder: {RUN_RESTS}",)
     lines = describe_absence(status.awaited)
     if not lines and not status.has_trainers and not status.may_be_behind:
-        lines = ["Waiting for a machine that trains: none is online"]
+        lines = [NO_TRAINER]
+    if not lines and state == "paused" and not status.may_be_behind:
+        lines = [OVERDUE]
     return tuple(lines)
 
 
@@ -132,7 +134,8 @@ class FigureTracker:
         rules = newest_of(recorded_rules, documents)
 
         is_finished = 0 < recorded_rules.last_round <= self._sums.now.round  # with 0, the run has no last round
-        state = "finished" if is_finished else self._unfinished_state(rules, status, now_s)
+        pace = self._measure_pace(rules)
+        state = "finished" if is_finished else self._unfinished_state(rules, status, pace, now_s)
         is_resting = state == "paused" and self._is_resting(rules)
         names = self._names.newest(status.names)
         figures = figures_of(self._sums, rules, names, state=state, invite=self._invite or status.invite, now_s=now_s)
@@ -140,9 +143,24 @@ class FigureTracker:
         return msgspec.structs.replace(
             figures,
             may_be_behind=status.may_be_behind and not is_finished,
-            waiting=() if figures.is_over else _describe_wait(status, is_resting=is_resting),
+            waiting=() if figures.is_over else _describe_wait(status, state, is_resting=is_resting),
+            is_resting=is_resting,
+            is_blocked=state == "paused" and status.awaited.pauses,
+            voters=self._records.count_voters(figures.round, recorded_rules),
+            remaining_s=pace.remaining_s(rules, figures.round, figures.tokens),
             # Invitations are left out, because the invited have not agreed to be named.
             proposals=tuple(map(printable, status.awaited.proposals)),
+        )
+
+    def _measure_pace(self, rules: Rules) -> Pace:
+        totals = self._sums.now
+        numbers = range(1, totals.trained_round + 1)[-_TIMED_RECORDS:]
+        saved_s = [time_s for time_s in map(self._records.saved_s, numbers) if time_s is not None]
+        return Pace(
+            training=rules.charter.training,
+            round_tokens=self._tokens.of_round(totals.trained_round) if totals.trained_round else 0,
+            tokens_per_s=totals.tokens_per_s,
+            gaps_s=[later - earlier for earlier, later in pairwise(saved_s)],
         )
 
     def _is_resting(self, rules: Rules) -> bool:
@@ -155,7 +173,7 @@ class FigureTracker:
         tokens_before = totals.tokens - self._tokens.of_round(totals.trained_round)
         return self._tokens.is_run_resting(rules, totals.trained_round - 1, tokens_before)
 
-    def _unfinished_state(self, rules: Rules, status: SourceStatus, now_s: float) -> State:
+    def _unfinished_state(self, rules: Rules, status: SourceStatus, pace: Pace, now_s: float) -> State:
         trained_round = self._sums.now.trained_round
         if now_s >= rules.charter.run.expires:
             return "expired"
@@ -164,9 +182,7 @@ class FigureTracker:
         if self._is_resting(rules) and not self._has_trained_during_rest(rules):
             return "paused"
 
-        round_s = rules.charter.training.longest_round_s
-        pause_s = max(_PAUSE_ROUNDS * round_s, _MIN_PAUSE_S) if round_s else _UNTIMED_PAUSE_S
         # Records have no time, so the age of the file stands in for it.
         saved_s = self._records.saved_s(trained_round)
-        is_recent = saved_s is not None and now_s - saved_s < pause_s
+        is_recent = saved_s is not None and now_s - saved_s < pace.overdue_s
         return "training" if status.has_trainers and is_recent and not status.awaited.pauses else "paused"

@@ -18,6 +18,7 @@ from swarm.chain.restarts import read_restart
 from swarm.chain.roster import read_roster
 from swarm.chain.run import Run
 from swarm.chain.verdicts import Standing
+from swarm.chain.voter_set import VoterSet
 from swarm.charter.epochs import Rules
 from swarm.charter.restart import Restart
 from swarm.errors import ProtocolError
@@ -99,6 +100,18 @@ class Records:
             return self.run.rules
         value = wire.decode(wire.decode(data, Record).value, Value)
         return stored_rules(self.run, self.store.load_record, value)
+
+    def count_voters(self, number: int, rules: Rules) -> int:
+        """Return how many machines vote after a round with these rules, or 0 if its record cannot be read."""
+        if not number:
+            return len(VoterSet.genesis(self.run).voters)
+        run = self.run.under(rules)
+        try:
+            value = wire.decode(wire.decode(self.store.load_record(number) or b"", Record).value, Value)
+            roster = read_roster(value.roster, run, value.base_digest)
+            return len(VoterSet.after(run, roster, service=value.service, absent=value.absent).voters)
+        except ProtocolError:
+            return 0
 
     def saved_s(self, number: int) -> float | None:
         """Return when this machine received a record, in Unix seconds."""

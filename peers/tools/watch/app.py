@@ -10,21 +10,25 @@ A peer *tells* if it reports its own figures to this observer. Traffic is *insid
 import asyncio
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import compress
+from statistics import fmean
 from typing import ClassVar
 
 from rich.text import Text
 from textual.app import App, ComposeResult
 from textual.binding import Binding
 from textual.containers import Horizontal, VerticalScroll
-from textual.widgets import DataTable, Footer, Sparkline, Static
+from textual.widgets import DataTable, Footer, Static
 
-from peers.terminal.figures import format_duration, format_size
+from peers.terminal.figures import format_count, format_duration, format_size
+from peers.tools.watch.chart import Chart
+from peers.tools.watch.losses import HELD_OUT
 from peers.tools.watch.overview import Overview
 from peers.tools.watch.scores import SCORE_COLUMNS, score_table
 from peers.tools.watch.source import Source
+from peers.tools.watch.status import STALLED, TRAINING
 from swarm.charter import countries
 from swarm.errors import TapestryError
-from swarm.telemetry.view import UNPLACED, Links, PeerRow, RegionRow, RoundRow
+from swarm.telemetry.view import UNPLACED, Links, PeerRow, RegionRow, RoundRow, Totals
 from swarm.telemetry.warnings import ALARM
 from swarm.text.escaping import printable
 
@@ -45,6 +49,7 @@ _STATE_STYLES = {
     "halted": "red",
     "silent": "bold red",
 }
+_STATUS_STYLES = {TRAINING: "green", STALLED: "bold white on red"}
 
 _IDENTITY_COLUMNS = ("peer", "name", "member", "region", "state")
 PEER_COLUMNS = (*_IDENTITY_COLUMNS, "round", "tok/s", "loss", "isolation", "sent", "refused", "ε", "heard")
@@ -61,9 +66,7 @@ class WatchApp(App[None]):
     Screen { background: $background; }
     #head { height: auto; padding: 0 1; text-style: bold; }
     #remarks { height: auto; padding: 0 1; color: $text-muted; }
-    #charts { height: 3; }
-    #charts Static { width: auto; padding: 0 1; height: 1; }
-    Sparkline { width: 1fr; height: 2; margin: 0 1; }
+    #charts { height: auto; margin-bottom: 1; }
     DataTable { max-height: 999; margin: 0 1; background: $background; }
     .title { padding: 0 1; color: $text-muted; }
     """
@@ -84,10 +87,8 @@ class WatchApp(App[None]):
         yield Static(id="head")
         yield Static(id="remarks")
         with Horizontal(id="charts"):
-            yield Static(id="loss-title", classes="title")
-            yield Sparkline([], id="loss")
-            yield Static("seconds per round", classes="title")
-            yield Sparkline([], id="seconds")
+            yield Chart(id="loss")
+            yield Chart(id="seconds")
         with VerticalScroll():
             for name in ("scores", "peers", "regions", "links", "rounds"):
                 yield Static(name, classes=f"title {name}")
@@ -119,17 +120,9 @@ class WatchApp(App[None]):
         remarks = [Text(text, "bold red" if text.startswith(ALARM) else "") for text in view.remarks]
         self.query_one("#remarks", Static).update(Text("\n").join(remarks))
 
-        rounds = [row for row in view.rounds if row.committed]
-        if view.curve:
-            loss_title = "held-out loss"
-            losses = [point.loss for point in view.curve]
-        else:
-            loss_title = "training loss"
-            losses = [sum(row.loss.values()) / len(row.loss) for row in rounds if row.loss]
-        self.query_one("#loss-title", Static).update(loss_title)
-        self.query_one("#loss", Sparkline).data = losses
-        self.query_one("#charts").display = bool(rounds or view.curve)
-        self.query_one("#seconds", Sparkline).data = [row.seconds for row in rounds if row.seconds is not None]
+        self.query_one("#loss", Chart).draw(*_main_loss(view), format_number)
+        seconds = [(row.round, row.seconds) for row in view.rounds if row.committed and row.seconds is not None]
+        self.query_one("#seconds", Chart).draw("time to average", seconds, format_seconds)
 
         for name, (columns, rows) in tables(view).items():
             table = self.query_one(f"#{name}", DataTable).clear(columns=True)
@@ -139,6 +132,18 @@ class WatchApp(App[None]):
             self.query(f".{name}").set(display=bool(rows))
 
 
+def _main_loss(view: Overview) -> tuple[str, list[tuple[int, float]]]:
+    """Return the title and the points of the one loss curve for which the terminal has room."""
+    training = [curve for curve in view.losses if curve.kind != HELD_OUT]
+    if not training:
+        return "held-out loss", [point for curve in view.losses for point in curve.points]
+    losses_by_round: dict[int, list[float]] = {}
+    for curve in training:
+        for number, loss in curve.points:
+            losses_by_round.setdefault(number, []).append(loss)
+    return "training loss", [(number, fmean(losses)) for number, losses in sorted(losses_by_round.items())]
+
+
 def tables(view: Overview) -> dict[str, tuple[list[str], list[list[Text]]]]:
     """Return the columns and rows of each table by its title, without the columns that the run has no use for."""
 
@@ -146,14 +151,17 @@ def tables(view: Overview) -> dict[str, tuple[list[str], list[list[Text]]]]:
         is_used = [column not in view.unused for column in columns]
         return list(compress(columns, is_used)), [list(compress(row, is_used)) for row in rows]
 
-    peer_rows = [peer_cells(row, view.names.get(row.peer, UNKNOWN)) for row in view.peers]
+    state_styles = _STATE_STYLES
+    if view.status.label != TRAINING:  # nothing may look healthy
+        state_styles = {state: style for state, style in _STATE_STYLES.items() if style != "green"}
+    peer_rows = [peer_cells(row, view.names.get(row.peer, UNKNOWN), state_styles) for row in view.peers]
     region_rows = [] if "regions" in view.unused else [region_cells(row) for row in view.regions]
     round_rows = [round_cells(row) for row in reversed(view.rounds)]
     return {
         "scores": (list(SCORE_COLUMNS), score_table(view.scores)),
         "peers": drop_unused(PEER_COLUMNS, peer_rows),
         "regions": drop_unused(REGION_COLUMNS, region_rows),
-        "links": (["from \\ to", *view.links.names], link_cells(view.links)),
+        "links": (["from \\ to", *view.link_labels], link_cells(view.links, view.link_labels)),
         "rounds": drop_unused(ROUND_COLUMNS, round_rows),
     }
 
@@ -165,7 +173,7 @@ def headline(view: Overview, name: str) -> Text:
     parts = [
         printable(title),
         f"round {view.head}",
-        f"{totals.live} of {totals.peers} peers live",
+        *_count_peers(totals),
         f"{totals.tokens_per_s:,.0f} tokens/s",
     ]
     if totals.reporting_peers and "across" not in view.unused:
@@ -173,26 +181,39 @@ def headline(view: Overview, name: str) -> Text:
         parts.append(f"{format_bytes(totals.across_bytes)} across borders")
     if totals.refused:
         parts.append(f"{totals.refused} frames refused")
-    if totals.lost:
-        parts.append(f"peers lost: {totals.lost}")
     if totals.denied:
         parts.append(f"{totals.denied} updates kept back")
     if totals.epsilon is not None:
         parts.append(f"ε {totals.epsilon:.2f} spent at most")
 
-    progress = [view.state.title()]
-    progress += [f"{tile.label} {tile.value} ({tile.remark})" for tile in view.tiles]
-    return Text(f"{' · '.join(parts)}\n{' · '.join(progress)}".rstrip())
+    label, reason = view.status
+    progress = [Text(f"{tile.label} {tile.value} ({tile.remark})") for tile in view.tiles]
+    if label:
+        progress.insert(0, Text(f"{label}: {reason}" if reason else label, _STATUS_STYLES.get(label, "yellow")))
+    lines = [Text(" · ".join(parts)), Text(" · ").join(progress)]
+    return Text("\n").join(line for line in lines if line)
 
 
-def peer_cells(row: PeerRow, name: str) -> list[Text]:
+def _count_peers(totals: Totals) -> list[str]:
+    """Return the parts of the headline that count machines. Only those that train are called peers."""
+    parts = [f"{totals.live_trainers} of {totals.trainers} peers live"]
+    if totals.lost_trainers:
+        parts.append(f"peers lost: {totals.lost_trainers}")
+    if totals.left_trainers:
+        parts.append(f"paused or stopped: {totals.left_trainers}")
+    if totals.live_servers:
+        parts.append(format_count(totals.live_servers, "server"))
+    return parts
+
+
+def peer_cells(row: PeerRow, name: str, state_styles: dict[str, str]) -> list[Text]:
     """Return a row of the table of peers, in the order of `PEER_COLUMNS`."""
     return [
         Text(row.name),
         Text(name),
         Text(row.member or UNKNOWN),
         Text(row.region),
-        Text(row.state, _STATE_STYLES.get(row.state, "")),
+        Text(row.state, state_styles.get(row.state, "")),
         _right(str(row.round)),
         _right(f"{row.tokens_per_s:,.0f}"),
         _right(format_number(row.loss)),
@@ -208,7 +229,7 @@ def region_cells(row: RegionRow) -> list[Text]:
     """Return a row of the table of regions, in the order of `REGION_COLUMNS`."""
     return [
         Text(_region_label(row)),
-        _right(f"{row.live} of {row.peers}"),
+        _right(f"{row.live_trainers} of {row.trainers}"),
         _right(f"{row.tokens_per_s:,.0f}"),
         _right(format_number(row.loss)),
         _right(format_bytes(row.inside_bytes)),
@@ -227,13 +248,13 @@ def _region_label(row: RegionRow) -> str:
     return f"{row.name} ({len(codes)} jurisdictions)"
 
 
-def link_cells(links: Links) -> list[list[Text]]:
+def link_cells(links: Links, labels: Sequence[str]) -> list[list[Text]]:
     """Return the matrix of traffic between peers, with a row for each peer that has sent something."""
     rows: list[list[Text]] = []
     for sender, sent_bytes in enumerate(links.bytes):
         if any(sent_bytes):
             cells = [_link_cell(links, sender, receiver) for receiver in range(len(sent_bytes))]
-            rows.append([Text(links.names[sender]), *cells])
+            rows.append([Text(labels[sender]), *cells])
     return rows
 
 

@@ -4,15 +4,18 @@ The view has the peers, links and recent rounds. The page's figures add the loss
 names, which come from all of the run's records. This module does no I/O.
 """
 
+from collections import Counter
 from dataclasses import astuple
 
 from msgspec.structs import asdict, replace
 
 from peers.tools.page.figures import Figures, Loss
-from peers.tools.page.tiles import Tile, tiles_of
+from peers.tools.page.tiles import Tile, progress_tiles
+from peers.tools.watch.losses import LossCurve, loss_curves
+from peers.tools.watch.status import STALLED, TRAINING, Status, find_status
 from swarm.charter.rules import OPEN_MEMBER
 from swarm.telemetry import warnings
-from swarm.telemetry.facts import Facts, record_of
+from swarm.telemetry.facts import VOTERS, Facts, record_of, value_of
 from swarm.telemetry.seen import Remark
 from swarm.telemetry.view import UNPLACED, View, view
 
@@ -22,7 +25,7 @@ _MAX_FAILING_PEERS = 8
 class Overview(View, frozen=True, kw_only=True):
     """Everything that a display shows. The dashboard's script reads these fields as JSON.
 
-    All fields but `unused` are empty as long as the page's figures are not known.
+    The fields `state`, `names`, `tiles` and `curve` are empty as long as the page's figures are not known.
     """
 
     unused: tuple[str, ...]
@@ -33,21 +36,91 @@ class Overview(View, frozen=True, kw_only=True):
     """The names that peers have chosen, by peer id."""
     tiles: tuple[Tile, ...]
     curve: tuple[Loss, ...]
+    status: Status
+    members: tuple[str, ...]
+    """The members if there are several. A member's position here gives its colour."""
+    link_labels: tuple[str, ...]
+    """What to call each of `links.names`."""
+    losses: tuple[LossCurve, ...]
 
 
-def overview(facts: Facts, figures: Figures | None, now_s: float) -> Overview:
-    """Build the overview from what an observer has seen, and from the page's figures if they are known."""
-    if figures is None:
-        live = view(facts, now_s)
-        return Overview(**asdict(live), unused=_unused_columns(live, {}), state="", names={}, tiles=(), curve=())
+def overview(facts: Facts, figures: Figures | None, now_s: float, log_age_s: float = 0.0) -> Overview:
+    """Build the overview from what an observer has seen, and from the page's figures if they are known.
 
-    live = view(_with_page_remarks(facts, figures, now_s), now_s)
-    names: dict[str, str] = {row.peer: row.name for row in figures.credit if row.name and row.peer in facts.peers}
-    # The view counts the peers itself, and a run without shared text has no held-out loss.
-    loss_tile, tokens_tile, time_tile, _ = tiles_of(figures)
-    tiles = (loss_tile, tokens_tile, time_tile) if figures.curve else (tokens_tile, time_tile)
-    unused = _unused_columns(live, names)
-    return Overview(**asdict(live), unused=unused, state=figures.state, names=names, tiles=tiles, curve=figures.curve)
+    Args:
+        log_age_s: How long ago `now_s` was, if the facts are from logs that have not grown since.
+    """
+    if figures is not None:
+        facts = _with_page_remarks(facts, figures, now_s)
+    live = view(_without_volunteers_warning(facts), now_s)
+    status = find_status(facts, live, figures, log_age_s)
+    if live.head and status.label != TRAINING:
+        live = _without_speeds(live)
+
+    names: dict[str, str] = {}
+    if figures is not None:
+        names = {row.peer: row.name for row in figures.credit if row.name and row.peer in facts.peers}
+        if status.label == STALLED:
+            figures = replace(figures, state="paused")
+
+    members = _list_members(live)
+    member_of = {row.peer: row.member if row.member in members else "" for row in live.peers}
+    return Overview(
+        **asdict(live),
+        unused=_unused_columns(live, names, members),
+        state="" if figures is None else figures.state,
+        names=names,
+        tiles=() if figures is None else progress_tiles(figures),
+        curve=() if figures is None else figures.curve,
+        status=status,
+        members=members,
+        link_labels=_label_links(live, member_of),
+        losses=loss_curves(facts, live, figures, member_of),
+    )
+
+
+def _without_speeds(live: View) -> View:
+    """Set all speeds to zero. Peers keep reporting their last one, although no tokens reach the model."""
+    return replace(
+        live,
+        totals=replace(live.totals, tokens_per_s=0.0),
+        regions=tuple(replace(row, tokens_per_s=0.0) for row in live.regions),
+        peers=tuple(replace(row, tokens_per_s=0.0) for row in live.peers),
+    )
+
+
+def _without_volunteers_warning(facts: Facts) -> Facts:
+    """Drop the warning of a single voter if it comes from the logs of volunteers, who cannot admit more."""
+    # Only a peer's own log says whether it is auxiliary.
+    log_owners = {value_of(peer, "member", str, "") for peer in facts.peers.values() if "is_auxiliary" in peer.latest}
+    if log_owners != {OPEN_MEMBER}:
+        return facts
+    return replace(facts, remarks={subject: remark for subject, remark in facts.remarks.items() if subject != VOTERS})
+
+
+def _list_members(live: View) -> tuple[str, ...]:
+    """Return the members in the charter's order, which is the same whoever is online. A single one is left out."""
+    in_charter = () if live.run is None else live.run.members
+    seen = {row.member for row in (*live.peers, *live.scores)} - {"", OPEN_MEMBER}
+    members = tuple(dict.fromkeys((*in_charter, *sorted(seen))))
+    return members if len(members) > 1 else ()
+
+
+def _label_links(live: View, member_of: dict[str, str]) -> tuple[str, ...]:
+    """Call a member's peer by the member's name, and add the end of its id only if the member has several."""
+    links = live.links
+    if not links.peers:
+        return links.names
+    peers_by_member = Counter(member_of.get(peer, "") for peer in links.peers)
+
+    labels: list[str] = []
+    for peer, short_id in zip(links.peers, links.names, strict=True):
+        member = member_of.get(peer, "")
+        if not member:
+            labels.append(short_id)
+        else:
+            labels.append(member if peers_by_member[member] == 1 else f"{member} {short_id}")
+    return tuple(labels)
 
 
 def _with_page_remarks(facts: Facts, figures: Figures, now_s: float) -> Facts:
@@ -65,13 +138,12 @@ def _with_page_remarks(facts: Facts, figures: Figures, now_s: float) -> Facts:
     return replace(facts, remarks=facts.remarks | {remark.subject: remark for remark in remarks})
 
 
-def _unused_columns(live: View, names: dict[str, str]) -> tuple[str, ...]:
-    members = {row.member for row in live.peers} - {"", OPEN_MEMBER}
+def _unused_columns(live: View, names: dict[str, str], members: tuple[str, ...]) -> tuple[str, ...]:
     regions = [row for row in live.regions if row.name != UNPLACED]
     unused: list[str] = []
     if not names:
         unused.append("name")
-    if len(members) <= 1:
+    if not members:
         unused.append("member")
     if len(regions) <= 1:
         unused += ["region", "regions", "inside", "across"]

@@ -65,7 +65,7 @@ class Scene:
         now_s = self._wall_clock()
         if self._is_from_logs and self._last_event_s and now_s - self._last_event_s > SILENT_AFTER_S:
             # Show old logs as of their last line, or every peer would look silent.
-            now_s = self._last_event_s
+            return overview(self._facts, self.figures, self._last_event_s, log_age_s=now_s - self._last_event_s)
         return overview(self._facts, self.figures, now_s)
 
 

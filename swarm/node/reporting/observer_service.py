@@ -27,7 +27,7 @@ from swarm.node.reporting.rate_limit import ASK_LATER, RateLimit
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.permit import Denied, Permit
 from swarm.telemetry.facts import Facts, PeerFacts, apply, value_of
-from swarm.telemetry.seen import LoggedEvent, Recipient
+from swarm.telemetry.seen import LoggedEvent, Recipient, RoundFigures
 from swarm.versioning import serialization
 
 MAX_RECORDS = 64
@@ -39,6 +39,8 @@ _HELD_OUT_RELEASE = "0.4"
 ROUNDS_PUBLISHED = 12
 ROUNDS_KEPT = 2 * ROUNDS_PUBLISHED
 """Rounds in which this peer took no part are kept too, but are not published."""
+_MAX_EARLIER_ROUNDS = 16
+"""The number of earlier rounds that are published too, so that a late observer can draw the whole loss curve."""
 
 
 class PeerStatus:
@@ -67,6 +69,7 @@ class PeerStatus:
         recent = sorted(facts.rounds)[-ROUNDS_KEPT:]
         if isinstance(event, events.ChainSwitched):  # The abandoned rounds would pass for the newest ones.
             recent = [number for number in recent if number <= event.fork_round]
+            facts = msgspec.structs.replace(facts, history=facts.history.until(event.fork_round))
         self._facts = msgspec.structs.replace(facts, rounds={number: facts.rounds[number] for number in recent})
 
         if isinstance(event, events.HardwareFault) and event.peer == me:
@@ -111,10 +114,15 @@ class PeerStatus:
         return wire.seal(self._identity, summary)
 
     def _recent_rounds(self, gate: Gate) -> Iterator[wire.RoundTold]:
-        """Yield the figures of the recent rounds that this peer has committed, oldest first."""
+        """Yield the figures of the recent rounds that this peer has committed and of a few earlier ones, in order."""
         includes_held_out = gate.may_publish_held_out_loss and self._can_include_held_out
-        for number in sorted(self._facts.rounds)[-ROUNDS_PUBLISHED:]:
-            part = self._facts.rounds[number].figures.get(self._identity.peer_id)
+        me = self._identity.peer_id
+        recent = sorted(self._facts.rounds)[-ROUNDS_PUBLISHED:]
+        parts = {number: self._facts.rounds[number].figures.get(me) for number in recent}
+        if gate.may_publish_loss:
+            parts = self._earlier_figures() | parts
+
+        for number, part in sorted(parts.items()):
             if part is None or not part.committed:
                 continue
             yield wire.RoundTold(
@@ -129,6 +137,16 @@ class PeerStatus:
                 tokens=part.tokens,
                 held_out=part.held_out if includes_held_out else None,
             )
+
+    def _earlier_figures(self) -> dict[int, RoundFigures]:
+        """Return the figures of evenly spaced rounds in which this peer has trained."""
+        earlier: dict[int, RoundFigures] = {}
+        for number, reports in self._facts.history.thinned(_MAX_EARLIER_ROUNDS).rounds.items():
+            figures = reports[self._identity.peer_id]
+            if figures.loss is not None:
+                # A round's traffic is the difference from the round before it, which is not among these.
+                earlier[number] = msgspec.structs.replace(figures, inside_bytes=None, across_bytes=None)
+        return earlier
 
 
 @dataclass(kw_only=True, eq=False)

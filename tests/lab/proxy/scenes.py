@@ -150,7 +150,7 @@ class Volunteers:
         assert f"this machine goes through the proxy {PROXY_AT}" in doctor, doctor
         watch = world.run(campus, "watch", address, "--once")
         assert watch.end() == 0, screen_of(watch)
-        assert "5 of 5 peers live" in screen_of(watch), screen_of(watch)
+        assert "4 of 4 peers live · 1 server" in screen_of(watch), screen_of(watch)
 
         key = world.folder / "observer.key"
         passport = world.folder / "observer.pass"

@@ -80,7 +80,7 @@ class ObservedServer:
         transport = AuditedTransport(self.network.transport(OBSERVER.peer_id), ledger, gate.protocol_permit)
         return Caller(transport, wire.Hello(self.run.id, passport))
 
-    async def observe(self, passport: bytes, polls: int = 3) -> View:
+    async def observe(self, passport: bytes, polls: int = 3, *, is_member: bool = False) -> View:
         """Poll the server, and return what a dashboard would then show."""
 
         async def connect(peer: PeerId, addresses: Sequence[str]) -> None:
@@ -94,6 +94,7 @@ class ObservedServer:
             on_observation=self._learn,
             wall_clock=lambda: NOW_S,
             connect=connect,
+            is_member=is_member,
         )
         await watcher.keep_watching(polls)
         return view(self.facts, NOW_S)

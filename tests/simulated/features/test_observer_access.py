@@ -24,6 +24,7 @@ from swarm.errors import ProtocolError
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.node.discovery.announcements import read_announcement
+from swarm.node.reporting.observer_service import PeerStatus
 from swarm.node.reporting.rate_limit import MIN_INTERVAL_S, TOO_OFTEN
 from swarm.observer.peer_claims import summary_to_seen
 from swarm.sovereignty.gate import Gate
@@ -34,6 +35,7 @@ from tests.simulated.features.helpers import ONE_CHUNK, start_small_run
 from tests.simulated.features.observed_swarm import HOST, NOW_S, OBSERVER, ObservedServer
 from tests.simulated.swarm_helpers import finish_and_check
 from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation, peer_identity
+from tests.unit.telemetry.sample_run import make_run_events
 
 LIMIT_S = 5.0
 MAX_BYTES = 10**6
@@ -345,10 +347,31 @@ def test_an_observer_of_a_small_public_run_is_warned_of_its_troubles() -> None:
 
         view = await server.observe(NO_PASSPORT)
 
-        for expected in ("only one peer votes", "a step takes 90.0 s", "round 2: faulty hardware"):
+        for expected in ("a step takes 90.0 s", "round 2: faulty hardware"):
             assert any(expected in remark for remark in view.remarks), view.remarks
+        assert not any("only one peer votes" in remark for remark in view.remarks), "a stranger cannot mend that"
         # The run's server is in every roster, but only the trainer is counted.
         assert {(row.peers, row.counted) for row in view.rounds if row.verified} == {(2, 1)}
+
+        charter = simulation.charter
+        passport = passports.issue(MEMBER_KEYS[0], charter, OBSERVER.peer_id, "DE", charter.run.expires, CREATED_S)
+        members_view = await server.observe(passports.encode(passport), is_member=True)
+        assert any("only one peer votes" in remark for remark in members_view.remarks)
         await finish_and_check(simulation)
 
     run_virtual(main())
+
+
+@pytest.mark.parametrize(("label", "first_rounds"), [(Label.OPEN, [1, 8, 16]), (Label.PRIVATE, [89, 90, 91])])
+def test_a_peer_publishes_its_loss_from_the_first_round_on_if_its_data_allows(
+    label: Label, first_rounds: list[int]
+) -> None:
+    status = PeerStatus(Run(consortium_charter(genesis=3, elements=ONE_CHUNK)), HOST)
+    for sample in make_run_events(rounds=100):
+        status.see(sample.at, sample.event)
+
+    sealed = status.sealed(NOW_S, gate=Gate(region="eu", label=label, min_contributors=1), with_links=False)
+
+    published = [part.round for part in wire.unseal(sealed, wire.Summary).rounds]
+    assert published[:3] == first_rounds
+    assert published[-12:] == list(range(89, 101))

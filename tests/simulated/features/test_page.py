@@ -17,7 +17,7 @@ from peers.cli.run.set_ import SetOptions
 from peers.running.consent import remember_name
 from peers.tools.page.figures import Figures
 from peers.tools.page.own_credit import count_credit, describe_credit
-from peers.tools.page.page import SourceStatus
+from peers.tools.page.page import OVERDUE, SourceStatus
 from swarm.charter.manifest import Data
 from swarm.charter.restart import new_restart
 from swarm.errors import ProtocolError, UsageError
@@ -250,7 +250,9 @@ def test_the_page_follows_a_jump_a_rollback_a_ban_and_a_pause(tmp_path: Path) ->
         sim = Simulation(charter)
         page = PublicPage(sim, tmp_path)
         await sim.start(0, trains=False)
-        assert (await page.update()).state == "waiting"
+        figures = await page.update()
+        assert figures.state == "waiting"
+        assert figures.voters == 1, "the server votes alone"
 
         # Two volunteers train, and the held-out loss jumps in round 4.
         volunteers = [await sim.start(1), await sim.start(2)]
@@ -262,6 +264,7 @@ def test_the_page_follows_a_jump_a_rollback_a_ban_and_a_pause(tmp_path: Path) ->
         assert_credit_matches_records(sim, figures)
         assert figures.state == "training"
         assert figures.training == len(volunteers)
+        assert figures.voters == len(round_context(sim, 0).voter_set.voters)
         assert figures.loss == 6.0
         assert figures.alarm is not None
         assert figures.alarm.before == 4
@@ -294,6 +297,7 @@ def test_the_page_follows_a_jump_a_rollback_a_ban_and_a_pause(tmp_path: Path) ->
         figures = await page.update()
         assert figures.state == "paused"
         assert figures.training == 0
+        assert figures.waiting == (OVERDUE,)
 
         page.now_s = sim.charter.run.expires
         assert (await page.update()).state == "expired"

@@ -170,6 +170,27 @@ async def test_a_new_members_peer_is_listed_and_asked_until_it_is_revoked(
 
 
 @in_virtual_time
+async def test_a_peer_is_lost_while_the_dht_lacks_its_entry() -> None:
+    network = MemoryNetwork(seed=0)
+    server = BootstrapStandIn(network, SERVER, RUN.charter)
+    server.documents = (AMENDMENT,)
+    await server.open()
+    observer = Observer(network, RUN, has_passport=False)
+
+    async def count_live_and_lost() -> tuple[int, int]:
+        await observer.poll(times=1)
+        totals = observer.dashboard.totals
+        return totals.live_trainers, totals.lost_trainers
+
+    observer.dht.put(NEWCOMER.peer_id, make_newcomers_announcement(), 20)
+    assert await count_live_and_lost() == (1, 0)
+    await asyncio.sleep(20)
+    assert await count_live_and_lost() == (0, 1)
+    observer.dht.put(NEWCOMER.peer_id, make_newcomers_announcement(), 20)
+    assert await count_live_and_lost() == (1, 0)
+
+
+@in_virtual_time
 async def test_a_run_is_watched_past_its_first_expiry_and_is_over_by_the_charter_in_force() -> None:
     expired_run = Run(change_charter(small_charter(), run={"expires": int(NOW_S) - 1}))
     network = MemoryNetwork(seed=0)

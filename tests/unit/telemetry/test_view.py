@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from swarm import events
 from swarm.telemetry.facts import KEPT_ROUNDS, Facts, apply
 from swarm.telemetry.seen import (
+    Absence,
     Announced,
     ChainSwitch,
     LoggedEvent,
@@ -29,6 +30,7 @@ from swarm.telemetry.seen import (
     RoundFigures,
     RunSeen,
     Seen,
+    Vanished,
 )
 from swarm.telemetry.view import SILENT_AFTER_S, View, view
 from tests.long import example_count
@@ -137,6 +139,9 @@ ALL_OBSERVATIONS: list[Seen] = [
     make_bobs_summary(BEGAN_AT + 60, loss=None),
     make_cyns_announcement(BEGAN_AT + 71, "ready"),
     make_cyns_announcement(BEGAN_AT + 71, "training"),
+    Vanished(peer=BOB, at=BEGAN_AT + 40),
+    Vanished(peer=BOB, at=BEGAN_AT + 70),
+    Absence(at=BEGAN_AT + 70, members=("bo",), pauses=True),
     Remark(subject="s", at=BEGAN_AT, text="first"),
     Remark(subject="s", at=BEGAN_AT + 1, text="second"),
 ]

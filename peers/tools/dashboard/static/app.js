@@ -1,6 +1,6 @@
 // Draws the view that the server streams. The only state is the last view; everything on the page follows from it.
 
-import { bars, lines } from "./charts.js";
+import { bars, lines, smoothed } from "./charts.js";
 import { ago, bytes, clock, countries, fixed, number, seconds, shortened, signed } from "./words.js";
 
 const $ = (id) => document.getElementById(id);
@@ -51,7 +51,18 @@ function key(entries) {
   return h("ul", { class: "key" }, ...entries.map(([css, text]) => h("li", { class: css }, h("i"), text)));
 }
 
-const colours = (view) => Object.fromEntries(view.regions.map((each, at) => [each.name, `s${at % COLOURS}`]));
+/** A member's colour in every chart and table. Whatever belongs to no member has the colour of the text. */
+function colourOf(member) {
+  const at = last.members.indexOf(member);
+  return at < 0 ? "all" : `s${at % COLOURS}`;
+}
+
+/** A member's name with its colour, or plain text for anybody else. */
+function named(member, text = member) {
+  return last.members.includes(member) ? h("span", { class: colourOf(member) }, h("span", { class: "sw" }), text) : text;
+}
+
+const isTraining = (view) => view.status[0] === "Training";
 
 function crossing(run) {
   if (run.min_contributors === 1) return "single updates may cross a border";
@@ -78,7 +89,7 @@ function masthead(view) {
 function tiles(view) {
   const t = view.totals;
   const crosses = t.telling && uses("across");
-  const some = t.telling && t.telling < t.peers ? `of ${t.telling} of ${t.peers} peers` : "";
+  const some = t.telling && t.telling < t.peers ? `from ${t.telling} of ${t.peers} machines` : "";
   const tile = (name, value, more = "", css = null) =>
     h("div", { class: css }, h("dt", {}, name), h("dd", {}, value, more ? h("small", {}, ` ${more}`) : ""));
   $("progress").replaceChildren(...view.tiles.map(([name, value, more, share]) => {
@@ -87,8 +98,11 @@ function tiles(view) {
     return made;
   }));
   $("tiles").replaceChildren(
-    tile("latest round", view.head.toLocaleString("en"), view.state),
-    tile("peers live", t.live, `of ${t.peers}`),
+    tile("latest round", view.head.toLocaleString("en")),
+    tile("peers live", t.live_trainers, `of ${t.trainers}`),
+    t.lost_trainers ? tile("peers lost", t.lost_trainers, "", "bad") : "",
+    t.left_trainers ? tile("paused or stopped", t.left_trainers) : "",
+    t.live_servers ? tile("servers", t.live_servers) : "",
     tile("tokens per second", number(Math.round(t.tokens_per_s))),
     crosses ? tile("inside regions", bytes(t.inside_bytes), some) : "",
     crosses ? tile("across borders", bytes(t.across_bytes), some) : "",
@@ -98,18 +112,18 @@ function tiles(view) {
   );
 }
 
-/** The held-out loss on record. A run without one shows what peers report: that loss, and training losses by region. */
-function losses(view, colour) {
-  const reported = (name, css, of) => ({ name, css, points: view.rounds.map((row) => [row.round, of(row)]).filter(([, loss]) => loss != null) });
-  const series = view.curve.length
-    ? [{ name: "held out", css: "s0", points: view.curve.map((each) => [each.round, each.loss]) }]
-    : [
-        ...view.regions.map(({ name }) => reported(uses("regions") ? name : "training", colour[name], (row) => row.loss[name])),
-        reported("held out", "rest", (row) => row.held_out),
-      ].filter((each) => each.points.length);
+/** The held-out loss on record. A run without one shows what peers report: that loss, and each member's training loss. */
+function losses(view) {
+  const series = view.losses.map(({ kind, member, points }) => ({
+    name: member || kind,
+    css: kind === "training" && !member ? "half" : colourOf(member),
+    points,
+  }));
   if (!card("loss", series.length)) return;
   const ends = series.map(({ name, points }) => `${name} ${fixed(points.at(-1)[1])} in round ${points.at(-1)[0]}`).join(", ");
-  lines($("loss"), `Loss by round: ${ends}`, series, (value) => String(+value.toFixed(4)));
+  const weight = Number($("smoothing").value);
+  const drawn = weight ? series.map((each) => ({ ...each, raw: each.points, points: smoothed(each.points, weight) })) : series;
+  lines($("loss"), `Loss by round: ${ends}`, drawn, (value) => String(+value.toFixed(4)), [0, view.head]);
   const rounds = [...new Set(series.flatMap((each) => each.points.map(([round]) => round)))].sort((a, b) => b - a);
   const rows = rounds.slice(0, TABLE_ROUNDS).map((round) => [round, ...series.map((each) => fixed(new Map(each.points).get(round)))]);
   fill($("loss-table"), table("Loss by round", [{ name: "Round" }, ...series.map(({ name }) => ({ name, n: 1 }))], rows));
@@ -138,7 +152,7 @@ function scoreGroups(scores) {
 }
 
 /** The curves show changes, because the scores of different texts have different levels. */
-function scoreCharts(scores, colourOf) {
+function scoreCharts(scores) {
   const groups = scoreGroups(scores);
   const charts = groups.slice(0, SCORE_CHARTS).map((rows) => ({ rows, box: h("div", { class: "chart" }) }));
   const figures = charts.map(({ rows: [first], box }) => {
@@ -150,7 +164,7 @@ function scoreCharts(scores, colourOf) {
   for (const { rows, box } of charts) {
     const series = rows.map((row) => ({
       name: `${shortened(row.member, 10)} ${shortened(row.language + row.name.slice(chartName(row).length), 6)}`,
-      css: `${colourOf(row)} ${row.is_worse ? "worse" : ""}`,
+      css: `${colourOf(row.member)} ${row.is_worse ? "worse" : ""}`,
       points: row.curve.map(([round, value]) => [round, value - row.start]),
     }));
     const ends = rows.map((row) => `${row.label} ${row.language} ${signed(row.now - row.start)}`).join(", ");
@@ -163,14 +177,12 @@ function scoreCharts(scores, colourOf) {
 
 function scoreboard(view) {
   if (!card("scores", view.scores.length)) return;
-  const labels = [...new Set(view.scores.map((row) => row.label))];
-  const colourOf = (row) => `s${labels.indexOf(row.label) % COLOURS}`;
-  scoreCharts(view.scores, colourOf);
+  scoreCharts(view.scores);
 
   const figures = ["Rounds", "Start", "Now", "Change", "95 % interval", "Best"].map((name) => ({ name, n: 1 }));
   const columns = [{ name: "Reported by" }, { name: "Score" }, { name: "Trend" }, ...figures];
   const rows = view.scores.slice(0, SCORE_ROWS).map((row) => [
-    named(colourOf(row), row.label),
+    named(row.member, row.label),
     h("bdi", {}, row.language ? `${row.name} (${row.language})` : row.name),
     h("span", { class: `tag ${TRENDS[row.trend]}` }, row.trend),
     `${row.start_round} to ${row.round}`,
@@ -194,8 +206,8 @@ function timeline(view) {
     return { round: row.round, parts: [form, reduce, Math.max(0, row.seconds - form - reduce)] };
   });
   const middle = rows.map((row) => row.seconds).sort((a, b) => a - b)[rows.length >> 1];
-  bars($("time"), `Seconds per round, median ${seconds(middle)}`, parts, ["s0", "s2", "rest"], (value) => seconds(value).replace(" s", ""));
-  $("time").prepend(key([["s0", "forming"], ["s2", "averaging"], ["rest", `voting and the step · median ${seconds(middle)}`]]));
+  bars($("time"), `Seconds per round, median ${seconds(middle)}`, parts, ["all", "half", "rest"], (value) => seconds(value).replace(" s", ""));
+  $("time").prepend(key([["all", "forming"], ["half", "averaging"], ["rest", `voting and the step · median ${seconds(middle)}`]]));
   const columns = ["Form", "Average", "All"].map((name) => ({ name, n: 1 }));
   const cells = newest(view).map((row) => [row.round, seconds(row.form_s), seconds(row.reduce_s), seconds(row.seconds)]);
   fill($("time-table"), table("Seconds by round", [{ name: "Round" }, ...columns], cells));
@@ -205,8 +217,8 @@ function traffic(view) {
   const rows = view.rounds.filter((row) => row.inside_bytes !== null);
   if (!card("traffic", rows.some((row) => row.inside_bytes + row.across_bytes))) return;
   const parts = rows.map((row) => ({ round: row.round, parts: [row.inside_bytes, row.across_bytes] }));
-  bars($("traffic"), "Bytes per round", parts, ["s0", "s1"], bytes);
-  if (uses("across")) $("traffic").prepend(key([["s0", "inside regions"], ["s1", "across borders"]]));
+  bars($("traffic"), "Bytes per round", parts, ["rest", "half"], bytes);
+  if (uses("across")) $("traffic").prepend(key([["rest", "inside regions"], ["half", "across borders"]]));
   const columns = [uses("inside") ? "Inside" : "Bytes", "Across"].map((name) => ({ name, n: 1 }));
   const cells = newest(view).map((row) => [row.round, bytes(row.inside_bytes), bytes(row.across_bytes)]);
   fill($("traffic-table"), table("Bytes by round", [{ name: "Round" }, ...columns], cells));
@@ -216,10 +228,12 @@ function links(view) {
   const { names, regions, bytes: cells } = view.links;
   if (!card("links", names.length)) return;
   const most = Math.max(...cells.flat(), 1);
-  const head = h("tr", {}, h("td", {}), ...names.map((name) => h("th", { scope: "col" }, h("code", {}, name))));
+  const members = new Map(view.peers.map((row) => [row.peer, row.member]));
+  const label = (at) => named(members.get(view.links.peers[at]), view.link_labels[at]);
+  const head = h("tr", {}, h("td", {}), ...names.map((_, at) => h("th", { scope: "col" }, label(at))));
   const senders = cells.map((row, from) => [row, from]).filter(([row]) => row.some((count) => count > 0));
   const body = senders.map(([row, from]) =>
-    h("tr", {}, h("th", { scope: "row" }, h("code", {}, names[from])), ...row.map((count, to) => {
+    h("tr", {}, h("th", { scope: "row" }, label(from)), ...row.map((count, to) => {
       const crosses = count && regions[from] !== regions[to] && regions[to] !== "elsewhere";
       const cell = h("td", { class: crosses ? "across" : null }, count ? bytes(count) : "");
       cell.style.setProperty("--h", (0.42 * Math.sqrt(count / most)).toFixed(3));
@@ -233,11 +247,13 @@ function links(view) {
 const STATES = { training: "good", ready: "good", auxiliary: "good", joining: "warn", leaving: "warn",
   halted: "bad", silent: "bad" };
 
-function named(css, text) {
-  return h("span", { class: css }, h("span", { class: "sw" }), text);
+/** No peer looks healthy in a run that makes no rounds. */
+function stateTag(view, state) {
+  const css = STATES[state] === "good" && !isTraining(view) ? "" : STATES[state] || "";
+  return h("span", { class: `tag ${css}` }, state);
 }
 
-function peers(view, colour) {
+function peers(view) {
   const columns = [
     { name: "Peer" }, { name: "Name" }, { name: "Member" }, { name: "Region" }, { name: "State" }, { name: "Round", n: 1 }, { name: "Tokens/s", n: 1 },
     { name: "Loss", n: 1 }, { name: "Isolation" }, { name: "Reached" }, { name: "Sent", n: 1 }, { name: "Refused", n: 1 }, { name: "ε", n: 1 },
@@ -246,9 +262,9 @@ function peers(view, colour) {
   const rows = view.peers.map((row) => [
     h("code", { title: row.peer }, row.name),
     h("bdi", {}, view.names[row.peer] || "–"),
-    row.member || "–",
-    named(colour[row.region] || "", row.region),
-    h("span", { class: `tag ${STATES[row.state] || ""}` }, row.state),
+    named(row.member || "–"),
+    row.region,
+    stateTag(view, row.state),
     row.round,
     number(Math.round(row.tokens_per_s)),
     fixed(row.loss),
@@ -263,13 +279,13 @@ function peers(view, colour) {
   fill($("peers"), table("Peers", columns, rows, true));
 }
 
-function regions(view, colour) {
+function regions(view) {
   const columns = [
     { name: "Region" }, { name: "Peers", n: 1 }, { name: "Tokens/s", n: 1 }, { name: "Loss", n: 1 }, { name: "Inside", n: 1 }, { name: "Across", n: 1 },
   ];
   const rows = view.regions.map((row) => [
-    named(colour[row.name], row.jurisdictions.length ? `${row.name}: ${countries(row.jurisdictions)}` : row.name),
-    `${row.live} of ${row.peers}`,
+    row.jurisdictions.length ? `${row.name}: ${countries(row.jurisdictions)}` : row.name,
+    `${row.live_trainers} of ${row.trainers}`,
     number(Math.round(row.tokens_per_s)),
     fixed(row.loss),
     bytes(row.inside_bytes),
@@ -325,35 +341,49 @@ function news(view) {
 }
 
 function draw(view) {
-  const colour = colours(view);
   masthead(view);
+  status(view);
   tiles(view);
   scoreboard(view);
-  losses(view, colour);
+  losses(view);
   timeline(view);
   traffic(view);
   links(view);
-  peers(view, colour);
-  regions(view, colour);
+  peers(view);
+  regions(view);
   kinds(view);
   votes(view);
   news(view);
   document.body.dataset.round = view.head;
 }
 
-function connection(text, isLive) {
-  const pill = $("connection");
-  if (pill.textContent !== text) pill.textContent = text;
-  pill.classList.toggle("live", isLive);
+/** Screen readers announce every change of these elements, so they are only touched if their text is new. */
+function announce(id, text) {
+  if ($(id).textContent !== text) $(id).textContent = text;
+}
+
+function badge(text, css = "") {
+  announce("connection", text);
+  $("connection").className = `pill ${css}`;
+}
+
+/** The badge is green only while the run makes rounds. */
+function status(view) {
+  const [label, reason] = view.status;
+  const isStalled = label === "Stalled";
+  if (isTraining(view)) badge("live", "live");
+  else badge(label.toLowerCase() || "connecting", isStalled ? "stalled" : "");
+  announce("stall", isStalled ? `The run has stalled: ${reason}.` : "");
+  if (reason && !isStalled) $("remarks").prepend(h("li", {}, `${label}: ${reason}`));
 }
 
 const stream = new EventSource("/events");
 stream.addEventListener("view", (message) => {
   last = JSON.parse(message.data);
-  connection("live", true);
   draw(last);
 });
-stream.addEventListener("error", () => connection("reconnecting", false));
+stream.addEventListener("error", () => badge("reconnecting"));
+$("smoothing").addEventListener("input", () => last && losses(last));
 
 let width = window.innerWidth;
 window.addEventListener("resize", () => {

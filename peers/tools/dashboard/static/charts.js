@@ -53,10 +53,24 @@ function frame(box, title, [first, last], low, high, label, right) {
   return { svg, x, y, width, edge };
 }
 
-/** Lines, one per series: {name, css, points: [[round, value]]}; named at their ends. */
-export function lines(box, title, series, label) {
-  const points = series.flatMap((each) => each.points);
-  const rounds = points.map(([round]) => round);
+/** An exponential moving average of [round, value] points, without a bias towards its start. A weight of 0 changes nothing. */
+export function smoothed(points, weight) {
+  let sum = 0;
+  let total = 0;
+  return points.map(([round, value]) => {
+    sum = weight * sum + value;
+    total = weight * total + 1;
+    return [round, sum / total];
+  });
+}
+
+/**
+ * Lines, one per series: {name, css, points: [[round, value]]}; named at their ends. A series may also have `raw`
+ * points, which are drawn faintly. The axis covers the `span` of rounds even if the points do not.
+ */
+export function lines(box, title, series, label, span = []) {
+  const points = series.flatMap((each) => each.raw ?? each.points);
+  const rounds = [...span, ...points.map(([round]) => round)];
   const values = points.map(([, value]) => value);
   const low = Math.min(...values);
   const high = Math.max(...values);
@@ -65,9 +79,10 @@ export function lines(box, title, series, label) {
   const right = Math.min(14 + longest * 7, 124);
   const { svg, x, y, width } = frame(box, title, [Math.min(...rounds), Math.max(...rounds)], low - pad, high + pad, label, right);
   const ends = [];
+  const path = (through) => through.map(([round, value], at) => `${at ? "L" : "M"}${x(round).toFixed(1)} ${y(value).toFixed(1)}`).join("");
   for (const each of series) {
-    const path = each.points.map(([round, value], at) => `${at ? "L" : "M"}${x(round).toFixed(1)} ${y(value).toFixed(1)}`);
-    make("path", { d: path.join(""), class: `line ${each.css}` }, svg);
+    if (each.raw) make("path", { d: path(each.raw), class: `line raw ${each.css}` }, svg);
+    make("path", { d: path(each.points), class: `line ${each.css}` }, svg);
     const [round, value] = each.points[each.points.length - 1];
     make("circle", { cx: x(round), cy: y(value), r: 3.5, class: `dot ${each.css}` }, svg);
     ends.push({ at: y(value), each });

@@ -16,7 +16,9 @@ export function bytes(count) {
 /** A count, shortened from ten thousand on. */
 export function number(count) {
   if (count === null || count === undefined) return "–";
-  if (count >= 999950) return `${(count / 1e6).toPrecision(3)} M`;
+  if (count >= 999.5e9) return `${(count / 1e12).toPrecision(3)} T`;
+  if (count >= 999.5e6) return `${(count / 1e9).toPrecision(3)} B`;
+  if (count >= 999500) return `${(count / 1e6).toPrecision(3)} M`;
   if (count >= 9999.5) return `${(count / 1e3).toPrecision(3)} k`;
   return count.toLocaleString("en", { maximumFractionDigits: count < 10 && count % 1 ? 2 : 0 });
 }

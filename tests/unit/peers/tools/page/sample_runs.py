@@ -163,7 +163,8 @@ def make_figures(
         announced_names[peer_id(number)] = wire.Name(run.id, _choose_name(number, names), country, 0)
 
     invite = encode(Invite(run.id, (f"/ip4/203.0.113.7/tcp/31337/p2p/{peer_id(0)}",)))
-    return figures_of(sums, run.rules, announced_names, state=state, invite=invite, now_s=CREATED_S + 37.5 * DAY_S)
+    figures = figures_of(sums, run.rules, announced_names, state=state, invite=invite, now_s=CREATED_S + 37.5 * DAY_S)
+    return replace(figures, remaining_s=52 * DAY_S)
 
 
 def _make_loss_curve(rounds: int, rng: random.Random, *, ends_with_jump: bool) -> Iterator[Point]:

@@ -220,3 +220,38 @@ def test_the_founders_text_changes_no_markup(open_run: Figures) -> None:
 
         assert page.has_same_markup_as(harmless_page)
         assert page.texts["bdi"].count(text) >= 2
+
+
+@pytest.mark.parametrize(("voters", "claims_none"), [(0, False), (1, False), (2, False), (3, True)])
+def test_page_claims_no_coordinator_only_with_three_voters(open_run: Figures, voters: int, claims_none: bool) -> None:
+    assert (b"no coordinator" in render_front_page(replace(open_run, voters=voters))) == claims_none
+
+
+@pytest.mark.parametrize(
+    ("remaining_s", "state", "expected"),
+    [
+        (300, "training", "Time left</dt><dd><b>5 min</b>"),
+        (0, "training", "the plan is complete"),
+        (300, "paused", "unknown while no rounds are made"),
+        (10 * 86_400, "training", "<b>38</b>of 48"),
+        (1000 * 86_400, "training", "<b>38</b>of 90"),  # the charter expires first
+    ],
+)
+def test_page_shows_the_length_of_the_plan(open_run: Figures, remaining_s: int, state: State, expected: str) -> None:
+    assert expected in render_front_page(replace(open_run, remaining_s=remaining_s, state=state)).decode()
+
+
+def test_a_consortiums_page_has_no_empty_chart_and_credits_members_by_name() -> None:
+    charter = legacy_charter(3)
+    member = charter.members[1].name
+    chain = FakeRecords()
+    chain.add_round([Share(peer_id(0), tokens=10, member=member, country="DE")], loss=None)
+    sums = Sums(run_id="")
+    sums.extend(chain.as_records(), max_records=100)
+
+    html = render_front_page(figures_of(sums, Rules.genesis(charter), {}, state="paused", invite=None, now_s=CREATED_S))
+
+    assert member in ParsedHtml(html).texts["bdi"]
+    assert b"no name" not in html
+    assert b"Held-out loss" not in html
+    assert b">Stalled<" in html

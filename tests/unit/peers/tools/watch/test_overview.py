@@ -10,11 +10,12 @@ from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
-from textual.widgets import DataTable, Sparkline
+from textual.widgets import DataTable, Sparkline, Static
 
 from peers.tools.page.figures import Figures
 from peers.tools.page.markup import INDEX, render_files
 from peers.tools.watch.app import WatchApp, as_text
+from peers.tools.watch.chart import evenly_spaced
 from peers.tools.watch.source import Scene, Source
 from swarm.telemetry.seen import Announced, RecordSeen, Remark
 from tests.unit.peers.tools.page.sample_runs import FAILING_PEER, HOSTILE_NAMES, UNCHECKED_PEER, make_figures
@@ -116,6 +117,15 @@ def test_the_terminal_shows_names_as_text_and_hides_what_the_run_does_not_use(tm
             headings = [str(column.label) for column in peer_table.columns.values()]
             assert headings == ["peer", "name", "state", "round", "tok/s", "heard"]
             assert {str(cell) for cell in peer_table.get_column_at(headings.index("name"))} == set(names)
-            assert app.query_one("#loss", Sparkline).data == [point.loss for point in figures.curve]
+            losses = [point.loss for point in figures.curve]
+            assert list(app.query_one("#loss Sparkline", Sparkline).data or ())[::4] == losses  # every fourth round
+            scale = str(app.query_one("#loss .scale", Static).render())
+            assert scale.split() == [f"{max(losses):.3f}", f"{min(losses):.3f}"]
+            assert str(app.query_one("#loss .caption", Static).render()).endswith("rounds 0 to 36")
 
     asyncio.run(inspect_app())
+
+
+def test_a_terminal_curve_gives_every_round_the_same_width() -> None:
+    assert evenly_spaced([(1, 5.0), (4, 3.0), (5, 2.0)]) == [5.0, 5.0, 5.0, 3.0, 2.0]
+    assert evenly_spaced([(7, 5.0)]) == [5.0]

@@ -34,9 +34,6 @@ from tests.unit.telemetry.sample_run import (
     write_logs,
 )
 
-PEERS_IN_TABLE_ORDER = sorted(SAMPLE_PEERS, key=lambda peer: SAMPLE_PEERS[peer])
-"""Tables list peers by region and member: cy, ada, bo."""
-
 
 def make_folder_source(folder: Path) -> Source:
     return Source(None, folder, run_id=None, passport=None, identity=None)
@@ -67,7 +64,7 @@ def check_peer_table(table: DataTable) -> None:
 
 def check_link_table(table: DataTable) -> None:
     """Check the bytes that each peer has sent to each other one. The first column names the sender."""
-    assert read_headings(table)[1:] == [peer[-6:] for peer in PEERS_IN_TABLE_ORDER]
+    assert read_headings(table)[1:] == ["cy", "ada", "bo"]
 
     texts: list[list[str]] = []
     colours: list[list[str]] = []
@@ -110,7 +107,8 @@ def test_without_a_terminal_the_present_state_is_plain_text(options: tuple[str, 
 
     assert all(line.isprintable() for line in output.splitlines())
     headline, peers, regions, rounds = [paragraph.splitlines() for paragraph in output.split("\n\n")]
-    assert "round 4 · 3 of 3 peers live" in headline[0]
+    assert "round 4 · 3 of 3 peers live · 0 tokens/s" in headline[0]
+    assert headline[1].startswith("No recent events: the last event was")
     assert [line.split()[1] for line in peers] == ["member", "cy", "ada", "bo"]
     assert [line.split()[0] for line in regions] == ["region", "asia", "eu"]
     assert [line.split()[0] for line in rounds] == ["round", "4", "3", "2", "1"]
