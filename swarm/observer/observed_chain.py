@@ -15,6 +15,7 @@ from swarm.chain.run import Run
 from swarm.net import wire
 from swarm.storage.memory_store import MemoryStore
 from swarm.storage.stored_chain import StoredChain
+from swarm.storage.tokens import count_tokens, credited_claims
 from swarm.sync.records import RecordSource
 from swarm.telemetry import seen
 
@@ -88,9 +89,10 @@ def record_to_seen(run: Run, decided: Decided, chain: int = 0) -> seen.RecordSee
     value = decided.value
     roster = decided.roster
     record = wire.decode(decided.record, Record)
+    rules = decided.rules or run.genesis.rules
     quality = None
     if value.is_rejected:
-        run_then = run.under(decided.rules or run.genesis.rules)
+        run_then = run.under(rules)
         quality = tally_of(run_then, roster, value.quality, base=value.base_digest, candidate=value.candidate)
 
     participants = tuple(
@@ -114,6 +116,7 @@ def record_to_seen(run: Run, decided: Decided, chain: int = 0) -> seen.RecordSee
         votes=tuple(sorted({sealed.author for sealed in record.votes})),
         voters=0 if decided.voters is None else len(decided.voters.voters),
         is_empty=value.is_empty,
+        counted_tokens=count_tokens(run.genesis.charter, list(credited_claims(decided).values()), rules.charter),
         state_digest=value.state_digest.hex(),
         accepting=None if quality is None else float(quality.accepting),
         rejecting=None if quality is None else float(quality.rejecting),

@@ -16,7 +16,7 @@ import msgspec
 
 from swarm.chain.compact_entries import claims_in
 from swarm.chain.position import stored_rules
-from swarm.chain.records import LoadRecord, Record, Value, value_digest
+from swarm.chain.records import Decided, LoadRecord, Record, Value, value_digest
 from swarm.chain.run import Run
 from swarm.chain.token_limit import limit_round_tokens
 from swarm.chain.verdicts import Standing, standings
@@ -90,6 +90,18 @@ def _read_round(charter: Charter, load_record: LoadRecord, number: int) -> _Stor
     limited_tokens = limit_claims(charter, list(valid.values()))
     limited_claims = Claims(dict(zip(valid, limited_tokens, strict=True)), value_digest(encoded), value.previous)
     return _StoredRound(limited_claims, value, roster.rules.amendment)
+
+
+def credited_claims(decided: Decided) -> dict[int, int]:
+    """Return the claims of a verified round by the participant's index, without those that fail their spot checks."""
+    if decided.value.keeps_base:  # an empty or rejected round has trained on nothing
+        return {}
+    roster = decided.roster
+    return {
+        index: participant.tokens
+        for index, participant in enumerate(roster.participants)
+        if participant.contributes and roster.credited_tokens[participant.peer]
+    }
 
 
 def count_tokens(charter: Charter, claims: Sequence[int], in_force: Charter | None = None) -> int:

@@ -103,6 +103,8 @@ class RecordSeen(_Seen, frozen=True, kw_only=True):
     """The weights of the members' votes on quality if they rejected the round's model, and otherwise None."""
     is_empty: bool = False
     """Whether this is a record without updates."""
+    counted_tokens: int | None = None
+    """What the round adds to the run's tokens, which is less than the participants claim if a limit applies."""
 
 
 class ChainSwitch(_Seen, frozen=True, kw_only=True):

@@ -135,6 +135,8 @@ class RoundRow(msgspec.Struct, frozen=True, kw_only=True):
     """The weights of the votes on quality if the members rejected the round's model, and otherwise None."""
     is_empty: bool = False
     """Whether the round has no updates, and only changes voters or rules."""
+    counted_tokens: int | None = None
+    """What the round adds to the run's tokens, or None without a record. `tokens` has the peers' own claims."""
 
 
 class Links(msgspec.Struct, frozen=True, kw_only=True):
@@ -422,6 +424,7 @@ def _with_record(row: RoundRow, record: RecordSeen) -> RoundRow:
         votes=len(record.votes),
         voters=record.voters,
         tokens=sum(participant.tokens for participant in record.participants),
+        counted_tokens=record.counted_tokens,
         state_digest=record.state_digest,
         is_empty=record.is_empty,
         accepting=record.accepting,

@@ -15,6 +15,7 @@ from peers.machine.needs import needs_of
 from peers.machine.quote import Quote, quote_typical_pc
 from peers.machine.trainer_memory import TrainerSetup
 from peers.tools.page.pace import planned_rounds
+from peers.tools.page.rates import planned_rates
 from peers.tools.page.sums import Point, Sums, Totals
 from swarm.chain.held_out import Curve
 from swarm.chain.loss_alarms import Alarm
@@ -165,6 +166,8 @@ class Figures(msgspec.Struct, frozen=True, kw_only=True):
     """The last round, if the plan or a finish names one."""
     remaining_s: int | None = None
     """The time until the plan is complete at the present pace, or None without a plan or a known pace."""
+    rates: tuple[tuple[int, float], ...] = ()
+    """Pairs of a round and the learning rate that the rules in force plan for it."""
 
     @property
     def is_over(self) -> bool:
@@ -222,6 +225,7 @@ def figures_of(
         tokens=totals.tokens,
         planned_tokens=charter.lr_decay.tokens or None,
         planned_rounds=planned_rounds(rules),
+        rates=planned_rates(rules, totals),
         created=charter.run.created,
         expires=charter.run.expires,
         updated=int(now_s),

@@ -27,7 +27,7 @@ from swarm.net import wire
 from swarm.storage.disk import read_file
 from swarm.storage.store import DiskStore
 from swarm.storage.stored_chain import load_restarts
-from swarm.storage.tokens import count_tokens
+from swarm.storage.tokens import count_tokens, credited_claims
 
 _ROLLED_BACK_SUFFIX = ".damaged"
 """The suffix with which a peer sets aside the files of records that are no longer on its chain."""
@@ -147,14 +147,7 @@ class Records:
         """Summarise a record, dividing its tokens among the peers whose updates counted."""
         roster = decided.roster
         charter = self.run.charter
-        # A round that leaves the base unchanged, because it was empty or rejected, has trained on nothing.
-        participants = () if decided.value.keeps_base else roster.participants
-        # A claim is the number of tokens that a peer reports. Peers that failed their spot checks are left out.
-        claims = {
-            index: participant.tokens
-            for index, participant in enumerate(participants)
-            if participant.contributes and roster.credited_tokens[participant.peer]
-        }
+        claims = credited_claims(decided)  # a claim is the number of tokens that a peer reports
         rules = decided.rules or self.run.rules
         tokens = count_tokens(charter, list(claims.values()), rules.charter)
         # Weights that do not follow tokens say nothing about work, so such a round is divided by the claims.
@@ -173,7 +166,7 @@ class Records:
                 credit = min(roster.credited_tokens[peer], tokens * weights[index] // total_weight)
             shares.append(Share(peer, credit, participant.member, country, roster.standing[peer]))
         restart = read_restart(record.restarts[-1], self.run) if record.restarts else None
-        speed = sum(participants[index].tokens_per_s for index in claims)
+        speed = sum(roster.participants[index].tokens_per_s for index in claims)
         return Round(decided.value.round, decided.digest, tokens, loss_in(roster), tuple(shares), restart, speed)
 
     def _path(self, number: int, suffix: str) -> Path:

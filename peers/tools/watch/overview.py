@@ -25,7 +25,7 @@ _MAX_FAILING_PEERS = 8
 class Overview(View, frozen=True, kw_only=True):
     """Everything that a display shows. The dashboard's script reads these fields as JSON.
 
-    The fields `state`, `names`, `tiles` and `curve` are empty as long as the page's figures are not known.
+    The fields `state`, `names`, `tiles`, `curve` and `rates` are empty as long as the page's figures are not known.
     """
 
     unused: tuple[str, ...]
@@ -36,6 +36,7 @@ class Overview(View, frozen=True, kw_only=True):
     """The names that peers have chosen, by peer id."""
     tiles: tuple[Tile, ...]
     curve: tuple[Loss, ...]
+    rates: tuple[tuple[int, float], ...]
     status: Status
     members: tuple[str, ...]
     """The members if there are several. A member's position here gives its colour."""
@@ -70,13 +71,22 @@ def overview(facts: Facts, figures: Figures | None, now_s: float, log_age_s: flo
         unused=_unused_columns(live, names, members),
         state="" if figures is None else figures.state,
         names=names,
-        tiles=() if figures is None else progress_tiles(figures),
+        tiles=() if figures is None else progress_tiles(_with_newer_rounds(figures, live)),
         curve=() if figures is None else figures.curve,
+        rates=() if figures is None else figures.rates,
         status=status,
         members=members,
         link_labels=_label_links(live, member_of),
         losses=loss_curves(facts, live, figures, member_of),
     )
+
+
+def _with_newer_rounds(figures: Figures, live: View) -> Figures:
+    """Add the tokens of the rounds that the live view has verified since the figures were computed."""
+    for row in live.rounds:
+        if row.round == figures.round + 1 and row.counted_tokens is not None:
+            figures = replace(figures, round=row.round, tokens=figures.tokens + row.counted_tokens)
+    return figures
 
 
 def _without_speeds(live: View) -> View:

@@ -129,6 +129,19 @@ function losses(view) {
   fill($("loss-table"), table("Loss by round", [{ name: "Round" }, ...series.map(({ name }) => ({ name, n: 1 }))], rows));
 }
 
+/** The schedule up to the open round, and the rest of the plan in a paler colour. */
+function rates(view) {
+  if (!card("rate", view.rates.length)) return;
+  const past = view.rates.filter(([round]) => round <= view.head + 1);
+  const ahead = view.rates.slice(Math.max(past.length - 1, 0));
+  const series = [
+    { name: "planned", css: "rest", points: ahead.length > 1 ? ahead : [] },
+    { name: "so far", css: "all", points: past },
+  ].filter((each) => each.points.length);
+  const [round, rate] = ahead[0];
+  lines($("rate"), `Learning rate: ${rate} in round ${round}`, series, (value) => (value ? value.toExponential(1) : "0"), [0]);
+}
+
 const TRENDS = { better: "good", worse: "bad", "past its best": "warn", unclear: "" };
 
 /** A member's losses on several data sets of one language are numbered, but belong in one chart. */
@@ -324,7 +337,7 @@ function votes(view) {
     row.votes === null ? "–" : `${row.votes} of ${row.voters}`,
     row.peers ? `${row.counted} of ${row.peers}` : "–",
     row.attempt || "–",
-    number(row.tokens),
+    number(row.counted_tokens),
     clock(row.at),
     row.state_digest ? h("code", { title: row.state_digest }, row.state_digest.slice(0, 12)) : "–",
   ]);
@@ -346,6 +359,7 @@ function draw(view) {
   tiles(view);
   scoreboard(view);
   losses(view);
+  rates(view);
   timeline(view);
   traffic(view);
   links(view);

@@ -1,9 +1,11 @@
-"""Tests the estimates of a run's pace, from which the page knows the time left and that a round is overdue."""
+"""Tests the estimates of a run's pace, from which the page knows the time left and when a round is overdue."""
 
 import pytest
 from msgspec.structs import replace
 
 from peers.tools.page.pace import Pace
+from peers.tools.page.rates import planned_rates
+from peers.tools.page.sums import Totals
 from swarm.charter.epochs import Rules
 from swarm.charter.manifest import RateDecay, Training
 from tests.legacy_charters import legacy_charter
@@ -45,3 +47,15 @@ def test_records_that_were_downloaded_together_do_not_make_rounds_look_short() -
     assert pace.round_s == 10
     assert pace.overdue_s == 1800
     assert make_pace(DOWNLOADED_TOGETHER, tokens_per_s=0.0).round_s == 0
+
+
+@pytest.mark.parametrize("decay", [RateDecay(tokens=10_000), RateDecay(from_round=9, rounds=2)])
+def test_the_learning_rates_curve_falls_towards_the_end_of_the_plan(decay: RateDecay) -> None:
+    charter = make_rules(decay).charter
+    rules = Rules.genesis(replace(charter, model=replace(charter.model, config_json="{}")))
+
+    rates = dict(planned_rates(rules, Totals(round=4, tokens=4000)))
+
+    assert list(rates) == list(range(1, 11))
+    assert rates[5] == pytest.approx(charter.training.inner_lr)
+    assert rates[10] == pytest.approx(charter.training.inner_lr / 2)

@@ -82,6 +82,15 @@ def test_the_alarm_is_that_of_the_newest_records() -> None:
     assert scene.view.remarks == ("the observer's",)
 
 
+def test_the_tokens_include_a_round_that_the_page_has_not_read_yet() -> None:
+    scene = make_scene(make_figures(peers=2, rounds=9))  # 18 million tokens
+    record = RecordSeen(round=10, attempt=1, leader="", participants=(), votes=(), voters=1, state_digest="")
+
+    scene.add(replace(record, counted_tokens=3_000_000))
+
+    assert "Tokens 21\N{NO-BREAK SPACE}M" in as_text(scene.view, "run")
+
+
 def test_the_page_labels_each_peer_with_the_result_of_its_spot_checks() -> None:
     page = render_files(make_figures(peers=8, rounds=900, is_damaged=True))[INDEX].decode()
 

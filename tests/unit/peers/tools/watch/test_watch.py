@@ -295,6 +295,7 @@ def test_a_state_folder_gives_the_figures_of_the_page(state: Path) -> None:
 
     assert source.scene.figures is not None
     assert source.scene.figures.round == 3
+    assert sum(row.counted_tokens or 0 for row in source.scene.view.rounds) == source.scene.figures.tokens > 0
     first_tiles_label = source.scene.view.tiles[0][0]
     assert first_tiles_label == "Tokens", "without shared text, there is no held-out loss to show first"
 
