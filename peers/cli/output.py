@@ -163,6 +163,11 @@ def print_message(text: str) -> None:
     print(wrap_for_terminal(printable(text), sys.stderr), file=sys.stderr, flush=True)
 
 
+def is_interactive() -> bool:
+    """Return whether a person runs this command in a terminal. A script redirects at least one of its streams."""
+    return all(stream is not None and stream.isatty() for stream in (sys.stdin, sys.stdout, sys.stderr))
+
+
 def _fail(cause: str, code: int) -> NoReturn:
     # Any write may be the first to meet a full disk. Only its message arrives here if it failed in another process.
     if cause.endswith(_FULL_DISK_MESSAGES):

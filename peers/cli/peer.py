@@ -3,17 +3,19 @@
 import inspect
 from collections.abc import Callable
 from contextlib import ExitStack
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
 from peers.cli.long_work import FinalModel
-from peers.cli.output import print_result
+from peers.cli.output import is_interactive, print_message, print_result
 from peers.running.options import PeerOptions
 from swarm import events
 from swarm.errors import UsageError
 from swarm.node.lifecycle.signals import tolerate_closed_output
 from swarm.text.escaping import shell_word
+from swarm.text.names import format_names
 
 if TYPE_CHECKING:
     from peers.running.screen import Screen
@@ -65,7 +67,7 @@ def take_part(options: PeerOptions, final_model: FinalModel, *, is_detailed: boo
         options = returning or options
     screen, totals = check_and_create_screen(options, is_detailed=is_detailed)
 
-    from peers.running.ending import ending_of, save_ending
+    from peers.running.ending import ending_of, members_to_wait_for, save_ending
     from peers.running.metrics import Metrics, parse_endpoint
     from peers.running.own_scores import read_held_out
     from peers.running.run import run
@@ -101,7 +103,10 @@ def take_part(options: PeerOptions, final_model: FinalModel, *, is_detailed: boo
     if totals.ended is not None and not totals.ended.missed_round:
         folder, text = final_model(options.folder, totals.ended)
         document["final_model"] = str(folder)
-    if ending is not None and ending.advice:
+    absent_members: list[str] = []
+    if is_members_peer and ending is not None and ending.has_final_model and _may_stay(options):
+        absent_members = members_to_wait_for(options.folder)
+    if ending is not None and ending.advice and not absent_members:
         text = f"{text}\n{ending.advice}"
     held_out = read_held_out(options.folder)
     document["held_out"] = held_out
@@ -110,7 +115,27 @@ def take_part(options: PeerOptions, final_model: FinalModel, *, is_detailed: boo
         document["given"] = totals.contribution
         text = f"{totals.contribution.sentence}\n{text}"
     print_result(document, text, as_json=options.as_json)
+
+    if absent_members:
+        names = format_names(absent_members)
+        print_message(f"{names} missed the finish, so this peer stays to give out the final model. Ctrl+C stops it")
+        take_part(_options_for_staying(options), final_model, is_detailed=is_detailed)
     return totals
+
+
+def _may_stay(options: PeerOptions) -> bool:
+    """Return whether a finished peer may stay without `--stay`. It may not if a program could wait for its exit."""
+    return is_interactive() and not (options.stay or options.as_json) and options.max_rounds is None
+
+
+def _options_for_staying(options: PeerOptions) -> PeerOptions:
+    """Return the options with which this peer gives out the final model, within the same limits of network and disk."""
+    from peers.running.checks import TRAINING_OPTIONS
+
+    dropped = (*TRAINING_OPTIONS, "cluster", "exam", "exam_every", "machine", "restart", "fingerprint", "member_key")
+    defaults = {name: getattr(PeerOptions, name) for name in dropped}
+    # The user has agreed to more than this already.
+    return replace(options, **defaults, no_trainer=True, stay=True, yes=True)
 
 
 def _open_hook(hook_text: str, screen: "Screen", stack: ExitStack) -> Callable[[events.Stamped], None]:

@@ -35,7 +35,7 @@ from swarm.platform.support import refuse_on_windows
 from swarm.sovereignty.policy import POLICY_NAME
 from swarm.text.escaping import split_command
 
-_TRAINING_OPTIONS = ("data", "policy", "data_disk", "sink", "trainer", "device", "devices", *TRAINER_OPTIONS, "sandbox")
+TRAINING_OPTIONS = ("data", "policy", "data_disk", "sink", "trainer", "device", "devices", *TRAINER_OPTIONS, "sandbox")
 """The options that make no sense with `--no-trainer`."""
 _NON_GATEWAY_OPTIONS = (
     "trainer",
@@ -111,7 +111,7 @@ def _check_role(options: PeerOptions) -> None:
             raise UsageError(f"with --cluster your job decides how and when it trains: leave out {', '.join(flags)}")
 
     if options.no_trainer:
-        flags = _changed_flags(options, _TRAINING_OPTIONS)
+        flags = _changed_flags(options, TRAINING_OPTIONS)
         if flags:
             raise UsageError(f"--no-trainer trains nothing: leave out {', '.join(flags)}")
 

@@ -6,9 +6,15 @@ from pathlib import Path
 import msgspec
 
 from swarm import events
+from swarm.chain.position import stored_position
+from swarm.chain.run import Run
+from swarm.charter import files
 from swarm.errors import StateError
 from swarm.governance.wording import describe_missed_finish
+from swarm.node.lifecycle.paths import CHARTER_NAME
 from swarm.storage.disk import read_file, replace_file
+from swarm.storage.store import DiskStore
+from swarm.storage.stored_chain import Archive
 from swarm.sync.folder import last_record
 
 _FILE_NAME = "ending.json"
@@ -43,6 +49,25 @@ def ending_of(ended: events.RunEnded, stay_command: str) -> Ending | None:
         return None
     advice = describe_missed_finish(ended.missed_round, ended.finished_members, "start this peer again")
     return Ending(last_round=ended.missed_round, own_round=ended.round, advice=advice, is_missed=True)
+
+
+def members_to_wait_for(state: Path) -> list[str]:
+    """Return the members that had no peer in a finished run's last round, and that no server gives the model to."""
+    store = DiskStore(state, read_only=True)
+    run = Run(files.read(state / CHARTER_NAME).charter)
+    # A lone founder's server keeps the model, whereas a consortium's keeps none.
+    if len(run.charter.members) < 2:
+        return []
+    last_round = last_record(state)
+    roster = Archive(run, store).roster(last_round)
+    position = stored_position(run, store.load_record, last_round)
+    if roster is None or position is None:
+        return []
+
+    rules = position.rules
+    present = {participant.member for participant in roster.participants}
+    members = [member for member in rules.charter.members if not rules.revoked.has_member(member)]
+    return [member.name for member in members if member.name not in present]
 
 
 def save_ending(state: Path, ending: Ending) -> None:

@@ -17,7 +17,7 @@ from swarm.errors import StateError
 from swarm.node.discovery.server_book import has_moved, read_saved_invite
 from swarm.node.lifecycle import paths
 from swarm.storage.disk import replace_file
-from swarm.text.escaping import shell_word
+from swarm.text.escaping import printable, shell_word
 
 _AFTER_A_MOVE = (
     "this node dials the peers that it knew. They pass the new invite on to the others, and show it to their "
@@ -25,12 +25,14 @@ _AFTER_A_MOVE = (
     "`tapestry join` line with the new invite, which continues in the same state folder. Old invites and unused "
     "invitations no longer work for newcomers"
 )
+_NO_INITIAL_WEIGHTS = "the file of initial weights is not beside the charter, so only peers can give them to newcomers"
 
 
 @dataclass(kw_only=True)
 class InviteAnnouncer:
     """Prints the invite and what the node serves once peers can dial it, and a new invite when the servers change."""
 
+    run_name: str
     state: Path
     """The node's state folder."""
     listen: str
@@ -45,6 +47,9 @@ class InviteAnnouncer:
     """Whether the node has joined a run that another server began."""
     was_draft: bool
     """Whether this command has first collected the members' signatures for the charter."""
+    stays: bool
+    """Whether an auxiliary peer keeps running after the run's finish."""
+    is_verbose: bool
     as_json: bool
     sink: events.Sink
     _has_announced: bool = field(default=False, init=False)
@@ -69,22 +74,25 @@ class InviteAnnouncer:
             print_line(_AFTER_A_MOVE)
         if offered.limits:
             print_line(explain_unreachable(offered, self.listen))
-        services = self._describe_services(listening)
+        if not (listening.serves_state_0 or self.is_peer or self.is_verbose):
+            print_line(_NO_INITIAL_WEIGHTS)
+        summary = self._describe_services(listening) if self.is_verbose else self._describe_role(listening)
         if self.was_draft:  # The invitations were this command's result.
-            print_line(f"{services}. Ctrl+C to stop.\nthe run's invite: {invite}")
+            print_line(f"{summary}. Ctrl+C to stop.\nthe run's invite: {invite}")
             return
-        self._print_result(listening, invite, services)
+        self._print_result(listening, invite, summary)
 
-    def _print_result(self, listening: ListeningReport, invite: str, services: str) -> None:
+    def _print_result(self, listening: ListeningReport, invite: str, summary: str) -> None:
         address = listening.offered.addresses[0]
-        page_source = self.state if self.is_peer else invite  # A plain node may have no records.
-        lines = [
-            address,
-            f"run {listening.run_id}: {services}. Ctrl+C to stop.",
-            f"the run's public page: tapestry page {shell_word(page_source)} --serve 8471",
-        ]
-        if self.is_peer:
-            lines.append(f"a second server joins with: tapestry bootstrap --stay --join {invite}")
+        run = listening.run_id if self.is_verbose else printable(self.run_name)
+        # Scripts take the address from the first line.
+        lines = [address, f"run {run}: {summary}. Ctrl+C to stop."]
+        if self.is_peer and self.stays:
+            lines.append("after the run's finish, it stays to give out the model")
+        elif self.is_peer:
+            lines.append("it exits at the run's finish; with --stay, it then gives the model to peers that were off")
+        if self.is_verbose:
+            lines += self._further_commands(invite)
         lines.append("others take part with this line:")
         lines.append(f'swarm.join("{invite}")' if self.has_own_model else f"tapestry join {invite}")
         document = {
@@ -97,6 +105,20 @@ class InviteAnnouncer:
             "witness": listening.is_witness,
         }
         print_result(document, "\n".join(lines), as_json=self.as_json)
+
+    def _further_commands(self, invite: str) -> list[str]:
+        page_source = self.state if self.is_peer else invite  # A plain node may have no records.
+        lines = [f"the run's public page: tapestry page {shell_word(page_source)} --serve 8471"]
+        if self.is_peer:
+            lines.append(f"a second server joins with: tapestry bootstrap --stay --join {invite}")
+        return lines
+
+    def _describe_role(self, listening: ListeningReport) -> str:
+        if self.is_peer:
+            return "this server lets peers in and keeps the model"
+        if listening.is_witness:
+            return "this server lets peers in and votes as a witness"
+        return "this server lets peers in"
 
     def _describe_services(self, listening: ListeningReport) -> str:
         if listening.serves_state_0:

@@ -58,8 +58,10 @@ def bootstrap(
     checkpoint_disk: Annotated[float | None, typer.Option(metavar="GB", help=options.CHECKPOINT_DISK_HELP)] = None,
     memory_gb: Annotated[float | None, typer.Option(metavar="GB", help=options.MEMORY_HELP)] = None,
     stay: Annotated[
-        bool, typer.Option("--stay", help="Keep running after the run's finish, to give out the model if it is here.")
+        bool,
+        typer.Option("--stay", help="Give out the model after the run's finish, until Ctrl+C. A terminal implies it."),
     ] = False,
+    no_stay: Annotated[bool, typer.Option("--no-stay", help="Exit at the run's finish, even in a terminal.")] = False,
     hook: Annotated[
         str | None,
         typer.Option(
@@ -78,6 +80,9 @@ def bootstrap(
     without: Annotated[
         list[str] | None, typer.Option(metavar="NAME", help="For a draft: continue without this member.")
     ] = None,
+    verbose: Annotated[
+        bool, typer.Option("--verbose", help="Also print what the node serves, further commands, and every round.")
+    ] = False,
     as_json: JsonFlag = False,
 ) -> None:
     """Run a bootstrap node: the way into a run's DHT. It serves the charter, the corpora and the model.
@@ -104,11 +109,13 @@ def bootstrap(
         checkpoint_disk=checkpoint_disk,
         memory_gb=memory_gb,
         stay=stay,
+        no_stay=no_stay,
         hook=hook,
         plain=plain,
         anyway=anyway,
         reinvite=reinvite or [],
         without=without or [],
+        verbose=verbose,
         as_json=as_json,
     )
     run_server(given, final_model)

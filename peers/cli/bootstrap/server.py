@@ -21,10 +21,11 @@ from peers.cli.bootstrap.admission import await_admission
 from peers.cli.bootstrap.announcer import InviteAnnouncer
 from peers.cli.bootstrap.draft import serve_draft
 from peers.cli.bootstrap.hook import Hook, parse_hook
-from peers.cli.bootstrap.log import AwaitedLog, log_event, print_line
+from peers.cli.bootstrap.log import ServerLog, print_line
 from peers.cli.bootstrap.notices import Notices
 from peers.cli.bootstrap.role import StartingNode, has_lost_state, is_auxiliary
 from peers.cli.long_work import FinalModel, interrupt_on_signals
+from peers.cli.output import is_interactive
 from peers.models.lora.frozen_sources import link_frozen
 from peers.running import options
 from peers.running.state_folders import bootstrap_folder
@@ -73,11 +74,13 @@ class BootstrapOptions:
     checkpoint_disk: float | None
     memory_gb: float | None
     stay: bool
+    no_stay: bool
     hook: str | None
     plain: bool
     anyway: bool
     reinvite: Sequence[str]
     without: Sequence[str]
+    verbose: bool
     as_json: bool
 
 
@@ -115,6 +118,13 @@ class _Settings:
     """The parsed options. Creating this refuses a wrong value before anything else happens."""
 
     def __init__(self, given: BootstrapOptions) -> None:
+        if given.stay and given.no_stay:
+            raise UsageError("--stay and --no-stay contradict each other: leave one out")
+        # A script may wait for the server's exit, so it has to ask for --stay.
+        stays_by_default = is_interactive() and not (given.as_json or given.no_stay)
+        self.stays = given.stay or stays_by_default
+        self.is_verbose = given.verbose or given.as_json
+        """Whether all details are printed. With `--json`, stderr is a log that programs keep."""
         self.address = parse_listen_address(given.listen)
         self.announced = parse_announced(given.announce)
         self.hook = Hook(parse_hook(given.hook), print_line) if given.hook else None
@@ -188,7 +198,7 @@ class _Server:
         self._run = Run(verify_charter(signed))
 
         self._notices = Notices(self._run.charter.run.name, settings.hook.send) if settings.hook else None
-        self._awaited_log = AwaitedLog()
+        self._log = ServerLog(self._peer_id, is_verbose=settings.is_verbose)
         self._ending: events.RunEnded | None = None
         """The event that has ended the run, unless a rollback has since taken that back."""
         join_addresses = expand_invites(given.join, self._run.id).addresses
@@ -253,7 +263,7 @@ class _Server:
             run_id=self._run.id,
             placement=self.node.needs.placement,
             spare_bytes=self.node.spare_bytes,
-            stays=self._given.stay,
+            stays=self._settings.stays,
             lock_fd=lock_fd,
         )
         hosting = Hosting(corpora, watch=self._notices.watch if self._notices else None)
@@ -278,6 +288,7 @@ class _Server:
         has_frozen = link_frozen(self._charter_file, model, self._given.adopt, self._state, print_line)
 
         announcer = InviteAnnouncer(
+            run_name=self._run.charter.run.name,
             state=self._state,
             listen=self._given.listen,
             corpora=list(corpora),
@@ -286,6 +297,8 @@ class _Server:
             is_peer=is_peer,
             is_second_server=self._is_second_server,
             was_draft=self._was_draft,
+            stays=self._settings.stays,
+            is_verbose=self._settings.is_verbose,
             as_json=self._given.as_json,
             sink=self._on_event,
         )
@@ -298,8 +311,10 @@ class _Server:
             self._ending = None
         if self._notices:
             self._notices.on_event(event)
-        self._awaited_log.see(event)
-        log_event(self._peer_id, event)
+        self._log.see(event)
+        is_staying = self._settings.stays and isinstance(event, events.RunEnded) and event.is_final
+        if is_staying:
+            print_line(f"Ctrl+C stops this server, which then writes the final model into {self._state}")
 
 
 def _load_key(identity: Path | None, key_beside_charter: Path, state: Path) -> tuple[Path, PeerId]:
