@@ -69,7 +69,8 @@ def new(
     print_result(
         _amendment_fields(unsigned, rules) | {"file": str(out)},
         f"epoch {unsigned.amendment.epoch} of run {rules.run_id} from round {from_round} on, in {out}\n{note}"
-        f"next: {rules.threshold} of {len(rules.member_keys)} members run "
+        f"next: {rules.threshold} of {len(rules.member_keys)} members type `tapestry run sign {shell_word(out)}`.\n"
+        "Offline, they type "
         f"`tapestry charter amend sign {shell_word(out)} --charter {shell_word(charter)} --identity KEY`, "
         "and one of their peers gets it into its STATE/governance",
         as_json=json,

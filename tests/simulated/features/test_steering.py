@@ -264,6 +264,10 @@ def test_finish_stops_all_peers_on_one_round_and_a_late_peer_gets_that_model() -
         last_round = outcome.fields["last_round"]
         decay = round_context(sim, 0).head.rules.lr_decay
         assert "--stay` continues to give the model" in outcome.lines[-1]
+        brief = outcome.without_details()
+        assert brief.fields == outcome.fields
+        assert f"the run finishes with round {last_round}" in brief.lines
+        assert len(brief.lines) == 4, "the decay, the last round, and two lines on the model"
         assert last_round == first_round + 3
         assert decay.from_round == first_round
         assert decay.from_round + decay.rounds == last_round
