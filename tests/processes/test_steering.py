@@ -44,6 +44,9 @@ def test_founder_sets_values_bans_a_peer_and_finishes_the_run(cleanup: ExitStack
     changes = steer(run, "set", "--inner-lr", 0.0005, "--days", 30)["changes"]
     assert changes["training.inner_lr"]["new"] == 0.0005
     ada.wait_for(events.RulesInForce, lambda event: event.epoch == 1)
+    to_edit = run_in_process("charter", "show", run.charter, "--toml", "--invite", run.invite)
+    assert "inner_lr = 0.0005" in to_edit.stdout
+    assert "which is the run's newest" in to_edit.stderr
 
     # Banning an unknown peer lists the known ones. A ban by the shortened id ends bo, who is told the reason.
     unknown_peer = run_in_process("run", "ban", run.invite, "--identity", run.founder_key, "0000")

@@ -154,8 +154,7 @@ class Life:
         """The run finishes while Paris's peer is off. Paris learns that later, and gets the model from Berlin."""
         berlin, paris, madrid = self.members.values()
         paris.screen.interrupt()
-        values = berlin.placeholders | {"my-run-founder.key": berlin.key}
-        proposed = berlin.machine.run(from_manual("guides/steering.md", "tapestry run finish", values) + " --rounds 2")
+        proposed = berlin.machine.run(from_manual("guides/steering.md", "tapestry run finish", {}) + " --rounds 2")
         self._sign_as_others(berlin, proposed)
         for member in (berlin, madrid):
             assert member.screen.wait() == 0, member.screen.text

@@ -21,6 +21,7 @@ _READERS = ("export", "sample", "eval", "build auto")
 _BUILDING = ("build auto", "build run", "build cpt", "build sft", "build dpo", "build evaluate", "build rebase")
 _WITHOUT_EXAMS = ("demo", "status", "corpus pack", "data show")
 _AMENDING = ("run set", "run trust", "run ban", "run finish", "run sign", "run invite", "run leave", "run rekey")
+_DRAFTING = ("charter show", "charter amend new")
 _PEERS = ("join", "peer", "bootstrap")
 _PLANNING = ("found", "charter new", "bench home")
 NEVER_PRINTED: dict[str, tuple[str, ...]] = {
@@ -75,6 +76,7 @@ NEVER_PRINTED: dict[str, tuple[str, ...]] = {
         "run withdraw",
         "lineage verify",
         *_AMENDING,
+        *_DRAFTING,
         *_READERS,
     ),
     "swarm.observer.recovery.Recovery": (
@@ -100,6 +102,9 @@ NEVER_PRINTED: dict[str, tuple[str, ...]] = {
     "swarm.node.lifecycle.paths.default_state": (
         *_READERS,
         *_AMENDING,
+        *_DRAFTING,
+        "charter amend sign",
+        "charter amend verify",
         "admit",
         "invite",
         "watch",
