@@ -50,6 +50,7 @@ def report_run(
     report_settings = own_model.report if is_own_model else summary.report
     planned = members.with_planned_tokens(charter, options)
     settings_fields, settings_lines = report_settings(planned, options)
+    all_warnings = [*settings_fields["warnings"], *warnings]
     charter_word = shell_word(folder / CHARTER_NAME)
     document = {
         "folder": str(folder),
@@ -60,7 +61,7 @@ def report_run(
         "adapter": msgspec.to_builtins(charter.model.adapter) if charter.model.is_adapter else None,
         "origin": charter.model.origin or None,
         **settings_fields,
-        "warnings": [*settings_fields["warnings"], *warnings],
+        "warnings": all_warnings,
         # A program starts the server without a terminal, where it would exit at the run's end.
         "next": f"tapestry bootstrap --stay --charter {charter_word}",
     }
@@ -90,7 +91,7 @@ def report_run(
         headline,
         *overview.format_rows(rows),
         *people.overview,
-        *(f"warning: {text}" for text in (*document["warnings"], *advice)),
+        *(f"warning: {text}" for text in (*all_warnings, *advice)),
         *next_step,
     ]
     return Report(document, overview_lines, details)

@@ -43,7 +43,7 @@ def test_a_founder_and_a_volunteer_improve_a_model(
 
     with PageReader(START_PAGES / "founder.md", tmp_path, values={MODEL_ON_PAGE: model}) as founder:
         # Found the run, answering the commands' questions, and let a volunteer take part.
-        founder.answer("tapestry corpus pack", {"Licence": "PSF-2.0", "Label [": "open", "Language": "en"})
+        founder.answer("tapestry corpus pack", {"Licence": "PSF-2.0", "Label:": "open", "Language": "en"})
         founder.answer("tapestry found", {"How many machines": "1", "How many TFLOP/s": "cpu"}, *sizes)
         server = founder.bootstrap()
         invite = founder.values["INVITE"]

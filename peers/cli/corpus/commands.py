@@ -13,7 +13,7 @@ from peers.cli.output import JsonFlag, print_message, print_result
 from peers.terminal.figures import format_count
 from swarm.charter.rules import MAX_RUN_TOKENS
 from swarm.errors import UsageError
-from swarm.text.escaping import printable
+from swarm.text.escaping import printable, shell_word
 
 if TYPE_CHECKING:
     from peers.cli.corpus.source import TextSource
@@ -72,6 +72,7 @@ def pack_corpus(
     name: Annotated[
         str | None, typer.Option(metavar="TEXT", help="Name of the corpus; its folder's if left out.")
     ] = None,
+    verbose: Annotated[bool, typer.Option("--verbose", help="Also print all that `corpus show` does.")] = False,
     json: JsonFlag = False,
 ) -> None:
     """Turn a data folder's text into token shards, which trainers read at full speed.
@@ -103,7 +104,9 @@ def pack_corpus(
     if tokenizer is not None:
         tokenizer_folder = context.with_resource(prepare_tokenizer(tokenizer, chat_template))
     source = find_text_source(folder, policy, licence, field)
-    _warn_unless_open(source)
+    obstacles = _obstacles_to_sharing(source)
+    if obstacles:
+        _warn_not_open(source, obstacles)
 
     options = PackOptions(
         name=name or source.name,
@@ -130,23 +133,47 @@ def pack_corpus(
         "lost_share": packed.tally.lost_share,
         "unknown_tokens": packed.tally.unknown_tokens,
     }
-    _print_corpus(out, packed.corpus, as_json=json, extra_fields=extra_fields)
+    lines = _format_contents(out, packed.corpus) if verbose else [_format_headline(out, packed.corpus)]
+    if obstacles:
+        lines += ["next, to train on it at home:", f"tapestry join INVITE --data {shell_word(out)}"]
+    else:
+        lines += ["next, to found a run that passes it on to anybody:", _found_command(out, tokenizer, chat_template)]
+    print_result(_corpus_json(out, packed.corpus) | extra_fields, "\n".join(map(printable, lines)), as_json=json)
 
 
-def _warn_unless_open(source: "TextSource") -> None:
-    """Warn if a run could not share this text. That is no error, because a member may pack text for its own peers."""
+def _found_command(corpus: Path, tokenizer: Path | None, chat_template: Path | None) -> str:
+    """Return the command that founds a run on a corpus, and continues the model whose tokenizer packed it."""
+    from peers.models.hub import CONFIG_NAME
+
+    command = f"tapestry found my-run --name my-run --corpus {shell_word(corpus)} --public"
+    if tokenizer is None:
+        return command
+    is_only_a_tokenizer = tokenizer.is_dir() and not (tokenizer / CONFIG_NAME).exists()
+    if is_only_a_tokenizer:
+        return command
+    words = [command, "--adopt", shell_word(tokenizer)]
+    if chat_template is not None:
+        words += ["--chat-template", shell_word(chat_template)]
+    return " ".join(words)
+
+
+def _obstacles_to_sharing(source: "TextSource") -> list[str]:
+    """Return the reasons why a run could not pass this text on."""
     from peers.data.shards.sharing import sharing_obstacles
 
     policy = source.rules
     packed_names = {text.file.dataset for text in source.files}
     datasets = [dataset for dataset in policy.datasets if dataset.name in packed_names]
-    obstacles = sharing_obstacles(datasets, policy.isolation)
-    if obstacles:
-        remedy = f"correct {policy.origin}" if policy.origin else "give --licence ID"
-        print_message(
-            f"warning: `tapestry found --corpus` will refuse this text: {'; '.join(obstacles)}. You can still use it "
-            f"at home, with `tapestry join --data`. If anybody may have the text, {remedy} and pack it again."
-        )
+    return list(sharing_obstacles(datasets, policy.isolation))
+
+
+def _warn_not_open(source: "TextSource", obstacles: list[str]) -> None:
+    """Warn that no run can share this text. That is no error, because a member may pack text for its own peers."""
+    remedy = f"correct {source.rules.origin}" if source.rules.origin else "give --licence ID"
+    print_message(
+        f"warning: `tapestry found --corpus` will refuse this text: {'; '.join(obstacles)}. You can still use it "
+        f"at home, with `tapestry join --data`. If anybody may have the text, {remedy} and pack it again."
+    )
 
 
 @app.command("verify")
@@ -165,8 +192,14 @@ def show_corpus(folder: _Folder, json: JsonFlag = False) -> None:
     _print_corpus(folder, read_manifest(folder), as_json=json)
 
 
-def _print_corpus(folder: Path, corpus: "Corpus", *, as_json: bool, extra_fields: dict[str, Any] | None = None) -> None:
+def _print_corpus(folder: Path, corpus: "Corpus", *, as_json: bool) -> None:
     """Print what a corpus holds, as the result of a command."""
+    text = "\n".join(map(printable, _format_contents(folder, corpus)))
+    print_result(_corpus_json(folder, corpus), text, as_json=as_json)
+
+
+def _corpus_json(folder: Path, corpus: "Corpus") -> dict[str, Any]:
+    """Return what a corpus holds, as fields for `--json`."""
     sources = [
         {
             "name": source.name,
@@ -179,8 +212,7 @@ def _print_corpus(folder: Path, corpus: "Corpus", *, as_json: bool, extra_fields
         }
         for index, source in enumerate(corpus.sources)
     ]
-    targets = sum(shard.targets for shard in corpus.shards)
-    document: dict[str, Any] = {
+    return {
         "folder": str(folder),
         "name": corpus.name,
         "digest": corpus.digest,
@@ -189,12 +221,23 @@ def _print_corpus(folder: Path, corpus: "Corpus", *, as_json: bool, extra_fields
         "tokens": corpus.tokens,
         "documents": corpus.documents,
         "conversations": corpus.conversations,
-        "targets": targets,
+        "targets": sum(shard.targets for shard in corpus.shards),
         "shards": len(corpus.shards),
         "sources": sources,
-        **(extra_fields or {}),
     }
 
+
+def _format_headline(folder: Path, corpus: "Corpus") -> str:
+    """Return a corpus's size and labels in one line."""
+    labels = " and ".join(dict.fromkeys(source.label.value for source in corpus.sources))
+    size = f"{corpus.tokens:,} tokens in {format_count(corpus.documents, 'document')}"
+    return f"corpus {corpus.name} is in {folder}: {size}, labelled {labels}"
+
+
+def _format_contents(folder: Path, corpus: "Corpus") -> list[str]:
+    """Return all that the manifest says about a corpus, as lines for people."""
+    document = _corpus_json(folder, corpus)
+    targets = document["targets"]
     lines = [
         f"corpus {corpus.name} in {folder}",
         f"{corpus.tokens:,} tokens of {corpus.vocabulary:,} kinds",
@@ -203,7 +246,7 @@ def _print_corpus(folder: Path, corpus: "Corpus", *, as_json: bool, extra_fields
     if targets:
         conversations = format_count(corpus.conversations, "conversation")
         lines.append(f"{conversations} among them, with {format_count(targets, 'token')} of answers")
-    for row in sources:
+    for row in document["sources"]:
         lines.append(f"  {row['name']}: {row['label']}, {row['licence']}, {row['language']}, {row['tokens']:,} tokens")
     lines.append(f"digest {corpus.digest}")
-    print_result(document, "\n".join(map(printable, lines)), as_json=as_json)
+    return lines

@@ -183,7 +183,8 @@ def select_labelled_files(folder: Path, policy: Path | None, licence: str | None
         error.add_note(suggested_policy(folder, None))
         raise error
 
-    dataset = _new_dataset(folder, licence)
+    # A corpus is mostly packed for a run, which takes only open text. That label is never assumed, so it must be typed.
+    dataset = _new_dataset(folder, licence, default_label=None)
     new_policy = Policy(version=POLICY_VERSION, datasets=(dataset,), origin=str(folder / POLICY_NAME))
     selection = select_by_policy(folder, new_policy)
     try:
@@ -215,7 +216,7 @@ def ask_for_labels(folder: Path, country: str | None, *, script_sees_folder: boo
     """
     if not (folder.is_dir() and has_terminal()):
         return
-    labels = _new_dataset(folder, None, country, script_sees_folder=script_sees_folder)
+    labels = _new_dataset(folder, None, country, default_label=Label.SOVEREIGN, script_sees_folder=script_sees_folder)
     datasets = datasets_for_peer(folder, labels, script_sees_folder=script_sees_folder)
     try:
         _save_policy(datasets, folder)
@@ -244,9 +245,18 @@ def has_terminal() -> bool:
 
 
 def _new_dataset(
-    folder: Path, licence: str | None, country: str | None = None, *, script_sees_folder: bool = False
+    folder: Path,
+    licence: str | None,
+    country: str | None = None,
+    *,
+    default_label: Label | None,
+    script_sees_folder: bool = False,
 ) -> Dataset:
-    """Return labels for all text in a folder: open under `licence` if that is given, or else as the user answers."""
+    """Return labels for all text in a folder: open under `licence` if that is given, or else as the user answers.
+
+    Args:
+        default_label: The default answer for text without a usual open licence, or None if the user has to choose.
+    """
     patterns = data_patterns(folder, script_sees_folder=script_sees_folder)
     label = Label.OPEN
     residency = UNNAMED_JURISDICTION  # No country binds open text.
@@ -256,7 +266,7 @@ def _new_dataset(
         print_message(f"{folder} has no {POLICY_NAME} yet. Your answers label all text in it.")
         licence = _ask("Licence of the text, such as CC0-1.0 or CC-BY-4.0", "unknown", normalise_licence)
         typer.echo(_LABEL_EXPLANATIONS, err=True)
-        label = _ask("Label", Label.OPEN if licence in OPEN_LICENCES else Label.SOVEREIGN, _parse_label)
+        label = _ask("Label", Label.OPEN if licence in OPEN_LICENCES else default_label, _parse_label)
         if label is not Label.OPEN:
             default_country = country or _locale_country()
             residency = _ask("Country whose law applies, such as DE", default_country, arguments.parse_country)

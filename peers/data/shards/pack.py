@@ -162,7 +162,7 @@ def _pack(
         display.on_packed(position.tokens)
 
     limit = f"up to {options.max_tokens:,} tokens of " if options.max_tokens else ""
-    reporter.notify(f"packing {limit}{format_size(display.total_bytes)}, with a vocabulary of {tokenizer.size:,}")
+    reporter.notify(f"packing {limit}{format_size(display.total_bytes)}")
     display.refresh()
     end = write_shards(journal.corpus, packing, start, display.on_read, on_position)
     if not end.shards:

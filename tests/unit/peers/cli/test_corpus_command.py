@@ -59,6 +59,19 @@ def test_packing_preserves_every_document(data: Path, corpus: Path, monkeypatch:
     assert [source["documents"] for source in report["sources"]] == [2, 2]
 
 
+def test_pack_says_little_and_sends_private_text_to_the_owners_peer(data: Path, corpus: Path) -> None:
+    headline, _, command = tapestry("corpus", "pack", data, "--out", corpus).splitlines()
+
+    assert headline.endswith("in 4 documents, labelled open and private")
+    assert command == f"tapestry join INVITE --data {corpus}"
+
+
+def test_verbose_adds_what_show_prints(data: Path, corpus: Path) -> None:
+    output = tapestry("corpus", "pack", data, "--out", corpus, "--verbose")
+
+    assert output.startswith(tapestry("corpus", "show", corpus))
+
+
 def test_show_and_verify_repeat_what_pack_reported_about_the_corpus(data: Path, corpus: Path) -> None:
     report = run_for_json("corpus", "pack", data, "--out", corpus)
 

@@ -82,7 +82,7 @@ def test_licence_option_labels_text_as_open() -> None:
     [
         # The questions are for the licence, the label, the country (unless the text is open) and the language.
         pytest.param(["cc0-1.0", "", "de"], (), "open CC0-1.0 ZZ de", id="an open licence"),
-        pytest.param(["", "", "", ""], (), "sovereign unknown AT und", id="all defaults"),
+        pytest.param(["", "", "sovereign", "", ""], (), "sovereign unknown AT und", id="the label has no default"),
         pytest.param(
             ["ours", "secret", "Controlled", "Korea", "XA", "Britain", "en"],
             (),

@@ -156,7 +156,7 @@ def test_lost_text_is_reported_with_its_share(
 ) -> None:
     write_text_rows(data / "a.jsonl", [text])
 
-    result = invoke_pack(data, corpus, *OPEN_LICENCE, "--tokenizer", write_tokenizer(family, tmp_path))
+    result = invoke_pack(data, corpus, *OPEN_LICENCE, "--tokenizer", write_tokenizer(family, tmp_path), "--verbose")
 
     assert f"the tokenizer loses {loss}" in result.stderr
     assert "1 document in 1 shard\n" in result.stdout

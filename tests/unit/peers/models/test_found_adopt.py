@@ -6,6 +6,7 @@ Each test runs in a fresh folder that holds `model`, a tiny GPT-2 with 64 positi
 """
 
 import json
+import shlex
 import shutil
 from pathlib import Path
 from typing import Any
@@ -94,6 +95,19 @@ def test_the_new_text_decides_the_length_of_the_run() -> None:
 
     # Two epochs of `de` are 8,000 tokens. If those are 40 %, then `en` has to supply 12,000.
     assert [corpus["epochs"] for corpus in report["recipe"]["corpora"]] == pytest.approx([2, 12])
+
+
+def test_the_command_that_pack_suggests_founds_a_run(tmp_path: Path) -> None:
+    text = tmp_path / "text"
+    text.mkdir()
+    (text / "a.txt").write_text("ein Satz\n" * 100)
+    options = ("--out", tmp_path / "my corpus", "--licence", "MIT", "--tokenizer", "model")
+
+    command = tapestry("corpus", "pack", text, *options).splitlines()[-1]
+    output = tapestry(*shlex.split(command)[1:])
+
+    assert "from    model" in output
+    assert "gets the model and the text" in output
 
 
 def test_hyperparameters_are_printed_with_their_warnings() -> None:
