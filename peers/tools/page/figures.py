@@ -11,9 +11,8 @@ from typing import Literal
 
 import msgspec
 
-from peers.machine.needs import needs_of
+from peers.machine.needs import typical_needs
 from peers.machine.quote import Quote, quote_typical_pc
-from peers.machine.trainer_memory import TrainerSetup
 from peers.tools.page.pace import planned_rounds
 from peers.tools.page.rates import planned_rates
 from peers.tools.page.sums import Point, Sums, Totals
@@ -99,6 +98,8 @@ class Machine(msgspec.Struct, frozen=True):
     memory_bytes: int
     disk_bytes: int
     link_bps: float
+    cpu_memory_bytes: int = 0
+    """The memory that a machine without a GPU takes instead."""
 
 
 class Figures(msgspec.Struct, frozen=True, kw_only=True):
@@ -296,9 +297,15 @@ def _find_better(points: Sequence[Point], curve: Curve) -> Loss | None:
 
 
 def _predict_machine(charter: Charter) -> Machine:
-    needs = needs_of(charter, TrainerSetup(on_accelerator=True, memory_mode="lean"))
+    needs = typical_needs(charter, on_accelerator=True)
     text_bytes = min(sum(corpus.bytes for corpus in charter.data.corpora), round(DEFAULT_DISK_GB * 1e9))
-    return Machine(needs.accelerator_bytes, needs.memory_bytes, needs.disk_bytes + text_bytes, needs.min_link_bps)
+    return Machine(
+        gpu_bytes=needs.accelerator_bytes,
+        memory_bytes=needs.memory_bytes,
+        disk_bytes=needs.disk_bytes + text_bytes,
+        link_bps=needs.min_link_bps,
+        cpu_memory_bytes=typical_needs(charter, on_accelerator=False).memory_bytes,
+    )
 
 
 def _predict_costs(charter: Charter, totals: Totals, trainers: int) -> Quote | None:

@@ -250,7 +250,8 @@ def _needs_paragraph(needs: Machine) -> str:
         f"{format_size(needs.memory_bytes)} of memory, "
         f"{format_size(needs.disk_bytes)} of disk beside PyTorch, "
         f"and an upload of at least {format_mbit_s(needs.link_bps)}. "
-        "A smaller GPU or a CPU needs more memory, and is slower.</p>"
+        "A smaller GPU needs more of that memory. "
+        f"A CPU alone takes about {format_size(needs.cpu_memory_bytes)}, and is much slower.</p>"
     )
 
 

@@ -5,6 +5,7 @@ That is a folder for the run's server, with the signed charter, the initial weig
 """
 
 import os
+import re
 import textwrap
 from pathlib import Path
 
@@ -13,7 +14,9 @@ import pytest
 from safetensors.numpy import save_file
 
 from peers.cli.governing import read_rules
+from peers.machine.fit import hypothetical_peer
 from peers.models.initial_state import initial_state
+from peers.terminal.figures import format_size
 from swarm.charter import files, passport
 from swarm.charter.admission import Admitted, admit
 from swarm.charter.manifest import Charter
@@ -108,6 +111,18 @@ def test_planned_rounds_are_said_not_to_stop_the_peers(
     # All sizes are given, so the machines' speed is neither known nor needed.
     assert "--tflops" not in output
     assert "TFLOP/s" not in output
+
+
+def test_found_states_the_same_memory_as_the_page_and_as_a_peer_on_a_cpu(tmp_path: Path, config: Path) -> None:
+    output = tapestry(*found_argv(tmp_path / "run"), "--config", config, "--public")
+    tapestry("page", tmp_path / "run", "--out", tmp_path / "site")
+
+    page = (tmp_path / "site/index.html").read_text()
+    on_cpu = hypothetical_peer(gpu_gb=0, memory_gb=16).needs(read_verified_charter(tmp_path / "run"))
+    cpu_memory = format_size(on_cpu.memory_bytes)
+    ((gpu, memory),) = re.findall(rf"a PC +(.+) on a GPU and (.+) of memory, or {cpu_memory} with only a CPU", output)
+    assert f"{gpu} on a GPU, {memory} of memory" in page
+    assert f"A CPU alone takes about {cpu_memory}" in page
 
 
 def test_initial_weights_match_the_charter_with_another_chunk_size(
