@@ -280,7 +280,8 @@ class ExampleReader:
                         self.progress(bounds[-1])
 
             if not bounds[-1]:
-                raise DataError("; ".join(["no conversation to train on", *self.tally.lines]))
+                causes = [*self.tally.lines, *self.remarks.anonymous_lines]
+                raise DataError("; ".join(["no conversation to train on", *causes]))
             copy.flush()
             return _Conversations(OpenFile(os.dup(copy.fileno()), "the trainer's copy of its conversations"), bounds)
 

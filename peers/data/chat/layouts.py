@@ -20,8 +20,10 @@ from typing import Any, NamedTuple
 from peers.data.chat.conversation import Conversation, Form
 from peers.data.chat.tally import Cause
 from peers.data.chat.turns import (
+    LABEL_KEY,
     LOSS_FLAG_KEYS,
     REASONING_KEYS,
+    ROW_WITH_FALSE_LABEL,
     FlaggedTurns,
     are_turns,
     pop_first,
@@ -89,7 +91,8 @@ def conversation_of(row: Row, where: str, field: str = "", notes: list[Remark] |
         return Cause.MEDIA
     forbidding_flags = pop_loss_flags(fields)
     if forbidding_flags:
-        notes += [_SKIPPING_FIELD._replace(field=key) for key in forbidding_flags]
+        for key in forbidding_flags:
+            notes.append(ROW_WITH_FALSE_LABEL if key == LABEL_KEY else _SKIPPING_FIELD._replace(field=key))
         return Cause.MARKED
 
     field_value = value_at(row, field)

@@ -33,6 +33,8 @@ _ROLE_KEYS = (*_SPEAKER_KEYS, "author")
 _CONTENT_KEYS = ("content", "value", "text", "parts")
 _CALL_KEYS = ("tool_calls", "function_call")
 REASONING_KEYS = ("reasoning_content", "thinking", "reasoning", "thought", "rationale", "cot", "complex_cot")
+LABEL_KEY = "label"
+"""TRL's flag for good and bad answers. Other data sets have their classes there, so it has remarks of its own."""
 LOSS_FLAG_KEYS = (
     "weight",
     "loss_weight",
@@ -40,7 +42,7 @@ LOSS_FLAG_KEYS = (
     "loss",
     "train",
     "training",
-    "label",
+    LABEL_KEY,
     "kto_tag",
     "is_correct",
     "masked",
@@ -64,6 +66,14 @@ _PRINTABLE_TYPE = re.compile(r"[a-z_]{1,30}")
 """Matches a part's type if it is safe to show in a message."""
 _UNREAD = Remark("keys within turns that are not read")
 _PARTLY_EXCLUDED = Remark("answers that are not learnt at all, since a part has a mark", "put the mark on whole turns")
+_LABEL_REMEDY = "if `label` holds classes, rename it, for example to `class`, and they are learnt too"
+ROW_WITH_FALSE_LABEL = Remark(
+    "rows that are not learnt, since a `label` of 0, -1, false or no marks a bad answer", _LABEL_REMEDY
+)
+_TURN_WITH_FALSE_LABEL = Remark(
+    "conversations with answers that are not learnt, since a `label` of 0, -1, false or no marks a bad turn",
+    _LABEL_REMEDY,
+)
 _NULL_ARGUMENTS = Remark(
     "conversations whose calls lose null arguments, which Arrow adds", "arguments in a JSON text keep them"
 )
@@ -197,6 +207,8 @@ def _read_general_turn(fields: dict[str, Any], where: str, notes: list[Remark]) 
     turn |= reasoning_fields(content.reasoning)
 
     notes += unread_field_remarks(fields, template=_UNREAD)
+    if is_answer and LABEL_KEY in forbidding_flags:
+        notes.append(_TURN_WITH_FALSE_LABEL)
     if is_learnt:
         notes += [_PARTLY_EXCLUDED._replace(field=key) for key in content.excluding_flags]
 

@@ -75,7 +75,8 @@ def make_sft_examples(request: ExampleRequest, template: ChatTemplate, max_token
         with read_errors(file.name), Path(file.name).open("rb") as stream:
             conversations += duplicates.rows(file, conversations_in(stream, file, request.tally, request.remarks))
     if not conversations:
-        raise DataError("; ".join(["the data of the stage sft holds no example", *request.tally.lines]))
+        causes = [*request.tally.lines, *request.remarks.lines]
+        raise DataError("; ".join(["the data of the stage sft holds no example", *causes]))
 
     is_chat = any(conversation.form != "plain" for conversation in conversations)
     canary_tokens = {

@@ -32,6 +32,7 @@ from tests.unit.peers.data.conversation_files import (
     make_turns,
     write_json_lines,
 )
+from tests.unit.peers.data.data_folder import write_data_folder
 from tests.unit.peers.data.own_text import PRIVATE_TEXT_POLICY, make_trainer_data
 from tests.unit.peers.models.chat_tokenizers import CHATML, write_chat_tokenizer
 
@@ -135,7 +136,7 @@ def test_damaged_layouts_are_read_or_refused_without_showing_their_content() -> 
 
 @pytest.mark.parametrize(
     "flag",
-    [{"train": False}, {"loss": "False"}, {"masked": True}, {"loss_weight": 0.0}, {"loss_mask": 0}, {"label": False}],
+    [{"train": False}, {"loss": "False"}, {"masked": True}, {"loss_weight": 0.0}, {"loss_mask": 0}],
 )
 def test_do_not_train_flag_applies_to_a_turn_a_part_and_a_row(flag: Row) -> None:
     on_first_answer = {"messages": [QUESTION, ANSWER | flag, QUESTION, ANSWER]}
@@ -146,6 +147,40 @@ def test_do_not_train_flag_applies_to_a_turn_a_part_and_a_row(flag: Row) -> None
     assert read_row(on_first_answer).answers == (3,)
     assert read_row(on_part_of_first_answer, expect_unread=list(flag)).answers == (3,)
     assert conversation_of(on_row, where="") is Cause.MARKED
+
+
+@pytest.mark.parametrize("label", [False, 0, "0", " 0 ", 0.0, -1, "No"])
+def test_a_false_label_is_a_mark_with_a_remark_of_its_own(label: object) -> None:
+    flag = {"label": label}
+    on_turn = list[Remark]()
+    on_row = list[Remark]()
+
+    conversation = conversation_of({"messages": [QUESTION, ANSWER | flag, QUESTION, ANSWER]}, "", notes=on_turn)
+    on_part = {"messages": [QUESTION, ANSWER | {"content": [{"text": "a"} | flag]}, QUESTION, ANSWER]}
+
+    assert isinstance(conversation, Conversation)
+    assert conversation.answers == (3,)
+    assert read_row(on_part, expect_unread=["label"]).answers == (3,)
+    assert conversation_of({"prompt": "q", "completion": "a", "Label": label}, "", notes=on_row) is Cause.MARKED
+    for (remark,) in (on_turn, on_row):
+        assert "not learnt, since a `label` of 0" in remark.what
+        assert "rename it" in remark.remedy
+
+
+def test_commands_count_the_rows_of_class_0_and_a_renamed_column_keeps_them(tmp_path: Path) -> None:
+    rows = "".join(f"question {number},answer {number},{number % 3}\n" for number in range(6))
+    data = write_data_folder(
+        tmp_path / "data", {"a.csv": f"question,answer,label\n{rows}".encode()}, patterns=["*.csv"]
+    )
+    model = write_chat_tokenizer(tmp_path / "model", CHATML)
+    notice = "marks a bad answer: 2 in a.csv; if `label` holds classes, rename it"
+
+    assert notice in tapestry("data", "show", data)
+    packing = run_command("corpus", "pack", data, "--out", tmp_path / "corpus", "--tokenizer", model)
+    assert notice in packing.output
+
+    (data / "a.csv").write_text("question,answer,class\n" + rows)
+    assert "6 conversations" in tapestry("data", "show", data)
 
 
 def test_unknown_fields_are_reported_unless_they_are_ids_copies_or_empty() -> None:
