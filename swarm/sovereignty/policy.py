@@ -91,7 +91,8 @@ class Dataset(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     held_out_votes: bool = False
     """Whether the peer may score candidate bases on the part of this training text that it holds out, and vote."""
     require_held_out: bool = True
-    """Whether a build that trains on this data needs text for evaluation, in its language and in another."""
+    """Whether a build that trains on this data needs text for evaluation, in its language and in another. `build auto`
+    holds text out by itself, so it needs that only if the policy says `true` explicitly."""
     scores: bool | None = None
     """Whether the other members may see the loss on this data set. If false, they see no score that depends on it. If
     left out, they see only the held-out loss over all training data. Private and `dp` data never shares scores."""
@@ -196,6 +197,20 @@ def read_policy(path: Path) -> Policy:
         UnlabelledDataError: A data set has no label.
         PolicyError: The file is unreadable or not TOML, or a key is missing, unknown or invalid.
     """
+    policy = _decode(_read_bytes(path), path)
+    _check_policy(policy, path)
+    return policy
+
+
+def datasets_with_key(path: Path, key: str) -> set[str]:
+    """Return the names of the data sets for which a policy file states a key. Raises as `read_policy`."""
+    data = _read_bytes(path)
+    datasets = _decode(data, path).datasets
+    tables = msgspec.toml.decode(_normalise_spaces(decode_document(data)))["dataset"]
+    return {dataset.name for dataset, table in zip(datasets, tables, strict=True) if key in table}
+
+
+def _read_bytes(path: Path) -> bytes:
     try:
         with path.open("rb") as file:
             data = file.read(MAX_POLICY_BYTES + 1)
@@ -205,10 +220,7 @@ def read_policy(path: Path) -> Policy:
         raise PolicyError(f"cannot read the policy file {path}: {error.strerror}", Reason.UNREADABLE) from None
     if len(data) > MAX_POLICY_BYTES:
         raise PolicyError(f"{path} is longer than {MAX_POLICY_BYTES} bytes", Reason.TOO_LONG)
-
-    policy = _decode(data, path)
-    _check_policy(policy, path)
-    return policy
+    return data
 
 
 def _decode(data: bytes, path: Path) -> Policy:

@@ -52,6 +52,7 @@ def begin_build(
         TapestryError: the base, the policy or the build's location is refused.
     """
     data_folder, draft = draft_manifest(source, data, policy, member, jurisdiction)
+    require_held_out(data_folder, draft)
     verified = verify_base(source, round_number)
     manifest = create_build(build, data_folder, draft, verified)
 
@@ -81,7 +82,6 @@ def draft_manifest(
         policy_digest=data_folder.policy.digest,
         state=str(source.absolute()),
     )
-    require_held_out(data_folder, manifest)
     return data_folder, manifest
 
 

@@ -8,8 +8,8 @@ is accepted if it meets three conditions:
    *exposure* measures in bits how much the model prefers it to other random secrets.
 3. The scores on the recipe's evaluation tasks are within their limits.
 
-A missing result counts as a failure. Only a policy with `require_held_out = false` lets a stage go without text for the
-first condition. This module only compares scores, and does no I/O.
+A missing result counts as a failure. The policy's `require_held_out` decides whether a stage may go without text for
+the first condition (`scoring_plan.py`). This module only compares scores, and does no I/O.
 """
 
 import math

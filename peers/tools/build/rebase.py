@@ -27,12 +27,12 @@ from peers.tools.build.folder import (
     remove_folder,
     work_folder,
 )
-from peers.tools.build.jobs import WEIGHTS_FOLDER, FromWorker, Rebase, Score
+from peers.tools.build.jobs import WEIGHTS_FOLDER, FromWorker, Rebase, Score, Scoring
 from peers.tools.build.manifest import DECISIONS_NAME, WORK_FOLDER, Base, BuildManifest, Rebased, Result, write_manifest
 from peers.tools.build.quality_check import refusal_reasons
 from peers.tools.build.sandboxed import run_sandboxed
 from peers.tools.build.scores import Evaluation, LanguageScore
-from peers.tools.build.scoring_plan import plan_scoring, scoring_files
+from peers.tools.build.scoring_plan import explicitly_requires_held_out, plan_scoring, scoring_files
 from peers.tools.build.sources import LabelledFolder, read_labelled_folder, require_allowed
 from peers.tools.build.withdrawals import with_current_withdrawals
 from peers.tools.lineage.base import VerifiedBase, verify_base
@@ -69,7 +69,7 @@ def evaluate_build(
     with lock_build(build):
         manifest, _ = _read_finished(build)
         data = read_labelled_folder(Path(manifest.data_folder), Path(manifest.policy), manifest.state)
-        scoring = plan_scoring(build, manifest, data, manifest.accepted_stages[-1].limits.tasks)
+        scoring = _plan_scoring_again(build, manifest, data)
 
         base = build / BASE_FOLDER
         model = build / MODEL_FOLDER
@@ -113,7 +113,7 @@ def rebase(
         _require_adapters(build, manifest)
         data = read_labelled_folder(Path(manifest.data_folder), Path(manifest.policy), manifest.state)
         require_allowed(build, data, (), manifest, "rebase")
-        scoring = plan_scoring(build, manifest, data, manifest.accepted_stages[-1].limits.tasks)
+        scoring = _plan_scoring_again(build, manifest, data)
         verified = verify_base(source, round_number)
         _require_newer(build, manifest, source, verified)
 
@@ -141,6 +141,13 @@ def rebase(
                 new_manifest = place_model(out, Path(job.out) / WEIGHTS_FOLDER, new_manifest)
             remove_folder(out / WORK_FOLDER)
         return replace(check, manifest=new_manifest)
+
+
+def _plan_scoring_again(build: Path, manifest: BuildManifest, data: LabelledFolder) -> Scoring:
+    """Select what a finished model is scored on, with the tasks of its last stage. Raises as `plan_scoring`."""
+    tasks = manifest.accepted_stages[-1].limits.tasks
+    is_required = explicitly_requires_held_out(data, (), manifest)
+    return plan_scoring(build, manifest, data, tasks, is_held_out_required=is_required)
 
 
 def _require_adapters(build: Path, manifest: BuildManifest) -> None:

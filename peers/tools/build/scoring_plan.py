@@ -23,6 +23,7 @@ from peers.tools.eval_tasks.task_files import require_harness, tasks_at
 from peers.tools.lineage.base import read_context_length
 from swarm.errors import DataError, PolicyError, StateError, UnlabelledDataError
 from swarm.sovereignty.labels import Label
+from swarm.sovereignty.policy import datasets_with_key
 
 CANARIES_NAME = "canaries.json"
 """The file with a stage's canaries, in the stage's folder. `tapestry audit extraction` can read it."""
@@ -58,15 +59,39 @@ def own_languages(data: LabelledFolder, names: Sequence[str], manifest: BuildMan
 
 def requires_held_out(data: LabelledFolder, names: Sequence[str], manifest: BuildManifest) -> bool:
     """Return whether the policy requires held-out text for any data set in `names`, or of an earlier stage."""
-    trained = {*names, *(dataset.name for stage in manifest.accepted_stages for dataset in stage.data)}
+    trained = _trained_datasets(names, manifest)
     exempt = {dataset.name for dataset in data.policy.datasets if not dataset.require_held_out}
     return not trained or not trained <= exempt
 
 
+def explicitly_requires_held_out(data: LabelledFolder, names: Sequence[str], manifest: BuildManifest) -> bool:
+    """Return whether the policy's author has written `require_held_out = true` for any of these data sets.
+
+    The default alone does not bind an automatic build, which holds text out by itself. Nor does it bind the scoring of
+    a finished model, which needs the languages of its stages' scores in any case.
+    """
+    stated = datasets_with_key(Path(data.policy.origin), "require_held_out")
+    required = {dataset.name for dataset in data.policy.datasets if dataset.require_held_out}
+    return bool(stated & required & _trained_datasets(names, manifest))
+
+
+def _trained_datasets(names: Sequence[str], manifest: BuildManifest) -> set[str]:
+    return {*names, *(dataset.name for stage in manifest.accepted_stages for dataset in stage.data)}
+
+
 def plan_scoring(
-    build: Path, manifest: BuildManifest, data: LabelledFolder, tasks: Sequence[TaskLimits], names: Sequence[str] = ()
+    build: Path,
+    manifest: BuildManifest,
+    data: LabelledFolder,
+    tasks: Sequence[TaskLimits],
+    names: Sequence[str] = (),
+    *,
+    is_held_out_required: bool,
 ) -> Scoring:
     """Select the text, canaries and tasks for scoring a build whose next stage trains on the data sets in `names`.
+
+    Args:
+        is_held_out_required: whether there must be evaluation data in the trained languages, and in another.
 
     Raises:
         BuildError: the policy lacks text that the quality check needs.
@@ -80,7 +105,7 @@ def plan_scoring(
     held_out = held_out_files(data, names, manifest, task_paths)
     own = own_languages(data, names, manifest)
     scored_before = {score.language for stage in stages for score in stage.evaluation.languages}
-    problems = missing_held_out(own, held_out, scored_before, is_required=requires_held_out(data, names, manifest))
+    problems = missing_held_out(own, held_out, scored_before, is_required=is_held_out_required)
     if problems:
         raise BuildError("; ".join(problems))
 

@@ -38,7 +38,7 @@ from peers.tools.build.plan import Plan, begin_or_resume, plan_of
 from peers.tools.build.quality_check import refusal_reasons
 from peers.tools.build.recipe import StageRequest
 from peers.tools.build.sandboxed import WorkerOutcome, run_sandboxed
-from peers.tools.build.scoring_plan import CANARIES_NAME, plan_scoring, scoring_files
+from peers.tools.build.scoring_plan import CANARIES_NAME, plan_scoring, requires_held_out, scoring_files
 from peers.tools.lineage.base import read_context_length
 from swarm.clock import unix_s
 from swarm.errors import DataError
@@ -96,7 +96,10 @@ def run_stage(
         device = device or cpu()
         _check_sequence_length(build, request.settings.sequence_length)
         parent = _verify_parent(build, manifest)
-        scoring = plan_scoring(build, manifest, data, request.limits.tasks, request.data)
+        is_required = requires_held_out(data, request.data, manifest)
+        scoring = plan_scoring(
+            build, manifest, data, request.limits.tasks, request.data, is_held_out_required=is_required
+        )
 
         # Train and score in the sandbox.
         number = len(manifest.accepted_stages) + 1

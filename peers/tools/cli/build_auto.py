@@ -28,6 +28,11 @@ from swarm.errors import StateError, UsageError
 from swarm.node.lifecycle.paths import CHARTER_NAME
 from swarm.sovereignty.policy import find_policy, read_policy
 
+_FORGETTING_UNCHECKED = (
+    "nothing has checked whether the build forgets other languages: for that, give your policy text in one, with "
+    'uses = ["evaluation"]'
+)
+
 
 @dataclass(frozen=True, kw_only=True)
 class AutoOptions:
@@ -174,8 +179,10 @@ def _show(build: Path, report: Report, *, as_json: bool) -> None:
         if (worst_retention(stage.evaluation) or 0.0) > stage.limits.retention_factor:
             remedy += ", or accept more forgetting with --retention-factor"
         raise BuildError(f"the quality check refuses the build: {'; '.join(reasons)}. {remedy}")
-    lines = [
-        *report_lines(report),
+    lines = report_lines(report)
+    if worst_retention(stage.evaluation) is None:
+        lines.append(_FORGETTING_UNCHECKED)
+    lines += [
         *build_withdrawal_lines(manifest),
         f"your model, built on round {manifest.base.round}, is in {build / MODEL_FOLDER}",
         *chat_lines(build / MODEL_FOLDER),

@@ -15,9 +15,10 @@ from peers.cli.long_work import interrupt_on_signals
 from peers.tools.build.auto.inputs import Inputs
 from peers.tools.build.auto.peer import copy_trainer_state, read_peer_facts
 from peers.tools.build.auto.vectors import write_vector
-from peers.tools.build.begin import create_build, draft_manifest, require_trainable
+from peers.tools.build.begin import create_build, draft_manifest, require_held_out, require_trainable
 from peers.tools.build.folder import BuildError, lock_build
 from peers.tools.build.manifest import read_manifest
+from peers.tools.build.scoring_plan import explicitly_requires_held_out
 from peers.tools.lineage.base import VerifiedBase, verify_base
 from peers.tools.lineage.history import read_run
 from swarm.chain.run import Run
@@ -103,7 +104,9 @@ def _create(build: Path, state: Path, new: NewBuild) -> VerifiedBase:
     peer = read_peer_facts(verified.run, state, verified.position.round)
     jurisdiction = new.jurisdiction or peer.jurisdiction
     data, draft = draft_manifest(state, _path(new.data), _path(new.policy), peer.member, jurisdiction)
-    require_trainable(data, draft)
+    trainable = require_trainable(data, draft)
+    if explicitly_requires_held_out(data, trainable, draft):
+        require_held_out(data, draft)
     _report(f"copying the Shared Base of round {verified.position.round}")
     create_build(build, data, draft, verified)
     return verified

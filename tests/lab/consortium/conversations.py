@@ -19,7 +19,7 @@ from peers.demo.text.debian import unpack
 
 _ONE_PAGE_IN = 8
 """One in this many pages is held out."""
-_FOR_TRAINING = 'uses = ["shared-base", "sovereign-build"]\nscores = true\nrequire_held_out = false'
+_FOR_TRAINING = 'uses = ["shared-base", "sovereign-build"]\nscores = true'
 _FOR_EVALUATION = 'uses = ["evaluation"]'
 _ANSWER_CHARACTERS = range(25, 181)
 _TERM_CHARACTERS = range(2, 41)

@@ -71,8 +71,6 @@ def report_lines(report: Report) -> list[str]:
     short = [_title_of(scores) for scores in report.texts if len(scores.sizes_bytes) < MIN_PAIRS]
     if short:
         lines.append(f"too little held-out text for an interval, which takes {MIN_PAIRS} sequences: {', '.join(short)}")
-    if all(scores.language is None for scores in report.texts):
-        lines.append('a build also scores other languages if your policy has text in them, with uses = ["evaluation"]')
     return [*lines, *report.notes]
 
 

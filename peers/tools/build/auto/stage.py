@@ -34,7 +34,7 @@ from peers.tools.build.manifest import WORK_FOLDER, BuildManifest
 from peers.tools.build.plan import begin_or_resume, plan_of
 from peers.tools.build.recipe import StageRequest
 from peers.tools.build.sandboxed import WorkerOutcome, run_sandboxed
-from peers.tools.build.scoring_plan import plan_scoring, scoring_files
+from peers.tools.build.scoring_plan import explicitly_requires_held_out, plan_scoring, scoring_files
 from peers.tools.build.settings import Canaries, Limits, Settings
 from peers.tools.build.stages import check_stage, save_stage
 from peers.tools.lineage.history import read_run
@@ -161,7 +161,10 @@ class AutoStage:
 
     def _make_job(self, data: _Data, settings: Settings, work: Path) -> AutoJob:
         model = self._charter.model
-        scoring = plan_scoring(self._build, self.manifest, data.folder, (), data.names)
+        is_required = explicitly_requires_held_out(data.folder, data.names, self.manifest)
+        scoring = plan_scoring(
+            self._build, self.manifest, data.folder, (), data.names, is_held_out_required=is_required
+        )
         trainer_data = TrainerData(
             trained=data.files, held_out=tuple(scoring.files), rules=data.folder.policy, digest=digest_of(data.datasets)
         )

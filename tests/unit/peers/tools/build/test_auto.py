@@ -20,7 +20,7 @@ from peers.models.lora.frozen_sources import frozen_of
 from peers.models.lora.options import Lora
 from peers.privacy.extraction import new_canaries
 from peers.provenance.mark import is_sovereign
-from peers.tools.build import plan, worker
+from peers.tools.build import plan, rebase, worker
 from peers.tools.build.auto import learner, stage
 from peers.tools.build.auto.peer import copy_trainer_state
 from peers.tools.build.jobs import HeldOutPart
@@ -38,7 +38,7 @@ from tests.long import LAB
 from tests.processes.commands import run_as_process, run_in_process
 from tests.unit.peers.data.own_text import make_trainer_data
 from tests.unit.peers.tools.build.command_line import WRONG_USAGE
-from tests.unit.peers.tools.build.inputs import PRIVATE_NOTES, MemberData, make_text
+from tests.unit.peers.tools.build.inputs import HELD_OUT_FRENCH, HELD_OUT_GERMAN, PRIVATE_NOTES, MemberData, make_text
 from tests.unit.peers.tools.build.local_worker import LocalWorker
 from tests.unit.peers.tools.export.adopted_run import make_chat_model, tapestry_json, write_adopted_state_folder
 from tests.unit.peers.tools.export.builds import add_stage, begin_build
@@ -246,6 +246,26 @@ def test_peers_sample_stays_held_out_after_text_is_added(state_folder: Path, dat
 
     assert document["stages"][0]["evaluation"]["held_out"]["digest"] == sample.digest
     assert document["auto"]["notes"] == []
+
+
+def test_evaluation_data_is_needed_only_if_the_policy_asks_for_it(
+    adapter_state: Path, data: MemberData, tmp_path: Path, local_worker: LocalWorker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(rebase, "run_sandboxed", local_worker)
+    del data.policy[HELD_OUT_GERMAN], data.policy[HELD_OUT_FRENCH]
+    shutil.rmtree(data.folder / "held")
+    build = tmp_path / "build"
+    command = auto(build, adapter_state, data, steps=2)
+
+    data.change(PRIVATE_NOTES, require_held_out=True)
+    assert "no held-out text in another language" in tapestry(*command, code=1)
+    assert not build.exists()
+
+    data.change(PRIVATE_NOTES, require_held_out=None)
+    screen = tapestry(*command)
+    assert "your own" in screen
+    assert "nothing has checked whether the build forgets other languages" in screen
+    assert rebase.evaluate_build(build, lambda message: None).reasons == ()
 
 
 def test_text_that_is_not_for_builds_is_refused(state_folder: Path, member_data: MemberData, tmp_path: Path) -> None:
