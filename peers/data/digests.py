@@ -28,11 +28,16 @@ def weights_digest(folder: Path) -> str:
 
 def files_digest(paths: Iterable[Path]) -> str:
     """Return the hex BLAKE3 digest of the names and contents of files, in the given order. Raises ModelError."""
+    return named_files_digest((path.name, path) for path in paths)
+
+
+def named_files_digest(files: Iterable[tuple[str, Path]]) -> str:
+    """Return the `files_digest` that these files would have under the given names. Raises ModelError."""
     content: list[tuple[str, str]] = []
     try:
-        for path in paths:
+        for name, path in files:
             with path.open("rb") as file:  # read in pieces: a mapped file would count as the process's memory
-                content.append((path.name, hashlib.file_digest(file, cast(Any, blake3.blake3)).hexdigest()))
+                content.append((name, hashlib.file_digest(file, cast(Any, blake3.blake3)).hexdigest()))
     except OSError as error:
         raise ModelError(f"{error.filename} cannot be read: {error.strerror}") from None
     return blake3.blake3(msgspec.json.encode(content)).hexdigest()

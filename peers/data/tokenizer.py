@@ -10,7 +10,8 @@ import shutil
 from pathlib import Path
 from typing import Any, cast
 
-from peers.data.digests import files_digest
+from peers.data.digests import named_files_digest
+from peers.data.tokenizer_settings import portable_settings
 from swarm.corpora.model_files import FOLDER_NAME
 from swarm.errors import ModelError
 from swarm.node.lifecycle.paths import CORPORA_NAME
@@ -19,9 +20,12 @@ from swarm.storage.disk import disk_errors
 from swarm.storage.shared_base import exports
 
 TOKENIZER_NAME = "tokenizer.json"
+SETTINGS_NAME = "tokenizer_config.json"
+ORIGINAL_SETTINGS_NAME = "ORIGINAL_tokenizer_config.json"
+"""The settings that the charter pins, in an export that has rewritten them for transformers 4."""
 TOKENIZER_FILES = (
     TOKENIZER_NAME,
-    "tokenizer_config.json",
+    SETTINGS_NAME,
     "special_tokens_map.json",
     "added_tokens.json",
     "chat_template.jinja",
@@ -42,12 +46,26 @@ def tokenizer_files(folder: Path) -> list[str]:
     return [name for name in TOKENIZER_FILES if (folder / name).is_file()]
 
 
+def original_file(folder: Path, name: str) -> Path:
+    """Return the path from which one of a model's files is hashed and copied. Raises ModelError.
+
+    That is the file itself, except for the settings that an export has rewritten. Their original stands in for them, so
+    that the export still has its run's tokenizer. Once somebody has edited the rewritten settings, it no longer does.
+    """
+    path = folder / name
+    original = folder / ORIGINAL_SETTINGS_NAME
+    if name != SETTINGS_NAME or not original.is_file():
+        return path
+    rewritten = portable_settings(read_json_object(original), read_json_object(folder / TOKENIZER_NAME))
+    return original if read_json_object(path) == rewritten else path
+
+
 def tokenizer_digest_of(folder: Path) -> str:
     """Return the hex BLAKE3 digest of a folder's tokenizer files, or "" if it has none. Raises ModelError."""
     names = tokenizer_files(folder)
     if not names:
         return ""
-    return files_digest(folder / name for name in sorted(names))
+    return named_files_digest((name, original_file(folder, name)) for name in sorted(names))
 
 
 def has_tokenizer(folder: Path, digest: str) -> bool:
@@ -59,9 +77,9 @@ def has_tokenizer(folder: Path, digest: str) -> bool:
 
 
 def copy_tokenizer(source: Path, folder: Path) -> None:
-    """Copy the tokenizer files from `source` into a folder that has none. Raises OSError."""
+    """Copy the tokenizer files from `source` into a folder that has none. Raises OSError or ModelError."""
     for name in tokenizer_files(source):
-        shutil.copyfile(source / name, folder / name)
+        shutil.copyfile(original_file(source, name), folder / name)
 
 
 def keep_tokenizer(state: Path, source: Path, digest: str) -> None:

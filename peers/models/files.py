@@ -11,7 +11,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from peers.data.tokenizer import TOKENIZER_FILES, TOKENIZER_FOLDER, find_tokenizer, read_json_object
+from peers.data.tokenizer import TOKENIZER_FILES, TOKENIZER_FOLDER, find_tokenizer, original_file, read_json_object
 from peers.models.lora.frozen_sources import require_only_listed
 from swarm.charter.model import Model, text_config
 from swarm.charter.rules import MAX_ORIGIN_CHARACTERS
@@ -51,7 +51,7 @@ _LEGAL = re.compile(
 def read_files(folder: Path) -> dict[str, bytes]:
     """Return the files of a checkpoint folder that go with its weights, by name. Raises ModelError."""
     try:
-        paths = {name: folder / name for name in _list_known_files(folder)}
+        paths = {name: original_file(folder, name) for name in _list_known_files(folder)}
         if (folder / CARD_NAME).is_file():
             paths[ORIGINAL_CARD_NAME] = folder / CARD_NAME
         require_size(sum(path.stat().st_size for path in paths.values()), folder)
@@ -137,10 +137,10 @@ def files_of(state: Path, model: Model) -> Path | None:
 
 
 def put_files(files: Path, folder: Path) -> None:
-    """Copy tokenizer, settings and licences from `files` into a model folder. Raises OSError."""
+    """Copy tokenizer, settings and licences from `files` into a model folder. Raises OSError or ModelError."""
     for name in _list_known_files(files):
         (folder / name).parent.mkdir(exist_ok=True)
-        shutil.copyfile(files / name, folder / name)
+        shutil.copyfile(original_file(files, name), folder / name)
 
 
 def put_stop_tokens(folder: Path, config_json: str) -> None:

@@ -31,8 +31,8 @@ _PREFIX = "base_model.model."
 """A `PeftModel` holds the model under this name."""
 _ALWAYS_WRITTEN = ("peft_type", "r", "lora_alpha", "lora_dropout", "bias")
 """The settings that are written even if they have peft's defaults, for readers that have no defaults."""
-_BASE_MODEL_KEY = "base_model_name_or_path"
-_IRRELEVANT_TO_OUTPUT = (_BASE_MODEL_KEY, "revision", "peft_version", "lora_dropout", "inference_mode")
+BASE_MODEL_KEY = "base_model_name_or_path"
+_IRRELEVANT_TO_OUTPUT = (BASE_MODEL_KEY, "revision", "peft_version", "lora_dropout", "inference_mode")
 
 
 def build_hollow_model(model: Model) -> Any:
@@ -70,9 +70,9 @@ def save_adapter(model: Model, base_N: Readable, files: Path | None, folder: Pat
 
     repository = hub_repository(model.origin)
     if repository:
-        config |= {_BASE_MODEL_KEY: repository, "revision": model.origin.partition("@")[2]}
+        config |= {BASE_MODEL_KEY: repository, "revision": model.origin.partition("@")[2]}
     else:
-        config |= {_BASE_MODEL_KEY: model.origin, "revision": None}
+        config |= {BASE_MODEL_KEY: model.origin, "revision": None}
     (folder / ADAPTER_CONFIG_NAME).write_text(json.dumps(config, indent=2, sort_keys=True) + "\n", encoding="utf-8")
 
     if files is not None:
@@ -105,7 +105,7 @@ def is_adapter_of(folder: Path, model: Model, base_N: Readable) -> bool:
 
 def frozen_named_in(folder: Path) -> str:
     """Return the frozen model that a folder's config names. peft's users put a folder of their own there."""
-    return str(_read_config(folder).get(_BASE_MODEL_KEY) or "")
+    return str(_read_config(folder).get(BASE_MODEL_KEY) or "")
 
 
 def _effective_settings(config: dict[str, Any]) -> dict[str, Any]:

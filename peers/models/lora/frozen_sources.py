@@ -75,7 +75,7 @@ def frozen_of(state: Path | None, model: Model) -> Path:
 
 
 def _find_by_digest(model: Model) -> Path:
-    caches = (_download_folder(model), hub_snapshot(model))
+    caches = (cache_folder(model), hub_snapshot(model))
     locations = [path for path in caches if path is not None and hub.has_weights(path)]
     if not locations and hub.pinned_id(model.origin):
         locations = [resolve(model.origin).folder]
@@ -83,7 +83,8 @@ def _find_by_digest(model: Model) -> Path:
     faults: list[str] = []
     location = find(locations, partial(require_frozen, model=model), faults.append)
     if location is None:
-        raise ModelError(faults[0] if faults else f"{printable(model.origin)} is not on the hub")
+        name = printable(model.origin) or "the model that the run adopted"
+        raise ModelError(faults[0] if faults else f"{name} is not on the hub")
     return location
 
 
@@ -241,10 +242,10 @@ def _command_locations(state: Path, model: Model) -> list[Path]:
     snapshot = hub_snapshot(model)
     if snapshot is not None:
         locations.append(snapshot)
-    return [*locations, _download_folder(model) or own]
+    return [*locations, cache_folder(model) or own]
 
 
-def _download_folder(model: Model) -> Path | None:
+def cache_folder(model: Model) -> Path | None:
     """Return the folder for commands' downloads in this user's cache, or None without a home folder."""
     with suppress(RuntimeError):
         return Unix("tapestry").user_cache_path / frozen.FOLDER_NAME / model.adapter.frozen_digest

@@ -250,14 +250,16 @@ def _next_step_lines(request: "Export") -> list[str]:
 
         return [serving_line(next(request.out.glob("*.gguf")))]
     if request.form == "peft":
-        return ["Load it as its README.md shows: peft does not read an adapter's stop tokens by itself."]
+        from peers.tools.export.frozen_reference import path_notice
+
+        advice = "Load it as its README.md shows: peft does not read an adapter's stop tokens by itself."
+        return [*path_notice(request.out), advice]
     return chat_lines(request.out) if (request.out / CONFIG_NAME).exists() else []
 
 
 def _print_export(
     request: "Export", verified: "VerifiedBase", best: "BestChoice | None", warnings: list[str], *, as_json: bool
 ) -> None:
-    from peers.data.portable_tokenizer import needs_transformers_5
     from peers.models.card import scores_notice
     from peers.tools.lineage.notices import records_notice, withdrawal_fields, withdrawal_lines
 
@@ -285,11 +287,6 @@ def _print_export(
     lines += [*scores_notice(out), *withdrawal_lines(verified.withdrawals), *records_notice(out)]
     if records_notice(out) and request.dtype_of(run) != "float32":
         lines.append("Only an export with --dtype float32 also proves that its weights belong to those records.")
-    if needs_transformers_5(out):
-        lines.append(
-            "The charter pins a tokenizer that transformers 5 saved. For transformers 4, convert it with "
-            f"`tapestry export {shell_word(out)} --out DIR`."
-        )
     print_result(document, "\n".join([*lines, *_next_step_lines(request)]), as_json=as_json)
 
 
@@ -321,6 +318,10 @@ def final_model(state: Path, ended: events.RunEnded) -> tuple[Path, str]:
         message += f"; {_NO_TOWER}"
 
     lines = [message]
+    if (folder / ADAPTER_NAME).exists():
+        from peers.tools.export.frozen_reference import path_notice
+
+        lines += path_notice(folder)
     position = read_card_position(folder)
     if position is not None:
         evidence = collect_evidence(run, state)

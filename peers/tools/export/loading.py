@@ -170,11 +170,11 @@ def find_frozen_weights(folder: Path, spec: Model, state: Path | None) -> Path:
     configured = frozen_named_in(folder)
     try:
         # Unlike `Path.is_dir`, this treats a name that is too long as missing.
-        if os.path.isdir(configured):  # noqa: PTH112
+        if os.path.isdir(configured) and hub.has_weights(Path(configured)):  # noqa: PTH112
             return require_frozen(Path(configured), spec)
         return frozen_of(None, spec)
     except (ModelError, UsageError) as error:
         raise ModelError(
-            f"the adapter needs its frozen model ({error}): write that model's folder as base_model_name_or_path "
-            f"into {folder / ADAPTER_CONFIG_NAME}"
+            f"the adapter needs its frozen model ({error}): run `tapestry sample INVITE` once, which downloads it, or "
+            f"write that model's folder as base_model_name_or_path into {folder / ADAPTER_CONFIG_NAME}"
         ) from None

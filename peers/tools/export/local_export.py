@@ -14,7 +14,7 @@ from pathlib import Path
 from safetensors import SafetensorError, safe_open
 
 from peers.data.digests import require_digest
-from peers.data.portable_tokenizer import make_tokenizer_portable
+from peers.data.portable_tokenizer import make_pinned_tokenizer_portable
 from peers.data.tokenizer import TOKENIZER_NAME, read_json_object
 from peers.models.card import CHARTER_COPY
 from peers.models.files import ADAPTER_CONFIG_NAME, ADAPTER_NAME, CARD_NAME, put_files, put_stop_tokens
@@ -70,7 +70,7 @@ def export_local_model(
     else:
         report("copying the model")
         dtype = _write_whole(model, request, folder)
-    make_tokenizer_portable(folder)
+    make_pinned_tokenizer_portable(folder)
     (folder / CARD_NAME).write_bytes(local_model_card(model, request.form, dtype))
 
     warnings: list[str] = []

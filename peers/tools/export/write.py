@@ -16,6 +16,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from peers.data.portable_tokenizer import make_pinned_tokenizer_portable
 from peers.machine.scratch import hidden_beside
 from peers.models.card import CHARTER_COPY, model_card
 from peers.models.files import CARD_NAME, put_licences
@@ -98,17 +99,21 @@ class Export:
         run = verified.run
         folder = scratch / "hf"
         report(f"writing the model of round {verified.position.round}")
+        warnings: list[str] = []
         if self.form == "peft":
+            from peers.tools.export.frozen_reference import name_frozen_model
+
             write_model(run, verified.base_N, verified.state, folder)
             put_byte_tokenizer(run, folder)
+            warnings = name_frozen_model(folder, run, verified.state)
         else:
             write_loadable(verified, folder, self.dtype_of(run), report)
+        make_pinned_tokenizer_portable(folder)
         scoreboard = _scores_for_card(verified)
         card = model_card(run, verified.position, self.dtype_of(run), scoreboard, is_adapter=self.form == "peft")
         (folder / CARD_NAME).write_text(with_withdrawals(card, verified.withdrawals), encoding="utf-8")
         shutil.copyfile(verified.state / CHARTER_NAME, folder / CHARTER_COPY)
 
-        warnings: list[str] = []
         if self.form == "gguf":
             suffix = f"-round-{verified.position.round}"
             warnings = convert_to_gguf(folder, scratch / "gguf", run.charter.run.name, report, suffix=suffix)

@@ -124,6 +124,35 @@ def test_an_exported_adapter_is_merged_as_its_run_would_be(adapter: Path, merged
     assert report["dtype"] == "bfloat16"
 
 
+def test_the_adapter_of_a_local_folder_loads_as_it_is_and_names_only_the_cache(
+    checkpoint: Path, merged: Path, key: Path, tmp_path: Path
+) -> None:
+    state = write_adopted_state_folder(tmp_path / "private-project", checkpoint, Lora(rank=2), origin="")
+    adapter = tmp_path / "adapter"
+
+    # The frozen weights are not here at first.
+    (state / "frozen").rename(tmp_path / "elsewhere")
+    (warning,) = tapestry_json("export", state, "--out", tmp_path / "early", "--format", "peft")["warnings"]
+    assert "`tapestry sample INVITE` downloads it" in warning
+    assert "`tapestry sample INVITE`" in tapestry("sample", tmp_path / "early", "the", code=1)
+    (tmp_path / "elsewhere").rename(state / "frozen")
+
+    screen = tapestry("export", state, "--out", adapter, "--format", "peft")
+
+    assert f"by the path {tmp_path / 'cache'}" in screen
+    logits = logits_of(AutoPeftModelForCausalLM.from_pretrained(adapter, dtype=torch.float32))
+    torch.testing.assert_close(logits, logits_of(load_model(merged)))
+    assert tapestry_json("sample", adapter, "the", "--max-tokens", 1)["tokens"]
+    for path in adapter.iterdir():
+        assert b"private-project" not in path.read_bytes()
+        assert bytes(checkpoint) not in path.read_bytes()
+    tapestry("lineage", "sign", adapter, "--state", state, "--identity", key)
+
+    # Exporting again mends the links to a state folder that has moved.
+    tapestry("export", state.rename(tmp_path / "moved"), "--out", tmp_path / "later", "--format", "peft")
+    assert tapestry_json("sample", adapter, "the", "--max-tokens", 1)["tokens"]
+
+
 def test_the_chat_line_of_a_final_adapter_works(state: Path, tmp_path: Path) -> None:
     (line,) = chat_lines(export_final_model(shutil.copytree(state, tmp_path / "state")))
     _, *words = shlex.split(line.partition(": ")[2])

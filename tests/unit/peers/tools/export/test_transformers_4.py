@@ -11,7 +11,8 @@ from huggingface_hub import snapshot_download
 from transformers import AutoConfig, AutoTokenizer, LlamaTokenizer
 
 from peers.data.portable_tokenizer import make_tokenizer_portable
-from peers.data.tokenizer import tokenizer_digest_of
+from peers.data.tokenizer import ORIGINAL_SETTINGS_NAME, SETTINGS_NAME, copy_tokenizer, tokenizer_digest_of
+from peers.models.files import read_files
 from peers.models.reading import write_tokenizer
 from peers.tools.build import worker
 from tests.command_line import tapestry
@@ -23,6 +24,7 @@ from tests.unit.peers.tools.export import describe_tokenizers
 from tests.unit.peers.tools.export.adopted_run import write_adopted_state_folder
 from tests.unit.peers.tools.export.builds import add_stage, begin_build
 from tests.unit.peers.tools.export.describe_tokenizers import describe
+from tests.unit.peers.tools.lineage.state_folders import OWN_IDENTITY
 
 # peft itself uses the deprecated property.
 pytestmark = pytest.mark.filterwarnings("ignore:`is_gradient_checkpointing` is deprecated")
@@ -67,16 +69,37 @@ def test_rewritten_settings_give_the_same_tokens_in_transformers_5(tmp_path: Pat
     assert describe(tmp_path) == before
 
 
-def test_a_runs_export_keeps_the_pinned_tokenizer_and_says_how_to_convert_it(checkpoint: Path, tmp_path: Path) -> None:
+def test_a_runs_export_is_portable_and_still_has_the_pinned_tokenizer(checkpoint: Path, tmp_path: Path) -> None:
     adopted = save_again(shutil.copytree(checkpoint, tmp_path / "adopted"))
     state = write_adopted_state_folder(tmp_path / "state", adopted)
+    OWN_IDENTITY.save(state / "identity.key")
+    export = tmp_path / "export"
 
-    screen = tapestry("export", state, "--out", tmp_path / "first")
-    tapestry("export", tmp_path / "first", "--out", tmp_path / "second")
+    tapestry("export", state, "--out", export)
+    tapestry("export", export, "--out", tmp_path / "again")
 
-    assert tokenizer_digest_of(tmp_path / "first") == tokenizer_digest_of(adopted)
-    assert f"tapestry export {tmp_path / 'first'} --out DIR" in screen
-    assert_portable(tmp_path / "second")
+    for folder in (export, tmp_path / "again"):
+        assert_portable(folder)
+        assert describe(folder) == describe(adopted)
+        assert tokenizer_digest_of(folder) == tokenizer_digest_of(adopted)
+    # A run that adopts the export, and a corpus that is packed with it, get the pinned files.
+    pinned_settings = (adopted / SETTINGS_NAME).read_bytes()
+    assert read_files(export)[SETTINGS_NAME] == pinned_settings
+    copy_tokenizer(export, tmp_path)
+    assert (tmp_path / SETTINGS_NAME).read_bytes() == pinned_settings
+
+    sign = ("lineage", "sign", export, "--state", state)
+    tapestry(*sign)
+    tapestry("lineage", "verify", export, "--state", state)
+
+    settings = json.loads((export / SETTINGS_NAME).read_bytes())
+    (export / SETTINGS_NAME).write_text(json.dumps(settings | {"chat_template": "another"}))
+    assert "export it again" in tapestry(*sign, code=1)
+
+    # Earlier releases exported the pinned settings unchanged.
+    (export / ORIGINAL_SETTINGS_NAME).replace(export / SETTINGS_NAME)
+    tapestry(*sign)
+    tapestry("lineage", "verify", export, "--state", state)
 
 
 def save_as_a_build_does(source: Path, folder: Path) -> Path:
@@ -104,11 +127,7 @@ def test_transformers_4_makes_the_same_tokens_and_prompts(
         build = add_stage(begin_build(tmp_path / name, state))
         folders += [build / "model", tmp_path / name / "export"]
         tapestry("export", state, "--out", folders[-1])
-    # Transformers 5 has saved the adopted tokenizer, so its export needs the second step that it suggests.
-    pinned_export = folders.pop()
-    folders.append(tmp_path / "adopted" / "converted")
-    tapestry("export", pinned_export, "--out", folders[-1])
-    # A run that adopts a tokenizer for transformers 4 needs no second step.
+    # This run adopts an export, whose tokenizer has been rewritten.
     portable_state = write_adopted_state_folder(tmp_path / "state", folders[-1])
     folders.append(tmp_path / "adopted again")
     tapestry("export", portable_state, "--out", folders[-1])
