@@ -42,8 +42,8 @@ def make_chat_model(folder: Path) -> Path:
     return folder
 
 
-def make_model_table(checkpoint: Checkpoint, origin: str = ORIGIN) -> Model:
-    """Return the `[model]` table of a charter that adopts this checkpoint from `origin`, which is "" for a folder."""
+def make_model_table(checkpoint: Checkpoint) -> Model:
+    """Return the `[model]` table of a charter that adopts this checkpoint from `ORIGIN`."""
     return Model(
         config_json=checkpoint.config_json,
         parameters=checkpoint.state.parameters,
@@ -51,7 +51,7 @@ def make_model_table(checkpoint: Checkpoint, origin: str = ORIGIN) -> Model:
         state_digest=checkpoint.state.state_digest,
         checkpoint_digest=checkpoint.digest,
         tokenizer_digest=checkpoint.tokenizer_digest,
-        origin=origin,
+        origin=ORIGIN,
         licence=checkpoint.licence,
         dtype=checkpoint.dtype,
         files_digest=model_files.digest_over(checkpoint.files),
@@ -59,7 +59,7 @@ def make_model_table(checkpoint: Checkpoint, origin: str = ORIGIN) -> Model:
     )
 
 
-def write_adopted_state_folder(state: Path, checkpoint: Path, lora: Lora | None = None, origin: str = ORIGIN) -> Path:
+def write_adopted_state_folder(state: Path, checkpoint: Path, lora: Lora | None = None) -> Path:
     """Simulate two rounds of a run that begins from `checkpoint`, write a peer's state folder, and return that.
 
     The founder's file of initial weights, `charter.state0.safetensors`, is written beside the folder. With `lora`, the
@@ -67,7 +67,7 @@ def write_adopted_state_folder(state: Path, checkpoint: Path, lora: Lora | None 
     """
     charter = charter_for_tiny_model()
     adopted = adopt(checkpoint, charter.outer, charter.reduce, lora)
-    model = make_model_table(adopted, origin)
+    model = make_model_table(adopted)
     state.mkdir()
 
     if lora is not None:

@@ -32,6 +32,7 @@ from tests.command_line import tapestry
 from tests.long import LAB, LONG
 from tests.unit.peers.tools.build.inputs import PRIVATE_NOTES, MemberData
 from tests.unit.peers.tools.exit.bundles import read_run
+from tests.unit.peers.tools.export import adopted_run
 from tests.unit.peers.tools.export.adopted_run import ORIGIN, tapestry_json, write_adopted_state_folder
 from tests.unit.peers.tools.export.reference_loss import DOCUMENTS, compute_reference_loss
 from tests.unit.peers.tools.lineage.labelled_data import DataSet, write_labelled_data
@@ -125,9 +126,10 @@ def test_an_exported_adapter_is_merged_as_its_run_would_be(adapter: Path, merged
 
 
 def test_the_adapter_of_a_local_folder_loads_as_it_is_and_names_only_the_cache(
-    checkpoint: Path, merged: Path, key: Path, tmp_path: Path
+    checkpoint: Path, merged: Path, key: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    state = write_adopted_state_folder(tmp_path / "private-project", checkpoint, Lora(rank=2), origin="")
+    monkeypatch.setattr(adopted_run, "ORIGIN", "")  # as `tapestry found` records a local folder
+    state = write_adopted_state_folder(tmp_path / "private-project", checkpoint, Lora(rank=2))
     adapter = tmp_path / "adapter"
 
     # The frozen weights are not here at first.

@@ -125,9 +125,10 @@ def test_a_gguf_names_the_end_of_the_turn(run: TrainedRun, tmp_path: Path) -> No
 
 
 def test_an_exit_bundles_model_and_an_exported_adapter_stop_at_the_end_of_the_turn(
-    run: TrainedRun, tmp_path: Path
+    run: TrainedRun, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An exit bundle is the archive that a leaving member takes home. In an adapter run, its model is the adapter."""
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     OWN_IDENTITY.save(tmp_path / "peer.key")
     tapestry("exit", run.state, "--identity", tmp_path / "peer.key", "--out", tmp_path / "bundle.tar")
     with tarfile.open(tmp_path / "bundle.tar") as bundle:
