@@ -61,6 +61,25 @@ def _needs_pinned_run(options: PeerOptions) -> str:
     return "private data"
 
 
+def resolve_server_joins(texts: list[str], *, has_charter: bool) -> list[str]:
+    """Return the values of `bootstrap --join` with invites in place of hosts.
+
+    A multiaddr is looked up only if nothing else names the run, because a server must start while another is down.
+    """
+    if not texts:
+        return []
+    from swarm.net.invite import encode
+    from swarm.net.typed_address import is_address, is_multiaddr
+    from swarm.node.discovery.resolver import resolve
+
+    is_run_named = has_charter or not all(map(is_multiaddr, texts))
+    joins: list[str] = []
+    for text in texts:
+        needs_lookup = not is_run_named if is_multiaddr(text) else is_address(text)
+        joins.append(encode(resolve(text, print_message)) if needs_lookup else text)
+    return joins
+
+
 def with_pinned_address(command: Callable[..., None]) -> Callable[..., None]:
     """Let a command that signs take an address as its parameter `invite`, and give it the option `--run-id`."""
 

@@ -8,6 +8,7 @@ from typing import Annotated
 
 import typer
 
+from peers.cli.by_address import resolve_server_joins
 from peers.cli.long_work import FinalModel
 from peers.cli.output import JsonFlag
 from peers.running import options
@@ -53,7 +54,10 @@ def bootstrap(
     ] = None,
     join: Annotated[
         list[str] | None,
-        typer.Option(metavar="INVITE", help="Be a second server of this run. With --charter: fetch a lost state."),
+        typer.Option(
+            metavar="INVITE",
+            help="Be a second server of the run with this invite or address. With --charter: fetch a lost state.",
+        ),
     ] = None,
     checkpoint_disk: Annotated[float | None, typer.Option(metavar="GB", help=options.CHECKPOINT_DISK_HELP)] = None,
     memory_gb: Annotated[float | None, typer.Option(metavar="GB", help=options.MEMORY_HELP)] = None,
@@ -105,7 +109,7 @@ def bootstrap(
         state=state,
         corpus=corpus or [],
         adopt=adopt,
-        join=join or [],
+        join=resolve_server_joins(join or [], has_charter=charter is not None),
         checkpoint_disk=checkpoint_disk,
         memory_gb=memory_gb,
         stay=stay,
