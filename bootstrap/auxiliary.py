@@ -12,6 +12,7 @@ from pathlib import Path
 
 from multiaddr import Multiaddr
 
+from bootstrap.invite_secret import SecretAdmission
 from bootstrap.listening import Announce, ListeningReport, invite_addresses, sign_addresses
 from bootstrap.mirror import keep_mirroring
 from bootstrap.opening import remove_opening_key
@@ -72,6 +73,9 @@ class _Server:
         # A bootstrap node that is not a peer needs this founder's key to appoint a leader for round 1 (`opening.py`).
         # An auxiliary peer leads that round itself.
         remove_opening_key(Path(config.charter).with_name(OPENING_KEY_NAME), self._sink)
+        admission = SecretAdmission.load(Path(config.charter))
+        if admission is not None:
+            engine.server.issue_passport = admission.issue_passport
 
         own_addresses = invite_addresses(engine.caller.peer_id, own, outside)
         assert engine.ctx is not None, "the engine has started"

@@ -22,6 +22,7 @@ from pathlib import Path
 
 from multiaddr import Multiaddr
 
+from bootstrap.invite_secret import SecretAdmission
 from bootstrap.listening import Announce, ListeningReport, invite_addresses, sign_addresses
 from bootstrap.opening import POLL_EVERY_S, Opening
 from bootstrap.reconnecting import keep_reconnecting
@@ -152,6 +153,7 @@ class BootstrapNode:
         """Appoints the peer that begins the run, or is None if the founders have named the first peers themselves."""
 
         self._issued_passport = _read_passport(charter.with_name(BOOTSTRAP_PASSPORT_NAME))
+        self._admission = SecretAdmission.load(charter)
         self._documents = DocumentStore(self._store, sink)
         self._documents.scan_folder(self._witness.chain.position.rules)
         check_not_expired(self._run_now.charter, unix_s())
@@ -282,6 +284,7 @@ class BootstrapNode:
             judge=lambda signed, remote: self._run_now.rules.admit(signed, remote, unix_s()),
             documents=lambda: self._documents.held,
             proposals=self._board,
+            issue_passport=None if self._admission is None else self._admission.issue_passport,
             on_admitted=PassportLog(self._state).keep,
         )
 

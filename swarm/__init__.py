@@ -23,6 +23,7 @@ from swarm.moved import MOVED as _MOVED
 from swarm.moved import install_aliases as _install_aliases
 
 if TYPE_CHECKING:
+    from peers.hosting.script import start
     from peers.hugging_face import TapestryCallback, frozen_folder, lora_config
     from peers.training.inner_optimizer import inner_optimizer
     from peers.training.learning_rate import set_rate
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
 _install_aliases(_MOVED)
 
 _LAZY_MODULES = {
+    "start": "peers.hosting.script",
     "SwarmOptimizer": "swarm.diloco.optimizer",
     "set_rate": "peers.training.learning_rate",
     "inner_optimizer": "peers.training.inner_optimizer",
@@ -42,6 +44,7 @@ _LAZY_MODULES = {
 
 __all__ = [
     "join",
+    "start",
     "Swarm",
     "SwarmOptimizer",
     "set_rate",

@@ -6,7 +6,7 @@ tensors. Integers and masks are *constants*, which stay outside it (`swarm.diloc
 
 import math
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import cast, get_args
@@ -60,15 +60,19 @@ def read_state_dict(path: Path) -> StateDict:
             f"{path} is not a safetensors file ({first_line(error.__context__ or error)}): write one with "
             "safetensors.torch.save_model(model, FILE)"
         ) from None
+    return divide_tensors(tensors, str(path))
 
+
+def divide_tensors(tensors: Mapping[str, Tensor], source: str) -> StateDict:
+    """Divide a model's tensors into shared ones and constants. A ModelError names their `source`."""
     shared = {name: tensor for name, tensor in tensors.items() if tensor.is_floating_point() and not _is_mask(tensor)}
     if not any(tensor.numel() for tensor in shared.values()):
-        raise ModelError(f"{path} holds no floating-point tensor")
+        raise ModelError(f"{source} holds no floating-point tensor")
     vector = {schema_key(name): to_vector_form(name, tensor) for name, tensor in shared.items()}
     for name in shared:
         key = schema_key(name)
         if key != name and not vector[key].isfinite().all():  # only running statistics have another key
-            raise ModelError(f"{printable(name)} in {path} has a NaN, an infinity or a negative variance: reset it")
+            raise ModelError(f"{printable(name)} in {source} has a NaN, an infinity or a negative variance: reset it")
 
     entries = {
         name: Entry(_FLOATS.get(tensor.dtype, "float32"), tuple(tensor.shape)) for name, tensor in shared.items()
@@ -76,7 +80,7 @@ def read_state_dict(path: Path) -> StateDict:
     constants = {name: tensor for name, tensor in tensors.items() if name not in shared}
     layout = Layout(entries, constants)
     if sum(map(len, layout.files().values())) > MAX_BYTES:
-        raise ModelError(f"the integers and masks in {path} take more than {MAX_BYTES / 1e6:.0f} MB: leave them out")
+        raise ModelError(f"the integers and masks in {source} take more than {MAX_BYTES / 1e6:.0f} MB: leave them out")
     return StateDict(layout, vector)
 
 

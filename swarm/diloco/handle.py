@@ -1,4 +1,4 @@
-"""Defines `Swarm`, the handle to a run that `swarm.join` returns to a training script.
+"""Defines `Swarm`, the handle to a run that `swarm.join` and `swarm.start` return to a training script.
 
 A `Swarm` wraps the script's optimizer, and leaves the run cleanly at the end. It reaches its node in one of three ways.
 Normally the script has started the node itself (`NodeProcess`). Under `tapestry join --trainer`, the supervisor has
@@ -17,7 +17,7 @@ from contextlib import suppress
 from functools import cached_property, partial
 from pathlib import Path
 from types import FrameType
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING, Protocol, Self
 
 from swarm import events
 from swarm.charter import files, signing
@@ -107,6 +107,17 @@ class FirstRanksNode:
         """Do nothing, because the first rank ends the node."""
 
 
+class Host(Protocol):
+    """The further duties of a script that hosts its run with `swarm.start`."""
+
+    def local_patterns(self, model: "torch.nn.Module", given: Sequence[str]) -> tuple[str, ...]:
+        """Add the patterns of `swarm.start` to those of `wrap`. Raises UsageError if the initial weights match one."""
+        ...
+
+    def close(self) -> None:
+        """Stop the run's server."""
+
+
 def log_note(note: Note) -> None:
     """Write a note from the node to the `tapestry` logger."""
     _log.log(logging.WARNING if note.is_warning else logging.INFO, "%s", note.text)
@@ -155,6 +166,9 @@ class Swarm:
         self.charter = signed.charter
         """The run's charter."""
         self.run_id = signing.run_id(self.charter)
+        self.invite: str | None = None
+        """The invite with which others join this run, or None if this process has joined without one."""
+        self.host: Host | None = None
         self._score: Callable[[torch.nn.Module], float] | None = None
         self._optimizer: SwarmOptimizer | None = None
         self._has_left = False
@@ -223,6 +237,8 @@ class Swarm:
             )
 
         patterns = read_patterns(local)
+        if self.host is not None:
+            patterns = self.host.local_patterns(model, patterns)
         if patterns:
             self._check_local_is_possible()
         local_parameters = LocalParameters(model, patterns)
@@ -404,7 +420,14 @@ class Swarm:
             self._release_ctrl_c()
             if optimizer is not None:
                 optimizer.release_loop()
+            self._close_processes()
+
+    def _close_processes(self) -> None:
+        try:
             self._node.close()
+        finally:
+            if self.host is not None:  # The node needs the server in order to hand over its vote.
+                self.host.close()
 
     def _warn_if_unfinished(self) -> None:
         if self._optimizer is not None and not self._optimizer.is_finished and self._ranks.is_first:

@@ -28,12 +28,14 @@ from msgspec.structs import replace
 
 from swarm.charter import files
 from swarm.charter import passport as passports
+from swarm.charter.countries import code_of
+from swarm.charter.rules import UNNAMED_JURISDICTION
 from swarm.charter.signing import SignedCharter
 from swarm.clock import process_s, unix_s
 from swarm.diloco.handle import FirstRanksNode, SupervisedNode, Swarm, log_event
 from swarm.diloco.ranks import Ranks, discover_ranks
 from swarm.errors import CharterError, NetworkError, PolicyError, UnlabelledDataError, UsageError
-from swarm.net.invite import Invite, decode, encode, expand_invites
+from swarm.net.invite import Invite, decode, encode, expand_invites, prove_secret, secret_in
 from swarm.net.typed_address import is_address
 from swarm.node.discovery.resolver import is_host, require_pinned, resolve
 from swarm.node.lifecycle.cgroup import vector_budget_bytes
@@ -48,11 +50,25 @@ from swarm.sovereignty.artefacts import DataUsed
 from swarm.sovereignty.lattice import join_all, restrictions_of
 from swarm.sovereignty.policy import OPEN_ONLY, Policy, read_policy
 from swarm.sovereignty.reasons import Reason
+from swarm.storage.disk import disk_errors, replace_file
 from swarm.storage.policies import keep_policy
 
 _log = logging.getLogger("tapestry")
 START_LIMIT_S = 120.0
 PathText = str | Path
+_DEFAULT_POLICY = f"""\
+version = 2
+
+[[dataset]]
+name = "own-loop"
+files = ["**"]
+label = "controlled"
+residency = "{UNNAMED_JURISDICTION}"
+licence = "unknown"
+language = "und"
+uses = ["shared-base"]
+"""
+"""Labels the data of a loop in a run of `swarm.start`. It may be private, so it does not count as open."""
 
 
 def join(
@@ -78,10 +94,12 @@ def join(
     Args:
         invite: as `tapestry bootstrap` prints it; or the server's multiaddr; or its `HOST[:PORT]`, with `run_id`. If
             the run needs a passport and this peer has none, the call logs the line that a member must type, and waits.
+            The invite of `swarm.start` admits its holder at once.
         charter: charter file; fetched from the swarm if left out.
         bootstrap: invites or multiaddrs to join through, or a single one.
         policy: policy file that labels the data this loop trains on; `policy.toml` beside the charter if there is one.
             Without either the data of an open run counts as open, with a warning; a members' run is refused.
+            With the invite of `swarm.start`, the data is labelled `controlled` if this is left out.
         identity: key file; made in the state folder if left out.
         passport: passport file; needed unless the run admits volunteers or `invite` is given.
         jurisdiction: a country's name or ISO 3166 code, for a volunteer in an open run.
@@ -114,6 +132,9 @@ def join(
         contacts = expand_invites(joins, run_id, invite=invite)
         decoded_invite = None if invite is None else decode(invite)
         folder = _choose_state_folder(state, decoded_invite)
+        secret = b"" if invite is None else secret_in(invite)
+        if secret and policy is None:
+            policy = _write_default_policy(folder)
         data_policy = _load_policy(policy, charter)
         keep_policy(folder, data_policy)
 
@@ -134,7 +155,9 @@ def join(
             needs_frozen=True,  # the node fetches frozen weights only after the loop has searched for them
             began_s=process_s(),
         )
-        if decoded_invite is not None and passport is None:
+        if secret and passport is None:
+            node, signed = _start_node(_with_passport_for_secret(config, secret))
+        elif decoded_invite is not None and passport is None:
             node, signed = _start_invited_node(config, decoded_invite)
         else:
             node, signed = _start_node(config)
@@ -144,6 +167,7 @@ def join(
             )
 
         handle = Swarm(node, signed, ranks, folder.absolute())
+        handle.invite = invite
         ranks.broadcast_bytes(handle.where)
         return handle
     except BaseException:
@@ -207,6 +231,23 @@ def _start_invited_node(config: NodeConfig, invite: Invite) -> tuple[NodeProcess
     return _start_node(replace(config, passport=str(passport_path)))
 
 
+def _with_passport_for_secret(config: NodeConfig, secret: bytes) -> NodeConfig:
+    """Return the config with the state folder's passport, which the run's server issues for its invite's secret."""
+    passport_path = Path(config.state, PASSPORT_NAME).absolute()
+    if not _has_passport_for(config.jurisdiction, passport_path):
+        with StateLock(passport_path.parent), PreflightProcess(config, ()) as preflight:
+            preflight.wait_for_passport(prove_secret(secret, preflight.found().peer_id))
+    return replace(config, passport=str(passport_path))
+
+
+def _has_passport_for(jurisdiction: str | None, path: Path) -> bool:
+    """Return whether a passport is stored, and has the country that the user names, if any."""
+    if not path.exists():
+        return False
+    certified = passports.read(path).payload.jurisdiction
+    return not jurisdiction or code_of(jurisdiction, "jurisdiction", [certified]) == certified
+
+
 def _join_first_rank(ranks: Ranks) -> Swarm:
     """Wait on a later rank until the first one has started the node, and attach to that node.
 
@@ -255,6 +296,15 @@ def _load_policy(policy: PathText | None, charter: PathText | None) -> Policy:
     if not data_policy.datasets:
         raise UnlabelledDataError(f"{path} has no [[dataset]]: data without a label is refused")
     return data_policy
+
+
+def _write_default_policy(folder: Path) -> Path:
+    """Write the policy of a loop that has none in a run of `swarm.start`, and return its file."""
+    path = folder / "default-policy.toml"
+    with disk_errors(folder, "use the folder"):
+        folder.mkdir(parents=True, exist_ok=True)
+    replace_file(path, [_DEFAULT_POLICY.encode()])
+    return path
 
 
 def _find_policy_file(policy: PathText | None, charter: PathText | None) -> Path | None:

@@ -14,8 +14,15 @@ those of an invite:
     16    the secret
     2     the member's country
     2 + n the length of the member's name, and the name in UTF-8
+
+The invite of a run from `swarm.start` has a secret too, with which any number of peers get a passport from the run's
+server. `decode` drops that secret, so that no command stores or shows it. It comes before the bytes of an invite:
+
+    1     the marker 129
+    16    the secret
 """
 
+import hmac
 import re
 import struct
 import unicodedata
@@ -40,6 +47,8 @@ SECRET_BYTES = 16
 
 _VERSION = 1
 _INVITATION = b"\x80"
+_WITH_SECRET = b"\x81"
+_PROOF_DOMAIN = b"invite secret:"
 _MEMBER = struct.Struct(f">c{SECRET_BYTES}s2sH")
 _RUN_ID_BYTES = 32
 _LENGTH = struct.Struct(">H")
@@ -104,6 +113,23 @@ def encode(invite: Invite | Invitation) -> str:
     return base58.b58encode_check(b"".join(pieces)).decode()
 
 
+def encode_with_secret(invite: Invite, secret: bytes) -> str:
+    """Encode an invite together with the secret that admits its holders."""
+    assert len(secret) == SECRET_BYTES, len(secret)
+    return base58.b58encode_check(_WITH_SECRET + secret + base58.b58decode_check(encode(invite))).decode()
+
+
+def secret_in(text: str) -> bytes:
+    """Return the secret that `encode_with_secret` has put into an invite, or b"" if it has none. Raises as `decode`."""
+    secret, _ = _split_secret(_decode_letters(text))
+    return secret
+
+
+def prove_secret(secret: bytes, peer: str) -> bytes:
+    """Return the proof that the peer with this id holds an invite's secret. It is of no use to any other peer."""
+    return hmac.digest(secret, _PROOF_DOMAIN + peer.encode(), "sha256")
+
+
 def decode(text: str) -> Invite:
     """Like `decode_any`, but refuse an invitation, for commands that cannot use one."""
     decoded = decode_any(text)
@@ -120,21 +146,34 @@ def decode_any(text: str) -> Invite | Invitation:
     Raises:
         UsageError: The invite is truncated, mistyped or of a later version, or the text is not an invite.
     """
+    data = _decode_letters(text)
+    if data.startswith(_INVITATION):
+        return _parse_invitation(data, text)
+    _, invite_data = _split_secret(data)
+    return _parse_invite(invite_data, text)
+
+
+def _decode_letters(text: str) -> bytes:
+    """Return the bytes that a pasted text encodes, or raise UsageError."""
     if len(text) > MAX_LETTERS:
         raise UsageError(f"an invite has at most {MAX_LETTERS:,} letters, not {len(text):,}: paste it alone")
 
     letters = _clean_pasted(text)
     _check_letters(letters, text)
     try:
-        data = base58.b58decode_check(letters)
+        return base58.b58decode_check(letters)
     except ValueError:
         raise UsageError(
             "the invite is cut or has a wrong letter: copy it again, from its first letter to its last"
         ) from None
 
-    if data.startswith(_INVITATION):
-        return _parse_invitation(data, text)
-    return _parse_invite(data, text)
+
+def _split_secret(data: bytes) -> tuple[bytes, bytes]:
+    """Return the secret before an invite's bytes, which is empty if there is none, and those bytes."""
+    if not data.startswith(_WITH_SECRET):
+        return b"", data
+    rest = data.removeprefix(_WITH_SECRET)
+    return rest[:SECRET_BYTES], rest[SECRET_BYTES:]
 
 
 def _clean_pasted(text: str) -> str:

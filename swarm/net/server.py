@@ -133,6 +133,8 @@ class Server:
     proposals: Proposals | None = None
     take_passport: Callable[[SignedPassport], bool] | None = None
     """Receives the valid passports that members' peers deliver, and returns whether one will reach its peer."""
+    issue_passport: Callable[[PeerId, wire.AskPassport], bytes | None] | None = None
+    """Returns a new passport for a caller that proves the secret of the run's invite, and None for any other."""
     on_admitted: Callable[[SignedPassport], None] | None = None
     """Receives the passport of every admitted caller, before anything is sent to it."""
     priorities: Priorities = field(default_factory=Priorities)
@@ -187,7 +189,7 @@ class Server:
             case wire.TryLink():
                 await self._trials.serve(stream)
             case wire.AskPassport():
-                await stream.send(self._waiting_room.ask(stream.remote))
+                await stream.send(self._find_passport(stream.remote, request))
             case wire.GivePassport():
                 await stream.send(self._receive_passport(request.passport, passport))
             case wire.AnswerInvitation():
@@ -197,6 +199,11 @@ class Server:
                 await self.observe(stream, request, not is_stranger)
             case _:
                 await self._serve_restricted(stream, request, passport)
+
+    def _find_passport(self, peer: PeerId, request: wire.AskPassport) -> wire.PassportIs | wire.Missing:
+        """Return a new passport if the peer holds the invite's secret, or else the one that a member has left."""
+        issued = None if self.issue_passport is None else self.issue_passport(peer, request)
+        return self._waiting_room.ask(peer) if issued is None else wire.PassportIs(issued)
 
     def _receive_passport(self, data: bytes, senders_passport: Passport | str) -> wire.PassportTaken | wire.Refusal:
         """Accept a passport for a waiting peer from anybody, and one for a volunteer only from a member's peer."""

@@ -36,7 +36,8 @@ def main() -> None:
                 run_node(_with_own_descriptors(order.node))
                 return
             preflight = Preflight(config)
-            findings = run_loop(preflight.inspect() if isinstance(order, Inspect) else preflight.wait_for_passport())
+            work = preflight.inspect() if isinstance(order, Inspect) else preflight.wait_for_passport(order.proof)
+            findings = run_loop(work)
             print(msgspec.json.encode(findings).decode(), flush=True)
     except TapestryError as error:
         write_cause(error)

@@ -2,6 +2,7 @@
 
 import re
 import runpy
+import shutil
 import signal
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -15,7 +16,7 @@ from safetensors.torch import load_file
 import swarm
 from swarm import events
 from swarm.charter import files, passport, signing
-from swarm.net.invite import Invite, encode
+from swarm.net.invite import Invite, decode, encode
 from tests.long import LAB
 from tests.pages import START_PAGES
 from tests.processes.charters import new_key
@@ -124,57 +125,104 @@ def wait_for_low_loss(loop: RunningCommand) -> None:
     wait_for("a low loss", has_learnt)
 
 
-def test_friends_train_a_vision_net_whose_run_is_steered(slow_steps: SlowSteps, tmp_path: Path) -> None:
-    """Runs the commands of docs/start/own-loop.md, with a restart, a rollback and a new learning rate in between.
+def copy_examples_for_a_test() -> None:
+    """Replace the reader's link to examples/ by a copy that stays on the loopback, and has quick and endless rounds."""
+    source = Path("examples/together.py").read_text("utf-8")
+    replacements = {
+        "ROUNDS = 20": "ROUNDS = None",
+        "swarm.start(model,": f"swarm.start(model, listen={LOOPBACK!r}, round_seconds=0.5,",
+        "swarm.join(invite,": f"swarm.join(invite, listen=[{LOOPBACK!r}],",
+        "model = make_model()": "model = make_model()\nif not sys.argv[1:]: save_model(model, 'untrained.safetensors')",
+    }
+    for old, new in replacements.items():
+        assert old in source
+        source = source.replace(old, new)
 
-    The page works in out/loop. It saves the untrained model of examples/vision.py as net.safetensors, founds the run
-    "stripes" on it, and starts the server. It then starts the example for ada and for bo, which save their weights as
-    ada.safetensors and bo.safetensors, exports the model to model/, and finishes the run.
+    Path("examples").unlink()
+    Path("examples").mkdir()
+    shutil.copy(VISION_EXAMPLE, "examples")
+    Path("examples/together.py").write_text(source, "utf-8")
+
+
+def wait_for_invite(host: RunningCommand) -> str:
+    wait_for("the invite", lambda: "\n" in host.stdout or not host.is_running)
+    assert host.is_running, host.stderr
+    return host.stdout.splitlines()[0].split()[-1]
+
+
+def has_averaged_two_updates(state: Path) -> bool:
+    *lines, _ = (state / "events.jsonl").read_bytes().split(b"\n")
+    logged = [events.decode_line(line).event for line in lines]
+    return any(isinstance(event, events.RoundCommitted) and len(event.trained) == 2 for event in logged)
+
+
+def test_friends_train_a_vision_net_whose_run_is_steered(
+    cleanup: ExitStack, slow_steps: SlowSteps, tmp_path: Path
+) -> None:
+    """Runs the commands of docs/start/own-loop.md, with restarts, a rollback and a new learning rate in between.
+
+    The page starts examples/together.py as the host, whose run is in together-run, and then as a guest. It exports the
+    model to model/, and finishes the run. The loops save their weights as host.safetensors and guest.safetensors.
     """
     with PageReader(START_PAGES / "own-loop.md", tmp_path) as reader:
-        reader.run("tapestry found", "--round-seconds", 0.5)
-        server = reader.bootstrap()
-        ada = reader.start("python vision.py INVITE --state ada", "--listen", LOOPBACK)
-        bo = reader.start("python vision.py INVITE --state bo", "--listen", LOOPBACK)
-        server.wait_for(events.RoundCommitted, lambda event: len(event.trained) == 2)
+        copy_examples_for_a_test()
+        host = reader.start("python examples/together.py")
+        invite = wait_for_invite(host)
+        reader.values["INVITE"] = invite
+        untrained = load_file(Path("untrained.safetensors").rename("initial.safetensors"))
 
-        # Bo leaves with Ctrl+C, and comes back.
-        assert bo.end(signal.SIGINT) == 0, bo.stderr
-        assert "left the run; saved: the Shared Base" in bo.stderr
-        assert "Shared Base of round" in bo.stdout
-        bo = reader.restart(bo)
+        # The host leaves with Ctrl+C, and resumes the same run.
+        wait_for("round 2", lambda: "round 2: " in host.stdout)
+        assert host.end(signal.SIGINT) == 0, host.stderr
+        host = reader.restart(host)
+        assert wait_for_invite(host) == invite
+        wait_for("a further round", lambda: ": loss " in host.stdout)
+        assert "round 1: " not in host.stdout
+
+        # Without the secret, the run's id and address yield no weights.
+        stranger = run_in_process("export", encode(decode(invite)), "--out", "stolen")
+        assert stranger.returncode != 0
+        assert "--identity" in stranger.stderr
+
+        # A guest trains, leaves with Ctrl+C, and comes back with another script for the same model.
+        guest = reader.start("python examples/together.py INVITE")
+        wait_for("a round of both loops", lambda: has_averaged_two_updates(Path("together-run/peer")))
+        assert guest.end(signal.SIGINT) == 0, guest.stderr
+        assert "left the run; saved: the Shared Base" in guest.stderr
+        assert "Shared Base of round" in guest.stdout
+        options = ("--listen", LOOPBACK, "--out", "guest.safetensors")
+        guest = start_script(cleanup, forked_interpreter(), VISION_EXAMPLE, invite, *options)
 
         # The founder rolls the run back to its beginning.
-        as_founder = (reader.values["INVITE"], "--identity", "stripes-founder.key")
+        as_founder = (invite, "--identity", "together-run-founder.key")
         assert run_json("run", "rollback", *as_founder, "--round", 0)["lost_rounds"] > 0
-        wait_for("the rollback", lambda: "back to round 0" in ada.stderr)
+        wait_for("the rollback", lambda: "back to round 0" in host.stderr)
 
         # The founder lowers the rate. At the first rate, BatchNorm's statistics lag so far behind the weights that
         # the final accuracy would be a matter of luck.
         run_json("run", "set", *as_founder, "--inner-lr", 0.002)
-        wait_for("the new rate", lambda: all("at rate 0.002\n" in loop.stdout for loop in (ada, bo)))
+        wait_for("the new rate", lambda: all("at rate 0.002\n" in loop.stdout for loop in (host, guest)))
         with slow_steps.full_speed():
-            wait_for_low_loss(ada)
+            wait_for_low_loss(host)
             reader.run("tapestry run finish")
-            for process in (ada, bo, server):
+            for process in (host, guest):
                 assert process.end() == 0, process.stderr
 
     # Both loops end with the server's final model, in which every floating-point tensor has changed.
-    folder = tmp_path / "out/loop"
-    final = load_file(server.state / "final-model/model.safetensors")
-    untrained = load_file(folder / "net.safetensors")
-    weights_of_ada = load_file(folder / "ada.safetensors")
-    weights_of_bo = load_file(folder / "bo.safetensors")
+    run_json("export", tmp_path / "together-run/server", "--out", tmp_path / "final")
+    final = load_file(tmp_path / "final/model.safetensors")
+    weights_of_host = load_file(tmp_path / "host.safetensors")
+    weights_of_guest = load_file(tmp_path / "guest.safetensors")
     for name in untrained:
         if untrained[name].is_floating_point():
-            assert final[name].equal(weights_of_ada[name]), name
-            assert final[name].equal(weights_of_bo[name]), name
+            assert final[name].equal(weights_of_host[name]), name
+            assert final[name].equal(weights_of_guest[name]), name
             assert not final[name].equal(untrained[name]), name
 
     # The export from the middle of the run fits the example's model. Loading would raise an error otherwise.
     example = runpy.run_path(VISION_EXAMPLE)
     model = example["make_model"]()
-    model.load_state_dict(load_file(folder / "model/model.safetensors"))
+    model.load_state_dict(load_file(tmp_path / "model/model.safetensors"))
 
     model.load_state_dict(final)
     assert example["accuracy"](model) > 0.95

@@ -341,6 +341,11 @@ class TryLink(Frame, frozen=True):
 class AskPassport(Frame, frozen=True):
     """Asks whether a member has left a passport for the waiting caller. The answer is `PassportIs` or `Missing`."""
 
+    proof: bytes = b""
+    """Shows that the caller holds the secret of the run's invite (`swarm.net.invite.prove_secret`)."""
+    jurisdiction: str = ""
+    """The country that a caller with a proof states for its passport, if any."""
+
 
 class GivePassport(Frame, frozen=True):
     """Leaves a passport for a waiting peer. The answer is `PassportTaken` or `Refusal`. Anyone may deliver it.

@@ -26,6 +26,8 @@ OPENING_KEY_NAME = "opening.key"
 """The founder's key with which a bootstrap node appoints the peer that leads round 1 (`bootstrap/opening.py`)."""
 BOOTSTRAP_PASSPORT_NAME = "bootstrap.passport"
 """The passport with which the bootstrap node acts as an auxiliary peer."""
+INVITE_SECRET_NAME = "invite.secret"
+"""The secret whose holders the server admits. Only `swarm.start` writes it."""
 
 BOOTSTRAP_ADDRESS = "/ip4/0.0.0.0/tcp/31337"
 """The address at which a bootstrap node listens by default."""
@@ -33,6 +35,11 @@ BOOTSTRAP_ADDRESS = "/ip4/0.0.0.0/tcp/31337"
 # A state folder that belongs to one run is named by this prefix and this many characters of the run's id.
 RUN_PREFIX = "run-"
 RUN_CHARACTERS = 16
+
+
+def founder_key_path(run_folder: Path) -> Path:
+    """Return the usual place of a founder's key, which is beside the run's folder, since that goes to servers."""
+    return run_folder.with_name(f"{run_folder.name}-founder.key")
 
 
 def state_folder_for(run_id: str) -> Path:

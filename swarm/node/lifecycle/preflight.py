@@ -21,6 +21,7 @@ from swarm import events
 from swarm.chain.run import Run
 from swarm.charter import passport as passports
 from swarm.charter.admission import Admitted, Reason, Refused
+from swarm.charter.countries import code_of, format_country
 from swarm.charter.documents import write_document
 from swarm.charter.manifest import MEASURED_DEADLINES
 from swarm.clock import unix_s
@@ -54,6 +55,8 @@ from swarm.storage.store import DiskStore
 from swarm.versioning import serialization
 
 _ASK_LIMIT_S = 5.0
+_MAX_PROOF_ATTEMPTS = 8
+"""A server that has just started needs a moment before it accepts the secret of its invite."""
 _MAX_TRIAL_PEERS = 2
 """The number of peers with which the link is measured. The best result counts, since their link may be the slow one."""
 _MAX_TRIAL_BYTES = 4 * _MAX_TRIAL_PEERS * sum(LOADS_BYTES)
@@ -87,10 +90,15 @@ class Preflight:
             async with opening as network:
                 return await network.during(self._enter_then(self._inspect, ledger, network))
 
-    async def wait_for_passport(self) -> Findings:
-        """After an inspection, wait until a member has signed a passport for this peer. Errors are as in `inspect`."""
+    async def wait_for_passport(self, proof: bytes = b"") -> Findings:
+        """After an inspection, wait until a member has signed a passport for this peer. Errors are as in `inspect`.
+
+        Args:
+            proof: Shows that this peer holds the secret of the run's invite. The wait is then limited.
+        """
+        poll = partial(self._poll_for_passport, proof)
         with Ledger(self._state / LEDGER_NAME, unix_s) as ledger:
-            return await run_as_client(self._key_path, partial(self._enter_then, self._poll_for_passport, ledger))
+            return await run_as_client(self._key_path, partial(self._enter_then, poll, ledger))
 
     async def _enter_then(self, work: _Work, ledger: Ledger, network: Network) -> Findings:
         """Dial the run's peers, and do `work` with those that answer."""
@@ -170,7 +178,7 @@ class Preflight:
         return next(event for event in emitted if isinstance(event, events.Reachable))
 
     async def _poll_for_passport(
-        self, audited: AuditedTransport, network: Network, addresses: Sequence[Multiaddr]
+        self, proof: bytes, audited: AuditedTransport, network: Network, addresses: Sequence[Multiaddr]
     ) -> Findings:
         """Wait until one of the peers in `join` hands over a passport that admits this peer."""
         transport = network.transport
@@ -191,16 +199,32 @@ class Preflight:
             )
 
         servers = group_by_peer(self._join_addresses)
+        request = wire.AskPassport(proof, self._stated_jurisdiction(run) if proof else "")
+        attempts = 0
         while True:
-            answers = await asyncio.gather(*(_ask_passport(caller, peer) for peer in servers))
+            answers = await asyncio.gather(*(_ask_passport(caller, peer, request) for peer in servers))
             for answer in answers:
                 if isinstance(answer, wire.PassportIs) and self._is_admitted(run, answer.passport, clock_check):
                     write_document(self._state / PASSPORT_NAME, answer.passport, PassportError)
                     return Findings(peer_id=self._identity.peer_id)
 
+            attempts += 1
+            if proof and attempts >= _MAX_PROOF_ATTEMPTS:
+                raise PassportError(
+                    "the run's server has not accepted the secret in this invite: ask its host for the current invite"
+                )
             if all(answer is None for answer in answers):
                 await dial_all(transport, servers)  # A node that was restarted has to be dialled again.
             await asyncio.sleep(ASK_EVERY_S)
+
+    def _stated_jurisdiction(self, run: Run) -> str:
+        """Return the code of the country that the user has named, or "" if there is none."""
+        if not self._config.jurisdiction:
+            return ""
+        code = code_of(self._config.jurisdiction, "jurisdiction", run.charter.jurisdictions)
+        if code not in run.charter.jurisdictions:
+            raise PassportError(f"{format_country(code)} is none of the run's jurisdictions: name another, or none")
+        return code
 
     def _is_admitted(self, run: Run, passport: bytes, clock_check: ClockCheck) -> bool:
         """Return whether a passport admits this peer. Raise `PassportError` if only a wrong clock may prevent that."""
@@ -224,12 +248,12 @@ async def _ask_open_round(caller: Caller, peer: PeerId) -> int:
     return answer.head + 1
 
 
-async def _ask_passport(caller: Caller, peer: PeerId) -> wire.PassportIs | wire.Missing | None:
+async def _ask_passport(
+    caller: Caller, peer: PeerId, request: wire.AskPassport
+) -> wire.PassportIs | wire.Missing | None:
     """Ask a peer whether it has a passport for this one, and return None if it does not answer."""
     try:
-        return await caller.ask(
-            peer, wire.AskPassport(), wire.PassportIs | wire.Missing, wire.MAX_HELLO_BYTES, _ASK_LIMIT_S
-        )
+        return await caller.ask(peer, request, wire.PassportIs | wire.Missing, wire.MAX_HELLO_BYTES, _ASK_LIMIT_S)
     except (StreamLostError, ProtocolError):
         return None
 

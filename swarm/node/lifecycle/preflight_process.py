@@ -69,9 +69,9 @@ class PreflightProcess(Child, AbstractContextManager["PreflightProcess"]):
         code = self.process.wait()
         raise NetworkError(read_cause(stderr, code) or f"the look at the run {describe_exit(code)}")
 
-    def wait_for_passport(self) -> Findings:
-        """Wait until a member has admitted this peer. Errors are those of `found`."""
-        self._send_order(WaitForPassport())
+    def wait_for_passport(self, proof: bytes = b"") -> Findings:
+        """Wait until a member or the server, for a `proof`, has admitted this peer. Errors are those of `found`."""
+        self._send_order(WaitForPassport(proof))
         return self.found()
 
     def __exit__(self, *_: object) -> None:

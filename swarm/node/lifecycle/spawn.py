@@ -55,6 +55,9 @@ class Inspect(msgspec.Struct, frozen=True, tag=True):
 class WaitForPassport(msgspec.Struct, frozen=True, tag=True):
     """The order to wait, after an inspection, until a member has signed a passport for this peer."""
 
+    proof: bytes = b""
+    """Shows that this peer holds the secret of the run's invite, for which the server signs a passport at once."""
+
 
 class Become(msgspec.Struct, frozen=True, tag=True):
     """The final order, to run as a node with this config."""

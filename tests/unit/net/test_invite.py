@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from swarm.errors import UsageError
-from swarm.net.invite import MAX_ADDRESSES, MAX_LETTERS, Invite, decode, encode
+from swarm.net.invite import MAX_ADDRESSES, MAX_LETTERS, Invite, decode, encode, encode_with_secret, secret_in
 from tests.long import example_count
 from tests.simulation import peer_identity
 
@@ -146,3 +146,16 @@ def test_longest_possible_invite_is_within_the_length_limit() -> None:
 @given(st.binary(max_size=200))
 def test_arbitrary_bytes_are_refused_cleanly(data: bytes) -> None:
     assert get_refusal(to_text(VERSION_AND_RUN_ID + data))
+
+
+def test_an_invite_with_a_secret_is_an_ordinary_invite_to_every_command() -> None:
+    secret = bytes(range(16))
+    pasted = f" {encode_with_secret(INVITE, secret)}.\n"
+
+    assert secret_in(pasted) == secret
+    assert encode(decode(pasted)) == TEXT
+    assert secret_in(TEXT) == b""
+
+
+def test_a_secret_without_an_invite_is_refused() -> None:
+    assert "is no invite" in get_refusal(to_text(b"\x81" + bytes(range(16))))

@@ -1,7 +1,8 @@
 """A node's two services for newcomers, which have no passport yet.
 
 In a *link trial*, the node exchanges loads of bytes with the newcomer, which measures the speed of its link from them.
-The node also holds a passport that a member hands in, until the newcomer that waits for it asks again.
+The node also holds a passport that a member hands in, until the newcomer that waits for it asks again. The server
+of `swarm.start` issues one itself, to a newcomer that holds the secret in its invite.
 """
 
 import asyncio
@@ -9,11 +10,15 @@ import asyncio
 import pytest
 
 from benchmarks.memory_network import Link
-from swarm.clock import monotonic_s
+from bootstrap.invite_secret import SecretAdmission
+from swarm.charter import passport as passports
+from swarm.charter.admission import Admitted, admit
+from swarm.clock import monotonic_s, unix_s
 from swarm.identity.key import Identity
 from swarm.net import wire
 from swarm.net.audited import AuditedTransport
 from swarm.net.calls import Caller
+from swarm.net.invite import prove_secret
 from swarm.net.link_trial import LOADS_BYTES, try_link
 from swarm.net.server import FORGET_AFTER_S
 from swarm.net.transport import StreamLostError
@@ -22,9 +27,10 @@ from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import Ledger
 from swarm.versioning import serialization
 from tests.async_tests import in_virtual_time
-from tests.simulation import peer_identity
+from tests.simulation import MEMBER_KEYS, peer_identity
 from tests.unit.net.memory_server import (
     HELLO_WITHOUT_PASSPORT,
+    RUN,
     SERVER_PEER,
     MemoryServer,
     make_hello,
@@ -35,6 +41,7 @@ from tests.unit.net.memory_server import (
 OTHER_PEER = peer_identity(1)
 NEWCOMER = peer_identity(2)
 NEWCOMERS_PASSPORT = make_hello(NEWCOMER).passport
+SECRET = bytes(range(16))
 PERMIT = Gate(region="", label=Label.PRIVATE, min_contributors=1).protocol_permit
 
 
@@ -141,3 +148,33 @@ async def test_a_node_of_an_older_release_is_not_asked() -> None:
         assert await try_link(caller, SERVER_PEER.peer_id) is None
         with pytest.raises(StreamLostError, match="older release"):
             await caller.open(SERVER_PEER.peer_id, wire.AskPassport(), limit_s=1.0)
+
+
+@in_virtual_time
+async def test_the_secret_of_an_invite_yields_a_passport_for_the_caller() -> None:
+    async with start_memory_server() as server:
+        server.server.issue_passport = SecretAdmission(RUN.charter, MEMBER_KEYS[0], SECRET).issue_passport
+
+        answer = await ask(server, NEWCOMER, wire.AskPassport(prove_secret(SECRET, NEWCOMER.peer_id), "DE"))
+
+    assert isinstance(answer, wire.PassportIs)
+    verdict = admit(passports.decode(answer.passport), NEWCOMER.peer_id, RUN.charter, RUN.id, unix_s())
+    assert isinstance(verdict, Admitted)
+    assert verdict.passport.jurisdiction == "DE"
+
+
+@pytest.mark.parametrize(
+    ("proof", "jurisdiction"),
+    [
+        pytest.param(b"", "DE", id="no proof"),
+        pytest.param(prove_secret(bytes(16), NEWCOMER.peer_id), "DE", id="another secret"),
+        pytest.param(prove_secret(SECRET, OTHER_PEER.peer_id), "DE", id="another peer's proof"),
+        pytest.param(prove_secret(SECRET, NEWCOMER.peer_id), "no country", id="unknown jurisdiction"),
+    ],
+)
+@in_virtual_time
+async def test_any_other_request_yields_no_passport(proof: bytes, jurisdiction: str) -> None:
+    async with start_memory_server() as server:
+        server.server.issue_passport = SecretAdmission(RUN.charter, MEMBER_KEYS[0], SECRET).issue_passport
+
+        assert await ask(server, NEWCOMER, wire.AskPassport(proof, jurisdiction)) == wire.Missing()

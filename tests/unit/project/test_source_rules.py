@@ -28,6 +28,7 @@ WAITS_AND_CLOCKS = {
 }
 PUBLIC = {
     "join",
+    "start",
     "Swarm",
     "SwarmOptimizer",
     "set_rate",
