@@ -8,8 +8,9 @@ from tests.reference.markdown import Blocks, escape, format_code_block, format_p
 
 _INTRODUCTION = """\
 Use this API to bring [your own training loop](../start/own-loop.md) or [a cluster's job](../start/cluster.md) into a
-run. A loop needs only `import swarm`: `swarm.join` returns a `Swarm`, whose `wrap` method returns a `SwarmOptimizer`.
-A cluster's job imports a copy of the folder `peers/cluster` as `cluster`, so it does not need Tapestry itself."""
+run. A loop needs only `import swarm`: `swarm.start` and `swarm.join` return a `Swarm`, whose `wrap` method returns a
+`SwarmOptimizer`. A cluster's job imports a copy of the folder `peers/cluster` as `cluster`, so it does not need
+Tapestry itself."""
 _CLUSTER_NAMES_BY_MODULE = {
     "peers.cluster.job": ("await_gateway", "Gateway", "GatewayError"),
     "peers.cluster.engine": ("Engine",),

@@ -1,1 +1,1 @@
-"""Tests of `peers.hosting`."""
+"""Tests of `peers/hosting`."""
