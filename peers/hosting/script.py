@@ -233,12 +233,15 @@ def _serve(folder: Path, listen: str, announce: str | None, cleanup: ExitStack) 
 
     cleanup.enter_context(server)
     try:
-        invite = decode(server.wait_until_listening().invite)
+        announced = decode(server.wait_until_listening().invite)
     except NetworkError as error:
         # The server's advice names the options of its command.
         cause = str(error).replace("--listen", 'listen="/ip4/0.0.0.0/tcp/PORT"').replace("--announce", "announce=")
         raise NetworkError(cause) from None
 
+    # Other servers come and go, so they are left out of an invite that has to stay the same.
+    (server_id,) = admission.charter.genesis.peers
+    invite = Invite(announced.run_id, tuple(address for address in announced.addresses if address.endswith(server_id)))
     limits = offer_addresses(invite.addresses, bridged_hosts()).limits
     if limits:
         _log.warning("%s (docs/guides/networks.md)", limits)

@@ -15,11 +15,11 @@ from peers.hosting import script
 from peers.hosting.server import Announcement, ServerProcess
 from swarm.charter import files
 from swarm.diloco.handle import Swarm
+from swarm.identity.key import Identity
 from swarm.net.invite import Invite, encode, secret_in
 from swarm.node.lifecycle.state_lock import StateLock
-from tests.simulation import peer_identity
 
-ADDRESS = f"/ip4/203.0.113.7/tcp/31337/p2p/{peer_identity(1).peer_id}"
+ADDRESS = "/ip4/203.0.113.7/tcp/31337"
 PRIVATE_VALUE = 123.456
 
 
@@ -47,8 +47,15 @@ class Host:
 def host(tmp_path: Path) -> Iterator[Host]:
     folder = tmp_path / "run"
     server = MagicMock(spec=ServerProcess, state=folder / "server")
-    server.wait_until_listening.return_value = Announcement(encode(Invite("a5" * 32, (ADDRESS,))), ADDRESS)
     server.__exit__.return_value = None
+
+    def announce() -> Announcement:
+        """Return an invite that names this server, and another one that differs at every start."""
+        (server_id,) = files.read(folder / "charter.toml").charter.genesis.peers
+        addresses = (f"{ADDRESS}/p2p/{server_id}", f"{ADDRESS}/p2p/{Identity.generate().peer_id}")
+        return Announcement(encode(Invite("a5" * 32, addresses)), addresses[0])
+
+    server.wait_until_listening.side_effect = announce
 
     def attach(invite: str, **_: object) -> Swarm:
         run = Swarm(Mock(), files.read(folder / "charter.toml"))
