@@ -24,9 +24,11 @@ _POLL_S = 0.1
 def pause(state: StateOption = None, as_json: JsonFlag = False) -> None:
     """Free this machine for a while: training ends within seconds, and the others continue without it.
 
-    The peer stays in its terminal and says that it is paused, until you type `tapestry resume`.
+    The peer stays in its terminal and says that it is paused, until you type `tapestry resume`. You are warned if the
+    run cannot continue without it.
     """
     folders = _running_folders(state, "nothing to pause")
+    stall_warnings = _warn_of_stalls(folders)
     for folder in folders:
         pausing.pause(folder)
     for folder in folders:
@@ -38,8 +40,19 @@ def pause(state: StateOption = None, as_json: JsonFlag = False) -> None:
         _, limit_end = pausing.read_idle_cause(folder)
         note = f"; it was resting, and will not begin at {limit_end}" if limit_end else ""
         lines.append(f"paused: {folder}{note}")
+    lines += stall_warnings
     lines.append(f"`{pausing.format_command('resume', state)}` ends the pause")
-    print_result({"paused": [str(folder) for folder in folders]}, "\n".join(lines), as_json=as_json)
+    document = {"paused": [str(folder) for folder in folders], "warnings": stall_warnings}
+    print_result(document, "\n".join(lines), as_json=as_json)
+
+
+def _warn_of_stalls(folders: list[Path]) -> list[str]:
+    """Return a warning for each reason why a run cannot go on without these peers. Call this before they pause."""
+    from peers.running.status import read_run_state  # This loads slowly.
+
+    runs = [read_run_state(folder) for folder in folders]
+    texts = {run.describe_effect_of_pause() for run in runs if run is not None}
+    return sorted(text for text in texts if text)
 
 
 def _wait_until_idle(folder: Path) -> None:

@@ -30,7 +30,7 @@ from peers.running.messages import describe_event
 from peers.running.options import PeerOptions
 from peers.running.run_summary import estimate_lines, summarise_run
 from peers.running.screen import Screen
-from peers.running.text_terms import describe_votes, warn_of_repetition
+from peers.running.text_terms import describe_votes, warn_of_repetition, warn_of_worldwide_updates
 from swarm.chain.run import Run
 from swarm.charter import files
 from swarm.charter.manifest import Charter
@@ -39,6 +39,7 @@ from swarm.node.discovery.charters import apply_documents
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.lifecycle.paths import CHARTER_NAME, INVITE_NAME
 from swarm.node.lifecycle.preflight_process import Findings, PreflightProcess
+from swarm.sovereignty.labels import Label
 from swarm.storage.disk import replace_file
 from swarm.storage.store import DiskStore, snapshot_rounds
 
@@ -62,10 +63,12 @@ def ask_to_join(
     planned: PlannedPeer,
     screen: Screen,
     selection: DataSelection | None = None,
+    label: Label = Label.OPEN,
 ) -> NodeConfig:
     """Ask the user to take part, and return the node's settings with its jurisdiction or passport.
 
-    The command ends if the user declines. `selection` has the files of the peer's own text, if there are any.
+    The command ends if the user declines. `selection` has the files of the peer's own text, if there are any,
+    and `label` is the strictest label of that text.
 
     Raises:
         TapestryError: The peer cannot work here. Nothing of the model has been downloaded.
@@ -101,12 +104,13 @@ def ask_to_join(
         lines = lines[:1]  # The user has read the rest before.
     for line in lines:
         screen.print(line)
+    screen.warn(warn_of_worldwide_updates(label, charter))
 
     if findings.reachable is not None:
         screen.reach = findings.reachable.how
         if findings.reachable.how == "direct":
             node = msgspec.structs.replace(node, seen_host=findings.reachable.host)
-    consent.ask_for_consent(options, charter, planned, screen, is_useful=is_useful)
+    consent.ask_for_consent(options, charter, planned, screen, label, is_useful=is_useful)
 
     replace_file(state / INVITE_NAME, [encode_invite(options).encode()])
     if country:

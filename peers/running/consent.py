@@ -13,10 +13,12 @@ from peers.machine import wear
 from peers.machine.fit import PlannedPeer
 from peers.running.options import PeerOptions, parse_display_name
 from peers.running.screen import Screen
+from peers.running.text_terms import travels_worldwide
 from peers.terminal.figures import format_size
 from peers.terminal.wrapping import clip_to_width
 from swarm.charter.manifest import Charter
 from swarm.charter.rules import UNNAMED_JURISDICTION
+from swarm.sovereignty.labels import Label
 from swarm.storage.disk import replace_file
 from swarm.text import display_names
 
@@ -44,12 +46,28 @@ def agreement_file(options: PeerOptions, screen: Screen) -> Path:
     return options.folder / f"agreed-{hashlib.sha256(terms.encode()).hexdigest()[:16]}"
 
 
+def _worldwide_agreement_file(options: PeerOptions, label: Label) -> Path:
+    return options.folder / f"agreed-worldwide-{label}"
+
+
+def needs_worldwide_consent(options: PeerOptions, charter: Charter, label: Label) -> bool:
+    """Return whether updates of text with this label would travel worldwide, and the user has not agreed to that."""
+    return travels_worldwide(label, charter) and not _worldwide_agreement_file(options, label).exists()
+
+
 def ask_for_consent(
-    options: PeerOptions, charter: Charter, planned: PlannedPeer, screen: Screen, *, is_useful: bool = True
+    options: PeerOptions,
+    charter: Charter,
+    planned: PlannedPeer,
+    screen: Screen,
+    label: Label,
+    *,
+    is_useful: bool = True,
 ) -> None:
     """Ask whether to take part, unless the user has agreed before, and end the command if the user declines.
 
-    A start without an invite asks only if the run would write heavily to the disk.
+    A start without an invite asks only if the run would write heavily to the disk, or send updates worldwide
+    although `label`, the strictest label of the peer's own text, binds them to a region.
     """
     needs = planned.needs(charter)
     round_s = wear.min_round_s(charter, needs, planned.resources.link_bps)
@@ -60,16 +78,25 @@ def ask_for_consent(
         agreements.append(agreement_file(options, screen))
     if wears_disk:
         agreements.append(options.folder / "agreed-writes")
+    is_worldwide = travels_worldwide(label, charter)
+    if is_worldwide:
+        agreements.append(_worldwide_agreement_file(options, label))
     missing = [path for path in agreements if not path.exists()]
 
+    drawbacks: list[str] = []
+    if is_worldwide:
+        drawbacks.append("send updates worldwide")
     if wears_disk:
         written = format_size(wear.file_bytes_per_day(needs, round_s))
-        question = f"Take part ({_LIMITS}), and write up to {written} a day to this disk?"
+        drawbacks.append(f"write up to {written} a day to this disk")
+
+    if drawbacks:
+        question = f"Take part ({_LIMITS}), and {' and '.join(drawbacks)}?"
     elif screen.is_detailed:
         question = f"Take part ({_LIMITS})?"
     else:
         question = f"Take part ({_LIMITS}; details: --verbose)?"
-    default = is_useful and not wears_disk
+    default = is_useful and not drawbacks
     if missing and screen.can_ask and not typer.confirm(question, default=default, err=options.as_json):
         raise typer.Exit
 

@@ -88,6 +88,7 @@ class JobText:
         self._restrictions, self._held_out_restrictions = cluster.job_restrictions(self._policy)
         self._services = tuple(parse_sink(text, self._policy.figures_to) for text in options.sink or ())
         self.allowed = _allowed_sandboxes(self._policy, self._restrictions)
+        self.label = self._restrictions.label
 
     def add_to(self, node: NodeConfig, training: TrainerLaunch, screen: Screen) -> tuple[NodeConfig, TrainerLaunch]:
         """Return both settings with the policy's demands. Data sets are logged by name, without digests or sizes."""
@@ -142,6 +143,7 @@ class OwnText:
         # Only the built-in trainer can account for differential privacy, so a user's own script never gets it.
         self.dp = policy.dp if Privacy.DP in self._restrictions.privacy and not has_own_script else None
         self.allowed = _allowed_sandboxes(policy, self._restrictions)
+        self.label = self._restrictions.label
 
     def add_to(self, node: NodeConfig, training: TrainerLaunch, screen: Screen) -> tuple[NodeConfig, TrainerLaunch]:
         """Hash all of the text, and add its restrictions to the node's settings and its files to the trainer's.

@@ -1,7 +1,7 @@
 """Puts a peer's events into words. `screen.py` decides which of them are shown.
 
-`describe_event` gives the lines for the log, and `activity_after` the status line that a terminal keeps in place. Each
-line has a style of the library rich. Unless the user asks for details, a screen shows only those in yellow or red.
+`describe_event` gives the lines for the log. Each line has a style of the library rich. Unless the user asks for
+details, a screen shows only those in yellow or red. The status line is in `activity.py`.
 
 Events keep the names with which they were released. In them, an *island* is a network partition, an *audit* is a spot
 check of a peer's updates, *electors* are voting peers, and *donors* are the peers that a download comes from.
@@ -67,11 +67,11 @@ def describe_event(event: events.AnyEvent) -> list[StyledLine]:
             return _describe_start(event)
         case events.CharterReady():
             how = {
-                "pinned": "as the invite or --run-id asked",
-                "remembered": "the run this state folder remembers",
-                "first use": "trusted on first use, remembered in the state folder from now on",
+                "pinned": "",
+                "remembered": " (the run this state folder remembers)",
+                "first use": " (trusted on first use, remembered in the state folder from now on)",
             }[event.trust]
-            return [(f"run {event.run_id} ({how})", "")]
+            return [(f"run {event.run_id}{how}", "")]
         case events.Reachable():
             return [describe_reachability(event)]
         case events.ServerMoved():
@@ -84,8 +84,9 @@ def describe_event(event: events.AnyEvent) -> list[StyledLine]:
             return [(f"trainer isolation: {event.isolation} ({event.detail})", "")]
         case events.RoundCommitted():
             crossed = _CROSSED_BORDERS.get(event.crossed, "")
+            peers = format_count(len(event.contributors), "peer")  # Servers and other auxiliary peers do not count.
             text = (
-                f"round {event.round} committed by {len(event.peers)} peers, {len(event.trained)} contributed, "
+                f"round {event.round} committed by {peers}, {len(event.trained)} contributed, "
                 f"{event.seconds:.1f} s, base {event.state_digest[:16]}{crossed}"
             )
             return [(text, "")]
@@ -399,52 +400,3 @@ def _format_clock_warning(event: events.ClockWrong) -> str:
         f"{warnings.clock_error(event.ahead_s, whose)}: {warnings.SET_CLOCK}; until then peers may not find each "
         "other, and passports look expired or not yet valid"
     )
-
-
-def activity_after(event: events.AnyEvent, *, has_trainer: bool = True, is_gateway: bool = False) -> str | None:
-    """Return what the peer is doing after an event, or None if the event does not change that."""
-    if is_gateway:
-        work = "the gateway is ready"  # It may have no job, so it does not claim to train.
-    elif has_trainer:
-        work = "training"
-    else:
-        work = "keeping the model until updates are due"
-
-    match event:
-        case events.CharterReady():
-            return "looking for the Shared Base"
-        case events.StateProgress():
-            total_mb = event.bytes_total / 1e6
-            done = f"{total_mb * event.pieces / max(1, event.pieces_total):,.1f} of {total_mb:,.1f} MB"
-            rate = f"{event.bytes_per_s / 1e6:.1f} MB/s from {format_count(event.donors, 'peer')}"
-            return f"downloading the Shared Base of round {event.round}: {done}, {rate}"
-        case events.StateReady():
-            process = "gateway" if is_gateway else "trainer"
-            next_step = f"the {process} starts" if has_trainer else work
-            return f"has the Shared Base of round {event.round}; {next_step}"
-        case events.TrainerReady() | events.CaughtUp() | events.HaltEnded():
-            return work
-        case events.TrainingProgress():
-            return f"round {event.round}: training, {event.tokens:,} tokens so far"
-        case events.UpdateReady(tokens=0):
-            return f"round {event.round}: nothing trained, waiting for the others"
-        case events.UpdateReady():
-            return f"round {event.round}: trained, waiting for the others"
-        case events.RosterReady():
-            return f"round {event.round}: averaging with {len(event.peers) - 1} others"
-        case events.AttemptStarted():
-            return f"round {event.round}: looking for the others"
-        case events.Reduced():
-            return f"round {event.round}: voting"
-        case events.RoundInDoubt():
-            return f"round {event.round}: asking how the round ended"
-        case events.RoundCommitted() | events.RoundRejected() | events.RoundEmpty():
-            return f"round {event.round + 1}: {work}"
-        case events.HandOverBegan():
-            return "stopping: handing this peer's vote over"
-        case events.LastSaveBegan():
-            return "stopping: saving the checkpoint"
-        case events.NodeStopped():
-            return "stopping: the trainer writes the model" if has_trainer and not is_gateway else "stopping"
-        case _:
-            return None

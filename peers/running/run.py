@@ -30,6 +30,7 @@ from peers.running.power.manager import PowerManager
 from peers.running.schedule import Schedule
 from peers.running.screen import Screen
 from peers.running.supervisor import Peer
+from peers.running.text_terms import warn_of_worldwide_updates
 from peers.running.trainer_launch import TrainerLaunch
 from peers.terminal.figures import format_size
 from swarm import events
@@ -49,12 +50,13 @@ from swarm.node.lifecycle.spawn import CUT_OFF
 from swarm.node.lifecycle.state_lock import StateLock
 from swarm.platform.files import remove_file
 from swarm.sandbox.start import TEMPORARY
+from swarm.sovereignty.labels import Label
 
 Listener = Callable[[events.Stamped], None]
 
 
 class _SettingsOutdatedError(Exception):
-    """The charter, which the node has just fetched, calls for other settings than the peer was started with."""
+    """The charter, which the node has just fetched, calls for other settings, or for the user's consent."""
 
 
 def run(options: PeerOptions, screen: Screen, listeners: Sequence[Listener]) -> Path | None:
@@ -121,7 +123,7 @@ class _Session:
 
             charter = files.read(self._charter_file).charter
             self._node, self._training = configs.adapt_to_charter(self._node, self._training, self._planned, charter)
-            consent.ask_for_consent(self._options, charter, self._planned, self._screen)
+            consent.ask_for_consent(self._options, charter, self._planned, self._screen, _label_of(self._text))
             return self._run_on_schedule(first_peer=None)
 
     def _run_on_schedule(self, first_peer: Peer | None) -> Path | None:
@@ -189,16 +191,18 @@ class _Session:
     def _ask_for_consent(self, preflight: PreflightProcess | None, peer_id: PeerId) -> None:
         """Show what the run will cost, as far as it is known, and end the command if the user declines."""
         options = self._options
+        label = _label_of(self._text)
         if preflight is not None:
+            selection = _selection_of(self._text)
             self._node = by_invite.ask_to_join(
-                options, self._node, preflight, self._device, self._planned, self._screen, _selection_of(self._text)
+                options, self._node, preflight, self._device, self._planned, self._screen, selection, label
             )
             if options.data is not None:
                 self._reread_policy(peer_id)
         elif self._charter_file.exists():
             charter = self._check_charter()
             if charter:
-                consent.ask_for_consent(options, charter, self._planned, self._screen)
+                consent.ask_for_consent(options, charter, self._planned, self._screen, label)
         consent.remember_name(self._state, options.name)  # Only now has the volunteer agreed.
 
     def _reread_policy(self, peer_id: PeerId) -> None:
@@ -245,6 +249,7 @@ class _Session:
             cluster.check_run(self._options, charter)
             self._screen.warn(check_fit(self._charter_file, self._planned))
             consent.report_disk_wear(charter, self._planned, self._screen)
+            self._screen.warn(warn_of_worldwide_updates(_label_of(self._text), charter))
         return charter
 
     def _on_event(self, stamped: events.Stamped) -> None:
@@ -259,7 +264,8 @@ class _Session:
             charter = self._check_charter()
             if charter:
                 needed = configs.adapt_to_charter(self._node, self._training, self._planned, charter)
-                is_outdated = needed != (self._node, self._training)
+                needs_consent = consent.needs_worldwide_consent(self._options, charter, _label_of(self._text))
+                is_outdated = needed != (self._node, self._training) or (needs_consent and self._screen.can_ask)
 
         if isinstance(stamped.event, events.TrainingProgress):
             self._schedule.contention.has_stepped = True
@@ -291,7 +297,9 @@ def ask_to_take_part(options: PeerOptions, screen: Screen) -> None:
         with by_invite.start_preflight(options, node) as preflight:
             training, device, planned = configs.trainer_config(options, peer_id, text)
             _show_sandbox_and_omissions(options, training, text, screen)
-            by_invite.ask_to_join(options, node, preflight, device, planned, screen, _selection_of(text))
+            by_invite.ask_to_join(
+                options, node, preflight, device, planned, screen, _selection_of(text), _label_of(text)
+            )
         consent.remember_name(options.folder, options.name)
 
 
@@ -310,6 +318,10 @@ def _show_sandbox_and_omissions(
 
 def _selection_of(text: OwnText | JobText | None) -> DataSelection | None:
     return text.selection if isinstance(text, OwnText) else None
+
+
+def _label_of(text: OwnText | JobText | None) -> Label:
+    return Label.OPEN if text is None else text.label
 
 
 def _try_read_charter(path: Path) -> Charter | None:

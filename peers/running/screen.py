@@ -2,7 +2,8 @@
 
 A detailed screen also prints every message. A brief one prints only warnings that a volunteer can act on. Without a
 terminal it adds the steps of joining, the rounds, changes in the number of peers, and the totals once a minute.
-While the peer waits, the cause is shown in place of its activity (`WaitCauses`).
+While the peer waits, the cause is shown in place of its activity (`WaitCauses`). Below that are the time of the open
+round and a bar for the whole run (`ProgressWatch`).
 """
 
 import sys
@@ -11,21 +12,26 @@ from math import isfinite
 from pathlib import Path
 from typing import Self
 
-from rich.console import Console, Group
+from rich.console import Console, Group, RenderableType
 from rich.live import Live
 from rich.progress import BarColumn, Progress, TimeElapsedColumn
+from rich.progress_bar import ProgressBar
+from rich.table import Table
 from rich.text import Text
 
 from peers.data.choice import DataSelection
 from peers.machine.sandbox_level import SandboxChoice
 from peers.running import messages
+from peers.running.activity import Activity
 from peers.running.member_news import MemberNews
-from peers.running.messages import activity_after, describe_event, how_to_stop, replace_own_id
+from peers.running.messages import describe_event, how_to_stop, replace_own_id
+from peers.running.progress import ProgressWatch, RunState
 from peers.running.totals import Totals
 from peers.running.wait_causes import WaitCauses
-from peers.terminal.figures import format_size
+from peers.terminal.figures import format_count, format_size
 from peers.terminal.wrapping import print_line
 from swarm import events
+from swarm.clock import unix_s
 from swarm.net.invite import Invite, encode
 from swarm.sandbox.levels import CONFINED, NONE
 from swarm.telemetry import waiting
@@ -35,6 +41,7 @@ from swarm.text.escaping import printable, shell_word
 
 _STATUS_EVERY_S = 60.0
 _MAX_LIVE_SCORES = 4
+_BAR_COLUMNS = 24
 _FOR_OPERATORS = (events.NodeStarted, events.Reachable, events.PeerLost, events.FrameRefused, events.UpdateLate)
 """A brief screen leaves out even the warnings of these events."""
 _MILESTONES = (events.CharterReady, events.StateReady, events.TrainerReady, events.IslandBegan, events.QuorumMissing)
@@ -55,9 +62,14 @@ class _Figures:
         """The newest score of each kind and name."""
         self._refused_frames = 0
 
-    @property
-    def line(self) -> str:
-        return " · ".join(text for text in self.texts.values() if text)
+    def line(self, run: RunState | None) -> str:
+        texts = dict(self.texts)
+        # The last round's peers are those that the run's page counts, but in a stalled run they may be long gone.
+        if run is not None and (run.is_stalled or run.report.is_resting):
+            texts.update(peers="", pace="")
+        if run is not None and not texts["peers"] and run.report.trainers:
+            texts["peers"] = format_count(run.report.trainers, "peer")
+        return " · ".join(text for text in texts.values() if text)
 
     @property
     def score_lines(self) -> list[Text]:
@@ -92,8 +104,9 @@ class _Figures:
                 self.losing_members.discard(event.member)
             case events.NodeStarted():  # A new node repeats the alarms that still hold.
                 self.losing_members.clear()
+            case events.RoundCommitted():
+                texts["peers"] = format_count(len(event.trained), "peer")
             case events.BytesOut():
-                texts["peers"] = f"{event.peers} peers"
                 relayed_bytes = event.by_kind.get("relayed")
                 if relayed_bytes:
                     texts["relayed"] = f"{relayed_bytes / 1e6:.2f} MB relayed"
@@ -136,12 +149,15 @@ class Screen:
         self._peers = 0
         self._voters = 0
         self._has_voter_events = False
+        self._has_warned_of_one_voter = False
+        self._logged_notices: set[str] = set()
         self._last_failed_round: int | None = None
         self._download_tenth: int | None = None
         self._last_status_at = 0.0
 
         # The content of the live display.
-        self._activity = "starting"
+        self._activity = Activity()
+        self._progress = ProgressWatch()
         self._waits = WaitCauses()
         self._status_line = "starting"
         """The activity, or the cause of a wait in its place."""
@@ -149,11 +165,12 @@ class Screen:
         self._awaited: events.MembersAwaited | None = None
         """What the run is waiting for from its members, such as signatures."""
         self._first_step: Progress | None = None
-        """A bar from the node's start to the first step. It pulses until the trainer reports its progress."""
+        """A bar from the trainer's start to its first step. It pulses until the trainer reports its progress."""
         self._hint = Text(self.how_to_stop, style="dim")
 
         self._started: events.NodeStarted | None = None
-        self._live = Live(self._lines(), console=console, refresh_per_second=4, transient=True)
+        # The display is built anew for each refresh, because its times go on while no events come.
+        self._live = Live(get_renderable=self._lines, console=console, refresh_per_second=4, transient=True)
 
     @property
     def how_to_sign(self) -> str:
@@ -206,7 +223,8 @@ class Screen:
 
     def show_idle(self, text: str) -> None:
         """Show what the machine does while no peer runs."""
-        self._activity = text
+        self._activity = Activity(text)
+        self._progress = ProgressWatch()
         self._waits = WaitCauses()
         self._awaited = None
         self._started = None
@@ -215,11 +233,10 @@ class Screen:
         self._set_status_line(text, should_log=True)
 
     def _set_status_line(self, text: str, *, should_log: bool) -> None:
-        """Refresh the live display. Without a terminal, print a changed status line if `should_log` is set."""
+        """Set the status line. Without a terminal, print a changed one if `should_log` is set."""
         if text != self._status_line and should_log and not self.console.is_terminal:
             self.print(text)
         self._status_line = text
-        self._live.update(self._lines())
 
     def see(self, stamped: events.Stamped) -> None:
         """Print an event's messages, and update the live display."""
@@ -231,16 +248,17 @@ class Screen:
         if isinstance(event, events.Traffic) and not self.console.is_terminal:
             self.print(self._figures.texts["traffic"])
 
-        has_trainer = self._started is None or not self._started.is_auxiliary
-        activity = activity_after(event, has_trainer=has_trainer, is_gateway=self.is_gateway)
-        if activity:
-            self._activity = activity
+        self._activity.see(event, is_gateway=self.is_gateway)
         self._waits.see(event)
+        self._progress.see(stamped)
         self._follow_first_step(event)
 
         is_download = isinstance(event, events.StateProgress)
-        status_line = self._activity if is_download else self._waits.status_line(self._activity)
+        activity = self._activity.text
+        status_line = activity if is_download else self._waits.status_line(activity)
         self._set_status_line(status_line, should_log=should_log_status)
+        if not self.console.is_terminal:
+            self._log_new_notices(stamped.at)
         if not self.is_detailed and not self.console.is_terminal:
             for text in self._brief_log(event, stamped.at):
                 self.print(text)
@@ -258,13 +276,36 @@ class Screen:
     def _print_messages(self, event: events.AnyEvent) -> None:
         if isinstance(event, events.DocumentTaken) and self._print_member_news(event):
             return
-        # After the warning about a single voter, a brief screen also shows that the danger has passed.
-        ends_single_voter = isinstance(event, events.VotersChanged) and self._voters == 1
-        shows_all = self.is_detailed or ends_single_voter or isinstance(event, events.CheckpointBudget)
+        if isinstance(event, events.VotersChanged):
+            self._print_voters(event)
+            return
+        shows_all = self.is_detailed or isinstance(event, events.CheckpointBudget)
         for text, style in describe_event(event):
             is_warning = style.endswith(("yellow", "red"))
             if shows_all or (is_warning and not isinstance(event, _FOR_OPERATORS)):
                 self.print(replace_own_id(self._totals.fields["peer_id"], text), style)
+
+    def _print_voters(self, event: events.VotersChanged) -> None:
+        """Name the voters. A brief screen only warns of a single one, and says when that danger has passed."""
+        started = self._started
+        # Where volunteers take part, only the server can admit voters, and its own log has the warning.
+        is_concerned = started is None or started.admission == "member" or started.peer in event.voters
+        is_warning = len(event.voters) == 1 and is_concerned
+        if self.is_detailed or is_warning or self._has_warned_of_one_voter:
+            for text, style in describe_event(event):
+                self.print(replace_own_id(self._totals.fields["peer_id"], text), style)
+        self._has_warned_of_one_voter = is_warning
+
+    def _run_state(self, now_s: float) -> RunState | None:
+        return self._progress.at(now_s, is_blocked=self._waits.is_blocked)
+
+    def _log_new_notices(self, at: float) -> None:
+        """Print once what the live display would show all the time: that the run's plan is spent."""
+        run = self._run_state(at)
+        notice = "" if run is None else run.describe_spent_plan()
+        if notice and notice not in self._logged_notices:
+            self._logged_notices.add(notice)
+            self.print(notice, "yellow")
 
     def _should_log_status(self, event: events.AnyEvent) -> bool:
         """Return whether a log should get the status line after this event. A download gets it at every tenth."""
@@ -312,13 +353,18 @@ class Screen:
         """Create, advance or remove the bar that leads to the first step."""
         bar = self._first_step
         match event:
-            case events.NodeStarted():
-                self._first_step = Progress("first step", BarColumn(), TimeElapsedColumn(), console=self.console)
-            case events.TrainerSetUp() if bar is not None and not bar.tasks:
+            case events.NodeStarted() if not event.is_auxiliary:
+                columns = (BarColumn(_BAR_COLUMNS), "the first step is being prepared", TimeElapsedColumn())
+                self._first_step = Progress(*columns, console=self.console)
+            case events.TrainerReady() if self.is_gateway:  # It may have no job that makes steps.
+                self._first_step = None
+            case events.StateReady() | events.TrainerSetUp() if bar is not None and not bar.tasks:
                 bar.add_task("", total=None)
             case events.Note() if event.done and bar is not None and bar.tasks:
                 bar.update(bar.tasks[0].id, total=1, completed=event.done)
-            case events.TrainingProgress() | events.PrivacyBudgetSpent() | events.NodeStopped():
+            case events.TrainingProgress() | events.UpdateReady() | events.RestBegan():
+                self._first_step = None
+            case events.PrivacyBudgetSpent() | events.NodeStopped():
                 self._first_step = None
             case _:
                 pass
@@ -329,37 +375,69 @@ class Screen:
             loss = self._figures.texts["loss"]
             for text, _ in describe_event(event):
                 yield f"{text}, {loss}" if loss else text
+            if self._peers not in (0, len(event.trained)):
+                yield f"peers in the run: {len(event.trained)}, before {self._peers}"
+            self._peers = len(event.trained)
         elif isinstance(event, events.RoundAborted) and event.round != self._last_failed_round:
             self._last_failed_round = event.round
             for text, _ in describe_event(event):
                 yield f"{text}; trying again"
         elif isinstance(event, events.BaseScored):
             yield describe_score(event)
-        elif isinstance(event, events.BytesOut):
-            if self._peers not in (0, event.peers):
-                yield f"peers in the run: {event.peers}, before {self._peers}"
-            self._peers = event.peers
 
         if not self._last_status_at:
             self._last_status_at = at
         if not 0 <= at - self._last_status_at < _STATUS_EVERY_S:  # A clock that was set back counts as a minute.
             self._last_status_at = at
             yield f"{self._status_line}; {self._totals.contribution.sentence}"
+            run = self._run_state(at)
+            if run is not None:
+                yield "; ".join(text for text in (run.describe_plan(), run.describe_round()) if text)
 
     def _lines(self) -> Group:
-        """Return the live display."""
-        lines: list[Text | Progress] = []
+        """Return the live display. Its own thread calls this, while events may change the attributes."""
+        run = self._run_state(unix_s())
+        awaited = self._awaited
+        first_step = self._first_step
+
+        lines: list[RenderableType] = []
         if self._figures.alarm:
             lines.append(Text(self._figures.alarm, style="bold red"))
         if self._figures.losing_members:
             members = ", ".join(sorted(self._figures.losing_members))
             lines.append(Text(printable(f"{GETTING_WORSE} {members}: see `tapestry watch`"), style="bold red"))
         lines.append(Text(printable(self._status_line), style="bold"))
-        if self._awaited is not None:
-            awaited = waiting.describe_awaited(self._awaited)
-            lines += [Text(line, "yellow") for line in awaited if line not in self._status_line]
-        if self._first_step:
-            lines.append(self._first_step)
-        lines += [Text(self._figures.line), *self._figures.score_lines]
+        if awaited is not None:
+            awaited_lines = waiting.describe_awaited(awaited)
+            lines += [Text(line, "yellow") for line in awaited_lines if line not in self._status_line]
+        if first_step:
+            lines.append(first_step)
+        if run is not None:
+            lines += _progress_rows(run)
+        lines += [Text(self._figures.line(run)), *self._figures.score_lines]
 
         return Group(*lines, Text(self._totals.contribution.sentence), self._hint)
+
+
+def _progress_rows(run: RunState) -> list[RenderableType]:
+    """Return the rows of the live display on the open round and on the whole run."""
+    rows: list[RenderableType] = []
+    round_text = run.describe_round()
+    if run.is_stalled:
+        rows.append(Text(round_text, "bold red"))
+    elif round_text:
+        rows.append(Text(round_text, "yellow" if run.is_late else ""))
+
+    plan_text = Text(run.describe_plan())
+    if run.share is None:
+        rows.append(plan_text)
+    else:
+        colour = "red" if run.is_stalled else "green"
+        bar = ProgressBar(1, run.share, _BAR_COLUMNS, complete_style=colour, finished_style=colour)
+        row = Table.grid(padding=(0, 1))
+        row.add_row(bar, plan_text)
+        rows.append(row)
+
+    if run.is_plan_spent:
+        rows.append(Text(run.describe_spent_plan(), "yellow"))
+    return rows

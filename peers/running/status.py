@@ -4,10 +4,13 @@ import os
 import shutil
 from contextlib import suppress
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import msgspec
 
 from peers.running import pausing
+from peers.running.activity import Activity
+from peers.running.progress import ProgressWatch, RunState
 from swarm import events
 from swarm.clock import unix_s
 from swarm.errors import StateError
@@ -15,6 +18,9 @@ from swarm.events.tail import LOG_NAME
 from swarm.platform.files import remove_file
 from swarm.storage.disk import replace_file
 from swarm.telemetry import waiting, warnings
+
+if TYPE_CHECKING:
+    from peers.running.wait_causes import WaitCauses
 
 _IDLE_REASON_FILE = "why-idle"
 _RUN_RESTS_FILE = "run-rests"
@@ -59,35 +65,46 @@ def full_disk_warning(state: Path) -> str:
 
 
 def read_activity(state: Path) -> str:
-    """Return the first line of a running peer's screen, by replaying the end of its event log."""
-    from peers.running.messages import activity_after  # These two load slowly.
-    from peers.running.wait_causes import WaitCauses
-
+    """Return the first line of a running peer's screen."""
     if pausing.is_paused(state):
         return read_idle_reason(state) or "paused"
     if pausing.is_idle(state):
         # While a voter's node still hands its vote over, only the cause has been saved.
         return read_idle_reason(state) or pausing.read_idle_cause(state).reason or "starting"
 
-    activity = "starting"
+    activity, waits, _ = _replay_log(state)
+    return waits.status_line(warnings.RUN_RESTS if is_run_resting(state) else activity.text)
+
+
+def read_run_state(state: Path) -> RunState | None:
+    """Return the progress that a running peer's screen shows, or None if it shows none, as when the peer is idle."""
+    if pausing.is_paused(state) or pausing.is_idle(state):
+        return None
+    _, waits, progress = _replay_log(state)
+    return progress.at(unix_s(), is_blocked=waits.is_blocked)
+
+
+def _replay_log(state: Path) -> "tuple[Activity, WaitCauses, ProgressWatch]":
+    """Follow the end of a peer's event log as its screen has done."""
+    from peers.running.wait_causes import WaitCauses  # This loads slowly.
+
+    activity = Activity(has_trainer=False)  # The node's start may lie before the part of the log that is read.
+    progress = ProgressWatch()
     waits = WaitCauses()
-    waits.see(_read_awaited(state))  # After a long wait, this event lies before the part of the log that is read.
-    has_trainer = False
+    waits.see(_read_awaited(state))  # After a long wait, so does this event.
     with suppress(OSError), (state / LOG_NAME).open("rb") as log:
         size_bytes = log.seek(0, os.SEEK_END)
         log.seek(max(0, size_bytes - _TAIL_BYTES))
         for line in log:
             with suppress(msgspec.DecodeError, UnicodeDecodeError):  # The first and the last line may be cut.
-                event = events.decode_line(line).event
-                if isinstance(event, events.NodeStarted):
-                    activity = "starting"
+                stamped = events.decode_line(line)
+                if isinstance(stamped.event, events.NodeStarted):
+                    activity = Activity()
                     waits = WaitCauses()
-                    has_trainer = not event.is_auxiliary
-                elif isinstance(event, events.TrainingProgress):  # The start may lie before the part that is read.
-                    has_trainer = True
-                activity = activity_after(event, has_trainer=has_trainer) or activity
-                waits.see(event)
-    return waits.status_line(warnings.RUN_RESTS if is_run_resting(state) else activity)
+                activity.see(stamped.event)
+                waits.see(stamped.event)
+                progress.see(stamped)
+    return activity, waits, progress
 
 
 def read_awaited_lines(state: Path) -> list[str]:

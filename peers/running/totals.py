@@ -88,7 +88,9 @@ class Totals:
                 self._sent_bytes = total
             case events.RoundCommitted() | events.RoundRejected():
                 self.fields.update(rounds_committed=event.round, base_digest=event.state_digest)
-                if isinstance(event, events.RoundCommitted) and self.fields["peer_id"] in event.trained:
+                if isinstance(event, events.RoundRejected):
+                    self._pending_tokens = 0  # The trainer starts again from the same base.
+                elif self.fields["peer_id"] in event.trained:
                     self._add(rounds=1, tokens=self._pending_tokens)
                     self._pending_tokens = 0
             case _:

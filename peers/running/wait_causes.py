@@ -37,6 +37,11 @@ class WaitCauses:
         self._has_base = False
         self._absent_members: tuple[str, ...] = ()
 
+    @property
+    def is_blocked(self) -> bool:
+        """Whether the peer knows that no round can be committed, unless somebody comes back or steps in."""
+        return bool(self._first_cause("halt", "members", "quorum"))
+
     def status_line(self, activity: str) -> str:
         """Return the causes of the current waits, or the activity if nothing holds it up."""
         if "halt" in self._causes:

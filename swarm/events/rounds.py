@@ -155,6 +155,33 @@ class RoundPlanned(Event, frozen=True, kw_only=True):
     swarm_tokens_per_s: float
 
 
+class RunProgress(Event, frozen=True, kw_only=True, omit_defaults=True):
+    """How far the run has got after `round`, and how it is expected to go on. Each such event replaces the last one."""
+
+    round: int
+    tokens: int
+    """The tokens on record."""
+    planned_tokens: int = 0
+    planned_rounds: int = 0
+    """The round with which the charter's decay of the learning rate ends, or 0 if it plans none in rounds."""
+    last_round: int = 0
+    """The round after which a finishing run ends, and otherwise 0."""
+    rests_after_plan: bool = False
+    is_resting: bool = False
+    trainers: int | None = None
+    """The number of peers that train now, or None if the swarm is too large for this peer to know them all."""
+    waited_s: float = 0.0
+    """The time since the open round began, as far as this peer has seen. Records without updates do not end it."""
+    round_s: float = 0.0
+    """The expected length of the open round, or 0 if it is unknown."""
+    unextended_round_s: float = 0.0
+    """The charter's `round_seconds`."""
+    remaining_s: float | None = None
+    """The estimated time from the beginning of the open round to the planned end, if it is known."""
+    needed_for: Literal["", "quorum", "secure sums", "training"] = ""
+    """What the run would lack without this peer. It is empty if the run would go on."""
+
+
 class TrainerSetUp(Event, frozen=True, kw_only=True):
     """The built-in trainer's device and settings. It is repeated if the micro-batch or the memory mode is lowered."""
 

@@ -2,7 +2,7 @@
 
 from contextlib import suppress
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 from msgspec.structs import replace
@@ -14,6 +14,9 @@ from peers.running.service_managers import ServiceManager, local_service_manager
 from swarm.errors import StateError, TapestryError, UsageError
 from swarm.text.escaping import printable, shell_word
 
+if TYPE_CHECKING:
+    from peers.running.progress import RunState
+
 
 def status(
     state_argument: Annotated[Path | None, typer.Argument(metavar="[STATE]", help="The same as --state.")] = None,
@@ -24,7 +27,7 @@ def status(
     from peers.data.new_files import find_new_files
     from peers.running.member_news import read_member_news
     from peers.running.own_scores import read_held_out
-    from peers.running.status import read_awaited_lines
+    from peers.running.status import read_awaited_lines, read_run_state
     from peers.running.totals import Totals
     from peers.tools.page.own_credit import describe_credit, read_own_credit
     from swarm.charter import files
@@ -66,6 +69,7 @@ def status(
         with suppress(StateError):  # The peer itself reports a damaged file.
             gaps = read_restores(folder).gaps
         awaited = read_awaited_lines(folder) if is_running else []
+        run = read_run_state(folder) if is_running else None
 
         held_out = read_held_out(folder)
         member_news = read_member_news(folder)
@@ -78,6 +82,7 @@ def status(
                 "is_running": is_running,
                 "doing": activity,
                 "awaited": awaited,
+                "progress": None if run is None else _progress_fields(run),
                 "given": contribution,
                 "credit": credit,
                 "held_out": held_out,
@@ -88,8 +93,11 @@ def status(
             }
         )
         title = f"{run_name} (service)" if is_service else run_name
-        lines += [f"{title}: {activity}", *(f"  {line}" for line in awaited if line not in activity)]
-        lines += [f"  {line}" for line in (credited.sentence, *credit_lines, *held_out.lines)]
+        lines.append(f"{title}: {activity}")
+        if run is not None and run.is_stalled:
+            lines.append(f"  {run.describe_round()}")
+        lines += [f"  {line}" for line in awaited if line not in activity]
+        lines += [f"  {line}" for line in (credited.sentence, *_describe_progress(run), *credit_lines, *held_out.lines)]
         lines.append(f"  state folder: {folder}")
         if gaps:
             lines.append(f"  restored from an older copy: its ledger lacks {gaps[-1].description}")
@@ -99,6 +107,26 @@ def status(
 
     text = "\n".join(map(printable, lines)) or "You have no peer here. `tapestry service install INVITE` starts one."
     print_result({"peers": peers}, text, as_json=as_json)
+
+
+def _progress_fields(run: "RunState") -> dict[str, object]:
+    return {
+        "share": run.share,
+        "remaining_s": run.remaining_s,
+        "peers": run.report.trainers,
+        "is_stalled": run.is_stalled,
+        "is_plan_spent": run.is_plan_spent,
+    }
+
+
+def _describe_progress(run: "RunState | None") -> list[str]:
+    """Return the lines on the open round, the time that is left, and a plan that is spent."""
+    if run is None:
+        return []
+    times = "" if run.is_stalled else run.describe_round()
+    if run.time_left:
+        times += f"; the whole run: {run.time_left}"
+    return [line for line in (times, run.describe_spent_plan()) if line]
 
 
 def _read_news(folder: Path) -> tuple[dict[str, object], list[str]]:

@@ -79,6 +79,7 @@ from swarm.node.model_downloads import reset_model_offers
 from swarm.node.reporting.event_log import EventLog, print_event
 from swarm.node.reporting.evidence import EvidenceExchange
 from swarm.node.reporting.observer_service import ObserverService, PeerStatus
+from swarm.node.reporting.progress import ProgressReporter
 from swarm.node.reporting.score_release import ScoreRelease
 from swarm.node.reporting.score_sharing import ScoreSharing
 from swarm.node.retraining import wait_for_retraining
@@ -589,7 +590,8 @@ class Node:
             await engine.catch_up()
             if self._private is not None:
                 await self._private.recover_from_records(engine.load_record, engine.head.round, self._identity.peer_id)
-            await engine.run(link, self._config.max_rounds, may_rest=self._config.may_rest)
+            rounds = engine.run(link, self._config.max_rounds, may_rest=self._config.may_rest)
+            await first_of(rounds, ProgressReporter(engine, self._state / TOKENS_NAME).keep_reporting())
 
             if not self._config.stays:
                 return

@@ -23,10 +23,12 @@ from peers.running import configs
 from peers.running.options import PeerOptions
 from peers.running.run import ask_to_take_part
 from peers.running.run_summary import summarise_run
+from peers.running.text_terms import travels_worldwide
 from swarm import events
-from swarm.charter.manifest import Training
+from swarm.charter.manifest import Region, SecureSum, Training
 from swarm.charter.needs import with_needs
 from swarm.node.lifecycle.preflight_process import Findings
+from swarm.sovereignty.labels import Label
 from swarm.storage.placement import IN_FILES, IN_MEMORY
 from tests.governing import change_charter
 from tests.simulated.acceptance.gated_peer import dataset_table, write_data_folder
@@ -40,6 +42,8 @@ GB = 10**9
 AMPLE_MEMORY = "--memory-gb 64"
 SCARCE_MEMORY = "--memory-gb 6"
 QUESTION = "Take part"
+WORLDWIDE_CHARTER = msgspec.structs.replace(CHARTER, regions=(Region(name="world", jurisdictions=("FR", "JP", "ZZ")),))
+WORLDWIDE_WARNING = "your text is sovereign, but this run has one region for the whole world"
 
 
 class Hardware:
@@ -147,6 +151,46 @@ def test_question_about_disk_writes_defaults_to_no(pc: MembersMachine, run_locat
     assert agreed.exit_code == 0
     (peer,) = pc.started
     assert_trains_on_one_gpu(peer, placement=IN_FILES)
+
+
+@pytest.fixture
+def sovereign_pc(hardware: Hardware, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> MembersMachine:
+    """A PC with sovereign text, for a run whose only region is the world."""
+    monkeypatch.chdir(tmp_path)
+    write_data_folder(tmp_path / "data", dataset_table(label="sovereign", residency="FR"))
+    return MembersMachine(monkeypatch, WORLDWIDE_CHARTER, command=f"join --data data --state state {AMPLE_MEMORY}")
+
+
+@BY_INVITE_AND_BY_ADDRESS
+def test_worldwide_updates_of_sovereign_text_need_consent_once(sovereign_pc: MembersMachine, run_locator: str) -> None:
+    for _ in range(2):  # The second start differs in that it already has the charter.
+        declined = sovereign_pc.run(run_locator, terminal_input="\n").stdout
+
+        before_question, question = declined.split(QUESTION)
+        assert WORLDWIDE_WARNING in before_question
+        assert "and send updates worldwide? [y/N]" in question
+        assert not sovereign_pc.started
+
+    sovereign_pc.run(run_locator, terminal_input="y\n")
+    assert QUESTION not in sovereign_pc.run(run_locator, terminal_input="").stdout
+    assert len(sovereign_pc.started) == 2
+
+
+@BY_INVITE_AND_BY_ADDRESS
+def test_script_is_warned_of_worldwide_updates_and_continues(sovereign_pc: MembersMachine, run_locator: str) -> None:
+    output = sovereign_pc.run(run_locator).stdout
+
+    assert output.count(WORLDWIDE_WARNING) == 1
+    assert len(sovereign_pc.started) == 1
+
+
+def test_open_text_borders_and_secure_sums_need_no_consent_to_worldwide_updates() -> None:
+    with_secure_sums = msgspec.structs.replace(WORLDWIDE_CHARTER, aggregation=SecureSum())
+
+    assert travels_worldwide(Label.CONTROLLED, WORLDWIDE_CHARTER)
+    assert not travels_worldwide(Label.OPEN, WORLDWIDE_CHARTER)
+    assert not travels_worldwide(Label.SOVEREIGN, CHARTER)
+    assert not travels_worldwide(Label.SOVEREIGN, with_secure_sums)
 
 
 def test_summary_and_question_fit_into_six_lines_of_a_terminal(pc: MembersMachine) -> None:

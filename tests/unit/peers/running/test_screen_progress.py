@@ -18,8 +18,8 @@ TWO_ROUNDS_WITH_FAILURES = [
     events.Note(text="something for an expert"),
     events.CheckpointFailed(round=1, reason="no \x1b[2Jspace", newest=0),
     events.UpdateReady(round=2, tokens=10, steps=1),
-    round_committed(2, THIS_PEER, OTHER_PEER),
-    events.BytesOut(round=2, by_kind={}, peers=3),
+    round_committed(2, THIS_PEER, OTHER_PEER, "a newcomer"),
+    events.BytesOut(round=2, by_kind={}, peers=4),  # This also counts the server.
 ]
 
 
@@ -75,7 +75,7 @@ def test_plain_output_prints_a_line_for_rounds_failures_and_peer_changes(tmp_pat
         "round 1, attempt 1: the leader is gone; trying again",
         "round 1 committed by 2 peers, 2 contributed, 1.0 s, base , loss 2.500",
         "the checkpoint of round 1 was not saved, that of round 0 stays: no ?[2Jspace",
-        "round 2 committed by 2 peers, 2 contributed, 1.0 s, base ",
+        "round 2 committed by 3 peers, 3 contributed, 1.0 s, base ",
         "peers in the run: 3, before 2",
         "paused",
     ]
