@@ -84,6 +84,7 @@ def take_part(options: PeerOptions, final_model: FinalModel, *, is_detailed: boo
         screen.invite = encode(ServerBook(options.folder).update(options.invited))
 
     listeners: list[Callable[[events.Stamped], None]] = [totals.see, screen.see, partial(track_rest, options.folder)]
+    listeners.append(partial(_correct_totals, options.folder, totals))
     with ExitStack() as stack:
         if options.metrics is not None:
             listeners.append(stack.enter_context(Metrics(parse_endpoint(options.metrics))).see)
@@ -136,6 +137,18 @@ def _options_for_staying(options: PeerOptions) -> PeerOptions:
     defaults = {name: getattr(PeerOptions, name) for name in dropped}
     # The user has agreed to more than this already.
     return replace(options, **defaults, no_trainer=True, stay=True, yes=True)
+
+
+def _correct_totals(state: Path, totals: "Totals", stamped: events.Stamped) -> None:
+    """Take the peer's credit from the records once it is back in the rounds, after a crash or a rollback."""
+    if not (totals.may_be_outdated and isinstance(stamped.event, events.RunProgress)):
+        return
+    from peers.tools.page.own_credit import read_own_credit
+
+    totals.may_be_outdated = False
+    credit = read_own_credit(state)
+    if credit is not None and credit.is_complete:
+        totals.correct(up_to_round=credit.round, rounds=credit.own_rounds, tokens=credit.own_tokens)
 
 
 def _open_hook(hook_text: str, screen: "Screen", stack: ExitStack) -> Callable[[events.Stamped], None]:

@@ -55,6 +55,10 @@ class Totals:
         """The event that ended the run, once there is one."""
         self._pending_tokens = 0
         """The tokens of updates that no round has counted yet."""
+        self.may_be_outdated = False
+        """Whether records have come or gone without this peer's taking part, so that `correct` should be called."""
+        self._corrected_round = 0
+        """The last round that `correct` has covered. Its event may still be on its way."""
         self._sent_bytes = 0
         """The bytes sent since the node started, according to its last report."""
 
@@ -69,6 +73,9 @@ class Totals:
                 self.fields.update(reachable=event.how, relays=list(event.relays))
             case events.StateReady():
                 self.fields.update(rounds_committed=event.round, base_digest=event.digest)
+                self.may_be_outdated = self.contribution.rounds > 0  # Its last update may have counted after a crash.
+            case events.CaughtUp():
+                self.may_be_outdated = self.contribution.rounds > 0
             case events.RoundEmpty():
                 self.fields.update(rounds_committed=event.round)
             case events.RunEnded():
@@ -77,6 +84,8 @@ class Totals:
             case events.RolledBack() | events.ChainSwitched():
                 # A peer that learns of a rollback through a later recovery reports only that it has switched.
                 self.ended = None
+                self.may_be_outdated = self.contribution.rounds > 0
+                self._corrected_round = 0
             case events.UpdateReady():
                 self._pending_tokens += event.tokens
             case events.UpdateLate(kept=False):
@@ -91,10 +100,16 @@ class Totals:
                 if isinstance(event, events.RoundRejected):
                     self._pending_tokens = 0  # The trainer starts again from the same base.
                 elif self.fields["peer_id"] in event.trained:
-                    self._add(rounds=1, tokens=self._pending_tokens)
+                    if event.round > self._corrected_round:
+                        self._add(rounds=1, tokens=self._pending_tokens)
                     self._pending_tokens = 0
             case _:
                 pass
+
+    def correct(self, *, up_to_round: int, rounds: int, tokens: int) -> None:
+        """Replace the tally with the credit in the run's records, which `tapestry status` and the page show."""
+        self._corrected_round = up_to_round
+        self._add(rounds=rounds - self.contribution.rounds, tokens=tokens - self.contribution.tokens)
 
     def _add(self, *, rounds: int = 0, tokens: int = 0, bytes: int = 0) -> None:
         old = self.contribution

@@ -1,11 +1,12 @@
 """Reports how far a run has got and how long the rest will take, for the peer's screen, `status` and `pause`.
 
-The report only reads the node's state, and does so on a timer, so that no round ever waits for it.
+The report only reads the node's state, in a task of its own, so that no round ever waits for it.
 """
 
 import asyncio
 import math
 from collections import deque
+from contextlib import suppress
 from pathlib import Path
 from statistics import median
 from typing import Literal, NamedTuple
@@ -82,7 +83,14 @@ class ProgressReporter:
                 reported = progress
                 reported_s = monotonic_s()
                 ctx.sink(replace(progress, waited_s=round(reported_s - self._began_s, 1)))
-            await asyncio.sleep(_CHECK_EVERY_S)
+            await self._until_next_check(counted_digest)
+
+    async def _until_next_check(self, counted_digest: bytes | None) -> None:
+        """Wait for a moment, but less if the head moves, so that even short rounds are timed well."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_CHECK_EVERY_S):
+                while self._ctx.head.record_digest == counted_digest:
+                    await self._ctx.inbox.changed.wait()
 
     def _follow_head(self, round_number: int, tokens: int) -> None:
         """Note a new head, and measure the pace if a whole round has led to it."""

@@ -30,7 +30,8 @@ async def test_reports_follow_the_records_the_pace_and_the_trainers() -> None:
     engines = [sim.peers[number].engine for number in (SERVER, TRAINER)]
     reporters = [asyncio.create_task(ProgressReporter(engine).keep_reporting()) for engine in engines]
     await sim.until_round(6)
-    await asyncio.sleep(1.2)  # The report comes within a second.
+    began_s = asyncio.get_running_loop().time()
+    await asyncio.sleep(SHORT_ROUND_S / 2)
 
     report = newest_report(sim, TRAINER)
     head = engines[TRAINER].head
@@ -40,7 +41,6 @@ async def test_reports_follow_the_records_the_pace_and_the_trainers() -> None:
     assert report.needed_for == ""
     assert newest_report(sim, SERVER).needed_for == "quorum"
 
-    began_s = asyncio.get_running_loop().time()
     await sim.until_round(PLANNED_ROUNDS)
     assert report.remaining_s is not None
     assert abs(asyncio.get_running_loop().time() - began_s - report.remaining_s) < SHORT_ROUND_S

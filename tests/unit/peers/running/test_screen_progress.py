@@ -50,6 +50,19 @@ def test_contribution_is_counted_once_and_survives_restarts(tmp_path: Path) -> N
     assert Totals(tmp_path).contribution == expected
 
 
+def test_records_correct_the_contribution_without_counting_a_round_twice(tmp_path: Path) -> None:
+    count_one_start(Totals(tmp_path), first_round=1)
+    totals = Totals(tmp_path)
+    totals.see(events.Stamped(at=0.0, event=events.CaughtUp(from_round=2, to_round=4, replayed=True)))
+    assert totals.may_be_outdated
+
+    totals.correct(up_to_round=6, rounds=3, tokens=300)
+    count_one_start(totals, first_round=5)  # The records already had these two rounds.
+    count_one_start(totals, first_round=7)
+
+    assert (totals.contribution.rounds, totals.contribution.tokens) == (4, 410)
+
+
 def test_a_damaged_count_of_the_contribution_starts_from_zero(tmp_path: Path) -> None:
     count_one_start(Totals(tmp_path), first_round=1)
 
