@@ -9,11 +9,13 @@ from typing import NamedTuple
 from peers.terminal.figures import format_count, format_duration, format_percent, format_short_number
 from swarm import events
 
-# A round is late once it has taken a quarter longer than expected, and a run is stalled after three rounds' time.
+# A round is late once it has taken a quarter longer than expected, and a run is stalled after three rounds' time,
+# as on its page.
 _LATE_FACTOR = 1.25
 _MIN_DELAY_S = 5.0
 _STALLED_FACTOR = 3
-_MIN_STALL_S = 30.0
+_MIN_STALL_S = 60.0
+_STALL_WITHOUT_PACE_S = 1800.0
 _EXTENDED_FACTOR = 1.5
 """A round that is expected to take this many times as long as the charter says needs an explanation."""
 _HOW_TO_END = "`tapestry run finish --now` ends the run"
@@ -70,7 +72,10 @@ class RunState(NamedTuple):
             return f"the run: {format_short_number(self.report.tokens)} tokens, and no planned end"
         done, planned, unit = max(self._plans, key=lambda plan: plan[0] / plan[1])
         format_amount = format_short_number if unit == "tokens" else "{:,}".format
-        parts = [format_percent(share), f"{format_amount(done)} of {format_amount(planned)} {unit}"]
+        amount = f"{format_amount(done)} of {format_amount(planned)} {unit}"
+        if done > planned:
+            amount = f"{format_amount(done)} {unit}, {format_amount(planned)} were planned"
+        parts = [format_percent(share), amount]
         if self.time_left:
             parts.append(self.time_left)
         return " · ".join(parts)
@@ -90,7 +95,7 @@ class RunState(NamedTuple):
         report = self.report
         waited = format_duration(self.waited_s)
         if self.is_stalled:
-            return f"the run is stalled: no round for {waited}"
+            return f"stalled: no round for {waited}"
         if report.is_resting:
             return ""
         if not report.round_s:
@@ -113,7 +118,8 @@ class RunState(NamedTuple):
             plan = format_count(report.planned_rounds, "round")
         else:
             plan = f"{format_short_number(report.planned_tokens)} tokens"
-        return f"the plan of {plan} is spent, but training goes on until {_HOW_TO_END}"
+        outlook = "peers keep waiting" if self.is_stalled else "training goes on"
+        return f"the plan of {plan} is spent, but {outlook} until {_HOW_TO_END}"
 
     def describe_effect_of_pause(self) -> str:
         """Return a warning if the run cannot go on without this peer, and otherwise ""."""
@@ -171,8 +177,10 @@ class ProgressWatch:
         report, reported_at = newest
         waited_s = max(0.0, report.waited_s + now_s - reported_at)
 
-        # Without a known pace, only a run in which nobody trains can be told from a slow one.
-        may_be_slow = report.trainers != 0 and (self._is_own_turn or not report.round_s)
-        is_overdue = waited_s > max(_MIN_STALL_S, _STALLED_FACTOR * report.round_s)
-        is_stalled = is_blocked or (is_overdue and not may_be_slow)
+        has_trainers = report.trainers != 0
+        limit_s = max(_MIN_STALL_S, _STALLED_FACTOR * report.round_s)
+        if has_trainers and not report.round_s:
+            limit_s = _STALL_WITHOUT_PACE_S
+        is_only_slow = has_trainers and self._is_own_turn
+        is_stalled = is_blocked or (waited_s > limit_s and not is_only_slow)
         return RunState(report, waited_s, is_stalled and not report.is_resting)

@@ -88,7 +88,7 @@ class _Figures:
             case events.TrainingProgress() | events.UpdateReady():
                 texts["loss"] = f"loss {event.loss:.3f}" if isfinite(event.loss) else ""
                 if isinstance(event, events.TrainingProgress):
-                    texts["pace"] = f"{event.tokens_per_s:,.0f} tokens/s"
+                    texts["pace"] = f"{event.tokens_per_s:,.0f} tokens/s here"
             case events.Traffic():
                 per_day = format_size(event.bytes_per_day)
                 texts["traffic"] = f"traffic both ways: {format_size(event.bytes)}, {per_day} a day"
@@ -150,7 +150,7 @@ class Screen:
         self._voters = 0
         self._has_voter_events = False
         self._has_warned_of_one_voter = False
-        self._logged_notices: set[str] = set()
+        self._has_logged_spent_plan = False
         self._last_failed_round: int | None = None
         self._download_tenth: int | None = None
         self._last_status_at = 0.0
@@ -166,7 +166,8 @@ class Screen:
         """What the run is waiting for from its members, such as signatures."""
         self._first_step: Progress | None = None
         """A bar from the trainer's start to its first step. It pulses until the trainer reports its progress."""
-        self._hint = Text(self.how_to_stop, style="dim")
+        # With a state folder the whole hint is long, so it is printed once, where it can be copied in one piece.
+        self._hint = Text(self.how_to_stop if state is None else "Ctrl+C stops it", style="dim")
 
         self._started: events.NodeStarted | None = None
         # The display is built anew for each refresh, because its times go on while no events come.
@@ -258,7 +259,7 @@ class Screen:
         status_line = activity if is_download else self._waits.status_line(activity)
         self._set_status_line(status_line, should_log=should_log_status)
         if not self.console.is_terminal:
-            self._log_new_notices(stamped.at)
+            self._log_spent_plan(stamped.at)
         if not self.is_detailed and not self.console.is_terminal:
             for text in self._brief_log(event, stamped.at):
                 self.print(text)
@@ -299,13 +300,14 @@ class Screen:
     def _run_state(self, now_s: float) -> RunState | None:
         return self._progress.at(now_s, is_blocked=self._waits.is_blocked)
 
-    def _log_new_notices(self, at: float) -> None:
+    def _log_spent_plan(self, at: float) -> None:
         """Print once what the live display would show all the time: that the run's plan is spent."""
         run = self._run_state(at)
-        notice = "" if run is None else run.describe_spent_plan()
-        if notice and notice not in self._logged_notices:
-            self._logged_notices.add(notice)
-            self.print(notice, "yellow")
+        if run is None:
+            return
+        if run.is_plan_spent and not self._has_logged_spent_plan:
+            self.print(run.describe_spent_plan(), "yellow")
+        self._has_logged_spent_plan = run.is_plan_spent
 
     def _should_log_status(self, event: events.AnyEvent) -> bool:
         """Return whether a log should get the status line after this event. A download gets it at every tenth."""

@@ -69,7 +69,7 @@ def test_stalled_run_shows_no_speed_and_no_time_left(last_event: events.AnyEvent
 
     text = display(tmp_path, *history, seconds_ago=seconds)
 
-    assert f"the run is stalled: no round for {seconds} s" in text
+    assert f"stalled: no round for {seconds} s" in text
     assert "\n1 peer\n" in text
     assert "left" not in text
 
@@ -152,7 +152,7 @@ def test_status_shows_the_time_left_a_stall_and_a_spent_plan(running_state: Path
     assert "this round: 10 s of about 17 s; the whole run: about 10 min left" in tapestry("status", running_state)
 
     write_log(running_state, HEALTHY, UPDATE, seconds_ago=100)
-    assert "the run is stalled: no round for 100 s" in tapestry("status", running_state)
+    assert "stalled: no round for 100 s" in tapestry("status", running_state)
     assert run_for_json("status", running_state)["peers"][0]["progress"]["is_stalled"]
 
     write_log(running_state, PLAN_SPENT)
