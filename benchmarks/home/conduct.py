@@ -12,7 +12,7 @@ from pathlib import Path
 import msgspec
 
 from benchmarks.home.links import HostLink
-from peers.tools.page.records import Records
+from peers.running.credit.records import Records
 from swarm import events
 from swarm.chain.records import Decided, Record
 from swarm.chain.run import Run

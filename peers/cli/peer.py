@@ -143,7 +143,7 @@ def _correct_totals(state: Path, totals: "Totals", stamped: events.Stamped) -> N
     """Take the peer's credit from the records once it is back in the rounds, after a crash or a rollback."""
     if not (totals.may_be_outdated and isinstance(stamped.event, events.RunProgress)):
         return
-    from peers.tools.page.own_credit import read_own_credit
+    from peers.running.credit.own_credit import read_own_credit
 
     totals.may_be_outdated = False
     credit = read_own_credit(state)

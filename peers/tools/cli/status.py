@@ -25,11 +25,11 @@ def status(
 ) -> None:
     """Show what this machine's peers do, how the model scores on their text, and what they have given and sent."""
     from peers.data.new_files import find_new_files
+    from peers.running.credit.own_credit import describe_credit, read_own_credit
     from peers.running.member_news import read_member_news
     from peers.running.own_scores import read_held_out
     from peers.running.status import read_awaited_lines, read_run_state
     from peers.running.totals import Totals
-    from peers.tools.page.own_credit import describe_credit, read_own_credit
     from swarm.charter import files
     from swarm.node.lifecycle.paths import CHARTER_NAME
     from swarm.storage.restores import read_restores

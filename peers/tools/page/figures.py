@@ -1,6 +1,6 @@
 """Computes the figures of a run's public page from the sums over its commit records, without any I/O.
 
-A peer's *credit* is its share of the run's tokens (`sums.py`). The field names of these types are the keys of the
+A peer's *credit* is its share of the run's tokens (`Sums`). The field names of these types are the keys of the
 page's JSON files.
 """
 
@@ -13,9 +13,9 @@ import msgspec
 
 from peers.machine.needs import typical_needs
 from peers.machine.quote import Quote, quote_typical_pc
+from peers.running.credit.sums import Point, Sums, Totals
 from peers.tools.page.pace import planned_rounds
 from peers.tools.page.rates import planned_rates
-from peers.tools.page.sums import Point, Sums, Totals
 from swarm.chain.held_out import Curve
 from swarm.chain.loss_alarms import Alarm
 from swarm.chain.verdicts import Standing

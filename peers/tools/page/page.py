@@ -13,10 +13,10 @@ from pathlib import Path
 
 import msgspec
 
+from peers.running.credit.records import Records
+from peers.running.credit.sums import Sums
 from peers.tools.page.figures import Figures, State, figures_of
 from peers.tools.page.pace import Pace
-from peers.tools.page.records import Records
-from peers.tools.page.sums import Sums
 from swarm import events
 from swarm.chain.run import Run
 from swarm.charter.epochs import Rules

@@ -6,8 +6,8 @@ tokens is converted to rounds at the mean size of the rounds so far.
 
 import math
 
+from peers.running.credit.sums import Totals
 from peers.tools.page.pace import planned_rounds
-from peers.tools.page.sums import Totals
 from peers.training.rate_schedule import share_at, share_by_tokens
 from swarm.charter.epochs import Rules
 

@@ -11,11 +11,11 @@ from collections.abc import Callable
 from pathlib import Path
 
 from benchmarks.harness import fingerprint, to_json
+from peers.running.credit.records import Records
+from peers.running.credit.sums import Credit, Point, Sums
 from peers.tools.page.markup import render_files
 from peers.tools.page.page import FigureTracker, SourceStatus
-from peers.tools.page.records import Records
 from peers.tools.page.server import Server
-from peers.tools.page.sums import Credit, Point, Sums
 from swarm.chain.position import ChainPosition
 from swarm.net import wire
 from swarm.storage.store import DiskStore

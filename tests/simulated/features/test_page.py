@@ -15,8 +15,8 @@ from msgspec.structs import replace
 from benchmarks.memory_network import run_virtual
 from peers.cli.run.set_ import SetOptions
 from peers.running.consent import remember_name
+from peers.running.credit.own_credit import count_credit, describe_credit
 from peers.tools.page.figures import Figures
-from peers.tools.page.own_credit import count_credit, describe_credit
 from peers.tools.page.page import OVERDUE, SourceStatus
 from swarm.charter.manifest import Data
 from swarm.charter.restart import new_restart
@@ -197,7 +197,7 @@ def test_status_agrees_with_the_page_and_names_its_address(tmp_path: Path) -> No
 
 
 def test_status_continues_a_count_that_ran_out_of_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("peers.tools.page.own_credit._RECORDS_PER_BATCH", 2)
+    monkeypatch.setattr("peers.running.credit.own_credit._RECORDS_PER_BATCH", 2)
 
     async def train() -> tuple[Simulation, Figures]:
         sim = await start_small_run(trainers=1, rounds=3)

@@ -17,11 +17,11 @@ import pytest
 
 from peers.cli import peer, service
 from peers.running import pausing, state_folders
+from peers.running.credit import own_credit
 from peers.running.options import PeerOptions
 from peers.running.schedule import Schedule
 from peers.running.service_managers import START_AGAIN, Launchd, Systemd
 from peers.running.totals import Totals
-from peers.tools.page import own_credit
 from swarm import events
 from swarm.errors import NetworkError
 from swarm.identity.key import Identity

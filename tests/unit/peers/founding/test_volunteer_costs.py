@@ -11,11 +11,11 @@ from peers.founding.presets import HOME_LINKS
 from peers.founding.volunteer_costs import budget_warnings, preset_for_volunteers, quote_volunteer
 from peers.machine.fit import hypothetical_peer
 from peers.running.configs import node_config
+from peers.running.credit.sums import Sums
 from peers.running.options import PeerOptions
 from peers.running.run_summary import summarise_run
 from peers.tools.page.figures import figures_of
 from peers.tools.page.markup import render_files
-from peers.tools.page.sums import Sums
 from swarm import events
 from swarm.charter.epochs import Rules
 from swarm.charter.manifest import Charter

@@ -12,9 +12,9 @@ from typing import cast
 
 from msgspec.structs import replace
 
+from peers.running.credit.records import Records, Round, Share
+from peers.running.credit.sums import Credit, Point, Rollback, Sums
 from peers.tools.page.figures import Figures, State, figures_of
-from peers.tools.page.records import Records, Round, Share
-from peers.tools.page.sums import Credit, Point, Rollback, Sums
 from swarm.chain.run import Run
 from swarm.chain.verdicts import Standing
 from swarm.charter.countries import all_codes

@@ -14,12 +14,12 @@ from html.parser import HTMLParser
 import pytest
 from msgspec.structs import replace
 
+from peers.running.credit.records import Share
+from peers.running.credit.sums import Sums
 from peers.terminal.figures import format_percent, format_short_number
 from peers.tools.page.chart import chart
 from peers.tools.page.figures import Figures, Loss, Machine, State, figures_of
 from peers.tools.page.markup import TOP_PEERS, render_files
-from peers.tools.page.records import Share
-from peers.tools.page.sums import Sums
 from swarm.charter.epochs import Rules
 from tests.legacy_charters import legacy_charter
 from tests.simulation import CREATED_S

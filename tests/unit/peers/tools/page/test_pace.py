@@ -3,9 +3,9 @@
 import pytest
 from msgspec.structs import replace
 
+from peers.running.credit.sums import Totals
 from peers.tools.page.pace import Pace
 from peers.tools.page.rates import planned_rates
-from peers.tools.page.sums import Totals
 from swarm.charter.epochs import Rules
 from swarm.charter.manifest import RateDecay, Training
 from tests.legacy_charters import legacy_charter

@@ -8,9 +8,9 @@ import random
 from collections import Counter
 from pathlib import Path
 
+from peers.running.credit.records import Share
+from peers.running.credit.sums import Point, Sums
 from peers.tools.page.figures import thin_curve
-from peers.tools.page.records import Share
-from peers.tools.page.sums import Point, Sums
 from tests.unit.peers.tools.page.sample_runs import FakeRecords, peer_id
 
 PEERS = [peer_id(number) for number in range(6)]

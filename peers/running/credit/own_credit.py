@@ -8,9 +8,9 @@ from pathlib import Path
 
 import msgspec
 
+from peers.running.credit.records import Records
+from peers.running.credit.sums import Sums
 from peers.terminal.figures import format_count, format_large_number, format_percent
-from peers.tools.page.records import Records
-from peers.tools.page.sums import Sums
 from swarm.chain.run import Run
 from swarm.charter import files
 from swarm.clock import process_s

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from peers.tools.page.records import Records, Round, Share
+from peers.running.credit.records import Records, Round, Share
 from swarm.chain.verdicts import Standing
 from swarm.charter.restart import Restart
 from swarm.identity.peer_id import PeerId
