@@ -23,6 +23,7 @@ from peers.data.choice import DataSelection
 from peers.machine.sandbox_level import SandboxChoice
 from peers.running import messages
 from peers.running.activity import Activity
+from peers.running.invites import sign_command
 from peers.running.member_news import MemberNews
 from peers.running.messages import describe_event, how_to_stop, replace_own_id
 from peers.running.progress import ProgressWatch, RunState
@@ -37,7 +38,7 @@ from swarm.sandbox.levels import CONFINED, NONE
 from swarm.telemetry import waiting
 from swarm.telemetry.scoreboard import GETTING_WORSE
 from swarm.telemetry.scores import describe_score
-from swarm.text.escaping import printable, shell_word
+from swarm.text.escaping import printable
 
 _STATUS_EVERY_S = 60.0
 _MAX_LIVE_SCORES = 4
@@ -175,7 +176,7 @@ class Screen:
 
     @property
     def how_to_sign(self) -> str:
-        return f"tapestry run sign {self.invite} --identity {shell_word(self.member_key)}"
+        return sign_command(self.invite, self.member_key)
 
     def __enter__(self) -> Self:
         if self.console.is_terminal:

@@ -112,12 +112,15 @@ def read_awaited_lines(state: Path) -> list[str]:
     awaited = _read_awaited(state)
     lines = waiting.describe_awaited(awaited)
     if awaited.needs_signature:
-        from swarm.net.invite import encode  # These two load slowly.
+        from peers.running.invites import sign_command  # These three load slowly.
+        from swarm.net.invite import encode
         from swarm.node.discovery.server_book import ServerBook, read_saved_invite
 
         saved = read_saved_invite(state)
         invite = "INVITE" if saved is None else encode(ServerBook(state).update(saved))
-        lines.append(f"to read and sign: tapestry run sign {invite} --identity KEY")
+        key_file = Path(f"{state.resolve()}-member.key")
+        command = sign_command(invite, key_file if key_file.exists() else "KEY")
+        lines.append(f"to read and sign: {command}")
     return lines
 
 
