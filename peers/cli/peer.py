@@ -8,6 +8,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
+from peers.cli.by_address import resolve_peer_options
 from peers.cli.long_work import FinalModel
 from peers.cli.output import is_interactive, print_message, print_result
 from peers.running.options import PeerOptions
@@ -23,7 +24,7 @@ if TYPE_CHECKING:
 
 
 def join(final_model: FinalModel, **typed: Any) -> None:
-    """Train in a run with this machine: an invite is enough.
+    """Train in a run with this machine: an invite or the server's address is enough.
 
     Says what the run takes of this machine, and asks once. Ctrl+C stops it cleanly, and the same command resumes.
 
@@ -48,6 +49,7 @@ def take_part(options: PeerOptions, final_model: FinalModel, *, is_detailed: boo
     """Run a peer to its end, print its result, and return its totals. An invitation first enrols the member."""
     from swarm.net.invite import Invitation, decode_any, encode
 
+    options, run_at_address = resolve_peer_options(options)
     shown_selection = ""
     decoded = decode_any(options.invite) if options.invite else None
     if isinstance(decoded, Invitation):
@@ -77,6 +79,7 @@ def take_part(options: PeerOptions, final_model: FinalModel, *, is_detailed: boo
     from swarm.node.lifecycle.preflight_process import PASSPORT_NAME
 
     screen.shown_selection = shown_selection
+    screen.run_at_address = run_at_address
     screen.is_gateway = options.cluster is not None
     screen.member_key = options.member_key or "KEY"
     screen.member_news.skip_stored(options.folder)

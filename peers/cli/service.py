@@ -19,6 +19,7 @@ import typer
 from platformdirs.unix import Unix
 
 from peers.cli import peer
+from peers.cli.by_address import resolve_peer_options
 from peers.cli.long_work import FinalModel, interrupt_on_signals
 from peers.cli.output import JsonFlag, print_message, print_result
 from peers.machine import windows_errors
@@ -66,10 +67,11 @@ def install(**typed: Any) -> None:
     from peers.cli.returning import with_member_folder
     from peers.running.run import ask_to_take_part
 
-    options = with_member_folder(PeerOptions(**typed))
+    options, run_at_address = resolve_peer_options(PeerOptions(**typed))
+    options = with_member_folder(options)
     manager = local_service_manager()
     if options.invited is None or options.fingerprint is not None or options.member_key:
-        raise UsageError("give the run's invite, without --fingerprint and --member-key")
+        raise UsageError("give the run's invite or its server's address, without --fingerprint and --member-key")
     if options.trainer or options.cluster or options.sink:
         raise UsageError("--trainer, --cluster and --sink need a unit of your own (docs/guides/installing.md)")
 
@@ -88,6 +90,7 @@ def install(**typed: Any) -> None:
     manager.check()
 
     screen, _ = peer.check_and_create_screen(options, is_detailed=False)
+    screen.run_at_address = run_at_address
     with interrupt_on_signals(), ExitStack() as undo:
         if installed_state is not None:
             print_message("stopping the service; a voter first hands its vote over")

@@ -35,6 +35,7 @@ from swarm.chain.run import Run
 from swarm.charter import files
 from swarm.charter.manifest import Charter
 from swarm.errors import UsageError
+from swarm.node.discovery import known_runs
 from swarm.node.discovery.charters import apply_documents
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.lifecycle.paths import CHARTER_NAME, INVITE_NAME
@@ -102,6 +103,10 @@ def ask_to_join(
             lines += warn_of_repetition(selection, charter)
     if consent.agreement_file(options, screen).exists() and not (screen.is_detailed or options.name):
         lines = lines[:1]  # The user has read the rest before.
+    found = screen.run_at_address
+    is_new_address = found is not None and found != known_runs.recall(found.address)
+    if found is not None and is_new_address:
+        lines.insert(1, f"Its fingerprint is {found.fingerprint}.")
     for line in lines:
         screen.print(line)
     screen.warn(warn_of_worldwide_updates(label, charter))
@@ -112,6 +117,8 @@ def ask_to_join(
             node = msgspec.structs.replace(node, seen_host=findings.reachable.host)
     consent.ask_for_consent(options, charter, planned, screen, label, is_useful=is_useful)
 
+    if found is not None and is_new_address:
+        screen.warn(known_runs.remember(found))
     replace_file(state / INVITE_NAME, [encode_invite(options).encode()])
     if country:
         remember_jurisdiction(state, country)

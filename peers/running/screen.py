@@ -34,6 +34,7 @@ from peers.terminal.wrapping import print_line
 from swarm import events
 from swarm.clock import unix_s
 from swarm.net.invite import Invite, encode
+from swarm.node.discovery.known_runs import RunAtAddress
 from swarm.sandbox.levels import CONFINED, NONE
 from swarm.telemetry import waiting
 from swarm.telemetry.scoreboard import GETTING_WORSE
@@ -146,6 +147,8 @@ class Screen:
         self.memory_mode = ""
         self.sandbox = ""
         self.shown_selection = ""
+        self.run_at_address: RunAtAddress | None = None
+        """The run that the user has named by its server's address, and has yet to agree to."""
         self.member_news = MemberNews()
         self._peers = 0
         self._voters = 0

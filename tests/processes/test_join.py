@@ -85,30 +85,33 @@ def check_pause_and_sleep(peer: Peer, ada: Peer) -> None:
 
 
 def test_an_invite_leads_to_counted_updates_across_restarts_and_pauses(
-    run: RunWithVolunteers, cleanup: ExitStack, tmp_path: Path
+    run: RunWithVolunteers, cleanup: ExitStack, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "home"))
+    host = f"127.0.0.1:{run.bootstrap.port}"
     state = tmp_path / "state"
     first_start = start_join(cleanup, state, run.invite, "--data", run.data, *STAND_IN_TRAINER)
     first_start.wait_for(events.FirstCounted)
 
-    # The same command is refused while the peer is running.
-    duplicate = run_in_process("join", run.invite, "--data", run.data, "--state", state)
+    # A second start is refused while the peer is running, also if it names the run by its server's multiaddr.
+    duplicate = run_in_process("join", run.bootstrap.start(), "--data", run.data, "--state", state)
     assert duplicate.returncode == 1
     assert "takes part in this run already" in duplicate.stderr
     assert first_start.end(signal.SIGINT) == 0
     assert "country (DE)" in first_start.stdout
     assert rounds_contributed(first_start) >= 1
 
-    # After a restart it adds to its earlier contribution.
-    second_start = start_join(cleanup, state, run.invite, "--data", run.data, *STAND_IN_TRAINER)
+    # After a restart it adds to its earlier contribution. The server's host and port do as well as the invite.
+    second_start = start_join(cleanup, state, host, "--data", run.data, *STAND_IN_TRAINER)
     second_start.wait_for(events.FirstCounted)
     check_pause_and_sleep(second_start, run.fleet["ada"])
     assert second_start.end(signal.SIGTERM) == 0
+    assert "Its fingerprint is" in second_start.stdout
     assert rounds_contributed(second_start) > rounds_contributed(first_start)
 
     # Without the bootstrap node it still gets in, through the peers that it has met. A stranger does not.
     run.bootstrap.kill()
-    third_start = start_join(cleanup, state, run.invite, "--data", run.data, *STAND_IN_TRAINER)
+    third_start = start_join(cleanup, state, host, "--data", run.data, *STAND_IN_TRAINER)
     third_start.wait_for(events.StateReady)
     stranger = run_as_process(
         "join", run.invite, "--data", run.data, "--state", tmp_path / "other", "--listen", LOOPBACK
