@@ -22,6 +22,7 @@ from peers.cli.corpus import commands as corpus
 from peers.cli.name_clashes import REINSTALL, describe_name_clash, pin_benchmarks, pin_benchmarks_for_workers
 from peers.cli.old_spellings import add_old_spellings
 from peers.cli.output import TapestryGroup
+from peers.cli.start import commands as start
 from peers.demo.cli import demo
 from peers.tools.cli import (
     audit,
@@ -45,6 +46,7 @@ from swarm.text.escaping import shell_word
 MAIN_COMMANDS = {
     "demo": "watch a whole run on this machine",
     "doctor": "check what this machine can train",
+    "start": "train a model on your text, and let others join",
     "join": "take part in a run, in this terminal",
     "service install": "take part in a run, in the background",
     "status": "see what this machine is doing and has contributed",
@@ -67,7 +69,7 @@ Train one language model with others, and keep your data at home.
 `tapestry COMMAND --help` explains a command.
 Other options: --version, --install-completion, --show-completion"""
 _HELP_COLUMNS = 79
-_NOT_ON_WINDOWS = ("bootstrap", "build", "demo")
+_NOT_ON_WINDOWS = ("bootstrap", "build", "demo", "start")
 """The commands that need the libp2p daemon or a sandbox."""
 
 
@@ -142,6 +144,7 @@ COMMAND_GROUPS: dict[str, dict[str, typer.Typer | Callable[..., None]]] = {
         "resume": pause.resume,
     },
     "For founders": {
+        "start": _with_exporter(start.start),
         "found": found.found,
         "bootstrap": _with_exporter(bootstrap.bootstrap),
         "invite": invite.invite,

@@ -3,7 +3,7 @@
 import inspect
 from collections.abc import Callable
 from contextlib import ExitStack
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
@@ -19,8 +19,24 @@ from swarm.text.escaping import shell_word
 from swarm.text.names import format_names
 
 if TYPE_CHECKING:
+    from peers.running.ending import Ending
+    from peers.running.own_scores import HeldOutReport
+    from peers.running.run import Listener
     from peers.running.screen import Screen
     from peers.running.totals import Totals
+
+
+@dataclass(frozen=True, kw_only=True)
+class PeerResult:
+    """What a peer has left behind."""
+
+    document: dict[str, Any]
+    """The fields for `--json`."""
+    about_model: str
+    """Lines that say where the model is."""
+    held_out: "HeldOutReport"
+    ending: "Ending | None"
+    """How the run has finished, or None if the peer has stopped before that."""
 
 
 def join(final_model: FinalModel, **typed: Any) -> None:
@@ -47,7 +63,7 @@ cast(Any, join).__signature__ = cast(Any, peer).__signature__ = inspect.Signatur
 @tolerate_closed_output()
 def take_part(options: PeerOptions, final_model: FinalModel, *, is_detailed: bool) -> "Totals":
     """Run a peer to its end, print its result, and return its totals. An invitation first enrols the member."""
-    from swarm.net.invite import Invitation, decode_any, encode
+    from swarm.net.invite import Invitation, decode_any
 
     options, run_at_address = resolve_peer_options(options)
     shown_selection = ""
@@ -69,24 +85,53 @@ def take_part(options: PeerOptions, final_model: FinalModel, *, is_detailed: boo
         options = returning or options
     screen, totals = check_and_create_screen(options, is_detailed=is_detailed)
 
-    from peers.running.ending import ending_of, members_to_wait_for, save_ending
+    from peers.running.ending import members_to_wait_for
+
+    screen.shown_selection = shown_selection
+    screen.run_at_address = run_at_address
+    result = run_peer(options, final_model, screen, totals, screen.see)
+
+    ending = result.ending
+    absent_members: list[str] = []
+    if ending is not None and ending.has_final_model and _is_members_peer(options) and _may_stay(options):
+        absent_members = members_to_wait_for(options.folder)
+
+    document = result.document
+    lines = [*result.held_out.lines, result.about_model]
+    if ending is not None and ending.advice and not absent_members:
+        lines.append(ending.advice)
+    if not is_detailed:
+        document["given"] = totals.contribution
+        lines.insert(0, totals.contribution.sentence)
+    print_result(document, "\n".join(lines), as_json=options.as_json)
+
+    if absent_members:
+        names = format_names(absent_members)
+        print_message(f"{names} missed the finish, so this peer stays to give out the final model. Ctrl+C stops it")
+        take_part(_options_for_staying(options), final_model, is_detailed=is_detailed)
+    return totals
+
+
+def run_peer(
+    options: PeerOptions, final_model: FinalModel, screen: "Screen", totals: "Totals", show: "Listener"
+) -> PeerResult:
+    """Run a peer to its end, and export the model if its run has ended. `show` puts each event on the screen."""
+    from peers.running.ending import ending_of, save_ending
     from peers.running.metrics import Metrics, parse_endpoint
     from peers.running.own_scores import read_held_out
     from peers.running.run import run
     from peers.running.status import track_rest
     from peers.running.totals import describe_saved_model
+    from swarm.net.invite import encode
     from swarm.node.discovery.server_book import ServerBook
-    from swarm.node.lifecycle.preflight_process import PASSPORT_NAME
 
-    screen.shown_selection = shown_selection
-    screen.run_at_address = run_at_address
     screen.is_gateway = options.cluster is not None
     screen.member_key = options.member_key or "KEY"
     screen.member_news.skip_stored(options.folder)
     if options.invited:
         screen.invite = encode(ServerBook(options.folder).update(options.invited))
 
-    listeners: list[Callable[[events.Stamped], None]] = [totals.see, screen.see, partial(track_rest, options.folder)]
+    listeners: list[Listener] = [totals.see, show, partial(track_rest, options.folder)]
     listeners.append(partial(_correct_totals, options.folder, totals))
     with ExitStack() as stack:
         if options.metrics is not None:
@@ -96,35 +141,25 @@ def take_part(options: PeerOptions, final_model: FinalModel, *, is_detailed: boo
         exported = run(options, screen, listeners)
 
     document = {**totals.fields, "shared_base": None if exported is None else str(exported)}
-    text = describe_saved_model(options.folder, totals.fields["rounds_committed"], exported)
-    is_members_peer = options.passport is not None or (options.folder / PASSPORT_NAME).exists()
-    stay_command = _stay_command(options, screen.invite) if is_members_peer else ""
+    about_model = describe_saved_model(options.folder, totals.fields["rounds_committed"], exported)
+    stay_command = _stay_command(options, screen.invite) if _is_members_peer(options) else ""
     ending = None if totals.ended is None else ending_of(totals.ended, stay_command)
     if ending is not None:
         save_ending(options.folder, ending)
         document["last_round"] = ending.last_round
     # An earlier round must not lie in `final-model`, where it would pass for the run's result.
     if totals.ended is not None and not totals.ended.missed_round:
-        folder, text = final_model(options.folder, totals.ended)
+        folder, about_model = final_model(options.folder, totals.ended)
         document["final_model"] = str(folder)
-    absent_members: list[str] = []
-    if is_members_peer and ending is not None and ending.has_final_model and _may_stay(options):
-        absent_members = members_to_wait_for(options.folder)
-    if ending is not None and ending.advice and not absent_members:
-        text = f"{text}\n{ending.advice}"
     held_out = read_held_out(options.folder)
     document["held_out"] = held_out
-    text = "\n".join([*held_out.lines, text])
-    if not is_detailed:
-        document["given"] = totals.contribution
-        text = f"{totals.contribution.sentence}\n{text}"
-    print_result(document, text, as_json=options.as_json)
+    return PeerResult(document=document, about_model=about_model, held_out=held_out, ending=ending)
 
-    if absent_members:
-        names = format_names(absent_members)
-        print_message(f"{names} missed the finish, so this peer stays to give out the final model. Ctrl+C stops it")
-        take_part(_options_for_staying(options), final_model, is_detailed=is_detailed)
-    return totals
+
+def _is_members_peer(options: PeerOptions) -> bool:
+    from swarm.node.lifecycle.preflight_process import PASSPORT_NAME
+
+    return options.passport is not None or (options.folder / PASSPORT_NAME).exists()
 
 
 def _may_stay(options: PeerOptions) -> bool:

@@ -20,9 +20,9 @@ from swarm.errors import UsageError
 
 _Number = TypeVar("_Number", int, float)
 
-_MAX_PEERS = 10_000
-_MIN_TFLOPS = 0.001
-_MAX_TFLOPS = 100_000_000
+MAX_PEERS = 10_000
+MIN_TFLOPS = 0.001
+MAX_TFLOPS = 100_000_000
 _MAX_ADAPTER_TFLOPS = 2000
 """With an adapter's small batches, a faster peer would train on more tokens than a commit record counts for it."""
 _TFLOPS_BY_NAME = {"cpu": CPU_TFLOPS, "gpu": GPU_TFLOPS}
@@ -30,11 +30,11 @@ _TYPICAL_SPEEDS = f"a gaming GPU has {GPU_TFLOPS:g}, a CPU {CPU_TFLOPS:g}, a clu
 _PANEL = "The expected swarm (asked for in a terminal, if left out)"
 
 PeersOption = Annotated[
-    int | None, option(_PANEL, "N", "Machines that train at once, on average over a day.", min=1, max=_MAX_PEERS)
+    int | None, option(_PANEL, "N", "Machines that train at once, on average over a day.", min=1, max=MAX_PEERS)
 ]
 TflopsOption = Annotated[
     float | None,
-    option(_PANEL, "X", f"Their mean TFLOP/s in training: {_TYPICAL_SPEEDS}.", min=_MIN_TFLOPS, max=_MAX_TFLOPS),
+    option(_PANEL, "X", f"Their mean TFLOP/s in training: {_TYPICAL_SPEEDS}.", min=MIN_TFLOPS, max=MAX_TFLOPS),
 ]
 
 
@@ -50,7 +50,7 @@ def ask_for_expected_swarm(options: RunOptions) -> RunOptions:
     tflops = options.tflops
     if tflops is not None and math.isnan(tflops):
         raise UsageError(f"--tflops takes a number: {_TYPICAL_SPEEDS}")
-    max_tflops = _MAX_ADAPTER_TFLOPS if options.lora else _MAX_TFLOPS
+    max_tflops = _MAX_ADAPTER_TFLOPS if options.lora else MAX_TFLOPS
     if tflops is not None and tflops > max_tflops:
         raise UsageError(
             f"an adapter is not planned for clusters: give --tflops {max_tflops} or less, or leave --lora out"
@@ -61,13 +61,13 @@ def ask_for_expected_swarm(options: RunOptions) -> RunOptions:
     with redirect_stdout(sys.stderr):  # `input` writes to standard output, which is for the result alone
         if peers is None:
             question = f"How many machines will train at once, on average over a day? [{USUAL_SWARM}]"
-            peers = _ask_for_number(question, int, 1, _MAX_PEERS)
+            peers = _ask_for_number(question, int, 1, MAX_PEERS)
         if tflops is None:
             # A CPU is not the default, because most runs are founded on a server that does not train.
             if not has_gpu():
                 print("This machine has no GPU. If the peers have none either, answer cpu for steps that suit them.")
             question = f"How many TFLOP/s does one reach in training ({_TYPICAL_SPEEDS})? [{GPU_TFLOPS:g}]"
-            tflops = _ask_for_number(question, _parse_tflops, _MIN_TFLOPS, max_tflops)
+            tflops = _ask_for_number(question, _parse_tflops, MIN_TFLOPS, max_tflops)
     return dataclasses.replace(options, peers=peers, tflops=tflops)
 
 

@@ -233,7 +233,7 @@ def _serve(folder: Path, listen: str, announce: str | None, cleanup: ExitStack) 
 
     cleanup.enter_context(server)
     try:
-        announced = decode(server.wait_until_listening().invite)
+        announced = decode(server.wait_until_listening())
     except NetworkError as error:
         # The server's advice names the options of its command.
         cause = str(error).replace("--listen", 'listen="/ip4/0.0.0.0/tcp/PORT"').replace("--announce", "announce=")

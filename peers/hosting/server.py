@@ -1,33 +1,30 @@
 """Runs `tapestry bootstrap` as a child process, so that a run's host needs no second terminal."""
 
 import os
+import re
 import subprocess
 import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-import msgspec
+import psutil
 
+from swarm.clock import monotonic_s, pause_s
 from swarm.errors import NetworkError
 from swarm.node.lifecycle.paths import CHARTER_NAME
 from swarm.platform.processes import start_detached
 from swarm.platform.program import Program
 
 STATE_NAME = "server"
-"""The server's state folder, within the run's folder."""
+"""The server's state folder within the run's folder, unless the host names another."""
 LOG_NAME = "server.log"
 _STOP_TIMEOUT_S = 60.0
 """A server saves the model when it stops."""
+_POLL_S = 0.5
 _LOG_TAIL_BYTES = 4096
 _ERROR_PREFIX = "tapestry: "
-
-
-class Announcement(msgspec.Struct, frozen=True):
-    """The fields of `tapestry bootstrap --json` that a host needs."""
-
-    invite: str
-    join: str
-    """The server's first multiaddress."""
+_INVITE_LINE = re.compile(rb'(?:tapestry join |swarm\.join\(")(\w+)')
+"""The last line that the server prints. With `--json` it would also log its routine, and bury its warnings."""
 
 
 class ServerProcess:
@@ -36,11 +33,11 @@ class ServerProcess:
     Ctrl+C in the terminal does not reach it, so the host's own peer can leave the run in good order first.
     """
 
-    def __init__(self, folder: Path, arguments: Sequence[str] = ()) -> None:
+    def __init__(self, folder: Path, arguments: Sequence[str] = (), *, state: Path | None = None) -> None:
         """Prepare the server. `arguments` are further options of `tapestry bootstrap`, such as `--listen`."""
-        self.state = folder / STATE_NAME
+        self.state = state or folder / STATE_NAME
         self.log_file = folder / LOG_NAME
-        command = [sys.executable, "-P", "-m", "peers", "bootstrap", "--stay", "--json"]
+        command = [sys.executable, "-P", "-m", "peers", "bootstrap", "--stay"]
         self._argv = [*command, f"--charter={folder / CHARTER_NAME}", f"--state={self.state}", *arguments]
 
     def __enter__(self) -> "ServerProcess":
@@ -59,30 +56,50 @@ class ServerProcess:
             self._process.kill()
             self._process.communicate()
 
-    def wait_until_listening(self) -> Announcement:
+    def wait_until_listening(self) -> str:
         """Return the server's invite as soon as peers can dial it.
 
         Raises:
             NetworkError: The server has ended instead. The message is the server's own.
         """
         assert self._process.stdout is not None
-        line = self._process.stdout.readline()
-        if not line:
-            self._process.wait()
-            raise self.failure()
-        return msgspec.json.decode(line, type=Announcement)
+        for line in self._process.stdout:
+            printed = _INVITE_LINE.match(line)
+            if printed:
+                return printed[1].decode()
+        self._process.wait()
+        raise self.failure()
 
     @property
     def is_running(self) -> bool:
         return self._process.poll() is None
 
-    def failure(self) -> NetworkError:
-        """Return an error with the cause that the server has logged before it ended."""
+    def wait_until_unused(self, limit_s: float) -> None:
+        """Wait until no peer is connected to the server any more, but at most for this long."""
+        deadline_s = monotonic_s() + limit_s
+        while self._has_connections() and monotonic_s() < deadline_s:
+            pause_s(_POLL_S)
+
+    def _has_connections(self) -> bool:
+        """Return whether somebody is connected to a port on which the server listens."""
+        try:
+            sockets = psutil.Process(self._process.pid).net_connections("tcp")
+        except psutil.Error:  # It has ended.
+            return False
+        ports = {entry.laddr[1] for entry in sockets if entry.laddr and entry.status == psutil.CONN_LISTEN}
+        accepted = [entry for entry in sockets if entry.laddr and entry.laddr[1] in ports]
+        return any(entry.status == psutil.CONN_ESTABLISHED for entry in accepted)
+
+    def messages(self) -> list[str]:
+        """Return the last warnings and notes that the server has logged since this start."""
         with self.log_file.open("rb") as log:
             size = log.seek(0, os.SEEK_END)
             log.seek(max(self._log_start, size - _LOG_TAIL_BYTES))
-            lines = log.read().decode(errors="replace").splitlines()
-        causes = [line.removeprefix(_ERROR_PREFIX) for line in lines if line.startswith(_ERROR_PREFIX)]
+            return log.read().decode(errors="replace").splitlines()
+
+    def failure(self) -> NetworkError:
+        """Return an error with the cause that the server has logged before it ended."""
+        causes = [line.removeprefix(_ERROR_PREFIX) for line in self.messages() if line.startswith(_ERROR_PREFIX)]
         if causes:
             return NetworkError(causes[-1])
         return NetworkError(f"the run's server has ended unexpectedly: see {self.log_file}, and start again to resume")

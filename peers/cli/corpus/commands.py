@@ -161,10 +161,7 @@ def _obstacles_to_sharing(source: "TextSource") -> list[str]:
     """Return the reasons why a run could not pass this text on."""
     from peers.data.shards.sharing import sharing_obstacles
 
-    policy = source.rules
-    packed_names = {text.file.dataset for text in source.files}
-    datasets = [dataset for dataset in policy.datasets if dataset.name in packed_names]
-    return list(sharing_obstacles(datasets, policy.isolation))
+    return list(sharing_obstacles(source.datasets, source.rules.isolation))
 
 
 def _warn_not_open(source: "TextSource", obstacles: list[str]) -> None:

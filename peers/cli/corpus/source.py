@@ -68,6 +68,12 @@ class TextSource:
     """`owner/name@commit` for a data set of the hub."""
     held_out: tuple[DataFile, ...] = ()
 
+    @property
+    def datasets(self) -> list[Dataset]:
+        """The policy's data sets to which the files belong."""
+        names = {text.file.dataset for text in self.files}
+        return [dataset for dataset in self.rules.datasets if dataset.name in names]
+
 
 def find_text_source(typed: Path, policy: Path | None, licence: str | None, field: str | None) -> TextSource:
     """Return the text in a folder or at an address of the hub, and report what is left out.

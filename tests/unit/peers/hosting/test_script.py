@@ -12,7 +12,7 @@ from torch import nn
 
 import swarm
 from peers.hosting import script
-from peers.hosting.server import Announcement, ServerProcess
+from peers.hosting.server import ServerProcess
 from swarm.charter import files
 from swarm.diloco.handle import Swarm
 from swarm.identity.key import Identity
@@ -49,11 +49,11 @@ def host(tmp_path: Path) -> Iterator[Host]:
     server = MagicMock(spec=ServerProcess, state=folder / "server")
     server.__exit__.return_value = None
 
-    def announce() -> Announcement:
+    def announce() -> str:
         """Return an invite that names this server, and another one that differs at every start."""
         (server_id,) = files.read(folder / "charter.toml").charter.genesis.peers
         addresses = (f"{ADDRESS}/p2p/{server_id}", f"{ADDRESS}/p2p/{Identity.generate().peer_id}")
-        return Announcement(encode(Invite("a5" * 32, addresses)), addresses[0])
+        return encode(Invite("a5" * 32, addresses))
 
     server.wait_until_listening.side_effect = announce
 

@@ -1,0 +1,97 @@
+"""Declares the options of `tapestry start`.
+
+`preparation.py` creates the run, and `hosting.py` serves and trains it. Both are imported only when the command runs,
+so that `--help` stays quick.
+"""
+
+from functools import partial
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from peers.cli import arguments
+from peers.cli.long_work import FinalModel, interrupt_on_signals
+from peers.cli.output import JsonFlag
+from peers.founding import expected_swarm
+from peers.founding.options import option
+from peers.running.options import ANNOUNCE_HELP, FORWARD_HELP
+from swarm.charter.rules import MAX_RUN_TOKENS
+from swarm.errors import StateError
+from swarm.node.lifecycle.paths import BOOTSTRAP_ADDRESS
+
+# Each of these declares an option in one panel of `--help`.
+_plan = partial(option, "Plan")
+_network = partial(option, "Network")
+
+
+def start(
+    final_model: FinalModel,
+    text: Annotated[Path, typer.Argument(metavar="TEXT", help="A folder of text that anybody may have.")],
+    adopt: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="MODEL", help="A Hugging Face id or a model folder; one that suits this machine if left out."
+        ),
+    ] = None,
+    config: Annotated[
+        Path | None, typer.Option(metavar="FILE", help="A transformers config, to train a new model from scratch.")
+    ] = None,
+    licence: Annotated[
+        str | None,
+        typer.Option("--licence", "--license", metavar="ID", help="The text's licence, such as CC0-1.0."),
+    ] = None,
+    out: Annotated[Path, typer.Option(metavar="DIR", help="The run's folder, which also gets the model.")] = Path(
+        "run"
+    ),
+    yes: Annotated[bool, typer.Option("--yes", help="Publish the text without asking.")] = False,
+    tokens: Annotated[
+        str | None, _plan("N", "Tokens of all peers together, such as 20M; a few epochs of the text if left out.")
+    ] = None,
+    peers: Annotated[
+        int, _plan("N", "Machines that will train at once, this one included.", min=1, max=expected_swarm.MAX_PEERS)
+    ] = 2,
+    tflops: Annotated[
+        float | None,
+        _plan(
+            "X",
+            "Their mean TFLOP/s; this machine's is measured if left out.",
+            min=expected_swarm.MIN_TFLOPS,
+            max=expected_swarm.MAX_TFLOPS,
+        ),
+    ] = None,
+    listen: Annotated[str, _network("MULTIADDR", "Where the server listens.")] = BOOTSTRAP_ADDRESS,
+    announce: Annotated[list[str] | None, _network("HOST[:PORT]", ANNOUNCE_HELP)] = None,
+    forward_port: Annotated[bool, _network(None, FORWARD_HELP, "--forward-port")] = False,
+    verbose: Annotated[bool, typer.Option("--verbose", help="Show the peer's costs and a detailed log.")] = False,
+    as_json: JsonFlag = False,
+) -> None:
+    """Train a model on your text, together with everybody who types the line that this prints.
+
+    It publishes the text, founds a public run, serves it and trains. At the planned end it writes the model.
+
+    Ctrl+C stops it, and the same command resumes. `tapestry found` has more choices, and runs for private text.
+    """
+    from peers.cli.start import hosting, preparation
+
+    request = preparation.RunRequest(
+        text=text,
+        adopt=adopt,
+        config_json=arguments.read_model_config(config, adopt),
+        tokens=None if tokens is None else arguments.parse_count(tokens, "--tokens", MAX_RUN_TOKENS),
+        licence=licence,
+        peers=peers,
+        tflops=tflops,
+    )
+    address = hosting.ServerAddress(listen=listen, announce=announce or [], forward_port=forward_port)
+    try:
+        with interrupt_on_signals():
+            if preparation.is_prepared(out):
+                preparation.check_same_request(out, request)
+                address.check_free()
+            else:
+                address.check_free()
+                preparation.prepare_run(out, request, port=address.port, is_confirmed=yes)
+            hosting.host_run(out, address, final_model, verbose=verbose, as_json=as_json)
+    except KeyboardInterrupt:
+        raise StateError("interrupted, and nothing is lost: the same command continues") from None
