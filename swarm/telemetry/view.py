@@ -137,6 +137,8 @@ class RoundRow(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the round has no updates, and only changes voters or rules."""
     counted_tokens: int | None = None
     """What the round adds to the run's tokens, or None without a record. `tokens` has the peers' own claims."""
+    trainers: int = 0
+    """This counts like `peers`, but without servers."""
 
 
 class Links(msgspec.Struct, frozen=True, kw_only=True):
@@ -210,7 +212,7 @@ def view(facts: Facts, now_s: float) -> View:
     """Return the view at `now_s`, in Unix seconds. For the logs of a run that has ended, pass their last time."""
     peer_rows = _peer_rows(facts, now_s)
     peers = tuple(sorted(peer_rows, key=lambda row: (row.region == UNPLACED, row.region, row.member, row.peer)))
-    rounds = tuple(_round_rows(facts, {row.peer: row.region for row in peers}))
+    rounds = tuple(_round_rows(facts, peers))
     committed = [row for row in rounds if row.committed]
     traffic = _latest_traffic(facts)
     scoreboard = () if facts.scoreboard is None else facts.scoreboard.peers
@@ -354,8 +356,10 @@ def _peer_row(peer: str, facts: PeerFacts, state: str, now_s: float) -> PeerRow:
     )
 
 
-def _round_rows(facts: Facts, region_of: dict[str, str]) -> Iterable[RoundRow]:
+def _round_rows(facts: Facts, peers: Sequence[PeerRow]) -> Iterable[RoundRow]:
     """Yield the recent rounds. A row is made from the peers' reports, and then corrected by the record, if any."""
+    region_of = {row.peer: row.region for row in peers}
+    servers = {row.peer for row in peers if row.is_server}
     traffic_meter = _TrafficMeter()
     held_out_by_round = held_out_means({number: known.figures for number, known in facts.rounds.items()})
     for number in sorted(facts.rounds)[-SHOWN_ROUNDS:]:
@@ -369,6 +373,7 @@ def _round_rows(facts: Facts, region_of: dict[str, str]) -> Iterable[RoundRow]:
         if was_committed and not digests:  # the round was rolled back, and has not been repeated yet
             continue
 
+        roster = known.peers if record is None else [participant.peer for participant in record.participants]
         reports = known.figures.values()
         row = RoundRow(
             round=number,
@@ -378,6 +383,7 @@ def _round_rows(facts: Facts, region_of: dict[str, str]) -> Iterable[RoundRow]:
             at=min((figures.at for figures in reports if figures.committed), default=0.0),
             attempt=known.attempt,
             peers=len(known.peers),
+            trainers=len(set(roster) - servers),
             counted=len(known.contributors),
             votes=None,
             voters=known.voters,

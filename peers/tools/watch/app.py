@@ -272,7 +272,7 @@ def round_cells(row: RoundRow) -> list[Text]:
         Text(str(row.round)),
         _record_cell(row),
         _right(UNKNOWN if row.votes is None else f"{row.votes} of {row.voters}"),
-        _right(f"{row.counted} of {row.peers}" if row.peers else UNKNOWN),
+        _right(f"{row.counted} of {row.trainers}" if row.peers else UNKNOWN),
         _right(format_seconds(row.form_s)),
         _right(format_seconds(row.reduce_s)),
         _right(format_seconds(row.seconds)),

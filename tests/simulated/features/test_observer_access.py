@@ -351,7 +351,7 @@ def test_an_observer_of_a_small_public_run_is_warned_of_its_troubles() -> None:
             assert any(expected in remark for remark in view.remarks), view.remarks
         assert not any("only one peer votes" in remark for remark in view.remarks), "a stranger cannot mend that"
         # The run's server is in every roster, but only the trainer is counted.
-        assert {(row.peers, row.counted) for row in view.rounds if row.verified} == {(2, 1)}
+        assert {(row.peers, row.trainers, row.counted) for row in view.rounds if row.verified} == {(2, 1, 1)}
 
         charter = simulation.charter
         passport = passports.issue(MEMBER_KEYS[0], charter, OBSERVER.peer_id, "DE", charter.run.expires, CREATED_S)

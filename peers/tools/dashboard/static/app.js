@@ -335,7 +335,7 @@ function votes(view) {
     row.round,
     recordTag(row),
     row.votes === null ? "–" : `${row.votes} of ${row.voters}`,
-    row.peers ? `${row.counted} of ${row.peers}` : "–",
+    row.peers ? `${row.counted} of ${row.trainers}` : "–",
     row.attempt || "–",
     number(row.counted_tokens),
     clock(row.at),
