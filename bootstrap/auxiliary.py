@@ -70,9 +70,9 @@ class _Server:
         """Keep the invite and the mirrored files up to date for as long as the node runs."""
         config = self._config
         assert config.charter, "a bootstrap node has its charter"
-        # A bootstrap node that is not a peer needs this founder's key to appoint a leader for round 1 (`opening.py`).
+        # A bootstrap node that is not a peer needs this key to appoint a leader for round 1 (`opening.py`).
         # An auxiliary peer leads that round itself.
-        remove_opening_key(Path(config.charter).with_name(OPENING_KEY_NAME), self._sink)
+        remove_opening_key(Path(config.charter).with_name(OPENING_KEY_NAME), engine.run_info.charter, self._sink)
         admission = SecretAdmission.load(Path(config.charter))
         if admission is not None:
             engine.server.issue_passport = admission.issue_passport

@@ -27,7 +27,7 @@ from bootstrap.listening import Announce, ListeningReport, invite_addresses, sig
 from bootstrap.opening import POLL_EVERY_S, Opening
 from bootstrap.reconnecting import keep_reconnecting
 from swarm import events
-from swarm.chain.position import carried_documents
+from swarm.chain.position import carried_documents, check_opening_is_timely
 from swarm.chain.restarts import ballot_term, next_term, read_restarts
 from swarm.chain.run import Run
 from swarm.charter import files
@@ -70,7 +70,7 @@ from swarm.storage.documents import DocumentStore
 from swarm.storage.passport_log import PassportLog
 from swarm.storage.resume import initial_outer_state, initial_state_leaves, read_initial_weights
 from swarm.storage.store import DiskStore
-from swarm.storage.stored_chain import StoredChain
+from swarm.storage.stored_chain import StoredChain, load_restarts
 from swarm.sync.client import ChainClient
 from swarm.sync.records import peer_record_source
 from swarm.sync.state_server import StateServer
@@ -421,6 +421,8 @@ class BootstrapNode:
                     await self._witness.learn(record)
             case wire.PushRestarts(documents):
                 restart = read_restarts(documents, self._run)
+                position = self._witness.chain.position
+                check_opening_is_timely(self._run, documents[-1], position, load_restarts(self._store))
                 rules, _ = self._rules_and_next_term()
                 self._finish_notices.drop_before(ballot_term(self._run, restart), rules)
                 # A restart can make this node a witness.

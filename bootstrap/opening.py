@@ -1,12 +1,13 @@
 """Lets a plain bootstrap node start a run, by appointing the first dialable peer that joins to vote on round 1.
 
 When `tapestry found` writes a charter, no peer is known yet. The charter therefore names the bootstrap node as the only
-voting peer of round 1, although a plain one holds no model and cannot lead a round. It also names a founder whose key
-is stored beside it. When a peer joins, the node uses that key to sign a *restart*, the document with which founders
-name new voters. This makes that peer the voter and leader instead.
+voting peer of round 1, although a plain one holds no model and cannot lead a round. It also names an *opening key*,
+which is stored beside it. When a peer joins, the node uses that key to sign a *restart*, the document with which
+founders name new voters. This makes that peer the voter and leader instead.
 
 If all peers leave during the first `YOUNG_ROUNDS` rounds, the node appoints another in the same way, and the run begins
-anew. After that it deletes the key, so that nobody who later breaks into the machine can restart the run.
+anew. After that the key has expired, and the node deletes it. Older charters list the key as a founder's, which never
+expires, so there only its deletion keeps an intruder from restarting the run.
 """
 
 import asyncio
@@ -21,7 +22,8 @@ from swarm.chain.restarts import read_restarts
 from swarm.chain.run import Run
 from swarm.charter import passport as passports
 from swarm.charter.admission import may_vote
-from swarm.charter.restart import Restart, SignedRestart, encode, sign_restart
+from swarm.charter.manifest import Charter
+from swarm.charter.restart import YOUNG_ROUNDS, Restart, SignedRestart, encode, sign_restart
 from swarm.clock import monotonic_s, unix_s
 from swarm.compat.charters import first_final_round
 from swarm.identity.key import Identity
@@ -32,8 +34,6 @@ from swarm.platform.files import remove_file
 from swarm.storage.store import Store
 from swarm.storage.stored_chain import encode_restarts, load_restarts
 
-YOUNG_ROUNDS = 8
-"""The rounds during which a run may begin anew. An open run can also take back this many rounds by itself."""
 ARRIVING_S = 60.0
 """The time that an appointed peer has to appear in the DHT."""
 AWAY_S = 600.0
@@ -44,12 +44,14 @@ Announcements = Sequence[wire.Announcement]
 """The announcements of the peers in the DHT."""
 
 
-def remove_opening_key(key: Path, sink: events.Sink) -> None:
-    """Delete the founder's key with which an intruder could restart the run, or warn the user if that fails."""
+def remove_opening_key(key: Path, charter: Charter, sink: events.Sink) -> None:
+    """Delete the opening key. Warn the user if that fails, and the charter does not let the key expire."""
     try:
         if key.exists():  # A read-only file system refuses to remove even a missing file.
             remove_file(key)
     except OSError as error:
+        if charter.founders.opening_key:
+            return
         text = f"cannot remove {key} ({error.strerror}): delete it, since its holder can restart the run"
         sink(events.Note(text=text, is_warning=True))
 
@@ -61,7 +63,7 @@ class Opening:
     run: Run
     store: Store
     key_file: Path
-    """The founder's key file. Its modification time records when this node last checked on the run."""
+    """The opening key's file. Its modification time records when this node last checked on the run."""
     sink: events.Sink
     _appointed_s: float = float("-inf")
     """The time of this process's last appointment."""
@@ -87,7 +89,7 @@ class Opening:
     def end(self) -> None:
         """End the opening and delete the key, because the run is under way."""
         if not self.is_over:
-            remove_opening_key(self.key_file, self.sink)
+            remove_opening_key(self.key_file, self.run.charter, self.sink)
         self.is_over = True
 
     async def appoint(self, peer: PeerId, member: str, announcements: Announcements) -> tuple[bytes, ...]:

@@ -45,7 +45,7 @@ CHUNK_ELEMENTS = 256
 CHUNKS = 8
 ROUND_S = 5.0
 FOUR_MEMBERS = ("DE",) * 4
-_OPENING_KEY = Identity.from_seed(bytes([201]) + bytes(31))
+OPENING_KEY = Identity.from_seed(bytes([201]) + bytes(31))
 _SMALL_BLOCK_ELEMENTS = 64
 _SMALL_RUN = RunOptions(name="simulation", config_json="{}", warmup_steps=0, inner_lr=0.02, valid_days=10_000)
 """The rate suits the size of a `FakeTrainer`'s updates. The run is long, because some commands read the real date."""
@@ -87,9 +87,14 @@ def members_charter(
 def lone_founders_charter(options: RunOptions, parameters: int = PARAMETERS, corpora: Sequence[Corpus] = ()) -> Charter:
     """Return the charter of `found` without `--member`. Member 0 is the founder, and peer 0 its server."""
     options = with_lone_founder(
-        options, founder=MEMBER_KEYS[0].peer_id, opening_key=_OPENING_KEY.peer_id, server=peer_identity(0).peer_id
+        options, founder=MEMBER_KEYS[0].peer_id, opening_key=OPENING_KEY.peer_id, server=peer_identity(0).peer_id
     )
     return _found(options, parameters, corpora)
+
+
+def needs_without_opening_key(charter: Charter) -> str:
+    """Return the release that a lone founder's charter needs for all but its opening key, which needs 0.12."""
+    return with_needs(change_charter(charter, founders={"opening_key": ""})).needs
 
 
 def _found(options: RunOptions, parameters: int, corpora: Sequence[Corpus] = ()) -> Charter:

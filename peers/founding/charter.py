@@ -198,7 +198,9 @@ def draft_charter(options: RunOptions) -> manifest.Charter:
         data=data,
         regions=options.regions,
         members=options.members,
-        founders=manifest.Founders(keys=options.founders, threshold=options.threshold or more_than_two_thirds),
+        founders=manifest.Founders(
+            keys=options.founders, threshold=options.threshold or more_than_two_thirds, opening_key=options.opening_key
+        ),
         genesis=options.genesis,
     )
     if options.faults is not None:

@@ -26,7 +26,8 @@ def with_lone_founder(options: RunOptions, *, founder: PeerId, opening_key: Peer
         options,
         regions=(Region(name="world", jurisdictions=all_jurisdictions),),
         members=(Member(name=_FOUNDER_MEMBER_NAME, key=founder),),
-        founders=(founder, opening_key),
+        founders=(founder,),
+        opening_key=opening_key,
         threshold=1,
         genesis=Genesis(peers=(server,), members=(_FOUNDER_MEMBER_NAME,)),
     )

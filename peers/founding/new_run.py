@@ -43,8 +43,7 @@ def found_alone(
         save_key_as: Where to save the founder's key once all else has succeeded, or None if it is saved already.
     """
     server = Identity.generate()
-    # The *opening key* counts as a second founder, and stays with the server, which begins the run with it. The
-    # founder's own key can therefore stay off the server.
+    # The server can begin the run with the *opening key*, so the founder's own key can stay off the server.
     opening = Identity.generate()
     options = families.with_lone_founder(
         options, founder=founder.peer_id, opening_key=opening.peer_id, server=server.peer_id

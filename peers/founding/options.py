@@ -16,6 +16,7 @@ from swarm.charter.manifest import Codec, Genesis, Member, Region
 from swarm.identity.peer_id import PeerId
 
 PEOPLE_PANEL = "Who takes part"
+_NO_KEY = PeerId("")
 _EMPTY_GENESIS = Genesis(peers=())
 
 
@@ -59,6 +60,7 @@ class RunOptions:
     regions: tuple[Region, ...] = ()
     members: tuple[Member, ...] = ()
     founders: tuple[PeerId, ...] = ()
+    opening_key: PeerId = _NO_KEY
     genesis: Genesis = _EMPTY_GENESIS
     config_json: str = ""
     """The config of a new model. Without it and `adopt`, the model is the largest that fits into `gpu_gb`."""

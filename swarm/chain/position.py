@@ -40,8 +40,9 @@ from swarm.chain.restarts import (
 from swarm.chain.roster import Roster, read_roster, sites_of_peers
 from swarm.chain.run import Run
 from swarm.chain.voter_set import VoterSet
+from swarm.charter import restart as restart_documents
 from swarm.charter.epochs import Rules
-from swarm.charter.restart import Restart
+from swarm.charter.restart import YOUNG_ROUNDS, Restart
 from swarm.errors import ProtocolError
 from swarm.net import wire
 from swarm.vector.outer import OuterStep
@@ -151,6 +152,28 @@ def newer_restart(run: Run, documents: Sequence[bytes], term: int, known: Sequen
                 f"{len(applied.peers)} peers, this one round {newest.round} and {len(newest.peers)}"
             )
     return newest if ballot_term(run, newest) > term else None
+
+
+def check_opening_is_timely(run: Run, document: bytes, position: ChainPosition, known: Sequence[bytes]) -> None:
+    """Raise `ProtocolError` if a new restart is signed by the opening key, which has expired at this position.
+
+    The key expires with the first round if the charter's own voters have begun the run, and otherwise when the run is
+    no longer young. A founders' restart ends it too, because a rollback would otherwise make the run young again.
+
+    Args:
+        known: The restarts that this peer applied last.
+    """
+    is_new = ballot_term(run, read_restart(document, run)) > position.voter_set.term
+    if not (is_new and _is_opening(run, document)):
+        return
+    began_without_opening = position.round > 0 and position.voter_set.term == 0
+    was_restarted_by_founders = bool(known) and not _is_opening(run, known[-1])
+    if began_without_opening or position.round > YOUNG_ROUNDS or was_restarted_by_founders:
+        raise ProtocolError("a restart that is signed by the opening key, which has expired since the run began")
+
+
+def _is_opening(run: Run, document: bytes) -> bool:
+    return restart_documents.is_opening(restart_documents.decode(document), run.genesis.charter)
 
 
 # --- stored records ---------------------------------------------------------------------------------------------------

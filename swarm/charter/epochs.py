@@ -452,6 +452,8 @@ def _keys_of_others(rules: Rules, first_key: PeerId) -> set[PeerId]:
     """Return the keys that the run uses for anybody but the member with this first key."""
     charter = rules.charter
     keys = {*charter.genesis.peers, *charter.genesis.witnesses, *charter.founders.keys, *rules.founder_keys}
+    if charter.founders.opening_key:
+        keys.add(charter.founders.opening_key)
     for member in charter.members:
         if member.key != first_key:
             history = rules.revoked.history_of(member)

@@ -434,6 +434,9 @@ class Founders(_Part, frozen=True, kw_only=True):
     """The public keys that may sign this charter."""
     threshold: int
     """Signatures needed before the charter is valid."""
+    opening_key: PeerId = PeerId("")
+    """The key with which a bootstrap node that keeps no model appoints the peer that begins the run. It can sign
+    nothing else, and expires once the run is under way."""
 
 
 class Genesis(_Part, frozen=True, kw_only=True):

@@ -7,6 +7,9 @@ verified from the founding charter alone. `swarm.chain.restarts` applies it.
 A founder that has replaced its key signs with the new one, and the restart then carries that founder's key changes as
 proof. Old restarts must stay valid, so `verify_restart` also accepts a key that has been replaced since. Peers apply
 `check_keys_are_current` before they follow a new one.
+
+An *opening* is a restart that the charter's opening key signs in place of the founders. It can only begin the run at
+round 0, and peers refuse it once the run is under way (`swarm.chain.position.check_opening_is_timely`).
 """
 
 import hashlib
@@ -34,6 +37,10 @@ from swarm.versioning import serialization
 RESTART_DOMAIN = "restart"
 MAX_RESTART_BYTES = 1_048_576
 MAX_TERM = 1_000_000
+MAX_OPENING_TERM = MAX_TERM // 2
+"""The higher terms are reserved, so that the founders can overrule any opening."""
+YOUNG_ROUNDS = 8
+"""The rounds during which a run may begin anew. An open run can also take back this many rounds by itself."""
 MAX_RESTART_ROUND = 2**40
 _MAX_TOKENS = 2**53
 _MAX_SECONDS = 2**40
@@ -149,6 +156,12 @@ def sign_restart(
         CharterError: The restart breaks a rule, or the key is not a founder's.
     """
     check_restart(signed.restart, charter)
+    message = canonical_bytes(signed.restart)
+    if identity.peer_id == charter.founders.opening_key:
+        _check_opening(signed.restart)
+        signatures = with_signature((), identity, RESTART_DOMAIN, message, [identity.peer_id])
+        return SignedRestart(restart=signed.restart, signatures=signatures)
+
     by_founder = {history.member.key: history for history in (*signed.key_histories, *histories) if history.changes}
     keys = [by_founder[key].key if key in by_founder else key for key in charter.founders.keys]
     if identity.peer_id not in keys:
@@ -157,7 +170,6 @@ def sign_restart(
                 raise CharterError(replaced_key_advice(history))
         raise CharterError(f"{identity.peer_id} is not one of the charter's founders")
 
-    message = canonical_bytes(signed.restart)
     signatures = with_signature(signed.signatures, identity, RESTART_DOMAIN, message, keys)
     return with_key_histories(SignedRestart(restart=signed.restart, signatures=signatures), by_founder.values())
 
@@ -180,6 +192,12 @@ def verify_restart(signed: SignedRestart, charter: Charter) -> Restart:
     if len(signed.signatures) > MAX_FOUNDERS:
         raise CharterError(f"the restart carries more than {MAX_FOUNDERS} signatures")
 
+    if is_opening(signed, charter):
+        _check_opening(signed.restart)
+        if signed.key_histories or not valid_signers(signed):
+            raise CharterError("the restart is not validly signed by the opening key")
+        return signed.restart
+
     # `valid_signers` counts any key, so all other signers have to be ruled out first.
     founders = charter.founders
     strangers = {entry.key for entry in signed.signatures} - set(_proven_keys(signed, charter).values())
@@ -187,6 +205,21 @@ def verify_restart(signed: SignedRestart, charter: Charter) -> Restart:
         raise CharterError(f"the restart is signed by {min(strangers)}, which is not one of the charter's founders")
     check_quorum("the restart", len(valid_signers(signed)), founders.threshold, f"{len(founders.keys)} founders")
     return signed.restart
+
+
+def is_opening(signed: SignedRestart, charter: Charter) -> bool:
+    """Return whether a restart claims to be signed by the charter's opening key alone."""
+    opening_key = charter.founders.opening_key
+    return bool(opening_key) and [entry.key for entry in signed.signatures] == [opening_key]
+
+
+def _check_opening(restart: Restart) -> None:
+    """Raise `CharterError` if a restart does more than to name the peers that begin the run."""
+    opening = Restart(
+        run_id=restart.run_id, term=restart.term, round=0, record="", peers=restart.peers, members=restart.members
+    )
+    if restart != opening or restart.term > MAX_OPENING_TERM:
+        raise CharterError("the opening key can only name the peers that begin the run: sign with the founder's key")
 
 
 def _proven_keys(signed: SignedRestart, charter: Charter) -> dict[PeerId, PeerId]:

@@ -356,6 +356,9 @@ def _check_founders(founders: manifest.Founders) -> None:
     for key in founders.keys:
         check_peer_id("founders.keys", key)
     check_unique("founder key", founders.keys)
+    if founders.opening_key:
+        check_peer_id("founders.opening_key", founders.opening_key)
+        check_unique("founder key", (*founders.keys, founders.opening_key))
     check_number("founders.threshold", founders.threshold, 1, len(founders.keys))
 
 

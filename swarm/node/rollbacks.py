@@ -13,7 +13,7 @@ import asyncio
 from collections.abc import Sequence
 
 from swarm import events
-from swarm.chain.position import ChainPosition
+from swarm.chain.position import ChainPosition, check_opening_is_timely
 from swarm.chain.restarts import ballot_term, check_signers, next_term, read_restart, read_restarts
 from swarm.chain.run import Run
 from swarm.chain.voter_set import sample_peers
@@ -65,6 +65,7 @@ async def _consider_restart(
     """
     restart = read_restart(document, replica.run)
     check_signers(document, replica.run, replica.run.rules)
+    check_opening_is_timely(replica.run, document, replica.head.position, load_restarts(replica.store))
 
     servers = sorted({*local.seeds, *replica.voter_set.witnesses})
     has_state = False

@@ -11,7 +11,7 @@ releases the previous one. Failed attempts and competing values therefore do not
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
-from swarm.chain.position import newer_restart
+from swarm.chain.position import check_opening_is_timely, newer_restart
 from swarm.chain.records import Decided, Record, Value, round_of, rules_after
 from swarm.chain.restarts import ballot_term, check_signers, read_restarts
 from swarm.chain.roster import Roster
@@ -329,12 +329,14 @@ class Replica:
         """Put the founders' restarts into the inbox, if they lead to a later term than any that this peer knows.
 
         Raises:
-            ProtocolError: They are invalid, rely on a replaced key, or rival a restart that this peer has taken.
+            ProtocolError: They are invalid, rely on a replaced or expired key, or rival one that this peer has taken.
         """
-        newest = newer_restart(self.run, documents, self.voter_set.term, load_restarts(self.store))
+        known = load_restarts(self.store)
+        newest = newer_restart(self.run, documents, self.voter_set.term, known)
         if newest is None or ballot_term(self.run, newest) <= self.pending_term:
             return
         check_signers(documents[-1], self.run, self.run.rules)
+        check_opening_is_timely(self.run, documents[-1], self.head.position, known)
 
         self.inbox.restarts = documents
         if newest.round > self.head.round:

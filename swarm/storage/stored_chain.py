@@ -18,6 +18,7 @@ import msgspec
 from swarm.chain.position import (
     ChainPosition,
     check_batch,
+    check_opening_is_timely,
     is_named_by_restart,
     newer_restart,
     stored_end,
@@ -173,10 +174,12 @@ class StoredChain:
             ProtocolError: A restart is invalid, names an unknown record, or has no term above the one in force.
         """
         async with self._lock:
-            newest = newer_restart(self.run, documents, self.position.voter_set.term, load_restarts(self.store))
+            known = load_restarts(self.store)
+            newest = newer_restart(self.run, documents, self.position.voter_set.term, known)
             if newest is None or newest.round > self.position.round:
                 return  # either nothing is new, or records are missing, after which the restart is sent again
             check_signers(documents[-1], self.run, self.position.rules)
+            check_opening_is_timely(self.run, documents[-1], self.position, known)
 
             named_position = self.at(newest.round)
             if named_position is None:

@@ -19,12 +19,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from itertools import islice
 
-from swarm.chain.position import ChainPosition, walk_stored_chain
+from swarm.chain.position import ChainPosition, check_opening_is_timely, walk_stored_chain
 from swarm.chain.records import Decided
 from swarm.chain.restarts import check_signers
 from swarm.chain.run import Run
 from swarm.errors import ProtocolError
-from swarm.storage.stored_chain import StoredChain
+from swarm.storage.stored_chain import StoredChain, load_restarts
 from swarm.sync.records import RecordSource, fetch_records
 
 _LOOKAHEAD_ROUNDS = 256
@@ -114,19 +114,21 @@ async def find_fork(
         # Their chain is worse so far, but the rest of it could change that.
         more = await fetch_records(run, source, ChainPosition.after(run, theirs[-1]))
         fork = replace(fork, theirs=(*fork.theirs, *more))
-    return None if _relies_on_replaced_keys(fork, chain.position) else fork
+    return None if _relies_on_outdated_keys(fork, chain) else fork
 
 
-def _relies_on_replaced_keys(fork: Fork, our_end: ChainPosition) -> bool:
-    """Return whether their chain owes its later term to founders' keys that our chain has replaced.
+def _relies_on_outdated_keys(fork: Fork, chain: StoredChain) -> bool:
+    """Return whether their chain owes its later term to keys that are replaced or expired on ours.
 
     Their records were verified under the rules at the fork, and a thief can fork from before its key was replaced.
     """
+    our_end = chain.position
     restarts = [document for decided in fork.theirs if decided.voters for document in decided.voters.restarts]
     if not restarts or fork.their_term <= our_end.voter_set.term:
         return False
     try:
         check_signers(restarts[-1], fork.run, our_end.rules)
+        check_opening_is_timely(fork.run, restarts[-1], our_end, load_restarts(chain.store))
     except ProtocolError:
         return True
     return False

@@ -255,6 +255,8 @@ def _people_rows(signed: SignedCharter, revoked: Retractions) -> list[_Row]:
     rows += [("genesis peer", peer) for peer in charter.genesis.peers]
     rows += [("witness", peer) for peer in charter.genesis.witnesses]
     rows += [("founder (signed)" if key in signers else "founder", key) for key in charter.founders.keys]
+    if charter.founders.opening_key:
+        rows.append(("opening key", charter.founders.opening_key))
     rows.append(("signatures", f"{len(signers)} valid, {charter.founders.threshold} needed"))
     return rows
 

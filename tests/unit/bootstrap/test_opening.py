@@ -1,8 +1,8 @@
 """How a bootstrap node *opens* a run whose charter names no peer that could begin it.
 
-The node holds an *opening key*, which counts as a founder's. With it, the node signs a *restart* that appoints the
-first peer to arrive. If all peers leave while the run is *young* (in its first rounds), it appoints another in the next
-*term*. Once the run is no longer young, it deletes the key.
+The node holds an *opening key*, which older charters list as a founder's. With it, the node signs a *restart* that
+appoints the first peer to arrive. If all peers leave while the run is *young* (in its first rounds), it appoints
+another in the next *term*. Once the run is no longer young, it deletes the key.
 """
 
 import asyncio

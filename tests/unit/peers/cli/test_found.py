@@ -69,7 +69,8 @@ def test_one_command_founds_an_open_run(tmp_path: Path, config: Path) -> None:
     # The founder's key is outside the folder that goes to the server, and all keys are private.
     founders_key = Path(report["identity"])
     servers_keys = list(folder.glob("*.key"))
-    assert Identity.load(founders_key).peer_id in charter.founders.keys
+    assert charter.founders.keys == (Identity.load(founders_key).peer_id,)
+    assert charter.founders.opening_key == Identity.load(folder / "opening.key").peer_id
     assert founders_key.parent == tmp_path
     assert {key.name for key in servers_keys} == {"bootstrap.key", "opening.key"}
     for key in (founders_key, *servers_keys):
@@ -185,7 +186,7 @@ def test_a_public_run_is_an_open_one_in_which_volunteers_do_not_vote(tmp_path: P
     output = tapestry(*found_argv(folder), "--config", config, "--public")
 
     charter = read_verified_charter(folder)
-    assert (charter.admission.kind, charter.admission.volunteers, charter.needs) == ("open", "train", "0.11")
+    assert (charter.admission.kind, charter.admission.volunteers, charter.needs) == ("open", "train", "0.12")
     assert "tapestry run trust" in output
     assert "nothing caps the weight" in output, "it has no corpus"
     assert "only admitted peers vote and lead" in tapestry("charter", "show", folder / "charter.toml")

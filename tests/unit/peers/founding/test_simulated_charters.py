@@ -35,6 +35,7 @@ def rules_of(charter: Charter) -> dict[str, Any]:
     tables["run"] |= {"created": 0, "expires": charter.run.expires - charter.run.created}
     tables["model"] |= dict.fromkeys(("config_json", "schema_digest", "state_digest", "tokenizer_digest"))
     tables["founders"]["keys"] = len(charter.founders.keys)
+    tables["founders"]["opening_key"] = bool(charter.founders.opening_key)
     tables["genesis"]["peers"] = len(charter.genesis.peers)
     for member in tables["members"]:
         member.update(key=None, recovery_key=None)
