@@ -5,13 +5,21 @@ newest loss and that loss's *age*, which is how many rounds old the scored base 
 statements, so every peer reads the same curve from the records, and raises the same alarms (`loss_alarms.py`).
 """
 
-from collections.abc import Callable, Set
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import cache
 from statistics import median_low
 from typing import NamedTuple
 
-from swarm.chain.loss_alarms import MIN_IMPROVEMENT, RECENT_SCORES, Alarm, JumpDetector, Score, StallDetector
+from swarm.chain.loss_alarms import (
+    MIN_IMPROVEMENT,
+    RECENT_SCORES,
+    Alarm,
+    JumpDetector,
+    Score,
+    StallDetector,
+    next_swarm_size,
+)
 from swarm.chain.participant import MAX_HELD_OUT_AGE
 from swarm.chain.roster import Roster
 
@@ -78,6 +86,8 @@ class Curve:
     """The lowest score so far."""
     jump_detector: JumpDetector = field(default_factory=JumpDetector)
     stall_detector: StallDetector = field(default_factory=StallDetector)
+    sizes: tuple[float, ...] = (0.0,)
+    """The swarm's size at the recent scores: a round's tokens, smoothed by `next_swarm_size`, or 0 if unknown."""
 
     @property
     def round(self) -> int:
@@ -104,62 +114,67 @@ class Curve:
     def after(self, roster: Roster) -> "Curve":
         """Return the curve with the score in the roster of the chain's next record, if it has one."""
         score = loss_in(roster)
-        return self if score is None else self.with_loss(score.round, score.loss)
+        return self if score is None else self.with_loss(score.round, score.loss, sum(roster.claimed_tokens()))
 
-    def with_loss(self, round_number: int, loss: float) -> "Curve":
+    def with_loss(self, round_number: int, loss: float, round_tokens: float = 0) -> "Curve":
         """Return the curve with one more score, unless it already has one that is as new."""
         if round_number <= self.round:
             return self
         score = Score(round_number, loss)
         best = score if self.best is None or loss <= self.best.loss else self.best
         recent = (*self.recent, score)[-RECENT_SCORES:]
+        swarm_size = next_swarm_size(self.sizes[-1], round_tokens, round_number - self.round)
+        sizes = (*self.sizes, swarm_size)[-len(recent) :]
 
-        jump_detector = self.jump_detector.with_score(score)
+        jump_detector = self.jump_detector.with_score(score, swarm_size)
         if jump_detector.alarm is None:
-            stall_detector = self.stall_detector.with_scores(recent)
+            stall_detector = self.stall_detector.with_scores(recent, sizes)
         else:
             stall_detector = self.stall_detector.after_jump()
-        return Curve(recent, best, jump_detector, stall_detector)
+        return Curve(recent, best, jump_detector, stall_detector, sizes)
 
 
 def curve_at(roster_of: RosterOf, head: int, even_samples: int = 1) -> Curve:
-    """Return the curve of a stored chain up to round `head`, reading a number of records that is logarithmic in that.
+    """Return the curve of a stored chain up to round `head`, from a sample of its records."""
+    return extend_curve(Curve(), 0, roster_of, head, even_samples)
+
+
+def extend_curve(start: Curve, start_round: int, roster_of: RosterOf, head: int, even_samples: int) -> Curve:
+    """Extend the curve of the records up to `start_round` to round `head`, reading logarithmically many records.
 
     It samples records at doubling distances from both ends, and up to `even_samples` more at equal distances. If they
     show a jump, bisection then finds where it began.
     """
 
     @cache
-    def score_in(record_round: int) -> Score | None:
-        roster = roster_of(record_round) if record_round <= head else None
-        return None if roster is None else loss_in(roster)
+    def read(record_round: int) -> tuple[Score, int] | None:
+        """Return the score in a record and the tokens of its round, or None if it has no score."""
+        roster = roster_of(record_round) if start_round < record_round <= head else None
+        score = None if roster is None else loss_in(roster)
+        return None if roster is None or score is None else (score, sum(roster.claimed_tokens()))
 
-    from_start = [2**power for power in range(head.bit_length())]
-    from_end = [head + 1 - distance for distance in from_start]
-    stride = 1 + head // even_samples
-    sampled_rounds = {*from_start, *from_end, *range(head, 0, -stride)}
+    new_rounds = head - start_round
+    distances = [2**power for power in range(new_rounds.bit_length())]
+    from_start = [start_round + distance for distance in distances]
+    from_end = [head + 1 - distance for distance in distances]
+    stride = 1 + new_rounds // even_samples
+    sampled_rounds = {*from_start, *from_end, *range(head, start_round, -stride)}
 
-    curve = Curve()
-    max_bisections = 2 * head.bit_length()
+    curve = start
+    max_bisections = 2 * new_rounds.bit_length()
     for _ in range(max_bisections):
-        curve = Curve()
-        scores: dict[int, Score] = {}
+        curve = start
+        good_record = start_round
         for record_round in sorted(sampled_rounds):
-            score = score_in(record_round)
-            if score is not None:
-                scores[record_round] = score
-                curve = curve.with_loss(score.round, score.loss)
+            sample = read(record_round)
+            if sample is None:
+                continue
+            score, round_tokens = sample
+            curve = curve.with_loss(score.round, score.loss, round_tokens)
+            if score.round <= curve.jump_detector.last_good.round:
+                good_record = record_round
         if curve.jump is None:
             break
-        sampled_rounds.add(_next_to_sample(sampled_rounds, scores, curve.jump_detector.last_good))
+        later_records = (record_round for record_round in sampled_rounds if record_round > good_record)
+        sampled_rounds.add((good_record + min(later_records, default=good_record)) // 2)
     return curve
-
-
-def _next_to_sample(sampled_rounds: Set[int], scores: dict[int, Score], last_good: Score) -> int:
-    """Return the round halfway between the last sampled record with a good score and the sampled record after it.
-
-    `scores` has the score in each sampled record, by the round of that record.
-    """
-    good_record = max(record_round for record_round, score in scores.items() if score.round <= last_good.round)
-    later_records = (record_round for record_round in sampled_rounds if record_round > good_record)
-    return (good_record + min(later_records, default=good_record)) // 2

@@ -18,7 +18,7 @@ from swarm.net.tasks import first_of
 from swarm.node.chain_switch import ChainSwitch
 from swarm.node.chain_sync import ChainSync
 from swarm.node.discovery.presence import Presence
-from swarm.node.reporting.loss_alarm import LossAlarm
+from swarm.node.reporting.loss_alarm import CURVE_NAME, LossAlarm
 from swarm.node.reporting.token_alarm import TokenAlarm
 from swarm.node.resting import RestWatch
 from swarm.node.trainer_rounds import TrainerRounds
@@ -33,6 +33,7 @@ from swarm.storage.best_base import BestBase
 from swarm.storage.checkpoints import Checkpoints
 from swarm.storage.history import History
 from swarm.storage.kept_bases import KeptBases
+from swarm.storage.store import DiskStore
 from swarm.sync.state_server import StateServer
 
 
@@ -58,7 +59,9 @@ class RoundLoop:
     _reported_standings: dict[PeerId, Standing] = field(default_factory=dict[PeerId, Standing])
 
     def __post_init__(self) -> None:
-        self._alarm = LossAlarm(self.ctx.run.genesis, self.ctx.replica.archive, self.ctx.sink)
+        store = self.ctx.replica.store
+        curve_file = store.folder / CURVE_NAME if isinstance(store, DiskStore) else None
+        self._alarm = LossAlarm(self.ctx.run.genesis, self.ctx.replica.archive, self.ctx.sink, curve_file)
         self._token_alarm = TokenAlarm(self.ctx.me, self.ctx.sink)
         self.rest = RestWatch(self.ctx)
 

@@ -196,10 +196,7 @@ def figures_of(
     totals = sums.now
     peers = _rank_peers(totals, rules, names, is_running=state == "training")
 
-    # A `Curve` watches the losses for a jump, a stall, or an earlier model that was better.
-    curve = Curve()
-    for point in sums.points:
-        curve = curve.with_loss(point.round, point.loss)
+    curve = _watch_losses(sums.points)
     is_over = state in ("finished", "expired")
     # A score is due in each pass over the fragments, and a slow trainer reports it up to a pass later.
     max_age_rounds = 0 if is_over else 2 * charter.training.fragments
@@ -257,6 +254,17 @@ def _recent_rollbacks(sums: Sums) -> tuple[Rollback, ...]:
         )
         for rollback in sums.rollbacks[-MAX_ROLLBACKS:]
     )
+
+
+def _watch_losses(points: Sequence[Point]) -> Curve:
+    """Return the `Curve` of these losses, which knows of a jump, a stall, or an earlier model that was better."""
+    curve = Curve()
+    earlier_tokens = 0
+    for point in points:
+        round_tokens = (point.tokens - earlier_tokens) / (point.round - curve.round)
+        curve = curve.with_loss(point.round, point.loss, round_tokens)
+        earlier_tokens = point.tokens
+    return curve
 
 
 def _rank_peers(totals: Totals, rules: Rules, names: Mapping[PeerId, wire.Name], *, is_running: bool) -> list[Peer]:

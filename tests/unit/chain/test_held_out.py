@@ -6,7 +6,7 @@ of these losses raises two alarms: a jump to well above the usual loss, and a st
 
 import json
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from random import Random
 
@@ -14,32 +14,13 @@ import pytest
 
 from swarm.chain.held_out import Curve, curve_at, loss_in
 from swarm.chain.loss_alarms import Alarm
-from swarm.chain.participant import Participant
 from swarm.chain.roster import Roster
-from swarm.identity.peer_id import PeerId
-from swarm.net import wire
 from tests.paths import RESULTS
+from tests.unit.chain.loss_samples import healthy_loss, roster_with_losses
 
 MEASURED = json.loads((RESULTS / "faults/alarms.json").read_text())
 """Losses of a real run `before` a fault was injected, and `after` each kind of fault."""
 LONG_RUN_ROUNDS = 26_000
-
-
-def roster_with_losses(round_number: int, losses: Sequence[float | None], age: int = 0) -> Roster:
-    participants = tuple(
-        Participant(
-            PeerId(f"p{index}"),
-            "open",
-            "world",
-            contributes=True,
-            dialable=True,
-            tokens=1,
-            held_out=loss,
-            held_out_age=age,
-        )
-        for index, loss in enumerate(losses)
-    )
-    return Roster(round_number, wire.Ballot(1, PeerId("p0")), participants, weights=(1,) * len(participants))
 
 
 def make_curve(losses: Iterable[float]) -> Curve:
@@ -47,11 +28,6 @@ def make_curve(losses: Iterable[float]) -> Curve:
     for round_number, loss in enumerate(losses):
         curve = curve.with_loss(round_number, loss)
     return curve
-
-
-def healthy_loss(rounds: int) -> float:
-    """Return the loss after some rounds of a typical run, which falls ever more slowly towards 2."""
-    return 2.0 + 9.0 / rounds**0.4
 
 
 def test_minority_of_participants_cannot_move_the_loss() -> None:
@@ -156,13 +132,15 @@ def test_starting_peer_detects_an_old_jump_from_few_records(
         assert damaged_round - rounds_between_scores <= jump.good_round < damaged_round <= jump.round
 
 
-def alarm_rounds(rounds_and_losses: Iterable[tuple[int, float]]) -> list[int]:
-    """Return the rounds in which an alarm of either kind begins."""
+def alarm_rounds(
+    rounds_and_losses: Iterable[tuple[int, float]], tokens_at: Callable[[int], int] = lambda _: 0
+) -> list[int]:
+    """Return the rounds in which an alarm of either kind begins. `tokens_at` gives a round's tokens."""
     rounds: list[int] = []
     curve = Curve()
     for round_number, loss in rounds_and_losses:
         was_alarmed = curve.jump or curve.stall
-        curve = curve.with_loss(round_number, loss)
+        curve = curve.with_loss(round_number, loss, tokens_at(round_number))
         if (curve.jump or curve.stall) and not was_alarmed:
             rounds.append(curve.round)
     return rounds
@@ -176,6 +154,32 @@ def test_real_healthy_curves_raise_no_alarm() -> None:
 
 def test_real_curve_whose_batch_size_changes_at_night_raises_few_alarms() -> None:
     assert len(alarm_rounds(enumerate(MEASURED["nights"]))) <= 2
+
+
+def test_real_curve_raises_no_alarm_if_the_nightly_batch_size_is_known() -> None:
+    def tokens_at(round_number: int) -> int:
+        return 20 if round_number % 72 < 24 else 4
+
+    assert alarm_rounds(enumerate(MEASURED["nights"]))
+    assert not alarm_rounds(enumerate(MEASURED["nights"]), tokens_at)
+
+
+@pytest.mark.parametrize(("rise", "is_alarmed"), [(0.1, False), (0.2, True), (1.0, True)])
+def test_a_quarter_of_the_swarm_excuses_only_a_small_rise(rise: float, is_alarmed: bool) -> None:
+    def loss_at(round_number: int) -> float:
+        return healthy_loss(round_number) * (1 + rise if round_number > 300 else 1)
+
+    losses = ((round_number, loss_at(round_number)) for round_number in range(1, 3000))
+
+    assert bool(alarm_rounds(losses, lambda round_number: 100 if round_number > 300 else 400)) == is_alarmed
+
+
+def test_a_swarm_that_stays_small_is_told_of_a_standstill() -> None:
+    losses = [healthy_loss(rounds) for rounds in range(1, 301)] + [1.05 * healthy_loss(300)] * 1000
+
+    (alarm_round,) = alarm_rounds(enumerate(losses), lambda round_number: 100 if round_number >= 300 else 400)
+
+    assert alarm_round > 900
 
 
 @pytest.mark.parametrize("fault", ["negated quarter", "noise", "no work", "tenfold rate"])
@@ -196,9 +200,12 @@ def test_real_noise_does_not_hide_a_standstill() -> None:
     assert alarm_round <= 1.3 * len(losses)
 
 
-@pytest.mark.parametrize(("swing", "max_false_alarms"), [(0.0, 0), (0.05, 1), (0.15, 2)])
+@pytest.mark.parametrize(
+    ("swing", "daytime_tokens", "max_false_alarms"),
+    [(0.0, 100, 0), (0.05, 100, 1), (0.15, 100, 2), (0.05, 50, 0), (0.15, 20, 0)],
+)
 def test_ninety_days_with_a_daily_swing_raise_few_false_alarms_and_the_true_one(
-    swing: float, max_false_alarms: int
+    swing: float, daytime_tokens: int, max_false_alarms: int
 ) -> None:
     """The loss follows Chinchilla's law for 1 B parameters and 38 M tokens a round, and stands still from day 90 on."""
     random = Random(0)
@@ -212,8 +219,11 @@ def test_ninety_days_with_a_daily_swing_raise_few_false_alarms_and_the_true_one(
             loss += swing
         return loss + random.gauss(0.0, 0.005)
 
+    def tokens_at(round_number: int) -> int:
+        return daytime_tokens if round_number % rounds_per_day > rounds_per_day / 3 else 100
+
     scored_rounds = range(0, 140 * rounds_per_day, 4)
-    alarms = alarm_rounds((round_number, loss_at(round_number)) for round_number in scored_rounds)
+    alarms = alarm_rounds(((round_number, loss_at(round_number)) for round_number in scored_rounds), tokens_at)
 
     false_alarms = [round_number for round_number in alarms if round_number < stall_round]
     assert len(false_alarms) <= max_false_alarms
