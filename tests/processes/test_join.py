@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from swarm import events
-from swarm.net.invite import Invite, encode
+from swarm.net.invite import Invite, decode, encode
 from tests.processes.commands import (
     STAND_IN_TRAINER,
     Peer,
@@ -88,7 +88,8 @@ def test_an_invite_leads_to_counted_updates_across_restarts_and_pauses(
     run: RunWithVolunteers, cleanup: ExitStack, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "home"))
-    host = f"127.0.0.1:{run.bootstrap.port}"
+    # The stand-in is an own loop, for which a host needs the run's id.
+    by_host = (f"127.0.0.1:{run.bootstrap.port}", "--run-id", decode(run.invite).run_id)
     state = tmp_path / "state"
     first_start = start_join(cleanup, state, run.invite, "--data", run.data, *STAND_IN_TRAINER)
     first_start.wait_for(events.FirstCounted)
@@ -102,7 +103,7 @@ def test_an_invite_leads_to_counted_updates_across_restarts_and_pauses(
     assert rounds_contributed(first_start) >= 1
 
     # After a restart it adds to its earlier contribution. The server's host and port do as well as the invite.
-    second_start = start_join(cleanup, state, host, "--data", run.data, *STAND_IN_TRAINER)
+    second_start = start_join(cleanup, state, *by_host, "--data", run.data, *STAND_IN_TRAINER)
     second_start.wait_for(events.FirstCounted)
     check_pause_and_sleep(second_start, run.fleet["ada"])
     assert second_start.end(signal.SIGTERM) == 0
@@ -111,7 +112,7 @@ def test_an_invite_leads_to_counted_updates_across_restarts_and_pauses(
 
     # Without the bootstrap node it still gets in, through the peers that it has met. A stranger does not.
     run.bootstrap.kill()
-    third_start = start_join(cleanup, state, host, "--data", run.data, *STAND_IN_TRAINER)
+    third_start = start_join(cleanup, state, *by_host, "--data", run.data, *STAND_IN_TRAINER)
     third_start.wait_for(events.StateReady)
     stranger = run_as_process(
         "join", run.invite, "--data", run.data, "--state", tmp_path / "other", "--listen", LOOPBACK
