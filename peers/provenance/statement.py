@@ -21,7 +21,7 @@ from typing import Literal
 import msgspec
 from blake3 import blake3
 
-import swarm
+import swarm.version
 from peers.provenance.subjects import Subject
 from peers.provenance.withdrawn import AssessedWithdrawal
 from swarm.chain.run import Run
@@ -296,7 +296,7 @@ def check_private_data(lineage: Lineage, run: Run) -> None:
 
 def installed_code() -> Code:
     """Return the version and the digest of the packages that are installed here. The digest reveals a changed copy."""
-    return Code(version=running_version(), digest=_hash_sources(Path(swarm.__file__).parent.parent))
+    return Code(version=running_version(), digest=_hash_sources(Path(swarm.version.__file__).parent.parent))
 
 
 @cache

@@ -17,7 +17,7 @@ import pytest
 from blake3 import blake3
 from msgspec.structs import replace
 
-import swarm
+import swarm.version
 from peers.privacy.account import ACCOUNT, Account, accountant_name, epsilon_of
 from peers.provenance import dsse
 from peers.provenance.statement import Parent, Stage, installed_code
@@ -368,7 +368,7 @@ def test_a_changed_moved_or_added_source_shows_in_the_digest(tmp_path: Path, mon
         for name, text in source_files.items():
             (root / name).parent.mkdir(parents=True, exist_ok=True)
             (root / name).write_text(text)
-        monkeypatch.setattr(swarm, "__file__", str(root / "swarm" / "__init__.py"))
+        monkeypatch.setattr(swarm.version, "__file__", str(root / "swarm" / "version.py"))
         digests.add(installed_code().digest)
 
     assert len(digests) == len(installations)
