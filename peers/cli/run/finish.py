@@ -4,9 +4,7 @@ The command signs an amendment to the charter. `steering` is its view of the run
 all amendments so far, and `end` is the newest commit record.
 """
 
-from collections.abc import Callable
 from functools import partial
-from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -15,7 +13,7 @@ from msgspec.structs import replace
 from peers.cli.output import JsonFlag
 from peers.cli.run.access import InviteArgument, KeyOption, find_access
 from peers.cli.run.enacting import describe_documents, enact, open_steering
-from peers.cli.run.visit import Outcome, Visit, check_member, show_visit, visit_quietly
+from peers.cli.run.visit import Outcome, Visit, check_member, visit_run
 from peers.terminal.figures import format_count, format_duration
 from swarm.charter import proposal
 from swarm.charter.epochs import Rules
@@ -64,40 +62,13 @@ def finish(
         raise UsageError("give only one of --rounds, --now and --cancel")
     if cancel:
         rounds = 0
+    elif now:
+        rounds = 1
     invite, identity = find_access(invite, identity, check_member)
-    with show_visit(invite, identity) as report:
-        outcome = request_finish(invite, identity, now=now, rounds=rounds, report=report)
+    outcome = visit_run(invite, identity, check_member, partial(finish_run, rounds))
     if not (verbose or cancel):
         outcome = outcome.without_details()
     outcome.show(as_json=as_json)
-
-
-def request_finish(
-    invite: str,
-    key_file: Path,
-    *,
-    now: bool = False,
-    rounds: int | None = None,
-    report: Callable[[str], None] = lambda activity: None,
-) -> Outcome:
-    """Sign the end of the invite's run, and return the outcome without printing it. Call this from the main thread.
-
-    The outcome's field `in_force` is false while other members have to sign. Otherwise the call returns once a record
-    carries the amendment, and the field `last_round` has the run's last round, unless nothing had to change.
-
-    Args:
-        now: Whether to end with the next round, without a decay.
-        rounds: Otherwise the length of the decay, as for `finish_run`.
-        report: Receives descriptions of the progress.
-
-    Raises:
-        StateError: The run has finished.
-        UsageError: It is finishing already, and neither `now` nor `rounds` changes that.
-        CharterError: The key is no member's.
-        NetworkError: Nobody answers, or no record comes in time.
-    """
-    work = partial(finish_run, 1 if now else rounds)
-    return visit_quietly(invite, key_file, check_member, work, report)
 
 
 async def finish_run(rounds: int | None, visit: Visit) -> Outcome:
@@ -237,14 +208,14 @@ def _where_to_get_the_model(visit: Visit) -> str:
 
     announced = visit.entrance.announcements
     if any(announced[seed].phase == "auxiliary" for seed in visit.entrance.seeds if seed in announced):
-        return "`tapestry bootstrap --stay` continues to give the model to `tapestry export` and to peers that were off"
+        return "`tapestry export INVITE --out model/` gets it while the server runs, which in a script needs `--stay`"
 
     releases = [visit.entrance.release_of(seed) for seed in visit.entrance.seeds if seed not in announced]
     notices_release = serialization.release_of(wire.TellFinish)
     if any(release and not serialization.is_newer(notices_release, release) for release in releases):
         return (
             "Leave the server running, because it tells peers that were off. It keeps no model, so they and "
-            "`tapestry export INVITE` get that from a finished peer, which is started again with "
+            "`tapestry export INVITE` get that from a finished peer that has stayed, or is started again with "
             "`tapestry join INVITE --no-trainer --stay`"
         )
     return (

@@ -8,8 +8,7 @@ run's nodes keep, and are written into a file for keys that are kept offline.
 import asyncio
 import hashlib
 import sys
-from collections.abc import Awaitable, Callable, Generator, Sequence
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, TypeVar
@@ -120,45 +119,20 @@ class Visit:
 
 
 def visit_run(invite: str, identity: Path, check_key: CheckKey, work: Callable[[Visit], Awaitable[T]]) -> T:
-    """Like `visit_quietly`, but print the visit's progress."""
-    with show_visit(invite, identity) as report:
-        return visit_quietly(invite, identity, check_key, work, report)
-
-
-@contextmanager
-def show_visit(invite: str, identity: Path) -> Generator[Callable[[str], None]]:
-    """Tell the user if the invite's server has moved, and yield the function that prints a visit's progress."""
-    from peers.cli.invite import read_invite
-
-    read_invite(invite, identity)
-    with interrupt_on_signals(), ProgressReporter() as progress:
-        yield progress.report
-
-
-def visit_quietly(
-    invite: str,
-    identity: Path,
-    check_key: CheckKey,
-    work: Callable[[Visit], Awaitable[T]],
-    report: Callable[[str], None],
-) -> T:
     """Connect to the run of the invite, and return the result of `work`.
 
-    `check_key` is called first, and raises if the key in `identity` may not do this work. The visit runs its own event
-    loop and handles Ctrl+C, so only the main thread can make one.
+    `check_key` is called first, and raises if the key in `identity` may not do this work.
     """
-    from peers.running.invites import current_invite, invite_to_dial
+    from peers.cli.invite import read_invite
     from peers.running.visiting import recovery_passport, run_until_signal, visitor_passport
-    from swarm.net.invite import decode, encode
+    from swarm.net.invite import encode
     from swarm.node.discovery.network import Network, fresh_identity, run_as_client
     from swarm.observer.entrance import Visitor, enter
 
-    typed_invite = decode(invite)
-    shown_invite = encode(current_invite(typed_invite, identity))
-    dialled_invite = invite_to_dial(typed_invite, identity)
+    current_invite, dialled_invite = read_invite(invite, identity)
     key = load_key(identity)
 
-    with fresh_identity() as visitor_key_file:
+    with interrupt_on_signals(), ProgressReporter() as progress, fresh_identity() as visitor_key_file:
 
         def issue_passport(run: "Run") -> SignedPassport:
             check_key(run, key.peer_id)
@@ -171,9 +145,9 @@ def visit_quietly(
         async def enter_and_work(network: Network) -> T:
             entrance = await enter(network, dialled_invite, Visitor(visitor_key_file, issue_passport))
             await entrance.read_dht()
-            return await work(Visit(entrance, key, shown_invite, report))
+            return await work(Visit(entrance, key, encode(current_invite), progress.report))
 
-        report("looking for the run")
+        progress.report("looking for the run")
         return run_until_signal(run_as_client(visitor_key_file, enter_and_work))
 
 

@@ -263,7 +263,7 @@ def test_finish_stops_all_peers_on_one_round_and_a_late_peer_gets_that_model() -
         first_round = outcome.fields["from_round"]
         last_round = outcome.fields["last_round"]
         decay = round_context(sim, 0).head.rules.lr_decay
-        assert "--stay` continues to give the model" in outcome.lines[-1]
+        assert "gets it while the server runs" in outcome.lines[-1]
         brief = outcome.without_details()
         assert brief.fields == outcome.fields
         assert f"the run finishes with round {last_round}" in brief.lines

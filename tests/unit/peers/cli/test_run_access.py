@@ -39,12 +39,11 @@ class Visited(BaseException):
 def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Work in an empty folder, on a machine without state folders or a network."""
 
-    def record(invite: str, key_file: Path, _: object, work: Callable[..., Outcome], *__: object) -> None:
+    def record(invite: str, key_file: Path, _: object, work: Callable[..., Outcome]) -> None:
         raise Visited(invite, key_file.resolve(), work.args if isinstance(work, partial) else ())
 
-    for module in (ban, members, rekey, restart, set_, sign, trust):
+    for module in (ban, finish, members, rekey, restart, set_, sign, trust):
         monkeypatch.setattr(module, "visit_run", record)
-    monkeypatch.setattr(finish, "visit_quietly", record)
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "home"))
     (tmp_path / "work").mkdir()
     monkeypatch.chdir(tmp_path / "work")
