@@ -62,14 +62,14 @@ def report_run(
         "origin": charter.model.origin or None,
         **settings_fields,
         "warnings": all_warnings,
-        # A program starts the server without a terminal, where it would exit at the run's end.
+        # In a script or a service, the server would exit at the run's end without `--stay`.
         "next": f"tapestry bootstrap --stay --charter {charter_word}",
     }
 
     why_this_model = _explain_default_model(options)
     round_traffic = describe_traffic(needs_of(with_assumed_peers(charter)), options.link_mbit * 1e6)
     headline = f"run {options.name} is in {folder}: {format_model_size(charter.model)}"
-    next_step = ["next, on the machine that others will reach:", f"tapestry bootstrap --charter {charter_word}"]
+    next_step = ["next, on the machine that others will reach:", document["next"]]
     details = [
         "; ".join((f"{headline}, {round_traffic}", *why_this_model)),
         *settings_lines,

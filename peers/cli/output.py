@@ -26,6 +26,7 @@ from typer.exceptions import Abort, TyperException
 from peers.machine import windows_errors
 from peers.terminal.wrapping import wrap_for_terminal
 from swarm.errors import FULL_DISK_CODES, TapestryError, UsageError
+from swarm.platform.keyboard import is_typed_command
 from swarm.text.escaping import one_line, printable
 
 _INVITE_PIECE = re.compile(r"(?:--[a-z-]+=|(?!-))[\W_]*[0-9A-Za-z]+[\W_]*")
@@ -164,8 +165,9 @@ def print_message(text: str) -> None:
 
 
 def is_interactive() -> bool:
-    """Return whether a person runs this command in a terminal. A script redirects at least one of its streams."""
-    return all(stream is not None and stream.isatty() for stream in (sys.stdin, sys.stdout, sys.stderr))
+    """Return whether a person has typed this command in a terminal, so that no script waits for its end."""
+    has_terminal = all(stream is not None and stream.isatty() for stream in (sys.stdin, sys.stdout, sys.stderr))
+    return has_terminal and is_typed_command()
 
 
 def _fail(cause: str, code: int) -> NoReturn:

@@ -1,4 +1,4 @@
-"""Reads single key presses from the user's terminal, without waiting for Enter."""
+"""Tells whether a person has typed this command, and reads single key presses without waiting for Enter."""
 
 import sys
 
@@ -7,4 +7,5 @@ if sys.platform == "win32":
 else:
     from swarm.platform.posix import keyboard as _system
 
+is_typed_command = _system.is_typed_command
 key_presses = _system.key_presses

@@ -11,7 +11,7 @@ from bootstrap.listening import ListeningReport
 from peers.cli.bootstrap.log import print_line
 from peers.cli.bootstrap.role import explain_unreachable
 from peers.cli.invite import encode_invite
-from peers.cli.output import print_result
+from peers.cli.output import is_interactive, print_result
 from swarm import events
 from swarm.errors import StateError
 from swarm.node.discovery.server_book import has_moved, read_saved_invite
@@ -84,8 +84,8 @@ class InviteAnnouncer:
 
     def _print_result(self, listening: ListeningReport, invite: str, summary: str) -> None:
         address = listening.offered.addresses[0]
-        run = listening.run_id if self.is_verbose else printable(self.run_name)
-        # Scripts take the address from the first line.
+        # Scripts take the address from the first line, and the run's id from the second.
+        run = printable(self.run_name) if is_interactive() and not self.is_verbose else listening.run_id
         lines = [address, f"run {run}: {summary}. Ctrl+C to stop."]
         if self.is_peer and self.stays:
             lines.append("after the run's finish, it stays to give out the model")

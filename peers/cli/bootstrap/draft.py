@@ -52,14 +52,14 @@ async def serve_draft(
 
 
 def _format_invitations(invitations: dict[str, str]) -> str:
-    lines = [
+    if len(invitations) > SECURE_MEMBERS:
+        lines = ["if a member declines or never comes, start this command again with --without NAME"]
+    else:
+        lines = ["if a member declines or never comes, found the run again with another one"]
+    lines += [
+        "if a member's line is lost or misused, --reinvite NAME replaces it",
         f"send each member its own line, in private. A line works for one member, within {VALID_DAYS} days, as "
-        "`tapestry join INVITATION --data DIR`"
+        "`tapestry join INVITATION --data DIR`",
     ]
     lines += [f"{name}: tapestry join {text}" for name, text in invitations.items()]
-    if len(invitations) > SECURE_MEMBERS:
-        lines.append("if a member declines or never comes, start this command again with --without NAME")
-    else:
-        lines.append("if a member declines or never comes, found the run again with another one")
-    lines.append("if a line is lost or misused, --reinvite NAME replaces it")
     return "\n".join(lines)

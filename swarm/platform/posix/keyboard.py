@@ -14,6 +14,12 @@ _STDIN = 0
 _MAX_PENDING_BYTES = 4096
 
 
+def is_typed_command() -> bool:
+    """Return whether this process was started at a shell's prompt, and not by a script that shares the terminal."""
+    # An interactive shell gives each command a process group of its own, whereas a script's commands stay in its group.
+    return _is_in_foreground() and os.getpgrp() == os.getpid()
+
+
 @contextmanager
 def key_presses() -> Generator[Callable[[], str] | None]:
     """Yield a function that returns what has been typed since its last call, or None if there is no terminal.

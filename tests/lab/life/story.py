@@ -157,7 +157,10 @@ class Life:
         proposed = berlin.machine.run(from_manual("guides/steering.md", "tapestry run finish", {}) + " --rounds 2")
         self._sign_as_others(berlin, proposed)
         for member in (berlin, madrid):
-            assert member.screen.wait() == 0, member.screen.text
+            member.screen.read(r"paris missed the finish, so this peer stays")
+            member.screen.read(r"gives its model until Ctrl\+C")
+        for member in (berlin, madrid):
+            member.screen.interrupt()
         self.figures["last_round"] = int(berlin.screen.read(r"the final model, of round (\d+), is verified"))
 
         late = paris.start_peer()

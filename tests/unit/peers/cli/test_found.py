@@ -152,7 +152,7 @@ def test_found_uses_the_founders_existing_key(tmp_path: Path, config: Path) -> N
     assert [member.key for member in charter.members] == [founder.peer_id]
     assert "the run ends after 90 days, on 20" in output
     assert " kB each way a round, under 1 s at " in output
-    assert output.splitlines()[-1] == f"tapestry bootstrap --charter {tmp_path}/run/charter.toml"
+    assert output.splitlines()[-1] == f"tapestry bootstrap --stay --charter {tmp_path}/run/charter.toml"
     assert sorted(os.listdir(tmp_path)) == ["mine.key", "model.json", "run"]
 
 
