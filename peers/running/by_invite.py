@@ -30,7 +30,7 @@ from peers.running.messages import describe_event
 from peers.running.options import PeerOptions
 from peers.running.run_summary import estimate_lines, summarise_run
 from peers.running.screen import Screen
-from peers.running.text_terms import describe_votes, warn_of_repetition, warn_of_worldwide_updates
+from peers.running.text_terms import describe_votes, warn_of_repetition
 from swarm.chain.run import Run
 from swarm.charter import files
 from swarm.charter.manifest import Charter
@@ -41,6 +41,7 @@ from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.lifecycle.paths import CHARTER_NAME, INVITE_NAME
 from swarm.node.lifecycle.preflight_process import Findings, PreflightProcess
 from swarm.sovereignty.labels import Label
+from swarm.sovereignty.worldwide import warn_of_worldwide_updates
 from swarm.storage.disk import replace_file
 from swarm.storage.store import DiskStore, snapshot_rounds
 
@@ -96,6 +97,9 @@ def ask_to_join(
         screen.detail(line)
     consent.report_disk_wear(charter, planned, screen)
     lines, is_useful = summarise_run(options, charter, findings, planned)
+    if screen.is_host:
+        _, role_line, _, cost_line = lines
+        lines = [role_line, cost_line]
     lines.append(consent.describe_public_data(options, findings.peer_id, country))
     if selection is not None and not options.trainer:
         lines += describe_votes(selection, charter)
@@ -146,7 +150,9 @@ def _use_cached_weights(charter: Charter, current_round: int, state: Path, scree
     They spare a download only in a young run, in which peers still keep the results of all rounds since.
     """
     if current_round <= Run(charter).kept_rounds:
-        write_initial_state_from_weights(find_cached_snapshot(charter.model.origin), charter.model, state, screen.print)
+        write_initial_state_from_weights(
+            find_cached_snapshot(charter.model.origin), charter.model, state, screen.detail
+        )
 
 
 def _check_options_suit_run(options: PeerOptions, charter: Charter) -> None:

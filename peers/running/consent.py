@@ -13,12 +13,12 @@ from peers.machine import wear
 from peers.machine.fit import PlannedPeer
 from peers.running.options import PeerOptions, parse_display_name
 from peers.running.screen import Screen
-from peers.running.text_terms import travels_worldwide
 from peers.terminal.figures import format_size
 from peers.terminal.wrapping import clip_to_width
 from swarm.charter.manifest import Charter
 from swarm.charter.rules import UNNAMED_JURISDICTION
 from swarm.sovereignty.labels import Label
+from swarm.sovereignty.worldwide import travels_worldwide
 from swarm.storage.disk import replace_file
 from swarm.text import display_names
 
@@ -100,6 +100,9 @@ def ask_for_consent(
     if missing and screen.can_ask and not typer.confirm(question, default=default, err=options.as_json):
         raise typer.Exit
 
+    if is_worldwide and not (screen.can_ask or options.yes):
+        # Nobody has agreed to that, so a later start in a terminal must still ask.
+        missing = [path for path in missing if path != _worldwide_agreement_file(options, label)]
     for path in missing:
         replace_file(path, [])
 

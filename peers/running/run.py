@@ -30,7 +30,6 @@ from peers.running.power.manager import PowerManager
 from peers.running.schedule import Schedule
 from peers.running.screen import Screen
 from peers.running.supervisor import Peer
-from peers.running.text_terms import warn_of_worldwide_updates
 from peers.running.trainer_launch import TrainerLaunch
 from peers.terminal.figures import format_size
 from swarm import events
@@ -51,6 +50,7 @@ from swarm.node.lifecycle.state_lock import StateLock
 from swarm.platform.files import remove_file
 from swarm.sandbox.start import TEMPORARY
 from swarm.sovereignty.labels import Label
+from swarm.sovereignty.worldwide import warn_of_worldwide_updates
 
 Listener = Callable[[events.Stamped], None]
 

@@ -135,6 +135,8 @@ class Screen:
         self.is_detailed = is_detailed
         self.can_ask = may_ask and console.is_terminal and sys.stdin is not None and sys.stdin.isatty()
         self.is_gateway = False
+        self.is_host = False
+        """Whether the user's command also serves the run, and has described it already."""
         self.how_to_stop = how_to_stop(state)
         self.invite = "INVITE"
         """The run's current invite, for the commands that the screen suggests."""
@@ -295,7 +297,7 @@ class Screen:
         started = self._started
         # Where volunteers take part, only the server can admit voters, and its own log has the warning.
         is_concerned = started is None or started.admission == "member" or started.peer in event.voters
-        is_warning = len(event.voters) == 1 and is_concerned
+        is_warning = len(event.voters) == 1 and is_concerned and not self.is_host
         if self.is_detailed or is_warning or self._has_warned_of_one_voter:
             for text, style in describe_event(event):
                 self.print(replace_own_id(self._totals.fields["peer_id"], text), style)

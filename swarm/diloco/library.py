@@ -50,6 +50,7 @@ from swarm.sovereignty.artefacts import DataUsed
 from swarm.sovereignty.lattice import join_all, restrictions_of
 from swarm.sovereignty.policy import OPEN_ONLY, Policy, read_policy
 from swarm.sovereignty.reasons import Reason
+from swarm.sovereignty.worldwide import warn_of_worldwide_updates
 from swarm.storage.disk import disk_errors, replace_file
 from swarm.storage.policies import keep_policy
 
@@ -129,11 +130,15 @@ def join(
             invite = _invite_at(invite, run_id)
             run_id = decode(invite).run_id  # A fingerprint may have been given in its place.
         joins = [_invite_at(text, run_id) if is_host(text) else text for text in typed]
+        resolved_hosts = [joined for text, joined in zip(typed, joins, strict=True) if is_host(text)]
+        if resolved_hosts:
+            run_id = decode(resolved_hosts[0]).run_id
         contacts = expand_invites(joins, run_id, invite=invite)
         decoded_invite = None if invite is None else decode(invite)
         folder = _choose_state_folder(state, decoded_invite)
         secret = b"" if invite is None else secret_in(invite)
-        if secret and policy is None:
+        has_own_policy = not secret or policy is not None
+        if not has_own_policy:
             policy = _write_default_policy(folder)
         data_policy = _load_policy(policy, charter)
         keep_policy(folder, data_policy)
@@ -165,6 +170,9 @@ def join(
             _log.warning(
                 "open run, no policy: what this loop trains on is taken to be open data (policy=FILE labels it)"
             )
+        if has_own_policy:  # The default of `swarm.start` promises no region.
+            for warning in warn_of_worldwide_updates(config.restrictions.label, signed.charter):
+                _log.warning("%s", warning.removeprefix("warning: "))
 
         handle = Swarm(node, signed, ranks, folder.absolute())
         handle.invite = invite

@@ -5,15 +5,19 @@ policy `OPEN_ONLY`. That is enough for an open run, which anybody may join, but 
 """
 
 from pathlib import Path
+from unittest.mock import Mock
 
 import msgspec
 import pytest
 
 import swarm
+from peers.data.new_policy import format_policy
 from swarm.chain.run import Run
 from swarm.charter import files
-from swarm.charter.manifest import Admission
+from swarm.charter.manifest import Admission, Region
+from swarm.charter.rules import UNNAMED_JURISDICTION
 from swarm.charter.signing import SignedCharter
+from swarm.diloco import library
 from swarm.node.lifecycle.config import NodeConfig, require_label
 from swarm.node.lifecycle.credentials import Credentials
 from swarm.sovereignty.labels import Label
@@ -74,3 +78,18 @@ def test_sovereign_data_stays_in_its_jurisdiction(tmp_path: Path, monkeypatch: p
 
     with pytest.raises(swarm.PolicyError, match="sovereign data of FR may not be used by a peer in DE"):
         credentials.passport(Run(OPEN_CHARTER))
+
+
+def test_loop_with_sovereign_data_is_warned_of_a_worldwide_region(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    world = Region(name="world", jurisdictions=("DE", UNNAMED_JURISDICTION))
+    signed = SignedCharter(charter=msgspec.structs.replace(OPEN_CHARTER, regions=(world,)))
+    monkeypatch.setattr(library, "_start_node", lambda config: (None, signed))
+    monkeypatch.setattr(library, "Swarm", Mock())
+    policy = tmp_path / "policy.toml"
+    policy.write_text(format_policy([make_dataset(Label.SOVEREIGN, "DE")]), "utf-8")
+
+    swarm.join(bootstrap=[UNUSED_SERVER], policy=policy, state=tmp_path / "state")
+
+    assert "your text is sovereign, but this run has one region for the whole world" in caplog.text

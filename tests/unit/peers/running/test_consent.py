@@ -23,12 +23,12 @@ from peers.running import configs
 from peers.running.options import PeerOptions
 from peers.running.run import ask_to_take_part
 from peers.running.run_summary import summarise_run
-from peers.running.text_terms import travels_worldwide
 from swarm import events
 from swarm.charter.manifest import Region, SecureSum, Training
 from swarm.charter.needs import with_needs
 from swarm.node.lifecycle.preflight_process import Findings
 from swarm.sovereignty.labels import Label
+from swarm.sovereignty.worldwide import travels_worldwide
 from swarm.storage.placement import IN_FILES, IN_MEMORY
 from tests.governing import change_charter
 from tests.simulated.acceptance.gated_peer import dataset_table, write_data_folder
@@ -182,6 +182,7 @@ def test_script_is_warned_of_worldwide_updates_and_continues(sovereign_pc: Membe
 
     assert output.count(WORLDWIDE_WARNING) == 1
     assert len(sovereign_pc.started) == 1
+    assert "send updates worldwide?" in sovereign_pc.run(run_locator, terminal_input="n\n").stdout
 
 
 def test_open_text_borders_and_secure_sums_need_no_consent_to_worldwide_updates() -> None:
