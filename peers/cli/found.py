@@ -22,6 +22,7 @@ from swarm.charter.checks import check_unique, fold_name
 from swarm.charter.manifest import Codec
 from swarm.errors import UsageError
 from swarm.identity.key import Identity
+from swarm.node.lifecycle.paths import founder_key_path
 
 # Each of these declares an option in one panel of `--help`. The common options have no panel, and so come first.
 _members = partial(option, "Several members")
@@ -207,7 +208,7 @@ def found(
     if not peers and invited and not is_own_model:
         peers = len(invited)  # expect one peer for each member
 
-    key_file = identity or arguments.require_new_file(folder.with_name(f"{folder.name}-founder.key"))
+    key_file = identity or arguments.require_new_file(founder_key_path(folder))
     founder = Identity.generate() if identity is None else Identity.load(identity)
 
     options = RunOptions(

@@ -7,7 +7,7 @@ from pathlib import Path
 import msgspec
 
 from peers.founding.expected_swarm import MIN_TFLOPS
-from peers.machine.accelerator import Device
+from peers.machine.accelerator import Device, DeviceChoice
 from swarm.errors import DeviceError
 
 _MODEL_FOR_CPUS = "EleutherAI/pythia-14m"
@@ -26,7 +26,7 @@ def choose_model(device: Device) -> str:
     return _MODEL_FOR_CPUS if device.kind == "cpu" else _MODEL_FOR_GPUS
 
 
-def measure_tflops(model: Path) -> float:
+def measure_tflops(model: Path, device: DeviceChoice) -> float:
     """Return the speed of real training steps for a model's folder or config, in the unit of `found --tflops`.
 
     `tapestry bench` runs in a process of its own, so that the GPU's memory is free again for the trainer.
@@ -34,7 +34,7 @@ def measure_tflops(model: Path) -> float:
     Raises:
         DeviceError: This machine cannot train the model.
     """
-    command = [sys.executable, "-P", "-m", "peers", "bench", "--json", f"--model={model}"]
+    command = [sys.executable, "-P", "-m", "peers", "bench", "--json", f"--model={model}", f"--device={device}"]
     result = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, check=False)
     if result.returncode:
         lines = result.stderr.decode(errors="replace").splitlines() or ["it was killed, perhaps for lack of memory"]

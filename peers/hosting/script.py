@@ -23,7 +23,7 @@ from torch import Tensor, nn
 from bootstrap.invite_secret import SecretAdmission, create_secret
 from peers.founding.new_run import found_alone
 from peers.founding.options import RunOptions
-from peers.hosting.server import ServerProcess
+from peers.hosting.server import ServerProcess, direct_addresses, peer_listen_address
 from peers.machine.scratch import temporary_folder
 from peers.models.state_dict import divide_tensors
 from peers.running.state_folders import is_in_use
@@ -103,11 +103,11 @@ def start(
 
             run = join(
                 invite,
-                bootstrap=_direct_addresses(server_address, decode(invite)) if announce else (),
+                bootstrap=direct_addresses(server_address, decode(invite)) if announce else (),
                 policy=policy,
                 jurisdiction=jurisdiction,
                 state=folder / _PEER_STATE_NAME,
-                listen=[re.sub(r"/tcp/\d+", "/tcp/0", server_address)],
+                listen=[peer_listen_address(server_address)],
                 max_rounds=max_rounds,
             )
             run.host = _ScriptHost(folder, patterns, frozenset(map(saved_name, tensors)), is_new, cleanup.pop_all())
@@ -246,12 +246,3 @@ def _serve(folder: Path, listen: str, announce: str | None, cleanup: ExitStack) 
     if limits:
         _log.warning("%s (docs/guides/networks.md)", limits)
     return encode_with_secret(invite, admission.secret)
-
-
-def _direct_addresses(listen: str, invite: Invite) -> list[str]:
-    """Return the server's address on this machine, because many routers forward a port only from outside."""
-    if listen.endswith("/tcp/0"):
-        return []
-    address = listen.replace("/ip4/0.0.0.0/", "/ip4/127.0.0.1/").replace("/ip6/::/", "/ip6/::1/")
-    _, _, server_id = invite.addresses[0].rpartition("/")
-    return [f"{address}/p2p/{server_id}"]

@@ -5,12 +5,18 @@ import re
 import subprocess
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 
+import msgspec
 import psutil
 
-from swarm.clock import monotonic_s, pause_s
+from swarm import events
+from swarm.clock import pause_s, process_s
 from swarm.errors import NetworkError
+from swarm.events.tail import LOG_NAME as EVENT_LOG_NAME
+from swarm.events.tail import Tail
+from swarm.net.invite import Invite
 from swarm.node.lifecycle.paths import CHARTER_NAME
 from swarm.platform.processes import start_detached
 from swarm.platform.program import Program
@@ -39,6 +45,8 @@ class ServerProcess:
         self.log_file = folder / LOG_NAME
         command = [sys.executable, "-P", "-m", "peers", "bootstrap", "--stay"]
         self._argv = [*command, f"--charter={folder / CHARTER_NAME}", f"--state={self.state}", *arguments]
+        self._event_log = Tail(self.state / EVENT_LOG_NAME)
+        self._is_run_resting = False
 
     def __enter__(self) -> "ServerProcess":
         with self.log_file.open("ab") as log:
@@ -74,10 +82,20 @@ class ServerProcess:
     def is_running(self) -> bool:
         return self._process.poll() is None
 
+    def is_run_resting(self) -> bool:
+        """Return whether the run has trained on its planned tokens, according to the server's event log."""
+        with suppress(OSError):  # The next call tries again.
+            for line in self._event_log.lines():
+                with suppress(msgspec.DecodeError):  # A killed server may have left a line unfinished.
+                    event = events.decode_line(line).event
+                    if isinstance(event, events.NodeStarted | events.RestBegan | events.RestEnded):
+                        self._is_run_resting = isinstance(event, events.RestBegan)
+        return self._is_run_resting and not self._event_log.has_more
+
     def wait_until_unused(self, limit_s: float) -> None:
         """Wait until no peer is connected to the server any more, but at most for this long."""
-        deadline_s = monotonic_s() + limit_s
-        while self._has_connections() and monotonic_s() < deadline_s:
+        deadline_s = process_s() + limit_s
+        while self._has_connections() and process_s() < deadline_s:
             pause_s(_POLL_S)
 
     def _has_connections(self) -> bool:
@@ -103,3 +121,17 @@ class ServerProcess:
         if causes:
             return NetworkError(causes[-1])
         return NetworkError(f"the run's server has ended unexpectedly: see {self.log_file}, and start again to resume")
+
+
+def direct_addresses(listen: str, invite: Invite) -> list[str]:
+    """Return the server's address on this machine, because many routers forward a port only from outside."""
+    if listen.endswith("/tcp/0"):
+        return []
+    address = listen.replace("/ip4/0.0.0.0/", "/ip4/127.0.0.1/").replace("/ip6/::/", "/ip6/::1/")
+    _, _, server_id = invite.addresses[0].rpartition("/")
+    return [f"{address}/p2p/{server_id}"]
+
+
+def peer_listen_address(listen: str) -> str:
+    """Return where the host's own peer listens, which is on the server's interface but at any free port."""
+    return re.sub(r"/tcp/\d+", "/tcp/0", listen)

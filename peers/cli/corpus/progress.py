@@ -27,9 +27,12 @@ class _ConsoleReporter:
     def show_activity(self, text: str, share: float | None) -> None:
         if self._bar.disable:
             self._lines.report(text if share is None else f"{text}, {share:.0%}")
+        elif share is None:
+            # A task cannot lose its total again, and only one without a total pulses.
+            self._bar.remove_task(self._task)
+            self._task = self._bar.add_task(text, total=None)
         else:
-            total = None if share is None else 1
-            self._bar.update(self._task, description=text, total=total, completed=share or 0, visible=True)
+            self._bar.update(self._task, description=text, total=1, completed=share, visible=True)
 
 
 @contextmanager

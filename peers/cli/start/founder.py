@@ -22,12 +22,14 @@ from swarm.text.display_names import SHORT_ID_LENGTH
 
 _TRUST_KEY = "+"
 """It is no letter, so that a command typed into the wrong terminal trusts nobody."""
+_MAX_GREETED_PEERS = 32
+"""A run with more peers is no longer one among friends, and their lines would only flood the screen."""
 _POLL_S = 0.2
 _RETRY_S = 30.0
 
 
 class Founder:
-    """Acts with the founder's key on the events of the host's own peer. Enter it before that peer starts."""
+    """Acts with the founder's key while the host's own peer runs. Enter it before that peer starts."""
 
     def __init__(self, invite: str, key_file: Path, server: ServerProcess) -> None:
         self._invite = invite
@@ -37,9 +39,8 @@ class Founder:
 
         self._known_peers: set[str] = set()
         self._newcomer: str | None = None
-        """The peer that the key would trust, which is the last one that has been shown."""
+        """The peer that the key would trust."""
         self._has_keyboard = False
-        self._is_plan_spent = False
         self._command: subprocess.Popen[bytes] | None = None
         self._is_closed = threading.Event()
         self._thread = threading.Thread(target=self._act)
@@ -57,6 +58,7 @@ class Founder:
     def watch(self, screen: Screen) -> Callable[[events.Stamped], None]:
         """Return the listener for the peer's events, which passes them on to its screen."""
         self._screen = screen
+        screen.is_host = True
 
         def see(stamped: events.Stamped) -> None:
             if not self._server.is_running:
@@ -75,35 +77,33 @@ class Founder:
         match event:
             case events.NodeStarted():
                 self._known_peers.add(event.peer)
-            case events.RestBegan():
-                self._is_plan_spent = True
-            case events.RestEnded():
-                self._is_plan_spent = False
             case events.VotersChanged():
                 self._known_peers.update(event.voters)
             case events.RoundCommitted():
-                self._greet_newcomers(event.trained, screen)
+                for peer in event.trained:
+                    if peer not in self._known_peers and len(self._known_peers) < _MAX_GREETED_PEERS:
+                        self._greet_newcomer(peer, screen)
             case _:
                 pass
 
-    def _greet_newcomers(self, trainers: tuple[str, ...], screen: Screen) -> None:
-        newcomers = [peer for peer in trainers if peer not in self._known_peers]
-        if not newcomers:
-            return
-        # One in each round, so that it is clear whom the key means.
-        peer = newcomers[0]
+    def _greet_newcomer(self, peer: str, screen: Screen) -> None:
         self._known_peers.add(peer)
-        self._newcomer = peer
         short_id = peer[-SHORT_ID_LENGTH:]
-        action = f"press {_TRUST_KEY}" if self._has_keyboard else f"type `tapestry run trust {short_id}`"
-        screen.print(f"Peer {short_id} trains too. If a friend's screen shows that id, {action} to let it vote.")
+        # The key keeps its meaning until it is pressed, or a stranger could arrive just before that.
+        if self._has_keyboard and self._newcomer is None:
+            self._newcomer = peer
+            action = f"press {_TRUST_KEY}"
+        else:
+            action = f"type `tapestry run trust {short_id}`"
+        screen.print(f"Peer {short_id} trains too. If that is your friend's id, {action} to let it vote.")
 
     def _act(self) -> None:
         """Handle key presses and the end of the plan, until the peer has ended."""
         with key_presses() as read_key:
             self._has_keyboard = read_key is not None
             while not self._is_closed.wait(_POLL_S):
-                if self._is_plan_spent:
+                # The server knows this even while the host's own peer is paused.
+                if self._server.is_run_resting():
                     self._finish_run()
                 key = "" if read_key is None else read_key()
                 if key == _TRUST_KEY:
@@ -111,11 +111,9 @@ class Founder:
 
     def _finish_run(self) -> None:
         failure = self._run_command("finish")
-        if failure:
+        if failure and self._server.is_run_resting():
             self._show(f"The plan is spent, but the run could not be ended yet: {failure}", "yellow")
-            self._is_closed.wait(_RETRY_S)
-        else:
-            self._is_plan_spent = False
+        self._is_closed.wait(_RETRY_S)
 
     def _trust_newcomer(self) -> None:
         peer = self._newcomer
@@ -126,6 +124,7 @@ class Founder:
         if failure:
             self._show(f"Peer {short_id} is not trusted: {failure}", "yellow")
         else:
+            self._newcomer = None
             self._show(f"Peer {short_id} is trusted. `tapestry run ban {short_id}` takes that back for good.")
 
     def _run_command(self, name: str, *arguments: str) -> str:

@@ -5,6 +5,7 @@ continues where it was. A corpus that was complete is packed again, because the 
 """
 
 import math
+from contextlib import nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -14,15 +15,19 @@ from peers.cli import arguments
 from peers.cli.corpus.progress import show_pack_progress
 from peers.cli.corpus.source import TextSource
 from peers.cli.output import print_message
-from peers.cli.start.publishing import obtain_text
+from peers.cli.start.publishing import obtain_text, require_open
 from peers.data.locations import save_locations
+from peers.data.shards.chat_files import ConversationsError
+from peers.data.shards.manifest import read_manifest
 from peers.data.shards.pack import PackOptions, PackReporter, pack
 from peers.founding import throughput
 from peers.founding.hyperparameters import epochs
 from peers.founding.new_run import NewRun, found_alone
 from peers.founding.options import RunOptions
+from peers.founding.turn_end import prepare_tokenizer
 from peers.hosting.machine import choose_model, measure_tflops
 from peers.machine import discovery
+from peers.machine.accelerator import DeviceChoice
 from peers.machine.scratch import hidden_name, locked
 from peers.models import locate
 from peers.terminal.figures import format_large_number
@@ -30,6 +35,7 @@ from swarm.errors import StateError, UsageError
 from swarm.identity.key import Identity
 from swarm.node.lifecycle.paths import CHARTER_NAME, founder_key_path
 from swarm.platform.files import remove_tree, rename_path
+from swarm.sovereignty.policy import POLICY_NAME, read_policy
 from swarm.storage.disk import read_file, replace_file
 from swarm.text.durations import format_duration
 from swarm.text.escaping import shell_word
@@ -47,8 +53,11 @@ class RunRequest:
     config_json: str
     tokens: int | None
     licence: str | None
+    policy: Path | None
+    chat_template: Path | None
     peers: int
     tflops: float | None
+    device: DeviceChoice
 
 
 class _Settings(msgspec.Struct, frozen=True, kw_only=True):
@@ -103,13 +112,23 @@ def check_same_request(folder: Path, request: RunRequest) -> None:
         )
 
 
+def check_text_is_still_open(folder: Path, request: RunRequest) -> None:
+    """Raise a `PolicyError` if the text's policy has come to forbid what the run in `folder` would publish again."""
+    policy_file = request.policy or request.text / POLICY_NAME
+    if not policy_file.is_file():
+        return
+    policy = read_policy(policy_file)
+    packed_names = {source.name for source in read_manifest(folder / _CORPUS_NAME).sources}
+    require_open([dataset for dataset in policy.datasets if dataset.name in packed_names], policy)
+
+
 def prepare_run(folder: Path, request: RunRequest, *, port: int, is_confirmed: bool) -> None:
     """Ask whether the text may be published, create the run's folder, and describe the run."""
     if not folder.exists():
         arguments.require_new_file(folder)  # its parent must exist
     if request.tflops is not None and math.isnan(request.tflops):
         raise UsageError("--tflops takes a number, such as 20")
-    source = obtain_text(request.text, request.licence, port=port, is_confirmed=is_confirmed)
+    source = obtain_text(request.text, request.policy, request.licence, port=port, is_confirmed=is_confirmed)
 
     staging = hidden_name(folder)
     corpus = staging / _CORPUS_NAME
@@ -120,13 +139,14 @@ def prepare_run(folder: Path, request: RunRequest, *, port: int, is_confirmed: b
 
         adopt = request.adopt
         if adopt is None and not request.config_json:
-            adopt = Path(choose_model(discovery.find()))
+            adopt = Path(choose_model(discovery.find(request.device)))
         # The download comes first, because a wrong name is the likeliest failure.
         model = None if adopt is None else locate.resolve(adopt).folder
-        _pack_text(source, model, corpus, reporter)
+        with nullcontext() if model is None else prepare_tokenizer(model, request.chat_template) as tokenizer:
+            _pack_text(source, tokenizer, corpus, reporter)
 
         reporter.show_activity("measuring how fast this machine trains", None)
-        tflops = request.tflops or measure_tflops(model or _write_config(request.config_json, staging))
+        tflops = request.tflops or measure_tflops(model or _write_config(request.config_json, staging), request.device)
 
         options = RunOptions(
             name=source.name,
@@ -134,6 +154,7 @@ def prepare_run(folder: Path, request: RunRequest, *, port: int, is_confirmed: b
             is_public=True,
             config_json=request.config_json,
             adopt=adopt,
+            chat_template=request.chat_template,
             corpus=[corpus],
             share=True,
             shares=[None],
@@ -157,7 +178,12 @@ def prepare_run(folder: Path, request: RunRequest, *, port: int, is_confirmed: b
 
 def _pack_text(source: TextSource, tokenizer: Path | None, corpus: Path, reporter: PackReporter) -> None:
     options = PackOptions(name=source.name, tokenizer=tokenizer, held_out=source.held_out)
-    packed = pack(source.files, source.rules, corpus, options, reporter)
+    try:
+        packed = pack(source.files, source.rules, corpus, options, reporter)
+    except ConversationsError:
+        raise UsageError(
+            "the text has conversations, which need a chat model: give --adopt instead of --config"
+        ) from None
     for line in (*packed.remarks.lines, *packed.notes):
         reporter.notify(line)
 
@@ -193,5 +219,5 @@ def _describe_plan(run: NewRun, adopt: Path | None) -> list[str]:
         f"Plan: {tokens:,} tokens or {text_epochs:,.1f} epochs, about {duration} on {machines} (--tokens).",
     ]
     if adopt is not None:
-        lines.append("The model will forget some of what it knew, unless your text has general text too.")
+        lines.insert(1, "It will forget some of what it knew, unless the folder has general text too.")
     return lines

@@ -5,6 +5,7 @@ Nothing is written before the answer, so a folder is never labelled as open by a
 
 import os
 import sys
+from collections.abc import Sequence
 from contextlib import redirect_stdout
 from pathlib import Path
 
@@ -15,14 +16,14 @@ from peers.cli.output import print_message
 from peers.data.policy_help import data_patterns
 from peers.data.shards.sharing import sharing_obstacles
 from swarm.errors import PolicyError, UsageError
-from swarm.sovereignty.policy import POLICY_NAME
+from swarm.sovereignty.policy import POLICY_NAME, Dataset, Policy
 
 _FOR_PRIVATE_TEXT = "`tapestry found --member` trains on text that stays private"
 _NO_LICENCES = ("y", "yes", "n", "no")
 """Answers to the previous question, which are easily typed once more."""
 
 
-def obtain_text(folder: Path, licence: str | None, *, port: int, is_confirmed: bool) -> TextSource:
+def obtain_text(folder: Path, policy: Path | None, licence: str | None, *, port: int, is_confirmed: bool) -> TextSource:
     """Return the files to publish, once their owner has agreed.
 
     Raises:
@@ -34,9 +35,9 @@ def obtain_text(folder: Path, licence: str | None, *, port: int, is_confirmed: b
     if licence is not None:
         licence = parse_open_licence(licence)
 
-    if os.path.lexists(folder / POLICY_NAME):
-        source = find_text_source(folder, None, licence, None)
-        _require_open(source)
+    if policy is not None or os.path.lexists(folder / POLICY_NAME):
+        source = find_text_source(folder, policy, licence, None)
+        require_open(source.datasets, source.rules)
         if not is_confirmed:
             _ask_for_permission(folder, port)
         return source
@@ -52,12 +53,13 @@ def obtain_text(folder: Path, licence: str | None, *, port: int, is_confirmed: b
     return find_text_source(folder, None, licence or _ask_for_licence(), None)
 
 
-def _require_open(source: TextSource) -> None:
-    obstacles = sharing_obstacles(source.datasets, source.rules.isolation)
+def require_open(datasets: Sequence[Dataset], policy: Policy) -> None:
+    """Raise a `PolicyError` unless a run may pass on these data sets of the policy."""
+    obstacles = sharing_obstacles(datasets, policy.isolation)
     if obstacles:
         obstacle, reason = next(iter(obstacles.items()))
         raise PolicyError(
-            f"{obstacle}, so nothing was published: correct {source.rules.origin} if anybody may have the text; "
+            f"{obstacle}, so nothing is published: correct {policy.origin} if anybody may have the text; "
             f"{_FOR_PRIVATE_TEXT}",
             reason,
         )

@@ -132,18 +132,27 @@ NEVER_PRINTED: dict[str, tuple[str, ...]] = {
         "exit verify",
         "exit restore",
     ),  # they name the peer
-    # The demo and `status` show only a few kinds of events.
-    "peers.running.messages.describe_reachability": ("demo", "status"),
+    # The demo, `status` and `pause` show only a few kinds of events.
+    "peers.running.messages.describe_reachability": ("demo", "status", "pause"),
     # A bootstrap node runs a peer's code, with its credentials at hand and without a trainer.
-    "peers.running.messages._describe_skipped_steps": ("bootstrap", "demo", "status"),
-    "peers.running.messages._describe_checkpoint_budget": ("demo", "status"),
-    "peers.running.messages.describe_event": ("bootstrap", "demo", "status"),
+    "peers.running.messages._describe_skipped_steps": ("bootstrap", "demo", "status", "pause"),
+    "peers.running.messages._describe_checkpoint_budget": ("demo", "status", "pause"),
     "swarm.corpora.supply.ShardSupply": ("bootstrap",),
     "swarm.node.lifecycle.credentials.Credentials": ("bootstrap",),
     "swarm.node.lifecycle.credentials._only_jurisdiction": ("bootstrap",),
     "swarm.node.run_files.with_corpus_policy": ("bootstrap",),
 }
 """Definitions whose advice these commands reach by name, but never print."""
+_LEFT_OUT_OF_START = {
+    *("--data", "--exam", "--exam-every", "--trainer", "--cluster", "--no-trainer", "--stay", "--checkpoint-disk"),
+    *("--join", "--run-id", "--identity", "--passport", "--monthly-gb", "--upload-limit"),
+    *("--corpus", "--share", "--quorum", "--weights", "--faults", "--votes", "--no-votes", "--lora", "--lora-targets"),
+    *("--sink", "--sequence-length", "--tokenizer", "--field", "--format"),
+}
+"""`start` runs the code of `join`, `found`, `corpus pack` and `export`, and has their options but for these.
+
+They belong to other roles, runs and sources of text than its own, or it sets them itself. So it never advises them.
+"""
 _PIP_COMMAND_LINES = (
     "swarm.runtime.install_commands.pip_command",
     "peers.machine.torch_builds.command",
@@ -210,7 +219,8 @@ def test_recommended_options_exist() -> None:
 
     for name in CHECKED_COMMANDS:
         for definition, text in advice_of(name):
-            if not unknown_options(text, OPTIONS[name]):
+            unknown = unknown_options(text, OPTIONS[name])
+            if not unknown or (name == "start" and unknown <= _LEFT_OUT_OF_START):
                 continue
             if name in NEVER_PRINTED.get(definition, ()):
                 unused_excuses.discard((definition, name))

@@ -120,6 +120,15 @@ def test_port_in_use_is_refused_before_anything_else(taken_port: int) -> None:
     assert "choose another with --listen" in message
 
 
+def test_mistyped_option_of_the_peer_is_refused_before_the_run_exists() -> None:
+    assert "--hours" in refusal(*AGREED, "--hours=9-5pm")
+
+
+@pytest.mark.usefixtures("in_terminal")
+def test_interrupted_question_says_how_to_continue() -> None:
+    assert "the same command continues" in refusal(*START, code=1)
+
+
 def test_folder_of_something_else_is_not_touched() -> None:
     assert "is no run of `tapestry start`: give a new folder with --out" in refusal(*AGREED, "--out=text")
 
@@ -160,6 +169,27 @@ def test_interrupted_preparation_is_completed_and_only_the_same_request_resumes(
     assert "trains on the text of text" in refusal("start", "other", *AGREED[2:])
     assert "began with another model" in refusal(*START, "--adopt=some/model")
     assert "began with other --tokens" in refusal(*START, "--tokens=5M")
+
+    # Nor is text served again once its owner has made it private.
+    policy = Path("text/policy.toml")
+    policy.write_text(policy.read_text("utf-8").replace('label = "open"', 'label = "controlled"'), "utf-8")
+    assert "text is labelled controlled" in refusal(*START, code=1)
+    assert host_run.call_count == 2
+
+
+def test_key_stays_with_the_first_newcomer_when_another_arrives() -> None:
+    founder = Founder("INVITE", Path("run-founder.key"), Mock())
+    founder._has_keyboard = True
+    screen = Mock()
+    see = founder.watch(screen)
+    for trainers in (("a-friend",), ("a-friend", "stranger")):
+        see(Mock(event=Mock(spec=events.RoundCommitted, trained=trainers)))
+
+    first, second = (call.args[0] for call in screen.print.call_args_list)
+    assert "Peer a-friend" in first
+    assert "press +" in first
+    assert "`tapestry run trust stranger`" in second
+    assert founder._newcomer == "a-friend"
 
 
 def test_peer_stops_if_its_server_has_ended() -> None:
