@@ -33,6 +33,7 @@ validation:
 nav:
   - Home: index.md
   - Getting started:
+      - start/friends.md
       - start/volunteer.md
       - start/founder.md
       - start/consortium.md

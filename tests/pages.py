@@ -8,6 +8,7 @@ from tests.paths import ROOT
 
 START_PAGES = ROOT / "docs/start"
 RUN_BY = {
+    "friends.md": "tests/processes/test_start.py",
     "volunteer.md": "tests/processes/test_first_run.py",
     "founder.md": "tests/processes/test_first_run.py",
     "consortium.md": "tests/processes/test_tutorial.py",
@@ -16,6 +17,7 @@ RUN_BY = {
 }
 """The test that runs each getting-started page. It fails unless it has run all of the page's `runnable_commands`."""
 COVERED_ELSEWHERE = {
+    "uv tool install --python 3.11 --torch-backend auto --compile-bytecode .": "tests/lab/install.py",
     "uv tool install --python 3.11 --torch-backend auto --compile-bytecode git+URL": "tests/lab/install.py",
     "tapestry service install INVITE": "tests/lab/service",
     "tapestry service remove": "tests/lab/service",

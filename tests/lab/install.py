@@ -1,7 +1,7 @@
 """`make lab NAME=install`: installs Tapestry with the README's line, and checks the versions that users get that way.
 
 uv ignores `constraints.txt`, so it chooses the newest releases that `pyproject.toml` allows. The lab installs the
-committed code from a local git URL, runs the README's consortium example with that installation, and then runs the
+committed code from a clone, runs the README's consortium example with that installation, and then runs the
 training tests in it. It needs Python 3.11, about 8 GB of disk and 8 GB of memory. Exit code 1 if a bar is missed.
 """
 
@@ -86,8 +86,8 @@ class Installation:
 
     def _run_install_line(self, line: str) -> subprocess.CompletedProcess[str]:
         print_progress(f"$ {line}")
-        argv = shlex.split(line.replace("git+URL", f"git+{self.clone.as_uri()}"))
-        return subprocess.run(argv, env=self._environment, capture_output=True, text=True, check=False)
+        argv = shlex.split(line)
+        return subprocess.run(argv, cwd=self.clone, env=self._environment, capture_output=True, text=True, check=False)
 
     def uv_pip(self, *arguments: object) -> str:
         argv = ["uv", "pip", *map(str, arguments), "--python", str(self.python)]

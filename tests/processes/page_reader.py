@@ -68,11 +68,11 @@ class PageReader(ExitStack):
 
     def run(self, beginning: str, *options: object) -> str:
         """Run a command to its end, check that it succeeds, and return its output."""
-        return _run(self._advance_to(beginning, *options))
+        return _run(self.advance_to(beginning, *options))
 
     def answer(self, beginning: str, answers: Mapping[str, str], *options: object) -> None:
         """Run a `tapestry` command in a terminal and answer it. Each key of `answers` is a part of a question."""
-        _, *arguments = shlex.split(self._advance_to(beginning, *options))
+        _, *arguments = shlex.split(self.advance_to(beginning, *options))
         argv = [*forked_interpreter(), "-m", "peers", *arguments]
         with closing(Terminal()) as terminal, ExitStack() as stack:
             process = RunningCommand(command=argv, terminal_fd=terminal.fd)
@@ -86,7 +86,7 @@ class PageReader(ExitStack):
 
     def start(self, beginning: str, *options: object) -> RunningCommand:
         """Start a script in the background."""
-        argv = shlex.split(self._advance_to(beginning, *options))
+        argv = shlex.split(self.advance_to(beginning, *options))
         if argv[0] == "python":
             argv[:1] = forked_interpreter()
         elif argv[0] == "torchrun":
@@ -99,7 +99,7 @@ class PageReader(ExitStack):
 
     def bootstrap(self) -> Peer:
         """Start the page's `tapestry bootstrap`, and use the invite that it prints for INVITE from now on."""
-        argv = shlex.split(self._advance_to("tapestry bootstrap"))
+        argv = shlex.split(self.advance_to("tapestry bootstrap"))
         charter = files.read(_path_after("--charter", argv)).charter
         server = self._start_peer(bootstrap_folder(charter), argv)
 
@@ -112,11 +112,11 @@ class PageReader(ExitStack):
     def join(self) -> Peer:
         """Start the page's `tapestry join INVITE`, which uses the run's default state folder."""
         state = state_folder_for(decode(self.values["INVITE"]).run_id)
-        return self._start_peer(state, shlex.split(self._advance_to("tapestry join")))
+        return self._start_peer(state, shlex.split(self.advance_to("tapestry join")))
 
     def start_peer(self, beginning: str, *options: object) -> Peer:
         """Start a `tapestry` command that has a `--state`, either on the page or in `options`."""
-        argv = shlex.split(self._advance_to(beginning, *options))
+        argv = shlex.split(self.advance_to(beginning, *options))
         return self._start_peer(_path_after("--state", argv).absolute(), argv)
 
     def _start_script(self, argv: list[str]) -> RunningCommand:
@@ -132,7 +132,7 @@ class PageReader(ExitStack):
         self.callback(peer.kill)
         return peer
 
-    def _advance_to(self, beginning: str, *options: object) -> str:
+    def advance_to(self, beginning: str, *options: object) -> str:
         """Run the page's commands up to the next one with this beginning, and return that one with `options`."""
         assert any(line.startswith(beginning) for line in self._lines), f"the page has no further `{beginning}`"
         while True:
