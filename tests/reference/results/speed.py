@@ -237,6 +237,41 @@ def service() -> Rows:
     yield Source(name)
 
 
+@table("Two commands on two hosts", "Measured")
+def two_commands() -> Rows:
+    """The README's `start` and `join` run from the installed package on two emulated hosts, with a CPU core and a link
+    of 20 Mbit/s each. The second host is behind NAT. The model was downloaded beforehand, and the text is Python's
+    documentation. The lines are counted at 80 columns, and include the live display.
+    """
+    name = "systems/start.json"
+    run = read(name)["run"]
+    lines = run["lines_before_first_round"]
+    yield "figure", "result"
+    yield "model and text", f"{run['model']}, {run['text_bytes'] / 1000:.0f} kB"
+    yield "answers typed", run["answers"]
+    yield "lines at the first round", f"{lines['start']} of `start`, {lines['join']} of `join`"
+    yield "seconds to the invite, and to the end", f"{run['seconds_to_invite']} and {run['seconds']}"
+    yield "rounds with updates of both", f"{run['rounds_with_both']} of {run['rounds']}"
+    yield "final models", "equal" if run["models_are_equal"] else "different"
+    yield "loss on other modules' documentation", f"{run['loss_before']:.3f} before, {run['loss_after']:.3f} after"
+    yield Source(name)
+
+
+@table("How soon the screens are true", "Measured")
+def screens() -> Rows:
+    """Four peers train a tiny model in rounds of three seconds. The table has the seconds until each screen shows the
+    true counts, or in the last row, says that the run has stalled.
+    """
+    name = "systems/counts.json"
+    situations = read(name)["seconds_until_true"]
+    columns = ("join", "status", "watch", "dashboard", "page")
+    yield "after", *(f"`{column}`" for column in columns)
+    for situation in ("one killed, one paused", "no peer left"):
+        seconds = {screen: "never" if value is None else value for screen, value in situations[situation].items()}
+        yield situation, *(seconds.get(column, "") for column in columns)
+    yield Source(name)
+
+
 @table("A fresh installation", "Measured")
 def installation() -> Rows:
     """The README's install line gives users the newest libraries that Tapestry allows. This test installs that way from
