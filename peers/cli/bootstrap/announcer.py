@@ -84,14 +84,15 @@ class InviteAnnouncer:
 
     def _print_result(self, listening: ListeningReport, invite: str, summary: str) -> None:
         address = listening.offered.addresses[0]
-        # Scripts take the address from the first line, and the run's id from the second.
-        run = printable(self.run_name) if is_interactive() and not self.is_verbose else listening.run_id
+        # Scripts take the address from the first line, the run's id from the second, and the further commands.
+        is_brief = is_interactive() and not self.is_verbose
+        run = printable(self.run_name) if is_brief else listening.run_id
         lines = [address, f"run {run}: {summary}. Ctrl+C to stop."]
         if self.is_peer and self.stays:
             lines.append("after the run's finish, it stays to give out the model")
         elif self.is_peer:
             lines.append("it exits at the run's finish; with --stay, it then gives the model to peers that were off")
-        if self.is_verbose:
+        if not is_brief:
             lines += self._further_commands(invite)
         lines.append("others take part with this line:")
         lines.append(f'swarm.join("{invite}")' if self.has_own_model else f"tapestry join {invite}")

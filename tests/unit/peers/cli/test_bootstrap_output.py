@@ -43,19 +43,26 @@ def announcer(tmp_path: Path) -> InviteAnnouncer:
     )
 
 
-@pytest.mark.parametrize("is_verbose", [False, True])
+@pytest.mark.parametrize(("is_typed", "is_verbose"), [(True, False), (True, True), (False, False)])
 def test_address_is_first_and_the_invite_last(
-    announcer: InviteAnnouncer, capsys: pytest.CaptureFixture[str], is_verbose: bool
+    announcer: InviteAnnouncer,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+    is_typed: bool,
+    is_verbose: bool,
 ) -> None:
+    monkeypatch.setattr("peers.cli.bootstrap.announcer.is_interactive", lambda: is_typed)
+    has_all_lines = is_verbose or not is_typed  # Scripts read the lines of earlier releases.
+
     replace(announcer, is_verbose=is_verbose).announce(LISTENING)
 
     output = capsys.readouterr().out
     lines = output.splitlines()
     assert lines[0] == ADDRESS
     assert lines[-1] == f"tapestry join {encode(Invite(RUN_ID, (ADDRESS,)))}"
-    assert len(lines) == (7 if is_verbose else 5)
-    assert (RUN_ID in output) == is_verbose
-    assert ("a second server" in output) == is_verbose
+    assert len(lines) == (7 if has_all_lines else 5)
+    assert (RUN_ID in output) == has_all_lines
+    assert ("a second server" in output) == has_all_lines
 
 
 def test_server_that_will_exit_at_the_finish_says_so(
