@@ -94,7 +94,7 @@ def take_part(options: PeerOptions, final_model: FinalModel, *, is_detailed: boo
     ending = result.ending
     absent_members: list[str] = []
     if ending is not None and ending.has_final_model and _is_members_peer(options) and _may_stay(options):
-        absent_members = members_to_wait_for(options.folder)
+        absent_members = members_to_wait_for(options.folder, totals.fields["peer_id"])
 
     document = result.document
     lines = [*result.held_out.lines, result.about_model]

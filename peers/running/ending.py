@@ -51,8 +51,11 @@ def ending_of(ended: events.RunEnded, stay_command: str) -> Ending | None:
     return Ending(last_round=ended.missed_round, own_round=ended.round, advice=advice, is_missed=True)
 
 
-def members_to_wait_for(state: Path) -> list[str]:
-    """Return the members that had no peer in a finished run's last round, and that no server gives the model to."""
+def members_to_wait_for(state: Path, own_id: str) -> list[str]:
+    """Return the members that had no peer in a finished run's last round, and that no server gives the model to.
+
+    A peer that has missed that round itself waits for nobody, since it has the model from one that waits.
+    """
     store = DiskStore(state, read_only=True)
     run = Run(files.read(state / CHARTER_NAME).charter)
     # A lone founder's server keeps the model, whereas a consortium's keeps none.
@@ -62,6 +65,8 @@ def members_to_wait_for(state: Path) -> list[str]:
     roster = Archive(run, store).roster(last_round)
     position = stored_position(run, store.load_record, last_round)
     if roster is None or position is None:
+        return []
+    if all(participant.peer != own_id for participant in roster.participants):
         return []
 
     rules = position.rules

@@ -208,7 +208,9 @@ def _where_to_get_the_model(visit: Visit) -> str:
 
     announced = visit.entrance.announcements
     if any(announced[seed].phase == "auxiliary" for seed in visit.entrance.seeds if seed in announced):
-        return "`tapestry export INVITE --out model/` gets it while the server runs, which in a script needs `--stay`"
+        return (
+            "`tapestry export INVITE --out model/` gets it while the server runs, as with `tapestry bootstrap --stay`"
+        )
 
     releases = [visit.entrance.release_of(seed) for seed in visit.entrance.seeds if seed not in announced]
     notices_release = serialization.release_of(wire.TellFinish)

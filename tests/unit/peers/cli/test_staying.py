@@ -46,13 +46,14 @@ def test_server_refuses_to_both_stay_and_exit() -> None:
 def test_peer_waits_for_members_that_missed_the_last_round(tmp_path: Path, members: int, absent: list[str]) -> None:
     write_state_folder(tmp_path / "state", rounds=2, charter=consortium_charter(3, members=members, elements=600))
 
-    assert members_to_wait_for(tmp_path / "state") == absent
+    assert members_to_wait_for(tmp_path / "state", peer_identity(0).peer_id) == absent
+    assert members_to_wait_for(tmp_path / "state", "a peer that has missed that round too") == []
 
 
 def test_no_peer_waits_where_the_server_keeps_the_model(tmp_path: Path) -> None:
     write_state_folder(tmp_path / "state", rounds=1, charter=open_charter(3, elements=600))
 
-    assert members_to_wait_for(tmp_path / "state") == []
+    assert members_to_wait_for(tmp_path / "state", peer_identity(0).peer_id) == []
 
 
 def test_peer_does_not_stay_if_a_program_may_wait_for_it(monkeypatch: pytest.MonkeyPatch) -> None:
