@@ -17,6 +17,7 @@ from peers.data.policy_help import data_patterns
 from peers.data.shards.sharing import sharing_obstacles
 from swarm.errors import PolicyError, UsageError
 from swarm.sovereignty.policy import POLICY_NAME, Dataset, Policy
+from swarm.text.escaping import printable
 
 _FOR_PRIVATE_TEXT = "`tapestry found --member` trains on text that stays private"
 _NO_LICENCES = ("y", "yes", "n", "no")
@@ -66,14 +67,13 @@ def require_open(datasets: Sequence[Dataset], policy: Policy) -> None:
 
 
 def _ask_for_permission(folder: Path, port: int) -> None:
-    where = f"port {port} of this machine" if port else "this machine"
-    consequence = f"Whoever reaches {where} can read the text in {folder}{os.sep}"
+    where = f"port {port}" if port else "this machine"
+    consequence = printable(f"Whoever reaches {where} can read {folder}{os.sep}")
     if not has_terminal():
         raise UsageError(f"{consequence}: give --yes if it may be published")
 
-    print_message(f"{consequence}.")
     with redirect_stdout(sys.stderr):  # `input` writes to standard output, which is for the result alone
-        is_permitted = typer.confirm("May it be published?", default=False)
+        is_permitted = typer.confirm(f"{consequence}. May it be published?", default=False)
     if not is_permitted:
         raise UsageError(f"nothing was published: {_FOR_PRIVATE_TEXT}")
 

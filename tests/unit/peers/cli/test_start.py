@@ -109,7 +109,7 @@ def test_declining_publishes_and_labels_nothing(answer: str) -> None:
 def test_licence_is_asked_for_until_one_is_named(text: Path) -> None:
     result = CliRunner().invoke(app, [*START, "--adopt=missing"], input="y\ny\nunknown\ncc-by 4.0\n")
 
-    assert "can read the text in text" in result.stderr
+    assert "can read text/. May it be published?" in result.stderr
     (dataset,) = read_policy(text / "policy.toml").datasets
     assert (dataset.label, dataset.licence) == (Label.OPEN, "CC-BY-4.0")
     assert "missing does not exist" in result.stderr
