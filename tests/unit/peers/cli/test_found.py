@@ -96,7 +96,7 @@ def test_the_overview_takes_about_a_dozen_rows_and_ends_with_the_next_step(
     rows = [row for line in lines if not line.startswith("warning: ") for row in textwrap.wrap(line, 80)]
     assert len(rows) <= 13
     assert set(topics.split()) <= {line.split()[0] for line in lines}
-    assert lines[-1] == "tapestry bootstrap --charter run/charter.toml"
+    assert lines[-1] == "tapestry bootstrap --stay --charter run/charter.toml"
 
 
 @pytest.mark.parametrize("verbosity", [(), ("--verbose",)], ids=["overview", "verbose"])
