@@ -51,7 +51,8 @@ def report_run(
     planned = members.with_planned_tokens(charter, options)
     settings_fields, settings_lines = report_settings(planned, options)
     all_warnings = [*settings_fields["warnings"], *warnings]
-    charter_word = shell_word(folder / CHARTER_NAME)
+    # In a script or a service, the server would exit at the run's end without `--stay`.
+    next_command = f"tapestry bootstrap --stay --charter {shell_word(folder / CHARTER_NAME)}"
     document = {
         "folder": str(folder),
         "charter": str(folder / "charter.toml"),
@@ -62,14 +63,13 @@ def report_run(
         "origin": charter.model.origin or None,
         **settings_fields,
         "warnings": all_warnings,
-        # In a script or a service, the server would exit at the run's end without `--stay`.
-        "next": f"tapestry bootstrap --stay --charter {charter_word}",
+        "next": next_command,
     }
 
     why_this_model = _explain_default_model(options)
     round_traffic = describe_traffic(needs_of(with_assumed_peers(charter)), options.link_mbit * 1e6)
     headline = f"run {options.name} is in {folder}: {format_model_size(charter.model)}"
-    next_step = ["next, on the machine that others will reach:", document["next"]]
+    next_step = ["next, on the machine that others will reach:", next_command]
     details = [
         "; ".join((f"{headline}, {round_traffic}", *why_this_model)),
         *settings_lines,
