@@ -12,7 +12,7 @@ from swarm.errors import DeviceError
 
 _MODEL_FOR_CPUS = "EleutherAI/pythia-14m"
 _MODEL_FOR_GPUS = "HuggingFaceTB/SmolLM2-135M-Instruct"
-"""Every gaming GPU holds it. A larger one might shut out the friends' cards, and needs much longer rounds."""
+"""A larger model might not fit on the friends' cards, which are unknown here, and would need longer rounds."""
 
 
 class _Speed(msgspec.Struct):

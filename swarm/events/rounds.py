@@ -156,7 +156,7 @@ class RoundPlanned(Event, frozen=True, kw_only=True):
 
 
 class RunProgress(Event, frozen=True, kw_only=True, omit_defaults=True):
-    """How far the run has got after `round`, and how it is expected to go on. Each such event replaces the last one."""
+    """The run's progress after `round`, and its expected pace. Each such event replaces the last one."""
 
     round: int
     tokens: int
@@ -179,7 +179,7 @@ class RunProgress(Event, frozen=True, kw_only=True, omit_defaults=True):
     remaining_s: float | None = None
     """The estimated time from the beginning of the open round to the planned end, if it is known."""
     needed_for: Literal["", "quorum", "secure sums", "training"] = ""
-    """What the run would lack without this peer. It is empty if the run would go on."""
+    """What the run would lack without this peer. It is empty if the run would continue."""
 
 
 class TrainerSetUp(Event, frozen=True, kw_only=True):
