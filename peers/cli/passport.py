@@ -12,16 +12,17 @@ from peers.cli.governing import CharterOption, DocumentsOption, read_rules
 from peers.cli.output import JsonFlag, print_message, print_result
 from swarm.charter import countries, epochs, proposal
 from swarm.charter import passport as passports
-from swarm.charter.admission import Reason, Refused
+from swarm.charter.admission import Reason, Refused, member_named
 from swarm.charter.documents import read_document, write_document
 from swarm.charter.epochs import Rules
 from swarm.charter.passport import SignedPassport
 from swarm.charter.revocation import Revocation, SignedRevocation, describe_scope, revocation_digest
 from swarm.clock import unix_s
 from swarm.errors import CharterError, PassportError, UsageError
+from swarm.governance.expulsion import describe_consequences, describe_expulsion, find_member
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
-from swarm.text.escaping import shell_word
+from swarm.text.escaping import printable, shell_word
 
 app = typer.Typer(help="Admit a peer to a run as one of a member's own, withdraw it, or check a passport.")
 
@@ -36,6 +37,8 @@ _REFUSAL_CAUSES = {
     Reason.SELF_SIGNED: "the peer signed it itself, and this run does not admit volunteers",
     Reason.REVOKED: "it is revoked, or its member has replaced the key that signed it",
 }
+_MIN_KEY_ID_LETTERS = 40
+"""A shorter `--member` is taken for a name."""
 _ValidDays = Annotated[
     int | None, typer.Option(min=1, max=36_500, help="Days until the passport expires; as long as the run if left out.")
 ]
@@ -50,16 +53,22 @@ def revoke(
     passport: Annotated[Path | None, typer.Option(help="The one passport that is withdrawn.")] = None,
     member: Annotated[
         str | None,
-        typer.Option(help="Key id whose passports are withdrawn, all of them if --peer is left out; else your own."),
+        typer.Option(
+            help="Name or key id of the member whose passports are withdrawn, all of them if --peer is left out; "
+            "by default, you."
+        ),
     ] = None,
-    reason: Annotated[str, typer.Option(help="Why, in a sentence that every peer shows.")] = "",
+    reason: Annotated[
+        str, typer.Option(help="Why, in a sentence that every peer shows; required for a new file.")
+    ] = "",
     documents: DocumentsOption = None,
     json: JsonFlag = False,
 ) -> None:
-    """Withdraw passports: from the next group on no peer lets them in.
+    """Write or sign a file that withdraws passports, without the network. `tapestry run sign FILE` submits it.
 
     Your own need your signature only. Those of another member, or of a volunteer (its key is its peer id), need as many
-    members as an amendment: each signs the same file with this command.
+    members as an amendment: each signs the same file with this command. To expel a member, `tapestry run expel` is
+    simpler.
     """
     rules = read_rules(charter, documents)
     signer = Identity.load(identity)
@@ -74,6 +83,8 @@ def revoke(
     else:
         arguments.require_new_file(file)
         revocation = _new_revocation(rules, signer, peer, passport, member, reason)
+        if not reason:
+            raise CharterError("a new revocation needs a reason, which every peer shows: add --reason")
         revocations = [SignedRevocation(revocation=revocation)]
     signed = [proposal.add_signature(document, rules, signer) for document in revocations]
     write_document(file, b"".join(map(epochs.encode, signed)), CharterError)
@@ -85,14 +96,23 @@ def revoke(
 
 def _print_revocations(file: Path, signed: list[SignedRevocation], rules: Rules, *, as_json: bool) -> None:
     """Print what the revocations in a file withdraw, the signatures that they have and need, and the next step."""
-    scopes = ", ".join(describe_scope(document.revocation) for document in signed)
+    lines: list[str] = []
+    for document in signed:
+        expelled = proposal.expelled_by(document, rules)
+        if expelled is None:
+            lines.append(f"once this is in force, {describe_scope(document.revocation)} withdrawn")
+        else:
+            lines += [describe_expulsion(expelled, document.revocation.reason), *describe_consequences(expelled, rules)]
+
     counts = [proposal.count_signatures(document, rules) for document in signed]
     signatures = min(valid for valid, _ in counts)
     needed = max(needed for _, needed in counts)
-    if len(signed) > 1:  # A peer reads only one document from each file.
-        next_step = f"a member runs `tapestry run sign INVITE --identity KEY {shell_word(file)}`"
+    lines.append(f"signed, and not in force yet: {signatures} valid signatures, {needed} needed")
+    submit = f"`tapestry run sign INVITE --identity KEY {shell_word(file)}`"
+    if signatures < needed:
+        lines.append(f"next: other members sign it with {submit}, or offline with this command and their --identity")
     else:
-        next_step = f"put {file} into the STATE/governance of one peer; the others get it from there"
+        lines.append(f"next: a member puts it in force with {submit}")
 
     first = signed[0].revocation
     print_result(
@@ -105,7 +125,7 @@ def _print_revocations(file: Path, signed: list[SignedRevocation], rules: Rules,
             "signatures": signatures,
             "threshold": needed,
         },
-        f"{scopes} withdrawn: {signatures} valid signatures, {needed} needed\nnext: {next_step}",
+        "\n".join(map(printable, lines)),
         as_json=as_json,
     )
 
@@ -132,9 +152,16 @@ def _new_revocation(
 
     if peer is None and member is None:
         raise UsageError("say what is withdrawn: --peer, --passport or --member")
-    issuer = signer.peer_id if member is None else arguments.parse_peer(member, "--member")
+    issuer = signer.peer_id if member is None else _issuer_named(rules, member)
     holder = None if peer is None else arguments.parse_peer(peer, "--peer")
     return proposal.new_revocation(rules, signer.peer_id, issuer, reason, peer=holder)
+
+
+def _issuer_named(rules: Rules, typed: str) -> PeerId:
+    """Return the key that `--member` stands for. A volunteer has no name in the charter, so any key id is accepted."""
+    if len(typed) >= _MIN_KEY_ID_LETTERS and member_named(rules.charter, typed) is None:
+        return arguments.parse_peer(typed, "--member")
+    return rules.key_of(find_member(rules, typed))
 
 
 @app.command("issue")

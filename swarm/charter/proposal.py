@@ -19,7 +19,7 @@ from swarm.charter.cosigning import Signature, is_canonical_hex, verify_signatur
 from swarm.charter.epochs import Rules, amendment_signers, check_members_keep_keys, revocation_signers
 from swarm.charter.holdings import may_revoke_alone
 from swarm.charter.key_change import SignedKeyChange
-from swarm.charter.manifest import Charter
+from swarm.charter.manifest import Charter, Member
 from swarm.charter.needs import replaces_keys
 from swarm.charter.restart import SignedRestart
 from swarm.charter.revocation import (
@@ -182,8 +182,31 @@ def is_open(documents: Sequence[Document], rules: Rules, next_term: int) -> bool
             return amendment.previous == rules.digest and amendment.epoch == rules.epoch + 1
         case _:
             # Only revocations can be combined in one proposal, and at least one of them must be new.
-            revocations = [document.revocation for document in documents if isinstance(document, SignedRevocation)]
-            return len(revocations) == len(documents) and not rules.revoked.entries.issuperset(revocations)
+            are_revocations = all(isinstance(document, SignedRevocation) for document in documents)
+            return are_revocations and not all(is_revoked_already(document, rules) for document in documents)
+
+
+def is_revoked_already(document: Document, rules: Rules) -> bool:
+    """Return whether a document is a revocation that the rules have, or that expels a member who is expelled."""
+    if not isinstance(document, SignedRevocation):
+        return False
+    if document.revocation in rules.revoked.entries:
+        return True
+    expelled = expelled_by(document, rules)
+    return expelled is not None and rules.revoked.has_expelled(rules.revoked.history_of(expelled))
+
+
+def expelled_by(document: Document, rules: Rules) -> Member | None:
+    """Return the member that a document expels, or None if it does something else."""
+    if not isinstance(document, SignedRevocation):
+        return None
+    revocation = document.revocation
+    if not revocation.is_final or revocation.peer or revocation.passport:
+        return None
+    history = rules.history_with(revocation.key)
+    if history is None or revocation.key not in history.keys:
+        return None
+    return history.member
 
 
 def check(document: Document, rules: Rules) -> None:

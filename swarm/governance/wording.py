@@ -16,6 +16,7 @@ from swarm.charter.restart import Restart, SignedRestart
 from swarm.charter.revocation import SignedRevocation
 from swarm.charter.wording import describe_change, describe_revocation
 from swarm.governance.board import Board, OpenProposal
+from swarm.governance.expulsion import describe_expulsion
 from swarm.governance.finish_wording import describe_finish_after
 from swarm.governance.invitations import fingerprint, key_fingerprint
 from swarm.identity.peer_id import PeerId
@@ -57,6 +58,9 @@ def effects(document: proposal.Document, rules: Rules) -> list[str]:
                 lines += _describe_change(change)
             return lines
         case SignedRevocation(revocation=revocation):
+            expelled = proposal.expelled_by(document, rules)
+            if expelled is not None:
+                return [describe_expulsion(expelled, revocation.reason)]
             return [describe_revocation(revocation, rules)]
         case SignedRestart(restart=restart):
             return _describe_restart(restart, rules)

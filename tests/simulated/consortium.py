@@ -13,6 +13,7 @@ from string import ascii_lowercase
 from typing import NamedTuple, TypeVar
 
 from peers.cli.run import rekey, restart, sign
+from peers.cli.run.expel import expel_member
 from peers.cli.run.members import leave_run
 from peers.cli.run.set_ import SetOptions, set_values
 from peers.cli.run.visit import Outcome, Visit, check_founder, check_member
@@ -67,6 +68,10 @@ class Consortium(RelayedSimulation):
     def rules(self) -> Rules:
         """The rules on record."""
         return round_context(self, self.through).head.rules
+
+    def name_of(self, member: int) -> str:
+        founding_members = self.charter.members
+        return founding_members[member].name if member < len(founding_members) else ascii_lowercase[member]
 
     async def join(self, member: int) -> None:
         """Start a member's peer, with a passport from the member's current key."""
@@ -133,7 +138,7 @@ class Consortium(RelayedSimulation):
         return SignedRevocation(revocation=revocation)
 
     async def expel(self, member: int, signers: Sequence[int]) -> Outcome:
-        return await self.enact(self.expulsion(member, signers[0]), signers)
+        return await self.agree(partial(expel_member, self.name_of(member), "expelled"), signers)
 
     async def leave(self, member: int) -> Outcome:
         return await self.command(member, leave_run)
@@ -151,9 +156,7 @@ class Consortium(RelayedSimulation):
     async def withdraw(self, member: int, first_round: int = 1) -> Outcome:
         """Let a member withdraw a data set that has counted since `first_round`."""
         data_id = f"{next(self._serial):064x}"
-        founding_members = self.charter.members
-        name = founding_members[member].name if member < len(founding_members) else ascii_lowercase[member]
-        data = Withdrawal(id=data_id, member=name, kind="dataset", first_round=first_round)
+        data = Withdrawal(id=data_id, member=self.name_of(member), kind="dataset", first_round=first_round)
         revocation = Revocation(run_id=self.run_info.id, key=self.keys[member].peer_id, reason="withdrawn", data=data)
         return await self.enact(SignedRevocation(revocation=revocation), [member])
 

@@ -6,7 +6,7 @@ either put it in force (`enacting.py`) or leave it there as a proposal that othe
 
 import typer
 
-from peers.cli.run import ban, finish, members, rekey, restart, set_, sign, trust
+from peers.cli.run import ban, expel, finish, members, rekey, restart, set_, sign, trust
 
 app = typer.Typer(help="Steer a run as its founder or a member, from any machine.")
 app.command("set")(set_.set_)
@@ -17,5 +17,6 @@ app.command("finish")(finish.finish)
 app.command("recover")(restart.recover)
 app.command("invite")(members.invite)
 app.command("leave")(members.leave)
+app.command("expel")(expel.expel)
 app.command("rekey")(rekey.rekey)
 app.command("sign")(sign.sign)

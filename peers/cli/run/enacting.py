@@ -20,6 +20,7 @@ from swarm.charter.manifest import Charter
 from swarm.charter.restart import SignedRestart
 from swarm.compat.charters import check_needs_change, with_raised_needs
 from swarm.errors import CharterError, StateError
+from swarm.governance.expulsion import describe_consequences
 from swarm.text.names import format_names
 
 if TYPE_CHECKING:
@@ -49,6 +50,9 @@ def describe_documents(documents: Sequence[proposal.Document], rules: Rules) -> 
     for document in documents:
         proposal.check(document, rules)  # a file may have values that cannot even be shown
         outcome.add(*effects(document, rules))
+        expelled = proposal.expelled_by(document, rules)
+        if expelled is not None:
+            outcome.add(*describe_consequences(expelled, rules))
         if document.signatures:
             valid_signatures, _ = proposal.count_signatures(document, rules)
             if not valid_signatures:
@@ -125,6 +129,10 @@ async def enact(
     first_round = position.rules.since
     text = f"the record of round {first_round} carries it: it counts from that round on"
     outcome.add_detail(text, in_force=True, from_round=first_round)
+    for document in documents:
+        expelled = proposal.expelled_by(document, position.rules)
+        if expelled is not None:
+            outcome.add(f"{expelled.name} is expelled")
     if position.rules.last_round:
         last_round = max(first_round, position.rules.last_round)
         outcome.add(f"the run finishes with round {last_round}", last_round=last_round)

@@ -159,6 +159,11 @@ async def sign_documents(documents: list[proposal.Document], file: Path | None, 
         if isinstance(document, SignedAmendment):
             steering.check(document)
     outcome = describe_documents(documents, steering.rules)
+    recorded = steering.end.rules
+    if all(proposal.is_revoked_already(document, recorded) for document in documents):
+        # The run has dropped the proposal with its signatures, so a late signer would begin to collect them again.
+        outcome.add("this is in force already, so there is nothing to sign", in_force=True, from_round=recorded.since)
+        return outcome
     await enact(visit, steering, documents, outcome, file)
     return outcome
 

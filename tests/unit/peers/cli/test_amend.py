@@ -153,6 +153,16 @@ def test_revoking_a_member_takes_three_signatures_and_voids_its_passports() -> N
     assert len(report["revocation_list"]) == 64  # a digest in hex
 
 
+def test_revoking_a_member_by_name_claims_nothing_before_it_is_in_force() -> None:
+    output = tapestry(*revoke("revocation.json", key="member0.key"), "--member", "M1", *REASON)
+
+    assert "expel m1, and shut out all its peers" in output
+    assert "not in force yet: 1 valid signatures, 3 needed" in output
+    assert "`tapestry run sign INVITE --identity KEY revocation.json`" in output
+    (document,) = proposal.decode(Path("revocation.json").read_bytes())
+    assert document.revocation.key == MEMBER_KEYS[1].peer_id
+
+
 def test_a_ban_of_several_peers_is_signed_offline() -> None:
     # A volunteer is a member of its own, so a ban names it with --member.
     for number in (1, 2):

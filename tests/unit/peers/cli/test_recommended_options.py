@@ -20,7 +20,17 @@ from tests.unit.peers.cli.reachable import strings_from
 _READERS = ("export", "sample", "eval", "build auto")
 _BUILDING = ("build auto", "build run", "build cpt", "build sft", "build dpo", "build evaluate", "build rebase")
 _WITHOUT_EXAMS = ("demo", "status", "corpus pack", "data show")
-_AMENDING = ("run set", "run trust", "run ban", "run finish", "run sign", "run invite", "run leave", "run rekey")
+_AMENDING = (
+    "run set",
+    "run trust",
+    "run ban",
+    "run finish",
+    "run sign",
+    "run invite",
+    "run leave",
+    "run expel",
+    "run rekey",
+)
 _DRAFTING = ("charter show", "charter amend new")
 _PEERS = ("join", "peer", "bootstrap")
 _PLANNING = ("found", "charter new", "bench home")
@@ -87,6 +97,7 @@ NEVER_PRINTED: dict[str, tuple[str, ...]] = {
         "run sign",
         "run invite",
         "run leave",
+        "run expel",
         "run rekey",
     ),  # they replace voters that answer
     "swarm.observer.rollback.Rollback": ("run sign", "run withdraw"),  # one only delivers, one takes any earlier round

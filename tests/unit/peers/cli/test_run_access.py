@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from peers.cli.run import ban, finish, members, rekey, restart, set_, sign, trust
+from peers.cli.run import ban, expel, finish, members, rekey, restart, set_, sign, trust
 from peers.cli.run.visit import Outcome
 from peers.running.invites import sign_command
 from swarm.charter import epochs, proposal
@@ -42,7 +42,7 @@ def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def record(invite: str, key_file: Path, _: object, work: Callable[..., Outcome]) -> None:
         raise Visited(invite, key_file.resolve(), work.args if isinstance(work, partial) else ())
 
-    for module in (ban, finish, members, rekey, restart, set_, sign, trust):
+    for module in (ban, expel, finish, members, rekey, restart, set_, sign, trust):
         monkeypatch.setattr(module, "visit_run", record)
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "home"))
     (tmp_path / "work").mkdir()
@@ -87,6 +87,7 @@ def join_as_member(run: LocalFolders, state: Path, key: Identity) -> Path:
         f"ban {PEER} attic-tower",
         "invite lyon=FR",
         "leave",
+        "expel lyon",
         "recover",
         "rollback",
         "rekey --new new.key",
