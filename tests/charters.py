@@ -31,7 +31,6 @@ from swarm.charter.manifest import (
 )
 from swarm.charter.needs import with_needs
 from swarm.charter.rules import check_charter
-from swarm.compat.charters import without_older_peers
 from swarm.governance.draft import membership_tables
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
@@ -92,9 +91,9 @@ def lone_founders_charter(options: RunOptions, parameters: int = PARAMETERS, cor
     return _found(options, parameters, corpora)
 
 
-def needs_without_opening_key(charter: Charter) -> str:
-    """Return the release that a lone founder's charter needs for all but its opening key, which needs 0.12."""
-    return with_needs(change_charter(charter, founders={"opening_key": ""})).needs
+def needs_without_governance(charter: Charter) -> str:
+    """Return the release that a new charter needs for all but its ordered log and opening key, which need 0.12."""
+    return with_needs(change_charter(charter, founders={"opening_key": ""}, governance={"ordered_log": False})).needs
 
 
 def _found(options: RunOptions, parameters: int, corpora: Sequence[Corpus] = ()) -> Charter:
@@ -107,7 +106,7 @@ def _found(options: RunOptions, parameters: int, corpora: Sequence[Corpus] = ())
         data={"corpora": tuple(corpora)},
     )
     charter = choose_preset(options).complete(draft, options)
-    return without_older_peers(with_spare_days(charter, options))
+    return with_needs(with_spare_days(charter, options))
 
 
 def shrink_charter(charter: Charter, chunks: int = CHUNKS, chunk_elements: int = CHUNK_ELEMENTS) -> Charter:

@@ -29,7 +29,6 @@ from swarm.charter.needs import with_needs
 from swarm.charter.rules import check_charter
 from swarm.charter.signing import SignedCharter
 from swarm.clock import unix_s
-from swarm.compat.charters import for_model_files, without_older_peers
 from swarm.errors import CharterError, UsageError
 from swarm.platform.files import remove_file
 from swarm.text.escaping import shell_word
@@ -125,8 +124,7 @@ def write_charter(
         charter, weights = create_initial_weights(drafted, options, lora, file.allocate_base, report)
         charter = preset.complete(charter, options)
         charter = with_spare_days(charter, options)
-        charter = without_older_peers(charter)
-        charter = for_model_files(charter, sum(map(len, weights.files.values())))
+        charter = with_needs(charter)
 
         if preset.tries_new_models or charter.model.checkpoint_digest:
             report("trying a training step")
@@ -193,7 +191,7 @@ def draft_charter(options: RunOptions) -> manifest.Charter:
         quorum=manifest.Quorum(kind=options.quorum or _usual_quorum(options), island=options.train_alone),
         quality=_draft_quality(options),
         admission=_draft_admission(options),
-        governance=manifest.Governance(amend_threshold=options.amend_threshold),
+        governance=manifest.Governance(amend_threshold=options.amend_threshold, ordered_log=True),
         privacy=manifest.Privacy(delta=options.privacy_delta),
         data=data,
         regions=options.regions,

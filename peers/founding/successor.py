@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from swarm.chain.position import ChainPosition
 from swarm.charter.epochs import Rules
 from swarm.charter.faults import max_faults
-from swarm.charter.manifest import Charter, Predecessor, RateDecay
+from swarm.charter.manifest import Charter, Governance, Predecessor, RateDecay
 from swarm.charter.needs import with_needs
 from swarm.charter.rules import check_charter
 from swarm.governance.draft import membership_tables
@@ -53,7 +53,7 @@ def draft_successor(
         model=replace(old.model, state_digest=state_digest),
         lr_decay=_remaining_decay(old.lr_decay, position.round, tokens),
         quorum=replace(old.quorum, faults=min(old.quorum.faults, max_faults(len(members)))),
-        governance=replace(old.governance, amend_threshold=min(old.governance.amend_threshold, len(members))),
+        governance=Governance(amend_threshold=min(old.governance.amend_threshold, len(members)), ordered_log=True),
         members=members,
         founders=founders,
         genesis=genesis,

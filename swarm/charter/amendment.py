@@ -136,6 +136,8 @@ def _check_changes(old: Charter, new: Charter) -> None:
         raise CharterError(
             "an amendment can change training.waits only to false, and only with secure sums: found another run for it"
         )
+    if old.governance.ordered_log and not new.governance.ordered_log:
+        raise CharterError("an amendment cannot turn governance.ordered_log off: keep it true")
     if bool(old.training.round_seconds) != bool(new.training.round_seconds):
         raise CharterError("an amendment cannot change training.round_seconds from or to 0: found another run for it")
     if _is_checked(old) != _is_checked(new) and not new.reduce.verified:

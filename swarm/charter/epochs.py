@@ -114,6 +114,11 @@ class Rules:
         return self.in_force.epoch
 
     @property
+    def has_log(self) -> bool:
+        """Whether the run has adopted the ordered log, as every run has that was founded with 0.12 or later."""
+        return self.charter.governance.ordered_log
+
+    @property
     def digest(self) -> str:
         """The digest by which the next amendment refers to this epoch."""
         if self.in_force.amendment:

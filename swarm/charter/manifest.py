@@ -377,6 +377,9 @@ class Governance(_Part, frozen=True, kw_only=True):
     amend_threshold: int = 0
     """The number of members that must sign an amendment, or the revocation of somebody else's key. 0 means more than
     two thirds of the current members."""
+    ordered_log: bool = False
+    """Whether the order of the records alone decides which amendments, revocations and key changes are valid. `found`
+    always sets it. An earlier run adopts it with an amendment, and cannot go back."""
 
 
 class Privacy(_Part, frozen=True, kw_only=True):

@@ -87,6 +87,10 @@ _CHOICES: dict[str, dict[object, str]] = {
         False: "a single member's update may no longer leave its region",
         True: "a single member's update may leave its region",
     },
+    "governance.ordered_log": {
+        False: "peers judge the members' decisions again, in any order",
+        True: "the members' decisions count in the order of the records, and only current keys sign",
+    },
     "reduce.verified": {
         False: "voters no longer recompute a sample of each round's averages",
         True: "voters recompute a sample of each round's averages, to catch a forgery",

@@ -10,7 +10,6 @@ An amendment may raise `needs`, except that of an old charter. A run is therefor
 and its restarts, passports and records keep their meaning.
 """
 
-import json
 import math
 
 import msgspec
@@ -23,9 +22,6 @@ from swarm.versioning import serialization
 
 ONE_PROTOCOL = "0.10"
 """The first release that runs every charter on the same protocol."""
-_KEEPS_TOWERS = "0.11"
-"""The first release that can load Mistral 3, and models whose files are large because of a vision tower."""
-_EARLIER_MAX_FILES_BYTES = 512 * 10**6
 _AMENDS_NEEDS = "0.11"
 """The first release that accepts an amendment of `needs`. Earlier ones ask for an upgrade only if it excludes them."""
 
@@ -48,18 +44,6 @@ def without_older_peers(charter: Charter) -> Charter:
     is_refused = charter.training.waits or charter.quorum.kind == "available"
     if is_run_differently or is_refused:
         return msgspec.structs.replace(charter, needs=ONE_PROTOCOL)
-    return charter
-
-
-def for_model_files(charter: Charter, files_bytes: int) -> Charter:
-    """Return a new run's charter with a `needs` that tells older peers to upgrade if they could not load its model.
-
-    Release 0.10 cannot build Mistral 3, and refuses a model's files if a vision tower makes them too large.
-    """
-    model_type = json.loads(charter.model.config_json or "{}").get("model_type")
-    is_refused = model_type == "mistral3" or files_bytes > _EARLIER_MAX_FILES_BYTES
-    if is_refused and _admits_releases_before(charter, _KEEPS_TOWERS):
-        return msgspec.structs.replace(charter, needs=_KEEPS_TOWERS)
     return charter
 
 

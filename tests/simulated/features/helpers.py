@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from swarm import events
 from swarm.chain.restarts import ballot_term
-from swarm.charter.manifest import Charter, Corpus, Governance
+from swarm.charter.manifest import Charter, Corpus
 from swarm.charter.restart import Restart
 from swarm.identity.peer_id import PeerId
 from swarm.storage.history import History
@@ -37,7 +37,7 @@ async def start_small_run(trainers: int, *, behind_nat: Collection[int] = (), ro
 def secure_charter(ceiling_s: float = 10.0, elements: int = ONE_CHUNK) -> Charter:
     """Return a charter of three members that hide their updates in secure sums. Any two may amend it."""
     charter = consortium_charter(genesis=3, members=3, is_secure=True, elements=elements, ceiling_s=ceiling_s)
-    return replace(charter, governance=Governance(amend_threshold=2))
+    return replace(charter, governance=replace(charter.governance, amend_threshold=2))
 
 
 def number_of(sim: Simulation, peer_id: PeerId) -> int:

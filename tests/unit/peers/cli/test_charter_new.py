@@ -90,7 +90,7 @@ def test_new_charter_has_hyperparameters_for_its_inner_steps(options: str, recip
     charter = read_charter()
     assert charter.training.recipe == recipe
     assert charter.lr_decay == decay
-    assert charter.needs == "0.10"  # the oldest release that can take part
+    assert charter.needs == "0.12"  # the oldest release that can take part
     shows_clipping = "gradients clipped to 1;" in tapestry("charter", "show", "run.toml")
     assert shows_clipping == (recipe.max_grad_norm == 1.0)
 
@@ -150,7 +150,7 @@ def test_rounds_are_timed_only_when_asked() -> None:
         charter = read_charter(name)
         assert charter.training.due == due
         assert charter.training.waits is True
-        assert charter.needs == "0.10"
+        assert charter.needs == "0.12"
 
     # Two members vote by majority, so they are advised to add a witness: a third voter without a model.
     assert "witness" not in write_charter("one-member.toml", "--round-seconds 30")

@@ -85,7 +85,7 @@ def test_charter_lists_the_shared_corpus(tmp_path: Path) -> None:
     assert entry.tokens == manifest.tokens
     assert entry.licences == ("CC0-1.0",)
     assert charter.model.tokenizer_digest == manifest.tokenizer
-    assert charter.needs == "0.10"  # the oldest release that can take part
+    assert charter.needs == "0.12"  # the oldest release that can take part
 
     # The entry's digest covers every file but the list itself and the policy.
     file_names = {path.relative_to(corpus).as_posix() for path in corpus.rglob("*") if path.is_file()}

@@ -92,7 +92,7 @@ def test_means_are_verified_and_a_fault_is_tolerated_from_four_members_on(option
 
     assert charter.quorum.faults == faults
     assert charter.reduce.verified
-    assert charter.needs == "0.11"
+    assert charter.needs == "0.12"
 
 
 def test_the_summary_and_the_charter_explain_the_faults() -> None:

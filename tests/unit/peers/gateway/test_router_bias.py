@@ -32,7 +32,7 @@ from swarm.diloco.optimizer import SwarmOptimizer
 from swarm.node.lifecycle.paths import LOCAL_WEIGHTS_NAME
 from swarm.node.training.messages import TrainerHello
 from swarm.platform.program import Program
-from tests.charters import needs_without_opening_key
+from tests.charters import needs_without_governance
 from tests.long import LONG
 from tests.processes.commands import run_json
 from tests.unit.diloco.fake_node import FakeNode
@@ -97,7 +97,7 @@ def test_the_bias_that_a_job_moves_reaches_other_trainers_and_the_export(tmp_pat
     charter = found_run(tmp_path / "run", *model_options, *cluster_options)
     plain_charter = found_run(tmp_path / "other", *model_options)
     assert charter.model.parameters == plain_charter.model.parameters + len(CHANGE_PER_STEP)
-    assert needs_without_opening_key(charter) == "0.11", "the oldest release that can join"
+    assert needs_without_governance(charter) == "0.11", "the oldest release that can join"
 
     base_N = load_file(tmp_path / "run/charter.state0.safetensors")["base"].numpy()
     train_in_cluster(tmp_path, charter.model, base_N, steps=2)

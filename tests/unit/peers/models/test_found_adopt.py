@@ -191,7 +191,7 @@ def test_charter_new_takes_the_safe_rate_unless_one_is_typed(rate_option: tuple[
     charter = read_charter("run.toml")
     assert charter.training.inner_lr == rate
     assert charter.outer.lr == 1.0
-    assert charter.needs == "0.10", "the oldest release that can join"
+    assert charter.needs == "0.12", "the oldest release that can join"
 
 
 @pytest.mark.parametrize(

@@ -22,7 +22,7 @@ from swarm.charter.model import check_vector
 from swarm.errors import CharterError
 from swarm.identity.key import Identity
 from swarm.vector.flatten import schema, schema_digest
-from tests.charters import needs_without_opening_key
+from tests.charters import needs_without_governance
 from tests.command_line import tapestry
 from tests.unit.peers.models.architectures import write_tiny_checkpoint
 
@@ -69,7 +69,7 @@ def test_adapter_targets_all_linear_layers_by_default(charter: Charter) -> None:
 
 
 def test_adapter_run_needs_release_0_11(charter: Charter) -> None:
-    assert needs_without_opening_key(charter) == "0.11"
+    assert needs_without_governance(charter) == "0.11"
 
 
 @pytest.mark.parametrize("targets", ["v_proj,q_proj", "Q_PROJ, v_proj", "['q_proj', 'v_proj', 'q_proj']"])

@@ -29,8 +29,6 @@ from peers.models.vision_tower import loads_without_tower
 from peers.models.weights import load_model, model_from_base, save_model
 from peers.tools.cli.export import final_model
 from peers.training.step import InnerStep
-from swarm.charter import files
-from swarm.identity.key import Identity
 from tests.command_line import tapestry
 from tests.unit.peers.models.adopted_runs import found_adopted_run
 from tests.unit.peers.models.architectures import VISION_CONFIGS, write_tiny_checkpoint
@@ -143,28 +141,6 @@ def test_run_without_a_stored_tower_exports_its_language_model_with_a_warning(
     monkeypatch.setattr(signal, "signal", lambda *_: signal.SIG_DFL)
     end_of_run = cast(Any, SimpleNamespace(is_final=True, round=0))
     assert warning in final_model(run.state, end_of_run)[1]
-
-
-@pytest.mark.parametrize(
-    ("model_type", "old_files_limit_bytes", "needs_upgrade"),
-    [
-        pytest.param("mistral3", 10**9, True, id="architecture that 0.10 cannot load"),
-        pytest.param("qwen3_5", 10**9, False, id="tower within the limit of 0.10"),
-        pytest.param("qwen3_5", 1000, True, id="tower beyond the limit of 0.10"),
-    ],
-)
-def test_peers_of_0_10_are_told_to_upgrade_only_if_they_cannot_load_the_model(
-    model_type: str, old_files_limit_bytes: int, needs_upgrade: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("swarm.compat.charters._EARLIER_MAX_FILES_BYTES", old_files_limit_bytes)
-
-    key = Identity.generate().peer_id
-    people = ("--open", "--name", "x", "--region", "eu=DE", "--founder", key, "--genesis", key)
-
-    # Unlike `found`, this command writes no other field that needs release 0.11.
-    tapestry("charter", "new", tmp_path / "run.toml", "--adopt", write_original(model_type, tmp_path), *people)
-
-    assert (files.read(tmp_path / "run.toml").charter.needs == "0.11") == needs_upgrade
 
 
 def test_a_build_warns_that_it_will_lack_the_tower(tmp_path: Path) -> None:
