@@ -27,14 +27,13 @@ from bootstrap.listening import Announce, ListeningReport, invite_addresses, sig
 from bootstrap.opening import POLL_EVERY_S, Opening
 from bootstrap.reconnecting import keep_reconnecting
 from swarm import events
-from swarm.chain.position import carried_documents, check_opening_is_timely
+from swarm.chain.position import check_opening_is_timely
 from swarm.chain.restarts import ballot_term, next_term, read_restarts
 from swarm.chain.run import Run
 from swarm.charter import files
 from swarm.charter import passport as passports
 from swarm.charter.documents import read_document
 from swarm.charter.epochs import Rules
-from swarm.charter.holdings import in_force_now, newest_of
 from swarm.charter.passport import Passport
 from swarm.charter.signing import check_not_expired, verify_charter
 from swarm.clock import unix_s
@@ -154,8 +153,8 @@ class BootstrapNode:
 
         self._issued_passport = _read_passport(charter.with_name(BOOTSTRAP_PASSPORT_NAME))
         self._admission = SecretAdmission.load(charter)
-        self._documents = DocumentStore(self._store, sink)
-        self._documents.scan_folder(self._witness.chain.position.rules)
+        self._documents = DocumentStore(self._run.rules, self._store, sink)
+        self._documents.load()
         check_not_expired(self._run_now.charter, unix_s())
 
         self._address_book = AddressBook(state / ADDRESSES_NAME, self._identity.peer_id, self._log)
@@ -282,7 +281,7 @@ class BootstrapNode:
             wall_clock=unix_s,
             observe=observer_service.answer,
             judge=lambda signed, remote: self._run_now.rules.admit(signed, remote, unix_s()),
-            documents=lambda: self._documents.held,
+            documents=self._documents,
             proposals=self._board,
             issue_passport=None if self._admission is None else self._admission.issue_passport,
             on_admitted=PassportLog(self._state).keep,
@@ -323,15 +322,9 @@ class BootstrapNode:
                 opening.end()
 
     async def _save_carried_documents(self) -> None:
-        """Store the amendments and revocations that new records have put in force, as newcomers ask for them here."""
-        chain = self._witness.chain
-        last_change_round = chain.position.rules.since
-        if last_change_round == self._documents.carried_since:
-            return
-        self._documents.carried_since = last_change_round
-        carried = carried_documents(self._store.load_record, last_change_round)
-        await self._documents.save(self._documents.hold(carried))
-        self._documents.drop_outvoted(chain.position.rules)
+        """Add the documents in new records to the log, which newcomers ask for here."""
+        self._documents.follow_records(self._store.load_record, self._witness.chain.position.rules)
+        await self._documents.save()
 
     async def _answer(self, stream: AuditedStream, request: wire.Request, passport: Passport) -> None:
         """Serve an admitted peer's request. Raises ProtocolError for one that only a full peer can answer."""
@@ -368,8 +361,9 @@ class BootstrapNode:
                 await stream.send(self._take_finish_notice(notice))
             case wire.GetFinish():
                 await stream.send(wire.FinishIs(self._finish_notices.signed))
-            case wire.PushDocuments(documents):
-                await self._documents.save(self._documents.take(self._witness.chain.position.rules, documents))
+            case wire.PushDocuments(documents, heads):
+                self._documents.take(documents, heads)
+                await self._documents.save()
 
             case _:
                 await self._answer_as_witness(stream, request)
@@ -419,6 +413,7 @@ class BootstrapNode:
             case wire.PushRecord(record):
                 if self._is_witness:
                     await self._witness.learn(record)
+                    await self._save_carried_documents()
             case wire.PushRestarts(documents):
                 restart = read_restarts(documents, self._run)
                 position = self._witness.chain.position
@@ -445,13 +440,15 @@ class BootstrapNode:
     def _run_now(self) -> Run:
         """The run under the rules in force. Only a witness knows the round, so other nodes use the newest amendment."""
         position = self._witness.chain.position
-        open_round = position.round + 1 if self._is_witness else None
-        return self._run.under(in_force_now(position.rules, self._documents.held, open_round))
+        if not self._is_witness:
+            return self._run.under(self._documents.newest_after(position.rules))
+        rules, _ = self._documents.upcoming(position.rules, position.round + 1)
+        return self._run.under(rules)
 
     def _rules_and_next_term(self) -> tuple[Rules, int]:
         """Return the newest known rules and the next restart's term, which new proposals have to build on."""
         position = self._witness.chain.position
-        return newest_of(position.rules, self._documents.held), next_term(self._run, position.voter_set.term)
+        return self._documents.newest_after(position.rules), next_term(self._run, position.voter_set.term)
 
     def _log(self, text: str) -> None:
         self._sink(events.Note(text=text))

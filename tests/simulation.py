@@ -466,12 +466,12 @@ class Simulation:
         """
         assert peer.engine is not None
         assert peer.mount is not None
-        documents: list[bytes] = []
+        answers: list[wire.DocumentsAre] = []
         for other in self.peers.values():
             is_reachable = other.id in self.network.handlers and self.network.connected(peer.id, other.id)
             if is_reachable and other.engine is not None:
-                documents += other.engine.server.documents()
-        run = await apply_documents(self.run_info, tuple(dict.fromkeys(documents)), peer.mount)
+                answers.append(other.engine.server.documents_answer())
+        run = await apply_documents(self.run_info, answers, peer.mount)
         if peer.number in self.ignoring_refusal:
             return
 

@@ -249,8 +249,8 @@ class _Enrolment:
 
         folder = path.with_suffix("")
         folder.mkdir(exist_ok=True)
-        for data in documents:
-            write_document(folder / f"{digest_of(data)}.json", data, CharterError)
+        for number, data in enumerate(documents):  # They are read in the order of their names.
+            write_document(folder / f"{number:05}-{digest_of(data)}.json", data, CharterError)
         return f"tapestry charter show {shell_word(path)} --documents {shell_word(folder)}"
 
     def _check_usable(self, charter: Charter, restrictions: Restrictions) -> None:

@@ -5,7 +5,7 @@ The search covers the default state folders, the current folder, and the folders
 """
 
 import os
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -13,14 +13,12 @@ from pathlib import Path
 from swarm.chain.run import Run
 from swarm.charter import files
 from swarm.charter.epochs import Rules
-from swarm.charter.holdings import newest_of
 from swarm.charter.signing import run_id
 from swarm.errors import TapestryError, UsageError
 from swarm.net.invite import MAX_ADDRESSES, Invite
 from swarm.node.discovery.server_book import read_saved_invite
 from swarm.node.lifecycle import paths
-from swarm.storage.documents import DocumentStore
-from swarm.storage.store import DiskStore
+from swarm.storage.documents import DocumentStore, read_documents
 
 _STATES_IN_RUN_FOLDER = ("server", "peer")
 """The state folders that `tapestry start` keeps in its run's folder."""
@@ -58,14 +56,18 @@ class LocalRun:
 
     def apply_documents(self, founding_rules: Rules) -> Rules:
         """Return the rules after every valid amendment, revocation and key change in the state folders."""
-        held: Sequence[bytes] = ()
+        in_folders: list[DocumentStore] = []
         for folder in self.folders:
-            documents = DocumentStore(DiskStore(folder, read_only=True))
-            documents.hold(held)
-            with suppress(TapestryError):  # A run's folder has no documents, and a node reports a damaged folder.
-                documents.scan_folder(founding_rules)
-            held = documents.held
-        return newest_of(founding_rules, held)
+            with suppress(TapestryError):  # A node reports a damaged folder.
+                in_folders.append(read_documents(founding_rules, folder))
+
+        # All logs come before any request, because one folder may have a request that another's log has overruled.
+        merged = DocumentStore(founding_rules)
+        for documents in in_folders:
+            merged.record(documents.log.documents)
+        for documents in in_folders:
+            merged.take(documents.requests)
+        return merged.newest
 
     def keys_beside_folders(self) -> list[Path]:
         """Return the key files that `found` and `join` have written beside the folders."""

@@ -10,12 +10,11 @@ from swarm import events
 from swarm.chain.run import Run
 from swarm.charter import files
 from swarm.charter.epochs import digest_of
-from swarm.charter.holdings import newest_of
 from swarm.charter.key_change import describe_key_change
 from swarm.charter.wording import describe_revocation
 from swarm.errors import TapestryError
 from swarm.node.lifecycle.paths import CHARTER_NAME
-from swarm.storage.documents import KEY_CHANGE, WITHDRAWAL, DocumentStore
+from swarm.storage.documents import KEY_CHANGE, WITHDRAWAL, read_documents
 from swarm.storage.store import DiskStore
 
 _MAX_LISTED_WITHDRAWALS = 3
@@ -54,13 +53,11 @@ class MemberNews:
 
 def read_member_news(state: Path) -> list[str]:
     """Return a line on each member's last key change, and on the first few withdrawals, in a state folder."""
-    documents = DocumentStore(DiskStore(state, read_only=True))
     try:
         founding_rules = Run(files.read(state / CHARTER_NAME).charter).rules
-        documents.scan_folder(founding_rules)
+        rules = read_documents(founding_rules, state).newest
     except TapestryError:
         return []  # The peer itself reports a damaged folder.
-    rules = newest_of(founding_rules, documents.held)
 
     last_changes = {signed.change.member: signed.change for signed in rules.revoked.key_changes}
     lines = [describe_key_change(change) for change in last_changes.values()]

@@ -41,9 +41,9 @@ from swarm.chain.roster import Roster, read_roster, sites_of_peers
 from swarm.chain.run import Run
 from swarm.chain.voter_set import VoterSet
 from swarm.charter import restart as restart_documents
-from swarm.charter.epochs import Rules
+from swarm.charter.epochs import Rules, decode
 from swarm.charter.restart import YOUNG_ROUNDS, Restart
-from swarm.errors import ProtocolError
+from swarm.errors import CharterError, ProtocolError
 from swarm.net import wire
 from swarm.vector.outer import OuterStep
 
@@ -348,22 +348,34 @@ def stored_rules(run: Run, load_record: LoadRecord, value: Value) -> Rules:
 
 
 def carried_documents(load_record: LoadRecord, since: int) -> list[bytes]:
-    """Return all documents in a stored chain, whose newest ones are in the record of round `since`.
+    """Return the documents in a stored chain in their order, given the last round whose record has any.
 
     Raises:
-        ProtocolError: One of the records is damaged.
+        ProtocolError: One of the records is missing or damaged.
     """
-    documents: list[bytes] = []
+    newest_first: list[tuple[bytes, ...]] = []
     round_number = since
     while round_number:
         data = load_record(round_number)
         if data is None:
-            break
+            raise ProtocolError(f"the record of round {round_number}, which brought rules, is not here")
         value = value_in(data)
-        documents += value.documents
+        newest_first.append(value.documents)
         if value.amended_in >= round_number:
             break
         round_number = value.amended_in
+    return [document for documents in reversed(newest_first) for document in documents]
+
+
+def stored_documents(load_record: LoadRecord) -> list[bytes]:
+    """Return the documents in a whole stored chain in their order, or none if a record that has some is damaged."""
+    last = last_round(lambda round_number: load_record(round_number) is not None)
+    try:
+        documents = carried_documents(load_record, last)
+        for data in documents:
+            decode(data)
+    except (ProtocolError, CharterError):
+        return []  # The chain is verified and repaired before anything relies on it.
     return documents
 
 

@@ -23,11 +23,11 @@ from swarm.chain.absent_voters import AbsentVoter
 from swarm.chain.committee import Service, packed_service, service_after, unpacked_service
 from swarm.chain.lengths import Lengths
 from swarm.chain.quality import tally_of
-from swarm.chain.restarts import check_signers, postponed_finish, voters_in_force
+from swarm.chain.restarts import check_signers, listed_documents, postponed_finish, voters_in_force
 from swarm.chain.roster import Roster, packed_bitmaps, read_roster, unpacked_bitmaps
 from swarm.chain.run import Run
 from swarm.chain.voter_set import MAX_PEERS_PER_MEMBER, VoterSet, check_voters_signed
-from swarm.charter.epochs import Rules, apply_record_documents
+from swarm.charter.epochs import Rules, apply_record_documents, digest_of
 from swarm.charter.manifest import NoFloor
 from swarm.errors import CharterError, ProtocolError
 from swarm.identity.peer_id import PeerId
@@ -278,6 +278,9 @@ def _read_value(
     voters_of_term = voter_set.of_term(roster.ballot.term) or voter_set
     if value.finish_from != postponed_finish(run, voters_of_term, value.documents):
         raise ProtocolError("a value that finishes the run from another round than the founders have signed")
+    listed = listed_documents(run, voters_of_term)
+    if tuple(map(digest_of, value.documents[: len(listed)])) != listed:
+        raise ProtocolError("a value that omits documents which the founders' restart lists")
     if value.absent != voter_set.absent_from(run, roster):
         raise ProtocolError("a value that takes away a member's vote, or lists other absent voters than there are")
 

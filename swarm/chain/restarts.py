@@ -105,6 +105,29 @@ def postponed_finish(run: Run, voter_set: VoterSet, documents: Sequence[bytes]) 
     return read_restart(voter_set.restarts[-1], run).finish_from
 
 
+def listed_documents(run: Run, voter_set: VoterSet) -> tuple[str, ...]:
+    """Return the digests of the documents with which a value of these voters must begin."""
+    return read_restart(voter_set.restarts[-1], run).documents if voter_set.restarts else ()
+
+
+def check_voters_are_members(run: Run, restart: Restart, rules: Rules) -> None:
+    """Raise `ProtocolError` if a restart has no quorum without members that the rules have removed.
+
+    An expelled member could otherwise take the run back with a restart that the founders had signed before.
+    """
+    former_names: set[str] = set()
+    earlier: Rules | None = rules
+    while earlier is not None:
+        former_names.update(member.name for member in earlier.charter.members)
+        earlier = earlier.previous
+    former_names.difference_update(member.name for member in rules.active_members)
+
+    voter_set = voters_named_by(run, restart)
+    removed = {peer for peer, member in voter_set.members if member in former_names}
+    if not voter_set.has_quorum(voter_set.voters - removed):
+        raise ProtocolError("a restart whose voters are no longer members: the founders have to sign a new one")
+
+
 def apply_restarts(
     run: Run, voter_set: VoterSet, documents: Sequence[bytes], *, round_number: int, record: bytes
 ) -> VoterSet:

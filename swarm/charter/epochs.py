@@ -10,11 +10,12 @@ applied one at a time, and each is verified under the rules that the earlier one
  4. Enough of the current members must have signed it: `governance.amend_threshold`, or more than two thirds if that is
     0. Revoked members do not count.
  5. A revocation needs as many signatures, or only that of the current member whose passports it withdraws. A member
-    with a recovery key cannot sign a final one alone.
+    with a recovery key cannot sign a final one alone, and no member more than `MAX_OWN_REVOCATIONS` where
+    members may be faulty.
  6. A withdrawal of data needs the signature of the member whose data it is, and no other.
  7. A key change needs only its member's own keys (`key_change.py`), and no amendment can make one in their place.
 
-`holdings.py` decides which of the documents that a peer has are in force.
+`log.py` keeps the documents in their order.
 """
 
 from collections.abc import Callable, Container, Sequence
@@ -38,7 +39,7 @@ from swarm.charter.checks import fold_name
 from swarm.charter.cosigning import check_quorum, is_canonical_hex, signers
 from swarm.charter.documents import canonical
 from swarm.charter.key_advice import excluded_peer_advice, replaced_key_advice
-from swarm.charter.key_change import KeyHistory, SignedKeyChange, has_signed_recovery_key, key_change_digest
+from swarm.charter.key_change import KeyChange, KeyHistory, SignedKeyChange, has_signed_recovery_key, key_change_digest
 from swarm.charter.manifest import Charter, Member, RateDecay
 from swarm.charter.needs import carries_withdrawals, check_readable_amendment, replaces_keys
 from swarm.charter.passport import Role, SignedPassport
@@ -56,6 +57,7 @@ from swarm.charter.revocation import (
 from swarm.charter.rules import MAX_MEMBERS
 from swarm.charter.signing import run_id
 from swarm.charter.withdrawal import Withdrawal
+from swarm.compat.former_keys import keys_for_epoch, keys_for_revocation, reserved_keys
 from swarm.errors import CharterError, PassportError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
@@ -63,10 +65,16 @@ from swarm.versioning import serialization
 
 MAX_DOCUMENT_BYTES = 4 * 1024 * 1024
 """This is enough for a whole charter and a signature from every possible member."""
+MAX_OWN_REVOCATIONS = 128
+"""How many revocations and withdrawals a member can make alone, in a run that tolerates faults."""
 _CACHED_DOCUMENTS = 256
 _CACHED_DIGESTS = 8_192
 
 SignedDocument = SignedAmendment | SignedRevocation | SignedKeyChange
+
+
+class QuotaError(CharterError):
+    """A member has signed a revocation alone, although it has used up `MAX_OWN_REVOCATIONS`."""
 
 
 class RulesId(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -161,7 +169,7 @@ class Rules:
         # The order matters, because a member could list another's key among its own former ones.
         matches = [history for history in histories if key == history.key]
         matches += [history for history in histories if key == history.recovery_key]
-        matches += [history for history in histories if key in history.keys]
+        matches += [history for history in histories if key in reserved_keys(self.charter, history)]
         return matches[0] if matches else None
 
     def history_from(self, first_key: PeerId) -> KeyHistory | None:
@@ -194,16 +202,17 @@ class Rules:
         member = self.member_of(revocation.key)
         return member is None or not self.revoked.history_of(member).recovery_key
 
-    def revocations_to_keep(self, history: KeyHistory) -> list[str]:
-        """Return the digests that a member's key change lists, beginning with those that it can least do without."""
+    def may_revoke_alone(self, key: PeerId, count: int = 1) -> bool:
+        """Return whether a member's key has room in its quota for this many more revocations."""
+        history = self.history_with(key)
+        keys = {key} if history is None else reserved_keys(self.charter, history)
+        revocations = sum(revocation.key in keys for revocation in self.revoked.entries)
+        return not self.charter.quorum.faults or revocations + count <= MAX_OWN_REVOCATIONS
 
-        def rank(revocation: Revocation) -> tuple[bool, bool, bool, str]:
-            bans_volunteer = self.history_with(revocation.key) is None
-            is_withdrawal = revocation.data is not None
-            return revocation.ends_with_key, bans_volunteer, is_withdrawal, revocation_digest(revocation)
-
-        own_withdrawals = [entry for entry in self.revoked.withdrawals if entry.key in history.keys]
-        return [revocation_digest(entry) for entry in sorted((*self.revoked.of_passports, *own_withdrawals), key=rank)]
+    def has_overtaken(self, change: KeyChange) -> bool:
+        """Return whether these rules have another key change in the place of this one, or have passed over it."""
+        history = self.history_from(change.first_key)
+        return history is not None and change.position <= history.position and not history.includes(change)
 
     @property
     def threshold(self) -> int:
@@ -388,7 +397,7 @@ def _apply_amendment(rules: Rules, signed: SignedAmendment) -> Rules:
     check_amendment(amendment, rules.charter)
 
     # The signers and the threshold come from the old rules, so an amendment cannot authorise itself.
-    member_by_key = _members_by_key(rules, lambda history: history.keys_for_epoch(amendment.epoch))
+    member_by_key = _members_by_key(rules, lambda history: keys_for_epoch(rules.charter, history, amendment.epoch))
     valid_signers = {member_by_key[key] for key in amendment_signers(signed, member_by_key)}
     check_quorum("the amendment", len(valid_signers), rules.threshold, f"{len(rules.member_keys)} members in force")
     check_members_keep_keys(rules, amendment.charter)
@@ -428,7 +437,7 @@ def check_members_keep_keys(rules: Rules, amended: Charter) -> None:
                     "that member can replace its keys, with `tapestry run rekey`"
                 )
 
-        keys = rules.revoked.history_of(member).keys_for_epoch(rules.epoch + 1)
+        keys = keys_for_epoch(rules.charter, rules.revoked.history_of(member), rules.epoch + 1)
         if member.recovery_key and not has_signed_recovery_key(keys, member.recovery_key, member.recovery_signature):
             raise CharterError(f"the amendment gives {member.name} a recovery key that {member.name} has not signed")
 
@@ -462,7 +471,7 @@ def _keys_of_others(rules: Rules, first_key: PeerId) -> set[PeerId]:
     for member in charter.members:
         if member.key != first_key:
             history = rules.revoked.history_of(member)
-            keys |= {*history.keys, history.recovery_key}
+            keys |= {*reserved_keys(charter, history), history.recovery_key}
     return keys
 
 
@@ -494,14 +503,33 @@ def _apply_revocation(rules: Rules, signed: SignedRevocation) -> Rules:
 def _check_revokers(rules: Rules, signed: SignedRevocation) -> None:
     """Raise `CharterError` unless a revocation of passports is its signer's own matter, or has the threshold."""
     revocation = signed.revocation
-    if revocation.key in revocation_signers(signed, rules.member_keys) and rules.is_own_matter(revocation):
+    digest = revocation_digest(revocation)
+    member_by_key = _members_by_key(rules, lambda history: keys_for_revocation(rules.charter, history, digest))
+    signing_keys = revocation_signers(signed, member_by_key)
+    valid_signers = {member_by_key[key] for key in signing_keys}
+    if revocation.key in signing_keys & rules.member_keys and rules.is_own_matter(revocation):
+        # A member can always leave. It can return only by its recovery key, which works a limited number of times.
+        is_departure = not (revocation.peer or revocation.passport)
+        if not is_departure and len(valid_signers) < rules.threshold:
+            _check_quota(rules, revocation.key)
         return
 
-    digest = revocation_digest(revocation)
-    member_by_key = _members_by_key(rules, lambda history: history.keys_for_revocation(digest))
-    valid_signers = {member_by_key[key] for key in revocation_signers(signed, member_by_key)}
     what = "a revocation that its key did not sign as a member in force"
     check_quorum(what, len(valid_signers), rules.threshold, f"{len(rules.member_keys)} members in force")
+
+
+def _check_quota(rules: Rules, key: PeerId) -> None:
+    """Raise `QuotaError` if a member may sign no more revocations alone, so that it cannot fill the log."""
+    if rules.has_log and not rules.may_revoke_alone(key):
+        raise QuotaError(describe_quota(key))
+
+
+def describe_quota(key: PeerId) -> str:
+    """Tell a member whose key has used up its quota what to do."""
+    return (
+        f"{key} has made {MAX_OWN_REVOCATIONS} revocations: "
+        "in a run that tolerates faults, further ones need as many signatures as an amendment"
+    )
 
 
 def _check_owner(rules: Rules, signed: SignedRevocation, withdrawal: Withdrawal) -> None:
@@ -509,13 +537,15 @@ def _check_owner(rules: Rules, signed: SignedRevocation, withdrawal: Withdrawal)
     if not carries_withdrawals(rules.charter):
         raise CharterError("a withdrawal of data, which the older releases that this run admits cannot read")
 
-    # A member that has left still counts. After a rollback, its departure and its withdrawal apply again in any order.
+    # A member that has left can still withdraw its data.
     key = signed.revocation.key
     digest = revocation_digest(signed.revocation)
     owner = member_named(rules.charter, withdrawal.member)
-    is_owner = owner is not None and key in rules.revoked.history_of(owner).keys_for_revocation(digest)
+    is_owner = owner is not None and key in keys_for_revocation(rules.charter, rules.revoked.history_of(owner), digest)
     if not is_owner or not revocation_signers(signed, {key}):
         raise CharterError(f"a withdrawal of data that its owner {withdrawal.member} did not sign")
+    if len(revocation_signers(signed, rules.member_keys)) < rules.threshold:
+        _check_quota(rules, key)
 
 
 def apply_record_documents(rules: Rules, documents: Sequence[bytes], round_number: int) -> Rules:

@@ -11,13 +11,13 @@ A member's changes are ordered by their *position*, a pair of a generation and a
     overrides whatever a thief has done with the member's key.
  3. Only the recovery key can name another recovery key.
 
-A change also says what remains valid of all that the former keys have signed: the passports of some peers, and the
-amendments, restarts and revocations that were made before it. `swarm.charter.epochs` applies changes to a run's rules.
+A change also says what remains valid of all that the former keys have signed outside the log: the passports of some
+peers, and the restarts that were made before it. `swarm.charter.epochs` applies changes to a run's rules.
 """
 
 import hashlib
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 
 import msgspec
 
@@ -34,13 +34,13 @@ KEY_CHANGE_DOMAIN = "key-change"
 RECOVERY_DOMAIN = "recovery-key"
 MAX_GENERATION = 8
 MAX_SERIAL = 8
-"""Each change ends the attempts that are forming, so a member may make only this many in each generation."""
+"""A member may make only this many changes in each generation, so that it cannot fill the log."""
 MAX_KEPT_PEERS = 64
 MAX_FORMER_KEYS = (MAX_GENERATION + 1) * (MAX_SERIAL + 1)
 MAX_KEPT_REVOCATIONS = 512
-_LISTED_DIGITS = 32
+LISTED_DIGITS = 32
 """A change lists only the beginning of each revocation's digest, because restarts have to carry whole histories."""
-_LISTED_DIGEST = re.compile(f"[0-9a-f]{{{_LISTED_DIGITS}}}")
+_LISTED_DIGEST = re.compile(f"[0-9a-f]{{{LISTED_DIGITS}}}")
 _MAX_EXACT_NUMBER = 2**53 - 1
 
 
@@ -60,15 +60,13 @@ class KeyChange(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     recovery_key: PeerId = PeerId("")
     """The recovery key from now on. It is set exactly if `serial` is 0."""
     former_keys: tuple[PeerId, ...] = ()
-    """If `serial` is 0, the keys that the member has had, since a node without records may know only their rivals."""
+    """Only in runs without the ordered log (`swarm.compat.former_keys`), as are `epoch` and `revocations`."""
     peers: tuple[PeerId, ...]
     """The peers whose passports stay valid although a former key has signed them."""
     epoch: int
-    """The newest amendment for which a former key's signature counts."""
     term: int
     """The ballot term of the newest restart for which a former key's signature counts."""
     revocations: tuple[str, ...] = ()
-    """The revocations for which a former key's signature counts, by the beginnings of their digests."""
 
     @property
     def position(self) -> tuple[int, int]:
@@ -79,10 +77,6 @@ class KeyChange(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     def is_recovery(self) -> bool:
         """Whether the recovery key authorises this change."""
         return self.serial == 0
-
-    def keeps_revocation(self, digest: str) -> bool:
-        """Return whether the change lists the revocation with this hex digest."""
-        return digest[:_LISTED_DIGITS] in self.revocations
 
 
 class SignedKeyChange(
@@ -127,25 +121,19 @@ class KeyHistory(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return self.member.recovery_key if recovery is None else recovery.recovery_key
 
     @property
+    def proven_keys(self) -> frozenset[PeerId]:
+        """The member's first key, and each one that has signed a change since."""
+        return frozenset((self.member.key, *(signed.change.key for signed in self.changes)))
+
+    @property
     def keys(self) -> frozenset[PeerId]:
-        """The member's current key and all its former ones."""
+        """The member's current key and all its former ones, including those that a recovery only lists."""
         recovery = self.newest_recovery
-        listed = () if recovery is None else recovery.former_keys
-        return frozenset((self.member.key, *listed, *(signed.change.key for signed in self.changes)))
+        return self.proven_keys.union(() if recovery is None else recovery.former_keys)
 
     def includes(self, change: KeyChange) -> bool:
         """Return whether a change is part of this history."""
         return any(signed.change == change for signed in self.changes)
-
-    def keys_for_epoch(self, epoch: int) -> frozenset[PeerId]:
-        """Return the keys with which the member can have signed the amendment of this epoch."""
-        is_older = self.newest is not None and epoch <= self.newest.epoch
-        return self.keys if is_older else frozenset({self.key})
-
-    def keys_for_revocation(self, digest: str) -> frozenset[PeerId]:
-        """Return the keys with which the member can have signed the revocation with this hex digest."""
-        is_older = self.newest is not None and self.newest.keeps_revocation(digest)
-        return self.keys if is_older else frozenset({self.key})
 
     def admits(self, signer: PeerId, peer: PeerId) -> bool:
         """Return whether a passport that one of `keys` has signed for a peer has survived the key changes."""
@@ -219,54 +207,50 @@ def check_key_change(change: KeyChange) -> None:
         raise CharterError("the key change names an epoch or a term that cannot be")
     check_count("the key change's revocations", len(change.revocations), 0, MAX_KEPT_REVOCATIONS)
     if not all(map(_LISTED_DIGEST.fullmatch, change.revocations)):
-        raise CharterError(f"a key change names each revocation by {_LISTED_DIGITS} lowercase hexadecimal digits")
+        raise CharterError(f"a key change names each revocation by {LISTED_DIGITS} lowercase hexadecimal digits")
 
 
-def new_key_change(
+def draft_key_change(
     history: KeyHistory,
-    signer: Identity,
+    signer: PeerId,
     *,
     run_id: str,
-    key: Identity,
-    recovery_key: Identity | None = None,
+    key: PeerId,
+    recovery_key: PeerId | None = None,
     peers: Iterable[PeerId] = (),
-    epoch: int,
     term: int,
-    revocations: Sequence[str] = (),
-) -> SignedKeyChange:
-    """Return the signed change that follows a history, or raise `CharterError` if it would be invalid.
+) -> KeyChange:
+    """Return the change that follows a history, or raise `CharterError` if this signer may make none.
 
     Args:
         signer: The member's current key or its recovery key.
         key: The member's key from now on, which may be the current one.
         recovery_key: A new recovery key, if it is to change.
-        revocations: The digests of the revocations that stay valid. If there are too many, the first ones do.
     """
-    generation, serial = history.position_for(signer.peer_id)
-    next_recovery_key = history.recovery_key if serial == 0 else PeerId("")
-    if recovery_key is not None:
-        next_recovery_key = recovery_key.peer_id
-
-    change = KeyChange(
+    generation, serial = history.position_for(signer)
+    kept_recovery_key = history.recovery_key if serial == 0 else PeerId("")
+    return KeyChange(
         run_id=run_id,
         member=history.member.name,
         first_key=history.member.key,
         generation=generation,
         serial=serial,
-        signer=signer.peer_id,
-        key=key.peer_id,
-        recovery_key=next_recovery_key,
-        former_keys=tuple(sorted(history.keys - {key.peer_id})) if serial == 0 else (),
+        signer=signer,
+        key=key,
+        recovery_key=recovery_key or kept_recovery_key,
         peers=tuple(sorted(set(peers))),
-        epoch=epoch,
+        epoch=0,
         term=term,
-        revocations=tuple(digest[:_LISTED_DIGITS] for digest in revocations[:MAX_KEPT_REVOCATIONS]),
     )
-    trusted = (history.key, history.recovery_key)
-    new_keys = [new for new in (key, recovery_key) if new is not None and new.peer_id not in trusted]
+
+
+def sign_key_change(change: KeyChange, history: KeyHistory, keys: Iterable[Identity]) -> SignedKeyChange:
+    """Sign a change with its signer and its new keys, which are among `keys`. Raises `CharterError`."""
+    trusted = {history.key, history.recovery_key} - {change.signer}
     signatures: tuple[Signature, ...] = ()
-    for identity in (signer, *new_keys):
-        signatures = with_signature(signatures, identity, KEY_CHANGE_DOMAIN, key_change_bytes(change))
+    for identity in keys:
+        if identity.peer_id not in trusted:
+            signatures = with_signature(signatures, identity, KEY_CHANGE_DOMAIN, key_change_bytes(change))
 
     signed = SignedKeyChange(change=change, signatures=signatures)
     history.after(signed)

@@ -17,8 +17,7 @@ from swarm.charter import restart as restarts
 from swarm.charter.amendment import AMENDMENT_DOMAIN, Amendment, SignedAmendment, amendment_bytes, check_amendment
 from swarm.charter.cosigning import Signature, is_canonical_hex, verify_signature, with_signature
 from swarm.charter.epochs import Rules, amendment_signers, check_members_keep_keys, revocation_signers
-from swarm.charter.holdings import may_revoke_alone
-from swarm.charter.key_change import SignedKeyChange
+from swarm.charter.key_change import KeyHistory, SignedKeyChange, draft_key_change, sign_key_change
 from swarm.charter.manifest import Charter, Member
 from swarm.charter.needs import replaces_keys
 from swarm.charter.restart import SignedRestart
@@ -31,6 +30,7 @@ from swarm.charter.revocation import (
     revocation_bytes,
 )
 from swarm.compat.charters import with_raised_needs
+from swarm.compat.former_keys import revocations_to_keep, with_earlier_signatures
 from swarm.errors import CharterError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
@@ -82,8 +82,35 @@ def new_revocation(
 def new_departure(on_record: Rules, key: PeerId) -> Revocation:
     """Return the revocation with which a member leaves the run, after the amendments that are on record."""
     # Releases before 0.11, which cannot read a key change, cannot read the epoch either.
-    epoch = on_record.epoch if replaces_keys(on_record.charter) else 0
+    epoch = on_record.epoch if replaces_keys(on_record.charter) and not on_record.has_log else 0
     return Revocation(run_id=on_record.run_id, key=key, reason=LEAVES, epoch=epoch)
+
+
+def new_key_change(
+    rules: Rules,
+    history: KeyHistory,
+    signer: Identity,
+    *,
+    key: Identity,
+    recovery_key: Identity | None = None,
+    peers: Iterable[PeerId] = (),
+    term: int,
+) -> SignedKeyChange:
+    """Return the signed change that replaces a member's keys. Arguments and errors are as for `draft_key_change`."""
+    new_keys = [key] if recovery_key is None else [key, recovery_key]
+    change = draft_key_change(
+        history,
+        signer.peer_id,
+        run_id=rules.run_id,
+        key=key.peer_id,
+        recovery_key=None if recovery_key is None else recovery_key.peer_id,
+        peers=peers,
+        term=term,
+    )
+    if not rules.has_log:
+        kept = revocations_to_keep(rules.charter, rules.revoked, history)
+        change = with_earlier_signatures(change, history, rules.epoch, kept)
+    return sign_key_change(change, history, [signer, *new_keys])
 
 
 def encode(document: Document) -> bytes:
@@ -247,7 +274,7 @@ def count_signatures(document: Document, rules: Rules) -> tuple[int, int]:
             signers = revocation_signers(document, rules.member_keys)
             key = document.revocation.key
             is_own = key in signers and rules.is_own_matter(document.revocation)
-            needed = 1 if is_own and may_revoke_alone(rules, key) else rules.threshold
+            needed = 1 if is_own and rules.may_revoke_alone(key) else rules.threshold
             return len(signers), needed
 
 

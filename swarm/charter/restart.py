@@ -26,6 +26,7 @@ from swarm.charter.documents import canonical, decode_as_written
 from swarm.charter.key_advice import replaced_key_advice
 from swarm.charter.key_change import KeyHistory, has_signed_recovery_key, verify_history
 from swarm.charter.manifest import Charter
+from swarm.charter.revocation import MAX_REVOCATIONS
 from swarm.charter.rules import MAX_FOUNDERS, MAX_GENESIS_PEERS, check_voter_member_names
 from swarm.charter.signing import run_id
 from swarm.charter.withdrawal import MAX_LISTED
@@ -89,6 +90,12 @@ class Restart(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     finish_from: int = 0
     """If the run has an end, the round in which its final rounds begin again, so that it retrains for as long as it
     had trained. With 0, a finish that was undone counts from the first new record."""
+    documents: tuple[str, ...] = ()
+    """The digests of the governance documents with which the first new record must begin.
+
+    These are the entries of the log after `round`, so that a rollback leaves the rules alone, and the requests that
+    were waiting for a record, so that the founders can append to the log when its quorum is lost.
+    """
 
 
 class SignedRestart(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -300,6 +307,9 @@ def check_restart(restart: Restart, charter: Charter) -> None:
     if not is_record_valid:
         raise CharterError("the restart's record must be 64 lowercase hexadecimal digits, and empty for round 0")
     _check_voters(restart, charter)
+    check_count("the restart's documents", len(restart.documents), 0, MAX_EPOCH + MAX_REVOCATIONS)
+    for digest in restart.documents:
+        check_digest("a document of the restart", digest)
     if restart.retraining is not None:
         _check_retraining(restart.retraining)
 

@@ -17,7 +17,7 @@ A member also uses a revocation to state that it has withdrawn data (`withdrawal
 
 import hashlib
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cached_property, lru_cache
 
 import msgspec
 
@@ -60,7 +60,7 @@ class Revocation(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     ends_with_key: bool = False
     """Whether this is a member's ban of its own peer or passport, which holds only until it replaces `key`."""
     epoch: int = 0
-    """The epoch before which this does not apply. A departure names it, so that earlier amendments still verify."""
+    """The epoch before which this does not apply. Only a departure from a run without the ordered log names one."""
 
     @property
     def is_final(self) -> bool:
@@ -83,6 +83,7 @@ def revocation_bytes(revocation: Revocation) -> bytes:
     return canonical(serialization.to_builtins(revocation), "revocation")
 
 
+@lru_cache(2 * MAX_REVOCATIONS)  # Every new entry changes the digest of the whole list.
 def revocation_digest(revocation: Revocation) -> str:
     """Return the SHA-256 of a revocation without its signatures, in hex."""
     return hashlib.sha256(revocation_bytes(revocation)).hexdigest()

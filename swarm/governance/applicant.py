@@ -20,7 +20,6 @@ from swarm.charter import files
 from swarm.charter.checks import fold_name
 from swarm.charter.cosigning import verify_signature
 from swarm.charter.epochs import Rules
-from swarm.charter.holdings import newest_of
 from swarm.charter.key_advice import lost_key_advice, replaced_key_advice
 from swarm.charter.manifest import Charter
 from swarm.charter.needs import replaces_keys
@@ -35,7 +34,6 @@ from swarm.net import wire
 from swarm.net.invite import Invitation, Invite, encode
 from swarm.net.server import ASK_EVERY_S
 from swarm.storage.documents import DocumentStore
-from swarm.storage.memory_store import MemoryStore
 from swarm.text.escaping import shell_word
 
 Ask = Callable[[wire.Frame, UnionType], Awaitable[Any]]
@@ -176,9 +174,10 @@ class Applicant:
             self._founding_rules = Rules.genesis(verify_charter(self.founding))
 
         answer = await ask(wire.GetDocuments(), wire.DocumentsAre | wire.Refusal)
-        documents = answer.documents if isinstance(answer, wire.DocumentsAre) else ()
-        self.documents = DocumentStore(MemoryStore(), lambda _: None).take(self._founding_rules, documents)
-        rules = newest_of(self._founding_rules, self.documents)
+        documents = DocumentStore(self._founding_rules)
+        documents.take_answers([answer] if isinstance(answer, wire.DocumentsAre) else [])
+        self.documents = documents.held
+        rules = documents.newest
         self._takes_recovery_key = replaces_keys(rules.charter)
 
         self._check_name_is_ours(rules)

@@ -131,13 +131,13 @@ class Board:
             with suppress(StateError):  # the rounds report a full disk
                 replace_file(self._path, [serialization.to_msgpack(all_sealed)])
 
-    def answer(self, request: wire.ShareProposals, documents: int) -> wire.ProposalsAre:
+    def answer(self, request: wire.ShareProposals, documents: int, certified: int = 0) -> wire.ProposalsAre:
         """Accept another node's statements, and answer with those that it lacks.
 
-        `documents` is the number of amendments and revocations that this node has, which the answer only reports.
+        `documents` and `certified` describe this node's governance documents, and the answer only reports them.
         """
         self.merge(request.statements)
-        return wire.ProposalsAre(tuple(self._statements), self._statements_except(request.known), documents)
+        return wire.ProposalsAre(tuple(self._statements), self._statements_except(request.known), documents, certified)
 
     async def exchange(self, caller: Caller, peer: PeerId) -> wire.ProposalsAre | None:
         """Fetch a node's statements, and send it those that it lacks. Return its last answer, if any."""

@@ -57,8 +57,19 @@ Observe = Callable[[AuditedStream, wire.Observe, bool], Awaitable[None]]
 class Proposals(Protocol):
     """The part of `swarm.governance.board.Board` that answers requests about proposals and invitations."""
 
-    def answer(self, request: wire.ShareProposals, documents: int) -> wire.ProposalsAre: ...
+    def answer(self, request: wire.ShareProposals, documents: int, certified: int) -> wire.ProposalsAre: ...
     def answer_invitee(self, request: wire.AnswerInvitation) -> wire.Signing | wire.Refusal: ...
+
+
+class Documents(Protocol):
+    """The part of `swarm.storage.documents.DocumentStore` that other nodes may read."""
+
+    @property
+    def held(self) -> tuple[bytes, ...]: ...
+    @property
+    def heads(self) -> tuple[wire.Sealed, ...]: ...
+    @property
+    def certified_length(self) -> int: ...
 
 
 class WaitingRoom:
@@ -128,8 +139,8 @@ class Server:
     """Answers observers. If it is None, they are refused."""
     judge: JudgePassport | None = None
     """Checks passports against the rules in force. If it is None, they are checked against the founding charter."""
-    documents: Callable[[], tuple[bytes, ...]] = tuple
-    """Returns the known amendments and revocations."""
+    documents: Documents | None = None
+    """The node's governance documents. If it is None, there are none."""
     proposals: Proposals | None = None
     take_passport: Callable[[SignedPassport], bool] | None = None
     """Receives the valid passports that members' peers deliver, and returns whether one will reach its peer."""
@@ -167,6 +178,12 @@ class Server:
             if not self._open[raw.remote]:
                 del self._open[raw.remote]
 
+    def documents_answer(self) -> wire.DocumentsAre:
+        """Return this node's answer to `GetDocuments`."""
+        if self.documents is None:
+            return wire.DocumentsAre(())
+        return wire.DocumentsAre(self.documents.held, self.documents.heads)
+
     async def _serve(self, stream: AuditedStream) -> None:
         try:
             async with asyncio.timeout(HELLO_LIMIT_S):
@@ -185,7 +202,7 @@ class Server:
             case wire.GetTime():
                 await stream.send(wire.TimeIs(self.wall_clock()))
             case wire.GetDocuments():
-                await stream.send(wire.DocumentsAre(self.documents()))
+                await stream.send(self.documents_answer())
             case wire.TryLink():
                 await self._trials.serve(stream)
             case wire.AskPassport():
@@ -232,7 +249,8 @@ class Server:
         elif self.proposals is None or passport.member == OPEN_MEMBER:
             await _refuse(stream, "open proposals are for members")
         else:
-            await stream.send(self.proposals.answer(request, len(self.documents())))
+            certified = 0 if self.documents is None else self.documents.certified_length
+            await stream.send(self.proposals.answer(request, len(self.documents_answer().documents), certified))
 
     def _admit(self, hello: wire.Hello, remote: PeerId) -> Passport | str:
         """Return the passport in a hello if it is valid, or else the reason why it is refused."""

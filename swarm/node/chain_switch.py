@@ -374,6 +374,7 @@ class ChainSwitch:
         if head.round == shared.round:
             head = replace(head, voter_set=shared.voter_set)  # The next round puts the restart in force.
 
+        await ctx.replica.rulebook.document_store.save()  # The log must outlast the records that are set aside.
         await self.checkpoints.finish()
         if head.round == shared.round and shared.round not in store.snapshots():
             # Once a restart is on disk, this peer always follows it. Its state must be saved first, because no other

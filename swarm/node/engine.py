@@ -60,11 +60,12 @@ from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.ledger import Ledger
 from swarm.storage.best_base import BestBase
 from swarm.storage.checkpoints import Checkpoints, write_limit_s
-from swarm.storage.documents import DocumentStore, Rulebook
+from swarm.storage.documents import DocumentStore
 from swarm.storage.head import Head
 from swarm.storage.history import History
 from swarm.storage.kept_bases import KeptBases
 from swarm.storage.restorer import Restorer
+from swarm.storage.rulebook import Rulebook
 from swarm.storage.store import Store
 from swarm.storage.stored_chain import load_restarts
 from swarm.sync.partial import DownloadStore
@@ -147,7 +148,7 @@ class Engine:
         self._sink = emit
 
         # The rules in force, and this peer's passport under them.
-        self._document_store = DocumentStore(store, emit)
+        self._document_store = DocumentStore(run.genesis.rules, store, emit)
         self._rulebook = Rulebook(run, self._document_store)
         own_passport = OwnPassport(passport, identity, lambda: self.run_now.rules, wall_clock)
         self.passport = own_passport
@@ -211,7 +212,7 @@ class Engine:
             wall_clock=wall_clock,
             observe=None if observer_service is None else observer_service.answer,
             judge=self.membership.judge,
-            documents=lambda: self._document_store.held,
+            documents=self._document_store,
         )
 
     # --- life cycle ---------------------------------------------------------------------------------------------------
@@ -227,7 +228,8 @@ class Engine:
             NetworkError: No peer could provide a verified state.
             StateError: The state folder cannot be used.
         """
-        await self._document_store.save(self._document_store.scan_folder(self.run_info.rules))
+        self._document_store.load()
+        await self._document_store.save()
         await self._transport.serve(self.server.handle)
         await self._presence.refresh()
 
@@ -442,8 +444,8 @@ class Engine:
 
     @property
     def run_now(self) -> Run:
-        """The run under the rules that are currently in force."""
-        return self._rulebook.run
+        """The run as it admits peers and serves them. That includes the due requests, because a ban must not wait."""
+        return self._rulebook.upcoming
 
     @property
     def _context(self) -> Context:

@@ -15,7 +15,6 @@ from swarm import events
 from swarm.chain.voter_set import VoterSet, sample_peers
 from swarm.charter.admission import may_vote
 from swarm.charter.epochs import Rules
-from swarm.charter.holdings import newest_of
 from swarm.charter.rules import OPEN_MEMBER
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
@@ -69,7 +68,8 @@ class FinishWatch:
         """Send this peer's notice to a server, and return whether the server has taken it."""
         ctx = self.ctx
         # The server may have been down when the members signed the amendment that ends the run.
-        await ctx.peer.push([server], wire.PushDocuments(ctx.replica.rulebook.document_store.held))
+        documents = ctx.replica.rulebook.document_store
+        await ctx.peer.push([server], wire.PushDocuments(documents.held, documents.heads))
         notice = wire.FinishNotice(ctx.run.id, ctx.head.round, ctx.voter_set.term, ctx.peer.passport.encoded())
         request = wire.TellFinish(ctx.peer.seal(notice))
         with suppress(StreamLostError, ProtocolError):
@@ -159,7 +159,7 @@ class FinishWatch:
 
     @property
     def _newest_rules(self) -> Rules:
-        return newest_of(self.ctx.head.rules, self.ctx.replica.rulebook.document_store.held)
+        return self.ctx.replica.rulebook.newest
 
 
 def is_confirmed(finish: Finish, voter_set: VoterSet, statuses: Mapping[PeerId, wire.Status]) -> bool:

@@ -11,7 +11,6 @@ from datetime import UTC, datetime
 from swarm import events
 from swarm.chain.voter_set import sample_peers
 from swarm.charter.admission import Admitted, Reason, Refused
-from swarm.charter.holdings import newest_of
 from swarm.charter.passport import RUN_END, SignedPassport
 from swarm.charter.revocation import LEAVES
 from swarm.clock import WallClock, monotonic_s
@@ -20,7 +19,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.node.discovery.announcements import idle_period_s
 from swarm.round.context import Context
 from swarm.round.polling import ask_documents
-from swarm.storage.documents import Rulebook
+from swarm.storage.rulebook import Rulebook
 
 _CHECK_INTERVAL_S = 1.0
 OVERTIME_S = 600.0
@@ -54,7 +53,7 @@ class Membership:
 
     def judge(self, signed: SignedPassport, remote: PeerId) -> Admitted | Refused:
         """Admit or refuse another peer. A passport that expires during an all-reduce stays valid until that ends."""
-        rules = self.rulebook.run.rules
+        rules = self.rulebook.upcoming.rules
         verdict = rules.admit(signed, remote, self.wall_clock())
         if verdict == Refused(Reason.EXPIRED) and self.ctx is not None and self.ctx.has_participant(remote):
             # Checking as of the passport's first moment ignores its expiry, but nothing else.
@@ -81,7 +80,7 @@ class Membership:
 
     def _check_own_passport(self, ctx: Context, signed: SignedPassport) -> float:
         """Raise an error if the run refuses this peer's passport for good. Return the time until the next check."""
-        verdict = ctx.run.rules.admit(signed, ctx.me, self.wall_clock())
+        verdict = self.rulebook.upcoming.rules.admit(signed, ctx.me, self.wall_clock())
         if not isinstance(verdict, Refused):
             return max(_CHECK_INTERVAL_S, idle_period_s(ctx.run))
 
@@ -111,7 +110,7 @@ class Membership:
 
     async def _has_run_expired(self, ctx: Context) -> bool:
         """Return whether the run has expired, even after asking a few peers for amendments that extend it."""
-        if self.wall_clock() < self.rulebook.run.charter.run.expires:
+        if self.wall_clock() < self.rulebook.upcoming.charter.run.expires:
             return False
 
         others = sorted({*ctx.peer.seeds, *ctx.peer.announced()} - {ctx.me})
@@ -121,12 +120,12 @@ class Membership:
 
     def _run_end_s(self) -> int:
         """Return the run's expiry according to the newest known amendment, even if that is not in force yet."""
-        return newest_of(self.rulebook.run.rules, self.rulebook.document_store.held).charter.run.expires
+        return self.rulebook.newest.charter.run.expires
 
 
 def _refusal_error(ctx: Context, signed: SignedPassport, refusal: Refused) -> RunExpiredError | PassportError:
     """Return the error that explains why the run no longer accepts this peer's own passport."""
-    rules = ctx.run.rules
+    rules = ctx.replica.rulebook.upcoming.rules
     advice = rules.why_key_change_excludes(signed)
     if advice:
         return PassportError(advice)

@@ -13,7 +13,6 @@ from swarm.chain.restarts import next_term
 from swarm.chain.voter_set import sample_peers
 from swarm.charter import passport as passports
 from swarm.charter.epochs import Rules
-from swarm.charter.holdings import newest_of
 from swarm.charter.rules import OPEN_MEMBER
 from swarm.governance.awaited import NOTHING_AWAITED, AwaitedReporter, find_absent_members, with_open_matters
 from swarm.governance.board import Board
@@ -33,8 +32,7 @@ def open_board(engine: Engine, path: Path | None) -> Board:
     assert ctx is not None, "the engine has started"
 
     def rules_and_next_term() -> tuple[Rules, int]:
-        rules = newest_of(ctx.head.rules, ctx.replica.rulebook.document_store.held)
-        return rules, next_term(ctx.run, ctx.voter_set.term)
+        return ctx.replica.rulebook.newest, next_term(ctx.run, ctx.voter_set.term)
 
     board = Board(rules_and_next_term, ctx.peer.wall_clock, path)
     engine.server.proposals = board
@@ -69,7 +67,7 @@ def _find_member_peers(engine: Engine) -> set[PeerId]:
 async def _exchange_with_one_peer(
     engine: Engine, ctx: Context, board: Board, member_peers: set[PeerId], turn: int
 ) -> None:
-    """Exchange the board with one peer, and send it the governance documents if it has fewer than this one."""
+    """Exchange the board with one peer, and send it the governance documents if it lacks any, or their certificate."""
     # Every other turn goes to a node from the invite (a seed). That may be a plain bootstrap node, which takes no part
     # in rounds and never starts an exchange itself.
     candidates = member_peers if turn % 2 else set(ctx.peer.seeds)
@@ -78,10 +76,16 @@ async def _exchange_with_one_peer(
 
     for peer in sample_peers(sorted(candidates - ctx.attendance.outdated()), 1, f"{ctx.me}/{turn}"):
         answer = await board.exchange(engine.caller, peer)
-        documents = ctx.replica.rulebook.document_store.held
-        # A new member may be waiting at that peer for the amendment that admits it.
-        if answer is not None and answer.documents < len(documents):
-            await engine.caller.try_ask(peer, wire.PushDocuments(documents), wire.Missing, wire.KIB, SHORT_CALL_S)
+        documents = ctx.replica.rulebook.document_store
+        if answer is None:
+            continue
+        # A new member may be waiting at that peer for the amendment that admits it. Members' peers also gather each
+        # other's signed heads here, so that any one of them can give a server the log's certificate.
+        can_certify = peer in member_peers or documents.certified_length > 0
+        lacks_certificate = answer.certified is not None and answer.certified < len(documents.log.documents)
+        if answer.documents < len(documents.held) or (lacks_certificate and can_certify):
+            push = wire.PushDocuments(documents.held, documents.heads)
+            await engine.caller.try_ask(peer, push, wire.Missing, wire.KIB, SHORT_CALL_S)
 
 
 def _find_awaited(engine: Engine, ctx: Context, board: Board) -> events.MembersAwaited:

@@ -64,7 +64,7 @@ async def _consider_restart(
     Answer with the restarts that now apply, or `Missing` if the state is unavailable.
     """
     restart = read_restart(document, replica.run)
-    check_signers(document, replica.run, replica.run.rules)
+    check_signers(document, replica.run, replica.rulebook.upcoming.rules)
     check_opening_is_timely(replica.run, document, replica.head.position, load_restarts(replica.store))
 
     servers = sorted({*local.seeds, *replica.voter_set.witnesses})

@@ -11,7 +11,7 @@ finds them there, and can ask them for the *chain*, the sequence of the rounds' 
 import asyncio
 import os
 import tempfile
-from collections.abc import Callable, Collection, Generator, Sequence
+from collections.abc import Callable, Collection, Generator, Iterable, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -35,7 +35,7 @@ from swarm.net.nat.relayed import RelayedTransport
 from swarm.net.transport import DHT
 from swarm.node.discovery.address_book import addresses_of
 from swarm.node.discovery.announcements import read_announcement
-from swarm.node.discovery.charters import apply_documents, ask_charter, ask_documents
+from swarm.node.discovery.charters import ask_charter, ask_documents
 from swarm.node.discovery.entry import IF_MOVED, dial_or_fall_back, try_connect, unreachable_error
 from swarm.node.discovery.naming import keepers_of
 from swarm.node.discovery.network import Network, request_only_transport
@@ -44,7 +44,7 @@ from swarm.node.finish_notices import Finish, FinishNotices, ask_notices
 from swarm.node.lifecycle.state_lock import StateLock
 from swarm.observer.visitor_chain import VisitorChain
 from swarm.sovereignty.ledger import Ledger
-from swarm.storage.memory_store import MemoryStore
+from swarm.storage.documents import DocumentStore
 from swarm.storage.name_registry import MAX_NAMES, MAX_REGISTRY_BYTES
 from swarm.storage.store import DiskStore, Store
 from swarm.versioning import serialization
@@ -110,10 +110,19 @@ class Entrance:
         """Send a request to a peer, and return its answer, or None if it gives none of the expected type."""
         return await self.caller.try_ask(peer, request, expected, wire.MAX_CONTROL_BYTES, limit_s)
 
-    async def documents_of(self, peer: PeerId) -> tuple[bytes, ...]:
-        """Return the amendments and revocations that a peer holds. They are not verified yet."""
-        answer = await self.ask(peer, wire.GetDocuments(), wire.DocumentsAre)
-        return () if answer is None else answer.documents
+    async def documents_of(self, peers: Iterable[PeerId]) -> list[wire.DocumentsAre]:
+        """Return the governance documents of each of these peers that answers. They are not verified yet."""
+        answers = await asyncio.gather(*(self.ask(peer, wire.GetDocuments(), wire.DocumentsAre) for peer in peers))
+        return [answer for answer in answers if answer is not None]
+
+    async def read_documents(self, chain: VisitorChain, peers: Iterable[PeerId]) -> DocumentStore:
+        """Return the log that this machine has seen and a chain proves, with the requests that these peers hold."""
+        documents = DocumentStore(self.run.genesis.rules, self.records)
+        documents.load_log()
+        documents.follow_records(chain.record, chain.end.rules)
+        documents.take_answers(await self.documents_of(peers))
+        await documents.save_log()
+        return documents
 
     async def reported_finish(self) -> Finish | None:
         """Return the run's end as its peers have stated it to the invite's servers, or None if they have not."""
@@ -185,7 +194,17 @@ async def enter(network: Network, invite: Invite, visitor: Visitor) -> Entrance:
     ledger = network.stack.enter_context(Ledger(visitor.ledger, unix_s))
     direct = request_only_transport(transport, ledger)
     charter_bytes, charter = await ask_charter(Caller(direct), reached, invite.run_id)
-    run = await apply_documents(Run(charter), await ask_documents(Caller(direct), reached), MemoryStore())
+    founded = Run(charter)
+    records = visitor.records
+    if records is None:
+        records = network.stack.enter_context(cached_records(founded.id))
+
+    # The log of earlier visits comes first, so that a node which withholds a decision cannot undo it here.
+    documents = DocumentStore(founded.rules, records)
+    documents.load_log()
+    documents.take_answers(await ask_documents(Caller(direct), reached))
+    await documents.save_log()
+    run = founded.under(documents.newest)
     hello = wire.Hello(run.id, passports.encode(visitor.passport(run)))
 
     # This transport also reaches peers behind NAT, through the relays that they announce.
@@ -196,10 +215,6 @@ async def enter(network: Network, invite: Invite, visitor: Visitor) -> Entrance:
     announcements: dict[PeerId, wire.Announcement] = {}
     relayed.announced = lambda: announcements
     caller = Caller(request_only_transport(relayed, ledger, min_release(run.charter)), hello)
-
-    records = visitor.records
-    if records is None:
-        records = network.stack.enter_context(cached_records(run.id))
     return Entrance(run, charter_bytes, seeds, caller, announcements, records, transport, dht)
 
 

@@ -105,6 +105,8 @@ class Recovery:
             voting_peers=[(self._entrance.member_of(peer), peer) for peer in new_voters],
             witnesses=sorted(voter_set.witnesses.intersection(statuses).difference(new_voters)),
         )
+        documents = await self._entrance.read_documents(self._chain, sorted(statuses)[:_MAX_ASKED])
+        restart = replace(restart, documents=documents.listed_by_restart(position.rules, position.round + 1))
         interrupted = self._chain.pending_restart
         if interrupted is not None:  # A retraining that has lost its voters keeps its end.
             restart = replace(restart, finish_from=interrupted.finish_from)

@@ -36,7 +36,7 @@ from swarm.chain.voter_set import sample_peers
 from swarm.chain.withdrawals import trace_withdrawals
 from swarm.charter import passport as passports
 from swarm.charter.admission import Admitted, may_vote
-from swarm.charter.epochs import Rules
+from swarm.charter.epochs import Rules, decode
 from swarm.charter.manifest import Training
 from swarm.charter.restart import Restart, Retraining, new_restart
 from swarm.charter.rules import OPEN_MEMBER
@@ -48,11 +48,10 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.nat.relay import MAX_JOINED_PER_PEER
 from swarm.net.transport import StreamLostError
-from swarm.node.discovery.charters import apply_documents
 from swarm.observer.entrance import Entrance
 from swarm.observer.restorable import RestorableState, ask_for_states, restore_limit_s
 from swarm.observer.visitor_chain import BOOTSTRAP, VisitorChain
-from swarm.storage.memory_store import MemoryStore
+from swarm.storage.documents import DocumentStore, describe_document
 from swarm.storage.stored_chain import Archive
 from swarm.storage.tokens import TokensOnRecord
 from swarm.sync.records import fetch_records, peer_record_source
@@ -140,8 +139,8 @@ class Rollback:
         self._other_present: set[PeerId] = set()
         """The peers that have answered, although they are not asked for the chain."""
         self._relay_slots = asyncio.Semaphore(_RELAYED_AT_ONCE)
-        self._documents: tuple[bytes, ...] = ()
-        """The valid amendments and revocations, which the new voter must have."""
+        self._documents = DocumentStore(self._run.genesis.rules)
+        """The log and the requests, which the new voters must have."""
         self._first_term: int | None = None
         """The run's term when the visit began. If it changes, another restart has overtaken this one."""
 
@@ -309,7 +308,10 @@ class Rollback:
         retraining = self._retraining_from(state.round)
         undoes = chain.end.round - state.round
         finish_from = self._finish_from_after(retraining)
-        return replace(restart, undoes=undoes, epoch=epoch, retraining=retraining, finish_from=finish_from)
+        documents = self._documents.listed_by_restart(chain.position(state.round).rules, self.head + 1)
+        return replace(
+            restart, undoes=undoes, epoch=epoch, retraining=retraining, finish_from=finish_from, documents=documents
+        )
 
     def _finish_from_after(self, retraining: Retraining | None) -> int:
         """Return a rollback's `finish_from`. Only a retraining has one, and keeps it through further rollbacks."""
@@ -362,12 +364,21 @@ class Rollback:
         epoch = self._chain.end.rules.epoch
         if epoch > restart.epoch:  # after the rollback, that amendment would wait for its `from_round` again
             raise StateError(f"epoch {epoch} has begun since this rollback was planned. {_UNCHANGED}: begin it again")
+        self._refuse_if_it_omits_a_decision(restart)
 
         # The other peers hear of the rollback only after a holder has restored the state.
         holder = await self._hand_to_holder(restart, document)
         push = wire.PushRestarts((document,))
         await asyncio.gather(*(self._entrance.ask(peer, push, wire.Missing) for peer in self._chain.source_peers))
         return await self._wait_for_first_record(restart, document, holder)
+
+    def _refuse_if_it_omits_a_decision(self, restart: Restart) -> None:
+        """Raise StateError if the rules would change, because of a decision that was recorded after the planning."""
+        restored_rules = self._chain.position(min(restart.round, self.head)).rules
+        omitted = self._documents.omitted_by_restart(restored_rules, restart.documents)
+        if omitted:
+            decision = describe_document(decode(omitted[0]), self.rules)
+            raise StateError(f"this rollback would undo a later decision ({decision}). {_UNCHANGED}: begin it again")
 
     def _can_commit(self, restart: Restart, without: Collection[PeerId] = ()) -> bool:
         """Return whether those of a restart's voters that answer have a quorum, and a peer that can lead."""
@@ -390,13 +401,8 @@ class Rollback:
     async def _collect_documents(self) -> None:
         """Fetch the amendments and revocations from a few peers, and adopt the rules that the valid ones give."""
         sampled = sample_peers(sorted(self._chain.source_peers), _MAX_HOLDERS, self._entrance.caller.peer_id)
-        answers = await asyncio.gather(*map(self._entrance.documents_of, [*sampled, *self._entrance.seeds]))
-        documents = tuple(dict.fromkeys(data for answer in answers for data in answer))
-        valid = MemoryStore()
-        amended_run = await apply_documents(self._run.genesis, documents, valid)
-        self._documents = tuple(valid.load_documents())
-        if self._documents:
-            self._run = amended_run
+        self._documents = await self._entrance.read_documents(self._chain, {*sampled, *self._entrance.seeds})
+        self._run = self._run.under(self._documents.newest)
 
     async def _wait_for_first_holders(self) -> None:
         """Wait briefly until the preferred holders answer. A withdrawal restarts them just before it plans."""
@@ -466,7 +472,7 @@ class Rollback:
     async def _offer(self, peer: PeerId, restart: Restart, document: bytes) -> _OfferOutcome:
         """Ask a peer to restore the state and follow the restart. Raises StateError if another restart has won."""
         self._report(f"a peer restores round {restart.round}")
-        await self._entrance.ask(peer, wire.PushDocuments(self._documents), wire.Missing)
+        await self._entrance.ask(peer, wire.PushDocuments(self._documents.held, self._documents.heads), wire.Missing)
 
         offer = wire.OfferRestart(document)
         expected = wire.RestartsAre | wire.Missing

@@ -24,9 +24,9 @@ from swarm.charter import passport as passports
 from swarm.charter.admission import Admitted
 from swarm.charter.amendment import SignedAmendment
 from swarm.charter.epochs import Rules
-from swarm.charter.holdings import in_force_now, is_overtaken, newest_of
 from swarm.charter.key_advice import replaced_key_advice
 from swarm.charter.key_change import SignedKeyChange
+from swarm.charter.log import is_applied
 from swarm.charter.manifest import Member
 from swarm.charter.passport import SignedPassport
 from swarm.clock import monotonic_s
@@ -40,7 +40,6 @@ from swarm.round.due import poll_interval_s
 from swarm.round.halting import HALTED
 from swarm.round.handover import handover_limit_s
 from swarm.storage.documents import DocumentStore
-from swarm.storage.memory_store import MemoryStore
 from swarm.storage.name_registry import NameVerifier
 from swarm.storage.stored_chain import Archive
 from swarm.storage.tokens import TokensOnRecord
@@ -91,7 +90,7 @@ class Steering:
         self._announced = entrance.announcements
         self._report = report
         self._chain = VisitorChain(self._genesis, entrance.caller, self._report_chain_progress, entrance.records)
-        self._document_store = DocumentStore(MemoryStore())
+        self._document_store = DocumentStore(self._genesis.rules)
         self._delivered: tuple[bytes, ...] = ()
         """The documents that a peer has accepted from this command. It is empty before `deliver`."""
         self._has_reached_peer = False
@@ -105,12 +104,12 @@ class Steering:
     @property
     def rules(self) -> Rules:
         """The rules as they will be once all documents that the peers hold are committed."""
-        return newest_of(self.end.rules, self._document_store.held)
+        return self._document_store.newest_after(self.end.rules)
 
     @property
     def awaits_amendment(self) -> bool:
         """Whether an amendment is waiting for a later round. No newer one can take effect before it."""
-        next_rules = in_force_now(self.end.rules, self._document_store.held, self.end.round + 1)
+        next_rules, _ = self._document_store.upcoming(self.end.rules, self.end.round + 1)
         return next_rules.epoch < self.rules.epoch
 
     @property
@@ -133,8 +132,7 @@ class Steering:
         if not self._chain.source_peers:
             raise NetworkError("no node of the run answers this key's visit: try again, or give another invite")
         await self._update_chain()  # now that the last record has named the voters, ask those too
-        for peer in self._delivery_order()[:_MAX_ASKED]:
-            self._document_store.take(self.end.rules, await self._entrance.documents_of(peer))
+        self._document_store = await self._entrance.read_documents(self._chain, self._delivery_order()[:_MAX_ASKED])
 
     async def finished_round(self) -> int:
         """Return the round with which the run has finished, or 0 if it has not."""
@@ -184,8 +182,8 @@ class Steering:
 
     async def rules_at(self, peer: PeerId) -> Rules:
         """Return the rules that follow from the records and from the documents which one peer holds."""
-        store = DocumentStore(MemoryStore())
-        return newest_of(self.end.rules, store.take(self.end.rules, await self._entrance.documents_of(peer)))
+        documents = await self._entrance.read_documents(self._chain, [peer])
+        return documents.newest_after(self.end.rules)
 
     async def names(self) -> tuple[dict[PeerId, str], bool]:
         """Return the peers' names on the run's page, and whether all nodes that keep these names have answered."""
@@ -241,21 +239,23 @@ class Steering:
         staying = [peer for peer in self._delivery_order() if peer not in excluded]
 
         # One peer must accept the documents before the others get them, so that a conflict stops here.
-        push = wire.PushDocuments(tuple(documents))
-        await self._deliver_to_first(staying[:_MAX_ASKED], push)
+        # They go out with all that they follow on from, which a node that was offline may lack.
+        earlier = [data for data in self._document_store.held if data not in documents]
+        push = wire.PushDocuments((*earlier, *documents), self._document_store.heads)
+        await self._deliver_to_first(staying[:_MAX_ASKED], push, documents)
         self._delivered = tuple(documents)
         self._has_reached_peer = not self._chain.has_only_bootstrap_nodes
-        self._document_store.take(self.end.rules, documents)
+        self._document_store.take(documents)
 
         recipients = sorted({*staying, *sample_peers(sorted(excluded), _MAX_VOTERS, _FIXED_SALT)})
         await self._entrance.dial(recipients)
         await asyncio.gather(*(self._entrance.ask(peer, push, wire.Missing) for peer in recipients))
 
-    async def _deliver_to_first(self, peers: Sequence[PeerId], push: wire.PushDocuments) -> None:
-        """Send documents to one peer after another, until one has accepted them. Raises as `deliver` does."""
+    async def _deliver_to_first(self, peers: Sequence[PeerId], push: wire.PushDocuments, new: Sequence[bytes]) -> None:
+        """Send documents to one peer after another, until one has accepted the new ones. Raises as `deliver` does."""
         for peer in peers:
             await self._entrance.ask(peer, push, wire.Missing)  # the peer closes the stream once it has read
-            if await self._has_accepted(peer, push.documents):
+            if await self._has_accepted(peer, new):
                 return
         raise CharterError("no node that stays in the run has taken the document: nothing is known to have changed")
 
@@ -276,9 +276,8 @@ class Steering:
 
         while True:
             await self._update_chain()
-            for data in self._delivered:
-                _check_no_conflict(self.end.rules, data)
-            if all(_includes(self.end.rules, data) for data in self._delivered):
+            self._check_still_valid()
+            if all(is_applied(self.end.rules, data) for data in self._delivered):
                 return self.end
             last_round = self.end.rules.last_round  # 0 while no end is set
             if last_round > 0 and self.end.round >= last_round:
@@ -309,6 +308,18 @@ class Steering:
                 return recovery, await recovery.plan(anyway=True)
         return recovery, await recovery.plan(anyway=True)
 
+    def _check_still_valid(self) -> None:
+        """Raise `CharterError` if a record has put something in force after which the delivered documents are void."""
+        for data in self._delivered:
+            _check_no_conflict(self.end.rules, data)
+        self._document_store.follow_records(self._chain.record, self.end.rules)
+        try:
+            _rules_after(self.rules, self._delivered)
+        except ConflictError:
+            raise
+        except CharterError as error:
+            raise CharterError(f"another decision was recorded first ({error}): type the command again") from None
+
     def _report_chain_progress(self, text: str) -> None:
         if not self._delivered:  # later updates of the chain are short, and the wait has its own line
             self._report(text)
@@ -318,7 +329,7 @@ class Steering:
         its_rules = await self.rules_at(peer)
         for data in documents:
             _check_no_conflict(its_rules, data)
-        return all(_includes(its_rules, data) for data in documents)
+        return all(is_applied(its_rules, data) for data in documents)
 
     def _can_commit_without(self, excluded: Set[PeerId]) -> bool:
         """Return whether the other voters that are online, and not halted, have a quorum and a leader."""
@@ -362,7 +373,7 @@ def _rules_after(rules: Rules, documents: Sequence[bytes]) -> Rules:
     """Return the rules once these documents apply. Raises CharterError if one is invalid or in conflict."""
     for data in documents:
         _check_no_conflict(rules, data)
-        if not _includes(rules, data):
+        if not is_applied(rules, data):
             rules = epochs.apply_document(rules, data)
     return rules
 
@@ -377,7 +388,7 @@ def _check_no_conflict(rules: Rules, data: bytes) -> None:
     document = epochs.decode(data)
     if isinstance(document, SignedKeyChange):
         history = rules.history_from(document.change.first_key)
-        if history is not None and is_overtaken(rules, document.change):
+        if history is not None and rules.has_overtaken(document.change):
             raise CharterError(f"another change has won: {replaced_key_advice(history)}")
     if not isinstance(document, SignedAmendment):
         return
@@ -388,14 +399,3 @@ def _check_no_conflict(rules: Rules, data: bytes) -> None:
         existing = rules.of_epoch(number)
         if existing is not None and existing.digest != digest:
             raise ConflictError(number, f"digest {existing.digest[:16]}")
-
-
-def _includes(rules: Rules, data: bytes) -> bool:
-    """Return whether a document is already part of the rules."""
-    document = epochs.decode(data)
-    if isinstance(document, SignedKeyChange):
-        return any(signed.change == document.change for signed in rules.revoked.key_changes)
-    if not isinstance(document, SignedAmendment):
-        return document.revocation in rules.revoked.entries
-    existing = rules.of_epoch(document.amendment.epoch)
-    return existing is not None and existing.digest == epochs.digest_of(data)

@@ -22,7 +22,6 @@ from swarm.governance.wording import describe_missed_finish
 from swarm.identity.peer_id import PeerId
 from swarm.net.invite import Invite
 from swarm.node.chain_sync import MAX_SOURCES
-from swarm.node.discovery.charters import apply_documents
 from swarm.node.discovery.network import Network, run_as_client
 from swarm.node.lifecycle.paths import CHARTER_NAME
 from swarm.observer.entrance import Entrance, Visitor, enter
@@ -30,6 +29,7 @@ from swarm.observer.model_download import DownloadedBase, ModelDownload
 from swarm.observer.visitor_chain import VisitorChain
 from swarm.storage.chunk_stores import ChunkStores
 from swarm.storage.disk import replace_file
+from swarm.storage.documents import DocumentStore
 from swarm.storage.placement import IN_FILES
 from swarm.storage.store import RECORDS_AT_ONCE, DiskStore
 
@@ -116,9 +116,13 @@ async def fetch_records(invite: Invite, visitor: Visitor, folder: Path, report: 
 
 async def _save_documents(entrance: Entrance, chain: VisitorChain, store: DiskStore) -> Run:
     """Save the valid governance documents that the chain's sources hold, and return the run under the newest rules."""
-    answers = await asyncio.gather(*map(entrance.documents_of, chain.source_peers))
-    documents = tuple(dict.fromkeys(data for answer in answers for data in answer))
-    return await apply_documents(entrance.run.genesis, documents, store)
+    seen = await entrance.read_documents(chain, chain.source_peers)
+    documents = DocumentStore(entrance.run.genesis.rules, store)
+    documents.load()
+    documents.record(seen.log.documents)
+    documents.take(seen.held, seen.heads)
+    await documents.save()
+    return entrance.run.under(documents.newest)
 
 
 async def _save_records(chain: VisitorChain, store: DiskStore) -> None:

@@ -26,7 +26,6 @@ from swarm.chain.voter_set import sample_peers
 from swarm.charter import passport as passports
 from swarm.charter.admission import Admitted
 from swarm.charter.epochs import Rules
-from swarm.charter.holdings import in_force_now, newest_of
 from swarm.charter.rules import OPEN_MEMBER
 from swarm.clock import WallClock
 from swarm.errors import ProtocolError
@@ -45,7 +44,6 @@ from swarm.observer.peer_claims import announcement_to_seen, safe_text, summary_
 from swarm.observer.reporting import make_remarker, run_seen
 from swarm.round.halting import HALTED
 from swarm.storage.documents import DocumentStore
-from swarm.storage.memory_store import MemoryStore
 from swarm.sync.client import ChainClient
 from swarm.telemetry import seen, waiting, warnings
 from swarm.telemetry.facts import AWAITED, VOTERS
@@ -98,7 +96,7 @@ class Watcher:
 
     def __post_init__(self) -> None:
         self._chain = ObservedChain(self.run, self._on_chain_change)
-        self._document_store = DocumentStore(MemoryStore())
+        self._document_store = DocumentStore(self.run.genesis.rules)
         """The amendments and revocations from peers. An observer that gets no records learns of them only here."""
         self._heads: dict[PeerId, int] = {}
         """The newest round of which each answering peer has a record."""
@@ -128,8 +126,10 @@ class Watcher:
     def run_now(self) -> Run:
         """The run under the rules in force. Without records the round is unknown, so the newest amendment counts."""
         position = self._chain.position
-        open_round = position.round + 1 if position.round else None
-        return self.run.under(in_force_now(position.rules, self._document_store.held, open_round))
+        if not position.round:
+            return self.run.under(self._document_store.newest)
+        rules, _ = self._document_store.upcoming(position.rules, position.round + 1)
+        return self.run.under(rules)
 
     async def keep_watching(self, polls: int | None = None) -> None:
         """Poll the run this many times, or by default until the task is cancelled."""
@@ -218,7 +218,7 @@ class Watcher:
         request = wire.GetDocuments()
         answer = await self.caller.try_ask(peer, request, wire.DocumentsAre, wire.MAX_CONTROL_BYTES, _ASK_LIMIT_S)
         if answer:
-            self._document_store.take(self.run.rules, answer.documents)
+            self._document_store.take(answer.documents, answer.heads)
 
     async def _fetch_proposals(self, turn: int) -> None:
         """Exchange the open proposals with the invite's node or the member's peer whose turn it is."""
@@ -231,7 +231,7 @@ class Watcher:
 
     def _rules_and_next_term(self) -> tuple[Rules, int]:
         position = self._chain.position
-        return newest_of(position.rules, self._document_store.held), next_term(self.run, position.voter_set.term)
+        return self._document_store.newest_after(position.rules), next_term(self.run, position.voter_set.term)
 
     def _follow_rules(self, run: Run, now_s: float) -> None:
         """Report a new charter, and forget the peers that the rules in force no longer admit."""

@@ -12,12 +12,13 @@ from contextlib import suppress
 
 from swarm import events
 from swarm.chain.joins import is_still_admitted
-from swarm.chain.position import carried_documents, stored_rules
+from swarm.chain.position import stored_rules
 from swarm.chain.records import Value, value_digest
-from swarm.chain.restarts import read_restart
+from swarm.chain.restarts import listed_documents, read_restart
 from swarm.chain.roster import Roster, read_roster
 from swarm.chain.run import Run
 from swarm.chain.voter_set import VoterSet
+from swarm.charter.admission import Admitted
 from swarm.charter.epochs import GENESIS_RULES
 from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError
@@ -25,6 +26,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.transport import StreamLostError
 from swarm.round.aggregation import Aggregator
+from swarm.round.attempt_rules import AttemptRules
 from swarm.round.attendance import Attendance
 from swarm.round.broadcast import Broadcast
 from swarm.round.checks import MeanChecks
@@ -36,11 +38,14 @@ from swarm.round.fork_watch import ForkWatch
 from swarm.round.halting import HALTED
 from swarm.round.hardware import HardwareCheck
 from swarm.round.local_peer import SHORT_CALL_S, LocalPeer
+from swarm.round.log_sharing import sign_log_head
 from swarm.round.open_round import Call, OpenRound, RoundPhase
+from swarm.round.outcome import AttemptError
 from swarm.round.quality import QualityFloor
 from swarm.round.replica import MAX_ATTEMPT, MAX_ATTEMPT_SKIP, Inbox, Replica
 from swarm.round.verification import Verifier
 from swarm.storage.head import Head
+from swarm.storage.rulebook import RoundRules
 
 
 class Context:
@@ -65,6 +70,10 @@ class Context:
         """The round in which this peer began to hand over its vote, if it is leaving."""
         self.last_round: int | None = None
         """The round after which this peer stops, if it has such a limit."""
+        self._rules_in_force = GENESIS_RULES
+        """The rules that this peer has last reported."""
+        self._amended_in = 0
+        """The last round whose record's documents this peer has acted on."""
 
         self.adopt_rules()
         self.due = due_rule(self.run, peer.announced, self.followers)
@@ -179,9 +188,22 @@ class Context:
 
     def enter_attempt(self, attempt: int) -> None:
         """Move to an attempt, and dismiss the followers of earlier ones, which this peer will no longer lead."""
+        is_new = attempt != self.open_round.attempt
         self.open_round.set_attempt(attempt)
-        self.adopt_rules()
         self.followers.clear_before(self.round, attempt)
+        self.adopt_rules()
+        if is_new:
+            self._offer_own_choice()
+        attempt_rules = self.replica.attempt_rules
+        attempt_rules.current = attempt_rules.for_ballot(self.ballot(attempt))
+
+    def has_other_documents(self, ballot: wire.Ballot) -> bool:
+        """Return whether the documents for an attempt have changed since this peer entered it."""
+        return self.replica.attempt_rules.for_ballot(ballot).rules_id != self.run.rules.in_force
+
+    def leave_attempt(self) -> None:
+        """Return to the rules in force, since an attempt's documents count only once its record is committed."""
+        self.replica.attempt_rules.current = None
 
     def begin_round(self) -> None:
         """Open the next round after the head has moved, and forget everything that belonged to earlier rounds."""
@@ -195,7 +217,9 @@ class Context:
             self.sink(events.IslandEnded(round=self.head.round, updates=ended.partition.updates))
 
         self.followers.clear_before(self.round, 0)
-        self.adopt_rules()
+        self.replica.attempt_rules = AttemptRules(self.replica.attempt_rules.offered)
+        self._update_rulebook()
+        self._offer_own_choice()
         self._begin_due_rule(ended)
         self.means.suspects.follow(self.head.round, self.voter_set.origin.service)
         self.means.suspects.set_voters(self.voter_set)
@@ -209,39 +233,78 @@ class Context:
         self.due.begin(self.run, self.voter_set, self.round, last_roster, roster_s)
 
     def adopt_rules(self) -> None:
-        """Put into force the amendments and revocations that govern the open round.
+        """Act on new governance documents. If peers have joined an attempt, they may have to join it again."""
+        self._update_rulebook()
+        rulebook = self.replica.rulebook
+        attempt_rules = self.replica.attempt_rules
+        if rulebook.own_choice == attempt_rules.offered:
+            return
+        has_joins = self.open_round.is_attempting or self.followers.are_waiting
+        # Older peers apply every document at once, so a run without the log has to keep up with them.
+        if not (has_joins and rulebook.has_log) or attempt_rules.may_interrupt():
+            self._offer_own_choice()
 
-        If that changes the rules, followers that joined under the old ones are dismissed, and receive the documents.
-        """
-        documents = self.replica.rulebook.document_store
-        if self.head.rules.since != documents.carried_since:
-            self._store_recorded_documents()
+    def _offer_own_choice(self) -> None:
+        """Make the due documents those of this peer's attempts, and dismiss followers that have joined under others."""
+        choice = self.replica.rulebook.own_choice
+        self.replica.attempt_rules.offered = choice
+        self.followers.dismiss_under_other_rules(choice.rules_id, self.documents_for_followers())
+
+    def documents_for_followers(self) -> wire.DocumentsAre:
+        """Return the answer to a join that names other rules than those of this peer's attempts."""
+        rulebook = self.replica.rulebook
+        if rulebook.has_log:
+            return wire.DocumentsAre(self.replica.attempt_rules.offered.documents)
+        return wire.DocumentsAre(rulebook.document_store.held)
+
+    def _update_rulebook(self) -> None:
+        """Bring the log and the rules up to date with the head and the requests, and report what has changed."""
+        rulebook = self.replica.rulebook
+        on_record = self.head.rules
+        if on_record.since != self._amended_in:
+            self._amended_in = on_record.since
+            self._follow_recorded_documents()
 
         restarts = (*self.voter_set.restarts, *self.inbox.restarts)
-        restart_epoch = max((read_restart(restart, self.run).epoch for restart in restarts), default=0)
-        has_changed = self.replica.rulebook.adopt(self.head.rules, self.round, restart_epoch)
+        min_epoch = max((read_restart(restart, self.run).epoch for restart in restarts), default=0)
+        rulebook.update(RoundRules(on_record, self.round, min_epoch, listed_documents(self.run, self.voter_set)))
         self.attendance.set_unadmitted(self._find_unadmitted())
-        if has_changed:
-            rules = self.run.rules
-            self.followers.dismiss_under_other_rules(rules.in_force, wire.DocumentsAre(documents.held))
-            self.sink(events.RulesInForce(round=self.round, epoch=rules.epoch, revocations=len(rules.revoked.entries)))
 
-    def _store_recorded_documents(self) -> None:
-        """Copy the amendments and revocations in the records into the document store, and report a new final round."""
+        rules = rulebook.run.rules
+        if rules.in_force != self._rules_in_force:
+            self._rules_in_force = rules.in_force
+            is_from_head = 0 < on_record.since == self.head.round
+            first_round = self.head.round if is_from_head else self.round
+            self.sink(events.RulesInForce(round=first_round, epoch=rules.epoch, revocations=len(rules.revoked.entries)))
+
+    def _follow_recorded_documents(self) -> None:
+        """Add the documents in the records to the log, vouch for it, and report a new final round."""
         documents = self.replica.rulebook.document_store
         rules = self.head.rules
-        documents.carried_since = rules.since
-
-        # Newcomers ask for documents before they can ask for records, so the store needs its own copies.
-        new_documents = documents.hold(carried_documents(self.replica.store.load_record, rules.since))
-        if new_documents:
-            self.peer.in_background(documents.save(new_documents))
-        documents.drop_outvoted(rules)
+        previous_rules = self.replica.rulebook.run.rules
+        documents.follow_records(self.replica.store.load_record, rules)
+        if documents.log.rules.in_force == rules.in_force:
+            sign_log_head(self.peer, documents)
+        self.peer.in_background(documents.save())
 
         # A rollback returns to an earlier epoch, which does not count as calling off a finish.
-        previous_rules = self.replica.rulebook.run.rules
         if rules.last_round or (previous_rules.finish_from and rules.epoch >= previous_rules.epoch):
             self.sink(events.RunFinishing(round=rules.since, last_round=rules.last_round))
+
+    def check_admitted(self, roster: Roster) -> None:
+        """Raise `AttemptError` if a request bans one of the participants, because that must get no more data."""
+        choice = self.replica.attempt_rules.current
+        rules = self.run.rules if choice is None else self.replica.rulebook.rules_with_requests(choice)
+        if rules.in_force == self.run.rules.in_force:
+            return
+        for entry in roster.participants:
+            if entry.passport is None:
+                # Only a volunteer's entry can be compact, and a volunteer signs its own passport.
+                is_admitted = not (rules.revoked.has_key(entry.peer) or rules.revoked.has_peer(entry.peer, entry.peer))
+            else:
+                is_admitted = isinstance(rules.admit(entry.passport, entry.peer, entry.valid_from_s), Admitted)
+            if not is_admitted:
+                raise AttemptError(f"a roster with {entry.peer}, which a new document shuts out")
 
     def _find_unadmitted(self) -> frozenset[PeerId]:
         """Return the peers whose passport in the last record is no longer valid, unless they announce themselves."""
@@ -251,9 +314,10 @@ class Context:
 
         now_s = self.peer.wall_clock()
         invalid = {participant.peer for participant in last.roster.participants if participant.expires_s <= now_s}
-        if self.run.rules.in_force != GENESIS_RULES:
+        upcoming = self.replica.rulebook.upcoming
+        if upcoming.rules.in_force != GENESIS_RULES:
             joins = wire.decode(last.value.roster.payload, wire.Roster).joins
-            invalid |= {join.author for join in joins if not is_still_admitted(join, self.run)}
+            invalid |= {join.author for join in joins if not is_still_admitted(join, upcoming)}
         return frozenset(invalid - self.peer.announced().keys())
 
     def status(self) -> wire.Status:

@@ -39,7 +39,7 @@ def wants_record(ctx: Context) -> bool:
     if any(read_restart(document, ctx.run).undoes for document in ctx.voter_set.restarts):
         return True
     if is_scoring(ctx):
-        is_end_amended = ctx.run.charter.run != ctx.head.rules.charter.run
+        is_end_amended = ctx.replica.rulebook.upcoming.charter.run != ctx.head.rules.charter.run
         return _has_scores(ctx) or is_end_amended
     if is_training_under_way(ctx):
         return False  # the next round of updates serves all the remaining purposes
@@ -76,7 +76,7 @@ def is_record_needed(ctx: Context, roster: Roster) -> bool:
     """Return whether a roster without updates is worth a record."""
     # A peer that has used up its update in a secure sum can contribute again only in the next round.
     has_spent_peer = any(participant.is_spent for participant in roster.participants)
-    if _has_pending_documents(ctx) or _is_finishing(ctx) or has_spent_peer:
+    if ctx.replica.attempt_documents or ctx.voter_set.restarts or _is_finishing(ctx) or has_spent_peer:
         return True
 
     leaving = {participant.peer for participant in roster.participants if participant.leaves}
@@ -112,4 +112,4 @@ def _has_scores(ctx: Context) -> bool:
 
 def _has_pending_documents(ctx: Context) -> bool:
     """Return whether amendments, revocations or restarts are waiting for a record to carry them."""
-    return bool(ctx.replica.rulebook.unrecorded or ctx.voter_set.restarts)
+    return bool(ctx.replica.rulebook.own_choice.documents or ctx.voter_set.restarts)

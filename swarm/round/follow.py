@@ -58,7 +58,7 @@ class Follower:
         self._trainer = trainer
         self._ballot = ballot
         self._offer = offer
-        self._leader = LeaderConnection(ctx, ballot.leader)
+        self._leader = LeaderConnection(ctx, ballot)
         self.has_voted = False
 
         # What the phases produce. Each stays None if the leader skips the message that leads to it.
@@ -216,6 +216,7 @@ class Follower:
         for participant in roster.participants:
             if participant.expires_s <= now_unix_s:
                 raise ProtocolError(f"a roster with {participant.peer}, whose passport has expired")
+        ctx.check_admitted(roster)
         return roster
 
     def _read_proposal(self, proposed: wire.Propose) -> bytes:

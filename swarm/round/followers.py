@@ -135,6 +135,11 @@ class Followers:
         self._join_times_s: dict[_AttemptKey, dict[PeerId, float]] = {}
         """When each follower first joined an attempt, in that order."""
 
+    @property
+    def are_waiting(self) -> bool:
+        """Whether any peer has joined one of this peer's attempts."""
+        return any(self._by_attempt.values())
+
     def add(self, follower: FollowerConnection, now_s: float) -> bool:
         """Add a follower. Return False if it had joined before, in which case its older stream is closed."""
         key = (follower.join.round, follower.join.ballot)

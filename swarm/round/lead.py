@@ -45,6 +45,7 @@ from swarm.round.followers import FollowerConnection, group_by_address
 from swarm.round.forming import Forming
 from swarm.round.joining import make_signed_join, vote_to_propose_again
 from swarm.round.outcome import AttemptError, Committed, ComputedState, Offer, TrainerLink
+from swarm.round.polling import check_own_choice
 from swarm.round.roster_choice import choose_followers
 from swarm.round.shared_steps import (
     Candidate,
@@ -97,15 +98,19 @@ class Leader:
 
         # One ballot must never carry two values. If this peer promised the ballot before, for example before a crash,
         # it may have proposed a value without voting for it, and then it has no trace of that value.
-        if acceptor.promised_in(ctx.round) == self._ballot:
+        # Only this process can know that it has left the attempt before it had a roster.
+        if acceptor.promised_in(ctx.round) == self._ballot and ctx.open_round.unclosed != self._ballot:
             raise AttemptError("this peer has led this attempt before")
+        ctx.open_round.note_unclosed(self._ballot)
         if not await acceptor.promise(ctx.round, self._ballot):
             raise AttemptError("this peer has promised a later attempt")
+        await check_own_choice(ctx)
 
         await ctx.aggregator.measure_for_secure_sum(self._offer)
         self._own_join = make_signed_join(ctx, self._ballot, self._offer, self._trainer.held_out)
         self._has_begun_forming = True
         await self._forming.run()
+        ctx.open_round.note_unclosed(None)
         ctx.open_round.finish_forming()
 
     async def reduce(self) -> None:
@@ -188,7 +193,9 @@ class Leader:
             self._voting.close()
         if self._silence_watch is not None:
             self._silence_watch.cancel()
-        if self._has_begun_forming:
+        # Those that have joined under the leader's revised documents stay, since it begins this attempt again.
+        begins_again = self._ctx.open_round.unclosed == self._ballot and self._ctx.has_other_documents(self._ballot)
+        if self._has_begun_forming and not begins_again:
             for follower in self._forming.followers:
                 follower.dismiss()
 
@@ -242,6 +249,7 @@ class Leader:
         ctx = self._ctx
         signed_roster = self._sign_roster()
         roster = read_roster(signed_roster, ctx.run, ctx.head.state_digest)
+        ctx.check_admitted(roster)
         empty_value = self._empty_value(roster, signed_roster)
         if roster.has_updates:
             return await self._average_updates(roster, empty_value)
@@ -290,14 +298,14 @@ class Leader:
             chunk_digests=(),
             contributors=(),
             state_digest=ctx.head.state_digest,
-            documents=ctx.replica.rulebook.unrecorded,  # amendments and revocations that no record has yet
+            documents=ctx.replica.attempt_documents,
             amended_in=ctx.head.rules.since,  # the last round whose record has such documents
             service=service_after(service_so_far, roster, ()),
             lengths=ctx.means.recorded_lengths(),  # the norms of recent means, which limit the next ones
             ranges=ctx.aggregator.current_ranges(),  # the clipping ranges of secure sums
             step=ctx.head.step_settings,  # the outer learning rate and momentum, if they adapt
             absent=ctx.voter_set.absent_from(ctx.run, roster),
-            finish_from=postponed_finish(ctx.run, ctx.voter_set, ctx.replica.rulebook.unrecorded),
+            finish_from=postponed_finish(ctx.run, ctx.voter_set, ctx.replica.attempt_documents),
         )
 
     def _send_roster(self, roster: Roster, signed_roster: wire.Sealed) -> None:

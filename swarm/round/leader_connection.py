@@ -15,7 +15,6 @@ from typing import Literal, TypeVar
 
 from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError
-from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.net.transport import StreamLostError
@@ -26,7 +25,7 @@ from swarm.round.empty_records import NOT_NEEDED, postpone_record
 from swarm.round.followers import HEARTBEAT_S
 from swarm.round.local_peer import SHORT_CALL_S
 from swarm.round.outcome import AttemptError
-from swarm.round.polling import receive_documents
+from swarm.round.polling import follow_leaders_documents
 from swarm.sovereignty.permit import Permit
 
 F = TypeVar("F", bound=wire.Frame)
@@ -61,9 +60,10 @@ class JoinTimes:
 class LeaderConnection:
     """A follower's connection to the leader of one attempt."""
 
-    def __init__(self, ctx: Context, leader: PeerId) -> None:
+    def __init__(self, ctx: Context, ballot: wire.Ballot) -> None:
         self._ctx = ctx
-        self._leader = leader
+        self._ballot = ballot
+        self._leader = ballot.leader
         self._stream: AuditedStream | None = None
         self._next_frame: wire.LeaderFrame | None = None
         """A message from the leader that no phase has taken yet."""
@@ -157,8 +157,8 @@ class LeaderConnection:
                 ctx.replica.receive_restarts(documents)
                 raise AttemptError("the leader is in a later term")
             case wire.DocumentsAre(documents):
-                if not receive_documents(ctx, documents):  # otherwise the attempt begins again under the new rules
-                    raise AttemptError("the leader follows other rules")
+                follow_leaders_documents(ctx, self._ballot, documents)
+                raise AttemptError("the leader follows other rules")  # If this peer now does too, it joins again.
             case wire.Refusal(code, reason):
                 if code == "ahead":
                     ctx.replica.note_claimed_head(self._leader, ctx.round)

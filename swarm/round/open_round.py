@@ -17,6 +17,7 @@ from swarm.chain.roster import Roster
 from swarm.chain.voter_set import VoterSet
 from swarm.clock import monotonic_s
 from swarm.identity.peer_id import PeerId
+from swarm.net.wire import Ballot
 from swarm.round.claims import Claims
 
 _MAX_SAVED_VALUES = 8
@@ -29,7 +30,7 @@ class RoundPhase(Enum):
     WAITING = auto()
     """No attempt is running: the round is not due yet, or the last attempt has ended."""
     FORMING = auto()
-    """The attempt has no roster yet. A later attempt or a change of the rules may still call this peer away."""
+    """The attempt has no roster yet. A later attempt or other documents may still call this peer away."""
     IN_GROUP = auto()
     """The group is formed, and ends under the rules that it began with. Only a record or a restart interrupts it."""
 
@@ -89,6 +90,8 @@ class OpenRound:
     """The attempt that this peer is in, or was in last. It is 0 before the first."""
     call: Call = Call.NOBODY
     """Whom this peer is calling while it collects joins as a leader."""
+    unclosed: Ballot | None = None
+    """The ballot that this peer has begun to lead, as long as it has not finished collecting the joins."""
     lost_leaders: set[PeerId] = field(default_factory=set[PeerId])
     """Leaders whose streams broke. They count as dead after one more missed probe."""
     attempt_claims: Claims = field(default_factory=Claims)
@@ -164,6 +167,10 @@ class OpenRound:
     def set_call(self, call: Call) -> None:
         """Set whom this leader's status calls to join."""
         self.call = call
+
+    def note_unclosed(self, ballot: Ballot | None) -> None:
+        """Note that this peer begins to lead a ballot, or with None, that it goes on to choose a value."""
+        self.unclosed = ballot
 
     def note_roster(self, roster: Roster) -> None:
         """Note a roster that includes this peer."""

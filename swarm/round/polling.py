@@ -1,8 +1,8 @@
 """Polls other peers for their progress, and exchanges amendments and revocations with them.
 
 Polling is how a peer learns of a record that it has missed, of the attempt that the others are in, and of a dead
-leader. Amendments and revocations, together called *documents*, apply from the next roster on. An attempt that has its
-roster ends under the rules that it began with, while one that is still forming begins again under the new rules.
+leader. Amendments, revocations and key changes, together called *documents*, are requests until a record carries them
+(`attempt_rules.py`).
 """
 
 import asyncio
@@ -13,7 +13,7 @@ from swarm import events
 from swarm.chain.voter_set import sample_peers
 from swarm.charter.admission import Reason
 from swarm.clock import monotonic_s
-from swarm.errors import ProtocolError
+from swarm.errors import CharterError, ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.transport import StreamLostError
@@ -22,6 +22,7 @@ from swarm.round.deadlines import Phase
 from swarm.round.due import poll_interval_s, update_grace_s
 from swarm.round.halting import HALTED
 from swarm.round.local_peer import SHORT_CALL_S
+from swarm.round.outcome import AttemptError
 from swarm.telemetry import warnings
 
 _MAX_POLLED = 32
@@ -221,16 +222,47 @@ async def _push_missing_record(ctx: Context, peer: PeerId, status: wire.Status) 
         await ctx.peer.push([peer], wire.PushRecord(record))
 
 
-def receive_documents(ctx: Context, documents: Sequence[bytes]) -> list[bytes]:
-    """Store amendments and revocations, and return those that were valid and new."""
+def receive_documents(ctx: Context, documents: Sequence[bytes], heads: Sequence[wire.Sealed] = ()) -> list[bytes]:
+    """Take another node's governance documents and the signed heads of its log, and return the valid new ones."""
     store = ctx.replica.rulebook.document_store
-    new_documents = store.take(ctx.head.rules, documents)
-    if new_documents:
-        ctx.peer.in_background(store.save(new_documents))
-        if not ctx.is_in_group:  # a group ends under the rules that it began with
-            ctx.adopt_rules()
-        ctx.inbox.changed.fire()
+    before = (store.log, store.heads)
+    new_documents = ctx.replica.rulebook.take(documents, heads)
+    if new_documents or (store.log, store.heads) != before:
+        _act_on_documents(ctx)
     return new_documents
+
+
+def _act_on_documents(ctx: Context) -> None:
+    ctx.peer.in_background(ctx.replica.rulebook.document_store.save())
+    if not ctx.is_in_group:  # a group ends under the rules that it began with
+        ctx.adopt_rules()
+    ctx.inbox.changed.fire()
+
+
+def follow_leaders_documents(ctx: Context, ballot: wire.Ballot, documents: Sequence[bytes]) -> None:
+    """Take the documents that a leader has sent in answer to a join, so that this peer can join it under its rules.
+
+    Raises:
+        AttemptError: This peer must not take part in an attempt with these documents.
+    """
+    receive_documents(ctx, documents)
+    if not ctx.replica.rulebook.has_log:
+        return  # The leader has sent all that it holds, and both now guess the same from that.
+    try:
+        ctx.replica.attempt_rules.follow(ballot, ctx.replica.rulebook.check_choice(documents))
+    except CharterError as error:
+        raise AttemptError(f"the leader's documents are refused: {error}") from None
+
+
+async def check_own_choice(ctx: Context) -> None:
+    """Raise `AttemptError` if this leader lacks a document that its restart lists, after asking others for it."""
+    try:
+        ctx.replica.rulebook.check_choice(ctx.replica.attempt_documents)
+    except CharterError as error:
+        others = sorted({*ctx.peer.seeds, *ctx.peer.announced()} - {ctx.me})
+        asked = sample_peers(others, _VOTERS_POLLED, f"{ctx.me}/{monotonic_s()}")
+        await asyncio.gather(*(ask_documents(ctx, peer) for peer in asked))
+        raise AttemptError(str(error)) from None
 
 
 def read_documents(ctx: Context) -> None:
@@ -239,8 +271,9 @@ def read_documents(ctx: Context) -> None:
     Raises:
         StateError: They cannot be read.
     """
-    new_documents = receive_documents(ctx, ctx.replica.store.load_documents())
+    new_documents = ctx.replica.rulebook.document_store.scan_folder()
     if new_documents:
+        _act_on_documents(ctx)
         recipients = {*ctx.voter_set.voters, *ctx.peer.announced(), *ctx.peer.seeds} - {ctx.me}
         ctx.peer.in_background(ctx.peer.push(sorted(recipients), wire.PushDocuments(tuple(new_documents))))
 
@@ -251,4 +284,4 @@ async def ask_documents(ctx: Context, peer: PeerId) -> None:
         answer = await ctx.peer.caller.ask(
             peer, wire.GetDocuments(), wire.DocumentsAre, wire.MAX_CONTROL_BYTES, _ASK_LIMIT_S
         )
-        receive_documents(ctx, answer.documents)
+        receive_documents(ctx, answer.documents, answer.heads)

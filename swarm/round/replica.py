@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 
 from swarm.chain.position import check_opening_is_timely, newer_restart
 from swarm.chain.records import Decided, Record, Value, round_of, rules_after
-from swarm.chain.restarts import ballot_term, check_signers, read_restarts
+from swarm.chain.restarts import ballot_term, check_signers, check_voters_are_members, read_restarts
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
 from swarm.chain.schedule import next_step, step_without_results
@@ -24,12 +24,13 @@ from swarm.net import wire
 from swarm.net.tasks import Signal
 from swarm.net.transport import Buffer
 from swarm.round.acceptor import Acceptor
+from swarm.round.attempt_rules import AttemptRules
 from swarm.round.claims import Claims
 from swarm.round.halting import Halting, HaltMarker
 from swarm.storage.checkpoints import Checkpoints
-from swarm.storage.documents import Rulebook
 from swarm.storage.head import Head, Successor, compute_successor, head_after
 from swarm.storage.residual import residual_store
+from swarm.storage.rulebook import Rulebook
 from swarm.storage.store import Store
 from swarm.storage.stored_chain import Archive, load_restarts
 from swarm.storage.tokens import limit_claims
@@ -148,17 +149,26 @@ class Replica:
     checkpoints: Checkpoints
     inbox: Inbox = field(default_factory=Inbox)
     archive: Archive = field(init=False)
+    attempt_rules: AttemptRules = field(init=False)
     step_cpu_s: float = 0.0
     """The processor time of the last outer step, for benchmarks. It is in no event, because equal runs differ in it."""
     _successor: Successor | None = None
 
     def __post_init__(self) -> None:
+        self.attempt_rules = AttemptRules(self.rulebook.own_choice)
         self.archive = Archive(self.run, self.store)
 
     @property
     def run(self) -> Run:
-        """The run under the rules in force for the open round."""
-        return self.rulebook.run.of_round(self.round)
+        """The run under the rules in force, or during an attempt, under those that its record would put in force."""
+        choice = self.attempt_rules.current
+        return (self.rulebook.run if choice is None else choice.run).of_round(self.round)
+
+    @property
+    def attempt_documents(self) -> tuple[bytes, ...]:
+        """The governance documents that the record of the running attempt would carry."""
+        choice = self.attempt_rules.current
+        return () if choice is None else choice.documents
 
     @property
     def residuals(self) -> ChunkStore:
@@ -335,7 +345,8 @@ class Replica:
         newest = newer_restart(self.run, documents, self.voter_set.term, known)
         if newest is None or ballot_term(self.run, newest) <= self.pending_term:
             return
-        check_signers(documents[-1], self.run, self.run.rules)
+        check_signers(documents[-1], self.run, self.rulebook.upcoming.rules)
+        check_voters_are_members(self.run, newest, self.head.rules)
         check_opening_is_timely(self.run, documents[-1], self.head.position, known)
 
         self.inbox.restarts = documents

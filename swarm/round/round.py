@@ -133,6 +133,7 @@ async def run_round(ctx: Context, trainer: TrainerLink) -> Finished | Behind:
             case None:
                 continue  # the attempt was interrupted, and the next pass handles the cause
 
+        ctx.open_round.note_unclosed(None)  # An attempt that has failed is not led again.
         failures += 1
         await _recover_from_failure(ctx, trainer, outcome)
         await asyncio.sleep(_backoff_s(ctx.me, failures))
@@ -171,7 +172,6 @@ async def _run_attempt(ctx: Context, trainer: TrainerLink, attempt: int, offer: 
     role = role_class(ctx, trainer, ballot, offer)
 
     ctx.open_round.begin_attempt()
-    rules_at_start = ctx.run.rules.in_force
     task = asyncio.create_task(take_part(role))
     try:
         while not task.done():
@@ -179,17 +179,20 @@ async def _run_attempt(ctx: Context, trainer: TrainerLink, attempt: int, offer: 
             if ctx.inbox.record is not None or ctx.replica.is_restart_due or ctx.replica.is_halted:
                 return None
             # Later rounds and attempts are mere claims, which must not stop an attempt that has its roster.
-            if ctx.open_round.is_forming:
-                if ctx.replica.is_behind or ctx.inbox.called_attempt > attempt:
-                    return None
-                if ctx.run.rules.in_force != rules_at_start:
-                    return None
+            if ctx.open_round.is_forming and (ctx.replica.is_behind or ctx.inbox.called_attempt > attempt):
+                return None
+            if ctx.open_round.is_forming and ctx.has_other_documents(ballot):
+                return None
             await first_of(wait_until_done(task), ctx.inbox.changed.wait())
-        return task.result()
+
+        outcome = task.result()
+        joins_again = isinstance(outcome, Aborted) and ctx.open_round.is_forming and ctx.has_other_documents(ballot)
+        return None if joins_again else outcome
     finally:
         ctx.open_round.end_attempt()
         ctx.aggregator.end_attempt()
         await cancel_all(task)
+        ctx.leave_attempt()
 
 
 async def _commit_pushed_record(ctx: Context) -> Committed | None:

@@ -81,8 +81,8 @@ async def serve_round(ctx: Context, stream: AuditedStream, request: wire.Request
         case wire.GetRestarts():
             # Pending restarts come first, because a founder must know of them to sign a later one.
             await stream.send(wire.RestartsAre(ctx.inbox.restarts or load_restarts(ctx.replica.store)))
-        case wire.PushDocuments(documents):
-            receive_documents(ctx, documents)
+        case wire.PushDocuments(documents, heads):
+            receive_documents(ctx, documents, heads)
         case wire.CallToAttempt():
             _receive_call(ctx, request, stream.remote)
         case wire.CastQuality() | wire.NoQuality():
@@ -141,7 +141,7 @@ async def _serve_join(ctx: Context, stream: AuditedStream, signed_join: wire.Sea
 
     If the join is not accepted, return the answer that tells its author why.
     """
-    join, participant = read_join(signed_join, ctx.run)
+    join, participant = read_join(signed_join, ctx.replica.rulebook.upcoming.of_round(ctx.round))
     if signed_join.author != stream.remote:
         raise ProtocolError("a join that belongs to another peer")
     if ctx.replica.is_halted:
@@ -154,11 +154,12 @@ async def _serve_join(ctx: Context, stream: AuditedStream, signed_join: wire.Sea
     answer = _answer_if_out_of_step(ctx, join, stream.remote)
     if answer is not None:
         return answer
-    if join.rules != ctx.run.rules.in_force:
-        # The sender may know documents that this peer lacks. If it does not, the sender is the one that needs some.
+    if join.rules != ctx.replica.attempt_rules.offered.rules_id:
+        # The sender may have requests that this peer lacks. Otherwise it has to take this peer's choice.
         await ask_documents(ctx, stream.remote)
-        if join.rules != ctx.run.rules.in_force:
-            return wire.DocumentsAre(ctx.replica.rulebook.document_store.held)
+        if join.rules != ctx.replica.attempt_rules.offered.rules_id:
+            return ctx.documents_for_followers()
+    read_join(signed_join, ctx.replica.attempt_rules.offered.run.of_round(ctx.round))  # The roster must admit it too.
 
     _check_ballot(ctx, join.ballot)
     if join.ballot.leader != ctx.me:

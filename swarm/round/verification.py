@@ -104,7 +104,7 @@ class Verifier:
 
         ranges_K = None if run.secure is None else self._aggregator.masks.ranges(run, roster.round)
         means = RosterMeans(
-            run, roster, Recomputation(run, roster, ranges_K), self._peer.caller, self._replica.rulebook.unrecorded
+            run, roster, Recomputation(run, roster, ranges_K), self._peer.caller, self._replica.attempt_documents
         )
         self.convictions.remember(means, sampling.checkers)
         check = SampleCheck(means, sampling, kept, limits, partial(self._on_finding, means))

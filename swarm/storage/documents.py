@@ -1,36 +1,51 @@
-"""Keeps a peer's governance documents (amendments, revocations and key changes), and derives the rules in force.
+"""Keeps a node's log of governance documents, its certificate, and the requests that wait for a record.
 
-Each document is a file in STATE/governance, and a file that somebody puts there is picked up in the next round. The
-rules in force follow from a verified record together with these documents (`swarm.charter.holdings`). Documents are
-kept even after a record has carried them, so that a peer that asks gets all of them, and can verify every one starting
-from the charter.
+`swarm.charter.log` explains the log and the requests. Peers, servers, commands and offline tools all get their rules
+from a `DocumentStore`. Its log grows in two ways: by verified commit records, and by the certificates of
+`swarm.chain.log_heads`. It never shrinks, so neither a rollback nor a server can make a node forget a decision.
 
-Rules are *on record* once a commit record has carried their documents. An *epoch* is the number of an amendment.
+Each document is a file in STATE/governance, and a file that somebody puts there is picked up as a request. The file
+`log` beside them has their order.
 """
 
-from collections.abc import Sequence
+import asyncio
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
 
 from swarm import events
-from swarm.chain.run import Run
+from swarm.chain.log_heads import LogHeads
+from swarm.chain.position import carried_documents, stored_documents
+from swarm.chain.records import LoadRecord
 from swarm.charter.amendment import SignedAmendment
 from swarm.charter.epochs import Rules, SignedDocument, decode, digest_of
-from swarm.charter.holdings import (
-    Accepted,
-    Equivocation,
-    Rejected,
-    describe_quota,
-    find_outvoted,
-    in_force_for,
-    judge,
-    keys_over_quota,
-    newest_of,
-)
 from swarm.charter.key_change import SignedKeyChange, describe_key_change
+from swarm.charter.log import (
+    Accepted,
+    AlreadyKnown,
+    Equivocation,
+    Log,
+    Rejected,
+    Requests,
+    Verdict,
+    apply_in_order,
+    is_applied,
+    is_due,
+)
 from swarm.charter.wording import describe_revocation
-from swarm.storage.store import Store
+from swarm.compat import unordered_documents
+from swarm.errors import CharterError, ProtocolError, StateError
+from swarm.net import wire
+from swarm.storage.memory_store import MemoryStore
+from swarm.storage.store import DiskStore, Store
+from swarm.versioning import serialization
 
 MAX_AT_ONCE = 4_096
-"""The maximum number of documents that are read from one message. The remainder arrives with the next."""
+"""The maximum number of new documents that are read from one message. The remainder arrives with the next."""
+MAX_REFUSED_AT_ONCE = 64
+"""After this many invalid documents, the rest of a message is ignored."""
 MAX_REPORTED = 256
 """The maximum number of different refusals that are reported, so that endless nonsense cannot fill a log."""
 _DIGEST_DIGITS_IN_NAME = 16
@@ -39,94 +54,331 @@ KEY_CHANGE = "key change"
 WITHDRAWAL = "withdrawal"
 
 
+class StoredLog(msgspec.Struct, frozen=True, kw_only=True):
+    """The content of the file STATE/governance/log."""
+
+    version: int = 1
+    documents: tuple[bytes, ...]
+    """The entries of the log."""
+    heads: tuple[wire.Sealed, ...]
+    requests: tuple[str, ...]
+    """The digests of the requests, in the order of their arrival."""
+
+
 class DocumentStore:
-    """One peer's governance documents, each of which was valid when it arrived.
+    """One node's governance documents. Methods that touch the state folder raise StateError if the disk fails."""
 
-    Methods that touch the state folder raise StateError if the disk fails.
-    """
-
-    def __init__(self, store: Store, sink: events.Sink = lambda event: None) -> None:
-        self.held: tuple[bytes, ...] = ()
-        """The encoded documents, in the order in which they were accepted."""
-        self.carried_since = 0
-        """The last round whose record carries documents, all of which are in `held`."""
-        self._store = store
+    def __init__(
+        self, founding_rules: Rules, store: Store | None = None, sink: events.Sink = lambda event: None
+    ) -> None:
+        """Begin with an empty log. Without a `store`, the documents are only kept in memory."""
+        self._founding_rules = founding_rules
+        self.log = Log(founding_rules)
+        self._requests = Requests.after(self.log)
+        self._heads = LogHeads()
+        self._store = MemoryStore() if store is None else store
         self._sink = sink
+        self._digests: set[str] = set()
+        """The digests of `held`."""
+        self._followed = founding_rules.in_force
+        """The rules of the chain that `follow_records` has read last."""
         self._reported: set[str] = set()
         """The reasons of the refusals so far. Each is reported once, however often its document arrives."""
 
-    def take(self, rules: Rules, documents: Sequence[bytes]) -> list[bytes]:
-        """Accept and return the new documents that are valid under the rules on record and the documents held."""
-        # One document may become valid only through another, so rejected ones are tried again while any is accepted.
-        # Each pending document maps to the code and the reason of its latest rejection.
-        pending: dict[bytes, tuple[str, str]] = dict.fromkeys(documents[:MAX_AT_ONCE], ("", ""))
-        accepted: list[bytes] = []
-        made_progress = True
-        while made_progress and pending:
-            made_progress = False
-            for data in list(pending):
-                match judge(rules, self.held, data):
-                    case Accepted():
-                        del pending[data]
-                        self._accept(data, rules)
-                        accepted.append(data)
-                        made_progress = True
-                    case Rejected(code, reason):
-                        pending[data] = code, reason
-                    case Equivocation(epoch, signers, reason):
-                        del pending[data]
-                        event = events.MembersEquivocated(epoch=epoch, signers=tuple(sorted(signers)), reason=reason)
-                        self._report_once(reason, event)
-                    case _:
-                        del pending[data]
+        self._saving = asyncio.Lock()
+        self._in_files: set[bytes] = set()
+        self._saved_log = self._encode_log()
 
-        if accepted:
-            for reason in map(describe_quota, sorted(keys_over_quota(rules, self.held))):
-                self._report_once(reason, events.DocumentRefused(code="too_many", reason=reason))
-        for code, reason in pending.values():
-            self._report_once(reason, events.DocumentRefused(code=code, reason=reason))
-        return accepted
+    # --- reading ------------------------------------------------------------------------------------------------------
 
-    def hold(self, documents: Sequence[bytes]) -> list[bytes]:
-        """Accept the documents that a verified record has carried without judging them, and return the new ones."""
-        known_digests = {digest_of(data) for data in self.held}
-        new_documents = [data for data in documents if digest_of(data) not in known_digests]
-        self.held = (*self.held, *new_documents)
-        return new_documents
+    @property
+    def requests(self) -> tuple[bytes, ...]:
+        """The documents that wait for a record, in the order of their arrival."""
+        return self._requests.documents
 
-    def drop_outvoted(self, on_record: Rules) -> None:
-        """Delete the documents that have lost to one on record. A restarting peer might otherwise follow them."""
-        for outvoted in find_outvoted(on_record, self.held):
-            self.held = tuple(data for data in self.held if data != outvoted)
-            self._store.drop_document(outvoted)
-            document = decode(outvoted)
-            reason = f"{describe_document(document, on_record)}: another {_kind_of(document)} is on record instead"
-            self._report_once(reason, events.DocumentRefused(code="refused", reason=reason))
+    @property
+    def held(self) -> tuple[bytes, ...]:
+        """The entries of the log, followed by the requests."""
+        return (*self.log.documents, *self.requests)
 
-    def scan_folder(self, rules: Rules) -> list[bytes]:
-        """Scan the state folder, and accept and return the new valid documents in it."""
-        return self.take(rules, self._store.load_documents())
+    @property
+    def heads(self) -> tuple[wire.Sealed, ...]:
+        """The signed heads that this node passes on with its documents."""
+        return self._heads.signed
 
-    async def save(self, documents: Sequence[bytes]) -> None:
-        """Write documents into the state folder."""
+    @property
+    def certified_length(self) -> int:
+        """The length of the log if this node has its certificate, and otherwise 0."""
+        return len(self.log.documents) if self._heads.certifies(self.log) else 0
+
+    @property
+    def newest(self) -> Rules:
+        """The rules once all requests are recorded, even those that are for a later round."""
+        return self._requests.newest
+
+    def entries_after(self, on_record: Rules) -> tuple[bytes, ...]:
+        """Return the entries that a chain with these rules lacks, because it is behind or was rolled back."""
+        if on_record.in_force == self.log.rules.in_force:
+            return ()
+        return tuple(data for data in self.log.documents if not is_applied(on_record, data))
+
+    def newest_after(self, on_record: Rules) -> Rules:
+        """Like `newest`, but keep what a chain with these rules knows about the run's last rounds."""
+        rules, _ = apply_in_order(on_record, (*self.entries_after(on_record), *self.requests))
+        return rules
+
+    def upcoming(self, on_record: Rules, round_number: int) -> tuple[Rules, tuple[bytes, ...]]:
+        """Return the rules if a round's record carried all that is due, and those documents in their order."""
+        due = [data for data in self.requests if is_due(data, round_number)]
+        return apply_in_order(on_record, (*self.entries_after(on_record), *due))
+
+    def listed_by_restart(self, on_record: Rules, round_number: int) -> tuple[str, ...]:
+        """Return the `documents` of a new restart from a record with these rules, in a run at this round."""
+        if not self.log.rules.has_log:
+            return ()  # Older peers would refuse the field.
+        _, documents = self.upcoming(on_record, round_number)
+        return tuple(map(digest_of, documents))
+
+    def omitted_by_restart(self, on_record: Rules, listed: Sequence[str]) -> list[bytes]:
+        """Return the entries that could not be recorded again after the documents which a restart lists."""
+        entries = self.entries_after(on_record)
+        rules, _ = apply_in_order(on_record, (*self.with_digests(listed), *entries))
+        return [data for data in entries if not is_applied(rules, data)]
+
+    def with_digests(self, digests: Sequence[str], offered: Iterable[bytes] = ()) -> list[bytes]:
+        """Return the held or offered documents that have these digests, in the order of the digests."""
+        found: dict[str, list[bytes]] = {digest: [] for digest in digests}
+        for data in (*self.held, *offered) if digests else ():
+            with suppress(CharterError, KeyError):
+                found[digest_of(data)].append(data)
+        return [data for copies in found.values() for data in copies]
+
+    # --- the log ------------------------------------------------------------------------------------------------------
+
+    def follow_records(self, load_record: LoadRecord, on_record: Rules) -> None:
+        """Add to the log what a verified chain has carried, given the rules after its last record."""
+        if on_record.in_force == self._followed:
+            return
+        with suppress(ProtocolError):  # A damaged record is fetched again, and the next call then succeeds.
+            self.record(carried_documents(load_record, on_record.since))
+            self._followed = on_record.in_force
+
+    def record(self, documents: Sequence[bytes]) -> None:
+        """Add the documents of a chain, from its first record on. Entries that only this node has stay behind them."""
+        recorded = {digest_of(data) for data in documents}
+        if recorded <= self.log.digests:
+            return
+        if self.log.digests <= recorded:
+            log = self.log.extended(documents)
+            if log.digests == recorded:
+                self._set_log(log)
+                return
+
+        # The voters that knew those entries were lost, and the founders have restarted the run without them.
+        earlier = self.log
+        self._set_log(Log(self._founding_rules).extended(documents).extended(earlier.documents))
+        for data in earlier.documents:
+            if digest_of(data) not in self.log.digests:
+                told = describe_document(decode(data), earlier.rules)
+                advice = "was decided, but a restart has continued the run without it. Decide it again if you want it"
+                self._refuse(Rejected("refused", f"{told}: this {advice}"))
+
+    def _set_log(self, log: Log) -> None:
+        """Adopt a longer log, and drop the requests that it has settled."""
+        if log is self.log:
+            return
+        waiting = [data for data in self.requests if digest_of(data) not in log.digests]
+        for data in log.documents:
+            self._announce(data, log.rules)
+        self.log = log
+        self._heads.forget_before(log)
+
+        self._requests = Requests.after(log)
+        outvoted = () if log.rules.has_log else unordered_documents.find_outvoted(log.rules, waiting)
+        for data in waiting:
+            verdict = self._requests.judge(data, self.held)
+            if isinstance(verdict, Accepted) or not (log.rules.has_log or data in outvoted):
+                self._requests = self._requests.plus(data)
+            else:
+                told = describe_document(decode(data), log.rules)
+                cause = verdict.reason if isinstance(verdict, Rejected) else "another one is on record instead"
+                self._refuse(Rejected("refused", f"{told}: this has no effect, because {cause}"))
+        self._digests = {digest_of(data) for data in self.held}
+
+    # --- requests -----------------------------------------------------------------------------------------------------
+
+    def take(self, documents: Sequence[bytes], heads: Sequence[wire.Sealed] = ()) -> list[bytes]:
+        """Take another node's documents, as entries as far as they are certified, and return the valid new ones."""
+        known = set(self.held)
+        unknown = [data for data in documents if data not in known][:MAX_AT_ONCE]
+        if heads:
+            in_log = set(self.log.documents)
+            # A head may also be for requests that this node has got from somebody else.
+            offered = [data for data in documents if data not in in_log][:MAX_AT_ONCE] or self.requests
+            self._set_log(self._heads.longest_certified(self.log, offered, heads))
+
+        if self.log.rules.has_log:
+            self._take_in_order(unknown)
+        else:
+            self.take_unordered(unknown)
+        return [data for data in self.held if data not in known]
+
+    def take_answers(self, answers: Iterable[wire.DocumentsAre]) -> None:
+        """Take the documents of several nodes. The longest list comes first, since it probably includes the others."""
+        for answer in sorted(answers, key=lambda answer: -len(answer.documents)):
+            self.take(answer.documents, answer.heads)
+
+    def _take_in_order(self, documents: Sequence[bytes]) -> None:
+        refused = 0
         for data in documents:
-            kind = _kind_of(decode(data)).replace(" ", "-")
-            name = f"{kind}-{digest_of(data)[:_DIGEST_DIGITS_IN_NAME]}.json"
-            await self._store.save_document(name, data)
+            verdict = self._judge(data)
+            if isinstance(verdict, Accepted):
+                self.hold([data])
+            elif not isinstance(verdict, AlreadyKnown):
+                self._refuse(verdict)
+                refused += 1
+            if refused >= MAX_REFUSED_AT_ONCE:
+                return
 
-    def _accept(self, data: bytes, rules: Rules) -> None:
-        self.held = (*self.held, data)
+    def take_unordered(self, documents: Sequence[bytes]) -> list[Rejected | Equivocation]:
+        """Take documents whose order is unknown, such as files, and return the verdicts on those that are invalid."""
+        # One document may become valid only through another, so rejected ones are tried again while any is accepted.
+        pending = unordered_documents.guess_order(self.newest, documents)
+        while True:
+            refusals: dict[bytes, Rejected | Equivocation] = {}
+            held_before = len(self._digests)
+            for data in pending:
+                verdict = self._judge(data)
+                if isinstance(verdict, Accepted):
+                    self.hold([data])
+                elif not isinstance(verdict, AlreadyKnown):
+                    refusals[data] = verdict
+            if len(self._digests) == held_before:
+                break
+            pending = list(refusals)
+
+        for verdict in refusals.values():
+            self._refuse(verdict)
+        return list(refusals.values())
+
+    def hold(self, documents: Iterable[bytes]) -> None:
+        """Keep documents as requests without judging them."""
+        for data in documents:
+            if digest_of(data) not in self._digests:
+                self._announce(data, self.newest)
+                self._requests = self._requests.plus(data)
+
+    def _judge(self, data: bytes) -> Verdict:
+        verdict = self._requests.judge(data, self.held)
+        if self.log.rules.has_log:
+            return verdict
+        return unordered_documents.revise_verdict(verdict, self.log.rules, self.requests, data)
+
+    def _announce(self, data: bytes, rules: Rules) -> None:
+        """Report a document, unless it is held already."""
+        digest = digest_of(data)
+        if digest in self._digests:
+            return
+        self._digests.add(digest)
         document = decode(data)
-        description = describe_document(document, rules)
         member = document.change.member if isinstance(document, SignedKeyChange) else ""
-        self._sink(
-            events.DocumentTaken(kind=_kind_of(document), digest=digest_of(data), told=description, member=member)
-        )
+        told = describe_document(document, rules)
+        self._sink(events.DocumentTaken(kind=_kind_of(document), digest=digest, told=told, member=member))
 
-    def _report_once(self, reason: str, event: events.AnyEvent) -> None:
-        if reason not in self._reported and len(self._reported) < MAX_REPORTED:
-            self._reported.add(reason)
-            self._sink(event)
+    def _refuse(self, verdict: Rejected | Equivocation) -> None:
+        """Report a refusal, unless the same one has been reported."""
+        if verdict.reason in self._reported or len(self._reported) >= MAX_REPORTED:
+            return
+        self._reported.add(verdict.reason)
+        if isinstance(verdict, Rejected):
+            self._sink(events.DocumentRefused(code=verdict.code, reason=verdict.reason))
+        else:
+            signers = tuple(sorted(verdict.both))
+            self._sink(events.MembersEquivocated(epoch=verdict.epoch, signers=signers, reason=verdict.reason))
+
+    # --- the state folder ---------------------------------------------------------------------------------------------
+
+    def load(self) -> None:
+        """Read the log, the documents in the stored records, and the requests."""
+        stored = self.load_log()
+        files = self._store.load_documents()
+        self._take_in_order(self.with_digests(stored.requests, files))
+        self.scan_folder()
+        self._in_files.update(set(files).intersection(self.held))
+
+    def load_log(self) -> StoredLog:
+        """Read the log and the stored records, which are all that a folder of an earlier release has."""
+        stored = decode_log(self._store.load_log())
+        self.take_stored(stored)
+        self.record(stored_documents(self._store.load_record))
+        self._saved_log = serialization.to_msgpack(stored)
+        return stored
+
+    def take_stored(self, stored: StoredLog) -> None:
+        """Adopt a log that this machine has saved. Its entries are verified again, but need no certificate."""
+        self._set_log(self.log.extended(stored.documents))
+        self.take((), stored.heads)
+
+    def scan_folder(self) -> list[bytes]:
+        """Take the files in the state folder, and return the valid new ones."""
+        known = set(self.held)
+        self.take_unordered([data for data in self._store.load_documents() if data not in known])
+        return [data for data in self.held if data not in known]
+
+    async def save(self) -> None:
+        """Bring the state folder up to date."""
+        async with self._saving:
+            held = self.held
+            for data in held:
+                if data not in self._in_files:
+                    await self._store.save_document(file_name(data), data)
+                    self._in_files.add(data)
+            for data in self._in_files.difference(held):
+                self._store.drop_document(data)
+                self._in_files.remove(data)
+            await self.save_log()
+
+    async def save_log(self) -> None:
+        """Save the log without the requests' files, which is all that a command remembers."""
+        encoded = self._encode_log()
+        if encoded != self._saved_log:
+            await self._store.save_log(encoded)
+            self._saved_log = encoded
+
+    def _encode_log(self) -> bytes:
+        requests = tuple(map(digest_of, self.requests))
+        return serialization.to_msgpack(StoredLog(documents=self.log.documents, heads=self.heads, requests=requests))
+
+
+def decode_log(data: bytes | None) -> StoredLog:
+    """Decode the file STATE/governance/log, which is absent until there is a document. Raises `StateError`."""
+    if data is None:
+        return StoredLog(documents=(), heads=(), requests=())
+    try:
+        stored = msgspec.msgpack.decode(data, type=StoredLog)
+    except msgspec.DecodeError as error:
+        raise StateError(
+            f"the file governance/log is damaged ({error}): delete it, and it is restored from the run's records"
+        ) from None
+    if stored.version != 1:
+        raise StateError("the file governance/log was written by a newer release: upgrade this machine")
+    return stored
+
+
+def read_documents(founding_rules: Rules, state: Path) -> DocumentStore:
+    """Return the documents in a state folder without changing it, since its peer may be running. Raises StateError."""
+    documents = DocumentStore(founding_rules, DiskStore(state, read_only=True))
+    if (state / "governance").is_dir():
+        documents.load()
+    else:
+        documents.load_log()
+    return documents
+
+
+def file_name(data: bytes) -> str:
+    """Return the name of a document's file in STATE/governance."""
+    kind = _kind_of(decode(data)).replace(" ", "-")
+    return f"{kind}-{digest_of(data)[:_DIGEST_DIGITS_IN_NAME]}.json"
 
 
 def describe_document(document: SignedDocument, rules: Rules) -> str:
@@ -146,28 +398,3 @@ def _kind_of(document: SignedDocument) -> str:
     if isinstance(document, SignedAmendment):
         return "amendment"
     return "revocation" if document.revocation.data is None else WITHDRAWAL
-
-
-class Rulebook:
-    """The rules in force at one peer, and the documents that they come from."""
-
-    def __init__(self, genesis: Run, document_store: DocumentStore) -> None:
-        self.document_store = document_store
-        self.unrecorded: tuple[bytes, ...] = ()
-        """The documents that are in force here, but on no record yet. The next proposed value carries them."""
-        self._genesis = genesis
-        self._adopted: Run | None = None
-
-    @property
-    def run(self) -> Run:
-        """The run under the rules in force. Before this peer has a head, these are the newest rules that it holds."""
-        if self._adopted is not None:
-            return self._adopted
-        return self._genesis.under(newest_of(self._genesis.rules, self.document_store.held))
-
-    def adopt(self, on_record: Rules, round_number: int, min_epoch: int = 0) -> bool:
-        """Apply the documents that govern a round on top of the rules on record. Return whether the rules changed."""
-        previous_run = self._genesis if self._adopted is None else self._adopted
-        rules, self.unrecorded = in_force_for(on_record, self.document_store.held, round_number, min_epoch)
-        self._adopted = self._genesis.under(rules)
-        return rules.in_force != previous_run.rules.in_force

@@ -29,6 +29,7 @@ class MemoryStore:
         self._acceptor: bytes | None = None
         self._restarts: bytes | None = None
         self._documents: dict[str, bytes] = {}
+        self._log: bytes | None = None
         self._records: dict[int, bytes] = {}
         self._results: dict[tuple[int, bytes], bytes] = {}
         self._snapshots: dict[int, tuple[Readable, ...]] = {}
@@ -55,6 +56,12 @@ class MemoryStore:
 
     def drop_document(self, data: bytes) -> None:
         self._documents = {name: document for name, document in self._documents.items() if document != data}
+
+    def load_log(self) -> bytes | None:
+        return self._log
+
+    async def save_log(self, data: bytes) -> None:
+        self._log = data
 
     def load_record(self, round_number: int) -> bytes | None:
         return self._records.get(round_number)

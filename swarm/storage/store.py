@@ -53,6 +53,8 @@ from swarm.storage.evidence_folder import EvidenceFolder
 from swarm.storage.tensors import open_vectors, safetensors_header, safetensors_parts
 from swarm.vector.grid import Buffer, DType, Readable, bytes_of
 
+LOG_NAME = "log"
+"""The file in STATE/governance that has the order of the others."""
 KEPT_SNAPSHOTS = 2
 """The newest snapshot, and the one before it in case the newest is damaged."""
 KEPT_ASIDE = 2
@@ -111,6 +113,14 @@ class Store(Protocol):
 
     def drop_document(self, data: bytes) -> None:
         """Delete every governance document with exactly this content."""
+        ...
+
+    def load_log(self) -> bytes | None:
+        """Return the encoded log, which has the order of the governance documents."""
+        ...
+
+    async def save_log(self, data: bytes) -> None:
+        """Replace the encoded log."""
         ...
 
     def load_record(self, round_number: int) -> bytes | None:
@@ -299,7 +309,7 @@ class DiskStore:
         folder = self.folder / "governance"
         with disk_errors(folder):
             paths = sorted(path for path in folder.iterdir() if path.is_file() and not path.name.endswith(".new"))
-            paths = [path for path in paths if path.stat().st_size <= MAX_DOCUMENT_BYTES]
+            paths = [path for path in paths if path.name != LOG_NAME and path.stat().st_size <= MAX_DOCUMENT_BYTES]
         contents = [read_file(path) for path in paths]
         return [data for data in contents if data is not None]
 
@@ -312,6 +322,12 @@ class DiskStore:
             for path in folder.iterdir():
                 if path.is_file() and path.stat().st_size == len(data) and path.read_bytes() == data:
                     remove_file(path)
+
+    def load_log(self) -> bytes | None:
+        return read_file(self.folder / "governance" / LOG_NAME)
+
+    async def save_log(self, data: bytes) -> None:
+        await write_file(self.folder / "governance" / LOG_NAME, [data])
 
     def load_record(self, round_number: int) -> bytes | None:
         return read_file(self._record_path(round_number))

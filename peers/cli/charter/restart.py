@@ -20,7 +20,6 @@ from swarm.charter import files
 from swarm.charter import restart as restarts
 from swarm.charter.documents import read_document, write_document
 from swarm.charter.epochs import Rules
-from swarm.charter.holdings import newest_of
 from swarm.charter.manifest import Charter
 from swarm.charter.restart import SignedRestart
 from swarm.charter.rules import check_voter_members
@@ -91,7 +90,8 @@ def new(
     banned = sorted(point.banned.intersection(restart.peers))
     if banned:
         raise UsageError(f"--peer {banned[0]} is banned, so its vote would not count: name another peer")
-    write_document(out, restarts.encode(SignedRestart(restart=replace(restart, **point.rollback))), CharterError)
+    restart = replace(restart, documents=point.documents, **point.rollback)
+    write_document(out, restarts.encode(SignedRestart(restart=restart)), CharterError)
 
     warning = _unrestorable_warning(state, point.round)
     if warning:
@@ -180,6 +180,8 @@ class _RestartPoint:
     banned: frozenset[str] = frozenset()
     rollback: dict[str, int] = field(default_factory=dict[str, int])
     """The additional fields of a restart that takes later rounds back."""
+    documents: tuple[str, ...] = ()
+    """The digests of the governance documents that the first new record has to carry."""
 
 
 def _read_restart_point(charter: Charter, state: Path, round_number: int | None) -> _RestartPoint:
@@ -192,9 +194,8 @@ def _read_restart_point(charter: Charter, state: Path, round_number: int | None)
     from swarm.chain.position import ChainPosition, walk_stored_chain
     from swarm.chain.restarts import next_term
     from swarm.chain.run import Run
-    from swarm.storage.documents import DocumentStore
+    from swarm.storage.documents import read_documents
     from swarm.storage.past_rounds import record_reader
-    from swarm.storage.store import DiskStore
 
     # Walk the records one at a time, because a long chain does not fit into memory.
     target = ChainPosition.genesis(Run(charter))
@@ -206,10 +207,8 @@ def _read_restart_point(charter: Charter, state: Path, round_number: int | None)
         raise StateError(f"the records in {state} end at round {last.round}: round {round_number} is not among them")
 
     # Documents that no record carries yet count too. An amendment among them may have moved the run's end.
-    document_store = DocumentStore(DiskStore(state, read_only=True), lambda event: None)
-    if (state / "governance").is_dir():
-        document_store.scan_folder(last.rules)
-    newest_rules = newest_of(last.rules, document_store.held)
+    documents = read_documents(Run(charter).rules, state)
+    newest_rules = documents.newest_after(last.rules)
     check_not_expired(newest_rules.charter, unix_s())
 
     rollback: dict[str, int] = {}
@@ -223,6 +222,7 @@ def _read_restart_point(charter: Charter, state: Path, round_number: int | None)
         members=dict(target.voter_set.members),
         banned=_banned_peers(newest_rules, target, last),
         rollback=rollback,
+        documents=documents.listed_by_restart(target.rules, last.round + 1),
     )
 
 

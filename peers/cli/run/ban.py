@@ -13,8 +13,7 @@ from peers.cli.run.peer_names import Purpose, resolve_peer
 from peers.cli.run.visit import Outcome, Visit, check_member, visit_run
 from swarm.charter.admission import member_named
 from swarm.charter.amendment import check_reason
-from swarm.charter.epochs import Rules
-from swarm.charter.holdings import MAX_OWN_REVOCATIONS, may_revoke_alone
+from swarm.charter.epochs import MAX_OWN_REVOCATIONS, Rules
 from swarm.charter.proposal import MAX_DOCUMENTS, new_revocation
 from swarm.charter.revocation import NO_REASON, Revocation, SignedRevocation
 from swarm.charter.rules import OPEN_MEMBER
@@ -110,7 +109,7 @@ async def ban_peers(typed: Sequence[str], reason: str, visit: Visit, *, anyway: 
 def _check_quota(rules: Rules, signer: PeerId, documents: Sequence[SignedRevocation]) -> None:
     """Refuse bans beyond the signer's quota. None of them would apply, nor its withdrawals after a rollback."""
     own_bans = sum(document.revocation.key == signer for document in documents)
-    if own_bans and not may_revoke_alone(rules, signer, own_bans):
+    if own_bans and not rules.may_revoke_alone(signer, own_bans):
         raise UsageError(
             f"a member can sign {MAX_OWN_REVOCATIONS} withdrawals and bans alone, and this would exceed that, so "
             "nobody was banned. Use `tapestry run rekey --new NEW_KEY --drop PEER` instead"

@@ -26,7 +26,7 @@ from peers.cli.run.visit import Outcome, Visit, YesFlag, check_member, should_as
 from swarm.charter import epochs, proposal
 from swarm.charter.epochs import Rules
 from swarm.charter.key_advice import replaced_key_advice
-from swarm.charter.key_change import KeyHistory, SignedKeyChange, new_key_change, sign_recovery_key
+from swarm.charter.key_change import KeyHistory, SignedKeyChange, sign_recovery_key
 from swarm.charter.needs import replaces_keys
 from swarm.errors import CharterError, NetworkError, StateError, UsageError
 from swarm.identity.key import Identity
@@ -204,16 +204,14 @@ async def deliver_change(request: Request, visit: Visit) -> Delivered:
     if new_key.peer_id == history.key:
         stays = _with_peers_of_current_key(steering, history, stays, request)
 
-    signed = new_key_change(
+    signed = proposal.new_key_change(
+        rules,
         history,
         visit.key,
-        run_id=rules.run_id,
         key=new_key,
         recovery_key=new_recovery_key,
         peers=[peer for peer, is_kept in stays.items() if is_kept],
-        epoch=rules.epoch,
         term=steering.term,
-        revocations=rules.revocations_to_keep(history),
     )
     await steering.deliver([epochs.encode(signed)])
     return Delivered(signed, request, stays, visit.invite)

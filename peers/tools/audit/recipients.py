@@ -20,7 +20,6 @@ from swarm.chain.run import Run
 from swarm.charter import passport as passports
 from swarm.charter.admission import Admitted, Reason, Refused
 from swarm.charter.epochs import Rules
-from swarm.charter.holdings import newest_of
 from swarm.charter.passport import Passport
 from swarm.charter.rules import OPEN_MEMBER, UNNAMED_JURISDICTION
 from swarm.errors import TapestryError
@@ -32,9 +31,8 @@ from swarm.node.discovery.address_book import ADDRESSES_NAME, read_announcements
 from swarm.node.discovery.server_book import ServerBook, read_saved_invite
 from swarm.node.lifecycle.preflight_process import PASSPORT_NAME
 from swarm.storage.disk import read_file
-from swarm.storage.documents import DocumentStore
+from swarm.storage.documents import read_documents
 from swarm.storage.passport_log import read_passports
-from swarm.storage.store import DiskStore
 from swarm.text.names import format_names
 
 Role = Literal["peer", "server", "volunteer", "visitor", "observer", "directory", "service", "unknown", "hidden"]
@@ -164,10 +162,9 @@ class Parties:
             encoded.add(join.passport)
             self._note_participant(peer, is_auxiliary=join.is_auxiliary)
 
-        documents = DocumentStore(DiskStore(state, read_only=True))
+        self.rules = run.rules
         with suppress(TapestryError):
-            documents.scan_folder(run.rules)
-        self.rules = newest_of(run.rules, documents.held)
+            self.rules = read_documents(run.genesis.rules, state).newest_after(run.rules)
         for data in encoded:
             with suppress(TapestryError):
                 self._add_if_genuine(passports.decode(data), self.rules)

@@ -1,6 +1,5 @@
 """Tells a member what retraining takes once a run has ended, when none of its peers answers any more."""
 
-import asyncio
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -8,8 +7,7 @@ from peers.running.ending import read_ending
 from peers.running.state_folders import is_in_use
 from swarm.chain.run import Run
 from swarm.clock import unix_s
-from swarm.node.discovery.charters import apply_documents
-from swarm.storage.store import DiskStore
+from swarm.storage.documents import read_documents
 from swarm.text.escaping import shell_word
 
 START_ANEW = (
@@ -21,7 +19,7 @@ START_ANEW = (
 def explain_ended_run(run: Run, states: Sequence[Path], invite: str) -> str:
     """Return what to do if these state folders show that the run has expired or finished, and otherwise ""."""
     state = states[0]
-    amended = asyncio.run(apply_documents(run, (), DiskStore(state, read_only=True)))
+    amended = read_documents(run.genesis.rules, state).newest
     if unix_s() >= amended.charter.run.expires:
         return f"the run's days have run out, so it can neither record the withdrawal nor retrain. {START_ANEW}"
 

@@ -341,7 +341,7 @@ async def _state(
     """Sign the statement and hand it to the run's peers, unless the run already has it or cannot carry it."""
     from peers.tools.lineage.withdrawal_statement import find_statement, new_statement
     from swarm.charter import proposal
-    from swarm.charter.holdings import MAX_OWN_REVOCATIONS, may_revoke_alone
+    from swarm.charter.epochs import MAX_OWN_REVOCATIONS
     from swarm.charter.needs import carries_withdrawals
     from swarm.charter.wording import describe_revocation
 
@@ -359,7 +359,7 @@ async def _state(
         return Outcome({"is_stated": True}, ["the run's records already state this withdrawal"])
     if revocation is None or revocation.key != visit.key.peer_id:
         # Beyond the quota no record would carry this statement, nor the member's earlier ones after a rollback.
-        if not may_revoke_alone(rules, visit.key.peer_id):
+        if not rules.may_revoke_alone(visit.key.peer_id):
             text = (
                 f"a member can sign {MAX_OWN_REVOCATIONS} withdrawals and bans alone, so the run's records cannot "
                 "state this one, and the other members see an ordinary rollback: tell them why"
@@ -388,10 +388,10 @@ async def _state(
 async def _give_to_stopped_peers(document: bytes, states: Sequence[Path]) -> None:
     """Save the statement in the folders of peers that do not run, so that exports from there report it too."""
     from peers.running.state_folders import is_in_use
-    from swarm.storage.documents import DocumentStore
+    from swarm.storage.documents import file_name
     from swarm.storage.store import DiskStore
 
     for state in states:
         if (state / "governance").is_dir() and not is_in_use(state):
             with suppress(StateError):  # The peer still gets it from the run at its next start.
-                await DocumentStore(DiskStore(state, read_only=True)).save([document])
+                await DiskStore(state, read_only=True).save_document(file_name(document), document)

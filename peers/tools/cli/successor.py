@@ -82,17 +82,12 @@ def successor(
 
 def _read_members(base: "VerifiedBase", typed_countries: dict[str, str]) -> tuple[Rules, dict[str, str]]:
     """Return the newest rules in the state folder, and the country of each member that is still in the run."""
-    from swarm.charter.holdings import newest_of
-    from swarm.storage.documents import DocumentStore
-    from swarm.storage.store import DiskStore
+    from swarm.storage.documents import read_documents
     from swarm.sync.folder import end_of, verify_folder
 
     verified_rounds = verify_folder(base.run, base.state)
     recorded_rules = end_of(base.run, verified_rounds).rules
-    documents = DocumentStore(DiskStore(base.state, read_only=True))
-    if (base.state / "governance").is_dir():
-        documents.scan_folder(recorded_rules)
-    rules = newest_of(recorded_rules, documents.held)
+    rules = read_documents(base.run.genesis.rules, base.state).newest_after(recorded_rules)
 
     names = [member.name for member in rules.active_members]
     if len(names) < 2:

@@ -19,16 +19,13 @@ from swarm.chain.position import ChainPosition, stored_end
 from swarm.chain.run import Run
 from swarm.chain.withdrawals import TracedWithdrawal, trace_records
 from swarm.charter import files
-from swarm.charter.epochs import Rules
-from swarm.charter.holdings import MAX_DOCUMENTS, newest_of
+from swarm.charter.log import MAX_DOCUMENTS, apply_in_order
 from swarm.charter.signing import verify_charter
 from swarm.errors import CharterError, LineageError, ProtocolError
 from swarm.node.lifecycle.paths import CHARTER_NAME
 from swarm.storage.disk import disk_errors, replace_file
-from swarm.storage.documents import DocumentStore
-from swarm.storage.memory_store import MemoryStore
+from swarm.storage.documents import DocumentStore, read_documents
 from swarm.storage.past_rounds import record_reader
-from swarm.storage.store import DiskStore
 from swarm.sync.folder import VerifiedRound, end_of, verify_folder
 from swarm.versioning import serialization
 
@@ -64,7 +61,7 @@ class Evidence:
     @cached_property
     def withdrawals(self) -> list[TracedWithdrawal]:
         """The withdrawals in the records and in the documents, each with its effect on the last round."""
-        rules = newest_of(end_of(self.run, self.rounds).rules, self.documents)
+        rules, _ = apply_in_order(end_of(self.run, self.rounds).rules, self.documents)
         return trace_records((verified.decided for verified in self.rounds), rules.revoked.withdrawals)
 
     def locate(self, round_number: int, state: str) -> int | None:
@@ -85,21 +82,17 @@ def collect_evidence(run: Run, state: Path) -> Evidence | None:
         LineageError: a record is missing, or its quorum did not sign it.
         StateError: a file cannot be read.
     """
-    held = DiskStore(state, read_only=True).load_documents() if (state / "governance").is_dir() else ()
+    documents = read_documents(run.genesis.rules, state)
     # Most runs have no withdrawal, which the last few records show without verifying all others.
     on_record = stored_end(run, record_reader(state)).rules
-    if not newest_of(on_record, _valid_documents(on_record, held)).revoked.withdrawals:
+    if not documents.newest_after(on_record).revoked.withdrawals:
         return None
 
     rounds = verify_folder(run, state)
     with disk_errors(state / CHARTER_NAME, "read"):
         charter = (state / CHARTER_NAME).read_bytes()
-    return Evidence(run, charter, rounds, _valid_documents(end_of(run, rounds).rules, held))
-
-
-def _valid_documents(on_record: Rules, documents: Sequence[bytes]) -> tuple[bytes, ...]:
-    """Return the documents that a peer would accept as new, after a record with these rules."""
-    return tuple(DocumentStore(MemoryStore()).take(on_record, documents))
+    _, unrecorded = apply_in_order(end_of(run, rounds).rules, documents.held)
+    return Evidence(run, charter, rounds, unrecorded)
 
 
 def write_evidence(folder: Path, evidence: Evidence, state_leaves: Sequence[bytes] = ()) -> bool:
@@ -148,10 +141,11 @@ def read_evidence(folder: Path, run_id: str) -> Evidence | None:
             raise LineageError(f"{path}, round {before.round + 1}: {error}") from None
         rounds.append(VerifiedRound(decided, before, ChainPosition.after(run, decided)))
 
-    documents = _valid_documents(end_of(run, rounds).rules, content.documents)
-    if len(documents) < len(content.documents):
+    documents = DocumentStore(run.rules)
+    documents.record([data for verified in rounds for data in verified.decided.value.documents])
+    if documents.take_unordered(content.documents):
         raise LineageError(f"{path} has a withdrawal or another document that its members did not sign")
-    return Evidence(run, content.charter, rounds, documents, content.optimizer_leaves)
+    return Evidence(run, content.charter, rounds, documents.requests, content.optimizer_leaves)
 
 
 def _decode(path: Path) -> EvidenceFile:

@@ -18,7 +18,7 @@ from peers.tools.page.page import SourceStatus, refresh_interval_s
 from swarm.chain.restarts import next_term
 from swarm.chain.run import Run
 from swarm.chain.voter_set import sample_peers
-from swarm.charter.holdings import newest_of
+from swarm.charter.log import apply_in_order
 from swarm.clock import monotonic_s, unix_s
 from swarm.errors import NetworkError, StateError
 from swarm.governance.awaited import NOTHING_AWAITED, find_absent_members, with_open_matters
@@ -139,7 +139,7 @@ class Mirror:
 
     async def _find_awaited(self, entrance: Entrance, chain: VisitorChain) -> None:
         """Note the members without a running peer. Only a member may also read the open proposals."""
-        rules = newest_of(chain.end.rules, self._documents)
+        rules, _ = apply_in_order(chain.end.rules, self._documents)
         self._awaited = find_absent_members(rules, entrance.announcements.values())
         if self._member is None or self._member.peer_id not in rules.member_keys or len(rules.charter.members) < 2:
             return
@@ -180,5 +180,5 @@ class Mirror:
         for peer in chain.source_peers.keys() & entrance.seeds:
             reply = await entrance.ask(peer, wire.GetDocuments(), wire.DocumentsAre, _REQUEST_TIMEOUT_S)
             if reply is not None and reply.documents != self._documents:
-                await apply_documents(entrance.run.genesis, reply.documents, self._store)
+                await apply_documents(entrance.run.genesis, [reply], self._store)
                 self._documents = reply.documents

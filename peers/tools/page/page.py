@@ -20,11 +20,11 @@ from peers.tools.page.pace import Pace
 from swarm import events
 from swarm.chain.run import Run
 from swarm.charter.epochs import Rules
-from swarm.charter.holdings import newest_of
 from swarm.clock import WallClock
 from swarm.errors import ProtocolError, StateError
 from swarm.governance.awaited import NOTHING_AWAITED
 from swarm.net import wire
+from swarm.storage.documents import read_documents
 from swarm.storage.name_registry import NameVerifier
 from swarm.storage.tokens import TokensOnRecord
 from swarm.telemetry.waiting import describe_absence
@@ -126,12 +126,11 @@ class FigureTracker:
     def _compute_figures(self, status: SourceStatus) -> Figures:
         now_s = self._wall_clock()
         store = self._records.store
-        documents = store.load_documents() if (store.folder / "governance").is_dir() else ()
         try:
             recorded_rules = self._records.rules(self._sums.now.round)
         except ProtocolError as error:
             raise StateError(f"{store.folder}: {error}") from None
-        rules = newest_of(recorded_rules, documents)
+        rules = read_documents(self._records.run.genesis.rules, store.folder).newest_after(recorded_rules)
 
         is_finished = 0 < recorded_rules.last_round <= self._sums.now.round  # with 0, the run has no last round
         pace = self._measure_pace(rules)

@@ -331,9 +331,14 @@ class Restorable(Frame, frozen=True):
 
 
 class DocumentsAre(Frame, frozen=True):
-    """The known amendments and revocations, unordered. Each can be verified from the charter and earlier documents."""
+    """A node's log of governance documents, followed by its requests. Releases before 0.12 send them in any order.
+
+    In answer to a join, these are instead the documents that the leader has chosen for its attempt.
+    """
 
     documents: tuple[bytes, ...]
+    heads: tuple[Sealed, ...] = ()
+    """The members' signed `LogHead` statements, which certify the log."""
 
 
 class StateIs(Frame, frozen=True):

@@ -90,3 +90,5 @@ class ProposalsAre(Frame, frozen=True):
     statements: tuple[Sealed, ...]
     documents: int
     """The number of amendments and revocations that the node has."""
+    certified: int | None = None
+    """The length of its log if it has the certificate, and otherwise 0. Releases before 0.12 keep no log."""

@@ -281,9 +281,10 @@ class GetDocuments(Frame, frozen=True):
 
 
 class PushDocuments(Frame, frozen=True):
-    """Sends any peer amendments and revocations that it may not have yet. It gets no answer."""
+    """Sends any node governance documents that it may not have yet, as in `DocumentsAre`. It gets no answer."""
 
     documents: tuple[bytes, ...]
+    heads: tuple[Sealed, ...] = ()
 
 
 class TellName(Frame, frozen=True):

@@ -1,9 +1,10 @@
-"""Defines the frames with which peers follow a server that has moved, and learn of a finish that they have missed."""
+"""Defines the frames with which peers follow a server that has moved, and tell it of a finish or a longer log."""
 
 from typing import Annotated
 
 import msgspec
 
+from swarm.charter.epochs import RulesId
 from swarm.identity.peer_id import PeerId
 from swarm.net.wire.frame import MAX_ROUND, Frame, Sealed
 
@@ -36,6 +37,15 @@ class FinishNotice(Frame, frozen=True, forbid_unknown_fields=False):
     run_id: str
     round: _Number
     term: _Number
+    passport: bytes
+
+
+class LogHead(Frame, frozen=True, forbid_unknown_fields=False):
+    """A peer's signed statement that its records have carried this many governance documents, with this result."""
+
+    run_id: str
+    length: _Number
+    rules: RulesId
     passport: bytes
 
 

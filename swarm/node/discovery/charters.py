@@ -10,7 +10,6 @@ from multiaddr import Multiaddr
 
 from swarm.chain.run import Run
 from swarm.charter import files, signing
-from swarm.charter.holdings import newest_of
 from swarm.charter.manifest import Charter
 from swarm.errors import CharterError, NetworkError, ProtocolError
 from swarm.net import wire
@@ -80,38 +79,31 @@ async def ask_charter(
 
 async def ask_documents(
     caller: Caller, addresses: Sequence[Multiaddr], notify: Callable[[str], None] = quiet
-) -> tuple[bytes, ...]:
-    """Return the amendments and revocations that the peers at `addresses` have, without verifying them.
+) -> list[wire.DocumentsAre]:
+    """Return the governance documents of each peer at `addresses`, without verifying them.
 
     A peer that does not answer is skipped, because the commit records will supply any document that is in force.
     """
-    documents: list[bytes] = []
+    answers: list[wire.DocumentsAre] = []
     for address in addresses:
         try:
             answer = await caller.ask(
                 peer_of(address), wire.GetDocuments(), wire.DocumentsAre, wire.MAX_CONTROL_BYTES, _LIMIT_S
             )
-            documents += answer.documents
+            answers.append(answer)
         except (StreamLostError, ProtocolError) as error:
             notify(f"{address} did not give its amendments and revocations: {error}")
-    return tuple(dict.fromkeys(documents))
+    return answers
 
 
-async def apply_documents(run: Run, documents: Sequence[bytes], store: Store) -> Run:
-    """Save new amendments and revocations to the store, and return the run under the newest rules that it then has."""
+async def apply_documents(run: Run, answers: Sequence[wire.DocumentsAre], store: Store) -> Run:
+    """Add other nodes' governance documents to those in a store, and return the run under the newest rules."""
     # This store gets no event sink, because the engine reports the documents when it reads the folder later.
-    document_store = DocumentStore(store)
-    document_store.scan_folder(run.rules)
-
-    # Two amendments can compete for the same place in the sequence (epoch). This peer may have gone offline with the
-    # one that then lost, so it drops that if the others are further ahead.
-    their_rules = newest_of(run.rules, DocumentStore(MemoryStore()).take(run.rules, documents))
-    our_rules = newest_of(run.rules, document_store.held)
-    if their_rules.epoch > our_rules.epoch:
-        document_store.drop_outvoted(their_rules)
-
-    await document_store.save(document_store.take(run.rules, documents))
-    return run.under(newest_of(run.rules, document_store.held))
+    documents = DocumentStore(run.genesis.rules, store)
+    documents.load()
+    documents.take_answers(answers)
+    await documents.save()
+    return run.under(documents.newest)
 
 
 async def ask_run(caller: Caller, addresses: Sequence[Multiaddr], run_id: str | None = None) -> Run:

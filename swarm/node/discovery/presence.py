@@ -25,7 +25,7 @@ from swarm.net.transport import AnnouncementSample, Stream, StreamHandler, Trans
 from swarm.node.discovery.announcements import MAX_CLOCK_SKEW_S, idle_period_s, lifetime_s, read_announcement
 from swarm.round.local_peer import OwnPassport
 from swarm.sovereignty.privacy import Spent
-from swarm.storage.documents import Rulebook
+from swarm.storage.rulebook import Rulebook
 
 ANNOUNCE_EVERY_S = 5.0
 MIN_READ_INTERVAL_S = 1.0
@@ -120,7 +120,7 @@ class Presence:
             # Clearing the flags first means that changes during this announcement trigger another one.
             self._has_changed.clear()
             self._has_changed_urgently.clear()
-            pause_s = max(ANNOUNCE_EVERY_S, idle_period_s(self.rulebook.run))
+            pause_s = max(ANNOUNCE_EVERY_S, idle_period_s(self.rulebook.upcoming))
             try:
                 await self.announce()
             except (TimeoutError, OSError) as error:
@@ -135,9 +135,9 @@ class Presence:
         """Announce this peer now, or raise `TimeoutError` or `OSError` if the DHT does not accept the entry."""
         me = self.identity.peer_id
         mine = self.mine
-        charter = self.rulebook.run.charter
+        charter = self.rulebook.upcoming.charter
         entry = wire.Announcement(
-            run_id=self.rulebook.run.id,
+            run_id=self.rulebook.upcoming.id,
             peer=me,
             region=self.region,
             passport=self.passport.encoded(),
@@ -156,7 +156,7 @@ class Presence:
         )
         self.known[me] = entry
         sealed = wire.encode_sealed(wire.seal(self.identity, entry))
-        await self.dht.announce(sealed, lifetime_s(self.rulebook.run))
+        await self.dht.announce(sealed, lifetime_s(self.rulebook.upcoming))
 
     async def keep_refreshing(self, leads: Callable[[], bool], on_read: Callable[[], None]) -> None:
         """Read the DHT periodically, and call `on_read` each time.
@@ -172,7 +172,7 @@ class Presence:
             on_read()
 
     def _read_interval_s(self, *, is_leader: bool) -> float:
-        idle_s = idle_period_s(self.rulebook.run)
+        idle_s = idle_period_s(self.rulebook.upcoming)
         if self.is_sampled and not self.needs_all():
             idle_s *= _SAMPLE_INTERVAL_FACTOR
         if is_leader:
@@ -211,7 +211,7 @@ class Presence:
     def _replace_view(self, entries: Iterable[bytes]) -> int:
         """Rebuild `known` from entries of the DHT, and return how many of them were invalid."""
         now_s = self.wall_clock()
-        run = self.rulebook.run
+        run = self.rulebook.upcoming
         view: dict[PeerId, wire.Announcement] = {}
         invalid = 0
         for data in entries:

@@ -37,9 +37,9 @@ from swarm.node.training.update_states import Activity, OfferSummary, RoundResul
 from swarm.reduce.reduction import Reduction
 from swarm.round.outcome import Offer
 from swarm.round.residual import settle_residual
-from swarm.storage.documents import Rulebook
 from swarm.storage.head import Head
 from swarm.storage.residual import Residual
+from swarm.storage.rulebook import Rulebook
 from swarm.vector import passes
 from swarm.vector.grid import Readable
 

@@ -98,6 +98,14 @@ class Mount:
         await self._disk.files.save_document(name, data)
         self._end_write()
 
+    def load_log(self) -> bytes | None:
+        return self._disk.files.load_log()
+
+    async def save_log(self, data: bytes) -> None:
+        await self._begin_write()
+        await self._disk.files.save_log(data)
+        self._end_write()
+
     def load_record(self, round_number: int) -> bytes | None:
         return self._disk.files.load_record(round_number)
 

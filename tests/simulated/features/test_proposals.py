@@ -17,7 +17,6 @@ from peers.cli.run.set_ import SetOptions
 from peers.cli.run.visit import Outcome, check_founder
 from swarm import events
 from swarm.charter import restart as restarts
-from swarm.charter.holdings import newest_of
 from swarm.charter.manifest import Charter, Mean, SecureSum
 from swarm.errors import CharterError, StateError, UsageError
 from swarm.node import proposals
@@ -265,7 +264,7 @@ def test_a_rollback_keeps_an_amendment_whose_signer_has_left() -> None:
         rules = ctx.head.rules
 
         # A server without records has only the documents.
-        assert newest_of(sim.run_info.rules, ctx.replica.rulebook.document_store.held).in_force == rules.in_force
+        assert ctx.replica.rulebook.document_store.newest.in_force == rules.in_force
         assert (await run_rollback(sim, to_round=1, keep_rate=True)).fields["round"] == 1
         await run_more_rounds(sim, 1, 0, 1, 2)
         assert round_context(sim, 0).head.rules.in_force == rules.in_force

@@ -175,7 +175,7 @@ def test_ban_succeeds_even_if_the_banned_peers_hold_a_quorum(obedient_count: int
 
         obedient = (sorted(banned - banned_voters) + sorted(banned_voters))[:obedient_count]
         for number in banned.difference(obedient):
-            round_context(sim, number).replica.rulebook.document_store.take = lambda rules, documents: []
+            round_context(sim, number).replica.rulebook.document_store.take = lambda documents, heads: []
         short_ids = [f"…{sim.peers[number].id[-8:]}" for number in sorted(banned)]
         outcome = await run_ban(sim, short_ids, reason="they send noise")
 

@@ -16,7 +16,7 @@ from peers.tools.cli.run_withdraw import Request, sign_after_preview, withdraw_i
 from peers.tools.lineage.withdrawal import open_folders, withdraw_locally
 from swarm import events
 from swarm.chain.withdrawals import TracedWithdrawal, trace_withdrawals
-from swarm.charter import files, holdings
+from swarm.charter import files
 from swarm.charter.manifest import Charter
 from swarm.charter.signing import SignedCharter, sign_charter
 from swarm.identity.peer_id import PeerId
@@ -180,7 +180,7 @@ async def test_member_without_room_in_its_quota_states_nothing_and_still_propose
 ) -> None:
     await run.begin()
     first_round = await run.add_and_remove_letters(rounds=3)
-    monkeypatch.setattr(holdings, "may_revoke_alone", lambda rules, key: False)
+    monkeypatch.setattr("swarm.charter.epochs.Rules.may_revoke_alone", lambda rules, key: False)
 
     proposed = await run.withdraw_letters()
     await run.sim.until_round(run.sim.committed(1) + 3, 1)

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from swarm.charter import epochs, proposal
 from swarm.charter.cosigning import with_signature
-from swarm.charter.key_change import KEY_CHANGE_DOMAIN, SignedKeyChange, key_change_bytes, new_key_change
+from swarm.charter.key_change import KEY_CHANGE_DOMAIN, SignedKeyChange, key_change_bytes
 from swarm.charter.revocation import REVOCATION_DOMAIN, Revocation, SignedRevocation, revocation_bytes
 from swarm.identity.key import Identity
 from swarm.net import wire
@@ -25,10 +25,6 @@ QUOTA = 4
 """How many bans a member may sign alone here. The real number only takes longer to reach."""
 FAULTY = 3
 NEW_KEY = peer_identity(600)
-SPLITS_THE_VOTERS = pytest.mark.xfail(
-    reason="documents change a peer's rules before a record carries them",
-    raises=pytest.RaisesExc(AssertionError, match="has stopped"),
-)
 
 
 async def push(run: Consortium, recipients: Iterable[int], documents: Iterable[bytes]) -> None:
@@ -45,18 +41,16 @@ def ban_own_peer(run: Consortium, key: Identity, peer: int) -> bytes:
 
 def change_own_key(run: Consortium) -> SignedKeyChange:
     history = run.rules.history_with(run.keys[FAULTY].peer_id)
-    return new_key_change(
-        history, recovery_key(FAULTY), run_id=run.run_info.id, key=NEW_KEY, peers=[id_of(FAULTY)], epoch=0, term=0
-    )
+    return proposal.new_key_change(run.rules, history, recovery_key(FAULTY), key=NEW_KEY, peers=[id_of(FAULTY)], term=0)
 
 
-@pytest.mark.parametrize("bans", [0, pytest.param(QUOTA + 1, marks=SPLITS_THE_VOTERS)])
+@pytest.mark.parametrize("bans", [0, QUOTA + 1])
 @in_virtual_time
 async def test_three_honest_members_continue_whatever_documents_the_fourth_has_sent(
     bans: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Only peer 0 gets the old key's bans. They use up the quota, so it refuses the one ban that the others apply."""
-    monkeypatch.setattr("swarm.charter.holdings.MAX_OWN_REVOCATIONS", QUOTA)
+    monkeypatch.setattr("swarm.charter.epochs.MAX_OWN_REVOCATIONS", QUOTA)
     run = await start_consortium(4)
     old_bans = [ban_own_peer(run, run.keys[FAULTY], 2000 + index) for index in range(bans)]
     key_change = epochs.encode(change_own_key(run))
@@ -72,10 +66,6 @@ async def test_three_honest_members_continue_whatever_documents_the_fourth_has_s
     assert run.committed(0) >= round_before + 3, "the run has stopped"
 
 
-@pytest.mark.xfail(
-    reason="nobody verifies the former keys that a key change lists",
-    raises=pytest.RaisesExc(AssertionError, match="the old key is back"),
-)
 @in_virtual_time
 async def test_member_cannot_undo_the_key_change_of_another() -> None:
     """The faulty member lists the other's new key among its own former keys."""
@@ -100,10 +90,6 @@ async def test_member_cannot_undo_the_key_change_of_another() -> None:
     assert Decisions.of(run.rules).member_keys["b"] == victims_key, "the old key is back on record"
 
 
-@pytest.mark.xfail(
-    reason="a rollback also restores the earlier rules, by which new documents are then judged",
-    raises=pytest.RaisesExc(AssertionError, match="changed the rules"),
-)
 @in_virtual_time
 async def test_proposal_that_lacked_signatures_does_not_pass_during_a_rollback() -> None:
     """Three of six members sign an expulsion, which needs five. In the restored round, three of four were enough."""

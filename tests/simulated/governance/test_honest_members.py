@@ -4,13 +4,10 @@ import pytest
 
 from peers.cli.run.set_ import SetOptions
 from peers.founding.hyperparameters import DAY_S
-from swarm.errors import CharterError
 from tests.simulated.consortium import Decisions, start_consortium
 from tests.simulated.swarm_helpers import in_virtual_time, run_more_rounds
 
 pytestmark = pytest.mark.usefixtures("simulated_date", "in_temporary_folder")
-
-JUDGED_AGAIN = "recorded documents are judged again, with revocations first"
 
 
 @in_virtual_time
@@ -30,7 +27,6 @@ async def test_admission_key_change_and_withdrawal_survive_a_rollback() -> None:
     assert Decisions.of(run.rules) == decided
 
 
-@pytest.mark.xfail(reason=JUDGED_AGAIN, raises=pytest.RaisesExc(CharterError, match="is no member"))
 @in_virtual_time
 async def test_later_member_can_still_steer_after_one_of_its_sponsors_is_expelled() -> None:
     run = await start_consortium(4)
@@ -45,7 +41,6 @@ async def test_later_member_can_still_steer_after_one_of_its_sponsors_is_expelle
     assert len(Decisions.of(run.rules).withdrawals) == 1
 
 
-@pytest.mark.xfail(reason=JUDGED_AGAIN, raises=pytest.RaisesExc(CharterError, match="expired"))
 @in_virtual_time
 async def test_peer_can_restart_in_an_extended_run_after_a_signer_of_the_extension_is_expelled() -> None:
     run = await start_consortium(4)
@@ -61,7 +56,6 @@ async def test_peer_can_restart_in_an_extended_run_after_a_signer_of_the_extensi
     assert not run.errors
 
 
-@pytest.mark.xfail(reason=JUDGED_AGAIN, raises=pytest.RaisesExc(AssertionError, match="changed the rules"))
 @in_virtual_time
 async def test_admission_survives_the_return_of_a_member_and_a_rollback() -> None:
     """Nobody is expelled or banned."""
@@ -86,7 +80,6 @@ async def test_admission_survives_the_return_of_a_member_and_a_rollback() -> Non
     await run.train()
 
 
-@pytest.mark.xfail(reason=JUDGED_AGAIN, raises=pytest.RaisesExc(AssertionError, match="changed the rules"))
 @in_virtual_time
 async def test_retraining_keeps_the_member_and_the_withdrawal_that_it_is_for() -> None:
     run = await start_consortium(4)

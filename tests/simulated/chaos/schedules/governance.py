@@ -15,14 +15,13 @@ from peers.cli.run.ban import ban_peers
 from peers.cli.run.set_ import SetOptions
 from peers.cli.run.visit import Outcome, check_founder
 from swarm.charter.epochs import Rules
-from swarm.charter.holdings import newest_of
+from swarm.charter.log import apply_in_order
 from swarm.charter.rules import SECURE_MEMBERS
 from swarm.compat.charters import without_older_peers
 from swarm.errors import TapestryError
 from swarm.governance.invitations import admission_amendment
 from swarm.identity.key import Identity
 from swarm.storage.documents import DocumentStore
-from swarm.storage.memory_store import MemoryStore
 from tests.simulated.chaos.schedules.faults import pause
 from tests.simulated.chaos.schedules.plan import Family, Faults, Machine
 from tests.simulated.chaos.schedules.swarm import Swarm
@@ -197,5 +196,7 @@ def check_replayed_rules(swarm: Swarm) -> None:
 
 @lru_cache(64)
 def _replays_alike(genesis: Rules, on_record: Rules, held: tuple[bytes, ...]) -> bool:
-    replayed = newest_of(genesis, DocumentStore(MemoryStore()).take(genesis, held))
-    return replayed.in_force == newest_of(on_record, held).in_force
+    replayed = DocumentStore(genesis)
+    replayed.take(held)
+    expected, _ = apply_in_order(on_record, held)
+    return replayed.newest.in_force == expected.in_force

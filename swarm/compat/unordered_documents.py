@@ -1,9 +1,11 @@
-"""Derives the rules in force from the governance documents that a peer holds, and decides whether to accept new ones.
+"""Guesses the order of governance documents as releases before 0.12 do, for runs that have not adopted the ordered log.
 
-Governance documents are amendments, each of which replaces the charter and begins the next *epoch*, and revocations of
-keys or passports. A revocation applies immediately, and an amendment from its `from_round` onwards. The result depends
-only on the set of documents, so two peers with the same documents follow the same rules, in whatever order they
-arrived. A departure waits for the epoch that it names, because the amendments up to that may need its signer.
+Peers of those releases put a document in force as soon as they have it, and derive the same rules from the same set.
+To share a round with them, a peer must therefore accept the same requests (`revise_verdict`) and choose the same ones
+for a record (`choose`). Recorded documents are never guessed, in any run.
+
+A revocation applies immediately, but a departure waits for the epoch that it names, because the amendments up to that
+may need its signer.
 
 Two amendments may claim the same epoch. If a commit record contains one, that one wins. Until then the lower digest
 wins, so that peers which received different ones first still come to agree. The same holds for two key changes that
@@ -17,41 +19,80 @@ not list. A stolen key therefore cannot sign those, even where no record shows w
 from collections import Counter
 from collections.abc import Iterable, Sequence, Set
 from contextlib import suppress
-from dataclasses import dataclass
+from itertools import islice
 
-from swarm.charter.amendment import MAX_EPOCH, Amendment, SignedAmendment, amendment_digest
+from swarm.charter.amendment import Amendment, SignedAmendment
 from swarm.charter.epochs import (
+    MAX_OWN_REVOCATIONS,
     Rules,
     SignedDocument,
-    amendment_signers,
     apply_document,
     decode,
+    describe_quota,
     digest_of,
     revocation_signers,
 )
 from swarm.charter.key_change import KeyChange, SignedKeyChange
-from swarm.charter.revocation import MAX_REVOCATIONS, SignedRevocation
+from swarm.charter.log import Accepted, AlreadyKnown, Equivocation, Rejected, Verdict, apply_in_order, judge_amendment
+from swarm.charter.revocation import SignedRevocation
+from swarm.compat.former_keys import keeps_revocation
 from swarm.errors import CharterError
 from swarm.identity.peer_id import PeerId
 
-MAX_DOCUMENTS = MAX_EPOCH + MAX_REVOCATIONS
-MAX_OWN_REVOCATIONS = 128
-"""How many revocations of its own passports a member can make alone, in a run that tolerates faults."""
 MAX_RIVAL_KEY_CHANGES = 4
 """How many different changes one key may sign for the same position. Beyond that, only a recorded one applies."""
-_DISTANT_ROUND = 2**62
-"""A round that is later than every possible `from_round`."""
+_KEY_CHANGE_RANK = 2
 
 
-def in_force_for(
-    rules: Rules, held: Iterable[bytes], round_number: int, min_epoch: int = 0
-) -> tuple[Rules, tuple[bytes, ...]]:
-    """Return the rules for a round, and the documents that lead there from `rules`, in the order of their application.
+def guess_order(rules: Rules, documents: Sequence[bytes]) -> list[bytes]:
+    """Order documents that have come from files or from an older node, so that as many as possible are valid.
 
-    Args:
-        held: The valid documents that this peer has.
-        min_epoch: Amendments up to this epoch were in force before a rollback, so their `from_round` is ignored.
+    They stay as they are if that is as good. The result is only a basis for getting the records, which have the truth.
     """
+    _, as_given = apply_in_order(rules, documents)
+    if len(as_given) == len(documents):
+        return list(documents)
+
+    # Key changes and removals take signers away, so each of them comes only when nothing else is valid any more.
+    ranks: dict[bytes, tuple[int, int]] = {}
+    for data in documents:
+        with suppress(CharterError):
+            ranks[data] = _rank(decode(data))
+    remaining = sorted(ranks, key=ranks.__getitem__)
+    guessed: list[bytes] = []
+    while True:
+        rules, applied = apply_in_order(rules, [data for data in remaining if ranks[data][0] < _KEY_CHANGE_RANK])
+        if not applied:
+            applied = tuple(islice((data for data in remaining if _is_valid(rules, data)), 1))
+            rules, _ = apply_in_order(rules, applied)
+        if not applied:
+            break
+        guessed += applied
+        remaining = [data for data in remaining if data not in applied]
+
+    best = guessed if len(guessed) > len(as_given) else as_given
+    return list(dict.fromkeys((*best, *documents)))
+
+
+def _rank(document: SignedDocument) -> tuple[int, int]:
+    """Return a sort key that puts amendments after bans, and key changes and the removal of members last."""
+    if isinstance(document, SignedAmendment):
+        return 1, document.amendment.epoch
+    if isinstance(document, SignedKeyChange):
+        return _KEY_CHANGE_RANK, document.change.generation
+    revocation = document.revocation
+    removes_key = not (revocation.peer or revocation.passport or revocation.data)
+    return (_KEY_CHANGE_RANK + 1, 0) if removes_key else (0, 0)
+
+
+def choose(rules: Rules, due: Iterable[bytes]) -> tuple[bytes, ...]:
+    """Return the requests that an older peer would apply after these rules, in its order."""
+    _, applied = _apply_guessed(rules, due)
+    return applied
+
+
+def _apply_guessed(rules: Rules, held: Iterable[bytes]) -> tuple[Rules, tuple[bytes, ...]]:
+    """Return the rules that an older peer derives from its documents, and the ones that it applies."""
     # Sorting by digest makes the result independent of the order of arrival, and lets the lower digest win an epoch.
     revocations: list[bytes] = []
     key_changes: dict[bytes, KeyChange] = {}
@@ -62,10 +103,10 @@ def in_force_for(
             revocations.append(data)
         elif isinstance(document, SignedKeyChange):
             key_changes[data] = document.change
-        elif document.amendment.from_round <= round_number or document.amendment.epoch <= min_epoch:
+        else:
             amendments_by_epoch.setdefault(document.amendment.epoch, []).append(data)
 
-    over_quota = keys_over_quota(rules, [*revocations, *key_changes])
+    over_quota = _keys_over_quota(rules, [*revocations, *key_changes])
     revocations = [data for data in revocations if not _needs_more_signatures(rules, decode(data), over_quota)]
     key_changes = _in_order_of_position(key_changes)
 
@@ -73,7 +114,7 @@ def in_force_for(
     applied: list[bytes] = []
     while True:
         disowned = _find_disowned(rules, revocations, key_changes.values())
-        rules, applied_revocations = _apply_valid(rules, [data for data in revocations if data not in disowned])
+        rules, applied_revocations = apply_in_order(rules, [data for data in revocations if data not in disowned])
         applied += applied_revocations
 
         # A disowned revocation gets its turn only if the recovery that disowns it never applies.
@@ -114,7 +155,7 @@ def _find_disowned(rules: Rules, revocations: Sequence[bytes], key_changes: Iter
         for data in revocations:
             signed = decode(data)
             assert isinstance(signed, SignedRevocation)
-            if not change.keeps_revocation(digest_of(data)) and revocation_signers(signed, history.keys):
+            if not keeps_revocation(change, digest_of(data)) and revocation_signers(signed, history.keys):
                 disowned.add(data)
     return disowned
 
@@ -155,15 +196,7 @@ def _is_valid(rules: Rules, data: bytes) -> bool:
     return True
 
 
-def may_revoke_alone(rules: Rules, key: PeerId, count: int = 1) -> bool:
-    """Return whether a member's key has room in its quota for this many more revocations."""
-    history = rules.history_with(key)
-    keys = {key} if history is None else history.keys
-    revocations = sum(revocation.key in keys for revocation in rules.revoked.entries)
-    return not rules.charter.quorum.faults or revocations + count <= MAX_OWN_REVOCATIONS
-
-
-def keys_over_quota(rules: Rules, held: Iterable[bytes]) -> frozenset[PeerId]:
+def _keys_over_quota(rules: Rules, held: Iterable[bytes]) -> frozenset[PeerId]:
     """Return the members' keys that have more revocations than a member may make alone, if members may be faulty.
 
     Each revocation changes the rules, and so ends the attempts that are forming. A faulty member could stop the run by
@@ -191,38 +224,6 @@ def _needs_more_signatures(rules: Rules, document: SignedDocument, over_quota: S
     return len(revocation_signers(document, rules.member_keys)) < rules.threshold
 
 
-def describe_quota(key: PeerId) -> str:
-    """Tell a member whose key is over its quota what to do."""
-    return (
-        f"{key} has made more than {MAX_OWN_REVOCATIONS} revocations: "
-        "in a run that tolerates faults, further ones need as many signatures as an amendment"
-    )
-
-
-def _apply_valid(rules: Rules, documents: Iterable[bytes]) -> tuple[Rules, list[bytes]]:
-    """Apply each document that is valid at its turn, and return the resulting rules and those documents."""
-    applied: list[bytes] = []
-    for data in documents:
-        with suppress(CharterError):  # It is already in force, or is not valid after the others.
-            rules = apply_document(rules, data)
-            applied.append(data)
-    return rules, applied
-
-
-def newest_of(rules: Rules, held: Iterable[bytes]) -> Rules:
-    """Return the rules once every valid document applies, whatever its `from_round`."""
-    newest, _ = in_force_for(rules, held, _DISTANT_ROUND)
-    return newest
-
-
-def in_force_now(rules: Rules, held: Iterable[bytes], open_round: int | None) -> Rules:
-    """Return the rules for a program that only follows records, or the newest ones if it knows no round yet."""
-    if open_round is None:
-        return newest_of(rules, held)
-    current, _ = in_force_for(rules, held, open_round)
-    return current
-
-
 def find_outvoted(on_record: Rules, held: Iterable[bytes]) -> list[bytes]:
     """Return the held amendments and key changes that can never apply.
 
@@ -235,7 +236,7 @@ def find_outvoted(on_record: Rules, held: Iterable[bytes]) -> list[bytes]:
         document = decode(data)
         if isinstance(document, SignedAmendment):
             amendments.append((document.amendment, data))
-        elif isinstance(document, SignedKeyChange) and is_overtaken(on_record, document.change):
+        elif isinstance(document, SignedKeyChange) and on_record.has_overtaken(document.change):
             losers[digest_of(data)] = data
     amendments.sort(key=lambda pair: pair[0].epoch)
 
@@ -247,63 +248,33 @@ def find_outvoted(on_record: Rules, held: Iterable[bytes]) -> list[bytes]:
     return list(losers.values())
 
 
-def is_overtaken(rules: Rules, change: KeyChange) -> bool:
-    """Return whether the rules have another key change in the place of this one, or have passed over it."""
-    history = rules.history_from(change.first_key)
-    return history is not None and change.position <= history.position and not history.includes(change)
+def revise_verdict(verdict: Verdict, rules: Rules, held: Sequence[bytes], data: bytes) -> Verdict:
+    """Return the verdict on a new document, given the one that the order of arrival leads to.
 
-
-@dataclass(frozen=True)
-class Accepted:
-    """The document is valid and new."""
-
-    data: bytes
-
-
-@dataclass(frozen=True)
-class AlreadyKnown:
-    """The peer already holds the document, or it is already in force."""
-
-
-@dataclass(frozen=True)
-class Rejected:
-    """The document is not valid. `code` is stable, whereas `reason` is for people."""
-
-    code: str
-    reason: str
-
-
-@dataclass(frozen=True)
-class Equivocation:
-    """The document is a valid amendment, but loses to another one of the same epoch."""
-
-    epoch: int
-    both: frozenset[PeerId]
-    """The members that have signed both amendments."""
-    reason: str
-
-
-def judge(rules: Rules, held: Sequence[bytes], data: bytes) -> Accepted | AlreadyKnown | Rejected | Equivocation:
-    """Decide what to do with a document that has just arrived.
+    An older peer also keeps a document that loses to an earlier one, and applies its own limits.
 
     Args:
-        rules: The rules according to the commit records.
-        held: The valid documents that this peer has already accepted.
+        rules: The rules of the log.
+        held: The requests that this node has already accepted.
     """
-    try:
-        digest = digest_of(data)
-        document = decode(data)
-    except CharterError as error:
-        return Rejected("malformed", str(error))
-    if digest in {digest_of(known) for known in held}:
+    is_unacceptable = isinstance(verdict, Rejected) and verdict.code in ("malformed", "too_many")
+    if is_unacceptable or isinstance(verdict, AlreadyKnown):
+        return verdict
+    if digest_of(data) in map(digest_of, held):
         return AlreadyKnown()
-    if len(held) >= MAX_DOCUMENTS:
-        return Rejected("too_many", f"{MAX_DOCUMENTS} documents are held here, and that is the most")
 
+    older_verdict = _judge(rules, held, data)
+    is_over_limit = isinstance(older_verdict, Rejected) and older_verdict.code == "too_many"
+    return older_verdict if is_over_limit or isinstance(older_verdict, Accepted) else verdict
+
+
+def _judge(rules: Rules, held: Sequence[bytes], data: bytes) -> Verdict:
+    """Return an older peer's verdict on a well-formed document that it does not have yet."""
+    document = decode(data)
     if isinstance(document, SignedKeyChange):
         return _judge_key_change(rules, held, data, document.change)
     if isinstance(document, SignedAmendment):
-        verdict = _judge_amendment(rules, held, data, document)
+        verdict = _judge_amendment(rules, held, data)
     else:
         verdict = _judge_revocation(rules, held, data, document)
 
@@ -314,6 +285,11 @@ def judge(rules: Rules, held: Sequence[bytes], data: bytes) -> Accepted | Alread
     return verdict
 
 
+def _newest_of(rules: Rules, held: Iterable[bytes]) -> Rules:
+    newest, _ = _apply_guessed(rules, held)
+    return newest
+
+
 def _key_changes_in(held: Iterable[bytes]) -> dict[bytes, KeyChange]:
     documents = {data: decode(data) for data in held}
     return {data: document.change for data, document in documents.items() if isinstance(document, SignedKeyChange)}
@@ -321,7 +297,7 @@ def _key_changes_in(held: Iterable[bytes]) -> dict[bytes, KeyChange]:
 
 def _would_apply(rules: Rules, held: Iterable[bytes], data: bytes) -> bool:
     """Return whether a document has a place among the held ones."""
-    _, applied = in_force_for(rules, (*held, data), _DISTANT_ROUND)
+    _, applied = _apply_guessed(rules, (*held, data))
     return data in applied
 
 
@@ -340,7 +316,7 @@ def _judge_key_change(
     if _would_apply(rules, others, data):
         return Accepted(data)
     try:
-        apply_document(newest_of(rules, others), data)
+        apply_document(_newest_of(rules, others), data)
     except CharterError as error:
         return Rejected("refused", str(error))
     return Rejected("refused", f"a key change of {change.member} that follows rival ones, which no record has settled")
@@ -353,9 +329,9 @@ def _judge_revocation(
     if signed.revocation in rules.revoked.entries:
         return AlreadyKnown()
     # The one that exceeds the quota is still accepted, because it shows other peers that the quota is exceeded.
-    if _needs_more_signatures(rules, signed, keys_over_quota(rules, held)):
+    if _needs_more_signatures(rules, signed, _keys_over_quota(rules, held)):
         return Rejected("too_many", describe_quota(signed.revocation.key))
-    newest = newest_of(rules, held)
+    newest = _newest_of(rules, held)
     if signed.revocation in newest.revoked.entries:
         return AlreadyKnown()
 
@@ -367,33 +343,11 @@ def _judge_revocation(
     return Accepted(data)
 
 
-def _judge_amendment(
-    rules: Rules, held: Sequence[bytes], data: bytes, signed: SignedAmendment
-) -> Accepted | AlreadyKnown | Rejected | Equivocation:
+def _judge_amendment(rules: Rules, held: Sequence[bytes], data: bytes) -> Verdict:
     """Accept an amendment if it validly follows a known epoch, and no rival for its own epoch beats it."""
-    epoch = signed.amendment.epoch
-    digest = digest_of(data)
-    newest = newest_of(rules, held)
-    previous = newest.of_epoch(epoch - 1) if epoch > 0 else None
-    if previous is None:
-        return Rejected("gap", f"an amendment of epoch {epoch}, and epoch {newest.epoch} is the newest here")
-    rival = newest.of_epoch(epoch)
-    if rival is not None and rival.digest == digest:
-        return AlreadyKnown()
-
-    try:
-        apply_document(previous, data)
-    except CharterError as error:
-        return Rejected("refused", str(error))
-
-    is_epoch_recorded = epoch <= rules.epoch
-    if rival is None or (not is_epoch_recorded and digest < rival.digest):
-        return Accepted(data)
-
-    # The rival wins. Find out who has signed both, as far as this peer has the rival's signatures.
-    signed_both = amendment_signers(signed, previous.member_keys)
-    for known in map(decode, held):
-        if isinstance(known, SignedAmendment) and amendment_digest(known.amendment) == rival.digest:
-            signed_both &= amendment_signers(known, previous.member_keys)
-    reason = f"a second amendment of epoch {epoch} ({digest[:16]}): the first one ({rival.digest[:16]}) stands"
-    return Equivocation(epoch, signed_both, reason)
+    newest = _newest_of(rules, held)
+    verdict = judge_amendment(newest, held, data)
+    if not isinstance(verdict, Equivocation) or verdict.epoch <= rules.epoch:
+        return verdict
+    rival = newest.of_epoch(verdict.epoch)
+    return Accepted(data) if rival is not None and digest_of(data) < rival.digest else verdict

@@ -1,0 +1,178 @@
+"""The ordered log of a run's governance documents, and the requests that wait to enter it.
+
+The *log* is the sequence of amendments, revocations and key changes that commit records have carried. The rules in
+force are the founding charter with the log applied in order, and nothing judges an entry again. A rollback does not
+shorten the log, because the first record after it carries the undone entries once more.
+
+Until a record carries it, a document is a *request*. Each node keeps its requests in the order of their arrival, and
+nodes need not agree on them: the leader of an attempt chooses the ones that its record carries.
+"""
+
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import cached_property
+
+from swarm.charter.amendment import MAX_EPOCH, SignedAmendment
+from swarm.charter.epochs import QuotaError, Rules, amendment_signers, apply_document, decode, digest_of
+from swarm.charter.key_change import SignedKeyChange
+from swarm.charter.revocation import MAX_REVOCATIONS
+from swarm.errors import CharterError
+from swarm.identity.peer_id import PeerId
+
+MAX_DOCUMENTS = MAX_EPOCH + MAX_REVOCATIONS
+
+
+def is_applied(rules: Rules, data: bytes) -> bool:
+    """Return whether a document is already part of the rules."""
+    document = decode(data)
+    if isinstance(document, SignedKeyChange):
+        return any(signed.change == document.change for signed in rules.revoked.key_changes)
+    if isinstance(document, SignedAmendment):
+        recorded = rules.of_epoch(document.amendment.epoch)
+        return recorded is not None and recorded.digest == digest_of(data)
+    return document.revocation in rules.revoked.entries
+
+
+def is_due(data: bytes, round_number: int, min_epoch: int = 0) -> bool:
+    """Return whether the record of a round may carry a request. Only an amendment can name a later round.
+
+    Args:
+        min_epoch: The amendments up to this epoch are due in any round, because a restart says so.
+    """
+    document = decode(data)
+    if not isinstance(document, SignedAmendment):
+        return True
+    return document.amendment.from_round <= round_number or document.amendment.epoch <= min_epoch
+
+
+def apply_in_order(rules: Rules, documents: Iterable[bytes]) -> tuple[Rules, tuple[bytes, ...]]:
+    """Apply each document that is valid at its turn, and return the resulting rules and those documents."""
+    applied: list[bytes] = []
+    for data in documents:
+        with suppress(CharterError):  # It is already in force, or is not valid after the others.
+            rules = apply_document(rules, data)
+            applied.append(data)
+    return rules, tuple(applied)
+
+
+@dataclass(frozen=True)
+class Log:
+    """A sequence of documents that begins at the founding charter, and the rules that it leads to."""
+
+    rules: Rules
+    documents: tuple[bytes, ...] = ()
+
+    @cached_property
+    def digests(self) -> frozenset[str]:
+        """The digests of the entries."""
+        return frozenset(map(digest_of, self.documents))
+
+    def extended(self, documents: Iterable[bytes]) -> "Log":
+        """Return the log with those of the documents that are valid at their turn."""
+        rules, applied = apply_in_order(self.rules, documents)
+        return Log(rules, (*self.documents, *applied)) if applied else self
+
+
+@dataclass(frozen=True)
+class Accepted:
+    """The document is valid and new."""
+
+    data: bytes
+
+
+@dataclass(frozen=True)
+class AlreadyKnown:
+    """The node already holds the document, or it is already in force."""
+
+
+@dataclass(frozen=True)
+class Rejected:
+    """The document is not valid. `code` is stable, whereas `reason` is for people."""
+
+    code: str
+    reason: str
+
+
+@dataclass(frozen=True)
+class Equivocation:
+    """The document is a valid amendment, but another one has taken its epoch."""
+
+    epoch: int
+    both: frozenset[PeerId]
+    """The members that have signed both amendments."""
+    reason: str
+
+
+Verdict = Accepted | AlreadyKnown | Rejected | Equivocation
+
+
+@dataclass(frozen=True)
+class Requests:
+    """The documents that wait at one node for a record, in the order of their arrival."""
+
+    newest: Rules
+    """The rules once all of them are recorded."""
+    unamended: Rules
+    """The rules once all but the amendments are recorded, since an amendment may wait for a much later round."""
+    documents: tuple[bytes, ...] = ()
+
+    @classmethod
+    def after(cls, log: Log) -> "Requests":
+        """Return an empty list of requests that follows a log."""
+        return cls(log.rules, log.rules)
+
+    def plus(self, data: bytes) -> "Requests":
+        """Return the list with one more request."""
+        newest, _ = apply_in_order(self.newest, [data])
+        unamended = self.unamended
+        if not isinstance(decode(data), SignedAmendment):
+            unamended, _ = apply_in_order(unamended, [data])
+        return Requests(newest, unamended, (*self.documents, data))
+
+    def judge(self, data: bytes, held: Sequence[bytes]) -> Verdict:
+        """Decide what to do with a document that has just arrived at a node, which holds the documents `held`."""
+        try:
+            document = decode(data)
+        except CharterError as error:
+            return Rejected("malformed", str(error))
+        if is_applied(self.newest, data) or is_applied(self.unamended, data):
+            return AlreadyKnown()
+        if len(held) >= MAX_DOCUMENTS:
+            return Rejected("too_many", f"{MAX_DOCUMENTS} documents are held here, and that is the most")
+        if isinstance(document, SignedAmendment):
+            return judge_amendment(self.newest, held, data)
+
+        try:
+            apply_document(self.newest, data)
+        except CharterError as error:
+            _, valid_before_amendments = apply_in_order(self.unamended, [data])
+            if not valid_before_amendments:
+                return Rejected("too_many" if isinstance(error, QuotaError) else "refused", str(error))
+        return Accepted(data)
+
+
+def judge_amendment(newest: Rules, held: Sequence[bytes], data: bytes) -> Verdict:
+    """Accept an amendment if it validly follows the newest epoch, and find out who has signed a second one."""
+    signed = decode(data)
+    assert isinstance(signed, SignedAmendment)
+    epoch = signed.amendment.epoch
+    previous = newest.of_epoch(epoch - 1) if epoch > 0 else None
+    if previous is None:
+        return Rejected("gap", f"an amendment of epoch {epoch}, and epoch {newest.epoch} is the newest here")
+    try:
+        apply_document(previous, data)
+    except CharterError as error:
+        return Rejected("refused", str(error))
+
+    first = newest.of_epoch(epoch)
+    if first is None:
+        return Accepted(data)
+
+    signed_both = amendment_signers(signed, previous.member_keys)
+    for known in held:
+        document = decode(known)
+        if isinstance(document, SignedAmendment) and digest_of(known) == first.digest:
+            signed_both &= amendment_signers(document, previous.member_keys)
+    reason = f"a second amendment of epoch {epoch} ({digest_of(data)[:16]}): the first one ({first.digest[:16]}) stands"
+    return Equivocation(epoch, signed_both, reason)
