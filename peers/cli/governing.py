@@ -35,8 +35,7 @@ def read_rules(charter: Path, documents: list[Path] | None) -> Rules:
         UsageError: A path does not exist.
         CharterError: The charter or a document is not valid, or the run has expired.
     """
-    from swarm.storage.files import read_file
-
+    from swarm.storage.disk import read_file
     from swarm.storage.documents import DocumentStore, decode_log
     from swarm.storage.store import LOG_NAME
 
