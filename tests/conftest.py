@@ -49,6 +49,7 @@ os.environ.update(NO_BUSES)
 # Commands that inspect a run cache its commit records. Keep those of the tests out of the user's own cache.
 _RECORDS = tempfile.TemporaryDirectory()
 os.environ["TAPESTRY_RECORD_CACHE"] = _RECORDS.name
+os.environ["TAPESTRY_EXPORT_LOG"] = str(Path(_RECORDS.name, "exports"))  # likewise for the list of exports and builds
 
 
 @pytest.fixture

@@ -319,8 +319,8 @@ def _describe_rollback(event: events.RolledBack) -> str:
     if not event.is_retraining:
         return text
     return (
-        f"{text}. It retrains without the withdrawn data. Earlier exports still depend on that data. If this state "
-        "folder has a final-model, this peer replaces it when the run finishes again"
+        f"{text}. It retrains without the withdrawn data. If this state folder has a final-model, this peer replaces "
+        "and deletes it when the run finishes again"
     )
 
 

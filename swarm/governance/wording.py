@@ -24,6 +24,10 @@ from swarm.net import wire
 from swarm.text.durations import format_duration
 from swarm.text.names import format_names, shorten_peer_ids
 
+_DELETION = (
+    "all peers then delete their checkpoints of those rounds, and a final model once the new one is written. They only "
+    "list exports and builds"
+)
 SHORT_ID = 16
 """The hex digits of a proposal's id that screens show. A script signs by them, so they must be hard to forge."""
 _STATUS_LABELS = {"invited": "not here yet", "declined": "declined", "here": "not signed yet"}
@@ -86,7 +90,9 @@ def _describe_restart(restart: Restart, rules: Rules) -> list[str]:
         voting = f"round {restart.round + 1:,} is decided by {voters}, and later rounds by all peers as usual"
     else:
         voting = f"after it, these peers vote: {voters}"
-    return [*purposes, effect, *describe_finish_after(restart, rules), f"{voting} (restart number {restart.term:,})"]
+    deletion = [] if retraining is None else [_DELETION]
+    finish = describe_finish_after(restart, rules)
+    return [*purposes, effect, *finish, *deletion, f"{voting} (restart number {restart.term:,})"]
 
 
 def _describe_withdrawals(ids: Sequence[str], clean_round: int, rules: Rules) -> list[str]:

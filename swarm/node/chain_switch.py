@@ -18,7 +18,8 @@ The order of the steps makes a switch safe against crashes:
   1. The new chain is verified and downloaded beside the old one, which stays untouched.
   2. If a restart names a state, that state is saved before the restart itself is.
   3. This peer's Paxos promises on the old chain end.
-  4. The old records and snapshots are set aside, newest record first, and the new ones are written.
+  4. The old records and snapshots are set aside, newest record first, and the new ones are written. If the run
+     retrains without withdrawn data, the old chain's files are then deleted (`cleanup.py`).
 
 A crash during the last step leaves a shorter chain, from which the peer catches up as usual.
 """
@@ -33,7 +34,7 @@ from functools import partial
 from swarm import events
 from swarm.chain.forks import may_fork_by_design
 from swarm.chain.position import ChainPosition, stored_digest, stored_position
-from swarm.chain.restarts import ballot_term, read_restarts
+from swarm.chain.restarts import ballot_term, read_restart, read_restarts
 from swarm.chain.roster import Roster
 from swarm.chain.voter_set import sample_peers
 from swarm.charter.restart import Restart
@@ -42,6 +43,7 @@ from swarm.errors import NetworkError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.calls import Caller
+from swarm.node.cleanup import Cleanup
 from swarm.node.rollbacks import report_rollback, sources_in_term
 from swarm.round.context import Context
 from swarm.round.local_peer import SHORT_CALL_S
@@ -110,6 +112,7 @@ class ChainSwitch:
     """Keeps the pieces of unfinished downloads."""
     checkpoints: Checkpoints
     restorer: Restorer
+    cleanup: Cleanup
     sink: events.Sink
     has_rolled_back: bool = field(default=False, init=False)
     """Whether the founders have rolled back this peer's base.
@@ -399,9 +402,10 @@ class ChainSwitch:
 
         async with self.restorer.lock:
             store.deferred.clear()
+            if term > ctx.voter_set.term:
+                await self._plan_cleanup(shared.round, head)
             await self._replace_stored_chain(shared, head, staged)
-            if is_rollback:
-                await self._erase_if_retraining(shared.round)
+            await self.cleanup.carry_out()
         ctx.replica.move_head(head.pin())
         ctx.begin_round()
 
@@ -429,29 +433,14 @@ class ChainSwitch:
         if head.round not in store.snapshots():
             await store.save_snapshot(head.round, head.vectors)
 
-    async def _erase_if_retraining(self, fork_round: int) -> None:
-        """Delete the abandoned bases if the founders have given them up because they have seen withdrawn data.
-
-        Their records stay, and so does any evidence of faults, which is stored separately.
-        """
+    async def _plan_cleanup(self, fork_round: int, head: Head) -> None:
+        """Prepare to delete the old chain's files, if the founders have given it up because of withdrawn data."""
         ctx = self.ctx
-        if not ctx.inbox.restarts or read_restarts(ctx.inbox.restarts, ctx.run).retraining is None:
-            return
-        try:
-            await ctx.replica.store.remove_abandoned(fork_round)
-            await self.partials.clear()  # An interrupted download may hold a whole base of the old chain.
-        except (StateError, OSError) as error:
-            # Stopping would not help, because the disk has the new chain already, and no later start tries again.
-            text = (
-                f"files that have seen withdrawn data remain: {error}. They are yours to delete, as are exports, "
-                f"builds and backups of the rounds after {fork_round}"
-            )
-            self.sink(events.Note(text=text, is_warning=True))
-            return
-        self._note(
-            f"this peer has deleted its checkpoints after round {fork_round}, because of withdrawn data. Exports, "
-            "builds and backups of those rounds remain, and are yours to delete"
-        )
+        restarts = [read_restart(document, ctx.run) for document in ctx.inbox.restarts]
+        withdrawals = {*ctx.run.rules.revoked.withdrawals, *head.rules.revoked.withdrawals}
+        if await self.cleanup.plan(fork_round, restarts, withdrawals):
+            with self.cleanup.warning_of_errors():
+                await self.partials.clear()  # An interrupted download may hold a whole base of the old chain.
 
     def _report(
         self, shared: ChainPosition, rounds_lost: int, reason: str, *, weight_lost: int = 0, weight_won: int = 0

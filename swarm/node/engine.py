@@ -33,6 +33,7 @@ from swarm.net.transport import DHT, Transport
 from swarm.node import lost_votes
 from swarm.node.chain_switch import ChainSwitch
 from swarm.node.chain_sync import ChainSync, Reconnect
+from swarm.node.cleanup import Cleanup
 from swarm.node.discovery.announcements import MAX_IDLE_PERIOD_S
 from swarm.node.discovery.naming import Naming
 from swarm.node.discovery.presence import LookupTransport, Presence
@@ -97,7 +98,7 @@ class Engine:
         addresses: Sequence[str] = (),
         is_dialable: bool = True,
         is_part_time: bool = False,
-        downloads: Path | None = None,
+        state: Path | None = None,
         evidence: EvidenceExchange | None = None,
         observer_service: ObserverService | None = None,
         throttle: Throttle | None = None,
@@ -116,6 +117,7 @@ class Engine:
                 other peer can vouch for this one's ledger.
             observer_service: Answers observers. Without it, nobody can watch this peer.
             throttle: Limits the rate at which this peer sends.
+            state: The folder of `store`, if it has one.
             ends: Opens and answers streams for peers behind a proxy. Without it, none are forwarded.
             history: Keeps an auxiliary peer's older checkpoints. Without it, only the newest ones are kept.
             kept_bases: Keeps the bases from before this peer's data counted, for a withdrawal of that data.
@@ -188,6 +190,8 @@ class Engine:
 
         # The state on disk, and catching up.
         self.checkpoints = Checkpoints(run, identity.peer_id, store, sink, may_defer=may_defer_writes)
+        downloads = None if state is None else state / "download"
+        self._cleanup = Cleanup(run, store, self._sink, state)
         self._partials = DownloadStore(run, downloads, self._note, store.chunks, store.deferred)
         self.history = history
         self._kept_bases = kept_bases
@@ -236,6 +240,7 @@ class Engine:
         acceptor = Acceptor(self._store)
         restarts_before = load_restarts(self._store) if self._store.snapshots() else None
         head = await self._chain_sync.arrive(seeds, reconnect)
+        await self._cleanup.carry_out()
 
         peer = LocalPeer(
             identity=self._identity,
@@ -253,7 +258,9 @@ class Engine:
         halting = Halting(self._store, self._sink, head.voter_set.term)
         ctx = Context(peer, Replica(self._rulebook, self._store, acceptor, head, halting, self.checkpoints))
         self.ctx = ctx
-        self._chain_switch = ChainSwitch(ctx, self.caller, self._partials, self.checkpoints, self.restorer, self._sink)
+        self._chain_switch = ChainSwitch(
+            ctx, self.caller, self._partials, self.checkpoints, self.restorer, self._cleanup, self._sink
+        )
         self._loop = RoundLoop(
             ctx,
             self._presence,

@@ -28,6 +28,7 @@ class MemoryStore:
         self._spent = 0
         self._acceptor: bytes | None = None
         self._restarts: bytes | None = None
+        self._cleanup: bytes | None = None
         self._documents: dict[str, bytes] = {}
         self._log: bytes | None = None
         self._records: dict[int, bytes] = {}
@@ -112,8 +113,21 @@ class MemoryStore:
     def remove_aside(self) -> None:
         """Do nothing, because this store drops snapshots instead of setting them aside."""
 
-    async def remove_abandoned(self, fork_round: int) -> None:
-        self._results = {key: results for key, results in self._results.items() if key[0] <= fork_round}
+    def abandoned_files(self, fork_round: int) -> Sequence[str]:
+        return [f"{number}-{digest.hex()}" for number, digest in self._results if number > fork_round]
+
+    async def remove_abandoned(self, name: str) -> None:
+        number, digest = name.split("-")
+        self._results.pop((int(number), bytes.fromhex(digest)), None)
+
+    def load_cleanup(self) -> bytes | None:
+        return self._cleanup
+
+    async def save_cleanup(self, data: bytes) -> None:
+        self._cleanup = data
+
+    def drop_cleanup(self) -> None:
+        self._cleanup = None
 
     def written_at(self, round_number: int) -> Sequence[float]:
         return ()

@@ -10,6 +10,8 @@ from pathlib import Path
 from swarm.platform.files import rename_path
 
 EXPORT = "shared-base"
+FINAL = "final-model"
+"""The folder to which a peer exports the model when its run ends."""
 
 
 def set_aside(folder: Path) -> None:
@@ -25,5 +27,14 @@ def set_aside(folder: Path) -> None:
 
 def exports(state: Path) -> list[Path]:
     """Return all exports in a state folder, the current one first."""
-    candidates = [state / EXPORT, *sorted(state.glob(f"{EXPORT}.before-*"))]
+    return _with_earlier_ones(state, EXPORT)
+
+
+def final_models(state: Path) -> list[Path]:
+    """Return all final models in a state folder, the current one first."""
+    return _with_earlier_ones(state, FINAL)
+
+
+def _with_earlier_ones(state: Path, name: str) -> list[Path]:
+    candidates = [state / name, *sorted(state.glob(f"{name}.before-*"))]
     return [folder for folder in candidates if folder.exists()]

@@ -2,6 +2,7 @@
 
     STATE/acceptor              the promises and votes of the open round, which are synced before a vote is sent
     STATE/restarts              the founders' latest orders to replace the voters (swarm.chain.restarts)
+    STATE/cleanup.json          the files that a retraining has yet to delete (swarm.node.cleanup)
     STATE/governance/*          amendments and revocations, one per file (swarm.storage.documents)
     STATE/records/000007        the commit record of round 7
     STATE/tokens                a cache of the run's token count at some rounds (swarm.storage.tokens)
@@ -25,6 +26,7 @@ data. `memory_store.py` is the `Store` of simulations.
 """
 
 import asyncio
+import re
 import threading
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -35,7 +37,8 @@ from swarm.chain.position import last_round
 from swarm.chain.run import KEPT_ROUNDS
 from swarm.charter.epochs import MAX_DOCUMENT_BYTES
 from swarm.errors import StateError
-from swarm.platform.files import open_removable, prune_file, remove_file, rename_path
+from swarm.platform.files import open_removable, prune_file, remove_file, remove_tree, rename_path
+from swarm.sandbox.start import SCRATCH_NAME
 from swarm.storage.chunk_stores import ChunkStores
 from swarm.storage.deferred_writes import DeferredWrites
 from swarm.storage.disk import (
@@ -50,6 +53,7 @@ from swarm.storage.disk import (
     write_file,
 )
 from swarm.storage.evidence_folder import EvidenceFolder
+from swarm.storage.optimizer_files import RECENT_STEPS_FILE, SHARDS_FOLDER, STATE_FILE
 from swarm.storage.tensors import open_vectors, safetensors_header, safetensors_parts
 from swarm.vector.grid import Buffer, DType, Readable, bytes_of
 
@@ -62,6 +66,9 @@ KEPT_ASIDE = 2
 RECORDS_AT_ONCE = 256
 """The maximum number of records in one call of `save_records`."""
 _ASIDE_SUFFIX = ".damaged"
+_CLEANUP_FILE = "cleanup.json"
+_ABANDONED_NAME = re.compile(r"snapshots/[0-9]+\.damaged|results/[0-9]+[-.\w]*")
+_OPTIMIZER_FILES = tuple(f"{SCRATCH_NAME}/{name}" for name in (STATE_FILE, SHARDS_FOLDER, RECENT_STEPS_FILE))
 _OWNER_ONLY = 0o600
 
 
@@ -182,12 +189,28 @@ class Store(Protocol):
         """Delete all snapshots that were set aside."""
         ...
 
-    async def remove_abandoned(self, fork_round: int) -> None:
-        """Delete all that could rebuild an abandoned chain's bases: set-aside snapshots, and results after the fork.
+    def abandoned_files(self, fork_round: int) -> Sequence[str]:
+        """Return the names of the files that leaving the stored chain after this round would make useless.
 
-        Raises:
-            StateError: Some files remain, which it names. All others have been deleted.
+        These are the later rounds' results, the optimizer's state that was trained in them, and all snapshots that are
+        set aside or will be by then.
         """
+        ...
+
+    async def remove_abandoned(self, name: str) -> None:
+        """Delete a file that `abandoned_files` has named, if it exists."""
+        ...
+
+    def load_cleanup(self) -> bytes | None:
+        """Return the encoded plan of a cleanup that is not finished."""
+        ...
+
+    async def save_cleanup(self, data: bytes) -> None:
+        """Replace the encoded plan."""
+        ...
+
+    def drop_cleanup(self) -> None:
+        """Delete the plan."""
         ...
 
     def written_at(self, round_number: int) -> Sequence[float]:
@@ -417,26 +440,45 @@ class DiskStore:
     def remove_aside(self) -> None:
         _remove_old_aside(self.folder / "snapshots", 0)
 
-    async def remove_abandoned(self, fork_round: int) -> None:
-        await asyncio.to_thread(self._remove_abandoned, fork_round)
-
-    def _remove_abandoned(self, fork_round: int) -> None:
+    def abandoned_files(self, fork_round: int) -> Sequence[str]:
         with disk_errors(self.folder):
             paths = _aside_snapshots(self.folder / "snapshots")
+            for number in self.snapshots():
+                if number > fork_round:
+                    paths.append(_aside_path(self._snapshot_path(number)))
             for path in (self.folder / "results").iterdir():
                 round_name = path.name.partition("-")[0]
                 if round_name.isdecimal() and int(round_name) > fork_round:
                     paths.append(path)
+        names = [path.relative_to(self.folder).as_posix() for path in paths]
+        if self._record_path(fork_round + 1).exists():
+            names += _OPTIMIZER_FILES
+        return names
 
-        # Pruning would silently skip a file that another program holds, and these may have seen withdrawn data.
-        failures: list[str] = []
-        for path in paths:
-            try:
-                remove_file(path, missing_ok=True)
-            except OSError as error:
-                failures.append(f"{path} ({error.strerror})")
-        if failures:
-            raise StateError(f"cannot delete {', '.join(failures)}")
+    async def remove_abandoned(self, name: str) -> None:
+        await asyncio.to_thread(self._remove_abandoned, name)
+
+    def _remove_abandoned(self, name: str) -> None:
+        # The name has been stored in between, and a wrong one must not cost a file that the peer needs.
+        if name not in _OPTIMIZER_FILES and not _ABANDONED_NAME.fullmatch(name):
+            raise StateError(f"{name!r} is no file of an abandoned chain: delete {self.folder / _CLEANUP_FILE}")
+        path = self.folder / name
+        with disk_errors(path, "delete"):
+            # A sandboxed script may have put a link among the optimizer's files, which must not be followed.
+            if path.is_dir() and not path.is_symlink():
+                remove_tree(path)
+            else:
+                remove_file(path, missing_ok=True)  # pruning would silently skip a file that another program holds
+
+    def load_cleanup(self) -> bytes | None:
+        return read_file(self.folder / _CLEANUP_FILE)
+
+    async def save_cleanup(self, data: bytes) -> None:
+        await write_file(self.folder / _CLEANUP_FILE, [data])
+
+    def drop_cleanup(self) -> None:
+        with disk_errors(self.folder / _CLEANUP_FILE):
+            remove_file(self.folder / _CLEANUP_FILE, missing_ok=True)
 
     def written_at(self, round_number: int) -> Sequence[float]:
         times: list[float] = []
@@ -560,7 +602,11 @@ def _vector_name(number: int) -> str:
 def _set_aside(path: Path) -> None:
     with disk_errors(path):
         if path.exists():
-            rename_path(path, path.with_name(f"{path.name}{_ASIDE_SUFFIX}"))
+            rename_path(path, _aside_path(path))
+
+
+def _aside_path(path: Path) -> Path:
+    return path.with_name(f"{path.name}{_ASIDE_SUFFIX}")
 
 
 def _aside_snapshots(folder: Path) -> list[Path]:

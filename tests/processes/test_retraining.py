@@ -1,5 +1,6 @@
 """Withdraws data after a consortium's run has finished and all of its processes have exited."""
 
+import re
 from contextlib import ExitStack
 
 import pytest
@@ -28,6 +29,7 @@ def test_finished_consortium_retrains_and_replaces_its_final_model(cleanup: Exit
         assert member.screen.wait() == 0, member.screen.text
     last_round = berlin.screen.read(r"the final model, of round (\d+), is verified")
     earlier_weights = (berlin.state / "final-model/model.safetensors").read_bytes()
+    berlin.machine.run(f"tapestry export {berlin.state} --out for-customers")
     server = machines["server"].screens[-1]
     server.interrupt()
 
@@ -55,7 +57,10 @@ def test_finished_consortium_retrains_and_replaces_its_final_model(cleanup: Exit
         assert member.screen.wait() == 0, member.screen.text
         assert member.screen.read(r"the final model, of round (\d+), is verified") == last_round
         member.screen.read(r"it replaces the earlier final model, which had seen withdrawn data")
+        assert not list(member.state.glob("final-model.*"))
         member.screen.read(r"was retrained without it")
         weights.add((member.state / "final-model/model.safetensors").read_bytes())
+    assert re.search(r"is yours to delete: \S*for-customers", (berlin.state / "events.jsonl").read_text())
+    assert not list(berlin.state.glob("snapshots/*.damaged"))
     assert len(weights) == 1
     assert weights != {earlier_weights}

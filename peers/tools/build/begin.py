@@ -17,6 +17,7 @@ from peers.tools.build.manifest import Base, BuildManifest, write_manifest
 from peers.tools.build.quality_check import missing_held_out
 from peers.tools.build.scoring_plan import held_out_files, own_languages, requires_held_out
 from peers.tools.build.sources import LabelledFolder, decide, denial_error, read_labelled_folder
+from peers.tools.build.withdrawals import log_build
 from peers.tools.lineage.base import VerifiedBase, verify_base, write_base
 from swarm.clock import unix_s
 from swarm.errors import StateError
@@ -91,6 +92,7 @@ def create_build(build: Path, data: LabelledFolder, draft: BuildManifest, verifi
         keep_policy(build, data.policy)
         manifest = replace(draft, base=write_build_base(verified, build), withdrawals=verified.withdrawals)
         write_manifest(build, manifest)
+    log_build(build, manifest)
     return manifest
 
 

@@ -34,7 +34,7 @@ from peers.tools.build.sandboxed import run_sandboxed
 from peers.tools.build.scores import Evaluation, LanguageScore
 from peers.tools.build.scoring_plan import explicitly_requires_held_out, plan_scoring, scoring_files
 from peers.tools.build.sources import LabelledFolder, read_labelled_folder, require_allowed
-from peers.tools.build.withdrawals import with_current_withdrawals
+from peers.tools.build.withdrawals import log_build, with_current_withdrawals
 from peers.tools.lineage.base import VerifiedBase, verify_base
 from peers.tools.lineage.history import find_round
 from swarm.clock import unix_s
@@ -140,6 +140,7 @@ def rebase(
             else:
                 new_manifest = place_model(out, Path(job.out) / WEIGHTS_FOLDER, new_manifest)
             remove_folder(out / WORK_FOLDER)
+        log_build(out, new_manifest)
         return replace(check, manifest=new_manifest)
 
 

@@ -20,6 +20,7 @@ from peers.tools.lineage.evidence import collect_evidence
 from peers.tools.lineage.history import read_run
 from peers.tools.lineage.notices import unstated_notice, withdrawal_lines
 from swarm.errors import TapestryError
+from swarm.node.lifecycle.export_log import log_export
 from swarm.node.lifecycle.paths import CHARTER_NAME
 from swarm.sovereignty.withdrawn import WithdrawnData, read_withdrawn
 
@@ -33,6 +34,12 @@ def find_state_folder(manifest: BuildManifest) -> Path | None:
         if (folder / CHARTER_NAME).is_file():
             return folder
     return None
+
+
+def log_build(path: Path, manifest: BuildManifest) -> None:
+    """Remember a build or its export, so that a peer lists it if the run gives up one of its bases for a retraining."""
+    bases = [manifest.base, *(rebased.base for rebased, _ in manifest.earlier_bases)]
+    log_export(manifest.base.run_id, path, [(base.round, base.state) for base in bases])
 
 
 def with_withdrawals_of(manifest: BuildManifest, state: Path) -> BuildManifest:

@@ -152,6 +152,7 @@ def _export_run(
     from peers.models.vision_tower import is_tower_missing
     from peers.tools.export.best_round import better_round_hint, choose_best
     from peers.tools.export.source import BaseFetcher
+    from swarm.node.lifecycle.export_log import log_export
 
     best = None
     if round_number == "best":
@@ -169,6 +170,7 @@ def _export_run(
         request.check(verified.run)  # again, because the download may have used up space on this disk
         for warning in request.write(verified, scratch, progress.report):
             warn(warning)
+    log_export(verified.run.id, request.out, [(verified.position.round, verified.position.state_digest.hex())])
 
     if is_tower_missing(verified.run.charter.model.config_json, request.out):
         warn(_NO_TOWER)
@@ -180,14 +182,20 @@ def _export_run(
 
 def _export_folder(source: Path, request: "Export", *, as_json: bool) -> None:
     from peers.provenance.subjects import STATEMENT_NAME
+    from peers.tools.build.withdrawals import log_build
     from peers.tools.export.local_export import check_destination, export_local_model
     from peers.tools.export.local_model import open_local_model
+    from swarm.node.lifecycle.export_log import log_export
 
     warn = Warnings()
     with open_local_model(source) as model:
         check_destination(model, request.out)
         with _writing(request) as (scratch, progress):
             dtype, warnings = export_local_model(model, request, scratch, progress.report)
+    if model.manifest is not None:
+        log_build(request.out, model.manifest)
+    elif model.position is not None:
+        log_export(model.position.run_id, request.out, [(model.position.round, model.position.state_digest)])
     for warning in (*model.warnings, *warnings):
         warn(warning)
     if (model.folder / STATEMENT_NAME).exists():
@@ -297,15 +305,14 @@ def final_model(state: Path, ended: events.RunEnded) -> tuple[Path, str]:
     from peers.models.files import ADAPTER_NAME
     from peers.models.vision_tower import is_tower_missing
     from peers.tools.export.best_round import better_round_hint
-    from peers.tools.export.write import FINAL, export_final
+    from peers.tools.export.write import export_final
     from peers.tools.lineage.affected import assess_model
     from peers.tools.lineage.evidence import collect_evidence
-    from peers.tools.lineage.final_model import retraining_lines
+    from peers.tools.lineage.final_model import finish_retraining
     from peers.tools.lineage.history import read_run
     from peers.tools.lineage.notices import records_notice, withdrawal_lines
 
     signal.signal(signal.SIGINT, signal.default_int_handler)  # the peer, which handled Ctrl+C until now, has ended
-    earlier = read_card_position(state / FINAL)
     with interrupt_on_signals(), ProgressReporter() as progress:
         folder = export_final(state, progress.report)
 
@@ -327,7 +334,7 @@ def final_model(state: Path, ended: events.RunEnded) -> tuple[Path, str]:
         evidence = collect_evidence(run, state)
         withdrawals = assess_model(evidence, position.round, position.state_digest)
         lines += [*withdrawal_lines(withdrawals), *records_notice(folder)]
-        lines += retraining_lines(evidence, position, earlier)
+        lines += finish_retraining(state, evidence, position)
         lines += [*better_round_hint(state, position.round), *scores_notice(folder)]
     if run.charter.model.config_json:
         lines += chat_lines(folder)

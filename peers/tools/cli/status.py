@@ -159,7 +159,7 @@ def _read_news(folder: Path) -> tuple[dict[str, object], list[str]]:
 def _describe_final_model(state: Path) -> list[str]:
     """Return the lines that say where a finished peer's model is, and how to talk to it."""
     from peers.models.chatting import chat_lines
-    from peers.tools.export.write import FINAL
+    from swarm.storage.shared_base import FINAL
 
     model = state / FINAL
     if not model.is_dir():

@@ -37,13 +37,11 @@ from swarm.sovereignty.withdrawn import count_withdrawals
 from swarm.storage.best_round import read_best_round, read_scoreboard_with
 from swarm.storage.disk import free_bytes, read_file, sync_folder
 from swarm.storage.scores import read_scores
-from swarm.storage.shared_base import set_aside
+from swarm.storage.shared_base import FINAL, set_aside
 from swarm.text.escaping import shell_word
 
 _DISK_FULL_MESSAGES = tuple(map(os.strerror, (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)))
 _MAX_NAME_CHARACTERS = 48
-FINAL = "final-model"
-"""The folder, inside a state folder, to which a peer exports the model when its run ends."""
 
 
 @dataclass(frozen=True, kw_only=True)

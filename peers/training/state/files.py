@@ -9,12 +9,8 @@ import msgspec
 from swarm.clock import unix_s
 from swarm.platform.files import remove_file, remove_tree
 from swarm.storage.disk import disk_errors
+from swarm.storage.optimizer_files import RECENT_STEPS_FILE, SHARDS_FOLDER, STATE_FILE
 
-STATE_FILE = "inner-optimizer.safetensors"
-SHARDS_FOLDER = "inner-optimizer"
-"""The folder with the states of ranks that each had a part of the model."""
-RECENT_STEPS_FILE = "recent-steps.safetensors"
-"""The mean of the recent steps (`recent_steps.py`), which is removed together with the state."""
 LEAN_SUFFIX = "+lean"
 """Appended to `made_with` for an 8-bit lean state, so that a release without that form starts afresh."""
 MIN_FREE = 2.0

@@ -473,7 +473,7 @@ class Node:
             store=store,
             sink=self._sink,
             wall_clock=unix_s,
-            downloads=self._state / "download",
+            state=self._state,
             evidence=evidence,
             observer_service=observer_service,
             throttle=Throttle(self._config.upload_bps) if self._config.upload_bps else None,

@@ -16,6 +16,7 @@ from pathlib import Path
 
 from swarm.net.private_folder import socket_directory
 from swarm.node.lifecycle.config import NodeConfig
+from swarm.node.lifecycle.export_log import log_folder
 from swarm.platform.files import is_own_folder, user_id
 from swarm.sandbox import landlock, places
 
@@ -62,6 +63,9 @@ def rules(settings: NodeConfig, temporary: Path) -> landlock.AccessRules:
     own_files = _credential_files(settings)
     if settings.charter is not None:
         own_files.append(str(Path(settings.charter).with_suffix("")) + ".state0.safetensors")
+    export_log = log_folder()
+    if export_log is not None:
+        own_files.append(str(export_log))
     return landlock.AccessRules(
         run=places.python_paths(),
         read=(*_SYSTEM_SETTINGS, resolver_settings(), *own_files),

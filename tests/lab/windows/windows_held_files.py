@@ -78,8 +78,10 @@ def test_a_held_file_of_an_abandoned_chain_is_named(tmp_path: Path, monkeypatch:
     asyncio.run(store.save_snapshot(2, [np.ones(2, np.float32)]))
     store.set_aside_snapshot(2)
     (snapshot,) = (tmp_path / "snapshots").iterdir()
+    snapshot_name, results_name = store.abandoned_files(1)
 
     with snapshot.open("rb"), pytest.raises(StateError, match=snapshot.name):
-        asyncio.run(store.remove_abandoned(1))
+        asyncio.run(store.remove_abandoned(snapshot_name))
+    asyncio.run(store.remove_abandoned(results_name))
 
     assert not result_rounds(tmp_path)

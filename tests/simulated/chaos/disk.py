@@ -186,10 +186,24 @@ class Mount:
     def set_aside_snapshot(self, round_number: int) -> None:
         self._write_now(lambda: self._disk.files.set_aside_snapshot(round_number))
 
-    async def remove_abandoned(self, fork_round: int) -> None:
+    def abandoned_files(self, fork_round: int) -> Sequence[str]:
+        return self._disk.files.abandoned_files(fork_round)
+
+    async def remove_abandoned(self, name: str) -> None:
         await self._begin_write()
-        await self._disk.files.remove_abandoned(fork_round)
+        await self._disk.files.remove_abandoned(name)
         self._end_write()
+
+    def load_cleanup(self) -> bytes | None:
+        return self._disk.files.load_cleanup()
+
+    async def save_cleanup(self, data: bytes) -> None:
+        await self._begin_write()
+        await self._disk.files.save_cleanup(data)
+        self._end_write()
+
+    def drop_cleanup(self) -> None:
+        self._write_now(self._disk.files.drop_cleanup)
 
     def written_at(self, round_number: int) -> Sequence[float]:
         return self._disk.files.written_at(round_number)

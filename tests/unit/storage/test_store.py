@@ -290,14 +290,22 @@ def test_removing_an_abandoned_chain_spares_its_records_and_all_before_the_fork(
         asyncio.run(store.save_record(round_number, b"record"))
         asyncio.run(store.save_results(round_number, b"\xab", [b"means"]))
         asyncio.run(store.save_snapshot(round_number, VECTORS))
+    names = store.abandoned_files(1)
     store.set_aside_record(2)
     store.set_aside_snapshot(2)
 
-    asyncio.run(store.remove_abandoned(1))
+    for name in names:
+        asyncio.run(store.remove_abandoned(name))
 
     assert os.listdir(tmp_path / "snapshots") == ["000000001"]
     assert os.listdir(tmp_path / "results") == ["000000001-ab"]
     assert sorted(os.listdir(tmp_path / "records")) == ["000000001", "000000002.damaged"]
+
+
+@pytest.mark.parametrize("name", ["identity.key", "snapshots/000000001", "results/1/../../acceptor", "trainer/local"])
+def test_only_files_of_an_abandoned_chain_can_be_removed_by_name(tmp_path: Path, name: str) -> None:
+    with pytest.raises(StateError, match="no file of an abandoned chain"):
+        asyncio.run(DiskStore(tmp_path).remove_abandoned(name))
 
 
 def test_results_of_an_abandoned_chain_are_removed(tmp_path: Path) -> None:

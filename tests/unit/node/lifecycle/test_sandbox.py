@@ -15,6 +15,7 @@ import pytest
 from swarm.errors import PolicyError
 from swarm.node.lifecycle import sandbox
 from swarm.node.lifecycle.config import NodeConfig
+from swarm.node.lifecycle.export_log import log_folder
 from swarm.node.lifecycle.spawn import NodeProcess
 from swarm.sandbox import landlock, levels
 from tests.needs import NEEDS_LANDLOCK
@@ -32,7 +33,7 @@ print(json.dumps(outcomes))
 """
 ACCESS_FILES = """
 import json, multiprocessing, os, subprocess, sys, tempfile
-data_file, state_folder, key_file = sys.argv[1:]
+data_file, state_folder, key_file, export_log = sys.argv[1:]
 accesses = {
     "read the data": lambda: open(data_file).close(),
     "list the data": lambda: os.listdir(os.path.dirname(data_file)),
@@ -40,6 +41,7 @@ accesses = {
     "read the data in a child": lambda: subprocess.run(["cat", data_file], capture_output=True, check=True),
     "read the key": lambda: open(key_file).close(),
     "write the key": lambda: open(key_file, "w").close(),
+    "read the log of exports": lambda: os.listdir(export_log),
     "make state folders": lambda: os.makedirs(state_folder + "/records/1"),
     "move a state folder": lambda: os.rename(state_folder + "/records/1", state_folder + "/moved"),
     "make a temporary folder": tempfile.mkdtemp,
@@ -53,6 +55,7 @@ OUTCOMES_IN_THE_SANDBOX = {
     "read the data in a child": "CalledProcessError",
     "read the key": "done",
     "write the key": "PermissionError",
+    "read the log of exports": "done",
     "make state folders": "done",
     "move a state folder": "done",
     "make a temporary folder": "done",
@@ -109,7 +112,7 @@ def files(tmp_path: Path) -> PeerFiles:
 def test_node_can_open_its_own_files_but_not_the_data(files: PeerFiles) -> None:
     confinement = sandbox.build(files.config, files.temporary, [files.data])
 
-    arguments = [files.data_file, files.state, files.key_file]
+    arguments = [files.data_file, files.state, files.key_file, log_folder()]
     outcomes = files.try_accesses(ACCESS_FILES, arguments, ruleset=confinement.ruleset)
 
     assert outcomes == OUTCOMES_IN_THE_SANDBOX
@@ -118,7 +121,9 @@ def test_node_can_open_its_own_files_but_not_the_data(files: PeerFiles) -> None:
 
 
 def test_all_accesses_succeed_without_a_sandbox(files: PeerFiles) -> None:
-    outcomes = files.try_accesses(ACCESS_FILES, [files.data_file, files.state, files.key_file], ruleset=None)
+    outcomes = files.try_accesses(
+        ACCESS_FILES, [files.data_file, files.state, files.key_file, log_folder()], ruleset=None
+    )
 
     assert outcomes == dict.fromkeys(OUTCOMES_IN_THE_SANDBOX, "done")
 

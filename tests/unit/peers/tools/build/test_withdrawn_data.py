@@ -18,6 +18,7 @@ from peers.tools.build.jobs import WEIGHTS_FOLDER, Done, Rebase
 from peers.tools.build.manifest import read_manifest
 from peers.tools.build.rebase import rebase
 from peers.tools.build.sandboxed import WorkerOutcome
+from swarm.node.lifecycle.export_log import read_exports
 from swarm.sovereignty.withdrawn import WithdrawnData, add_withdrawn
 from tests.command_line import tapestry
 from tests.unit.peers.tools.build.command_line import create_build, tapestry_build
@@ -69,6 +70,7 @@ def test_a_new_build_on_an_affected_base_says_so(withdrawn_run: WithdrawnRun, me
     assert "Its Shared Base is affected from round" in screen
     assert "This build is affected" in screen
     assert "run the recipe on a new build" in screen
+    assert str(build) in [entry.path for entry in read_exports(withdrawn_run.run_id)]
 
 
 def test_an_existing_build_learns_of_a_later_withdrawal(
@@ -132,6 +134,8 @@ def test_a_rebase_is_clean_only_if_the_adapters_were_trained_on_a_clean_base(
     rebase(build, withdrawn_run.retrained, round_number=None, out=rebased, show=lambda _: None)
 
     assert shown_effects(rebased) == [effect]
+    (logged,) = (entry for entry in read_exports(withdrawn_run.run_id) if entry.path == str(rebased))
+    assert len(logged.bases) == 2
     signed = json.loads(tapestry("lineage", "sign", rebased, "--identity", key, "--json"))
     assert [entry["effect"] for entry in signed["withdrawals"]] == [effect]
     tapestry("lineage", "verify", rebased, code=int(effect == "adapted"))

@@ -5,11 +5,14 @@ that was. The *evidence* is the file of signed records that goes with a model of
 """
 
 import asyncio
+import errno
 import json
+import os
 import shutil
 import tarfile
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import msgspec
 import pytest
@@ -26,12 +29,16 @@ from peers.tools.lineage.evidence import EVIDENCE_NAME, EvidenceFile
 from peers.tools.lineage.history import read_run
 from peers.tools.lineage.sign import write_statement
 from swarm import events
+from swarm.chain.position import stored_end
 from swarm.charter import epochs
 from swarm.charter.revocation import SignedRevocation
+from swarm.node.cleanup import Cleanup
+from swarm.node.lifecycle.export_log import FOLDER_VARIABLE
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import LEDGER_NAME, Ledger
 from swarm.sovereignty.sessions import begin_session
 from swarm.sovereignty.withdrawn import WithdrawnData, add_withdrawn, read_withdrawn
+from swarm.storage.store import DiskStore
 from tests.command_line import tapestry
 from tests.simulation import MEMBER_KEYS
 from tests.unit.peers.tools.lineage.state_folders import OWN_IDENTITY, make_data_used, write_state_folder
@@ -248,6 +255,84 @@ def test_the_final_model_is_written_again_after_a_withdrawal(withdrawn_run: With
 
     assert "This model is affected" in message
     assert effects(verify(folder)) == ["counted"]
+
+
+def test_a_retrained_final_model_replaces_the_affected_ones_that_the_user_has_not_touched(
+    withdrawn_run: WithdrawnRun, tmp_path: Path
+) -> None:
+    ended = events.RunEnded(round=LAST_ROUND, is_final=True, reason="finished")
+    state = Path(shutil.copytree(withdrawn_run.before, tmp_path / "state"))
+    affected, _ = final_model(state, ended)
+    added_to, signed, named_by_user = (state / f"final-model.before-{name}" for name in (1, 2, "retraining"))
+    for copy in (added_to, signed, named_by_user):
+        shutil.copytree(affected, copy)
+    (signed / STATEMENT_NAME).touch()
+    (added_to / "notes.txt").touch()
+    os.utime(added_to / "notes.txt", (0, affected.stat().st_mtime + 60))
+    clean = export(state, state / "final-model.before-3", "--round", CLEAN_ROUND)
+    (state / ".final-model.deleting").mkdir()  # as after a crash
+    for name in ("records", "results", "snapshots"):
+        shutil.rmtree(state / name)
+    shutil.copytree(withdrawn_run.retrained, state, dirs_exist_ok=True)
+
+    folder, message = final_model(state, ended)
+
+    assert effects(verify(folder)) == ["retrained"]
+    assert set(state.glob("*final-model*")) == {folder, added_to, signed, named_by_user, clean}
+    assert f"{state / 'final-model.before-4'} is deleted" in message
+    assert message.count("yours to delete") == 2
+
+
+def test_a_retraining_lists_affected_exports_and_deletes_only_the_peers_own_files(
+    withdrawn_run: WithdrawnRun, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(FOLDER_VARIABLE, str(tmp_path / "log"))
+    state = Path(shutil.copytree(withdrawn_run.refused, tmp_path / "state"))
+    affected = export(state, tmp_path / "affected")
+    converted = export(affected, tmp_path / "converted")
+    export(state, tmp_path / "clean", "--round", CLEAN_ROUND)
+    export(withdrawn_run.retrained, tmp_path / "retrained")
+    shutil.rmtree(export(affected, tmp_path / "gone"))
+    for name in ("shared-base", "trainer/local", "trainer/inner-optimizer", "trainer/my-checkpoint"):
+        (state / name).mkdir(parents=True)
+        (state / name / "weights").touch()
+    run = read_run(state, None)
+    store = DiskStore(state)
+    withdrawals = stored_end(run, store.load_record).rules.revoked.withdrawals
+    old_results = {path for path in (state / "results").iterdir() if int(path.name[:9]) > CLEAN_ROUND}
+    notes: list[events.Note] = []
+
+    def start_peer() -> set[Path]:
+        """Do what a starting peer does, and return the files that it deletes."""
+        before = set(tmp_path.rglob("*"))
+        asyncio.run(Cleanup(run, store, notes.append, state).carry_out())
+        return before - set(tmp_path.rglob("*"))
+
+    assert asyncio.run(Cleanup(run, store, notes.append, state).plan(CLEAN_ROUND, [], withdrawals))
+    assert start_peer() == set(), "the peer still continues from the old chain"
+
+    # The peer gets the new chain, whose results have the same rounds, and cannot delete one of the old files.
+    for name in ("records", "results"):
+        shutil.copytree(withdrawn_run.retrained / name, state / name, dirs_exist_ok=True)
+    held = min(old_results)
+
+    def remove_unless_held(path: Path, *, missing_ok: bool) -> None:
+        if path == held:
+            raise PermissionError(errno.EACCES, "in use")
+        path.unlink(missing_ok)
+
+    with patch("swarm.storage.store.remove_file", remove_unless_held):
+        deleted = start_peer()
+
+    optimizer = state / "trainer/inner-optimizer"
+    assert deleted == (old_results - {held}) | {optimizer, optimizer / "weights"}
+    failure, *listed = (note.text for note in notes if note.is_warning)
+    assert str(held) in failure
+    listed_paths = [Path(text.rpartition(": ")[2]) for text in listed]
+    assert listed_paths == [affected, converted, state / "shared-base", state / "trainer/local"]
+
+    optimizer.mkdir()  # of the new chain
+    assert start_peer() == {held, state / "cleanup.json"}
 
 
 @pytest.mark.parametrize(("name", "affected_models"), [("refused", ["state/shared-base"]), ("retrained", [])])
