@@ -10,7 +10,7 @@ from pathlib import Path
 
 from benchmarks.harness import fingerprint
 from tests.lab.spec import spin
-from tests.lab.spec.variants import VARIANTS
+from tests.lab.spec.variants import LAB_VARIANTS, VARIANTS
 from tests.summary import write_summary
 
 
@@ -24,7 +24,7 @@ def main() -> int:
     machine = fingerprint()
 
     rows: list[dict[str, object]] = []
-    for variant in VARIANTS:
+    for variant in (*VARIANTS, *LAB_VARIANTS):
         search = variant.search()
         rows.append(asdict(variant) | asdict(search))
         verdict = "holds" if search.violated is None else f'violates "{search.violated}"'

@@ -6,6 +6,7 @@ from tests.lab.spec import spin
 
 VOTING = "voting.pml"
 ATTEMPTS = "attempts.pml"
+LOG = "log.pml"
 
 
 @dataclass(frozen=True)
@@ -67,4 +68,24 @@ VARIANTS = (
     Variant("voters endorse outside their attempt", ATTEMPTS, 6, ("PROMISE_ANY_BALLOT",), "nobody is dragged"),
     Variant("voters time out without a quorum", ATTEMPTS, 6, ("LEAVE_ALONE",), "nobody runs ahead"),
     Variant("a witness claims no attempt", ATTEMPTS, 6, ("SILENT_WITNESS",), "voters meet"),
+    # Changes of the voters, and restarts.
+    Variant("records that change the voters", LOG, 2),
+    Variant("a restart", LOG, 1, ("RESTART",)),
+    Variant("a new term can replace a voter", LOG, 1, ("RESTART", "NEVER_REPLACES"), "no voter is replaced"),
+    Variant("an entry that one voter knows", LOG, 1, ("RESTART", "ONE_IS_ENOUGH"), "one voter keeps an entry"),
+    Variant("a record chooses its own voters", LOG, 1, ("OWN_VOTERS",), "agreement"),
+    Variant("an expelled voter leaves the total at once", LOG, 1, ("SHRINK_TOTAL",), "agreement"),
+    Variant("the quorum does not grow", LOG, 1, ("FIXED_QUORUM",), "agreement"),
+    Variant("votes of an old term count", LOG, 1, ("OLD_VOTES_COUNT",), "agreement"),
+    Variant("a restart is taken twice", LOG, 1, ("RESTART", "RESTART_TWICE"), "agreement"),
+    Variant("a restart's list is ignored", LOG, 1, ("RESTART", "IGNORE_LIST"), "listed entries are kept"),
+    Variant("voters take any leader's choice", LOG, 1, ("RESTART", "IGNORE_LOG"), "known entries are kept"),
+    Variant("a rollback shortens the log", LOG, 1, ("RESTART", "SHORTEN_LOG"), "known entries are kept"),
 )
+
+LAB_VARIANTS = (
+    Variant("records that change the voters, with locks that are overridden", LOG, 3),
+    Variant("a restart, with several leaders in each round", LOG, 2, ("RESTART",)),
+    Variant("no lock between leaders' choices", LOG, 2, ("NO_LOCK",), "agreement"),
+)
+"""Searches with more attempts, which CI omits."""
