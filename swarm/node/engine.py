@@ -275,6 +275,7 @@ class Engine:
         self.membership.ctx = ctx
         self._state_server.on_damage = ctx.inbox.suspect_state
         await lost_votes.review_suspension(ctx.peer, ctx.replica)
+        await ctx.verifier.convictions.resume()
 
         restarts = load_restarts(self._store)
         if restarts:

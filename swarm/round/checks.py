@@ -8,6 +8,7 @@ A voter may also have fetched results by their digests, without their owners' st
 *value*, the round's proposed outcome, it measures whichever results the inspector has not seen.
 """
 
+import asyncio
 from collections.abc import Sequence
 
 from swarm import events
@@ -16,7 +17,7 @@ from swarm.chain.lengths import Lengths, MeanLimits, lengths_agree
 from swarm.chain.records import Value
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
-from swarm.errors import ProtocolError
+from swarm.errors import ProtocolError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net.transport import Buffer
 from swarm.reduce.inspector import Inspector, describe_length_fault, measure_rms
@@ -43,11 +44,43 @@ class MeanChecks:
     def __init__(self, peer: LocalPeer, replica: Replica) -> None:
         self._peer = peer
         self._replica = replica
-        self.suspects = Suspects(replica.run.id, peer.sink)
+        self.suspects = Suspects(replica.run.id, peer.sink, lambda: peer.in_background(self._save_suspects()))
+        self._save_lock = asyncio.Lock()
+        self._saved_suspects: bytes | None = None
         self._inspector: Inspector | None = None
         """The inspector of the latest roster, which has already measured most results."""
         self._useless: dict[int, set[PeerId]] = {}
         """For the last two rounds, the peers whose updates mostly did not count."""
+        self._restore_suspects()
+
+    def _restore_suspects(self) -> None:
+        """Take over the convictions of this peer's earlier processes. Losing them is no reason to stay away."""
+        replica = self._replica
+        try:
+            saved = replica.store.load_convictions()
+            if saved is not None:
+                self.suspects.restore(saved)
+        except (ProtocolError, StateError) as error:
+            self._peer.warn(
+                f"the file convictions in the state folder cannot be read ({error}), so the forgers in it may own "
+                "chunks again. Delete the file, and ban the peers that `tapestry audit evidence` names"
+            )
+        self.suspects.follow(replica.head.round, replica.voter_set.origin.service)
+        self.suspects.set_voters(replica.voter_set)
+
+    async def _save_suspects(self) -> None:
+        async with self._save_lock:
+            encoded = self.suspects.encode()
+            if encoded == self._saved_suspects:
+                return  # an earlier call has saved several changes at once
+            try:
+                await self._replica.store.save_convictions(encoded)
+            except StateError as error:
+                self._peer.warn(
+                    f"{error}, so a restart would make this peer forget a conviction: make room on the disk"
+                )
+            else:
+                self._saved_suspects = encoded
 
     def recorded_lengths(self) -> Lengths:
         """Return the summary of recent norms in the last record."""

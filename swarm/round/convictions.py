@@ -7,15 +7,18 @@ and believes it once more members accuse the same owner than may be faulty, and 
 
 A run that tolerates no fault cannot outvote a voter that forges. If such a voter's forgery is committed, this peer
 halts (`halting.py`) and offers its evidence to the others (`evidence_exchange.py`). The founders can then roll back.
+The record may arrive only after this peer was restarted, so a new process reads its own evidence again.
 """
 
 from collections import Counter, deque
 from collections.abc import Set
+from contextlib import suppress
 from dataclasses import dataclass, field
 
 from swarm import events
 from swarm.chain.evidence import ForgedMeanProof, Proof, UnsignedResultProof, encode_evidence
 from swarm.chain.owner_statements import read_statement
+from swarm.chain.position import stored_position
 from swarm.chain.records import Decided, value_digest
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
@@ -24,7 +27,7 @@ from swarm.errors import ProtocolError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.reduce.recomputation import UnverifiableError
-from swarm.round.examination import prove_forgery
+from swarm.round.examination import ProvenForgery, prove_forgery
 from swarm.round.local_peer import LocalPeer
 from swarm.round.replica import Replica
 from swarm.round.sample_check import Forged, RosterMeans
@@ -185,16 +188,44 @@ class Convictions:
                 )
                 return
 
+    async def resume(self) -> None:
+        """Judge the forgeries that earlier processes of this peer have proved in this term. Call this at the start."""
+        replica = self._replica
+        if replica.voter_set.faults:
+            return
+        store = replica.store
+        prefix = _evidence_prefix(replica.voter_set.term)
+        names = [name for name in store.evidence_names() if name.startswith(prefix)]
+        for name in names[-_KEPT_CONVICTIONS:]:
+            with suppress(ProtocolError, StateError):  # `tapestry audit evidence` reports damaged files
+                evidence = store.load_evidence(name) or b""
+                forgery = prove_forgery(replica.run, store.load_record, evidence)
+                if not self._was_tolerated(forgery):
+                    await self._judge_forgery(forgery, evidence, "this peer had proved that before it was restarted")
+
+    def _was_tolerated(self, forgery: ProvenForgery) -> bool:
+        """Return whether the voters of a forgery's own round gave no reason to halt, whatever the voters are now."""
+        roster = forgery.roster
+        position = stored_position(self._replica.run.genesis, self._replica.store.load_record, roster.round - 1)
+        if position is None or position.voter_set.term != roster.ballot.term:
+            return False  # a restart has named that round's voters
+        return position.voter_set.faults > 0 or forgery.culprit not in position.voter_set.peers
+
     async def judge_evidence(self, evidence: bytes) -> None:
         """Verify a halted peer's evidence, and halt if this peer has adopted that forgery, or when it is about to.
-
-        Only a current voter's forgery counts, and only while no fault is tolerated. Such a voter could stop the run in
-        any case, whereas a former one must not be able to do so by incriminating itself.
 
         Raises:
             ProtocolError: The evidence proves no forgery.
         """
         forgery = prove_forgery(self._replica.run, self._replica.store.load_record, evidence)
+        await self._judge_forgery(forgery, evidence, "a halted peer has shown the proof")
+
+    async def _judge_forgery(self, forgery: ProvenForgery, evidence: bytes, reason: str) -> None:
+        """Halt if this peer has adopted a forgery, or when it is about to.
+
+        Only a current voter's forgery counts, and only while no fault is tolerated. Such a voter could stop the run in
+        any case, whereas a former one must not be able to do so by incriminating itself.
+        """
         roster = forgery.roster
         culprit = forgery.culprit
         voter_set = self._replica.voter_set
@@ -207,7 +238,6 @@ class Convictions:
             return
 
         name = _evidence_name(roster, culprit)
-        reason = "a halted peer has shown the proof"
         conviction = _Conviction(culprit, roster, forgery.subject, name, evidence, reason, is_by_admitted_voter=True)
         if conviction not in self._convictions:
             self._convictions.append(conviction)
@@ -274,8 +304,12 @@ class Convictions:
             self._suspects.convict(signed, f"was found forged by {', '.join(sorted(members))}, who keep the proof")
 
 
+def _evidence_prefix(term: int) -> str:
+    return f"forgery-{term}-"
+
+
 def _evidence_name(roster: Roster, culprit: PeerId) -> str:
-    return f"forgery-{roster.ballot.term}-{roster.round}-{roster.ballot.attempt}-{culprit[-8:]}"
+    return f"{_evidence_prefix(roster.ballot.term)}{roster.round}-{roster.ballot.attempt}-{culprit[-8:]}"
 
 
 def _is_admitted_voter(peer: PeerId, roster: Roster, voters: Set[PeerId]) -> bool:

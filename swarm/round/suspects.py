@@ -19,20 +19,36 @@ Under `reduce.verified`, a voter also *convicts* an owner whose mean it has foun
 shown a mean's inputs, for longer each time. Its joins then *complain* about these owners. A leader cannot tell whether
 a complaint is true. It gives that owner no chunks in this round, which blames nobody, and each member can do this to
 only as many owners as may be faulty, or to one.
+
+Convictions and proofs are saved, so they outlast this process. A proof is kept while the record bars its author,
+because a rollback may undo that record. This peer's joins then carry the proof again. Mere suspicions are not saved.
 """
 
-from collections.abc import Mapping, Sequence, Set
+from collections.abc import Callable, Mapping, Sequence, Set
 from dataclasses import dataclass
+from typing import TypeVar
+
+import msgspec
 
 from swarm import events
 from swarm.chain.committee import PROVEN_ROUNDS, Service, barred_owners
-from swarm.chain.owner_statements import BARRED_ROUNDS, MAX_REFUSED, is_proof, read_statements, rounds_left
+from swarm.chain.owner_statements import (
+    BARRED_ROUNDS,
+    MAX_REFUSED,
+    is_proof,
+    read_statement,
+    read_statements,
+    rounds_left,
+)
 from swarm.chain.voter_set import VoterSet
+from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.reduce.inspector import describe_proven_fault
 from swarm.telemetry import warnings
+from swarm.versioning import serialization
 
+T = TypeVar("T")
 _MAX_SUSPECTS = 256
 _WITHHOLDING_GROWTH = 4
 """Each time that an owner does not show a mean's inputs, it loses its chunks for this many times as long."""
@@ -52,25 +68,44 @@ class _Withholding:
     """Whether it has shown all its inputs for many rounds before."""
 
 
-class Suspects:
-    """The owners whose means this peer has refused or disputed, until a record bars them or the evidence expires."""
+class _Penalty(msgspec.Struct, frozen=True):
+    """A statement about a mean that is certainly wrong, and the first round in which it no longer counts."""
 
-    def __init__(self, run_id: str, sink: events.Sink) -> None:
+    statement: wire.Sealed
+    end_round: int
+
+
+class _SavedPenalties(msgspec.Struct, frozen=True):
+    """The content of the file `convictions` in the state folder."""
+
+    forgeries: tuple[_Penalty, ...] = ()
+    proofs: tuple[_Penalty, ...] = ()
+
+
+class Suspects:
+    """The owners whose means this peer has refused or disputed, until the evidence expires."""
+
+    def __init__(self, run_id: str, sink: events.Sink, on_change: Callable[[], None] = lambda: None) -> None:
+        """`on_change` is called whenever `encode` has something new to save."""
         self._run_id = run_id
         self._sink = sink
+        self._on_change = on_change
+        # These three are apart, so that an owner cannot displace strong evidence against itself with weak evidence.
+        self._forgeries: dict[PeerId, _Penalty] = {}
+        """The owners that this peer has convicted."""
+        self._proofs: dict[PeerId, _Penalty] = {}
         self._refused: dict[PeerId, tuple[wire.Sealed, wire.MeanMade]] = {}
-        """The strongest refused statement of each owner, both signed and decoded."""
+        """The newest refused statement of each owner that is neither of those, both signed and decoded."""
         self._reported_round: dict[PeerId, int] = {}
-        """The last round for which each of those owners was reported."""
-        self._barred: frozenset[PeerId] = frozenset()
+        """The last round for which each of these owners was reported."""
+        self._barred: Mapping[PeerId, int] = {}
+        """For how many more rounds the last record bars each owner."""
         self._disputed: dict[PeerId, wire.Sealed] = {}
         """Statements that give another inner product for this peer's update than this peer has computed."""
         self._proven: frozenset[PeerId] = frozenset()
         """The peers with enough service for their disputes to count."""
         self._accusers: dict[PeerId, set[PeerId]] = {}
         """For each owner, the proven peers that dispute it in their joins to this round."""
-        self._convicted: set[PeerId] = set()
-        """The owners in `_refused` that have provably forged a mean."""
         self._withheld: dict[PeerId, _Withholding] = {}
         self._complaints: dict[str, Sequence[wire.Sealed]] = {}
         """The statements that each member complains about in its joins to this round."""
@@ -82,33 +117,65 @@ class Suspects:
         """Keep a verified statement whose mean is wrong, and report its author once per round."""
         statement = wire.decode(signed.payload, wire.MeanMade)
         owner = signed.author
-        if owner not in self._refused:
-            if len(self._refused) >= _MAX_SUSPECTS:
-                oldest = next(iter(self._refused))
-                self._forget(oldest)
+        if is_proof(statement):
+            self._add_penalty(self._proofs, signed, statement)
+        elif owner not in self._refused or statement.round >= self._refused[owner][1].round:
+            _make_room(self._refused, owner)
             self._refused[owner] = (signed, statement)
-        else:
-            _, earlier = self._refused[owner]
-            if _strength(statement) >= _strength(earlier):
-                self._refused[owner] = (signed, statement)
+        self._report(owner, statement, fault)
 
+    def convict(self, signed: wire.Sealed, fault: str) -> None:
+        """Keep the verified statement of a forged mean, and report its author."""
+        statement = wire.decode(signed.payload, wire.MeanMade)
+        self._add_penalty(self._forgeries, signed, statement)
+        if is_proof(statement):
+            self._add_penalty(self._proofs, signed, statement)
+        self._report(signed.author, statement, fault)
+
+    def _add_penalty(self, penalties: dict[PeerId, _Penalty], signed: wire.Sealed, statement: wire.MeanMade) -> None:
+        """Keep a statement, unless it has expired or an earlier one of its author counts for as long."""
+        owner = signed.author
+        end_round = self._open_round + rounds_left(statement, self._open_round)
+        earlier = penalties.get(owner)
+        if end_round > (self._open_round if earlier is None else earlier.end_round):
+            _make_room(penalties, owner)
+            penalties[owner] = _Penalty(signed, end_round)
+            self._on_change()
+
+    def _report(self, owner: PeerId, statement: wire.MeanMade, fault: str) -> None:
         if self._reported_round.get(owner, -1) < statement.round:
+            _make_room(self._reported_round, owner)
             self._reported_round[owner] = statement.round
             kind = "sum" if statement.is_sum else "result"
             self._sink(events.OwnerRefused(round=statement.round, peer=owner, reason=f"its {kind} {fault}"))
 
-    def convict(self, signed: wire.Sealed, fault: str) -> None:
-        """Keep the verified statement of a forged mean, and report its author."""
-        self.refuse(signed, fault)
-        self._convicted.add(signed.author)
+    def encode(self) -> bytes:
+        """Return the convictions and proofs, for `restore` in a later process."""
+        return serialization.to_msgpack(_SavedPenalties(tuple(self._forgeries.values()), tuple(self._proofs.values())))
+
+    def restore(self, data: bytes) -> None:
+        """Take over what an earlier process has saved. Call `follow` next.
+
+        Raises:
+            ProtocolError: The data is damaged, or belongs to another run.
+        """
+        try:
+            saved = msgspec.msgpack.decode(data, type=_SavedPenalties)
+        except (msgspec.DecodeError, UnicodeDecodeError) as error:
+            raise ProtocolError(str(error)) from None
+        # A leader would refuse every join that carries a damaged statement.
+        for penalty in (*saved.forgeries, *saved.proofs):
+            read_statement(penalty.statement, self._run_id)
+        self._forgeries = {penalty.statement.author: penalty for penalty in saved.forgeries}
+        self._proofs = {penalty.statement.author: penalty for penalty in saved.proofs}
 
     def has_convicted(self, owner: PeerId) -> bool:
         """Return whether this peer knows that an owner has recently forged a mean."""
-        return owner in self._convicted
+        return owner in self._forgeries
 
     def has_refused(self, owner: PeerId) -> bool:
         """Return whether this peer has reason to believe that an owner's means are wrong."""
-        return owner in self._refused or owner in self._barred
+        return any(owner in owners for owners in (self._refused, self._forgeries, self._proofs, self._barred))
 
     def note_withheld(self, signed: wire.Sealed, roster_digest: bytes, open_round: int) -> None:
         """Note that an owner has not shown the inputs of a mean. One crash explains that, so report only repeats."""
@@ -116,8 +183,7 @@ class Suspects:
         earlier = self._withheld.get(owner)
         if earlier is not None and earlier.roster_digest == roster_digest:
             return
-        if earlier is None and len(self._withheld) >= _MAX_SUSPECTS:
-            del self._withheld[next(iter(self._withheld))]
+        _make_room(self._withheld, owner)
 
         rounds = 1 if earlier is None else min(BARRED_ROUNDS, _WITHHOLDING_GROWTH * earlier.rounds)
         is_isolated = earlier is None or open_round - earlier.round >= _MIN_ROUNDS_BETWEEN_CRASHES
@@ -158,7 +224,7 @@ class Suspects:
             return
         for signed in statements:
             owner = signed.author
-            if owner not in known or owner in self._refused or owner in self._barred:
+            if owner not in known or self.has_refused(owner):
                 continue
             accusers = self._accusers.setdefault(owner, set())
             accusers.add(accuser)
@@ -173,7 +239,13 @@ class Suspects:
         """The statements of the owners that this peer itself suspects, with the strongest and newest suspects last."""
         current = [entry for entry in self._withheld.values() if self._open_round < entry.round + entry.rounds]
         withheld = [entry.statement for entry in sorted(current, key=lambda entry: (entry.rounds, entry.round))]
-        return self._select((*withheld, *(signed for signed, _ in self._refused.values())))
+        refused = [signed for signed, _ in self._refused.values()]
+        penalised = [
+            penalty.statement
+            for owner, penalty in (*self._forgeries.items(), *self._proofs.items())
+            if penalty.end_round - self._open_round >= self._barred.get(owner, 0)  # or else the record says it all
+        ]
+        return self._select((*withheld, *refused, *penalised))
 
     @property
     def for_join(self) -> tuple[wire.Sealed, ...]:
@@ -208,9 +280,9 @@ class Suspects:
     def follow(self, round_number: int, service: Service) -> None:
         """Learn from a committed round: report newly barred owners, and forget statements that are no longer needed."""
         barred = barred_owners(service)
-        for owner in sorted(barred.keys() - self._barred):
+        for owner in sorted(barred.keys() - self._barred.keys()):
             self._sink(events.OwnerBarred(round=round_number, peer=owner, rounds=barred[owner]))
-        self._barred = frozenset(barred)
+        self._barred = barred
         self._proven = frozenset(peer for peer, rounds in service if rounds >= PROVEN_ROUNDS)
         self._accusers = {}
         self._complaints = {}
@@ -224,14 +296,29 @@ class Suspects:
                 del self._disputed[owner]
         for owner, (_, statement) in list(self._refused.items()):
             if owner in barred or not rounds_left(statement, round_number + 1):
-                self._forget(owner)
+                del self._refused[owner]
+        for owner in list(self._reported_round):
+            if owner in barred or not self.has_refused(owner):
+                del self._reported_round[owner]
 
-    def _forget(self, owner: PeerId) -> None:
-        del self._refused[owner]
-        del self._reported_round[owner]
-        self._convicted.discard(owner)
+        forgeries = _still_counting(self._forgeries, self._open_round)
+        proofs = _still_counting(self._proofs, self._open_round)
+        if (forgeries, proofs) != (self._forgeries, self._proofs):
+            self._forgeries = forgeries
+            self._proofs = proofs
+            self._on_change()
 
 
-def _strength(statement: wire.MeanMade) -> tuple[bool, int]:
-    """Rank statements: proofs first, then the newest. An owner could otherwise displace a proof with a weak one."""
-    return is_proof(statement), statement.round
+def _still_counting(penalties: Mapping[PeerId, _Penalty], open_round: int) -> dict[PeerId, _Penalty]:
+    """Return the penalties that have not ended. None lasts beyond `BARRED_ROUNDS`, however far a rollback has gone."""
+    return {
+        owner: _Penalty(penalty.statement, min(penalty.end_round, open_round + BARRED_ROUNDS))
+        for owner, penalty in penalties.items()
+        if penalty.end_round > open_round
+    }
+
+
+def _make_room(by_owner: dict[PeerId, T], owner: PeerId) -> None:
+    """Drop the oldest entry if one for this owner would exceed the limit."""
+    if owner not in by_owner and len(by_owner) >= _MAX_SUSPECTS:
+        del by_owner[next(iter(by_owner))]

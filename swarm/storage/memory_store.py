@@ -34,6 +34,7 @@ class MemoryStore:
         self._records: dict[int, bytes] = {}
         self._results: dict[tuple[int, bytes], bytes] = {}
         self._snapshots: dict[int, tuple[Readable, ...]] = {}
+        self._convictions: bytes | None = None
         self._evidence: dict[str, bytes] = {}
         self._halt_markers: dict[str, bytes] = {}
 
@@ -149,6 +150,12 @@ class MemoryStore:
 
     def load_spent(self) -> int:
         return self._spent
+
+    def load_convictions(self) -> bytes | None:
+        return self._convictions
+
+    async def save_convictions(self, data: bytes) -> None:
+        self._convictions = data
 
     async def save_evidence(self, name: str, data: bytes) -> None:
         check_evidence_name(name)

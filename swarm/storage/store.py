@@ -10,6 +10,7 @@
     STATE/snapshots/000007      the base and the outer optimizer's state after round 7, as safetensors
     STATE/residual              what no round has taken of this peer's updates yet (swarm.storage.checkpoints)
     STATE/spent                 the last round in which this peer's update entered a readable secure sum
+    STATE/convictions           the owners whose means were provably wrong (swarm.round.suspects)
     STATE/evidence/*            proofs of other participants' faults (swarm.storage.evidence_folder)
 
 Results are kept for the last `kept_rounds` rounds and for all rounds since the newest snapshot, or for ever with
@@ -238,6 +239,14 @@ class Store(Protocol):
 
     def load_spent(self) -> int:
         """Return the round that `save_spent` saved last, or 0 if there was none."""
+        ...
+
+    def load_convictions(self) -> bytes | None:
+        """Return the encoded statements of the owners whose means were provably wrong."""
+        ...
+
+    async def save_convictions(self, data: bytes) -> None:
+        """Replace the encoded statements of those owners."""
         ...
 
     async def save_evidence(self, name: str, data: bytes) -> None:
@@ -512,6 +521,12 @@ class DiskStore:
         if not data.isdigit():
             raise StateError(f"{self.folder / 'spent'} is corrupted: it says which update may not be sent again")
         return int(data)
+
+    def load_convictions(self) -> bytes | None:
+        return read_file(self.folder / "convictions")
+
+    async def save_convictions(self, data: bytes) -> None:
+        await write_file(self.folder / "convictions", [data])
 
     async def save_evidence(self, name: str, data: bytes) -> None:
         await asyncio.to_thread(self._evidence.save, name, data)

@@ -164,6 +164,14 @@ class Mount:
     def load_spent(self) -> int:
         return self._disk.files.load_spent()
 
+    def load_convictions(self) -> bytes | None:
+        return self._disk.files.load_convictions()
+
+    async def save_convictions(self, data: bytes) -> None:
+        await self._begin_write()
+        await self._disk.files.save_convictions(data)
+        self._end_write()
+
     async def save_evidence(self, name: str, data: bytes) -> None:
         await self._begin_write(len(data))
         await self._disk.files.save_evidence(name, data)

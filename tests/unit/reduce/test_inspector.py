@@ -231,6 +231,42 @@ def test_leader_refuses_forged_proofs_too_many_proofs_and_those_of_another_run()
         read_statements((proof,), run_id="other")
 
 
+def test_a_forger_cannot_end_its_conviction_with_an_expired_proof_against_itself() -> None:
+    suspects = Suspects(RUN.id, sink=lambda event: None)
+    suspects.follow(2 * BARRED_ROUNDS, service=())
+    old_statement = wire.decode(signed_statement(USUAL_RMS).payload, wire.MeanMade)
+    forgery = wire.seal(KEYS[OWNER], replace(old_statement, round=2 * BARRED_ROUNDS))
+    suspects.convict(forgery, "is forged")
+
+    suspects.receive_proofs((signed_statement(EXCESSIVE_RMS),), known={OWNER_ID})
+    suspects.follow(2 * BARRED_ROUNDS + 1, service=())
+
+    assert suspects.statements == (forgery,)
+
+
+def test_a_restored_conviction_ends_in_time_however_far_the_run_was_rolled_back() -> None:
+    statement = wire.decode(signed_statement(USUAL_RMS).payload, wire.MeanMade)
+    earlier = Suspects(RUN.id, sink=lambda event: None)
+    earlier.follow(999, service=())
+    earlier.convict(wire.seal(KEYS[OWNER], replace(statement, round=1000)), "is forged")
+    suspects = Suspects(RUN.id, sink=lambda event: None)
+    suspects.restore(earlier.encode())
+
+    suspects.follow(10, service=())
+    suspects.follow(10 + BARRED_ROUNDS - 1, service=())
+    assert suspects.has_convicted(OWNER_ID)
+    suspects.follow(10 + BARRED_ROUNDS, service=())
+    assert not suspects.has_convicted(OWNER_ID)
+
+
+def test_saved_convictions_of_another_run_are_refused() -> None:
+    suspects = Suspects(RUN.id, sink=lambda event: None)
+    suspects.convict(signed_statement(USUAL_RMS), "is forged")
+
+    with pytest.raises(ProtocolError, match="another run"):
+        Suspects("other", sink=lambda event: None).restore(suspects.encode())
+
+
 def test_an_owner_cannot_shorten_its_bar_with_an_older_proof() -> None:
     suspects = Suspects(RUN.id, sink=lambda event: None)
     proof = signed_statement(EXCESSIVE_RMS)
