@@ -78,6 +78,10 @@ class Feed:
         return self
 
     def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """End the thread that draws batches."""
         self._is_closed.set()
         self._thread.join()
 

@@ -23,12 +23,13 @@ from swarm.clock import process_s
 from swarm.diloco.optimizer import SwarmOptimizer
 from swarm.errors import NetworkError
 from swarm.node.training.link import TrainerEnd
-from swarm.node.training.messages import Busy, Skipped, Warned
+from swarm.node.training.messages import Busy, Idle, Skipped, Warned
 
 _SHARE_EVERY_S = 5.0
 """The time between two reports of the share of the first step that is done."""
 _SKIP_CHECK_INTERVAL_S = 0.5
 """The time between two checks of whether the device skipped steps."""
+_TEXT_POLL_S = 0.5
 
 
 class SkippedSteps:
@@ -56,8 +57,8 @@ class SkippedSteps:
 class Tokens(Protocol):
     """A source of tokens for steps."""
 
-    def take(self, sequences: int) -> Tensor:
-        """Return this process's share [b, L+1] of the next `sequences` sequences."""
+    def take(self, sequences: int) -> Tensor | None:
+        """Return this process's share [b, L+1] of the next `sequences` sequences, or None while there is no text."""
         ...
 
 
@@ -107,6 +108,7 @@ def run_inner_loop(
     step.report(reason)
 
     round_number = 0
+    had_text = True
     skips_checked_s = process_s()
     while not optimizer.is_finished:
         if optimizer.round != round_number:
@@ -115,6 +117,14 @@ def run_inner_loop(
         between_steps()
 
         tokens_BL = feed.take(_next_batch_size(optimizer.tokens_left, training))
+        has_text = tokens_BL is not None
+        if has_text != had_text:
+            had_text = has_text
+            _report_text(end, has_text=has_text)
+        if tokens_BL is None:
+            optimizer.idle(_TEXT_POLL_S)
+            continue
+
         loss = waiter.retry_until_fits(partial(make_step, tokens_BL), optimizer.idle)
         if loss is None:
             return
@@ -132,6 +142,13 @@ def run_inner_loop(
         keeper.save_if_due(
             optimizer.round, optimizer.steps, is_last=True
         )  # the node is gone, so a failure is not reported
+
+
+def _report_text(end: TrainerEnd, *, has_text: bool) -> None:
+    """Tell the node that the text has run out or is back. New text needs a record, which must not wait for steps."""
+    end.send(Idle(is_idle=not has_text))
+    if not has_text:
+        end.send(Busy("the trainer waits until the run provides other text"))
 
 
 def _report_first_step_progress(step: InnerStep, end: TrainerEnd) -> list[RemovableHandle]:

@@ -24,6 +24,7 @@ from peers.data.handover import TrainerData
 from peers.machine.accelerator import Device, combine_devices, devices_for
 from peers.machine.device import NoMemoryError, probe
 from peers.training.feed import Feed
+from peers.training.provided_feed import ProvidedFeed
 from swarm.charter.manifest import Training
 from swarm.diloco.ranks import ALONE, Ranks, create_ranks, report_waiting
 
@@ -137,21 +138,29 @@ def start_devices(kind: str, ranks: Ranks) -> Device | None:
     return device
 
 
+_NO_TOKEN = -(2**63)
+"""Fills a batch without text, which spares every step a broadcast of whether there is any."""
+
+
 class RankedFeed:
     """A source of tokens for several ranks: the first rank draws each batch, and every rank takes its own rows."""
 
-    def __init__(self, feed: Feed | None, ranks: Ranks, training: Training) -> None:
+    def __init__(self, feed: Feed | ProvidedFeed | None, ranks: Ranks, training: Training) -> None:
         self._feed = feed
         self._ranks = ranks
         self._length = training.sequence_length + 1
 
     def take(self, sequences: int) -> Any:
-        """Return this rank's rows [b, L+1] of the next `sequences` sequences, rounded so that ranks share evenly."""
+        """Return this rank's rows [b, L+1] of the next `sequences` sequences, rounded so that ranks share evenly.
+
+        Return None on all ranks while the first has no text.
+        """
         count = self._ranks.count
         sequences = max(count, sequences // count * count)
-        if self._feed is not None:
-            tokens_BL = self._feed.take(sequences)
-        else:
-            tokens_BL = torch.empty((sequences, self._length), dtype=torch.int64)
+        tokens_BL = None if self._feed is None else self._feed.take(sequences)
+        if tokens_BL is None:
+            tokens_BL = torch.full((sequences, self._length), _NO_TOKEN, dtype=torch.int64)
         self._ranks.copy([tokens_BL])
+        if tokens_BL[0, 0] == _NO_TOKEN:
+            return None
         return tokens_BL[self._ranks.number :: count]

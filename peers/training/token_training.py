@@ -30,6 +30,7 @@ from peers.training.held_out import make_vote_scorer, vote_pieces
 from peers.training.inner_loop import run_inner_loop
 from peers.training.own_loss import OwnLoss
 from peers.training.parallel import RankedFeed, broadcast_path, rank_and_world_size
+from peers.training.provided_feed import ProvidedFeed
 from peers.training.sequence_scoring import Passes
 from peers.training.spot_checks import SpotChecker
 from peers.training.state.inner_state import InnerState, usable_digests
@@ -112,7 +113,11 @@ def _run_first_rank(
     """Run the loop on the rank that draws the tokens, saves the position in the text, and makes spot checks."""
     source = "the disk" if context.provided is None else "other peers"
     report_wait = partial(context.end.send, Busy(f"the trainer waits for more text from {source}"))
-    with Feed(sampler.batches(), context.device, sampler.drawn, report_wait) as feed:
+    if isinstance(sampler, Mixture):
+        feed = ProvidedFeed(sampler, context.device, report_wait)
+    else:
+        feed = Feed(sampler.batches(), context.device, sampler.drawn, report_wait)
+    with feed:
         checker = _make_spot_checker(context, step)
 
         def before_update() -> None:

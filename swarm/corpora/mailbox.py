@@ -4,6 +4,7 @@
     shards-offered.json   node      the complete shards on disk, in the order in which to train on them
     shards-trained.json   trainer   how far it has read
     mixture.json          node      each corpus's share (mixing weight) in the training, if the charter sets shares
+    named-corpora.json    node      the corpora that the charter in force names, and that alone may be trained on
     model-files.json      node      whether the model's files are complete
     frozen.json           node      whether the frozen weights, on top of which a run trains an adapter, are complete
 
@@ -14,7 +15,7 @@ must not look for a file there before the node has named it, because the sandbox
 remembers that a file was missing. Functions that write raise StateError if the disk fails.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import TypeVar
 
@@ -27,6 +28,7 @@ from swarm.storage.disk import disk_errors, read_file, replace_file
 _OFFER_FILE = "shards-offered.json"
 _PROGRESS_FILE = "shards-trained.json"
 _MIXTURE_FILE = "mixture.json"
+_NAMED_FILE = "named-corpora.json"
 _MODEL_FILES_FILE = "model-files.json"
 _FROZEN_FILE = "frozen.json"
 _OWNER_ONLY = 0o600
@@ -100,6 +102,27 @@ class TrainerProgress(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
 class _Mixture(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     shares: dict[str, float] = {}
     """Each corpus's share, by its digest."""
+
+
+class NamedCorpora(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The corpora of the charter in force. This overrules the offers, which may wait for a long download."""
+
+    digests: frozenset[str] | None = None
+    """None until the node has said."""
+
+    def include(self, digests: Iterable[str]) -> bool:
+        """Return whether the trainer may train on all these corpora."""
+        return self.digests is None or self.digests.issuperset(digests)
+
+
+def write_named_corpora(scratch: Path, digests: Iterable[str]) -> None:
+    """Tell the trainer which corpora the charter in force names."""
+    _write(scratch / _NAMED_FILE, NamedCorpora(digests=frozenset(digests)))
+
+
+def read_named_corpora(scratch: Path) -> NamedCorpora:
+    """Return the corpora that the charter in force names."""
+    return _read(scratch / _NAMED_FILE, NamedCorpora())
 
 
 def write_mixture(scratch: Path, corpora: Sequence[Corpus]) -> None:

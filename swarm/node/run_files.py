@@ -4,11 +4,14 @@ The node downloads the corpora from other peers in *shards*, and tells the train
 scratch folder (`swarm.corpora.mailbox`). The *mixture* there says how much to train on each corpus. Like any data, the
 corpora need a data policy, which is derived here from the charter.
 
+A new corpus is supplied once a record has added it. A removed one is stopped as soon as its amendment is in force.
+
 `make_tasks` also starts the download of the model's own files (`model_downloads.py`), which every peer needs.
 """
 
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -19,7 +22,7 @@ from swarm import events
 from swarm.charter.manifest import Charter, Corpus
 from swarm.corpora import mailbox
 from swarm.corpora.supply import NodeView, ShardSupply
-from swarm.errors import UnlabelledDataError
+from swarm.errors import StateError, UnlabelledDataError
 from swarm.identity.peer_id import PeerId
 from swarm.net.tasks import all_of, first_of
 from swarm.node.engine import Engine
@@ -38,6 +41,7 @@ from swarm.storage.policies import keep_policy
 from swarm.storage.tokens import read_claims
 
 _CORPORA_POLL_S = 2.0
+_REMOVAL_POLL_S = 0.2
 
 
 def with_corpus_policy(config: NodeConfig, charter: Charter) -> NodeConfig:
@@ -107,16 +111,56 @@ def make_tasks(
         engine.checked_trainer = None
         return [downloads.run()]
 
-    engine.checked_trainer = SpotCheckFiles(Path(config.state) / SCRATCH_NAME)
-    return [downloads.run(), _keep_supplying(config, engine, downloads, relabel)]
+    scratch = Path(config.state) / SCRATCH_NAME
+    engine.checked_trainer = SpotCheckFiles(scratch)
+    in_force = CorporaInForce(lambda: engine.run_now.charter.data.corpora, scratch, sink)
+    return [downloads.run(), in_force.watch(), _keep_supplying(config, engine, downloads, in_force, relabel)]
+
+
+class CorporaInForce:
+    """Tells the trainer which corpora are in force, so that it makes no further step on one that the run removes."""
+
+    def __init__(self, corpora: Callable[[], Sequence[Corpus]], scratch: Path, sink: events.Sink) -> None:
+        self._corpora = corpora
+        self._scratch = scratch
+        self._sink = sink
+        self._told: dict[str, str] | None = None
+        """The name of each corpus that the trainer knows to be in force, by its digest."""
+
+    def current(self) -> Sequence[Corpus]:
+        """Return the corpora in force. The trainer is told first, so that a deleted shard does not surprise it."""
+        corpora = self._corpora()
+        names = {corpus.digest: corpus.name for corpus in corpora}
+        if names != self._told:
+            with suppress(StateError):  # A full disk has room again once the supply has deleted the corpus.
+                self._tell(names)
+        return corpora
+
+    def _tell(self, names: dict[str, str]) -> None:
+        mailbox.write_named_corpora(self._scratch, names)
+        removed = [name for digest, name in (self._told or {}).items() if digest not in names]
+        self._told = names
+        if removed:
+            text = f"the run has removed the text {', '.join(removed)}, so this peer no longer trains on it"
+            self._sink(events.Note(text=text, is_warning=True))
+
+    async def watch(self) -> None:
+        """Keep the trainer informed until cancelled, because a supply may spend many minutes on one download."""
+        while True:
+            self.current()
+            await asyncio.sleep(_REMOVAL_POLL_S)
 
 
 async def _keep_supplying(
-    config: NodeConfig, engine: Engine, downloads: Downloads, relabel: Callable[[NodeConfig], None]
+    config: NodeConfig,
+    engine: Engine,
+    downloads: Downloads,
+    in_force: CorporaInForce,
+    relabel: Callable[[NodeConfig], None],
 ) -> None:
     """Supply the trainer with shards, and start again under a new policy whenever the run changes its corpora."""
     while True:
-        supplies = _make_supplies(config, engine, downloads)
+        supplies = _make_supplies(config, engine, downloads, in_force)
         supplying = all_of(*(supply.run() for supply in supplies))
         await first_of(supplying, _until_corpora_change(config, engine))
 
@@ -131,7 +175,7 @@ async def _keep_supplying(
 async def _until_corpora_change(config: NodeConfig, engine: Engine) -> None:
     """Wait until a commit record has added a corpus, or changed the corpora's shares (mixing weights).
 
-    The supplies handle withdrawn corpora themselves.
+    The supplies delete removed corpora themselves.
     """
     known_digests = {dataset.digest for dataset in config.data}
     scratch = Path(config.state) / SCRATCH_NAME
@@ -149,7 +193,9 @@ async def _until_corpora_change(config: NodeConfig, engine: Engine) -> None:
             return
 
 
-def _make_supplies(config: NodeConfig, engine: Engine, downloads: Downloads) -> list[ShardSupply]:
+def _make_supplies(
+    config: NodeConfig, engine: Engine, downloads: Downloads, in_force: CorporaInForce
+) -> list[ShardSupply]:
     """Create one shard supply for each share of the trainer's mixture, and report that it waits for the first shard.
 
     Args:
@@ -159,7 +205,7 @@ def _make_supplies(config: NodeConfig, engine: Engine, downloads: Downloads) -> 
     state = Path(config.state)
 
     def corpora() -> Sequence[Corpus]:
-        return [corpus for corpus in engine.run_now.charter.data.corpora if corpus.digest in digests]
+        return [corpus for corpus in in_force.current() if corpus.digest in digests]
 
     names = ", ".join(f"{corpus.name}, {corpus.bytes / 1e6:,.1f} MB" for corpus in corpora())
     text = f"this peer trains on text that the run provides ({names}): it waits for the first shard"

@@ -4,12 +4,14 @@ Starting a run is slow, so each test takes one run through several steps.
 """
 
 import signal
+import tomllib
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
 import pytest
+import tomli_w
 
 from swarm import events
 from swarm.clock import unix_s
@@ -118,6 +120,42 @@ def check_adding_a_corpus(run: FoundedRun, volunteer: Peer, corpus: Path) -> Non
     progress_file = f"*/corpus-{new['digest'][:16]}/shards-trained.json"
     wait_for("steps on the new corpus", lambda: any(volunteer.state.glob(progress_file)))
     assert {data.source for data in read_sessions(volunteer.state)[-1].data} == {old["name"], new["name"]}
+
+
+def remove_corpora(run: FoundedRun) -> None:
+    """Amend the charter so that it names no corpus."""
+    edited = run.folder / "edited.toml"
+    amendment = run.folder / "removal.json"
+    charter = tomllib.loads(run_in_process("charter", "show", run.charter, "--toml", "--invite", run.invite).stdout)
+    charter["data"]["corpora"] = []
+    edited.write_text(tomli_w.dumps(charter))
+    drafting = ("--charter", run.charter, "--invite", run.invite, "--to", edited, "--reason", "its licence has ended")
+    run_json("charter", "amend", "new", amendment, *drafting)
+    run_json("run", "sign", run.invite, amendment, "--identity", run.founder_key, "--yes")
+
+
+@LAB
+def test_the_built_in_trainer_stops_on_a_removed_corpus_and_continues_on_a_new_one(
+    cleanup: ExitStack, tmp_path: Path
+) -> None:
+    first_corpus = pack_corpus(tmp_path, "ada")
+    second_corpus = pack_corpus(tmp_path, "bo", "--tokenizer", first_corpus / "tokenizer")
+    run = FoundedRun(
+        tmp_path, cleanup, "--corpus", first_corpus, "--sequence-length", 32, "--keep-training", "--round-seconds", 2
+    )
+    run.bootstrap()
+    volunteer = run.join("volunteer")
+    volunteer.wait_for(events.FirstCounted)
+
+    remove_corpora(run)
+    volunteer.wait_for_note("the run has removed the text")
+    volunteer.wait_for_note("the trainer waits until the run provides other text")
+    wait_for("the deletion", lambda: not any(volunteer.state.glob("corpora/*/")))
+
+    first_round = steer(run, "set", "--corpus", second_corpus)["from_round"]
+    volunteer.wait_for(events.UpdateReady, lambda event: event.round >= first_round and event.tokens > 0)
+    volunteer.wait_for_own_update(after_round=first_round + 1)
+    assert volunteer.end(signal.SIGINT) == 0
 
 
 def check_changing_the_rate(run: FoundedRun, volunteer: Peer) -> None:

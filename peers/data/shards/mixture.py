@@ -38,7 +38,12 @@ class Mixture:
         self._batch_size = training.batch_size
         self.starts = deque[SequenceStart | None](maxlen=_MAX_STARTS)
         """The starts of the recently drawn sequences, for spot checks."""
-        self._corpus_in = cache(partial(ProvidedText, training=training, seed=seed, starts=self.starts))
+        self.origins = deque[frozenset[str]]()
+        """For each drawn sequence that no step has come to yet, the digests of the corpora that it may be from."""
+        self._read_named = partial(mailbox.read_named_corpora, scratch)
+        self._corpus_in = cache(
+            partial(ProvidedText, training=training, seed=seed, starts=self.starts, read_named=self._read_named)
+        )
         """Returns the reader for a corpus's folder, and always the same one, so that it survives a change of shares."""
         self._shares = self._read_shares()
 
@@ -63,6 +68,11 @@ class Mixture:
         sequences = self._sequences()
         while True:
             yield np.stack(list(islice(sequences, self._batch_size)))
+
+    def pop_permitted(self, sequences: int) -> list[bool]:
+        """Return for each of the next drawn sequences whether the charter still names its corpus."""
+        named = self._read_named()
+        return [named.include(self.origins.popleft()) for _ in range(sequences)]
 
     def held_out(self) -> NDArray[np.int64]:
         """Return [H, L+1] tokens on which no peer trains, from each corpus in about its share. Raises DataError."""
@@ -91,24 +101,27 @@ class Mixture:
             if corpus not in streams:
                 streams[corpus] = chain.from_iterable(corpus.batches())
             try:
-                yield next(streams[corpus])
-                exhausted.clear()
+                sequence_L = next(streams[corpus])
             except NoShardError:  # the other corpora fill in, and this one tries again at its next turn
                 del streams[corpus]
                 exhausted.add(corpus)
                 if exhausted >= self._shares.keys():
                     raise
+            else:
+                exhausted.clear()
+                self.origins.append(corpus.last_corpora)
+                yield sequence_L
 
     def _schedule(self) -> Iterator[ProvidedText]:
         """Yield the corpus for each sequence. The node changes the shares when an amendment adds a corpus."""
         schedule = by_shares(self._shares)
         while True:
-            yield from islice(schedule, _BATCHES_BETWEEN_POLLS * self._batch_size)
             shares = self._read_shares()
             # Do not switch to a mixture that consists only of new corpora without a shard.
             if shares != self._shares and any(corpus in self._shares or corpus.has_shard for corpus in shares):
                 self._shares = shares
                 schedule = by_shares(shares)
+            yield from islice(schedule, _BATCHES_BETWEEN_POLLS * self._batch_size)
 
 
 def by_shares(shares: Mapping[T, float]) -> Iterator[T]:

@@ -11,11 +11,13 @@ The trainer never waits for a download once it has begun. It reads the first of 
 2. *Spare* shards, which are offered without a portion. The trainer reads them whole, in its own order.
 3. A *repeat* of the shards that it read last.
 
+It reads none of these from a corpus that the run has removed, even if their files are still open or on offer.
+
 Shapes: B sequences of L tokens each plus the one to predict; H held-out sequences.
 """
 
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from threading import Event, Lock
@@ -30,7 +32,7 @@ from peers.data.shards.sampler import PackedSampler, TooShortError
 from peers.data.shards.text import shard_path
 from swarm.charter.manifest import Training
 from swarm.corpora import mailbox
-from swarm.corpora.mailbox import Portion, ShardId, TrainerProgress, Turn
+from swarm.corpora.mailbox import NamedCorpora, Portion, ShardId, TrainerProgress, Turn
 from swarm.errors import DataError, NetworkError, StateError
 from swarm.net.wire import TokenBytes
 from swarm.node.training.link import TrainerEnd
@@ -56,12 +58,25 @@ class ProvidedText:
     """The shards of one corpus that the node offers in the scratch folder, as an endless stream of batches."""
 
     def __init__(
-        self, scratch: Path, training: Training, seed: int, starts: deque[SequenceStart | None] | None = None
+        self,
+        scratch: Path,
+        training: Training,
+        seed: int,
+        starts: deque[SequenceStart | None] | None = None,
+        read_named: Callable[[], NamedCorpora] = NamedCorpora,
     ) -> None:
-        """Read the mailbox in `scratch`. `starts` receives the start of every drawn sequence, or None for chat data."""
+        """Read the mailbox in `scratch`.
+
+        Args:
+            starts: Receives the start of every drawn sequence, or None for chat data.
+            read_named: Returns the corpora that the charter names now.
+        """
+        self._read_named = read_named
         self._starts = starts
         self.warnings: list[str] = []
         """Warnings about data that is cut or skipped. They come from the first shards that have any."""
+        self.last_corpora: frozenset[str] = frozenset()
+        """The digests of the corpora that the last batch was drawn from."""
         self._scratch = scratch
         self._training = training
         self._seed = seed
@@ -109,7 +124,7 @@ class ProvidedText:
             is_repeat = not new_turns
             if new_turns:
                 turns = new_turns
-            elif mailbox.read_offer(self._scratch).is_withdrawn:
+            elif mailbox.read_offer(self._scratch).is_withdrawn or self._has_removed_text(turns):
                 turns = ()  # The node may have been unable to delete their files.
             if not turns:
                 self._current = None  # Its sampler keeps the shards open.
@@ -125,7 +140,7 @@ class ProvidedText:
                 too_short_cause = f": {error}"
             except DataError:
                 is_still_offered = set(turns) <= set(mailbox.read_offer(self._scratch).turns)
-                if is_still_offered:
+                if is_still_offered and not self._has_removed_text(turns):
                     raise
                 turns = ()  # the run has withdrawn these shards
                 continue
@@ -174,13 +189,19 @@ class ProvidedText:
             has_conversations |= shard.has_conversations
         return has_conversations or tokens > 2 * self._training.sequence_length
 
+    def _has_removed_text(self, turns: Sequence[Turn]) -> bool:
+        """Return whether any of these turns is of a corpus that the charter no longer names."""
+        return not self._read_named().include(_corpora_of(turns))
+
     def _next_turns(self, current_portion: Portion | None = None) -> Sequence[Turn]:
         """Return the unread turns to draw from together, which are all of one portion or all spares of one epoch.
 
         If `current_portion` is still offered, it takes precedence.
         """
         offer = mailbox.read_offer(self._scratch)
-        unread = [turn for turn in offer.turns if not self._progress.has_read(turn)]
+        named = self._read_named()
+        permitted = [turn for turn in offer.turns if named.include([turn.shard[0]])]
+        unread = [turn for turn in permitted if not self._progress.has_read(turn)]
         if current_portion:
             of_current_portion = [turn for turn in unread if turn.portion == current_portion]
             if of_current_portion:
@@ -195,7 +216,7 @@ class ProvidedText:
     def _read_turns(
         self, turns: Sequence[Turn], paths: Sequence[Path], *, is_repeat: bool
     ) -> Iterator[NDArray[np.int64]]:
-        """Yield the batches of a portion, or of one pass over other shards. Stop early if better text is offered."""
+        """Yield the batches of a portion, or of one pass over other shards, until there is a reason to switch."""
         self._publish(replace(self._progress, now=tuple(turn.shard for turn in turns)))
         portion = None if is_repeat else turns[0].portion
         seed = self._seed_for(turns[0].epoch, portion, is_repeat=is_repeat)
@@ -212,6 +233,7 @@ class ProvidedText:
             self._current = (position, sampler)
 
         batches = sampler.batches()
+        self.last_corpora = _corpora_of(turns)
         shard_ids = {files_of(path)[0]: turn.shard for path, turn in zip(paths, turns, strict=True)}
         while sampler.drawn < sequences.stop:
             sequences_left = sequences.stop - sampler.drawn
@@ -221,7 +243,7 @@ class ProvidedText:
             self._note_starts(sampler, len(batch_BL), shard_ids)
             yield batch_BL
 
-            if sampler.drawn < sequences.stop and self._is_better_text_offered(portion, is_repeat=is_repeat):
+            if sampler.drawn < sequences.stop and self._should_switch(turns, portion, is_repeat=is_repeat):
                 with suppress(StateError):
                     self.keep(sampler.drawn)
                 return
@@ -236,8 +258,10 @@ class ProvidedText:
             return CorpusPosition(self._scratch, self._training, seed, portion_id, _PORTION_POSITION_FILE)
         return CorpusPosition(self._scratch, self._training, seed, text_id, POSITION_FILE)
 
-    def _is_better_text_offered(self, current_portion: Portion | None, *, is_repeat: bool) -> bool:
-        """Return whether to switch: from a repeat to any new shards, or otherwise if the portion has changed."""
+    def _should_switch(self, turns: Sequence[Turn], current_portion: Portion | None, *, is_repeat: bool) -> bool:
+        """Return whether to switch: from removed text, from a repeat to any new shards, or to another portion."""
+        if self._has_removed_text(turns):
+            return True
         new_turns = self._next_turns(current_portion)
         return bool(new_turns) and (is_repeat or new_turns[0].portion != current_portion)
 
@@ -279,6 +303,11 @@ class ProvidedText:
         self._progress = progress
         with suppress(StateError):  # if the disk is full, a restart repeats some text
             mailbox.write_progress(self._scratch, progress)
+
+
+def _corpora_of(turns: Sequence[Turn]) -> frozenset[str]:
+    """Return the digests of the corpora that these turns read."""
+    return frozenset(turn.shard[0] for turn in turns)
 
 
 def _sequences_to_read(count: int, portion: Portion | None) -> range:

@@ -1,20 +1,24 @@
 """A peer without data of its own trains on the run's open text, its *corpora*. The charter then sets its policy."""
 
+import asyncio
 from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
 
+from swarm import events
 from swarm.charter.manifest import Charter, Corpus, Data
+from swarm.corpora import mailbox
 from swarm.errors import UnlabelledDataError
 from swarm.node.lifecycle.config import NodeConfig
-from swarm.node.run_files import with_corpus_policy
+from swarm.node.run_files import CorporaInForce, with_corpus_policy
 from swarm.sovereignty.dispatch import WorkRequest, check_dispatch
 from swarm.sovereignty.gate import ActivePolicy
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.uses import Use
 from swarm.storage.policies import kept_policies
 from swarm.versioning import serialization
+from tests.simulated.swarm_helpers import in_virtual_time
 from tests.unit.charter import samples
 
 LAWS = Corpus(name="laws", digest="c" * 64, bytes=10, tokens=5, licences=("CC0-1.0", "MIT"))
@@ -54,6 +58,22 @@ def test_policy_allows_training_only_while_the_charter_accepts_all_licences(conf
     denial = check_dispatch(policy, WorkRequest(Use.SHARED_BASE, "DE", charter_without_gpl))
     assert denial is not None
     assert "GPL-2.0" in denial.reason
+
+
+@in_virtual_time
+async def test_trainer_and_user_learn_of_a_removed_corpus_without_any_supply(tmp_path: Path) -> None:
+    corpora = [LAWS, CODE]
+    notes: list[events.AnyEvent] = []
+    watching = asyncio.create_task(CorporaInForce(lambda: corpora, tmp_path, notes.append).watch())
+    await asyncio.sleep(1.0)
+
+    corpora.remove(CODE)
+    await asyncio.sleep(0.25)
+    watching.cancel()
+
+    assert mailbox.read_named_corpora(tmp_path).digests == {LAWS.digest}
+    text = "the run has removed the text code, so this peer no longer trains on it"
+    assert notes == [events.Note(text=text, is_warning=True)]
 
 
 def test_run_without_a_corpus_asks_for_data(config_without_data: NodeConfig) -> None:

@@ -16,7 +16,7 @@ from peers.training.state.inner_state import InnerState
 from peers.training.step import InnerStep
 from swarm.charter.manifest import RateDecay, Recipe, Training
 from swarm.diloco.optimizer import SwarmOptimizer
-from swarm.node.training.messages import Base, FromTrainer, Skipped
+from swarm.node.training.messages import Base, FromTrainer, Idle, Skipped
 from swarm.vector.outer import OuterStep
 from tests.unit.diloco.fake_node import BackgroundScript, FakeNode, flatten_weights, play_rounds
 
@@ -51,7 +51,7 @@ class TrainerResult(NamedTuple):
 
 
 class _SchedulingNode(FakeNode):
-    """A node that sends the learning rate's schedule with each base, and collects reports of skipped steps."""
+    """A node that sends the learning rate's schedule with each base, and collects reports of missing steps."""
 
     def __init__(self, elements: int, lr_decay: RateDecay, *, is_adaptive: bool) -> None:
         super().__init__(elements)
@@ -69,9 +69,13 @@ class _SchedulingNode(FakeNode):
     def receive(self) -> FromTrainer:
         while True:
             message = super().receive()
-            if not isinstance(message, Skipped):
-                return message
-            self.reports.append(f"{message.steps} left out")
+            match message:
+                case Skipped():
+                    self.reports.append(f"{message.steps} left out")
+                case Idle():
+                    self.reports.append("idle" if message.is_idle else "back")
+                case _:
+                    return message
 
 
 def apply_half_of_update(base_N: np.ndarray, update_N: np.ndarray, round_number: int) -> np.ndarray:

@@ -14,6 +14,8 @@ from torch import Tensor, nn
 from peers.models.loss import causal_loss
 from peers.models.model import build
 from peers.running.messages import describe_event
+from peers.training import inner_loop
+from peers.training.feed import Feed
 from peers.training.inner_loop import SkippedSteps
 from swarm import events
 from swarm.node.training.messages import Busy
@@ -164,3 +166,17 @@ def test_restarted_trainer_resumes_with_its_moments(shard: Path, tmp_path: Path)
     assert restarted.reports[0].startswith(f"{SET_UP_REPORT}; the inner optimizer resumes from round ")
     # Weights and batches are the same as before, so only the optimizer's moments can make this difference.
     assert not np.array_equal(first.updates[0], restarted.updates[0])
+
+
+def test_trainer_without_text_is_idle_and_then_continues_its_update(
+    shard: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    take = Feed.take
+    has_text = iter([True, True, False, False])
+    monkeypatch.setattr(Feed, "take", lambda feed, sequences: take(feed, sequences) if next(has_text, True) else None)
+    monkeypatch.setattr(inner_loop, "_TEXT_POLL_S", 0.0)
+
+    result = run_trainer(PLAIN_TRAINING, shard, tmp_path)
+
+    assert [report for report in result.reports if report in ("idle", "back")] == ["idle", "back"]
+    assert len(result.updates) == ROUNDS
