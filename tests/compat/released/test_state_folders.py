@@ -47,7 +47,7 @@ from swarm.storage.placement import IN_FILES, IN_MEMORY, Placement
 from swarm.storage.policies import kept_policies, policies_of
 from swarm.storage.resume import resume
 from swarm.storage.shared_base import EXPORT
-from swarm.storage.store import KEPT_SNAPSHOTS, DiskStore
+from swarm.storage.store import KEPT_SNAPSHOTS, LOG_NAME, DiskStore
 from swarm.storage.stored_chain import Archive
 from swarm.vector.digest import state_digest
 from tests.compat.released.stored import PEERS, WITNESS, StoredRelease
@@ -290,13 +290,14 @@ def test_stored_documents_verify_and_keep_their_file_names(stored: StoredRelease
     def expect_document_taken(event: object) -> None:
         assert isinstance(event, events.DocumentTaken), event
 
-    document_store = DocumentStore(DiskStore(state_copy), expect_document_taken)
+    document_store = DocumentStore(stored.run.rules, DiskStore(state_copy), expect_document_taken)
 
-    documents = document_store.scan_folder(stored.run.rules)
-    asyncio.run(document_store.save(documents))
+    document_store.load()
+    asyncio.run(document_store.save())
 
-    assert len(documents) == 2, "the amendment and the revocation"
-    assert file_names(state_copy / "governance") == file_names(stored.folder / state_copy.name / "governance")
+    assert len(document_store.log.documents) == 2, "the amendment and the revocation"
+    stored_names = file_names(stored.folder / state_copy.name / "governance")
+    assert set(file_names(state_copy / "governance")) == {*stored_names, LOG_NAME}
 
 
 # --- ledgers ----------------------------------------------------------------------------------------------------------

@@ -179,19 +179,20 @@ def test_the_vote_of_a_peer_whose_passport_is_withdrawn_makes_no_quorum() -> Non
 
 def test_documents_in_the_governance_folder_are_loaded_and_kept(tmp_path: Path) -> None:
     reported: list[events.AnyEvent] = []
-    document_store = DocumentStore(DiskStore(tmp_path), reported.append)
+    document_store = DocumentStore(RUN.rules, DiskStore(tmp_path), reported.append)
     document = make_amendment(RUN.rules, MEMBERS)
     (tmp_path / "governance" / "from a member.json").write_bytes(document)
     (tmp_path / "governance" / "holiday.txt").write_bytes(b"not a document")
 
     # Each file is reported once, however often the folder is scanned.
     for _ in range(2):
-        asyncio.run(document_store.save(document_store.scan_folder(RUN.rules)))
+        document_store.scan_folder()
+        asyncio.run(document_store.save())
     assert document_store.held == (document,)
     assert sorted(type(event).__name__ for event in reported) == ["DocumentRefused", "DocumentTaken"]
 
-    reopened = DocumentStore(DiskStore(tmp_path), reported.append)
-    reopened.scan_folder(RUN.rules)
+    reopened = DocumentStore(RUN.rules, DiskStore(tmp_path), reported.append)
+    reopened.load()
     assert reopened.held == (document,)
 
 

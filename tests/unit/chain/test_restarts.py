@@ -15,8 +15,8 @@ from swarm.chain.position import ChainPosition, stored_position
 from swarm.chain.records import Record
 from swarm.chain.run import Run
 from swarm.chain.voter_set import VoterSet
-from swarm.charter.key_change import new_key_change
 from swarm.charter.manifest import Admission, Quorum
+from swarm.charter.proposal import new_key_change
 from swarm.charter.restart import Restart, SignedRestart, encode, sign_restart
 from swarm.errors import ProtocolError
 from swarm.net import wire
@@ -120,7 +120,7 @@ def test_restart_at_an_unknown_record_is_refused() -> None:
 def test_a_fork_counts_only_if_its_restart_has_current_keys(is_key_replaced: bool) -> None:
     their_round_2 = with_restarts(first_record_after_restart(ROUND_1), (restart_at(AFTER_ROUND_1),))
     (history,) = RUN.rules.founder_histories
-    change = new_key_change(history, MEMBER_KEYS[0], run_id=RUN.id, key=peer_identity(500), epoch=0, term=0)
+    change = new_key_change(RUN.rules, history, MEMBER_KEYS[0], key=peer_identity(500), term=0)
 
     async def their_records(first_round: int) -> AsyncGenerator[bytes]:
         for record in (ROUND_1.record, their_round_2)[first_round - 1 :]:

@@ -2,7 +2,6 @@
 
 The founding charter is *epoch* 0, and each *amendment* begins the next epoch. By default, more than two thirds of the
 members must sign it, which here means all three. A *revocation* withdraws a member, or some of its peers' passports.
-`holdings` decides which of the documents that a peer has received are in force.
 """
 
 from collections.abc import Sequence
@@ -11,10 +10,8 @@ from itertools import product
 
 import msgspec
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
 
-from swarm.charter import epochs, holdings
+from swarm.charter import epochs, log
 from swarm.charter import passport as passports
 from swarm.charter.admission import Admitted, Reason, Refused
 from swarm.charter.amendment import MAY_CHANGE, Amendment, SignedAmendment
@@ -24,7 +21,6 @@ from swarm.charter.passport import SignedPassport, issue, volunteer
 from swarm.errors import CharterError
 from swarm.identity.key import Identity
 from tests.governing import change_charter, make_amendment, make_revocation, signed_amendment
-from tests.long import example_count
 from tests.unit.charter.samples import ADA, BO, CY, EXPIRES_S, NOW_S, PEERS, STRANGER, charter, identity
 
 CHARTER = charter()
@@ -51,6 +47,12 @@ def refusal(rules: Rules, document: bytes) -> str:
 
 def amendment_refusal(rules: Rules, signers: Sequence[Identity] = ALL, **changes) -> str:
     return refusal(rules, make_amendment(rules, signers, **changes))
+
+
+def judge(document: bytes, after: Sequence[bytes] = ()) -> log.Verdict:
+    """Return the verdict on a document at a node with an empty log, which holds the requests `after`."""
+    requests = reduce(log.Requests.plus, after, log.Requests.after(log.Log(FOUNDING)))
+    return requests.judge(document, after)
 
 
 def decode_amendment(document: bytes) -> SignedAmendment:
@@ -259,29 +261,11 @@ def test_non_canonical_or_oversized_document_is_rejected() -> None:
     with_a_space = valid.replace(b'"epoch":1', b'"epoch": 1')
 
     for document in (b"", b"{}", valid[:-1], with_a_space, b"\xff" * 99, b"[" * 100_000):
-        assert isinstance(holdings.judge(FOUNDING, (), document), holdings.Rejected)
+        assert isinstance(judge(document), log.Rejected)
     assert "longer than" in refusal(FOUNDING, b" " * (epochs.MAX_DOCUMENT_BYTES + 1))
 
 
 # --- the documents that a peer holds ----------------------------------------------------------------------------------
-
-
-def test_an_amendment_waits_for_its_round_and_a_revocation_does_not() -> None:
-    amendment = make_amendment(FOUNDING, ALL, from_round=7)
-    revocation = revoke_own_peer(ADA, PEERS[0])
-
-    round_6_rules, round_6_documents = holdings.in_force_for(FOUNDING, (amendment, revocation), 6)
-    round_7_rules, round_7_documents = holdings.in_force_for(FOUNDING, (amendment, revocation), 7)
-
-    assert round_6_rules.epoch == 0
-    assert len(round_6_rules.revoked.entries) == 1
-    assert round_6_documents == (revocation,)
-    assert round_7_rules.epoch == 1
-    assert set(round_7_documents) == {amendment, revocation}
-    # A peer that finds these documents in the round's commit record arrives at the same rules.
-    from_record = epochs.apply_record_documents(FOUNDING, round_7_documents, 7)
-    assert from_record.in_force == round_7_rules.in_force
-    assert from_record == epochs.apply_record_documents(FOUNDING, round_7_documents, 7)
 
 
 def test_a_record_may_not_repeat_a_document() -> None:
@@ -291,52 +275,31 @@ def test_a_record_may_not_repeat_a_document() -> None:
         epochs.apply_record_documents(FOUNDING, (revocation, revocation), 7)
 
 
-@settings(max_examples=example_count(20))
-@given(st.permutations(range(5)))
-def test_rules_in_force_do_not_depend_on_the_order_of_documents(order: list[int]) -> None:
-    adds_di = make_amendment(FOUNDING, ALL, members=MEMBERS_WITH_DI)
-    documents = [
-        adds_di,
-        make_amendment(epochs.apply_document(FOUNDING, adds_di), [ADA, BO, DI], deadlines={"floor_s": 0.5}),
-        revoke_own_peer(ADA, PEERS[0]),
-        revoke_own_peer(DI, PEERS[1]),
-        revoke_own_peer(BO, PEERS[2]),
-    ]
-    expected, _ = holdings.in_force_for(FOUNDING, documents, 1)
-
-    rules, applied = holdings.in_force_for(FOUNDING, [documents[index] for index in order], 1)
-
-    assert rules == expected
-    assert rules.epoch == 2
-    assert len(rules.revoked.entries) == 3
-    assert epochs.apply_record_documents(FOUNDING, applied, 1).in_force == rules.in_force
-
-
 def test_a_new_amendment_is_accepted_once() -> None:
     amendment = make_amendment(FOUNDING, ALL)
 
-    assert holdings.judge(FOUNDING, (), amendment) == holdings.Accepted(amendment)
-    assert holdings.judge(FOUNDING, (amendment,), amendment) == holdings.AlreadyKnown()
+    assert judge(amendment) == log.Accepted(amendment)
+    assert judge(amendment, after=[amendment]) == log.AlreadyKnown()
 
 
 def test_two_amendments_for_one_epoch_are_an_equivocation_unless_one_is_forged() -> None:
     first = make_amendment(FOUNDING, ALL)
     rival = make_amendment(FOUNDING, ALL, reason="another one")
     forged_rival = make_amendment(FOUNDING, [ADA], reason="alone")
-    after_commit = epochs.apply_record_documents(FOUNDING, (first,), 3)
+    after_commit = log.Requests.after(log.Log(FOUNDING).extended([first]))
 
-    judgement = holdings.judge(FOUNDING, (first,), rival)
+    judgement = judge(rival, after=[first])
 
-    assert isinstance(judgement, holdings.Equivocation)
+    assert isinstance(judgement, log.Equivocation)
     assert judgement.both == {member.peer_id for member in ALL}, "these members have signed both"
-    assert isinstance(holdings.judge(after_commit, (first,), rival), holdings.Equivocation)
-    assert isinstance(holdings.judge(FOUNDING, (first,), forged_rival), holdings.Rejected)
+    assert isinstance(after_commit.judge(rival, [first]), log.Equivocation)
+    assert isinstance(judge(forged_rival, after=[first]), log.Rejected)
 
 
 def test_an_amendment_that_arrives_before_its_predecessor_is_a_gap() -> None:
-    judgement = holdings.judge(FOUNDING, (), make_amendment(amend(FOUNDING), ALL))
+    judgement = judge(make_amendment(amend(FOUNDING), ALL))
 
-    assert isinstance(judgement, holdings.Rejected)
+    assert isinstance(judgement, log.Rejected)
     assert judgement.code == "gap"
 
 

@@ -17,8 +17,9 @@ from swarm.chain.run import Run
 from swarm.charter import epochs, proposal
 from swarm.charter.amendment import SignedAmendment
 from swarm.charter.epochs import Rules
-from swarm.charter.key_change import KeyHistory, new_key_change
+from swarm.charter.key_change import KeyHistory
 from swarm.charter.manifest import Founders
+from swarm.charter.proposal import new_key_change
 from swarm.charter.restart import Restart, SignedRestart
 from swarm.errors import CharterError
 from swarm.governance.awaited import NOTHING_AWAITED, with_open_matters
@@ -213,7 +214,7 @@ def test_a_rollback_waits_only_for_founders_and_is_over_once_a_key_change_names_
 
     term = ballot_term(Run(rules.charter), restart)
     history = KeyHistory(rules.charter.members[1])
-    change = new_key_change(history, M1, run_id=rules.run_id, key=OTHER_STRANGER, epoch=0, term=term)
+    change = new_key_change(rules, history, M1, key=OTHER_STRANGER, term=term)
     rules = epochs.apply_document(rules, epochs.encode(change))
 
     assert not board.proposals(head=0)

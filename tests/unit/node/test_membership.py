@@ -10,8 +10,8 @@ from swarm.charter.passport import issue
 from swarm.identity.peer_id import PeerId
 from swarm.node.membership import Membership
 from swarm.round.context import Context
-from swarm.storage.documents import DocumentStore, Rulebook
-from swarm.storage.memory_store import MemoryStore
+from swarm.storage.documents import DocumentStore
+from swarm.storage.rulebook import Rulebook
 from tests.governing import make_revocation
 from tests.simulation import CREATED_S, MEMBER_KEYS, peer_identity
 from tests.unit.chain.samples import small_charter
@@ -38,8 +38,8 @@ NOT_IN_THE_ROSTER = RosterOnly(set())
 
 
 def judge_passport(context: Context | None, *, now_s: float, documents: Sequence[bytes] = ()) -> Admitted | Refused:
-    document_store = DocumentStore(MemoryStore(), lambda event: None)
-    document_store.take(RUN.rules, documents)
+    document_store = DocumentStore(RUN.rules)
+    document_store.take(documents)
     return Membership(Rulebook(RUN, document_store), lambda: now_s, context).judge(PASSPORT, PEER)
 
 

@@ -14,8 +14,9 @@ from benchmarks.memory_network import MemoryDHT, MemoryNetwork
 from swarm.chain.run import Run
 from swarm.charter import epochs
 from swarm.charter import passport as passports
-from swarm.charter.key_change import KeyHistory, new_key_change
+from swarm.charter.key_change import KeyHistory
 from swarm.charter.manifest import Member, Region
+from swarm.charter.proposal import new_key_change
 from swarm.identity.key import Identity
 from swarm.net import wire
 from swarm.observer.watcher import DOCUMENTS_EVERY, POLL_EVERY_S, Watcher
@@ -218,7 +219,7 @@ async def test_a_member_is_told_if_its_key_is_replaced_while_it_watches() -> Non
     assert not any("has been replaced" in remark for remark in observer.dashboard.remarks)
 
     history = KeyHistory(run.charter.members[0])
-    change = new_key_change(history, MEMBER_KEYS[0], run_id=run.id, key=NEW_MEMBER, epoch=0, term=0)
+    change = new_key_change(run.rules, history, MEMBER_KEYS[0], key=NEW_MEMBER, term=0)
     server.documents = (epochs.encode(change),)
     await observer.watcher.poll(DOCUMENTS_EVERY)
 

@@ -1,49 +1,110 @@
-"""Tests of `Rulebook`: a peer's rules change when a round adopts a document, not when the document arrives.
+"""Tests of `Rulebook`: a peer's rules change when a record carries a document, not when the document arrives."""
 
-Here the document is an amendment of the charter. Before each round, a peer calls `adopt` with the rules of its last
-record, and learns whether the rules that it follows have changed.
-"""
+import pytest
 
 from swarm.chain.run import Run
-from swarm.charter.epochs import apply_document
-from swarm.storage.documents import DocumentStore, Rulebook
-from swarm.storage.memory_store import MemoryStore
+from swarm.charter.epochs import Rules, apply_document, apply_record_documents, digest_of
+from swarm.errors import CharterError
+from swarm.storage.documents import DocumentStore
+from swarm.storage.rulebook import RoundRules, Rulebook
 from tests.governing import make_amendment
-from tests.simulation import MEMBER_KEYS
-from tests.unit.chain.samples import small_charter
+from tests.unit.charter.key_changes import (
+    NEW,
+    OLD,
+    OTHERS,
+    OWN_PEER,
+    THIEF,
+    WITH_LOG,
+    WITHOUT_LOG,
+    ban,
+    change,
+    withdraw,
+)
 
-RUN = Run(small_charter())
-AMENDMENT = make_amendment(RUN.rules, MEMBER_KEYS[:9], from_round=5, deadlines={"floor_s": 0.5})
-AMENDED_RUN = RUN.under(apply_document(RUN.rules, AMENDMENT))
-
-
-def test_documents_take_effect_when_adopted_and_not_before_their_round() -> None:
-    document_store = DocumentStore(MemoryStore(), sink=lambda event: None)
-    rulebook = Rulebook(RUN, document_store)
-    assert not rulebook.adopt(on_record=RUN.rules, round_number=4)
-
-    # The amendment arrives during round 4, but applies only from round 5 on.
-    assert document_store.take(RUN.rules, (AMENDMENT,)) == [AMENDMENT]
-    assert rulebook.run is RUN
-    assert not rulebook.adopt(on_record=RUN.rules, round_number=4)
-    assert rulebook.run is RUN
-
-    assert rulebook.adopt(on_record=RUN.rules, round_number=5)
-    assert rulebook.run == AMENDED_RUN
-    assert rulebook.unrecorded == (AMENDMENT,)
-
-    # The record of round 5 has carried the amendment.
-    assert not rulebook.adopt(on_record=AMENDED_RUN.rules, round_number=6)
-    assert rulebook.unrecorded == ()
+EITHER_RUN = pytest.mark.parametrize("founded", [WITH_LOG, WITHOUT_LOG], ids=["with the log", "without the log"])
 
 
-def test_all_known_documents_apply_before_the_first_round_is_adopted() -> None:
-    document_store = DocumentStore(MemoryStore(), sink=lambda event: None)
-    rulebook = Rulebook(RUN, document_store)
-    assert rulebook.run is RUN
+def new_rulebook(founded: Rules = WITH_LOG) -> Rulebook:
+    return Rulebook(Run(founded.charter), DocumentStore(founded))
 
-    document_store.take(RUN.rules, (AMENDMENT,))
 
-    assert rulebook.run is AMENDED_RUN
-    # No round has run under the amended rules, so returning to the original ones is no change.
-    assert not rulebook.adopt(on_record=RUN.rules, round_number=1)
+def amendment_from_round_5(founded: Rules = WITH_LOG) -> bytes:
+    return make_amendment(founded, OTHERS, from_round=5, deadlines={"floor_s": 0.5})
+
+
+@EITHER_RUN
+def test_an_amendment_is_proposed_from_its_round_on_and_is_in_force_once_recorded(founded: Rules) -> None:
+    rulebook = new_rulebook(founded)
+    amendment = amendment_from_round_5(founded)
+    assert rulebook.take([amendment]) == [amendment]
+
+    rulebook.update(RoundRules(founded, 4))
+    assert rulebook.own_choice.documents == ()
+    assert (rulebook.run.rules.epoch, rulebook.upcoming.rules.epoch, rulebook.newest.epoch) == (0, 0, 1)
+
+    rulebook.update(RoundRules(founded, 5))
+    assert rulebook.own_choice.documents == (amendment,)
+    assert (rulebook.run.rules.epoch, rulebook.upcoming.rules.epoch) == (0, 1)
+
+    recorded = apply_record_documents(founded, [amendment], 5)
+    assert recorded.in_force == rulebook.own_choice.rules_id
+    rulebook.document_store.record([amendment])
+    rulebook.update(RoundRules(recorded, 6))
+    assert rulebook.own_choice.documents == ()
+    assert rulebook.run.rules == recorded
+
+
+@EITHER_RUN
+def test_a_revocation_does_not_wait_behind_an_amendment_for_a_later_round(founded: Rules) -> None:
+    rulebook = new_rulebook(founded)
+    revocation = ban(founded, [OLD], peer=OWN_PEER)
+    rulebook.take([amendment_from_round_5(founded), revocation])
+
+    rulebook.update(RoundRules(founded, 4))
+
+    assert rulebook.own_choice.documents == (revocation,)
+    assert rulebook.upcoming.rules == apply_document(founded, revocation)
+
+
+@EITHER_RUN
+def test_all_known_documents_apply_until_the_peer_has_a_head(founded: Rules) -> None:
+    rulebook = new_rulebook(founded)
+    assert rulebook.run.rules == founded
+
+    rulebook.take([amendment_from_round_5(founded)])
+    assert rulebook.run.rules.epoch == 1
+
+    rulebook.update(RoundRules(founded, 1))
+    assert rulebook.run.rules == founded
+
+
+def test_a_follower_takes_a_leaders_choice_although_it_holds_a_rival() -> None:
+    rulebook = new_rulebook()
+    rulebook.take([change(WITH_LOG, OLD, THIEF)])
+    rulebook.update(RoundRules(WITH_LOG, 1))
+    chosen = change(WITH_LOG, OLD, NEW)
+
+    assert rulebook.check_choice([chosen]).rules_id == apply_document(WITH_LOG, chosen).in_force
+
+
+def test_a_leader_cannot_bring_an_amendment_forward() -> None:
+    rulebook = new_rulebook()
+    rulebook.update(RoundRules(WITH_LOG, 4))
+
+    with pytest.raises(CharterError, match="for a later round"):
+        rulebook.check_choice([amendment_from_round_5()])
+
+
+def test_after_a_rollback_a_leader_must_carry_the_undone_entries_again() -> None:
+    rulebook = new_rulebook()
+    listed, unlisted = amendment_from_round_5(), withdraw(WITH_LOG, OLD)
+    rulebook.document_store.record([listed, unlisted])
+
+    rulebook.update(RoundRules(WITH_LOG, 1, listed=(digest_of(listed),)))
+
+    assert rulebook.run.rules.in_force == rulebook.document_store.log.rules.in_force
+    assert rulebook.check_choice([listed, unlisted]) == rulebook.own_choice
+    with pytest.raises(CharterError, match="restart lists"):
+        rulebook.check_choice([unlisted, listed])
+    with pytest.raises(CharterError, match="an earlier record has carried"):
+        rulebook.check_choice([listed])

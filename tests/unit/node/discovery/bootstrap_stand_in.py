@@ -42,6 +42,12 @@ class BootstrapStandIn:
     """The commit records that it offers, from round 1 on."""
     observe_requests: int = 0
     """How often observers have asked it for the run's state."""
+    heads: tuple[wire.Sealed, ...] = ()
+    certified_length: int = 0
+
+    @property
+    def held(self) -> tuple[bytes, ...]:
+        return self.documents
 
     async def open(self) -> None:
         """Start serving."""
@@ -75,7 +81,7 @@ class BootstrapStandIn:
             sink=lambda event: None,
             wall_clock=wall_clock,
             observe=answer_observer,
-            documents=lambda: self.documents,
+            documents=self,
         )
         await transport.serve(server.handle)
 

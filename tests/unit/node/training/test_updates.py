@@ -46,10 +46,10 @@ from swarm.node.training.update_states import (
 )
 from swarm.node.training.updates import UpdateTracker
 from swarm.round.outcome import Offer
-from swarm.storage.documents import DocumentStore, Rulebook
+from swarm.storage.documents import DocumentStore
 from swarm.storage.head import Head
-from swarm.storage.memory_store import MemoryStore
 from swarm.storage.residual import Residual
+from swarm.storage.rulebook import Rulebook
 from swarm.vector.stored import int8_slot_bytes
 from tests.async_tests import in_virtual_time
 from tests.legacy_charters import legacy_charter
@@ -193,7 +193,7 @@ class Peer:
         self.late_reports: list[LateReport] = []
         self.notes: list[str] = []
         self._initial_head = initial_head(self.run)
-        rulebook = Rulebook(self.run, DocumentStore(MemoryStore(), self._on_event))
+        rulebook = Rulebook(self.run, DocumentStore(self.run.rules, sink=self._on_event))
         self.tracker = UpdateTracker(rulebook, ME, self.trainer, self.residual, self._on_event, carried_tokens)
 
     def head_before(self, round_number: int) -> Head:

@@ -13,7 +13,7 @@ from peers.cli.run.visit import Outcome
 from peers.running.invites import sign_command
 from swarm.charter import epochs, proposal
 from swarm.charter.epochs import Rules
-from swarm.charter.key_change import new_key_change
+from swarm.charter.proposal import new_key_change
 from swarm.identity.key import Identity
 from swarm.net.invite import decode
 from swarm.node.lifecycle.paths import state_folder_for
@@ -215,9 +215,7 @@ def test_replaced_key_gives_way_to_the_new_one() -> None:
 def _key_change(rules: Rules, old: Identity, new: Identity) -> bytes:
     history = rules.history_with(old.peer_id)
     assert history is not None
-    signed = new_key_change(
-        history, old, run_id=rules.run_id, key=new, recovery_key=None, peers=[], epoch=0, term=0, revocations=[]
-    )
+    signed = new_key_change(rules, history, old, key=new, term=0)
     return epochs.encode(signed)
 
 

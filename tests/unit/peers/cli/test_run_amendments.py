@@ -23,6 +23,7 @@ from swarm.charter.manifest import MIN_SHARE, Charter, Mean, NoFloor, QualityVot
 from swarm.charter.revocation import NO_RETRACTIONS, Revocation
 from swarm.errors import CharterError
 from swarm.governance.invitations import admission_amendment
+from swarm.net import wire
 from swarm.net.invite import Invite, encode
 from swarm.node.discovery.charters import apply_documents
 from swarm.storage.memory_store import MemoryStore
@@ -209,7 +210,7 @@ def test_a_peer_that_left_with_the_losing_amendment_starts_under_the_winner() ->
     store = MemoryStore()
     asyncio.run(store.save_document("loser", loser))
 
-    run = asyncio.run(apply_documents(Run(CHARTER), [winner, extension], store))
+    run = asyncio.run(apply_documents(Run(CHARTER), [wire.DocumentsAre((winner, extension))], store))
 
     assert run.charter.run.expires == new_expiry
     assert loser not in store.load_documents()

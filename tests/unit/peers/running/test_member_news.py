@@ -7,7 +7,8 @@ from msgspec.structs import replace
 
 from swarm.chain.run import Run
 from swarm.charter import epochs, files
-from swarm.charter.key_change import KeyHistory, new_key_change
+from swarm.charter.key_change import KeyHistory
+from swarm.charter.proposal import new_key_change
 from swarm.charter.signing import SignedCharter, sign_charter
 from swarm.charter.withdrawal import Withdrawal
 from swarm.storage.documents import DocumentStore
@@ -26,7 +27,7 @@ RUN = Run(replace(legacy_charter(3), needs="0.11"))
 def state(tmp_path: Path) -> Path:
     """A state folder with a key change of m0 and a withdrawal of m1."""
     history = KeyHistory(RUN.charter.members[0])
-    change = new_key_change(history, MEMBER_KEYS[0], run_id=RUN.id, key=peer_identity(41), epoch=0, term=0)
+    change = new_key_change(RUN.rules, history, MEMBER_KEYS[0], key=peer_identity(41), term=0)
     withdrawal = Withdrawal(id="ab" * 32, member="m1", kind="folder", first_round=1)
 
     files.write(tmp_path / "charter.toml", sign_charter(SignedCharter(charter=RUN.charter), MEMBER_KEYS[0]))
@@ -40,7 +41,7 @@ def state(tmp_path: Path) -> Path:
 def start_node(screen: RecordedScreen, state: Path, member: str) -> None:
     """Show the events with which a node of this member starts, and reads the folder's documents."""
     screen.see(replace(NODE_STARTED, member=member))
-    DocumentStore(DiskStore(state, read_only=True), screen.see).scan_folder(RUN.rules)
+    DocumentStore(RUN.rules, DiskStore(state, read_only=True), screen.see).load()
 
 
 def test_a_brief_screen_announces_each_document_once(state: Path) -> None:

@@ -15,8 +15,10 @@ from peers.tools.lineage.folder_history import read_history
 from peers.tools.lineage.history import read_run
 from swarm.charter import epochs, files
 from swarm.charter import passport as passports
-from swarm.charter.key_change import KeyHistory, new_key_change
+from swarm.charter.epochs import Rules
+from swarm.charter.key_change import KeyHistory
 from swarm.charter.passport import SignedPassport
+from swarm.charter.proposal import new_key_change
 from swarm.charter.restart import Restart, Retraining
 from swarm.identity.peer_id import PeerId
 from swarm.net import invite, wire
@@ -153,13 +155,12 @@ def test_a_moved_server_has_its_new_and_its_former_address(state: Path) -> None:
 def test_a_machine_that_a_replaced_key_admitted_is_not_vouched_for(withdrawn_run: WithdrawnRun, tmp_path: Path) -> None:
     state = shutil.copytree(withdrawn_run.before, tmp_path / "state")
     PassportLog(state).keep(issue_passport(state, STRANGER, 10**7))
-    history = KeyHistory(files.read(state / "charter.toml").charter.members[1])
+    rules = Rules.genesis(files.read(state / "charter.toml").charter)
+    history = KeyHistory(rules.charter.members[1])
     own_peer = peer_identity(1).peer_id
     for recipient in (STRANGER, own_peer):
         send(state, recipient, Kind.STATE)
-    change = new_key_change(
-        history, MEMBER_KEYS[1], run_id=withdrawn_run.run_id, key=peer_identity(41), peers=[own_peer], epoch=0, term=0
-    )
+    change = new_key_change(rules, history, MEMBER_KEYS[1], key=peer_identity(41), peers=[own_peer], term=0)
     (state / "governance/key-change.json").write_bytes(epochs.encode(change))
 
     output = run_audit("verify", state).stdout
