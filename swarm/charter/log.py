@@ -113,8 +113,8 @@ class Requests:
 
     newest: Rules
     """The rules once all of them are recorded."""
-    unamended: Rules
-    """The rules once all but the amendments are recorded, since an amendment may wait for a much later round."""
+    unscheduled: Rules
+    """The same without the amendments that name a later round, since those may wait for a long time."""
     documents: tuple[bytes, ...] = ()
 
     @classmethod
@@ -125,10 +125,10 @@ class Requests:
     def plus(self, data: bytes) -> "Requests":
         """Return the list with one more request."""
         newest, _ = apply_in_order(self.newest, [data])
-        unamended = self.unamended
-        if not isinstance(decode(data), SignedAmendment):
-            unamended, _ = apply_in_order(unamended, [data])
-        return Requests(newest, unamended, (*self.documents, data))
+        unscheduled = self.unscheduled
+        if is_due(data, round_number=1):
+            unscheduled, _ = apply_in_order(unscheduled, [data])
+        return Requests(newest, unscheduled, (*self.documents, data))
 
     def judge(self, data: bytes, held: Sequence[bytes]) -> Verdict:
         """Decide what to do with a document that has just arrived at a node, which holds the documents `held`."""
@@ -136,7 +136,7 @@ class Requests:
             document = decode(data)
         except CharterError as error:
             return Rejected("malformed", str(error))
-        if is_applied(self.newest, data) or is_applied(self.unamended, data):
+        if is_applied(self.newest, data) or is_applied(self.unscheduled, data):
             return AlreadyKnown()
         if len(held) >= MAX_DOCUMENTS:
             return Rejected("too_many", f"{MAX_DOCUMENTS} documents are held here, and that is the most")
@@ -146,8 +146,8 @@ class Requests:
         try:
             apply_document(self.newest, data)
         except CharterError as error:
-            _, valid_before_amendments = apply_in_order(self.unamended, [data])
-            if not valid_before_amendments:
+            _, valid_until_then = apply_in_order(self.unscheduled, [data])
+            if not valid_until_then:
                 return Rejected("too_many" if isinstance(error, QuotaError) else "refused", str(error))
         return Accepted(data)
 

@@ -268,6 +268,15 @@ class DocumentStore:
                 self._announce(data, self.newest)
                 self._requests = self._requests.plus(data)
 
+    def drop_amendments_outside(self, rules: Rules) -> None:
+        """Drop the requests that are amendments, unless these rules have them too."""
+        waiting = self.requests
+        self._requests = Requests.after(self.log)
+        for data in waiting:
+            if is_applied(rules, data) or not isinstance(decode(data), SignedAmendment):
+                self._requests = self._requests.plus(data)
+        self._digests = {digest_of(data) for data in self.held}
+
     def _judge(self, data: bytes) -> Verdict:
         verdict = self._requests.judge(data, self.held)
         if self.log.rules.has_log:

@@ -101,6 +101,15 @@ async def apply_documents(run: Run, answers: Sequence[wire.DocumentsAre], store:
     # This store gets no event sink, because the engine reports the documents when it reads the folder later.
     documents = DocumentStore(run.genesis.rules, store)
     documents.load()
+
+    # Two amendments can compete for one epoch. This peer may have gone offline with the one that then lost, so it drops
+    # that if the others are further ahead.
+    theirs = DocumentStore(run.genesis.rules)
+    theirs.record(documents.log.documents)
+    theirs.take_answers(answers)
+    if theirs.newest.epoch > documents.newest.epoch:
+        documents.drop_amendments_outside(theirs.newest)
+
     documents.take_answers(answers)
     await documents.save()
     return run.under(documents.newest)
