@@ -19,6 +19,8 @@ from swarm.net import wire
 
 MAX_HEADS = 1_024
 """The maximum number of signed heads that are read from one message."""
+_MAX_SKIPPED = 64
+"""A certified log has no invalid entry, so the search for one ends after this many documents that do not apply."""
 _MAX_HEAD_BYTES = 2 * passports.MAX_PASSPORT_BYTES
 
 
@@ -61,11 +63,12 @@ class LogHeads:
         self._add(log, unverified.pop(log.rules.in_force, []), own_length)
 
         certified = log
-        for data in documents:
-            if not unverified:
+        for tried, data in enumerate(documents):
+            skipped = tried - (len(log.documents) - own_length)
+            if not unverified or skipped >= _MAX_SKIPPED:
                 break
             log = log.extended([data])
-            self._add(log, unverified.pop(log.rules.in_force, []), own_length)
+            self._add(log, unverified.pop(log.rules.in_force, []), len(certified.documents))
             if self.certifies(log):
                 certified = log
         return certified

@@ -379,6 +379,10 @@ class Rollback:
         if omitted:
             decision = describe_document(decode(omitted[0]), self.rules)
             raise StateError(f"this rollback would undo a later decision ({decision}). {_UNCHANGED}: begin it again")
+        if not self._documents.can_supply(restored_rules, restart.documents):
+            raise StateError(
+                f"this rollback includes a request that has since become void. {_UNCHANGED}: begin it again"
+            )
 
     def _can_commit(self, restart: Restart, without: Collection[PeerId] = ()) -> bool:
         """Return whether those of a restart's voters that answer have a quorum, and a peer that can lead."""

@@ -46,6 +46,8 @@ MAX_AT_ONCE = 4_096
 """The maximum number of new documents that are read from one message. The remainder arrives with the next."""
 MAX_REFUSED_AT_ONCE = 64
 """After this many invalid documents, the rest of a message is ignored."""
+_GUESSED_AT_ONCE = 256
+"""In a run without the log, a message is read in parts of this many documents, because guessing an order is slow."""
 MAX_REPORTED = 256
 """The maximum number of different refusals that are reported, so that endless nonsense cannot fill a log."""
 _DIGEST_DIGITS_IN_NAME = 16
@@ -145,6 +147,11 @@ class DocumentStore:
         rules, _ = apply_in_order(on_record, (*self.with_digests(listed), *entries))
         return [data for data in entries if not is_applied(rules, data)]
 
+    def can_supply(self, on_record: Rules, listed: Sequence[str]) -> bool:
+        """Return whether this node has all that a restart lists, without which nobody could make its first record."""
+        _, documents = apply_in_order(on_record, self.with_digests(listed))
+        return len(documents) == len(listed)
+
     def with_digests(self, digests: Sequence[str], offered: Iterable[bytes] = ()) -> list[bytes]:
         """Return the held or offered documents that have these digests, in the order of the digests."""
         found: dict[str, list[bytes]] = {digest: [] for digest in digests}
@@ -220,7 +227,7 @@ class DocumentStore:
         if self.log.rules.has_log:
             self._take_in_order(unknown)
         else:
-            self.take_unordered(unknown)
+            self._take_in_parts(unknown)
         return [data for data in self.held if data not in known]
 
     def take_answers(self, answers: Iterable[wire.DocumentsAre]) -> None:
@@ -237,6 +244,13 @@ class DocumentStore:
             elif not isinstance(verdict, AlreadyKnown):
                 self._refuse(verdict)
                 refused += 1
+            if refused >= MAX_REFUSED_AT_ONCE:
+                return
+
+    def _take_in_parts(self, documents: Sequence[bytes]) -> None:
+        refused = 0
+        for start in range(0, len(documents), _GUESSED_AT_ONCE):
+            refused += len(self.take_unordered(documents[start : start + _GUESSED_AT_ONCE]))
             if refused >= MAX_REFUSED_AT_ONCE:
                 return
 
@@ -317,15 +331,24 @@ class DocumentStore:
 
     def load_log(self) -> StoredLog:
         """Read the log and the stored records, which are all that a folder of an earlier release has."""
-        stored = decode_log(self._store.load_log())
-        self.take_stored(stored)
+        data = self._store.load_log()
+        try:
+            stored = decode_log(data)
+            self.take_stored(stored)
+        except StateError as error:
+            # A command keeps its log in a cache folder, which its user would not find.
+            folder = f"{self._store.folder}: " if isinstance(self._store, DiskStore) else ""
+            raise StateError(f"{folder}{error}") from None
         self.record(stored_documents(self._store.load_record))
         self._saved_log = serialization.to_msgpack(stored)
         return stored
 
     def take_stored(self, stored: StoredLog) -> None:
         """Adopt a log that this machine has saved. Its entries are verified again, but need no certificate."""
-        self._set_log(self.log.extended(stored.documents))
+        log = self.log.extended(stored.documents)
+        if len(log.documents) < len(stored.documents):
+            raise _damaged_log("an entry does not verify")
+        self._set_log(log)
         self.take((), stored.heads)
 
     def scan_folder(self) -> list[bytes]:
@@ -365,13 +388,15 @@ def decode_log(data: bytes | None) -> StoredLog:
         return StoredLog(documents=(), heads=(), requests=())
     try:
         stored = msgspec.msgpack.decode(data, type=StoredLog)
-    except msgspec.DecodeError as error:
-        raise StateError(
-            f"the file governance/log is damaged ({error}): delete it, and it is restored from the run's records"
-        ) from None
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise _damaged_log(str(error)) from None
     if stored.version != 1:
         raise StateError("the file governance/log was written by a newer release: upgrade this machine")
     return stored
+
+
+def _damaged_log(cause: str) -> StateError:
+    return StateError(f"the file governance/log is damaged ({cause}): delete it, and it is restored from the run")
 
 
 def read_documents(founding_rules: Rules, state: Path) -> DocumentStore:
