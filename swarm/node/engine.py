@@ -529,6 +529,7 @@ class Engine:
         return is_due_soon and ctx.ballot(max(1, ctx.open_round.attempt)).leader == ctx.me
 
     def _on_dht_read(self) -> None:
+        self._context.due.note_announcements()
         if self.training is not None:
             self.training.check_token_target()
 

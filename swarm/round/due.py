@@ -13,7 +13,7 @@ While it waits, a peer *polls* the leader for its status, which shows whether th
 from collections import deque
 from collections.abc import Callable, Mapping, Set
 from dataclasses import dataclass, field
-from statistics import median
+from statistics import median, median_low
 from typing import Protocol
 
 from swarm.chain.roster import Roster
@@ -24,7 +24,7 @@ from swarm.clock import monotonic_s
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.round.attendance import TRAINING_PHASES
-from swarm.round.deadlines import Phase, scaled_deadlines
+from swarm.round.deadlines import HEADROOM, Phase, scaled_deadlines
 from swarm.round.followers import Followers
 
 RENEWED_WITHIN_S = 30.0
@@ -41,6 +41,8 @@ _OVERLONG_ROUNDS = 3
 """A leader waits for peers at their inner steps for ten times the longest join deadline, or for three usual rounds,
 whichever is longer."""
 _ROUNDS_REMEMBERED = 5
+_MIN_START_DELAY_S = 2.0
+"""Announcements take about this long to spread, so a smaller difference between two peers' starts means nothing."""
 
 Announced = Callable[[], Mapping[PeerId, wire.Announcement]]
 """Returns the newest announcement of each peer."""
@@ -131,6 +133,10 @@ class DueRule(Protocol):
         """Learn another peer's `reported_left_s`."""
         ...
 
+    def note_announcements(self) -> None:
+        """Learn from the announcements, which have just been read from the DHT."""
+        ...
+
     def cancel_extension(self) -> None:
         """Let the open round be due without regard to `min_round_tokens`."""
         ...
@@ -158,7 +164,7 @@ class AfterSeconds:
     that was not in the roster learns the time from the leader.
     """
 
-    # Timed rounds never wait for inner steps, so these and the last two methods have nothing to report.
+    # Timed rounds never wait for inner steps, so these and the last three methods have nothing to report.
     is_busy = False
     steps_needed_until_s = 0.0
 
@@ -207,6 +213,9 @@ class AfterSeconds:
         # The due time only ever becomes earlier, so that no peer can postpone rounds.
         if 0 <= left_s < self.left_s:
             self._due_s = monotonic_s() + left_s
+
+    def note_announcements(self) -> None:
+        return None
 
     def wait_for_steps(self, ballot: wire.Ballot, joined: Set[PeerId], dead: Set[PeerId]) -> None:
         return None
@@ -261,11 +270,51 @@ class StillTraining:
         return frozenset(training)
 
 
+class RoundStarts:
+    """Remembers when each trainer was first seen in the round that it announces."""
+
+    def __init__(self) -> None:
+        self._starts: dict[PeerId, tuple[int, float]] = {}
+        """For each trainer, its round and the time at which it began, by this peer's clock."""
+
+    def note(self, announced: Mapping[PeerId, wire.Announcement], now_s: float) -> None:
+        """Note the trainers that have moved to another round, and forget the peers that announce no training."""
+        starts: dict[PeerId, tuple[int, float]] = {}
+        for peer, announcement in announced.items():
+            if announcement.phase not in TRAINING_PHASES:
+                continue
+            known = self._starts.get(peer)
+            is_same_round = known is not None and known[0] == announcement.round
+            starts[peer] = self._starts[peer] if is_same_round else (announcement.round, now_s)
+        self._starts = starts
+
+    def delays_s(self, peers: Set[PeerId], round_number: int, now_s: float) -> dict[PeerId, float]:
+        """Return how much later than their median these peers began a round, which is negative for the early ones.
+
+        A peer that is still in the round before counts as beginning now. Peers in any other round are left out.
+        """
+        began_s: dict[PeerId, float] = {}
+        behind: list[PeerId] = []
+        for peer in peers & self._starts.keys():
+            announced_round, start_s = self._starts[peer]
+            if announced_round == round_number:
+                began_s[peer] = start_s
+            elif announced_round == round_number - 1:
+                behind.append(peer)
+        if not began_s:
+            return {}
+
+        usual_s = median_low(began_s.values())
+        began_s |= dict.fromkeys(behind, now_s)
+        return {peer: start_s - usual_s for peer, start_s in began_s.items()}
+
+
 class AfterSteps:
     """The `DueRule` under which a round is due when the trainers have made their steps or tokens.
 
     Peers are unequal, and a round may take hours. So the leader's deadline starts only when half of the trainers have
-    joined, and does not run while the round cannot do without those that are still training.
+    joined, and does not run while the round cannot do without those that are still training. Nor does it run while a
+    trainer makes up for a late start, since a slow link takes longer to receive and verify the last round's results.
     """
 
     # There is no timer: an update is due as soon as it exists, and trainers are never cut short.
@@ -285,6 +334,9 @@ class AfterSteps:
         self.steps_needed_until_s = 0.0
         self._round_durations_s = deque[float](maxlen=_ROUNDS_REMEMBERED)
         self._still_training = StillTraining()
+        self._starts = RoundStarts()
+        self._enough_done_s: float | None = None
+        """Since when enough trainers have been done for the open round to go ahead."""
 
     @property
     def pause_s(self) -> float:
@@ -310,6 +362,7 @@ class AfterSteps:
         self._round = round_number
         self._began_s = now_s
         self.steps_needed_until_s = 0.0
+        self._enough_done_s = None
 
         members = dict(voter_set.members)
         self._member_of = {peer: members.get(peer, peer) for peer in voter_set.peers}
@@ -324,6 +377,9 @@ class AfterSteps:
 
     def cancel_extension(self) -> None:
         """Do nothing, because only timed rounds are extended."""
+
+    def note_announcements(self) -> None:
+        self._starts.note(self._announced(), monotonic_s())
 
     def wait_for_steps(self, ballot: wire.Ballot, joined: Set[PeerId], dead: Set[PeerId]) -> StepsWait:
         needed = self._needed_trainers(joined, dead)
@@ -345,12 +401,41 @@ class AfterSteps:
         return bool(self._needed_trainers(frozenset(), dead))
 
     def _needed_trainers(self, joined: Set[PeerId], dead: Set[PeerId]) -> frozenset[PeerId]:
-        """Return the peers at their inner steps if they are most trainers, or if a quorum or a secure sum needs them.
+        """Return the trainers for which the round waits before its deadline starts.
 
         Whenever there are such peers, `steps_needed_until_s` moves to the present.
         """
-        announced = self._announced()
         now_s = monotonic_s()
+        needed = self._essential_trainers(joined, dead, now_s)
+        if needed:
+            self._enough_done_s = None
+        else:
+            if self._enough_done_s is None:
+                self._enough_done_s = now_s
+            needed = self._late_starters(dead, now_s - self._enough_done_s, now_s) - joined
+
+        if needed:
+            self.steps_needed_until_s = now_s
+        return needed
+
+    def _late_starters(self, dead: Set[PeerId], waited_s: float, now_s: float) -> frozenset[PeerId]:
+        """Return the trainers without an update whose start was delayed by more than the round has waited for them.
+
+        A delay counts only as far as the charter's slowest link explains it, because any peer can pretend to be late.
+        """
+        announced = self._announced()
+        max_delay_s = HEADROOM * self._run.vector_transfer_s
+        late: list[PeerId] = []
+        for peer, delay_s in self._starts.delays_s(self._trainers() - dead, self._round, now_s).items():
+            entry = announced.get(peer)
+            owes_update = entry is not None and (entry.round < self._round or entry.phase == "training")
+            if owes_update and min(delay_s, max_delay_s) > max(waited_s, _MIN_START_DELAY_S):
+                late.append(peer)
+        return frozenset(late) - self._still_training.doubted
+
+    def _essential_trainers(self, joined: Set[PeerId], dead: Set[PeerId], now_s: float) -> frozenset[PeerId]:
+        """Return the peers at their inner steps if they are most trainers, or a quorum or a secure sum needs them."""
+        announced = self._announced()
         live_voters = self._voter_set.voters - dead
         all_training = self._still_training.of_round(announced.keys() - dead, announced, self._round, now_s) - joined
         trainers = self._trainers() - dead
@@ -366,7 +451,6 @@ class AfterSteps:
         # Waiting is pointless if even all the live voters together are no quorum.
         if not training or not self._voter_set.has_quorum(live_voters):
             return frozenset()
-        self.steps_needed_until_s = now_s
         return training
 
     def _are_too_few_for_secure_sum(self, peers: Set[PeerId]) -> bool:
