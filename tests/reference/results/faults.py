@@ -59,7 +59,7 @@ def schedule_outcomes() -> Rows:
 
 @table("Model checking", "Measured")
 def model_checking() -> Rows:
-    """Spin searches the states of two models of the voting, with four members and two values. A property holds only if
+    """Spin searches the states of three models of the voting, with four or five members. A property holds only if
     the search has visited every state. Most variants remove a rule or add a fault, and there Spin must find a
     counterexample, at which the search ends. `spec/README.md` says what the models leave out.
     """
