@@ -128,7 +128,7 @@ class RunState(NamedTuple):
         cause = {
             "quorum": "no other peer can take over this one's vote",
             "secure sums": "secure aggregation needs three members, and fewer are left",
-            "training": "no other peer trains",
+            "training": "too few others train",
         }[self.report.needed_for]
         return f"warning: the run stalls during this pause, because {cause}"
 

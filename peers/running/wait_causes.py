@@ -10,7 +10,7 @@ Each wait has a *kind*, and a *cause*, which is a sentence for the user. The tra
 The node may wait for these:
 
     halt       it has evidence that the run has gone wrong, which hides all other causes
-    members    too few members run a peer for a secure sum
+    members    too few members run a peer for a secure sum, or for a quorum that tolerates faults
     updates    too few members have brought an update for one, which shows sooner than that their peers are gone
     quorum     too few voters are present
     peer       another peer has failed or does not answer

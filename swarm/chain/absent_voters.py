@@ -2,8 +2,10 @@
 
 Normally, the peers of one round's roster vote on the next. A faulty leader could abuse that by leaving out one member
 after another, until the rest need its vote. So in a run with `quorum.faults`, a member that has no peer in the roster
-keeps its voters, and the round's value lists them. A member loses its vote only by signing that it leaves, or by an
-amendment or a revocation.
+keeps its voters, and the round's value lists them. Only an amendment or a revocation takes such a vote away.
+
+A member that has *stopped* cleanly, by signing that its peers leave, gives up its vote as soon as the others have
+enough votes to tolerate the charter's faults. Until then it is listed in the same way.
 
 A member that has a peer in the roster votes through that peer, and its missing ones are dropped. Its dialable ones stay
 only if all the other members that could lead the next round may be faulty.
@@ -27,6 +29,8 @@ class AbsentVoter(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     dialable: bool
     passport: bytes
     """Its encoded passport, or nothing if a charter or a restart named it and it has not joined since."""
+    has_stopped: bool = False
+    """Whether its last join said that it leaves, so that its vote may be dropped once it is no longer needed."""
 
     def signed_passport(self) -> SignedPassport | None:
         """Return the decoded passport, if there is one. Raises `ProtocolError` if it is malformed."""

@@ -39,6 +39,12 @@ def member_cap(charter: Charter, tokens: Sequence[int], members: Sequence[str]) 
     return max(charter.weights.cap, Fraction(1, max(2, len(training_members))))
 
 
+def min_training_members(charter: Charter) -> int:
+    """Return how many members must have an update, so that none of them exceeds `member_cap`."""
+    for_full_cap = math.ceil(1 / charter.weights.cap)
+    return min(for_full_cap, 2) if charter.bounds_claims else for_full_cap
+
+
 def median_claim(tokens: Sequence[int], votes: Sequence[int]) -> int:
     """Return the low median of the claims, in which each counts as many times as it has votes."""
     total_votes = sum(votes)

@@ -20,6 +20,7 @@ from swarm.chain.participant import Participant
 from swarm.chain.roster import Roster, sites_of
 from swarm.chain.run import Run
 from swarm.chain.vote_weights import VoteWeights, assign_vote_weights
+from swarm.charter import faults
 from swarm.charter import passport as passports
 from swarm.charter.admission import Admitted
 from swarm.charter.epochs import GENESIS_RULES, Rules
@@ -63,6 +64,8 @@ class VoterSet:
     """The charter's `quorum.faults` as of the last record. Read `faults` for what these voters can tolerate."""
     absent: frozenset[PeerId] = frozenset()
     """The voting peers that were not in the last roster, and have kept their vote (`absent_voters.py`)."""
+    stopped: frozenset[PeerId] = frozenset()
+    """Those in `absent` that have stopped cleanly, and vote only as long as `quorum.faults` needs them."""
 
     @cached_property
     def voters(self) -> frozenset[PeerId]:
@@ -241,19 +244,44 @@ class VoterSet:
         staying_members = {participant.member for participant in staying}
         dialable_members = {participant.member for participant in staying if participant.dialable}
         missing = self.peers.difference(roster.index)
-        absent = self._list_absent(run, self._kept_without(missing, staying_members, dialable_members))
         leaving = {participant.peer for participant in roster.participants if participant.leaves} & self.peers
-        if not absent or not leaving or not staying_members:
-            return absent
+        if not staying_members:
+            leaving.clear()  # `after` keeps them as voters, because nobody could take over
+        stopped = (self.stopped & missing) | leaving if run.rules.has_log else frozenset[PeerId]()
 
-        # If the next round would need a voter that is offline, those that leave keep their votes too. The run then
-        # resumes when either of them returns.
+        def list_kept(peers: Set[PeerId]) -> tuple[AbsentVoter, ...]:
+            return self._list_absent(run, self._kept_without(peers, staying_members, dialable_members), stopped)
+
+        # Members that have stopped keep their votes, in the order of their names, until there are enough.
+        member_of = dict(self.members)
+        stopped_members = {member_of[peer] for peer in stopped if peer in member_of} - staying_members
+        offline = (missing - stopped) | {peer for peer in stopped if member_of.get(peer) in staying_members}
+        absent = list_kept(offline)
         next_voters = VoterSet.after(run, roster, self, absent=absent)
-        if next_voters.has_quorum(next_voters.voters - next_voters.absent):
-            return absent
-        return self._list_absent(run, self._kept_without(missing | leaving, staying_members, dialable_members))
+        for member in sorted(stopped_members):
+            if next_voters.has_enough_votes(run):
+                break
+            offline |= {peer for peer in stopped if member_of.get(peer) == member}
+            absent = list_kept(offline)
+            next_voters = VoterSet.after(run, roster, self, absent=absent)
 
-    def _list_absent(self, run: Run, peers: Iterable[PeerId]) -> tuple[AbsentVoter, ...]:
+        # If the next round would need a voter that is offline, all that leave keep their votes. The run then resumes
+        # when enough of them return, whichever those are.
+        if not absent or next_voters.has_quorum(next_voters.voters - next_voters.absent):
+            return absent
+        return list_kept(offline | leaving)
+
+    def has_enough_votes(self, run: Run, without: Set[PeerId] = frozenset()) -> bool:
+        """Return whether these voters, less some peers, tolerate as many faults as the run's members together do.
+
+        The volunteers' joint vote does not count, because it is lost as soon as they are offline.
+        """
+        members = {member for peer, member in self.members if peer not in without} - {OPEN_MEMBER}
+        unnamed = self.voters - dict(self.members).keys() - without
+        votes = len(members) + len(unnamed)
+        return faults.max_faults(votes) >= faults.fault_tolerance(run.charter, run.rules.revoked).faults
+
+    def _list_absent(self, run: Run, peers: Iterable[PeerId], stopped: Set[PeerId]) -> tuple[AbsentVoter, ...]:
         """Return the entries of those among some voters that the rules still admit."""
         member_of = dict(self.members)
         passport_of = {passport.payload.peer_id: passport for passport in self.passports}
@@ -262,7 +290,8 @@ class VoterSet:
             passport = passport_of.get(peer)
             if is_still_admitted(run.rules, peer, member_of[peer], passport):
                 encoded = b"" if passport is None else passports.encode(passport)
-                absent.append(AbsentVoter(peer, member_of[peer], peer not in self.undialable, encoded))
+                is_dialable = peer not in self.undialable
+                absent.append(AbsentVoter(peer, member_of[peer], is_dialable, encoded, has_stopped=peer in stopped))
         return tuple(absent)
 
     @classmethod
@@ -317,6 +346,7 @@ class VoterSet:
             service=service,
             max_faults=max_faults,
             absent=frozenset(voter.peer for voter in absent),
+            stopped=frozenset(voter.peer for voter in absent if voter.has_stopped),
         )
 
 

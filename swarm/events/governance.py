@@ -87,6 +87,8 @@ class MembersAwaited(Event, frozen=True, kw_only=True):
     proposals: tuple[str, ...]
     """A sentence about each open proposal."""
     pauses: bool
-    """Whether the run is paused because too few members are present for a secure sum."""
+    """Whether the run is paused because too few members are present for a secure sum or a quorum."""
     needs_signature: bool = False
     """Whether a proposal waits for this peer's member. On a node without a member, whether one waits for anybody."""
+    missing_voters: tuple[str, ...] = ()
+    """If it is paused only for lack of a quorum, the members whose voting peers are offline."""

@@ -14,6 +14,7 @@ import msgspec
 from msgspec.structs import replace
 
 from swarm import events
+from swarm.chain.voter_set import VoterSet
 from swarm.charter import passport as passports
 from swarm.charter import proposal
 from swarm.charter.admission import member_named
@@ -42,13 +43,17 @@ class _Report(msgspec.Struct, frozen=True):
 
 
 def find_absent_members(
-    rules: Rules, announcements: Collection[wire.Announcement], own_member: str | None = None
+    rules: Rules,
+    announcements: Collection[wire.Announcement],
+    own_member: str | None = None,
+    voter_set: VoterSet | None = None,
 ) -> events.MembersAwaited:
-    """Return the members that have no running peer, and whether secure sums pause for lack of them.
+    """Return the members that have no running peer, and whether rounds pause for lack of them.
 
     Args:
         announcements: All current entries of the DHT. A sample cannot show that a member is absent.
         own_member: The caller's member if the caller is a peer, whose own entry may be missing.
+        voter_set: The voters of the open round, if the caller follows the records.
     """
     charter = rules.charter
     present = {passports.decode(entry.passport).payload.member for entry in announcements if entry.phase != "leaving"}
@@ -62,8 +67,18 @@ def find_absent_members(
 
     members = [member.name for member in rules.active_members]
     absent = tuple(name for name in members if name not in present)
-    pauses = isinstance(charter.aggregation, SecureSum) and len(present) < SECURE_MEMBERS
-    return replace(NOTHING_AWAITED, absent=absent, pauses=pauses)
+    if isinstance(charter.aggregation, SecureSum) and len(present) < SECURE_MEMBERS:
+        return replace(NOTHING_AWAITED, absent=absent, pauses=True)
+    missing_voters = () if voter_set is None else _find_missing_voters(voter_set, absent)
+    return replace(NOTHING_AWAITED, absent=absent, pauses=bool(missing_voters), missing_voters=missing_voters)
+
+
+def _find_missing_voters(voter_set: VoterSet, absent: Collection[str]) -> tuple[str, ...]:
+    """Return the absent members that have kept their votes, if the others are no quorum without them."""
+    member_of = {peer: member for peer, member in voter_set.members if member in absent}
+    if not voter_set.faults or voter_set.has_quorum(voter_set.voters - member_of.keys()):
+        return ()
+    return tuple(member for member in absent if member in member_of.values())
 
 
 def with_open_matters(

@@ -251,6 +251,7 @@ class Engine:
             sink=self._sink,
             wall_clock=self._wall_clock,
             announced=self.announced,
+            is_view_sampled=lambda: self.is_sampled,
             is_dialable=self._presence.mine.is_dialable,
             seeds=tuple(seeds),
             is_part_time=self._is_part_time,

@@ -93,5 +93,5 @@ def _find_awaited(engine: Engine, ctx: Context, board: Board) -> events.MembersA
     awaited = NOTHING_AWAITED
     own_member = engine.passport.signed().payload.member
     if not engine.is_sampled and not handover.is_over(ctx):
-        awaited = find_absent_members(board.rules, engine.announced().values(), own_member)
+        awaited = find_absent_members(board.rules, engine.announced().values(), own_member, ctx.voter_set)
     return with_open_matters(awaited, board, ctx.head.round, own_member)

@@ -13,6 +13,7 @@ from swarm import events
 from swarm.clock import monotonic_s
 from swarm.round import handover
 from swarm.round.context import Context
+from swarm.round.shortages import lacks_trainers
 from swarm.storage.store import DiskStore
 from swarm.storage.tokens import TOKENS_NAME, TokensOnRecord
 from swarm.telemetry.warnings import HOW_TO_END_REST, RUN_RESTS, TRAINS_PAST_PLAN
@@ -93,4 +94,4 @@ class RestWatch:
         if not self._is_run_resting or "joining" in phases:
             return True
         has_trainer = ctx.peer.makes_steps or ctx.attendance.have_trainer()
-        return has_trainer and not ctx.attendance.lack_trainers()
+        return has_trainer and not lacks_trainers(ctx)

@@ -179,7 +179,7 @@ class Watcher:
         is_expired = self.wall_clock() >= self.run_now.charter.run.expires
         awaited = NOTHING_AWAITED
         if self._online is not None and not (is_finished or is_expired):
-            awaited = find_absent_members(self._board.rules, self._online)
+            awaited = find_absent_members(self._board.rules, self._online, voter_set=position.voter_set)
         if awaited != self._absence:
             self._absence = awaited
             self.on_observation(seen.Absence(at=self.wall_clock(), members=awaited.absent, pauses=awaited.pauses))

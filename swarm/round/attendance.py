@@ -63,7 +63,8 @@ class Attendance:
         self._outdated_witnesses: set[PeerId] = set()
         self.last_participants: frozenset[PeerId] = frozenset()
         """The peers of the last roster that are not leaving. In short rounds, announcements lag behind this."""
-        self._without_trainer: set[PeerId] = set()
+        self.without_trainer: set[PeerId] = set()
+        """The auxiliary peers of the last roster."""
 
     def set_unadmitted(self, peers: frozenset[PeerId]) -> None:
         """Replace the set of peers whose passports are no longer valid."""
@@ -73,7 +74,7 @@ class Attendance:
         """Remember a roster's peers, and count an absence for those that announced work but are not in it."""
         participants = roster.participants
         self.last_participants = frozenset(participant.peer for participant in participants if not participant.leaves)
-        self._without_trainer = {participant.peer for participant in participants if participant.is_auxiliary}
+        self.without_trainer = {participant.peer for participant in participants if participant.is_auxiliary}
         self.absences.saw(roster.round, roster.index.keys(), self.expected_in_round() - roster.index.keys())
 
     def saw_witness(self, witness: PeerId, status: wire.Status) -> None:
@@ -122,7 +123,7 @@ class Attendance:
 
     def idle_voters(self) -> set[PeerId]:
         """Return the voters that have a trainer, but currently announce no training."""
-        return (self.auxiliary() & self._replica.voter_set.peers) - self._without_trainer
+        return (self.auxiliary() & self._replica.voter_set.peers) - self.without_trainer
 
     def have_trainer(self) -> bool:
         """Return whether any peer announces that it trains."""
@@ -132,15 +133,6 @@ class Attendance:
         """Return whether any peer announces an update for the open round."""
         announcements = self._peer.announced().values()
         return any(entry.phase == "ready" and entry.round == self._replica.round for entry in announcements)
-
-    def lack_trainers(self) -> bool:
-        """Return whether no voter has to be replaced, but too few members train for a secure sum to succeed."""
-        if self._replica.run.secure is None or self.replaceable_voters() or not self.idle_voters():
-            return False
-        member_of = dict(self._replica.voter_set.members)
-        training_peers = self._peer.announced().keys() - self.auxiliary()
-        training_members = {member_of.get(peer, peer) for peer in training_peers}
-        return len(training_members) < SECURE_MEMBERS
 
     def lack_updates(self) -> bool:
         """Return whether enough members train for a secure sum, but too few of them have their updates yet."""

@@ -19,6 +19,7 @@ from swarm.round.attendance import TRAINING_PHASES
 from swarm.round.context import Context
 from swarm.round.due import update_grace_s
 from swarm.round.handover import handover_limit_s, has_left, is_scoring
+from swarm.round.shortages import lacks_trainers
 
 NOT_NEEDED = "not_needed"
 """The code with which a leader refuses a roster that has no update and would change nothing else."""
@@ -62,7 +63,7 @@ def _has_waited_for_trainers(ctx: Context) -> bool:
     waited_s = monotonic_s() - ctx.open_round.began_s
     has_trainer = ctx.attendance.have_trainer()
     if _has_pending_documents(ctx):
-        return not has_trainer or waited_s >= handover_limit_s(ctx.run)
+        return not has_trainer or lacks_trainers(ctx) or waited_s >= handover_limit_s(ctx.run)
     limit_s = handover_limit_s(ctx.run) if has_trainer else ctx.run.charter.training.round_seconds
     return _is_finishing(ctx) and waited_s >= limit_s
 
@@ -94,7 +95,7 @@ def postpone_record(ctx: Context) -> None:
 
 def is_training_under_way(ctx: Context) -> bool:
     """Return whether trainers are working towards a round that can commit, which an empty record would only disturb."""
-    return ctx.due.is_busy and not ctx.attendance.lack_trainers()
+    return ctx.due.is_busy and not lacks_trainers(ctx)
 
 
 def _has_scores(ctx: Context) -> bool:

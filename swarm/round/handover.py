@@ -1,7 +1,8 @@
 """Lets a peer stop cleanly: it hands over its vote when it leaves, and helps the others to finish when the run ends.
 
 Every record names the next voters, so a voter that leaves needs one more record to be replaced while a quorum still
-remains. If no round of updates is due, it asks for a record without any (`empty_records.py`).
+remains. If no round of updates is due, it asks for a record without any (`empty_records.py`). In a run that tolerates
+faults, that record may leave the vote with this peer until the others can do without it (`swarm.chain.absent_voters`).
 
 A run ends when the founders' amendment has set a last round, and that round is committed. A *restart*, the document
 with which the founders name new voters, can still undo that.
@@ -13,7 +14,9 @@ from swarm import events
 from swarm.chain.committee import service_after
 from swarm.chain.run import Run
 from swarm.chain.voter_set import VoterSet
+from swarm.charter.faults import FaultTolerance
 from swarm.clock import monotonic_s
+from swarm.identity.peer_id import PeerId
 from swarm.round.context import Context
 from swarm.round.due import poll_interval_s, update_grace_s
 from swarm.round.local_peer import SHORT_CALL_S
@@ -49,7 +52,7 @@ async def hand_over(ctx: Context) -> None:
     ctx.inbox.changed.fire()
     try:
         async with asyncio.timeout(handover_limit_s(ctx.run)):
-            while _is_vote_needed(ctx) and not ctx.open_round.partition.missing(ctx.voter_set):  # noqa: ASYNC110
+            while _is_vote_needed(ctx) and _may_have_quorum(ctx):  # noqa: ASYNC110
                 await asyncio.sleep(_CHECK_EVERY_S)
             await _until_leaders_have_record(ctx)
     except TimeoutError:
@@ -61,9 +64,37 @@ async def hand_over(ctx: Context) -> None:
 def _describe_handover(ctx: Context) -> str:
     if not ctx.is_voter:
         return "other peers vote from now on"
-    if ctx.voter_set.has_quorum(ctx.voter_set.voters - ctx.open_round.partition.silent - {ctx.me}):
+
+    voter_set = ctx.voter_set
+    others_continue = voter_set.has_quorum(voter_set.voters - voter_set.stopped - _offline_voters(ctx) - {ctx.me})
+    if keeps_vote(ctx):
+        votes = FaultTolerance(voter_set.vote_weights.total, voter_set.faults)
+        effect = "rounds continue while" if others_continue else "rounds pause, and resume by themselves when"
+        return (
+            "this peer keeps its vote, which the run needs to tolerate a dishonest member: "
+            f"{effect} {votes.quorum} of the {votes.votes} votes are online"
+        )
+    if others_continue:
         return "this peer leaves before its vote is handed over: the other voters replace it if they stay"
     return "this peer leaves as a voter: rounds pause until a quorum is back, or until `tapestry run recover`"
+
+
+def keeps_vote(ctx: Context) -> bool:
+    """Return whether this peer stays a voter when it stops, because the others alone would tolerate fewer faults."""
+    if not (ctx.is_voter and ctx.voter_set.faults and ctx.run.rules.has_log):
+        return False
+    return ctx.me in ctx.voter_set.stopped or not ctx.voter_set.has_enough_votes(ctx.run, without={ctx.me})
+
+
+def _offline_voters(ctx: Context) -> frozenset[PeerId]:
+    """Return the voters that have missed the last poll, or have missed the last roster and announce nothing."""
+    return (ctx.voter_set.absent & ctx.attendance.unannounced_voters()) | ctx.open_round.partition.silent
+
+
+def _may_have_quorum(ctx: Context) -> bool:
+    """Return whether a record may still come, as far as this peer knows."""
+    voter_set = ctx.voter_set
+    return voter_set.allows_minority or voter_set.has_quorum(voter_set.voters - _offline_voters(ctx))
 
 
 def _is_vote_needed(ctx: Context) -> bool:
@@ -78,8 +109,12 @@ def _is_vote_needed(ctx: Context) -> bool:
 
 
 def has_left(ctx: Context) -> bool:
-    """Return whether the last record says that this peer leaves. It is still a voter if nobody could take over."""
-    if ctx.leaves_from is None or ctx.head.round < ctx.leaves_from:
+    """Return whether the last record says that this peer leaves. It is still a voter if the run needs its vote."""
+    if ctx.leaves_from is None:
+        return False
+    if ctx.me in ctx.voter_set.stopped:
+        return True
+    if ctx.head.round < ctx.leaves_from:
         return False
     last = ctx.replica.archive.committed(ctx.head.round)
     if last is None:

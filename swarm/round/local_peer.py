@@ -94,6 +94,8 @@ class LocalPeer:
     wall_clock: WallClock
     announced: Callable[[], Mapping[PeerId, wire.Announcement]]
     """Returns the newest verified announcement of each peer, including this one."""
+    is_view_sampled: Callable[[], bool]
+    """Returns whether `announced` is only a sample of a large swarm."""
     is_dialable: bool
     seeds: tuple[PeerId, ...] = ()
     """The peers through which this one joined. They are also sent new amendments, to pass on to later newcomers."""

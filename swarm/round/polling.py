@@ -23,6 +23,7 @@ from swarm.round.due import poll_interval_s, update_grace_s
 from swarm.round.halting import HALTED
 from swarm.round.local_peer import SHORT_CALL_S
 from swarm.round.outcome import AttemptError
+from swarm.round.shortages import lacks_quorum, lacks_trainers
 from swarm.telemetry import warnings
 
 _MAX_POLLED = 32
@@ -107,7 +108,7 @@ def _is_call_due(ctx: Context) -> bool:
     if not (ctx.voter_set.faults and ctx.is_voter) or ctx.open_round.is_attempting or ctx.due.left_s > 0:
         return False
     attendance = ctx.attendance
-    if not attendance.have_update() or attendance.lack_trainers():
+    if not attendance.have_update() or lacks_trainers(ctx) or lacks_quorum(ctx):
         return False
     return not ctx.due.needs_training(attendance.excluded_peers())
 

@@ -41,6 +41,7 @@ from swarm.round.outcome import Aborted, AttemptError, Committed, InDoubt, Offer
 from swarm.round.polling import poll_voters
 from swarm.round.reports import report_round
 from swarm.round.shared_steps import commit
+from swarm.round.shortages import lacks_quorum
 from swarm.round.waiting import takes_updates, until_due
 from swarm.storage.stored_chain import encode_restarts
 
@@ -137,6 +138,7 @@ async def run_round(ctx: Context, trainer: TrainerLink) -> Finished | Behind:
         failures += 1
         await _recover_from_failure(ctx, trainer, outcome)
         await asyncio.sleep(_backoff_s(ctx.me, failures))
+        await _wait_for_quorum(ctx, trainer)
         if ctx.may_leave(attempt):
             attempt += 1
 
@@ -232,6 +234,17 @@ async def _recover_from_failure(ctx: Context, trainer: TrainerLink, outcome: Abo
     if _is_offer_lost(ctx, trainer.offer, outcome):
         _replace_offer(ctx, trainer)
     _handle_partition(ctx, trainer)
+
+
+async def _wait_for_quorum(ctx: Context, trainer: TrainerLink) -> None:
+    """Keep polling the voters while too few of them are online for an attempt, unless another peer begins one."""
+    while lacks_quorum(ctx) and not ctx.replica.is_overtaken:
+        is_called = ctx.open_round.wanted_since_s is not None
+        if is_called or ctx.followers.connected(ctx.round, ctx.ballot(ctx.latest_attempt)):
+            return
+        await asyncio.sleep(_LONGEST_BACKOFF_S)
+        await poll_voters(ctx)
+        _handle_partition(ctx, trainer)
 
 
 def _replace_offer(ctx: Context, trainer: TrainerLink) -> None:

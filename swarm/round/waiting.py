@@ -7,10 +7,10 @@
 
 A run without trainers therefore makes no rounds, and a slow trainer votes and receives results without delaying anyone.
 
-There are three exceptions. While too few members train for a secure sum, or have enough steps for one, the others wait
-with their updates. The last round of a run may only record the final model's score, and then takes no updates. And a
-trainer that has just *returned* from being idle, such as a cluster's next job, is asked for its steps when an attempt
-is wanted.
+There are three exceptions. While too few members train for a mean (`shortages.py`), or have enough steps for a secure
+sum, the others wait with their updates. The last round of a run may only record the final model's score, and then takes
+no updates. And a trainer that has just *returned* from being idle, such as a cluster's next job, is asked for its steps
+when an attempt is wanted.
 """
 
 import asyncio
@@ -29,14 +29,12 @@ from swarm.round.followers import FollowerConnection
 from swarm.round.handover import is_scoring
 from swarm.round.outcome import TrainerLink
 from swarm.round.polling import time_to_next_poll_s
+from swarm.round.shortages import describe_lack_of_trainers, lacks_trainers
 
 _MIN_WAIT_S = 0.001
 """Event loops round shorter waits down to zero."""
 _SHARE_OF_LEADERS_WAIT = 0.75
 """A peer waits for a returned trainer's update for this share of the time that its leader waits, then joins without."""
-_TOO_FEW_TRAINERS = (
-    "a secure sum needs three members' updates, and too few train. It resumes when another member's job runs"
-)
 _EMPTY_ATTEMPT_EVERY = 8
 """Every eighth attempt omits updates. Otherwise updates that keep being refused could block a change of voters."""
 
@@ -54,18 +52,19 @@ async def until_due(ctx: Context, trainer: TrainerLink, attempt: int) -> None:
 
         _follow_other_peers(ctx, attempt)
 
-        lacks_trainers = ctx.attendance.lack_trainers() and not is_scoring(ctx)
-        if lacks_trainers and trainer.offer is not None and not has_reported_too_few:
+        are_too_few = lacks_trainers(ctx) and not is_scoring(ctx)
+        if are_too_few and trainer.offer is not None and not has_reported_too_few:
             has_reported_too_few = True
-            ctx.sink(events.Note(text=f"round {ctx.round} waits: {_TOO_FEW_TRAINERS}", holds_up="peer"))
+            cause = describe_lack_of_trainers(ctx.run)
+            ctx.sink(events.Note(text=f"round {ctx.round} waits: {cause}", holds_up="peer"))
 
         if _needs_update_now(ctx) and not has_hurried_trainer:
             has_hurried_trainer = True
             trainer.hurry()
 
-        has_update = trainer.offer is not None and not lacks_trainers and not is_scoring(ctx)
+        has_update = trainer.offer is not None and not are_too_few and not is_scoring(ctx)
         wait_s = _time_to_wait_s(ctx, has_update=has_update)
-        if lacks_trainers:
+        if are_too_few:
             wait_s = min(wait_s, poll_interval_s(ctx.run))  # nothing wakes this loop when a trainer announces itself
         if wait_s <= 0:
             return
@@ -76,7 +75,7 @@ def takes_updates(ctx: Context) -> bool:
     """Return whether this peer should bring its update to the current attempt."""
     if ctx.me in ctx.open_round.sitting_out:
         return False
-    return is_about_due(ctx) and not is_empty_attempt(ctx) and not ctx.attendance.lack_trainers()
+    return is_about_due(ctx) and not is_empty_attempt(ctx) and not lacks_trainers(ctx)
 
 
 def is_about_due(ctx: Context) -> bool:
@@ -105,7 +104,7 @@ def _needs_update_now(ctx: Context) -> bool:
     """Return whether the trainer should deliver the steps that it has made so far."""
     if ctx.due.ends_steps:
         return True
-    # `takes_updates` is False while a secure sum lacks trainers. A few steps would hardly hide the other two updates.
+    # `takes_updates` is False while too few members train. A few steps would hardly hide the others in a secure sum.
     has_just_returned = ctx.peer.trainer_returned_s is not None
     return has_just_returned and ctx.open_round.wanted_since_s is not None and takes_updates(ctx)
 

@@ -69,7 +69,7 @@ class Absence(_Seen, frozen=True, kw_only=True):
     at: float
     members: tuple[str, ...]
     pauses: bool
-    """Whether too few members are present for a secure sum."""
+    """Whether too few members are present for a secure sum or a quorum."""
 
 
 class Participant(msgspec.Struct, frozen=True, kw_only=True):

@@ -9,6 +9,7 @@ from swarm.text.names import format_names
 
 NEEDS_THREE_MEMBERS = "secure aggregation needs three members"
 HOW_TO_SIGN = "tapestry run sign"
+_NEEDS_VOTERS = "too few members with a vote are online. Rounds resume by themselves when enough are back"
 _SIGNATURES = re.compile(r".* \((\d+ of \d+ signatures; .*)\)")
 """Matches a line of `swarm.governance.wording.describe_proposal`. Its group is the part that a signature changes."""
 
@@ -19,15 +20,17 @@ def waiting_for(members: Iterable[str], cause: str) -> str:
 
 
 def describe_pause(awaited: events.MembersAwaited) -> str:
-    """Say for whom secure sums wait, or return "" if they do not."""
+    """Say for whom rounds wait, or return "" if they do not."""
     if not awaited.pauses:
         return ""
+    if awaited.missing_voters:
+        return waiting_for(awaited.missing_voters, _NEEDS_VOTERS)
     remedy = "" if awaited.absent else ", and `tapestry run invite` adds one"
     return waiting_for(awaited.absent, NEEDS_THREE_MEMBERS + remedy)
 
 
 def describe_absence(awaited: events.MembersAwaited) -> list[str]:
-    """Return the lines on a pause of secure sums, and on the members without a running peer."""
+    """Return the lines on a pause of the rounds, and on the members without a running peer."""
     lines = [describe_pause(awaited)] if awaited.pauses else []
     if awaited.absent:
         lines.append(f"members without a running peer: {format_names(awaited.absent)}")

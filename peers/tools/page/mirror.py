@@ -140,7 +140,7 @@ class Mirror:
     async def _find_awaited(self, entrance: Entrance, chain: VisitorChain) -> None:
         """Note the members without a running peer. Only a member may also read the open proposals."""
         rules, _ = apply_in_order(chain.end.rules, self._documents)
-        self._awaited = find_absent_members(rules, entrance.announcements.values())
+        self._awaited = find_absent_members(rules, entrance.announcements.values(), voter_set=chain.end.voter_set)
         if self._member is None or self._member.peer_id not in rules.member_keys or len(rules.charter.members) < 2:
             return
         board = Board(lambda: (rules, next_term(entrance.run.genesis, chain.end.voter_set.term)), unix_s)

@@ -14,12 +14,14 @@ from typing import Literal, NamedTuple
 from msgspec.structs import replace
 
 from swarm import events
+from swarm.chain.token_weights import min_training_members
 from swarm.charter import passport as passports
 from swarm.charter.rules import SECURE_MEMBERS
 from swarm.clock import monotonic_s
 from swarm.identity.peer_id import PeerId
 from swarm.node.engine import Engine
 from swarm.round.attendance import TRAINING_PHASES
+from swarm.round.handover import keeps_vote
 from swarm.storage.tokens import TokensOnRecord
 
 _CHECK_EVERY_S = 1.0
@@ -206,11 +208,15 @@ class ProgressReporter:
         others = trainers - {ctx.me}
         if ctx.attendance.last_participants:
             others &= ctx.attendance.last_participants
-        if ctx.run.secure is not None:
-            announced = ctx.peer.announced()
-            members = {passports.decode(announced[peer].passport).payload.member for peer in others}
-            return "secure sums" if len(members) < SECURE_MEMBERS else ""
-        return "" if others else "training"
+        min_members = min_training_members(ctx.run.charter)
+        if ctx.run.secure is None and min_members == 1:
+            return "" if others else "training"
+
+        announced = ctx.peer.announced()
+        members = {passports.decode(announced[peer].passport).payload.member for peer in others}
+        if ctx.run.secure is not None and len(members) < SECURE_MEMBERS:
+            return "secure sums"
+        return "training" if len(members) < min_members else ""
 
     def _can_give_up_vote(self) -> bool:
         """Return whether the others are a quorum without this peer, or one of them could take its vote over."""
@@ -218,4 +224,4 @@ class ProgressReporter:
         present = ctx.attendance.working() | ctx.voter_set.witnesses
         if ctx.voter_set.has_quorum((present & ctx.voter_set.voters) - {ctx.me}):
             return True
-        return ctx.attendance.have_dialable()
+        return ctx.attendance.have_dialable() and not keeps_vote(ctx)

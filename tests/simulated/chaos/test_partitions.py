@@ -23,6 +23,7 @@ from tests.long import LAB, LONG
 from tests.simulated.chaos.invariants import check_bugs
 from tests.simulated.chaos.slow_trainers import sleep_with_slow_trainers
 from tests.simulated.swarm_helpers import (
+    choose_peer,
     finish_and_check,
     ids_of,
     in_virtual_time,
@@ -110,7 +111,8 @@ async def test_side_without_a_quorum_commits_nothing_and_reports_the_partition()
 @in_virtual_time
 async def test_peer_cut_off_after_joining_a_roster_keeps_training() -> None:
     sim = await start_swarm(consortium_charter(4, ceiling_s=6.0), until_round=2)
-    isolated = sim.peers[0]
+    isolated = sim.peers[choose_peer(sim, leads=False)]
+    others = [number for number in sim.peers if number != isolated.number]
     has_joined = asyncio.Event()
 
     def note_roster(event: events.AnyEvent) -> None:
@@ -120,20 +122,20 @@ async def test_peer_cut_off_after_joining_a_roster_keeps_training() -> None:
     isolated.on_event = note_roster
     await asyncio.wait_for(has_joined.wait(), 60)
 
-    partition(sim, [0], [1, 2, 3])
-    joined_round = sim.committed(0) + 1
+    partition(sim, [isolated.number], others)
+    joined_round = sim.committed(isolated.number) + 1
     await sleep_with_slow_trainers(sim, 60, training_s=8.0)
-    assert sim.committed(0) == joined_round - 1
-    assert sim.committed(1) > joined_round + 3
+    assert sim.committed(isolated.number) == joined_round - 1
+    assert sim.committed(others[0]) > joined_round + 3
     (report,) = isolated.events_of(events.IslandBegan)
     assert report.trains
 
     sim.network.heal()
-    healed_at = sim.committed(1)
+    healed_at = sim.committed(others[0])
     await sim.until_round(healed_at + 4, within_s=60)
 
     # The update that it offered may have been counted, so it keeps only the one that it has made since.
-    assert isolated.id in sim.decided(1, joined_round).roster.peers
+    assert isolated.id in sim.decided(others[0], joined_round).roster.peers
     assert [event.updates for event in isolated.events_of(events.IslandEnded)] == [1]
     (late_update,) = isolated.events_of(events.UpdateLate)
     assert late_update.round == joined_round

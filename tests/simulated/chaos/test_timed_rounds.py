@@ -257,7 +257,7 @@ async def test_clock_that_is_hours_off_is_reported_and_affects_no_round() -> Non
 
 @in_virtual_time
 async def test_leaving_members_hand_over_their_votes_under_a_majority_quorum() -> None:
-    sim = await start_swarm(consortium_charter(5, round_s=ROUND_S), until_round=2)
+    sim = await start_swarm(consortium_charter(5, round_s=ROUND_S, faults=0), until_round=2)
 
     await asyncio.gather(*(say_goodbye(sim, number) for number in (2, 3, 4)))
     await run_more_rounds(sim, 2)

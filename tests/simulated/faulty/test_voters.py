@@ -76,19 +76,20 @@ async def test_a_member_that_is_away_causes_no_empty_records_while_nobody_trains
         await wait_until(lambda: counted_peers(sim, 0) == {2, 3})
 
 
-@pytest.mark.parametrize("departure", ["leaves", "is expelled"])
+@pytest.mark.parametrize("has_stopped_cleanly", [True, False], ids=["stopped", "crashed"])
 @in_virtual_time
-async def test_a_member_loses_its_vote_by_a_signed_departure_or_a_revocation(departure: str) -> None:
+async def test_one_of_four_members_loses_its_vote_only_by_a_revocation(*, has_stopped_cleanly: bool) -> None:
     async with running_scenario(PLAIN) as scenario:
         sim = scenario.sim
-        if departure == "leaves":
+        if has_stopped_cleanly:
             await say_goodbye(sim, 3)
         else:
             sim.kill(3)
-            await run_more_rounds(sim, 1)
-            assert voting_peers(sim, 0) == EVERYBODY
-            revocation = make_revocation(sim.run_info.id, MEMBER_KEYS[3].peer_id, MEMBER_KEYS[:3])
-            await sim.peers[0].store.save_document("expulsion.json", revocation)
+        await run_more_rounds(sim, 1)
+        assert voting_peers(sim, 0) == EVERYBODY
+
+        revocation = make_revocation(sim.run_info.id, MEMBER_KEYS[3].peer_id, MEMBER_KEYS[:3])
+        await sim.peers[0].store.save_document("expulsion.json", revocation)
         await wait_until(lambda: voting_peers(sim, 0) == {0, 1, 2}, within_s=4 * ROUND_S)
 
         # Three votes tolerate no liar, so two of them are a quorum again.

@@ -157,7 +157,10 @@ async def simulate_until_aborted(charter: Charter) -> AbortedRound:
     ],
     ids=["current rules", "legacy rules"],
 )
-def test_leader_does_not_announce_a_roster_with_too_few_members(charter: Charter) -> None:
+def test_leader_does_not_announce_a_roster_with_too_few_members(
+    charter: Charter, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("swarm.round.waiting.lacks_trainers", lambda _: False)  # as if announcements were out of date
     genesis = msgspec.structs.replace(charter.genesis, members=("m0", "m1", "m0", "m1"))
     charter = msgspec.structs.replace(charter, members=charter.members[:2], genesis=genesis)
 
