@@ -156,7 +156,9 @@ class Forming:
         """Send whichever call is due, and return how far the wait for the missing peers has got."""
         ctx = self._ctx
         steps_wait = None
-        if self._has_update or any(follower.participant.contributes for follower in self.followers):
+        has_updates = self._has_update or any(follower.participant.contributes for follower in self.followers)
+        # A leader that sits out has come without its update, which is no reason to cut the others' steps short.
+        if has_updates or ctx.me in ctx.open_round.sitting_out:
             absent = (self._dead() | ctx.attendance.excluded_peers()) - joined
             steps_wait = ctx.due.wait_for_steps(self._ballot, joined, absent)
         if steps_wait is None:  # there are no inner steps to wait for
@@ -284,15 +286,23 @@ class Forming:
             await ctx.peer.push(sorted(self._missing() - called_first), call)
 
     async def _keep_probing(self) -> None:
-        """Keep asking missing peers for their status, starting with those that were asked least often."""
-        await asyncio.gather(*(self._probe(peer) for peer in self._missed_probes))
+        """Keep asking missing peers for their status."""
+        batch = list(self._missed_probes)
+        # An attempt that had its roster has probably failed because a peer died, so the next one looks for it at once.
+        if self._ctx.open_round.roster is not None:
+            batch += [peer for peer in self._choose_probed() if peer not in self._missed_probes]
         while True:
+            await asyncio.gather(*(self._probe(peer) for peer in batch))
             self._ctx.followers.changed.fire()
             await asyncio.sleep(_PROBE_EVERY_S)
-            missing = sorted(self._missing(), key=lambda peer: (self._probes_sent[peer], peer))
-            batch = missing[:_PROBED_AT_ONCE]
-            self._probes_sent.update(batch)
-            await asyncio.gather(*(self._probe(peer) for peer in batch))
+            batch = self._choose_probed()
+
+    def _choose_probed(self) -> list[PeerId]:
+        """Return the missing peers that were asked least often, and count another probe for each."""
+        missing = sorted(self._missing(), key=lambda peer: (self._probes_sent[peer], peer))
+        batch = missing[:_PROBED_AT_ONCE]
+        self._probes_sent.update(batch)
+        return batch
 
     async def _probe(self, peer: PeerId) -> None:
         ctx = self._ctx

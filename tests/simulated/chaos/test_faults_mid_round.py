@@ -44,10 +44,6 @@ SLOWDOWN = 2000.0
 """On a link that is this many times slower, a frame takes seconds."""
 COME_BACK_S = 120.0
 """How long a victim may take to be in a roster again. A slow peer's old frames are still on their way at first."""
-SECOND_ATTEMPT_WAITS_FOR_DEAD_OWNER = pytest.mark.xfail(
-    reason="a dead owner's mean cannot be verified, and the next attempt's leader waits for that owner to join",
-    raises=AssertionError,
-)
 ROLES_BY_LEVELS = {
     1: ("sender", "owner", "leader", "heir"),
     2: ("sender", "region owner", "root owner", "leader", "heir"),
@@ -182,8 +178,6 @@ def make_cases() -> list[object]:
     for fault_index, fault_name in enumerate(FAULTS):
         for role_index, (levels, role) in enumerate(roles):
             marks = [] if fault_index == role_index else [LAB]
-            if fault_name == "fail_reducing" and role in ("owner", "region owner", "root owner"):
-                marks.append(SECOND_ATTEMPT_WAITS_FOR_DEAD_OWNER)
             cases.append(pytest.param(fault_name, levels, role, marks=marks))
     return cases
 
