@@ -26,6 +26,7 @@ from swarm.reduce.plan import ReducePlan
 from swarm.round.local_peer import LocalPeer
 from swarm.round.replica import Replica
 from swarm.round.suspects import Suspects
+from swarm.round.undelivered import Backoff
 from swarm.telemetry import warnings
 from swarm.vector.threads import Yielder, compute
 
@@ -47,6 +48,7 @@ class MeanChecks:
         self.suspects = Suspects(replica.run.id, peer.sink, lambda: peer.in_background(self._save_suspects()))
         self._save_lock = asyncio.Lock()
         self._saved_suspects: bytes | None = None
+        self.backoff = Backoff()
         self._inspector: Inspector | None = None
         """The inspector of the latest roster, which has already measured most results."""
         self._useless: dict[int, set[PeerId]] = {}
@@ -176,6 +178,9 @@ class MeanChecks:
         One round says nothing, because PCs that are switched off together all miss their last one.
         """
         contributors = {participant.peer for participant in roster.participants if participant.contributes}
+        # Peers that sit out have updates too, although the roster does not show them.
+        present = roster.index.keys() | self._peer.announced().keys()
+        contributors |= self.backoff.sitting_out(value.round) & present
         useless_before = self._useless.get(value.round - 1, set())
         useless_now = contributors - useful_contributors(roster, value.contributors)
         self._useless = {value.round - 1: useless_before, value.round: useless_now}

@@ -209,7 +209,7 @@ class Context:
         """Open the next round after the head has moved, and forget everything that belonged to earlier rounds."""
         self.aggregator.end_round()
         ended = self.open_round
-        self.open_round = OpenRound()
+        self.open_round = OpenRound(undelivered=self.means.backoff.sitting_out(self.round))
         self.peer.forget_warnings()
         self.inbox.begin_round()
         self.verifier.begin_round()

@@ -322,7 +322,7 @@ class Leader:
         self._send_roster(roster, empty_value.roster)
         await reduce(ctx, reduction)
         if ctx.open_round.undelivered_in == self._ballot.attempt:
-            raise AttemptError("most means are empty, because announced updates have not arrived")
+            raise AttemptError("most means are empty, because announced updates have not arrived or were left out")
         self._watch_for_silence()
 
         chunk_results = [reduction.results[chunk] for chunk in range(ctx.run.grid.chunks)]

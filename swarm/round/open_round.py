@@ -109,6 +109,7 @@ class OpenRound:
     undelivered: frozenset[PeerId] = frozenset()
     """The peers whose missing updates have left most means of the attempt `undelivered_in` with too little weight."""
     undelivered_in: int = 0
+    """That attempt, or 0 if those peers sit out because of earlier rounds."""
     owner_failures: Counter[PeerId] = field(default_factory=Counter[PeerId])
     """In how many of this round's attempts this peer has given up on each owner."""
     wanted_since_s: float | None = None
@@ -187,7 +188,8 @@ class OpenRound:
     def note_undelivered(self, attempt: int, peers: frozenset[PeerId]) -> None:
         """Note the peers whose missing updates have made an attempt fail, if there are any."""
         if peers:
-            self.undelivered = peers
+            # Those that already sit out stay out, or two groups could take turns in failing the attempts.
+            self.undelivered = self.sitting_out | peers
             self.undelivered_in = attempt
 
     @property

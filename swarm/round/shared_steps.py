@@ -162,17 +162,28 @@ async def reduce(ctx: Context, reduction: Reduction) -> None:
     finally:
         measuring.cancel()
         open_round.note_failed_owners(reduction.failed_owners)
+        # A leader gives up on empty results at once, which cancels its slower followers. One of those leads next.
+        if ctx.run.verifies_means and roster.round == ctx.round:
+            _note_undelivered(ctx, reduction)
         if reduction.arrivals.is_holding_up():
             ctx.aggregator.note_slow_link(roster.round)
 
     ctx.verifier.check_sample(reduction)
-    if ctx.run.verifies_means:
-        results = [reduction.results[chunk] for chunk in range(ctx.run.grid.chunks)]
-        ctx.open_round.note_undelivered(roster.ballot.attempt, find_undelivered(roster, results))
     took_s = monotonic_s() - began_s
     reduction.arrivals.took_s = took_s
     chunks = ctx.run.grid.chunks
     ctx.sink(events.Reduced(round=roster.round, attempt=roster.ballot.attempt, chunks=chunks, reduce_s=took_s))
+
+
+def _note_undelivered(ctx: Context, reduction: Reduction) -> None:
+    """Note whose missing updates have emptied a reduction's results, as far as this peer has received them."""
+    roster = reduction.roster
+    chunks = ctx.run.grid.chunks
+    results = [reduction.results[chunk] for chunk in range(chunks) if chunk in reduction.results]
+    undelivered = find_undelivered(roster, results, awaited=chunks - len(results))
+    ctx.open_round.note_undelivered(roster.ballot.attempt, undelivered)
+    if ctx.run.secure is None:  # secure sums leave members out by a rule of their own (`leave_one_out.py`)
+        ctx.means.backoff.note_undelivered(roster.round, undelivered)
 
 
 async def verify_candidate(

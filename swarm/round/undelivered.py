@@ -2,7 +2,8 @@
 
 A result must count more than half of the roster's weight, and is empty otherwise. So a peer that announces an update
 and does not send it can empty results, above all if its region's sum cannot cross the border without it. The attempt
-then fails, and the next ones do without the updates that were missing (`OpenRound.sitting_out`).
+then fails, and the next ones do without the updates that were missing (`OpenRound.sitting_out`). An update that the
+guards have left out is missing too. If the same peers fail again, later rounds also begin without them (`Backoff`).
 
 The owner of an empty result states which updates did arrive. That may be a lie, so only what most empty results say
 counts. A faulty owner could otherwise keep its place by vouching for itself, or by making the only mean of each round.
@@ -16,16 +17,54 @@ from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 
+_MAX_ROUNDS_SAT_OUT = 8
+"""This is short, because only another try shows that a peer is mended, or that the owners have lied about it."""
 
-def find_undelivered(roster: Roster, results: Sequence[wire.ChunkResult]) -> frozenset[PeerId]:
-    """Return the contributors that most of the empty results lack, if most results are empty."""
+
+class Backoff:
+    """Keeps peers whose updates are missing again and again from costing an attempt in every round.
+
+    They sit out the rest of the round at first, and twice as many rounds after each failure that soon follows. All of
+    them return in the same round, so that one attempt tries them all.
+    """
+
+    def __init__(self) -> None:
+        self._peers = frozenset[PeerId]()
+        self._rounds = range(0)
+        """The rounds that those peers sit out, beginning with the one in which they have failed."""
+
+    def note_undelivered(self, round_number: int, peers: frozenset[PeerId]) -> None:
+        """Note the peers whose missing updates have made an attempt at this round fail, if there are any."""
+        if not peers:
+            return
+        if round_number in self._rounds:
+            self._peers |= peers
+            return
+
+        rounds_back = round_number - self._rounds.stop  # negative after a rollback
+        is_repeat = 0 <= rounds_back < len(self._rounds) and not peers.isdisjoint(self._peers)
+        count = min(2 * len(self._rounds), _MAX_ROUNDS_SAT_OUT) if is_repeat else 1
+        self._peers = peers
+        self._rounds = range(round_number, round_number + count)
+
+    def sitting_out(self, round_number: int) -> frozenset[PeerId]:
+        """Return the peers whose updates a round does without."""
+        return self._peers if round_number in self._rounds else frozenset()
+
+
+def find_undelivered(roster: Roster, results: Sequence[wire.ChunkResult], awaited: int = 0) -> frozenset[PeerId]:
+    """Return the contributors that most of the empty results lack, if most results are empty.
+
+    Args:
+        awaited: How many further results this peer has not received. They count in every contributor's favour.
+    """
     empty_results = [result for result in results if not any(result.contributors)]
-    if 2 * len(empty_results) <= len(results):
+    if 2 * len(empty_results) <= len(results) + awaited:
         return frozenset()
 
     arrivals = Counter(index for result in empty_results for index in _arrived_for(roster, result))
     contributors = roster.contributors(roster.update_bitmap)
-    missing = [index for index in contributors if 2 * arrivals[index] <= len(empty_results)]
+    missing = [index for index in contributors if 2 * arrivals[index] + awaited <= len(empty_results)]
     if len(missing) == len(contributors):
         return frozenset()  # nobody would be left
     return frozenset(roster.peers[index] for index in missing)

@@ -62,10 +62,6 @@ FAULTS: dict[str, Callable[[Vector], Vector]] = {
     "means": lambda change_N: change_N,
 }
 """What each fault does to a trainer's change of the weights. With "means", the peer is faulty only as an owner."""
-REFUSED_MAJORITY_ABORTS_ATTEMPTS = pytest.mark.xfail(
-    reason="when most updates are too long, each round loses an attempt, and nobody is warned of the broken peers",
-    raises=AssertionError,
-)
 
 
 def assert_never_hindered(phases: Sequence[Phase]) -> None:
@@ -172,8 +168,7 @@ async def measure_progress(fleet: Fleet, goal_N: Vector) -> float:
     "faults",
     [
         pytest.param(["zeros", "zeros", "huge", "huge", "noise", "means"], marks=LONG, id="mixed"),
-        *(pytest.param([fault] * len(BROKEN), marks=LAB, id=fault) for fault in ("zeros", "noise", "means")),
-        pytest.param(["huge"] * len(BROKEN), marks=[LAB, REFUSED_MAJORITY_ABORTS_ATTEMPTS], id="huge"),
+        *(pytest.param([fault] * len(BROKEN), marks=LAB, id=fault) for fault in FAULTS),
     ],
 )
 def test_model_still_learns_with_six_broken_and_five_honest_peers(faults: list[str]) -> None:
@@ -202,6 +197,7 @@ def test_model_still_learns_with_six_broken_and_five_honest_peers(faults: list[s
             # Owners that have sent a wrong mean are barred. Service counts the rounds in which a peer has helped.
             wrong_owners = owner_faults.struck
             service = round_context(sim, 0).voter_set.service
+            last_roster = sim.decided(0, sim.committed(0)).roster
             assert bool(wrong_owners) == ("means" in faults)
             assert barred_owners(service).keys() == wrong_owners
             for number, fault in fault_by_peer.items():
@@ -209,13 +205,37 @@ def test_model_still_learns_with_six_broken_and_five_honest_peers(faults: list[s
                 assert has_warned(sim, number, "changed no weight") == (fault == "zeros")
                 if fault in ("zeros", "huge") or peer_id in wrong_owners:
                     assert dict(service).get(peer_id, 0) <= 0
-                    assert not count_owned_chunks(sim, number)
+                    assert peer_id not in last_roster.index or not count_owned_chunks(sim, number)
             for number in (0, *HONEST):
                 assert refused_owners(sim, number) == wrong_owners
                 assert has_warned(sim, number, "left out as broken") == has_detectable_updates
             await finish_and_check(sim)
 
     run_virtual(main())
+
+
+@LONG
+def test_broken_majority_is_named_and_costs_few_attempts() -> None:
+    rounds = 16
+
+    async def main() -> None:
+        learner = PartlyBrokenLearner(dict.fromkeys(BROKEN, "huge"))
+        fleet = Fleet(learner, 2 * CHUNK_ELEMENTS, warmup_steps=0, servers=1, round_s=SHORT_ROUND_S)
+        sim = fleet.sim
+        with fleet.training():
+            await fleet.start_servers()
+            await fleet.set_trainers(dict.fromkeys(HONEST, STEPS))
+            await fleet.rounds(2)
+
+            await fleet.set_trainers(dict.fromkeys((*HONEST, *BROKEN), STEPS))
+            await fleet.rounds(rounds)
+
+            assert 0 < len(sim.peers[0].events_of(events.RoundAborted)) < rounds / 2
+            assert has_warned(sim, 0, "6 of 11 peers were empty, late or left out as broken")
+            await finish_and_check(sim)
+
+    with memoised():
+        run_virtual(main())
 
 
 def test_an_owner_that_grows_its_results_slowly_meets_the_charters_bound(monkeypatch: pytest.MonkeyPatch) -> None:
