@@ -173,7 +173,8 @@ async def until_alone(ctx: Context) -> None:
     while monotonic_s() - last_met_s < max(ALONE_S, handover_limit_s(ctx.run)):
         await asyncio.sleep(max(_MIN_STAY_S, poll_interval_s(ctx.run)))
         others = ctx.peer.announced().keys() - {ctx.me}
-        is_finishing = ctx.run.charter.run.final_rounds > 0 and not ctx.head.position.is_finish_postponed
+        has_end = ctx.replica.rulebook.upcoming.charter.run.final_rounds > 0  # A lone peer cannot record the amendment.
+        is_finishing = has_end and not ctx.head.position.is_finish_postponed
         if others or ctx.voter_set.has_quorum([ctx.me]) or not is_finishing:
             last_met_s = monotonic_s()
 

@@ -38,16 +38,11 @@ def schedules() -> Rows:
 
 @table("Outcomes of the random faults", "Simulated")
 def schedule_outcomes() -> Rows:
-    """A known defect ends some schedules early, and these do not count as passed. Commands and starting peers derive
-    the rules without the records' order, and so can get other rules, for example after the signer of an amendment was
-    expelled. The rows on faults and commands count only the schedules that passed.
-    """
+    """The rows on faults and commands count only the schedules that passed."""
     run = read(_SCHEDULES)
     yield "figure", "value"
     yield "schedules", f"{run['seeds']:,}"
     yield "failed", len(run["failed"])
-    for defect, seeds in run["known_defects"].items():
-        yield f"ended because {defect}", len(seeds)
     yield "passed with a faulty member or volunteer", f"{run['fault_groups']['member']:,}"
     yield "actions of the faulty peers", f"{sum(run['faulty_peers'].values()):,}"
     yield "crashes, partitions and other faults", f"{sum(run['faults'].values()):,}"

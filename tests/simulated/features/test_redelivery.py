@@ -15,6 +15,7 @@ from swarm.node.discovery.network import request_only_transport
 from swarm.observer.steering import Steering
 from swarm.observer.visitor_chain import BOOTSTRAP
 from swarm.sovereignty.ledger import Ledger
+from swarm.storage.documents import DocumentStore
 from tests.governing import make_amendment
 from tests.simulated.features.helpers import start_small_run
 from tests.simulated.steering import FOUNDER, make_caller, make_entrance
@@ -32,16 +33,16 @@ BOOTSTRAP_NODE = 50
 NEW_RATE = 0.001
 
 
-async def start_plain_bootstrap_node(sim: Simulation) -> list[bytes]:
-    """Start a bootstrap node that has no records and knows no peers. Return the list in which it keeps documents."""
-    documents: list[bytes] = []
+async def start_plain_bootstrap_node(sim: Simulation) -> DocumentStore:
+    """Start a bootstrap node that has no records and knows no peers, and return its documents."""
+    documents = DocumentStore(sim.run_info.rules)
 
     async def dispatch(stream: AuditedStream, request: wire.Request, passport: Passport) -> None:
         match request:
             case wire.GetStatus():
                 await stream.send(wire.Status(0, ChainPosition.genesis(sim.run_info).digest, 0, BOOTSTRAP))
-            case wire.PushDocuments(pushed):
-                documents.extend(pushed)
+            case wire.PushDocuments(pushed, heads):
+                documents.take(pushed, heads)
             case _:
                 await stream.send(wire.Missing())
 
@@ -54,7 +55,7 @@ async def start_plain_bootstrap_node(sim: Simulation) -> list[bytes]:
         dispatch=dispatch,
         sink=lambda event: None,
         wall_clock=round_context(sim, 0).peer.wall_clock,
-        documents=lambda: tuple(documents),
+        documents=documents,
     )
     await transport.serve(server.handle)
     return documents
@@ -73,7 +74,7 @@ async def test_an_amendment_that_only_a_bootstrap_node_has_taken_reaches_the_pee
     await steering.deliver([amendment])
     waiting = asyncio.create_task(steering.wait_until_committed())
     await run_more_rounds(sim, 1)
-    assert amendment in at_bootstrap_node
+    assert amendment in at_bootstrap_node.held
     assert round_context(sim, 0).run.rules.epoch == 0
 
     sim.network.heal()

@@ -30,10 +30,12 @@ from swarm.round.lead import Leader
 from swarm.round.local_peer import LocalPeer
 from swarm.round.shared_steps import Candidate
 from tests.faulty_owner import OwnerFault, faulty_owners
+from tests.simulated.chaos.arbitrary.documents import DocumentForger
 from tests.simulated.chaos.arbitrary.moods import Action, Lie, Mood
 from tests.simulated.chaos.arbitrary.mutations import Mutator, decode_any
 from tests.simulated.chaos.arbitrary.sum_spoiler import SumSpoiler
 from tests.simulated.chaos.arbitrary.tampering import TamperedStream, Tamperer, describe_change
+from tests.simulated.chaos.schedules.plan import Faults
 from tests.simulated.chaos.schedules.swarm import Swarm
 from tests.simulated.swarm_helpers import id_of
 from tests.simulation import SimPeer, Simulation, peer_identity
@@ -42,6 +44,7 @@ _REQUEST_TYPES = get_args(wire.Request)
 _ROUND_REQUESTS = (wire.CallToAttempt, wire.GetStatus, wire.Accuse, wire.GetInputs, wire.Prepare, wire.AskEndorsement)
 """Requests that matter to a round, but are too rare in an honest one to be copied from it."""
 _PESTER_EVERY_S = 0.3
+_DOCUMENTS_EVERY_S = 1.5
 _ANSWER_LIMIT_S = 2.0
 _LIE_BY_STATEMENT = {wire.Join: Lie.ALTER_JOINS, wire.Roster: Lie.ALTER_ROSTERS}
 
@@ -157,6 +160,8 @@ class Adversary:
             network.handlers[id_of(number)] = partial(self._serve, number)
         self.tamperer.in_background(self._manage_twins())
         self.tamperer.in_background(self._keep_pestering())
+        if Faults.DOCUMENTS in self.swarm.plan.faults:
+            self.tamperer.in_background(self._keep_sending_documents(self.swarm.faulty[0]))
 
     def stop(self) -> None:
         self.tamperer.close()
@@ -234,6 +239,19 @@ class Adversary:
             if self._has(Lie.PESTER):
                 twin, _ = self._twins[rng.choice(self.swarm.faulty)]
                 self.tamperer.in_background(self._send_request(twin, rng.choice(self._honest), self._draw_request()))
+
+    async def _keep_sending_documents(self, number: int) -> None:
+        rng = random.Random(f"recipients {self.swarm.plan.seed}")
+        forger = DocumentForger(self.swarm, number)
+        twin, _ = self._twins[number]
+        while True:
+            await asyncio.sleep(rng.expovariate(1 / _DOCUMENTS_EVERY_S))
+            contexts = list(self.swarm.contexts().values())
+            message = None
+            for ctx in rng.sample(contexts, rng.randint(0, len(contexts))):
+                if message is None or rng.random() < 0.6:
+                    message = forger.draw_message(ctx)
+                self.tamperer.in_background(self._send_request(twin, ctx.me, message))
 
     def _draw_request(self) -> wire.Frame:
         """Return an old request of any peer, perhaps altered, or else an invented one."""

@@ -15,6 +15,7 @@ faults:
   rollbacks   `tapestry run rollback`
   governance  members amend, admit, ban, rekey, withdraw, leave and expel (not under legacy rules)
   member      a member, or a public run's volunteer, behaves arbitrarily (not under legacy rules)
+  documents   such a member also sends arbitrary governance documents (only in a consortium of four or more)
 """
 
 import argparse
@@ -37,12 +38,14 @@ def main() -> int:
     parser.add_argument("--count", type=int, default=1, help="how many seeds to run")
     parser.add_argument("--family", type=Family, help="the kind of run")
     parser.add_argument("--faults", type=Faults, nargs="+", help="the groups of faults that strike it")
+    parser.add_argument("--also", type=Faults, nargs="+", default=(), help="groups that strike besides the drawn ones")
     parser.add_argument("--late-threads", action=argparse.BooleanOptionalAction, help="delay all work on chunks")
     parser.add_argument("--processes", type=int, default=1, help="how many to run at once")
     parser.add_argument("--summary", type=Path, help="write the results to this file, as JSON")
     parser.add_argument("-v", "--verbose", action="store_true", help="show every fault and event")
     arguments = parser.parse_args()
-    options = Options(arguments.family, arguments.faults and tuple(arguments.faults), arguments.late_threads)
+    faults = arguments.faults and tuple(arguments.faults)
+    options = Options(arguments.family, faults, arguments.late_threads, tuple(arguments.also))
     if not options.possible_families():
         parser.error(f"not all of these faults can strike the family {options.family}: see --help")
 

@@ -37,9 +37,7 @@ def draw_plan(seed: int, options: Options) -> Plan:
     rng = random.Random(f"plan {seed}")
     families = options.possible_families()
     (family,) = rng.choices(families, [_FAMILY_WEIGHTS[family] for family in families])
-    faults = [group for group in faults_of(family) if rng.random() < _CHANCE_OF_FAULTS[group]] or [Faults.CRASHES]
-    if options.faults is not None:
-        faults = [group for group in faults_of(family) if group in options.faults]
+    faults = _draw_faults(rng, seed, family, options)
     late_threads = rng.random() < 0.1
     if options.late_threads is not None:
         late_threads = options.late_threads
@@ -53,6 +51,21 @@ def draw_plan(seed: int, options: Options) -> Plan:
     # The name changes the run's id, and with it the order of the leaders.
     charter = change_charter(charter, run={"name": f"seed-{seed}"})
     return Plan(seed, family, tuple(faults), late_threads, charter, machines)
+
+
+def _draw_faults(rng: random.Random, seed: int, family: Family, options: Options) -> list[Faults]:
+    possible = faults_of(family)
+    independent = [group for group in possible if group in _CHANCE_OF_FAULTS]
+    chosen = {group for group in independent if rng.random() < _CHANCE_OF_FAULTS[group]} or {Faults.CRASHES}
+    if {Faults.MEMBER, Faults.GOVERNANCE} <= chosen and random.Random(f"documents {seed}").random() < 0.5:
+        chosen.add(Faults.DOCUMENTS)
+    if options.faults is not None:
+        chosen = set(options.faults)
+
+    chosen.update(options.also)
+    if Faults.DOCUMENTS in chosen:  # It is the faulty member that sends them.
+        chosen.add(Faults.MEMBER)
+    return [group for group in possible if group in chosen]
 
 
 def _draw_public_run(rng: random.Random, faults: Collection[Faults]) -> tuple[Charter, dict[int, Machine]]:
@@ -82,7 +95,7 @@ def _draw_consortium(
 ) -> tuple[Charter, dict[int, Machine]]:
     is_secure = family is Family.SECURE
     # A simulated witness admits peers by the founding charter, so it cannot follow changes of members and keys.
-    has_witness = not is_secure and Faults.GOVERNANCE not in faults and rng.random() < 0.25
+    has_witness = not is_secure and {Faults.GOVERNANCE, Faults.DOCUMENTS}.isdisjoint(faults) and rng.random() < 0.25
     if has_witness:
         members = 3 if Faults.MEMBER in faults else rng.choice((2, 3))
     else:

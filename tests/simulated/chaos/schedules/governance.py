@@ -14,8 +14,8 @@ from peers.cli.run import restart
 from peers.cli.run.ban import ban_peers
 from peers.cli.run.set_ import SetOptions
 from peers.cli.run.visit import Outcome, check_founder
-from swarm.charter.epochs import Rules
-from swarm.charter.log import apply_in_order
+from swarm.charter.epochs import Rules, RulesId
+from swarm.charter.log import Log, apply_in_order
 from swarm.charter.rules import SECURE_MEMBERS
 from swarm.compat.charters import without_older_peers
 from swarm.errors import TapestryError
@@ -34,10 +34,6 @@ _PATIENCE_S = 30.0
 """The user then presses Ctrl+C. A command whose key is replaced meanwhile would wait for hundreds of rounds."""
 _NEW_MEMBER = 11
 """The number of an admitted member, and of its peer."""
-
-
-class ReplayedRulesError(Exception):
-    """A known defect: commands and starting peers guess the order of recorded documents, and so get other rules."""
 
 
 def draw_actions(swarm: Swarm) -> list[Action]:
@@ -98,16 +94,17 @@ def _contacts(swarm: Swarm) -> list[int]:
 
 def _find_signers(swarm: Swarm) -> list[int]:
     """Return the honest members in a random order, and let each pick up the key that the rules give it."""
-    rules = swarm.contexts()[swarm.through].run.rules
+    rules = swarm.contexts()[swarm.through].replica.rulebook.upcoming.rules
     faulty_members = {swarm.machines[number].member for number in swarm.faulty}
     first_keys = [key.peer_id for key in MEMBER_KEYS[: _NEW_MEMBER + 1]]
     signers = []
     for member in rules.active_members:
         number = first_keys.index(member.key)
+        if number in faulty_members:
+            continue
         if rules.key_of(member) != member.key:
             swarm.keys[number] = Identity.load(Path(f"{rules.key_of(member)}.key"))
-        if number not in faulty_members:
-            signers.append(number)
+        signers.append(number)
     swarm.random.shuffle(signers)
     return signers
 
@@ -126,7 +123,7 @@ async def amend(swarm: Swarm, signers: list[int]) -> Outcome:
 async def admit(swarm: Swarm, signers: list[int]) -> Outcome | None:
     """Admit a new member and start its peer. A lone founder instead gives another machine a passport."""
     outcome = None
-    rules = swarm.contexts()[swarm.through].run.rules
+    rules = swarm.contexts()[swarm.through].replica.rulebook.upcoming.rules
     if swarm.plan.family is Family.PUBLIC:
         swarm.add_machine(_NEW_MEMBER, Machine(member=0), rules)
     else:
@@ -185,18 +182,19 @@ def _founders_among(swarm: Swarm, members: list[int]) -> list[int]:
 # --- the rules that result --------------------------------------------------------------------------------------------
 
 
-def check_replayed_rules(swarm: Swarm) -> None:
-    """Raise `ReplayedRulesError` if a peer's documents give other rules without its records than with them."""
+def check_logs(swarm: Swarm) -> None:
+    """Check that each peer's log has all that its records carry, and that a newcomer gets the same rules from it."""
     for number, ctx in swarm.contexts().items():
-        if not _replays_alike(swarm.run_info.rules, ctx.head.rules, ctx.replica.rulebook.document_store.held):
-            raise ReplayedRulesError(
-                f"the documents of peer {number} give other rules than its {ctx.head.round} records"
-            )
+        store = ctx.replica.rulebook.document_store
+        is_complete, for_newcomer = _replay(swarm.run_info.rules, ctx.head.rules, store.log, store.held)
+        assert is_complete, f"the log of peer {number} lacks a document of its {ctx.head.round} records"
+        assert for_newcomer == store.newest.in_force, f"a newcomer gets other rules from peer {number} than it has"
 
 
 @lru_cache(64)
-def _replays_alike(genesis: Rules, on_record: Rules, held: tuple[bytes, ...]) -> bool:
-    replayed = DocumentStore(genesis)
-    replayed.take(held)
-    expected, _ = apply_in_order(on_record, held)
-    return replayed.newest.in_force == expected.in_force
+def _replay(genesis: Rules, on_record: Rules, log: Log, held: tuple[bytes, ...]) -> tuple[bool, RulesId]:
+    """Return whether a log includes the rules on record, and the rules that a newcomer derives without records."""
+    continued, _ = apply_in_order(on_record, log.documents)
+    newcomer = DocumentStore(genesis)
+    newcomer.take(held)
+    return continued.in_force == log.rules.in_force, newcomer.newest.in_force

@@ -34,6 +34,7 @@ class Faults(StrEnum):
     MEMBER = "member"
     ROLLBACKS = "rollbacks"
     GOVERNANCE = "governance"
+    DOCUMENTS = "documents"
 
 
 @dataclass(frozen=True)
@@ -43,6 +44,8 @@ class Options:
     family: Family | None = None
     faults: tuple[Faults, ...] | None = None
     late_threads: bool | None = None
+    also: tuple[Faults, ...] = ()
+    """Faults that strike in addition to the others."""
 
     def arguments(self) -> list[str]:
         """Return the command-line arguments that choose these options."""
@@ -51,6 +54,8 @@ class Options:
             arguments += ["--family", self.family]
         if self.faults is not None:
             arguments += ["--faults", *self.faults]
+        if self.also:
+            arguments += ["--also", *self.also]
         if self.late_threads is not None:
             arguments.append("--late-threads" if self.late_threads else "--no-late-threads")
         return arguments
@@ -58,7 +63,7 @@ class Options:
     def possible_families(self) -> list[Family]:
         """Return the families in which all the chosen faults can occur."""
         families = list(Family) if self.family is None else [self.family]
-        return [family for family in families if set(self.faults or ()) <= set(faults_of(family))]
+        return [family for family in families if {*(self.faults or ()), *self.also} <= set(faults_of(family))]
 
 
 def faults_of(family: Family) -> list[Faults]:
@@ -68,6 +73,8 @@ def faults_of(family: Family) -> list[Faults]:
         faults += [Faults.MEMBER, Faults.GOVERNANCE]
     if family is Family.SECURE:
         faults.append(Faults.DROPOUTS)
+    if family in (Family.PLAIN, Family.SECURE):
+        faults.append(Faults.DOCUMENTS)
     return faults
 
 

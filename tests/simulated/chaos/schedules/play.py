@@ -27,7 +27,7 @@ from tests.simulated.chaos.late_threads import late_threads
 from tests.simulated.chaos.schedules import faults, governance
 from tests.simulated.chaos.schedules.families import draw_plan
 from tests.simulated.chaos.schedules.old_disks import restore_old_disks
-from tests.simulated.chaos.schedules.plan import WITNESS, Family, Options, Plan
+from tests.simulated.chaos.schedules.plan import WITNESS, Family, Faults, Options, Plan
 from tests.simulated.chaos.schedules.recovery import wait_for_recovery
 from tests.simulated.chaos.schedules.safety import SafetyWatch
 from tests.simulated.chaos.schedules.seeds import Outcome, OverdueError, processor_time_limit
@@ -74,14 +74,9 @@ async def _play_and_check(swarm: Swarm, safety: SafetyWatch, adversary: Adversar
     swarm.counts["swarms"].update(plan.features)
     swarm.counts["fault_groups"].update(map(str, plan.faults))
 
-    recovery_s = 0.0
-    known_defect = ""
     try:
         recovery_s = await _supervise(swarm, asyncio.create_task(_storm_and_recover(swarm, adversary)))
         safety.check_recovered()
-    except governance.ReplayedRulesError as error:
-        swarm.log(f"known defect: {error}")
-        known_defect = "replayed rules differ from recorded rules"
     finally:
         safety.check()  # A fork or a bug also explains a stall better than the stall itself.
 
@@ -90,7 +85,7 @@ async def _play_and_check(swarm: Swarm, safety: SafetyWatch, adversary: Adversar
         swarm.counts["faulty_peers"] = adversary.tamperer.deeds
     await swarm.finish()
     check_bugs(swarm)
-    return Outcome(plan.family, latest_round(swarm), recovery_s, swarm.events_digest, swarm.counts, known_defect)
+    return Outcome(plan.family, latest_round(swarm), recovery_s, swarm.events_digest, swarm.counts)
 
 
 async def _storm_and_recover(swarm: Swarm, adversary: Adversary | None) -> float:
@@ -126,7 +121,7 @@ async def _supervise(swarm: Swarm, course: asyncio.Task[float]) -> float:
             await asyncio.wait([course], timeout=0.5)
             swarm.end_excluded_peers()
             check_bugs(swarm)
-            governance.check_replayed_rules(swarm)
+            governance.check_logs(swarm)
         return course.result()
     finally:
         course.cancel()
@@ -154,6 +149,9 @@ def _surroundings(plan: Plan) -> Generator[None]:
         cohort_peers = rng.choice((2, 3))
         contexts.append(patch("swarm.reduce.group_tree.MAX_GROUP_PEERS", cohort_peers))
         contexts.append(patch("swarm.reduce.input_lists.MAX_GROUP_PEERS", cohort_peers))
+
+    if Faults.DOCUMENTS in plan.faults and rng.random() < 0.5:
+        contexts.append(patch("swarm.charter.epochs.MAX_OWN_REVOCATIONS", 6))
 
     # Commands write proposals and keys into the current folder.
     with TemporaryDirectory() as folder, chdir(folder), ExitStack() as stack:

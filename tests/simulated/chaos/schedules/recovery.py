@@ -95,7 +95,9 @@ def _find_lack(swarm: Swarm, live: list[int], earlier_records: Collection[bytes]
         return f"no new roster has {sorted(map(swarm.number_of.get, absent))}"
     if uncounted:
         return f"no new round counts the whole updates of {sorted(map(swarm.number_of.get, uncounted))}"
-    if any(ctx.replica.rulebook.own_choice.documents for ctx in contexts):
+    # The faulty member never stops sending new ones.
+    waiting = {data for ctx in contexts for data in ctx.replica.rulebook.own_choice.documents}
+    if waiting - swarm.faulty_documents:
         return "a document is on no record"
     return ""
 

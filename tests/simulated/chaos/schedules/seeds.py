@@ -34,8 +34,6 @@ class Outcome:
     """A hash of all faults and events with their times, which a change that only moves code must not alter."""
     counts: Mapping[str, Counter[str]]
     """How often things have happened, by their heading in the summary."""
-    known_defect: str = ""
-    """The defect that has ended the schedule early. Until then it was safe, but it has not shown a recovery."""
 
 
 def extend_digest(digest: str, text: str) -> str:
@@ -95,27 +93,17 @@ class Tally:
     def events_digest(self) -> str:
         return reduce(extend_digest, (outcome.events_digest for outcome in self.outcomes.values()), "")
 
-    def known_defects(self) -> dict[str, list[int]]:
-        """Return the seeds that each known defect has ended."""
-        seeds: dict[str, list[int]] = {}
-        for seed, outcome in self.outcomes.items():
-            if outcome.known_defect:
-                seeds.setdefault(outcome.known_defect, []).append(seed)
-        return seeds
-
     def figures(self) -> dict[str, object]:
         """Return the totals for a summary. Families and counts include only the seeds that passed."""
         by_family = defaultdict[str, list[Outcome]](list)
         totals = defaultdict[str, Counter[str]](Counter)
         for outcome in self.outcomes.values():
-            if not outcome.known_defect:
-                by_family[str(outcome.family)].append(outcome)
-                for heading, counts in outcome.counts.items():
-                    totals[heading] += counts
+            by_family[str(outcome.family)].append(outcome)
+            for heading, counts in outcome.counts.items():
+                totals[heading] += counts
         return {
             "seeds": self.seeds,
             "failed": self.failed,
-            "known_defects": self.known_defects(),
             "families": {family: _figures_of(outcomes) for family, outcomes in sorted(by_family.items())},
             **{heading: dict(counts.most_common()) for heading, counts in sorted(totals.items())},
         }
@@ -144,8 +132,6 @@ def play_all(play: Play, seeds: Sequence[int], processes: int) -> Tally:
                 print(
                     f"{tally.seeds} seeds, {len(tally.failed)} failed, {time.monotonic() - began_s:.0f} s", flush=True
                 )
-    for defect, ended_seeds in tally.known_defects().items():
-        print(f"known defect, {defect}: {ended_seeds}")
     print(f"digest of all events: {tally.events_digest}")
     print(f"failed: {tally.failed}" if tally.failed else "none failed")
     return tally

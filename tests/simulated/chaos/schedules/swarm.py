@@ -56,6 +56,8 @@ class Swarm(Consortium):
         """How often things have happened, by their heading in the summary."""
 
         self.faulty = [number for number, machine in plan.machines.items() if machine.is_faulty]
+        self.faulty_documents: set[bytes] = set()
+        """The governance documents that the faulty member has made."""
         self.honest = [WITNESS] if plan.charter.genesis.witnesses else []
         self.number_of = {id_of(number): number for number in self.honest}
         """The honest peers' numbers, by their ids."""
@@ -84,7 +86,7 @@ class Swarm(Consortium):
             for number in self.machines:
                 self.network.declare_rates(id_of(number), rng.choice(_RATES_BPS), rng.choice(_RATES_BPS))
         # A ban may remove the last dialable holder of some results, which only a relay can make up for.
-        self.has_relays = rng.random() < 0.5 or Faults.GOVERNANCE in self.plan.faults
+        self.has_relays = rng.random() < 0.5 or not {Faults.GOVERNANCE, Faults.DOCUMENTS}.isdisjoint(self.plan.faults)
 
         # In timed rounds, the trainer's last step must end within the grace time.
         step_s = 0.5 if self.charter.training.round_seconds else _UNTIMED_STEP_S
@@ -158,7 +160,9 @@ class Swarm(Consortium):
         ctx = self.furthest()
         if ctx is None:
             return numbers
-        verdicts = {n: ctx.run.rules.admit(self.passports[n], id_of(n), CREATED_S) for n in numbers}
+        verdicts = {
+            n: ctx.replica.rulebook.upcoming.rules.admit(self.passports[n], id_of(n), CREATED_S) for n in numbers
+        }
         return [number for number, verdict in verdicts.items() if isinstance(verdict, Admitted)]
 
     @property

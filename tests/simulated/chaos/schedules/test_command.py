@@ -87,22 +87,21 @@ def test_timeout_is_reported_even_if_its_alarm_causes_another_error() -> None:
 def fake_play_that_fails_seed_3(seed: int) -> Outcome:
     """Pretend that a schedule had one kill, and as many rounds and seconds of recovery as its seed says."""
     assert seed != 3, "seed 3"
-    return Outcome("plain", seed, float(seed), "", {"faults": Counter(kill=1)}, known_defect="old" if seed == 6 else "")
+    return Outcome("plain", seed, float(seed), "", {"faults": Counter(kill=1)})
 
 
 @LONG
 def test_processes_share_the_seeds_and_one_output(capsys: pytest.CaptureFixture[str]) -> None:
-    tally = play_all(fake_play_that_fails_seed_3, seeds=[2, 3, 4, 5, 6], processes=2)
+    tally = play_all(fake_play_that_fails_seed_3, seeds=[2, 3, 4, 5], processes=2)
 
     assert tally.failed == [3]
     assert tally.figures() == {
-        "seeds": 5,
+        "seeds": 4,
         "failed": [3],
-        "known_defects": {"old": [6]},
         "families": {"plain": {"passed": 3, "rounds": 2 + 4 + 5, "recovery_s": Spread.of([2.0, 4.0, 5.0])}},
         "faults": {"kill": 3},
     }
-    assert capsys.readouterr().out.startswith("\nseed 3\n5 seeds, 1 failed")
+    assert capsys.readouterr().out.startswith("\nseed 3\n4 seeds, 1 failed")
 
 
 def test_an_interrupted_suite_keeps_the_seeds_so_far() -> None:

@@ -58,7 +58,6 @@ def test_each_family_recovers_from_crashes_and_network_faults(family: Family) ->
 def test_a_swarm_recovers_from_whatever_its_seed_draws(seed: int) -> None:
     outcome = play(seed, Options())
 
-    assert not outcome.known_defect
     assert outcome.rounds >= MORE_ROUNDS
 
 
@@ -126,7 +125,7 @@ def test_connected_member_that_sends_no_chunks_does_not_stop_two_regions(monkeyp
 
 
 @LONG
-def test_expelling_the_signer_of_an_amendment_is_diagnosed_as_a_known_defect(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_amendment_outlasts_the_expulsion_of_its_signer(monkeypatch: pytest.MonkeyPatch) -> None:
     async def amend_and_expel(swarm: Swarm, _signers: list[int]) -> None:
         swarm.through = 0
         await governance.amend(swarm, [0, 1, 3])
@@ -134,7 +133,9 @@ def test_expelling_the_signer_of_an_amendment_is_diagnosed_as_a_known_defect(mon
 
     monkeypatch.setattr(governance, "draw_actions", lambda swarm: [amend_and_expel])
 
-    assert play_plan(consortium_plan(Family.PLAIN)).known_defect == "replayed rules differ from recorded rules"
+    outcome = play_plan(replace(consortium_plan(Family.PLAIN), faults=(Faults.GOVERNANCE,)))
+
+    assert outcome.counts["commands"] == {"amend and expel": 1}
 
 
 # --- a weakened protocol ----------------------------------------------------------------------------------------------
