@@ -78,6 +78,10 @@ class KeyChange(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
         """Whether the recovery key authorises this change."""
         return self.serial == 0
 
+    def keeps_revocation(self, digest: str) -> bool:
+        """Return whether the change lists the revocation with this hex digest."""
+        return digest[:LISTED_DIGITS] in self.revocations
+
 
 class SignedKeyChange(
     msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, tag_field="kind", tag="key_change"

@@ -23,18 +23,13 @@ def keys_for_epoch(charter: Charter, history: KeyHistory, epoch: int) -> frozens
 
 def keys_for_revocation(charter: Charter, history: KeyHistory, digest: str) -> frozenset[PeerId]:
     """Return the keys with which a member can have signed the revocation with this hex digest."""
-    is_older = history.newest is not None and keeps_revocation(history.newest, digest)
+    is_older = history.newest is not None and history.newest.keeps_revocation(digest)
     return history.keys if is_older and not charter.governance.ordered_log else frozenset({history.key})
 
 
 def reserved_keys(charter: Charter, history: KeyHistory) -> frozenset[PeerId]:
     """Return the keys of one member that no other may take. Nobody has verified those that a recovery merely lists."""
     return history.proven_keys if charter.governance.ordered_log else history.keys
-
-
-def keeps_revocation(change: KeyChange, digest: str) -> bool:
-    """Return whether a key change lists the revocation with this hex digest."""
-    return digest[:LISTED_DIGITS] in change.revocations
 
 
 def with_earlier_signatures(

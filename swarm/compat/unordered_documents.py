@@ -35,7 +35,6 @@ from swarm.charter.epochs import (
 from swarm.charter.key_change import KeyChange, SignedKeyChange
 from swarm.charter.log import Accepted, AlreadyKnown, Equivocation, Rejected, Verdict, apply_in_order, judge_amendment
 from swarm.charter.revocation import SignedRevocation
-from swarm.compat.former_keys import keeps_revocation
 from swarm.errors import CharterError
 from swarm.identity.peer_id import PeerId
 
@@ -155,7 +154,7 @@ def _find_disowned(rules: Rules, revocations: Sequence[bytes], key_changes: Iter
         for data in revocations:
             signed = decode(data)
             assert isinstance(signed, SignedRevocation)
-            if not keeps_revocation(change, digest_of(data)) and revocation_signers(signed, history.keys):
+            if not change.keeps_revocation(digest_of(data)) and revocation_signers(signed, history.keys):
                 disowned.add(data)
     return disowned
 
