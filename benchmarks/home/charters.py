@@ -16,10 +16,11 @@ from swarm.chain.run import Run
 from swarm.charter import files, manifest
 from swarm.charter.manifest import Charter
 from swarm.charter.needs import with_needs
-from swarm.compat.charters import auxiliary_server_ids, without_older_peers
+from swarm.compat.charters import ONE_PROTOCOL, auxiliary_server_ids
 from swarm.errors import UsageError
 from swarm.identity.key import Identity
 from swarm.reduce.cohorts import auxiliary_peers_needed
+from swarm.versioning import serialization
 
 CREATED_S = 1_750_000_000
 JURISDICTION = "DE"
@@ -33,6 +34,17 @@ _LARGE_PARAMETERS = 110_000_000
 """From this size on, release 0.8 let trainers continue during rounds."""
 _MAX_PARAMETERS = 10**11
 _VALID_S = 91 * 86_400
+
+
+def without_older_peers(charter: Charter) -> Charter:
+    """Return a charter of earlier rules with a `needs` that keeps out releases that would run it differently."""
+    if not serialization.is_newer(ONE_PROTOCOL, charter.needs or serialization.FIRST_RELEASE):
+        return charter
+    is_run_differently = not charter.training.round_seconds
+    is_refused = charter.training.waits or charter.quorum.kind == "available"
+    if is_run_differently or is_refused:
+        return replace(charter, needs=ONE_PROTOCOL)
+    return charter
 
 
 def servers_needed(charter: Charter, peers: int) -> int:

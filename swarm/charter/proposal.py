@@ -29,7 +29,7 @@ from swarm.charter.revocation import (
     check_revocation,
     revocation_bytes,
 )
-from swarm.compat.charters import with_raised_needs
+from swarm.compat.charters import with_log_if_readable, with_raised_needs
 from swarm.compat.former_keys import revocations_to_keep, with_earlier_signatures
 from swarm.errors import CharterError
 from swarm.identity.key import Identity
@@ -46,14 +46,15 @@ _RESTART_PREFIXES = (b'{"restart":', b'{"key_histories":')
 def next_epoch(rules: Rules, charter: Charter, reason: str, from_round: int = 1) -> SignedAmendment:
     """Return an unsigned amendment that replaces these rules' charter, or raise `CharterError` if it is invalid.
 
-    If the new charter uses the fields of a newer release, the amendment also raises its `needs`.
+    If the new charter uses the fields of a newer release, the amendment also raises its `needs`. One that raises it to
+    0.12 also adopts the ordered log.
     """
     amendment = Amendment(
         run_id=rules.run_id,
         epoch=rules.epoch + 1,
         previous=rules.digest,
         from_round=from_round,
-        charter=with_raised_needs(charter),
+        charter=with_log_if_readable(rules.charter, with_raised_needs(charter)),
         reason=reason,
     )
     check_amendment(amendment, rules.charter)

@@ -24,6 +24,8 @@ ONE_PROTOCOL = "0.10"
 """The first release that runs every charter on the same protocol."""
 _AMENDS_NEEDS = "0.11"
 """The first release that accepts an amendment of `needs`. Earlier ones ask for an upgrade only if it excludes them."""
+ORDERED_LOG_RELEASE = "0.12"
+"""The first release that reads `governance.ordered_log`."""
 
 
 def _admits_releases_before(charter: Charter, release: str) -> bool:
@@ -36,17 +38,6 @@ def _is_old(charter: Charter) -> bool:
     return not charter.training.round_seconds and _admits_releases_before(charter, ONE_PROTOCOL)
 
 
-def without_older_peers(charter: Charter) -> Charter:
-    """Return a new run's charter with a `needs` that keeps out releases that would run it differently or refuse it."""
-    if not _admits_releases_before(charter, ONE_PROTOCOL):
-        return charter
-    is_run_differently = not charter.training.round_seconds
-    is_refused = charter.training.waits or charter.quorum.kind == "available"
-    if is_run_differently or is_refused:
-        return msgspec.structs.replace(charter, needs=ONE_PROTOCOL)
-    return charter
-
-
 def with_raised_needs(charter: Charter) -> Charter:
     """Return an amended charter with a higher `needs` if the oldest peers that it admits could not read it."""
     required = with_needs(charter).needs or serialization.FIRST_RELEASE
@@ -54,6 +45,18 @@ def with_raised_needs(charter: Charter) -> Charter:
         return charter
     needs = required if serialization.is_newer(required, _AMENDS_NEEDS) else _AMENDS_NEEDS
     return msgspec.structs.replace(charter, needs=needs)
+
+
+def with_ordered_log(charter: Charter) -> Charter:
+    """Return the charter with the ordered log turned on."""
+    return msgspec.structs.replace(charter, governance=msgspec.structs.replace(charter.governance, ordered_log=True))
+
+
+def with_log_if_readable(old: Charter, new: Charter) -> Charter:
+    """Return an amended charter with the ordered log if it shuts out the last peers that could not read that."""
+    if _admits_releases_before(new, ORDERED_LOG_RELEASE) or not _admits_releases_before(old, ORDERED_LOG_RELEASE):
+        return new
+    return with_ordered_log(new)
 
 
 def check_needs_change(old: Charter, new: Charter) -> None:

@@ -9,7 +9,7 @@ import math
 
 from msgspec.structs import replace
 
-from benchmarks.home.charters import CREATED_S, identity
+from benchmarks.home.charters import CREATED_S, identity, without_older_peers
 from benchmarks.home.consortium.setup import MOE_PARAMETERS, ConsortiumSetup
 from peers.founding.charter import draft_charter
 from peers.founding.hyperparameters import round_to_two_digits
@@ -20,7 +20,6 @@ from peers.founding.throughput import peer_step_seconds
 from swarm.charter.countries import all_codes
 from swarm.charter.manifest import Charter, NoFloor, SecureSum
 from swarm.charter.rules import check_charter
-from swarm.compat.charters import without_older_peers
 from swarm.governance.draft import membership_tables
 from swarm.identity.key import Identity
 

@@ -26,7 +26,7 @@ from swarm.charter.manifest import Admission, Charter, Corpus, NoFloor, QualityV
 from swarm.charter.revocation import NO_RETRACTIONS, Retractions
 from swarm.charter.wording import format_reason
 from swarm.clock import unix_s
-from swarm.compat.charters import passports_end_s
+from swarm.compat.charters import passports_end_s, with_ordered_log
 from swarm.errors import CharterError, NetworkError, ProtocolError, UsageError
 from swarm.node.training.short_updates import min_update_steps
 
@@ -184,6 +184,7 @@ class SetOptions:
     votes: bool | None = None
     """Whether the members vote on the held-out loss."""
     page: str | None = None
+    adopts_log: bool = False
 
 
 def set_(
@@ -234,6 +235,10 @@ def set_(
         bool | None, typer.Option("--votes/--no-votes", help="Members vote on the held-out loss of each new base.")
     ] = None,
     page: Annotated[str | None, typer.Option(metavar="URL", help="Address of the run's public page.")] = None,
+    ordered_log: Annotated[
+        bool,
+        typer.Option("--ordered-log", help="An earlier run adopts the log of decisions, which needs 0.12."),
+    ] = False,
     as_json: JsonFlag = False,
 ) -> None:
     """Change a running run. Shows the old and new values, and waits until a record carries them."""
@@ -258,11 +263,12 @@ def set_(
         stops_waiting=no_wait,
         votes=votes,
         page=page,
+        adopts_log=ordered_log,
     )
     if wanted == SetOptions():
         raise UsageError(
             "say what to change: --inner-lr, --round-seconds, --corpus, --tokens, --round-tokens, --days, "
-            "--faults, --mask-in-groups, --no-wait, --votes, --page, --public or --closed"
+            "--faults, --mask-in-groups, --no-wait, --votes, --page, --ordered-log, --public or --closed"
         )
     invite, identity = find_access(invite, identity, check_member)
     visit_run(invite, identity, check_member, partial(set_values, wanted)).show(as_json=as_json)
@@ -359,6 +365,8 @@ def amend_charter(charter: Charter, wanted: SetOptions, revoked: Retractions = N
         charter = replace(charter, lr_decay=replace(charter.lr_decay, tokens=wanted.tokens))
     if wanted.page is not None:
         charter = replace(charter, run=replace(charter.run, page=wanted.page.strip()))
+    if wanted.adopts_log:
+        charter = with_ordered_log(charter)
     if wanted.days is not None:
         expires = max(charter.run.expires, int(unix_s())) + wanted.days * arguments.DAY_S
         charter = replace(charter, run=replace(charter.run, expires=expires))

@@ -13,12 +13,12 @@ import numpy as np
 import pytest
 from msgspec.structs import replace
 
+from benchmarks.home.charters import without_older_peers
 from benchmarks.memory_network import run_virtual
 from peers.cli.run.set_ import SetOptions, upload_corpus
 from peers.cli.run.visit import Outcome, Visit
 from swarm import events
 from swarm.charter.manifest import Charter, QualityVotes
-from swarm.compat.charters import without_older_peers
 from swarm.errors import NetworkError, ProtocolError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire

@@ -13,13 +13,13 @@ from typing import NamedTuple
 import pytest
 from msgspec.structs import replace
 
+from benchmarks.home.charters import without_older_peers
 from bootstrap.opening import ARRIVING_S, POLL_EVERY_S, YOUNG_ROUNDS, Opening
 from swarm import events
 from swarm.chain.restarts import read_restarts
 from swarm.chain.run import Run
 from swarm.charter import passport as passports
 from swarm.charter.manifest import Admission, Founders, Genesis, Quorum
-from swarm.compat.charters import without_older_peers
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire

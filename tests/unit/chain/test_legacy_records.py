@@ -9,11 +9,12 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
+from benchmarks.home.charters import without_older_peers
 from swarm.chain.records import Decided, Value, pack_value
 from swarm.chain.roster import read_roster
 from swarm.chain.run import Run
 from swarm.charter.epochs import apply_record_documents
-from swarm.compat.charters import ONE_PROTOCOL, without_older_peers
+from swarm.compat.charters import ONE_PROTOCOL
 from swarm.errors import ProtocolError
 from swarm.net import wire
 from tests.governing import make_amendment

@@ -10,6 +10,7 @@ from functools import lru_cache, partial
 from pathlib import Path
 from string import ascii_lowercase
 
+from benchmarks.home.charters import without_older_peers
 from peers.cli.run import restart
 from peers.cli.run.ban import ban_peers
 from peers.cli.run.set_ import SetOptions
@@ -17,7 +18,6 @@ from peers.cli.run.visit import Outcome, check_founder
 from swarm.charter.epochs import Rules, RulesId
 from swarm.charter.log import Log, apply_in_order
 from swarm.charter.rules import SECURE_MEMBERS
-from swarm.compat.charters import without_older_peers
 from swarm.errors import TapestryError
 from swarm.governance.invitations import admission_amendment
 from swarm.identity.key import Identity

@@ -6,10 +6,10 @@ sides of a partition continue. The family `upgraded` has only rules that release
 
 import random
 
+from benchmarks.home.charters import without_older_peers
 from swarm.charter.manifest import Admission, Charter, Mean, Quorum, RateDecay, Region, SecureSum, Weights
 from swarm.charter.needs import with_needs
 from swarm.charter.rules import MIN_CHUNKS_PER_FRAGMENT, SECURE_MEMBERS
-from swarm.compat.charters import without_older_peers
 from tests.governing import change_charter
 from tests.legacy_charters import legacy_charter, with_adaptive_outer_step, with_timed_rounds
 from tests.simulated.chaos.schedules.plan import WITNESS, Family, Machine
