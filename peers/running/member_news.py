@@ -52,15 +52,17 @@ class MemberNews:
 
 
 def read_member_news(state: Path) -> list[str]:
-    """Return a line on each member's last key change, and on the first few withdrawals, in a state folder."""
+    """Return a line on each lost decision, each member's last key change, and the first few withdrawals."""
     try:
         founding_rules = Run(files.read(state / CHARTER_NAME).charter).rules
-        rules = read_documents(founding_rules, state).newest
+        documents = read_documents(founding_rules, state)
     except TapestryError:
         return []  # The peer itself reports a damaged folder.
 
+    rules = documents.newest
     last_changes = {signed.change.member: signed.change for signed in rules.revoked.key_changes}
-    lines = [describe_key_change(change) for change in last_changes.values()]
+    lines = documents.describe_lost(state)
+    lines += [describe_key_change(change) for change in last_changes.values()]
     withdrawals = sorted(describe_revocation(revocation, rules) for revocation in rules.revoked.withdrawals)
     lines += withdrawals[:_MAX_LISTED_WITHDRAWALS]
     if len(withdrawals) > _MAX_LISTED_WITHDRAWALS:

@@ -260,7 +260,8 @@ def revise_verdict(verdict: Verdict, rules: Rules, held: Sequence[bytes], data: 
     if is_unacceptable or isinstance(verdict, AlreadyKnown):
         return verdict
     if digest_of(data) in map(digest_of, held):
-        return AlreadyKnown()
+        is_signed_again = isinstance(verdict, Accepted) and data not in held
+        return verdict if is_signed_again else AlreadyKnown()
 
     older_verdict = _judge(rules, held, data)
     is_over_limit = isinstance(older_verdict, Rejected) and older_verdict.code == "too_many"

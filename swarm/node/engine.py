@@ -170,6 +170,8 @@ class Engine:
         lookup_transport = LookupTransport(transport, self._presence)
         self._transport = AuditedTransport(lookup_transport, ledger, gate.protocol_permit, throttle=throttle)
         self._transport.follow_min_release(lambda: min_release(self.run_now.charter))
+        self.release_of = transport.reads
+        """Returns the release that a peer runs, or the first release if no direct connection has shown it."""
         self.caller = Caller(self._transport, lambda: wire.Hello(run.id, own_passport.encoded()))
 
         # What this peer serves to others.

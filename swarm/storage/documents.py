@@ -11,6 +11,7 @@ Each document is a file in STATE/governance, and a file that somebody puts there
 import asyncio
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from functools import reduce
 from pathlib import Path
 
 import msgspec
@@ -36,8 +37,10 @@ from swarm.charter.log import (
 )
 from swarm.charter.wording import describe_revocation
 from swarm.compat import unordered_documents
+from swarm.compat.lost_decisions import FormerLog, LostDecision, describe_lost, find_lost
 from swarm.errors import CharterError, ProtocolError, StateError
 from swarm.net import wire
+from swarm.storage.abandoned_records import read_former_logs
 from swarm.storage.memory_store import MemoryStore
 from swarm.storage.store import DiskStore, Store
 from swarm.versioning import serialization
@@ -65,6 +68,8 @@ class StoredLog(msgspec.Struct, frozen=True, kw_only=True):
     heads: tuple[wire.Sealed, ...]
     requests: tuple[str, ...]
     """The digests of the requests, in the order of their arrival."""
+    former_logs: tuple[FormerLog, ...] = ()
+    """The earlier logs with entries that a restart has lost."""
 
 
 class DocumentStore:
@@ -84,6 +89,9 @@ class DocumentStore:
         """The digests of `held`."""
         self._followed = founding_rules.in_force
         """The rules of the chain that `follow_records` has read last."""
+        self._former_logs: tuple[FormerLog, ...] = ()
+        self._dismissed: set[str] = set()
+        """The digests of the lost decisions whose files the user has deleted."""
         self._reported: set[str] = set()
         """The reasons of the refusals so far. Each is reported once, however often its document arrives."""
 
@@ -117,6 +125,16 @@ class DocumentStore:
     def newest(self) -> Rules:
         """The rules once all requests are recorded, even those that are for a later round."""
         return self._requests.newest
+
+    @property
+    def lost(self) -> list[LostDecision]:
+        """The decisions that a restart has lost, and that are not settled yet. Nobody can dismiss a withdrawal."""
+        lost = find_lost(self._founding_rules, self._former_logs, self.newest)
+        return [entry for entry in lost if entry.withdrawal or digest_of(entry.data) not in self._dismissed]
+
+    def describe_lost(self, state: Path) -> list[str]:
+        """Return a line on each lost decision, which names its file in the state folder `state`."""
+        return [describe_lost(lost, self.newest, state / "governance" / file_name(lost.data)) for lost in self.lost]
 
     def entries_after(self, on_record: Rules) -> tuple[bytes, ...]:
         """Return the entries that a chain with these rules lacks, because it is behind or was rolled back."""
@@ -172,23 +190,28 @@ class DocumentStore:
 
     def record(self, documents: Sequence[bytes]) -> None:
         """Add the documents of a chain, from its first record on. Entries that only this node has stay behind them."""
-        recorded = {digest_of(data) for data in documents}
-        if recorded <= self.log.digests:
+        recorded = tuple(documents)
+        known = self.log.documents
+        if known[: len(recorded)] == recorded:
             return
-        if self.log.digests <= recorded:
-            log = self.log.extended(documents)
-            if log.digests == recorded:
-                self._set_log(log)
-                return
+        if recorded[: len(known)] == known:
+            self._set_log(self.log.extended(recorded[len(known) :]))
+            return
 
-        # The voters that knew those entries were lost, and the founders have restarted the run without them.
+        # The founders have restarted the run without the voters that knew those entries, or a leader of an older
+        # release has recorded them in another order after a rollback.
         earlier = self.log
         self._set_log(Log(self._founding_rules).extended(documents).extended(earlier.documents))
+        self._keep_former_log(FormerLog(documents=earlier.documents))
         for data in earlier.documents:
             if digest_of(data) not in self.log.digests:
                 told = describe_document(decode(data), earlier.rules)
                 advice = "was decided, but a restart has continued the run without it. Decide it again if you want it"
                 self._refuse(Rejected("refused", f"{told}: this {advice}"))
+
+    def _keep_former_log(self, former: FormerLog) -> None:
+        if former not in self._former_logs and find_lost(self._founding_rules, [former], self.log.rules):
+            self._former_logs += (former,)
 
     def _set_log(self, log: Log) -> None:
         """Adopt a longer log, and drop the requests that it has settled."""
@@ -260,20 +283,29 @@ class DocumentStore:
         pending = unordered_documents.guess_order(self.newest, documents)
         while True:
             refusals: dict[bytes, Rejected | Equivocation] = {}
-            held_before = len(self._digests)
+            held_before = self.held
             for data in pending:
                 verdict = self._judge(data)
                 if isinstance(verdict, Accepted):
+                    self._drop_void_copy(data)
                     self.hold([data])
                 elif not isinstance(verdict, AlreadyKnown):
                     refusals[data] = verdict
-            if len(self._digests) == held_before:
+            if self.held == held_before:
                 break
             pending = list(refusals)
 
         for verdict in refusals.values():
             self._refuse(verdict)
         return list(refusals.values())
+
+    def _drop_void_copy(self, data: bytes) -> None:
+        """Make room for a lost decision that the members have signed again, and whose old signatures no longer do."""
+        digest = digest_of(data)
+        if digest in self._digests:
+            others = [other for other in self.requests if digest_of(other) != digest]
+            self._requests = reduce(Requests.plus, others, Requests.after(self.log))
+            self._digests.remove(digest)
 
     def hold(self, documents: Iterable[bytes]) -> None:
         """Keep documents as requests without judging them."""
@@ -325,9 +357,28 @@ class DocumentStore:
         """Read the log, the documents in the stored records, and the requests."""
         stored = self.load_log()
         files = self._store.load_documents()
+        if not self._founding_rules.has_log and self._store.load_log() is None and (files or self.log.documents):
+            self._restore_former_logs(files)
         self._take_in_order(self.with_digests(stored.requests, files))
         self.scan_folder()
-        self._in_files.update(set(files).intersection(self.held))
+
+        lost_before = find_lost(self._founding_rules, stored.former_logs, self.newest)
+        lost_files = self.with_digests([digest_of(lost.data) for lost in lost_before], files)
+        self._dismissed = {digest_of(lost.data) for lost in lost_before}.difference(map(digest_of, lost_files))
+        self._in_files.update(set(files).intersection(self._kept_in_files()))
+
+    def _restore_former_logs(self, files: Sequence[bytes]) -> None:
+        """Append what an earlier release had recorded before a rollback, and remember what is no longer valid."""
+        former_logs = read_former_logs(self._founding_rules, self._store, files)
+        for former in former_logs:
+            if not former.is_guessed:
+                self._set_log(self.log.extended(former.documents))
+        for former in former_logs:
+            self._keep_former_log(former)
+
+    def _kept_in_files(self) -> tuple[bytes, ...]:
+        """Return the documents that have a file. That of a lost one is picked up as soon as it is valid again."""
+        return (*self.held, *(lost.data for lost in self.lost))
 
     def load_log(self) -> StoredLog:
         """Read the log and the stored records, which are all that a folder of an earlier release has."""
@@ -349,23 +400,30 @@ class DocumentStore:
         if len(log.documents) < len(stored.documents):
             raise _damaged_log("an entry does not verify")
         self._set_log(log)
+        self._former_logs = tuple(dict.fromkeys((*self._former_logs, *stored.former_logs)))
         self.take((), stored.heads)
 
     def scan_folder(self) -> list[bytes]:
         """Take the files in the state folder, and return the valid new ones."""
         known = set(self.held)
-        self.take_unordered([data for data in self._store.load_documents() if data not in known])
+        files = [data for data in self._store.load_documents() if data not in known]
+        if self._former_logs:
+            # A lost decision has a report of its own, and its signers have not equivocated.
+            former_digests = [digest_of(data) for former in self._former_logs for data in former.documents]
+            former_files = set(self.with_digests(former_digests, files))
+            files = [data for data in files if data not in former_files or isinstance(self._judge(data), Accepted)]
+        self.take_unordered(files)
         return [data for data in self.held if data not in known]
 
     async def save(self) -> None:
         """Bring the state folder up to date."""
         async with self._saving:
-            held = self.held
-            for data in held:
+            kept = self._kept_in_files()
+            for data in kept:
                 if data not in self._in_files:
                     await self._store.save_document(file_name(data), data)
                     self._in_files.add(data)
-            for data in self._in_files.difference(held):
+            for data in self._in_files.difference(kept):
                 self._store.drop_document(data)
                 self._in_files.remove(data)
             await self.save_log()
@@ -379,7 +437,9 @@ class DocumentStore:
 
     def _encode_log(self) -> bytes:
         requests = tuple(map(digest_of, self.requests))
-        return serialization.to_msgpack(StoredLog(documents=self.log.documents, heads=self.heads, requests=requests))
+        return serialization.to_msgpack(
+            StoredLog(documents=self.log.documents, heads=self.heads, requests=requests, former_logs=self._former_logs)
+        )
 
 
 def decode_log(data: bytes | None) -> StoredLog:

@@ -136,6 +136,9 @@ class MemoryStore:
     def set_aside_record(self, round_number: int) -> None:
         self._records.pop(round_number, None)
 
+    def load_aside_records(self) -> Iterable[bytes]:
+        return ()
+
     async def save_residual(self, parts: Iterable[Buffer]) -> None:
         self._residual = b"".join(parts)
 

@@ -21,7 +21,7 @@ base with the best scores (swarm.storage.best_base). A peer that does not vote m
 (swarm.storage.deferred_writes).
 
 No file is overwritten in place. Its new content is written beside it, synced and renamed. Records and snapshots that
-are damaged, or that belong to an abandoned chain, are *set aside*: renamed to NAME.damaged and never read again. All
+are damaged, or that belong to an abandoned chain, are *set aside*: renamed to NAME.damaged and no longer loaded. All
 such records are kept, but only the newest `KEPT_ASIDE` such snapshots, and none after a rollback that undoes withdrawn
 data. `memory_store.py` is the `Store` of simulations.
 """
@@ -145,6 +145,10 @@ class Store(Protocol):
 
     def set_aside_record(self, round_number: int) -> None:
         """Set a damaged or abandoned record aside, so that it is no longer loaded."""
+        ...
+
+    def load_aside_records(self) -> Iterable[bytes]:
+        """Return the records that were set aside and are still kept, in the order of their rounds."""
         ...
 
     async def save_results(self, round_number: int, digest: bytes, results: Sequence[Buffer]) -> None:
@@ -376,6 +380,11 @@ class DiskStore:
 
     def set_aside_record(self, round_number: int) -> None:
         _set_aside(self._record_path(round_number))
+
+    def load_aside_records(self) -> Iterable[bytes]:
+        with disk_errors(self.folder / "records"):
+            paths = sorted((self.folder / "records").glob(f"*{_ASIDE_SUFFIX}"))
+        return (read_file(path) or b"" for path in paths)
 
     async def save_results(self, round_number: int, digest: bytes, results: Sequence[Buffer]) -> None:
         await write_file(self._results_path(round_number, digest), results)

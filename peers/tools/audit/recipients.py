@@ -21,6 +21,7 @@ from swarm.charter import passport as passports
 from swarm.charter.admission import Admitted, Reason, Refused
 from swarm.charter.epochs import Rules
 from swarm.charter.passport import Passport
+from swarm.charter.revocation import Revocation
 from swarm.charter.rules import OPEN_MEMBER, UNNAMED_JURISDICTION
 from swarm.errors import TapestryError
 from swarm.identity.peer_id import PeerId
@@ -59,6 +60,8 @@ class Parties:
         self.run: Run | None = None
         self.rules: Rules | None = None
         """The run's newest rules on file."""
+        self.lost_withdrawals: list[Revocation] = []
+        """The members' statements that a restart has lost."""
         self.has_restarted = False
         """Whether a record on file follows a restart, such as a rollback."""
         self._passports = defaultdict[str, set[Passport]](set)
@@ -164,7 +167,9 @@ class Parties:
 
         self.rules = run.rules
         with suppress(TapestryError):
-            self.rules = read_documents(run.genesis.rules, state).newest_after(run.rules)
+            documents = read_documents(run.genesis.rules, state)
+            self.rules = documents.newest_after(run.rules)
+            self.lost_withdrawals = [lost.withdrawal for lost in documents.lost if lost.withdrawal]
         for data in encoded:
             with suppress(TapestryError):
                 self._add_if_genuine(passports.decode(data), self.rules)

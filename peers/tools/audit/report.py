@@ -110,9 +110,9 @@ class ReportBuilder:
         if self._state is None or parties.run is None or parties.rules is None:
             return ()
         revoked = parties.rules.revoked
-        if not (parties.has_restarted or revoked.key_changes or revoked.withdrawals):
+        if not (parties.has_restarted or revoked.key_changes or revoked.withdrawals or parties.lost_withdrawals):
             return ()  # Verifying all records of a long run takes minutes.
-        return read_run_changes(self._state, parties.run, parties.rules, self._round_times)
+        return read_run_changes(self._state, parties.run, parties.rules, self._round_times, parties.lost_withdrawals)
 
     def _recipients(self, parties: Parties) -> tuple[Recipient, ...]:
         recipients: list[Recipient] = []

@@ -4,6 +4,7 @@ They come from the signed records and documents beside the ledger, which bear no
 the ledger's first decision about an update for its round or a later one, or else by the ledger's last entry.
 """
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -12,10 +13,11 @@ from peers.tools.audit.withdrawals import describe_effect
 from swarm.chain.position import walk_stored_chain
 from swarm.chain.restarts import read_restart
 from swarm.chain.run import Run
-from swarm.chain.withdrawals import trace_withdrawals
+from swarm.chain.withdrawals import trace_records
 from swarm.charter.epochs import Rules
 from swarm.charter.key_change import KeyChange
 from swarm.charter.restart import Restart
+from swarm.charter.revocation import Revocation
 from swarm.charter.withdrawal import describe_withdrawal
 from swarm.sovereignty.entry import Entry
 from swarm.sovereignty.permit import Kind, read_decision, term_of
@@ -55,9 +57,12 @@ class RoundTimes:
         return min(later_times_s, default=self.last_s)
 
 
-def read_run_changes(state: Path, run: Run, newest_rules: Rules, times: RoundTimes) -> tuple[RunChange, ...]:
+def read_run_changes(
+    state: Path, run: Run, newest_rules: Rules, times: RoundTimes, lost_withdrawals: Sequence[Revocation] = ()
+) -> tuple[RunChange, ...]:
     """Verify a state folder's records, and return the changes in their order. Raises StateError."""
-    withdrawals = trace_withdrawals(run, record_reader(state))
+    records = (decided for _, decided in walk_stored_chain(run, record_reader(state)))
+    withdrawals = trace_records(records, lost_withdrawals)
     changes: list[RunChange] = []
     key_changes_on_record: set[KeyChange] = set()
     for position, decided in walk_stored_chain(run, record_reader(state)):
@@ -81,6 +86,13 @@ def read_run_changes(state: Path, run: Run, newest_rules: Rules, times: RoundTim
     for signed in newest_rules.revoked.key_changes:
         if signed.change not in key_changes_on_record:
             changes.append(RunChange(kind="key", by_s=times.last_s, text=_describe_key_change(signed.change)))
+    for traced in withdrawals:
+        if not traced.stated_in:
+            text = (
+                f"The member {describe_withdrawal(traced.withdrawal)}. A restart of the run has lost this statement "
+                f"from its records. {describe_effect(traced)}"
+            )
+            changes.append(RunChange(kind="withdrawal", by_s=times.last_s, text=text))
     return tuple(changes)
 
 

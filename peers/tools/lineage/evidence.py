@@ -21,6 +21,7 @@ from swarm.chain.withdrawals import TracedWithdrawal, trace_records
 from swarm.charter import files
 from swarm.charter.log import MAX_DOCUMENTS, apply_in_order
 from swarm.charter.signing import verify_charter
+from swarm.compat.lost_decisions import FormerLog, find_lost
 from swarm.errors import CharterError, LineageError, ProtocolError
 from swarm.node.lifecycle.paths import CHARTER_NAME
 from swarm.storage.disk import disk_errors, replace_file
@@ -44,6 +45,8 @@ class EvidenceFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     """The governance documents that none of the records carries."""
     optimizer_leaves: tuple[bytes, ...]
     """The Merkle leaves of the outer optimizer's state in the model's round (`exact_weights.py`), if they are known."""
+    former_logs: tuple[FormerLog, ...] = ()
+    """The logs that prove the withdrawals which a restart has lost."""
 
 
 @dataclass(frozen=True)
@@ -57,12 +60,16 @@ class Evidence:
     documents: tuple[bytes, ...]
     """The valid governance documents that none of the records carries."""
     optimizer_leaves: tuple[bytes, ...] = ()
+    former_logs: tuple[FormerLog, ...] = ()
+    """The logs that prove the withdrawals which a restart has lost. `withdrawals` ignores their invalid entries."""
 
     @cached_property
     def withdrawals(self) -> list[TracedWithdrawal]:
         """The withdrawals in the records and in the documents, each with its effect on the last round."""
         rules, _ = apply_in_order(end_of(self.run, self.rounds).rules, self.documents)
-        return trace_records((verified.decided for verified in self.rounds), rules.revoked.withdrawals)
+        lost = find_lost(self.run.genesis.rules, self.former_logs, rules)
+        unrecorded = (*rules.revoked.withdrawals, *(entry.withdrawal for entry in lost if entry.withdrawal))
+        return trace_records((verified.decided for verified in self.rounds), unrecorded)
 
     def locate(self, round_number: int, state: str) -> int | None:
         """Return the round of a model with this hex state digest, or None if this history does not lead to it.
@@ -85,14 +92,15 @@ def collect_evidence(run: Run, state: Path) -> Evidence | None:
     documents = read_documents(run.genesis.rules, state)
     # Most runs have no withdrawal, which the last few records show without verifying all others.
     on_record = stored_end(run, record_reader(state)).rules
-    if not documents.newest_after(on_record).revoked.withdrawals:
+    former_logs = tuple(dict.fromkeys(lost.source for lost in documents.lost if lost.withdrawal))
+    if not (documents.newest_after(on_record).revoked.withdrawals or former_logs):
         return None
 
     rounds = verify_folder(run, state)
     with disk_errors(state / CHARTER_NAME, "read"):
         charter = (state / CHARTER_NAME).read_bytes()
     _, unrecorded = apply_in_order(end_of(run, rounds).rules, documents.held)
-    return Evidence(run, charter, rounds, unrecorded)
+    return Evidence(run, charter, rounds, unrecorded, former_logs=former_logs)
 
 
 def write_evidence(folder: Path, evidence: Evidence, state_leaves: Sequence[bytes] = ()) -> bool:
@@ -106,6 +114,7 @@ def write_evidence(folder: Path, evidence: Evidence, state_leaves: Sequence[byte
         records=tuple(verified.decided.record for verified in evidence.rounds),
         documents=evidence.documents,
         optimizer_leaves=tuple(state_leaves[evidence.run.grid.chunks :]),
+        former_logs=evidence.former_logs,
     )
     data = serialization.to_msgpack(content)
     if len(data) > MAX_EVIDENCE_BYTES:
@@ -145,7 +154,7 @@ def read_evidence(folder: Path, run_id: str) -> Evidence | None:
     documents.record([data for verified in rounds for data in verified.decided.value.documents])
     if documents.take_unordered(content.documents):
         raise LineageError(f"{path} has a withdrawal or another document that its members did not sign")
-    return Evidence(run, content.charter, rounds, documents.requests, content.optimizer_leaves)
+    return Evidence(run, content.charter, rounds, documents.requests, content.optimizer_leaves, content.former_logs)
 
 
 def _decode(path: Path) -> EvidenceFile:
@@ -157,6 +166,6 @@ def _decode(path: Path) -> EvidenceFile:
         content = msgspec.msgpack.decode(data, type=EvidenceFile)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise LineageError(f"{path} is damaged ({error}): get the model again") from None
-    if len(content.documents) > MAX_DOCUMENTS:
+    if len(content.documents) + sum(len(former.documents) for former in content.former_logs) > MAX_DOCUMENTS:
         raise LineageError(f"{path} has more than {MAX_DOCUMENTS} documents, so Tapestry has not written it")
     return content

@@ -47,7 +47,7 @@ from swarm.net.offered import parse_announced
 from swarm.net.tasks import first_of
 from swarm.net.throttle import Throttle
 from swarm.net.transport import DHT
-from swarm.node import proposals, run_files
+from swarm.node import proposals, run_files, upgrade_advice
 from swarm.node.admissions import Admissions
 from swarm.node.discovery.address_book import ADDRESSES_NAME, AddressBook
 from swarm.node.discovery.announcements import idle_period_s
@@ -391,6 +391,7 @@ class Node:
         engine.score_sharing = ScoreSharing(engine.ctx, engine.load_record, self._state, self._score_release)
         coroutines: list[Coroutine[Any, Any, None]] = [
             proposals.keep_sharing(engine, board, self._state),
+            upgrade_advice.keep_advising(engine.ctx, self._state, engine.release_of),
             admissions.keep_delivering(),
             engine.score_sharing.keep_sharing(),
         ]

@@ -219,6 +219,9 @@ class Mount:
     def set_aside_record(self, round_number: int) -> None:
         self._write_now(lambda: self._disk.files.set_aside_record(round_number))
 
+    def load_aside_records(self) -> Iterable[bytes]:
+        return ()
+
     def _write_now(self, write: Callable[[], None]) -> None:
         self._on_write()
         self._stop_if_dead()
