@@ -146,7 +146,15 @@ class Recovery:
                 raise NetworkError(f"the new voter {missing} has not taken the restart: run this command again")
             remaining = sorted({*restart.peers, *self._chain.source_peers} - following)
             await asyncio.gather(*map(push_to, remaining))
+        if restart.documents:
+            await self._hand_over_documents(restart)
         return sorted(following)
+
+    async def _hand_over_documents(self, restart: Restart) -> None:
+        """Give the new voters what the restart lists, since only this machine may still know the last decisions."""
+        documents = await self._entrance.read_documents(self._chain, sorted(self._chain.source_peers)[:_MAX_ASKED])
+        push = wire.PushDocuments(documents.held, documents.heads)
+        await asyncio.gather(*(self._entrance.ask(peer, push, wire.Missing) for peer in restart.peers))
 
     async def _confirm_quorum_is_lost(self, *, anyway: bool) -> VoterSet:
         """Poll the run several times, and return the open round's voters. Raises StateError if it needs no restart."""

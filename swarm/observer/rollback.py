@@ -529,6 +529,10 @@ class Rollback:
                 records = await fetch_records(
                     run.genesis, peer_record_source(entrance.caller, voter), start, start.round + 1
                 )
+                if restart.documents and not records:
+                    # Only now does the voter prefer a listed request to a rival that it has got first.
+                    push = wire.PushDocuments(self._documents.held, self._documents.heads)
+                    await entrance.ask(voter, push, wire.Missing)
             # A restart with a higher term would override even a committed rollback.
             await self._refuse_if_superseded(voter, start.voter_set.term)
             if records:

@@ -314,6 +314,22 @@ class DocumentStore:
                 self._announce(data, self.newest)
                 self._requests = self._requests.plus(data)
 
+    def put_first(self, documents: Iterable[bytes]) -> None:
+        """Make these documents the first requests, and drop the requests that are not valid after them."""
+        first = tuple(data for data in documents if digest_of(data) not in self.log.digests)
+        waiting = self.requests
+        if waiting[: len(first)] == first:
+            return
+
+        self._requests = Requests.after(self.log)
+        for data in first:
+            self._announce(data, self.newest)
+            self._requests = self._requests.plus(data)
+        for data in waiting:
+            if data not in first and isinstance(self._judge(data), Accepted):
+                self._requests = self._requests.plus(data)
+        self._digests = {digest_of(data) for data in self.held}
+
     def drop_amendments_outside(self, rules: Rules) -> None:
         """Drop the requests that are amendments, unless these rules have them too."""
         waiting = self.requests

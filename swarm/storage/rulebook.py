@@ -102,7 +102,7 @@ class Rulebook:
         if self._round is not None:
             # What the founders have listed counts even if it conflicts with a request that came here first.
             _, listed = apply_in_order(self._round.on_record, store.with_digests(self._round.listed, documents))
-            store.hold(listed)
+            store.put_first(listed)
         store.take(documents, heads)
         return [data for data in store.held if data not in known]
 
@@ -116,7 +116,7 @@ class Rulebook:
         rules = self._round.on_record
         for data in documents:
             rules = apply_document(rules, data)
-            is_decided = is_applied(self._required.run.rules, data)
+            is_decided = is_applied(self._required.run.rules, data) or digest_of(data) in self._round.listed
             if not is_decided and not is_due(data, self._round.round, self._round.min_epoch):
                 raise CharterError(f"the amendment of epoch {rules.epoch} is for a later round")
 

@@ -1,11 +1,14 @@
 """Tests of `Rulebook`: a peer's rules change when a record carries a document, not when the document arrives."""
 
+import asyncio
+
 import pytest
 
 from swarm.chain.run import Run
 from swarm.charter.epochs import Rules, apply_document, apply_record_documents, digest_of
 from swarm.errors import CharterError
 from swarm.storage.documents import DocumentStore
+from swarm.storage.memory_store import MemoryStore
 from swarm.storage.rulebook import RoundRules, Rulebook
 from tests.governing import make_amendment
 from tests.unit.charter.key_changes import (
@@ -108,3 +111,27 @@ def test_after_a_rollback_a_leader_must_carry_the_undone_entries_again() -> None
         rulebook.check_choice([unlisted, listed])
     with pytest.raises(CharterError, match="an earlier record has carried"):
         rulebook.check_choice([listed])
+
+
+def test_a_listed_request_replaces_its_rival_and_outlasts_a_restart_of_the_peer() -> None:
+    store = MemoryStore()
+    rulebook = Rulebook(Run(WITH_LOG.charter), DocumentStore(WITH_LOG, store))
+    rulebook.take([change(WITH_LOG, OLD, THIEF)])
+    listed = change(WITH_LOG, OLD, NEW)
+    rulebook.update(RoundRules(WITH_LOG, 1, listed=(digest_of(listed),)))
+
+    assert rulebook.take([listed]) == [listed]
+    asyncio.run(rulebook.document_store.save())
+
+    restarted = DocumentStore(WITH_LOG, store)
+    restarted.load()
+    assert restarted.requests == (listed,)
+
+
+def test_a_listed_amendment_is_due_even_at_a_follower_that_does_not_hold_it() -> None:
+    rulebook = new_rulebook()
+    amendment = amendment_from_round_5()
+
+    rulebook.update(RoundRules(WITH_LOG, 1, listed=(digest_of(amendment),)))
+
+    assert rulebook.check_choice([amendment]).run.rules.epoch == 1

@@ -129,6 +129,8 @@ class History:
 
     async def deliver(self, data: bytes, node: Server) -> None:
         """Send one document to a node, which must keep it exactly if it could be decided after those that it has."""
+        if isinstance(node, Peer) and node.chain.listed:
+            await node.receive(wire.DocumentsAre(()))  # Any message makes it put the listed requests first.
         document = self.written[data]
         requests = self.read(node.documents.requests)
         # An amendment may wait for a much later round, so a request that is valid until then is kept too.
@@ -300,11 +302,11 @@ class History:
         """Hand a restart to one peer, with the documents that the command has."""
         holder = holder or self.rng.choice(self.peers)
         await self.follow(holder)
-        await holder.receive(wire.DocumentsAre(command.held, command.heads))
         self.chain = self.chain.restarted(restart.round, restart.listed)
         del self.recorded[restart.round + 1 :]
         self.rollback = None
         await self.follow(holder)
+        await holder.receive(wire.DocumentsAre(command.held, command.heads))
 
     async def visit(self, nodes: Sequence[Server]) -> DocumentStore:
         """Return what a member's command reads from its own memory, from the records and from these nodes."""
