@@ -27,6 +27,8 @@ HOSTS = {
     "berlin": Host(rate_bps=_RATE_BPS),
     "paris": Host(rate_bps=_RATE_BPS),
     "madrid": Host(rate_bps=_RATE_BPS, nat=True),
+    "lyon": Host(rate_bps=_RATE_BPS),
+    "sevilla": Host(rate_bps=_RATE_BPS),
 }
 TOPOLOGY = Topology(hosts=tuple(HOSTS.values()), round_trip_s=0.02)
 
@@ -46,8 +48,11 @@ def play(network: lab.Lab, cleanup: ExitStack) -> dict[str, Any]:
         life.restore_a_backup,
         life.lose_a_key,
         life.move_the_server,
+        life.admit_two_members,
+        life.expel_a_sponsor,
         life.learn_the_secrets,
         life.withdraw_and_retrain,
+        life.let_the_newcomer_leave,
         life.retrain_as_long_as_before,
         life.finish_with_a_machine_off,
         life.export,

@@ -18,11 +18,12 @@ _decode_line = cache(events.decode_line)
 class Member:
     """An institution with one machine, whose peer uses the default state folder and the policy that `join` writes."""
 
-    def __init__(self, machine: Machine, invitation_line: str) -> None:
+    def __init__(self, machine: Machine, invitation_line: str, *, trains: bool = True) -> None:
         self.machine = machine
         self.name = machine.name
-        self.join_line = f"{invitation_line} --data {DATA_FOLDER}"
-        self._write_text()
+        self.join_line = f"{invitation_line} --data {DATA_FOLDER}" if trains else f"{invitation_line} --no-trainer"
+        if trains:
+            self._write_text()
         self.screen = machine.start(self.join_line)
         """The terminal of the latest `join`."""
 

@@ -6,7 +6,7 @@ Only `found` gets other options than the manual's, which make the model and its 
 import json
 import shlex
 import shutil
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from peers.privacy.extraction import read_canaries
@@ -16,6 +16,8 @@ from tests.lab.life.members import COUNTRIES, DATA_FOLDER, Member
 from tests.processes.charters import write_model_config
 
 _SIZES = "--sequence-length 64 --batch-size 8 --inner-steps 10 --inner-lr 0.01 --rounds 400"
+NEWCOMERS = {"lyon": "FR", "sevilla": "ES"}
+"""Members that are admitted later. They only vote, which leaves the two cores to the founders' trainers."""
 _LETTERS = "letters"
 _REPETITIONS_OF_SECRETS = 200
 _HEALTHY_ROUNDS = 2
@@ -23,11 +25,12 @@ _HEALTHY_ROUNDS = 2
 
 
 class Life:
-    """A secure run of three members. `machines` has one for each member, a "server" and a "new-server"."""
+    """A secure run of three members. `machines` has one for each member and newcomer, and two for the server."""
 
     def __init__(self, machines: Mapping[str, Machine]) -> None:
         self._machines = machines
         self.members: dict[str, Member] = {}
+        self._newcomers: dict[str, Member] = {}
         self.figures: dict[str, Any] = {}
 
     def enrol(self, sizes: str = _SIZES) -> None:
@@ -116,6 +119,39 @@ class Life:
             assert member.invite != new_invite
             member.invite = member.screen.read(r"The new invite: (\w+)\n")
             assert member.invite == new_invite
+        self._wait_until_healthy()
+
+    def admit_two_members(self) -> None:
+        """The founders admit Lyon. Sevilla then gets just enough signatures, of which one is Lyon's."""
+        berlin, paris, madrid = self.members.values()
+        lyon = self._admit("lyon", [berlin, paris, madrid])
+        self._admit("sevilla", [berlin, paris, lyon])
+        self._wait_until_healthy()
+
+    def expel_a_sponsor(self) -> None:
+        """The others expel Lyon. Sevilla stays a member, also when its peer starts again."""
+        berlin, paris, madrid = self.members.values()
+        lyon, sevilla = self._newcomers.values()
+        proposed = berlin.machine.run(from_manual("guides/members.md", "tapestry run expel", {"recife": lyon.name}))
+        line = proposed.read(r"(tapestry run sign [^`\n]*)")
+        for member in (paris, madrid, sevilla):
+            member.machine.run(fill_in(line, member.placeholders))
+        assert lyon.screen.wait() == 1, lyon.screen.text
+        lyon.screen.read(r"the run no longer admits this peer")
+
+        sevilla.screen.interrupt()
+        sevilla.start_peer()
+        sevilla.wait_for_full_rounds(_HEALTHY_ROUNDS)
+
+    def let_the_newcomer_leave(self) -> None:
+        """The rollback has undone the rounds of both admissions, but Sevilla is still a member, and can leave."""
+        lyon, sevilla = self._newcomers.values()
+        sevilla.wait_for_full_rounds(_HEALTHY_ROUNDS)
+        assert sevilla.events_of(events.ChainSwitched), "its peer has followed the rollback"
+        assert lyon.start_peer().wait() == 1, lyon.screen.text
+
+        sevilla.machine.run(from_manual("guides/members.md", "tapestry run leave", {}))
+        sevilla.screen.read(r"sevilla has left the run")
         self._wait_until_healthy()
 
     def learn_the_secrets(self) -> None:
@@ -213,6 +249,24 @@ class Life:
                 assert name in page
             for kind in (events.OwnerRefused, events.EvidenceKept, events.RunHalted):
                 assert member.events_of(kind) == []
+
+    def _admit(self, name: str, sponsors: Sequence[Member]) -> Member:
+        """Invite a newcomer, let it join, and have these members sign its admission."""
+        values = {"lyon=FR": f"{name}={NEWCOMERS[name]}"}
+        invited = sponsors[0].machine.run(from_manual("guides/members.md", "tapestry run invite", values))
+        newcomer = Member(self._machines[name], invited.read(r"(tapestry join \w+)"), trains=False)
+
+        def is_proposed() -> bool:
+            latest = sponsors[0].events_of(events.MembersAwaited)[-1:]
+            return any(name in str(event.proposals) for event in latest)
+
+        wait_until(f"the proposal to admit {name}", is_proposed)
+        for sponsor in sponsors:
+            sponsor.machine.run(from_manual("guides/members.md", "tapestry run sign", {}))
+        newcomer.read_enrolment()
+        wait_until(f"a round at {name}", lambda: bool(newcomer.events_of(events.RoundCommitted)))
+        self._newcomers[name] = newcomer
+        return newcomer
 
     def _wait_until_healthy(self) -> None:
         wanted = {member: member.count_full_rounds() + _HEALTHY_ROUNDS for member in self.members.values()}
