@@ -270,8 +270,11 @@ def _read_value(
     if value.previous != previous or value.base_digest != base_digest:
         raise ProtocolError(f"a value of round {round_number} that follows another history")
 
+    has_finished = run.rules.has_log and 0 < run.rules.last_round < round_number
     run = run.under(rules_after(run.rules, value)).of_round(round_number)
     roster = read_roster(value.roster, run, base_digest)
+    if has_finished and roster.has_updates:
+        raise ProtocolError("a value with updates after the run's last round, which would change the final model")
     if roster.round != round_number or value.weights not in ((), roster.weights):
         raise ProtocolError("a value whose weights are not its roster's by the charter's policy")
     _check_closing(run, voter_set, roster)

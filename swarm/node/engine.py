@@ -340,11 +340,11 @@ class Engine:
             self._is_running = False
 
     async def wait_for_restart(self) -> None:
-        """Stay in a finished run until the founders restart it."""
+        """Stay in a finished run, and record the members' decisions, until they let it continue."""
         await self.run(None, None)
         # This phase tells the founders that the peer is able to vote again.
         self._presence.set_phase("auxiliary")
-        await handover.until_taken_back(self._context)
+        await first_of(self._loop.record_decisions(), keep_polling(self._context))
 
     async def hand_over(self) -> None:
         """Wait until a record has replaced this peer as a voter, if that is possible. `run` must still be running."""

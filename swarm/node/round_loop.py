@@ -112,6 +112,12 @@ class RoundLoop:
             on_round_end()
         await training.save()
 
+    async def record_decisions(self) -> None:
+        """Take part in the records without updates that follow a run's last round, for as long as it is over."""
+        while handover.is_over(self.ctx):
+            await self._wait_while_halted()
+            await self._advance(NoTrainer())
+
     async def _wait_while_halted(self) -> None:
         """If this peer is halted, wait until its operator ends that, or until there is a restart to follow."""
         ctx = self.ctx

@@ -280,7 +280,8 @@ class Steering:
             if all(is_applied(self.end.rules, data) for data in self._delivered):
                 return self.end
             last_round = self.end.rules.last_round  # 0 while no end is set
-            if last_round > 0 and self.end.round >= last_round:
+            may_still_record = self.end.rules.has_log and self._can_commit_without(frozenset())
+            if last_round > 0 and self.end.round >= last_round and not may_still_record:
                 raise StateError(f"the run has finished with round {self.end.round}, before a record carried this")
 
             # A bootstrap node that has just restarted knows no peers yet, so they may only now have come into view.

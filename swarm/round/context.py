@@ -194,11 +194,15 @@ class Context:
         self.adopt_rules()
         if is_new:
             self._offer_own_choice()
+
+    def begin_attempt(self, ballot: wire.Ballot) -> None:
+        """Start the attempt that this peer has entered, under the rules that its record would put in force."""
         attempt_rules = self.replica.attempt_rules
-        attempt_rules.current = attempt_rules.for_ballot(self.ballot(attempt))
+        attempt_rules.current = attempt_rules.for_ballot(ballot)
+        self.open_round.begin_attempt()
 
     def has_other_documents(self, ballot: wire.Ballot) -> bool:
-        """Return whether the documents for an attempt have changed since this peer entered it."""
+        """Return whether the documents for an attempt have changed since this peer began it."""
         return self.replica.attempt_rules.for_ballot(ballot).rules_id != self.run.rules.in_force
 
     def leave_attempt(self) -> None:

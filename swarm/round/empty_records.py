@@ -7,6 +7,7 @@ Such a record serves one of these purposes:
   voters and may roll the run back.
 - It counts down a run's final rounds (`run.final_rounds`), so that a run can end without a trainer.
 - It is the last record, and states the trainers' scores of the final model (`run.scoring_seconds`).
+- It carries documents after the run has finished, such as a new key or a withdrawal, while a quorum stays online.
 
 A voter asks for an attempt if `wants_record`, and that attempt's leader makes the record if `is_record_needed`.
 """
@@ -18,7 +19,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.round.attendance import TRAINING_PHASES
 from swarm.round.context import Context
 from swarm.round.due import update_grace_s
-from swarm.round.handover import handover_limit_s, has_left, is_scoring
+from swarm.round.handover import handover_limit_s, has_left, is_over, is_scoring
 from swarm.round.shortages import lacks_trainers
 
 NOT_NEEDED = "not_needed"
@@ -35,6 +36,8 @@ def wants_record(ctx: Context) -> bool:
         return not has_left(ctx)
     if _is_too_early(ctx):
         return False
+    if is_over(ctx) and not ctx.voter_set.restarts:
+        return _has_pending_documents(ctx) and _has_quorum_stayed(ctx)
 
     # After a rollback, trainers may download for an hour, but the founder waits for the record and newcomers need it.
     if any(read_restart(document, ctx.run).undoes for document in ctx.voter_set.restarts):
@@ -47,6 +50,12 @@ def wants_record(ctx: Context) -> bool:
     if ctx.attendance.replaceable_voters():
         return True
     return _has_waited_for_trainers(ctx)
+
+
+def _has_quorum_stayed(ctx: Context) -> bool:
+    """Return whether enough voters of a finished run have stayed to make a record. Older releases make none."""
+    staying = {peer for peer, announcement in ctx.peer.announced().items() if announcement.phase == "auxiliary"}
+    return ctx.head.rules.has_log and ctx.voter_set.has_quorum(staying | {ctx.me} | ctx.voter_set.witnesses)
 
 
 def _is_too_early(ctx: Context) -> bool:
@@ -70,7 +79,7 @@ def _has_waited_for_trainers(ctx: Context) -> bool:
 
 def _is_finishing(ctx: Context) -> bool:
     """Return whether the run's final rounds have begun. The rounds of a retraining before them wait for trainers."""
-    return ctx.head.rules.last_round > 0 and not ctx.head.position.is_finish_postponed
+    return ctx.head.rules.last_round > ctx.head.round and not ctx.head.position.is_finish_postponed
 
 
 def is_record_needed(ctx: Context, roster: Roster) -> bool:

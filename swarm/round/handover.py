@@ -161,12 +161,6 @@ def ends_as_planned(ctx: Context) -> bool:
     return ctx.head.round == ctx.last_round == decay.from_round + decay.rounds - 1
 
 
-async def until_taken_back(ctx: Context) -> None:
-    """Wait until the founders restart a run that is over."""
-    while is_over(ctx):
-        await ctx.inbox.changed.wait()
-
-
 async def until_alone(ctx: Context) -> None:
     """Wait until the run is finishing, and this peer has had neither company nor a quorum for a long time."""
     last_met_s = monotonic_s()

@@ -170,10 +170,10 @@ async def _run_attempt(ctx: Context, trainer: TrainerLink, attempt: int, offer: 
     """Run one attempt as its leader or as a follower. Return None if something in the inbox has made it pointless."""
     ballot = ctx.ballot(attempt)
     ctx.sink(events.AttemptStarted(round=ctx.round, attempt=attempt, leader=ballot.leader))
+    ctx.begin_attempt(ballot)
     role_class = Leader if ballot.leader == ctx.me else Follower
     role = role_class(ctx, trainer, ballot, offer)
 
-    ctx.open_round.begin_attempt()
     task = asyncio.create_task(take_part(role))
     try:
         while not task.done():

@@ -110,7 +110,11 @@ class Consortium(RelayedSimulation):
     ) -> Outcome:
         """Let the first signer type a command, and the others `run sign` until it has enough signatures."""
         outcome = await self.command(signers[0], work, check_key)
-        for member in signers[1:]:
+        return await self.sign(outcome, signers[1:], check_key)
+
+    async def sign(self, outcome: Outcome, signers: Sequence[int], check_key: CheckKey = check_member) -> Outcome:
+        """Let members `run sign` what a command has proposed, until it has enough signatures."""
+        for member in signers:
             if outcome.fields.get("in_force", True) or not outcome.fields.get("file"):
                 break
             file = Path(str(outcome.fields["file"]))
