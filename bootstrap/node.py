@@ -433,22 +433,24 @@ class BootstrapNode:
         if self._dht is None:
             return []
         signed_entries = await self._dht.announcements()
-        entries = [read_announcement(data, self._run_now, unix_s()) for data in signed_entries]
+        run = self._run_now
+        entries = [read_announcement(data, run, unix_s()) for data in signed_entries]
         return [entry for entry in entries if entry is not None]
 
     @property
     def _run_now(self) -> Run:
         """The run under the rules in force. Only a witness knows the round, so other nodes use the newest amendment."""
-        position = self._witness.chain.position
         if not self._is_witness:
-            return self._run.under(self._documents.newest_after(position.rules))
+            return self._run.under(self._documents.newest)
+        position = self._witness.chain.position
         rules, _ = self._documents.upcoming(position.rules, position.round + 1)
         return self._run.under(rules)
 
     def _rules_and_next_term(self) -> tuple[Rules, int]:
         """Return the newest known rules and the next restart's term, which new proposals have to build on."""
         position = self._witness.chain.position
-        return self._documents.newest_after(position.rules), next_term(self._run, position.voter_set.term)
+        rules = self._documents.newest_after(position.rules) if position.round else self._documents.newest
+        return rules, next_term(self._run, position.voter_set.term)
 
     def _log(self, text: str) -> None:
         self._sink(events.Note(text=text))

@@ -3,7 +3,7 @@
 A consortium's records are for its members only, so its server cannot read the order of the documents from them, and
 neither can a peer or a command that has only just connected. Each member's peer therefore signs the *head* of the log
 that its records prove, as the witnesses of a transparency log do. The signed heads of more members than may be faulty
-are a *certificate*: an honest member vouches for that log, so a server can withhold it, but cannot forge or reorder it.
+are a *certificate*: an honest member vouches for that log, so a server can withhold it, but cannot alter its rules.
 """
 
 from collections.abc import Iterable, Sequence

@@ -70,7 +70,9 @@ class FinishWatch:
         # The server may have been down when the members signed the amendment that ends the run.
         documents = ctx.replica.rulebook.document_store
         await ctx.peer.push([server], wire.PushDocuments(documents.held, documents.heads))
-        notice = wire.FinishNotice(ctx.run.id, ctx.head.round, ctx.voter_set.term, ctx.peer.passport.encoded())
+        notice = wire.FinishNotice(
+            ctx.run.id, handover.finished_round(ctx), ctx.voter_set.term, ctx.peer.passport.encoded()
+        )
         request = wire.TellFinish(ctx.peer.seal(notice))
         with suppress(StreamLostError, ProtocolError):
             await ctx.peer.caller.ask(server, request, wire.Missing, wire.MAX_REQUEST_BYTES, SHORT_CALL_S)

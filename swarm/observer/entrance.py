@@ -124,6 +124,11 @@ class Entrance:
         await documents.save_log()
         return documents
 
+    async def push_documents(self, documents: DocumentStore, peers: Iterable[PeerId]) -> None:
+        """Give a log and its requests to those of the peers that answer."""
+        push = wire.PushDocuments(documents.held, documents.heads)
+        await asyncio.gather(*(self.ask(peer, push, wire.Missing) for peer in peers if push.documents))
+
     async def reported_finish(self) -> Finish | None:
         """Return the run's end as its peers have stated it to the invite's servers, or None if they have not."""
         if not self.run.charter.run.final_rounds:

@@ -29,6 +29,7 @@ from swarm.net.transport import StreamLostError
 from swarm.observer.entrance import ASK_LIMIT_S, Entrance
 from swarm.observer.visitor_chain import BOOTSTRAP, VisitorChain
 from swarm.round.halting import HALTED
+from swarm.storage.documents import DocumentStore
 from swarm.sync.download_slots import BUSY
 from swarm.vector.digest import merkle_root_async
 
@@ -107,6 +108,8 @@ class Recovery:
         )
         documents = await self._entrance.read_documents(self._chain, sorted(statuses)[:_MAX_ASKED])
         restart = replace(restart, documents=documents.listed_by_restart(position.rules, position.round + 1))
+        # A request may have reached only this command, or a peer that is gone when the last founder has signed.
+        await self._entrance.push_documents(documents, restart.peers)
         interrupted = self._chain.pending_restart
         if interrupted is not None:  # A retraining that has lost its voters keeps its end.
             restart = replace(restart, finish_from=interrupted.finish_from)
@@ -123,6 +126,7 @@ class Recovery:
 
         Raises:
             NetworkError: its voters do not follow it in time.
+            StateError: nobody has a document that it lists.
         """
         self._report("handing the restart to the peers")
         restart = read_restart(document, self._run)
@@ -130,6 +134,7 @@ class Recovery:
         limit_s = ASK_LIMIT_S + self._run.state_pass_s
         # The last of several founders to sign delivers without having planned, and so has not dialled anybody.
         await self._entrance.dial(restart.peers)
+        documents = await self._find_listed_documents(restart)
         following = set[PeerId]()
 
         async def push_to(peer: PeerId) -> None:
@@ -146,15 +151,20 @@ class Recovery:
                 raise NetworkError(f"the new voter {missing} has not taken the restart: run this command again")
             remaining = sorted({*restart.peers, *self._chain.source_peers} - following)
             await asyncio.gather(*map(push_to, remaining))
-        if restart.documents:
-            await self._hand_over_documents(restart)
+        # Only now do the voters prefer a listed request to a rival that they have got first.
+        await self._entrance.push_documents(documents, restart.peers)
         return sorted(following)
 
-    async def _hand_over_documents(self, restart: Restart) -> None:
-        """Give the new voters what the restart lists, since only this machine may still know the last decisions."""
-        documents = await self._entrance.read_documents(self._chain, sorted(self._chain.source_peers)[:_MAX_ASKED])
-        push = wire.PushDocuments(documents.held, documents.heads)
-        await asyncio.gather(*(self._entrance.ask(peer, push, wire.Missing) for peer in restart.peers))
+    async def _find_listed_documents(self, restart: Restart) -> DocumentStore:
+        """Return the documents that the new voters need for their first record. Raises StateError if one is gone."""
+        holders = {*restart.peers, *self._seeds}
+        documents = await self._entrance.read_documents(self._chain, sorted(holders))
+        if len(documents.with_digests(restart.documents)) < len(restart.documents):
+            raise StateError(
+                "this restart includes a request that is void, or that no peer has any more. Nothing was changed: "
+                "begin again with `tapestry run recover`"
+            )
+        return documents
 
     async def _confirm_quorum_is_lost(self, *, anyway: bool) -> VoterSet:
         """Poll the run several times, and return the open round's voters. Raises StateError if it needs no restart."""

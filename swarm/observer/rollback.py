@@ -309,6 +309,8 @@ class Rollback:
         undoes = chain.end.round - state.round
         finish_from = self._finish_from_after(retraining)
         documents = self._documents.listed_by_restart(chain.position(state.round).rules, self.head + 1)
+        # A request may have reached only this command, and the founders may take days to sign.
+        await self._entrance.push_documents(self._documents, self._present.intersection(voters))
         return replace(
             restart, undoes=undoes, epoch=epoch, retraining=retraining, finish_from=finish_from, documents=documents
         )
@@ -476,7 +478,7 @@ class Rollback:
     async def _offer(self, peer: PeerId, restart: Restart, document: bytes) -> _OfferOutcome:
         """Ask a peer to restore the state and follow the restart. Raises StateError if another restart has won."""
         self._report(f"a peer restores round {restart.round}")
-        await self._entrance.ask(peer, wire.PushDocuments(self._documents.held, self._documents.heads), wire.Missing)
+        await self._entrance.push_documents(self._documents, [peer])
 
         offer = wire.OfferRestart(document)
         expected = wire.RestartsAre | wire.Missing
@@ -531,8 +533,7 @@ class Rollback:
                 )
                 if restart.documents and not records:
                     # Only now does the voter prefer a listed request to a rival that it has got first.
-                    push = wire.PushDocuments(self._documents.held, self._documents.heads)
-                    await entrance.ask(voter, push, wire.Missing)
+                    await entrance.push_documents(self._documents, [voter])
             # A restart with a higher term would override even a committed rollback.
             await self._refuse_if_superseded(voter, start.voter_set.term)
             if records:

@@ -26,7 +26,7 @@ from swarm.charter.amendment import SignedAmendment
 from swarm.charter.epochs import Rules
 from swarm.charter.key_advice import replaced_key_advice
 from swarm.charter.key_change import SignedKeyChange
-from swarm.charter.log import is_applied
+from swarm.charter.log import apply_in_order, is_applied
 from swarm.charter.manifest import Member
 from swarm.charter.passport import SignedPassport
 from swarm.clock import monotonic_s
@@ -222,6 +222,17 @@ class Steering:
         self._report("reading the held-out losses on record")
         archive = Archive(self._genesis, self._chain.stored.store)
         return curve_at(archive.roster, self.end.round, RECENT_RECORDS)
+
+    def warnings_for(self, data: bytes) -> list[str]:
+        """Warn if a key change or a departure takes away a signature that a scheduled amendment needs."""
+        next_rules, _ = self._document_store.upcoming(self.end.rules, self.end.round + 1)
+        afterwards, _ = apply_in_order(next_rules, (data, *self._document_store.requests))
+        if afterwards.epoch >= self.rules.epoch:
+            return []
+        return [
+            f"warning: the amendment of epoch {afterwards.epoch + 1} waits for its round, and now lacks a signature. "
+            "It takes effect only if the members sign and submit it again"
+        ]
 
     def check(self, amendment: SignedAmendment) -> None:
         """Raise ConflictError if the amendment does not follow on from the epochs that are known by now."""

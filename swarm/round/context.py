@@ -72,8 +72,8 @@ class Context:
         """The round after which this peer stops, if it has such a limit."""
         self._rules_in_force = GENESIS_RULES
         """The rules that this peer has last reported."""
-        self._amended_in = 0
-        """The last round whose record's documents this peer has acted on."""
+        self._on_record = self.run.genesis.rules
+        """The rules on record that this peer has last acted on."""
 
         self.adopt_rules()
         self.due = due_rule(self.run, peer.announced, self.followers)
@@ -265,9 +265,10 @@ class Context:
         """Bring the log and the rules up to date with the head and the requests, and report what has changed."""
         rulebook = self.replica.rulebook
         on_record = self.head.rules
-        if on_record.since != self._amended_in:
-            self._amended_in = on_record.since
-            self._follow_recorded_documents()
+        rulebook.document_store.follow_records(self.replica.store.load_record, on_record)
+        if on_record != self._on_record:
+            self._on_record = on_record
+            self._act_on_recorded_documents()
 
         restarts = (*self.voter_set.restarts, *self.inbox.restarts)
         min_epoch = max((read_restart(restart, self.run).epoch for restart in restarts), default=0)
@@ -281,18 +282,19 @@ class Context:
             first_round = self.head.round if is_from_head else self.round
             self.sink(events.RulesInForce(round=first_round, epoch=rules.epoch, revocations=len(rules.revoked.entries)))
 
-    def _follow_recorded_documents(self) -> None:
-        """Add the documents in the records to the log, vouch for it, and report a new final round."""
+    def _act_on_recorded_documents(self) -> None:
+        """Vouch for the log that the records have extended, save it, and report a new final round."""
         documents = self.replica.rulebook.document_store
         rules = self.head.rules
         previous_rules = self.replica.rulebook.run.rules
-        documents.follow_records(self.replica.store.load_record, rules)
         if documents.log.rules.in_force == rules.in_force:
             sign_log_head(self.peer, documents)
         self.peer.in_background(documents.save())
 
         # A rollback returns to an earlier epoch, which does not count as calling off a finish.
-        if rules.last_round or (previous_rules.finish_from and rules.epoch >= previous_rules.epoch):
+        is_called_off = previous_rules.finish_from and not rules.last_round and rules.epoch >= previous_rules.epoch
+        has_finished_earlier = 0 < previous_rules.last_round == rules.last_round < rules.since
+        if (rules.last_round or is_called_off) and not has_finished_earlier:
             self.sink(events.RunFinishing(round=rules.since, last_round=rules.last_round))
 
     def check_admitted(self, roster: Roster) -> None:

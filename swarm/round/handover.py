@@ -155,6 +155,17 @@ def is_over(ctx: Context) -> bool:
     return 0 < ctx.head.rules.last_round <= ctx.head.round and not ctx.replica.is_restart_due
 
 
+def finished_round(ctx: Context) -> int:
+    """Return the round with which a run that is over has finished. Later records only carry the members' decisions."""
+    round_number = ctx.head.round
+    while round_number > ctx.head.rules.last_round:
+        previous = ctx.replica.archive.committed(round_number - 1)
+        if previous is None or previous.value.epoch != ctx.head.rules.epoch:
+            break  # This round's amendment has moved the end.
+        round_number -= 1
+    return round_number
+
+
 def ends_as_planned(ctx: Context) -> bool:
     """Return whether this peer has stopped in the last round of the learning rate decay, as the others will."""
     decay = ctx.run.charter.lr_decay

@@ -18,6 +18,7 @@ from swarm.chain.roster import Roster
 from swarm.chain.run import Run
 from swarm.chain.schedule import next_step, step_without_results
 from swarm.chain.voter_set import VoterSet
+from swarm.charter.log import apply_in_order
 from swarm.clock import monotonic_s
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -346,7 +347,8 @@ class Replica:
         if newest is None or ballot_term(self.run, newest) <= self.pending_term:
             return
         check_signers(documents[-1], self.run, self.rulebook.upcoming.rules)
-        check_voters_are_members(self.run, newest, self.head.rules)
+        with_listed, _ = apply_in_order(self.head.rules, self.rulebook.document_store.with_digests(newest.documents))
+        check_voters_are_members(self.run, newest, with_listed)
         check_opening_is_timely(self.run, documents[-1], self.head.position, known)
 
         self.inbox.restarts = documents

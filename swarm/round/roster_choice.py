@@ -10,7 +10,7 @@ from swarm.charter.rules import OPEN_MEMBER
 from swarm.identity.peer_id import PeerId
 from swarm.round.context import Context
 from swarm.round.followers import FollowerConnection
-from swarm.round.handover import is_scoring
+from swarm.round.handover import is_over, is_scoring
 from swarm.round.waiting import is_empty_attempt
 
 _REPEATED_FAILURES = 2
@@ -34,7 +34,7 @@ def choose_followers(ctx: Context, followers: Sequence[FollowerConnection]) -> l
 def _unwanted_contributors(ctx: Context, followers: Sequence[FollowerConnection]) -> list[PeerId]:
     """Return the peers that keep announcing an update without delivering it, or bring one when none may come."""
     contributors = [follower.peer for follower in followers if follower.participant.contributes]
-    if ctx.voter_set.faults and (is_empty_attempt(ctx) or is_scoring(ctx)):
+    if is_over(ctx) or (ctx.voter_set.faults and (is_empty_attempt(ctx) or is_scoring(ctx))):
         return contributors
     return [peer for peer in contributors if peer in ctx.open_round.sitting_out]
 

@@ -11,7 +11,7 @@ Each document is a file in STATE/governance, and a file that somebody puts there
 import asyncio
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from functools import reduce
+from functools import lru_cache, reduce
 from pathlib import Path
 
 import msgspec
@@ -19,7 +19,7 @@ import msgspec
 from swarm import events
 from swarm.chain.log_heads import LogHeads
 from swarm.chain.position import carried_documents, stored_documents
-from swarm.chain.records import LoadRecord
+from swarm.chain.records import LoadRecord, value_in
 from swarm.charter.amendment import SignedAmendment
 from swarm.charter.epochs import Rules, SignedDocument, decode, digest_of
 from swarm.charter.key_change import SignedKeyChange, describe_key_change
@@ -185,7 +185,13 @@ class DocumentStore:
         if on_record.in_force == self._followed:
             return
         with suppress(ProtocolError):  # A damaged record is fetched again, and the next call then succeeds.
-            self.record(carried_documents(load_record, on_record.since))
+            # Usually only the newest of the records with documents is new, so the others need not be read.
+            newest_documents = value_in(load_record(on_record.since) or b"").documents if on_record.since else ()
+            continued = self.log.extended(newest_documents)
+            if continued.rules.in_force == on_record.in_force:
+                self._set_log(continued)
+            else:
+                self.record(carried_documents(load_record, on_record.since))
             self._followed = on_record.in_force
 
     def record(self, documents: Sequence[bytes]) -> None:
@@ -412,7 +418,7 @@ class DocumentStore:
 
     def take_stored(self, stored: StoredLog) -> None:
         """Adopt a log that this machine has saved. Its entries are verified again, but need no certificate."""
-        log = self.log.extended(stored.documents)
+        log = _extend_cached(self.log, stored.documents)
         if len(log.documents) < len(stored.documents):
             raise _damaged_log("an entry does not verify")
         self._set_log(log)
@@ -456,6 +462,12 @@ class DocumentStore:
         return serialization.to_msgpack(
             StoredLog(documents=self.log.documents, heads=self.heads, requests=requests, former_logs=self._former_logs)
         )
+
+
+@lru_cache(2)
+def _extend_cached(log: Log, documents: tuple[bytes, ...]) -> Log:
+    """Verify a stored log. A command reads the same one several times, and thousands of bans take seconds."""
+    return log.extended(documents)
 
 
 def decode_log(data: bytes | None) -> StoredLog:

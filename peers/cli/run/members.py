@@ -133,11 +133,13 @@ async def leave_run(visit: Visit) -> Outcome:
 
     # The command cannot wait for the record, since peers refuse this visit from now on.
     document = SignedRevocation(revocation=proposal.new_departure(steering.end.rules, key))
-    await steering.deliver([proposal.encode(proposal.add_signature(document, rules, visit.key))])
+    departure = proposal.encode(proposal.add_signature(document, rules, visit.key))
+    warnings = steering.warnings_for(departure)
+    await steering.deliver([departure])
 
     outcome = Outcome({"run_id": rules.run_id, "left": name, "members": len(rules.member_keys) - 1})
     outcome.add(f"{name} has left the run. Its peers end, and keep the model, the records and their ledgers")
-    outcome.add(*_consequences_of_leaving(rules, key))
+    outcome.add(*_consequences_of_leaving(rules, key), *warnings)
     return outcome
 
 

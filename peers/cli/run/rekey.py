@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from msgspec.structs import replace
 
-from peers.cli.output import JsonFlag
+from peers.cli.output import JsonFlag, print_message
 from peers.cli.run.access import InviteArgument, find_access
 from peers.cli.run.enacting import describe_documents, enact, open_steering
 from peers.cli.run.kept_peers import PeerChoice, ask_about_peers, choose_peers, describe_peer, is_named_by, peer_beside
@@ -213,6 +213,8 @@ async def deliver_change(request: Request, visit: Visit) -> Delivered:
         peers=[peer for peer, is_kept in stays.items() if is_kept],
         term=steering.term,
     )
+    for warning in steering.warnings_for(epochs.encode(signed)):
+        print_message(warning)
     await steering.deliver([epochs.encode(signed)])
     return Delivered(signed, request, stays, visit.invite)
 

@@ -24,7 +24,7 @@ from swarm.clock import WallClock
 from swarm.errors import ProtocolError, StateError
 from swarm.governance.awaited import NOTHING_AWAITED
 from swarm.net import wire
-from swarm.storage.documents import read_documents
+from swarm.storage.documents import DocumentStore, read_documents
 from swarm.storage.name_registry import NameVerifier
 from swarm.storage.tokens import TokensOnRecord
 from swarm.telemetry.waiting import describe_absence
@@ -92,6 +92,7 @@ class FigureTracker:
         self._saved_digest = self._sums.now.digest
         self._saved_at_s = 0.0
         self._names = NameVerifier(run.id)
+        self._documents: DocumentStore | None = None
         self._published: Figures | None = None
         self.can_strangers_vote = False
         """Whether anybody who has the invite can become a voter, as of the last refresh."""
@@ -123,6 +124,16 @@ class FigureTracker:
             self._saved_at_s = now_s
         return is_done
 
+    def _read_documents(self, recorded_rules: Rules) -> DocumentStore:
+        """Return the folder's governance documents. After the first time, only new ones are verified."""
+        store = self._records.store
+        if self._documents is None:
+            self._documents = read_documents(self._records.run.genesis.rules, store.folder)
+        elif (store.folder / "governance").is_dir():
+            self._documents.follow_records(store.load_record, recorded_rules)
+            self._documents.scan_folder()
+        return self._documents
+
     def _compute_figures(self, status: SourceStatus) -> Figures:
         now_s = self._wall_clock()
         store = self._records.store
@@ -130,7 +141,7 @@ class FigureTracker:
             recorded_rules = self._records.rules(self._sums.now.round)
         except ProtocolError as error:
             raise StateError(f"{store.folder}: {error}") from None
-        rules = read_documents(self._records.run.genesis.rules, store.folder).newest_after(recorded_rules)
+        rules = self._read_documents(recorded_rules).newest_after(recorded_rules)
 
         is_finished = 0 < recorded_rules.last_round <= self._sums.now.round  # with 0, the run has no last round
         pace = self._measure_pace(rules)

@@ -78,6 +78,20 @@ async def test_peers_with_rival_requests_follow_the_leader_without_losing_an_att
 
 
 @in_virtual_time
+async def test_member_is_warned_if_it_voids_a_scheduled_amendment(capsys: pytest.CaptureFixture[str]) -> None:
+    run = await start_consortium(5)
+    scheduled = make_amendment(run.rules, MEMBER_KEYS[1:5], from_round=1000, training={"inner_lr": 0.001})
+    await run.command(0, lambda visit: visit.entrance.ask(id_of(0), wire.PushDocuments((scheduled,)), wire.Missing))
+
+    outcome = await run.leave(4)
+
+    assert not any("lacks a signature" in line for line in outcome.lines), "three of the four others are enough"
+    await run.train()
+    await run.rekey(1)
+    assert "lacks a signature" in capsys.readouterr().err
+
+
+@in_virtual_time
 async def test_resting_run_records_a_request() -> None:
     charter = shrink_charter(founded_charter("plain"), chunks=1)
     run = Consortium(change_charter(charter, run={"rests_after_plan": True}, lr_decay={"tokens": 1}))
