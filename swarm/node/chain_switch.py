@@ -437,7 +437,8 @@ class ChainSwitch:
         """Prepare to delete the old chain's files, if the founders have given it up because of withdrawn data."""
         ctx = self.ctx
         restarts = [read_restart(document, ctx.run) for document in ctx.inbox.restarts]
-        withdrawals = {*ctx.run.rules.revoked.withdrawals, *head.rules.revoked.withdrawals}
+        known_rules = ctx.replica.rulebook.upcoming.rules  # No record may carry the statement yet.
+        withdrawals = {*known_rules.revoked.withdrawals, *head.rules.revoked.withdrawals}
         if await self.cleanup.plan(fork_round, restarts, withdrawals):
             with self.cleanup.warning_of_errors():
                 await self.partials.clear()  # An interrupted download may hold a whole base of the old chain.
