@@ -38,6 +38,7 @@ from swarm.charter.amendment import (
 from swarm.charter.checks import fold_name
 from swarm.charter.cosigning import check_quorum, is_canonical_hex, signers
 from swarm.charter.documents import canonical
+from swarm.charter.former_keys import keys_for_epoch, keys_for_revocation, reserved_keys
 from swarm.charter.key_advice import excluded_peer_advice, replaced_key_advice
 from swarm.charter.key_change import KeyChange, KeyHistory, SignedKeyChange, has_signed_recovery_key, key_change_digest
 from swarm.charter.manifest import Charter, Member, RateDecay
@@ -57,7 +58,6 @@ from swarm.charter.revocation import (
 from swarm.charter.rules import MAX_MEMBERS
 from swarm.charter.signing import run_id
 from swarm.charter.withdrawal import Withdrawal
-from swarm.compat.former_keys import keys_for_epoch, keys_for_revocation, reserved_keys
 from swarm.errors import CharterError, PassportError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId

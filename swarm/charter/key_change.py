@@ -60,7 +60,7 @@ class KeyChange(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     recovery_key: PeerId = PeerId("")
     """The recovery key from now on. It is set exactly if `serial` is 0."""
     former_keys: tuple[PeerId, ...] = ()
-    """Only in runs without the ordered log (`swarm.compat.former_keys`), as are `epoch` and `revocations`."""
+    """Only in runs without the ordered log (`swarm.charter.former_keys`), as are `epoch` and `revocations`."""
     peers: tuple[PeerId, ...]
     """The peers whose passports stay valid although a former key has signed them."""
     epoch: int

@@ -17,6 +17,7 @@ from swarm.charter import restart as restarts
 from swarm.charter.amendment import AMENDMENT_DOMAIN, Amendment, SignedAmendment, amendment_bytes, check_amendment
 from swarm.charter.cosigning import Signature, is_canonical_hex, verify_signature, with_signature
 from swarm.charter.epochs import Rules, amendment_signers, check_members_keep_keys, revocation_signers
+from swarm.charter.former_keys import revocations_to_keep, with_earlier_signatures
 from swarm.charter.key_change import KeyHistory, SignedKeyChange, draft_key_change, sign_key_change
 from swarm.charter.manifest import Charter, Member
 from swarm.charter.needs import replaces_keys
@@ -30,7 +31,6 @@ from swarm.charter.revocation import (
     revocation_bytes,
 )
 from swarm.compat.charters import with_log_if_readable, with_raised_needs
-from swarm.compat.former_keys import revocations_to_keep, with_earlier_signatures
 from swarm.errors import CharterError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
