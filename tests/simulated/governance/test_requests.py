@@ -133,7 +133,7 @@ async def test_finished_run_records_a_request_while_a_quorum_stays_and_keeps_its
 @in_virtual_time
 async def test_no_record_after_the_last_round_has_updates() -> None:
     run = await start_consortium(4)
-    await run.agree(partial(finish_run, 2), [0, 1, 2])
+    await run.agree(partial(finish_run, 3), [0, 1, 2])
     await asyncio.gather(*(peer.task for peer in run.peers.values()))
     load_record = run.peers[0].store.load_record
     trained_round = run.rules.last_round - 1  # The last one only scores the model.
