@@ -119,7 +119,7 @@ def describe_lost(lost: LostDecision, rules: Rules, file: Path) -> str:
                 remedy = f"It is recorded again once the admission of {change.member} is"
         case SignedRevocation(revocation=revocation):
             told = describe_revocation(revocation, lost.before)
-            remedy = f"To decide it again, a member types {sign}"
+            remedy = f"Once all peers are upgraded, a member types {sign}"
             if revocation.data is not None:
                 member = revocation.data.member
                 remedy = (
@@ -146,7 +146,7 @@ def _amendment_remedy(amendment: Amendment, before: Rules, rules: Rules, sign: s
     same_epoch = before.of_epoch(rules.epoch)
     if same_epoch is not None and same_epoch.digest == rules.digest:
         if before.epoch == rules.epoch:
-            return f"To decide it again, a member types {sign} before any other change of the charter"
+            return f"Once all peers are upgraded, and before any other change of the charter, a member types {sign}"
         return f"Restore the earlier lost amendments first. If it is still missing then, a member types {sign}"
 
     names = _missing_members(amendment, before, rules)

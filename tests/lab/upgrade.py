@@ -249,6 +249,9 @@ def repair_a_rollback(run: Consortium) -> None:
     lost_admission, lost_withdrawal = _lost_decisions(run, "ada")
     assert "tapestry run withdraw" in lost_withdrawal
 
+    for name in (SERVER, "bo", "cy"):
+        run.upgrade(name)
+        run.check_rounds(f"{name} upgrades", without=["eva"])
     assert run.steer("cy", *_command_in(lost_admission))["in_force"]
     run.upgrade("eva")
     run.check_rounds("cy signs the admission, and eva returns")
