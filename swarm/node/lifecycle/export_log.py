@@ -13,8 +13,8 @@ from pathlib import Path
 
 import msgspec
 
-from swarm.errors import StateError, UsageError
-from swarm.node.lifecycle.paths import default_state
+from swarm.errors import StateError
+from swarm.node.lifecycle.paths import state_home
 from swarm.storage.disk import read_file
 from swarm.versioning import serialization
 
@@ -32,11 +32,20 @@ class Exported(msgspec.Struct, frozen=True, kw_only=True):
 
 def log_folder() -> Path | None:
     """Return the log's folder, which is created if necessary, or None if this user cannot have one."""
-    with suppress(UsageError, OSError):
-        folder = Path(os.environ.get(FOLDER_VARIABLE) or default_state().with_name("exports"))
+    chosen = os.environ.get(FOLDER_VARIABLE)
+    home = state_home()
+    if chosen:
+        folder = Path(chosen)
+    elif home is not None:
+        folder = home / "exports"
+    else:
+        return None
+
+    try:
         folder.mkdir(mode=_OWNER_ONLY, parents=True, exist_ok=True)
-        return folder
-    return None
+    except OSError:
+        return None
+    return folder
 
 
 def log_export(run_id: str, path: Path, bases: Iterable[tuple[int, str]]) -> None:

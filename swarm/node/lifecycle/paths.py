@@ -48,15 +48,19 @@ def state_folder_for(run_id: str) -> Path:
 
 
 def default_state() -> Path:
-    """Return `$XDG_STATE_HOME/tapestry/default`, where the variable defaults to `~/.local/state`.
+    """Return the state folder of a peer that is given none. Raises `UsageError` if there is no place for it."""
+    home = state_home()
+    if home is None:
+        raise UsageError("this user has no home folder: say with --state where to keep things")
+    return home / "default"
 
-    Raises:
-        UsageError: There is neither that variable nor a home folder.
-    """
+
+def state_home() -> Path | None:
+    """Return `$XDG_STATE_HOME/tapestry`, where the variable defaults to `~/.local/state`, or None without either."""
     # platformdirs would ignore a relative XDG_STATE_HOME or HOME, under which peers have already stored keys and votes.
-    state_home = os.environ.get("XDG_STATE_HOME")
+    chosen = os.environ.get("XDG_STATE_HOME")
     try:
-        folder = Path(state_home) if state_home else Path.home() / ".local" / "state"
+        folder = Path(chosen) if chosen else Path.home() / ".local" / "state"
     except RuntimeError:  # HOME is unset and the system does not know this user, as happens in some containers.
-        raise UsageError("this user has no home folder: say with --state where to keep things") from None
-    return folder / "tapestry" / "default"
+        return None
+    return folder / "tapestry"
