@@ -36,7 +36,8 @@ def read_rules(charter: Path, documents: list[Path] | None) -> Rules:
         CharterError: The charter or a document is not valid, or the run has expired.
     """
     from swarm.storage.disk import read_file
-    from swarm.storage.documents import DocumentStore, decode_log
+    from swarm.storage.document_files import decode_log
+    from swarm.storage.documents import DocumentStore
     from swarm.storage.store import LOG_NAME
 
     genesis = Rules.genesis(verify_charter(files.read(charter)))

@@ -14,7 +14,8 @@ from swarm.charter.key_change import describe_key_change
 from swarm.charter.wording import describe_revocation
 from swarm.errors import TapestryError
 from swarm.node.lifecycle.paths import CHARTER_NAME
-from swarm.storage.documents import KEY_CHANGE, WITHDRAWAL, read_documents
+from swarm.storage.document_files import KEY_CHANGE, WITHDRAWAL
+from swarm.storage.documents import read_documents
 from swarm.storage.store import DiskStore
 
 _MAX_LISTED_WITHDRAWALS = 3

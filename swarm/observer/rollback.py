@@ -51,7 +51,8 @@ from swarm.net.transport import StreamLostError
 from swarm.observer.entrance import Entrance
 from swarm.observer.restorable import RestorableState, ask_for_states, restore_limit_s
 from swarm.observer.visitor_chain import BOOTSTRAP, VisitorChain
-from swarm.storage.documents import DocumentStore, describe_document
+from swarm.storage.document_files import describe_document
+from swarm.storage.documents import DocumentStore
 from swarm.storage.stored_chain import Archive
 from swarm.storage.tokens import TokensOnRecord
 from swarm.sync.records import fetch_records, peer_record_source

@@ -14,15 +14,13 @@ from contextlib import suppress
 from functools import lru_cache, reduce
 from pathlib import Path
 
-import msgspec
-
 from swarm import events
 from swarm.chain.log_heads import LogHeads
 from swarm.chain.position import carried_documents, stored_documents
 from swarm.chain.records import LoadRecord, value_in
 from swarm.charter.amendment import SignedAmendment
-from swarm.charter.epochs import Rules, SignedDocument, decode, digest_of
-from swarm.charter.key_change import SignedKeyChange, describe_key_change
+from swarm.charter.epochs import Rules, decode, digest_of
+from swarm.charter.key_change import SignedKeyChange
 from swarm.charter.log import (
     Accepted,
     AlreadyKnown,
@@ -35,12 +33,12 @@ from swarm.charter.log import (
     is_applied,
     is_due,
 )
-from swarm.charter.wording import describe_revocation
 from swarm.compat import unordered_documents
-from swarm.compat.lost_decisions import FormerLog, LostDecision, describe_lost, find_lost
+from swarm.compat.lost_decisions import FormerLog, LostDecision, describe_lost
 from swarm.errors import CharterError, ProtocolError, StateError
 from swarm.net import wire
-from swarm.storage.abandoned_records import read_former_logs
+from swarm.storage.document_files import StoredLog, damaged_log, decode_log, describe_document, file_name, kind_of
+from swarm.storage.former_logs import FormerLogs, read_former_logs
 from swarm.storage.memory_store import MemoryStore
 from swarm.storage.store import DiskStore, Store
 from swarm.versioning import serialization
@@ -53,23 +51,6 @@ _GUESSED_AT_ONCE = 256
 """In a run without the log, a message is read in parts of this many documents, because guessing an order is slow."""
 MAX_REPORTED = 256
 """The maximum number of different refusals that are reported, so that endless nonsense cannot fill a log."""
-_DIGEST_DIGITS_IN_NAME = 16
-# The kinds of document that a member issues alone, as events and file names spell them.
-KEY_CHANGE = "key change"
-WITHDRAWAL = "withdrawal"
-
-
-class StoredLog(msgspec.Struct, frozen=True, kw_only=True):
-    """The content of the file STATE/governance/log."""
-
-    version: int = 1
-    documents: tuple[bytes, ...]
-    """The entries of the log."""
-    heads: tuple[wire.Sealed, ...]
-    requests: tuple[str, ...]
-    """The digests of the requests, in the order of their arrival."""
-    former_logs: tuple[FormerLog, ...] = ()
-    """The earlier logs with entries that a restart has lost."""
 
 
 class DocumentStore:
@@ -89,9 +70,7 @@ class DocumentStore:
         """The digests of `held`."""
         self._followed = founding_rules.in_force
         """The rules of the chain that `follow_records` has read last."""
-        self._former_logs: tuple[FormerLog, ...] = ()
-        self._dismissed: set[str] = set()
-        """The digests of the lost decisions whose files the user has deleted."""
+        self._former_logs = FormerLogs(founding_rules)
         self._reported: set[str] = set()
         """The reasons of the refusals so far. Each is reported once, however often its document arrives."""
 
@@ -128,9 +107,8 @@ class DocumentStore:
 
     @property
     def lost(self) -> list[LostDecision]:
-        """The decisions that a restart has lost, and that are not settled yet. Nobody can dismiss a withdrawal."""
-        lost = find_lost(self._founding_rules, self._former_logs, self.newest)
-        return [entry for entry in lost if entry.withdrawal or digest_of(entry.data) not in self._dismissed]
+        """The decisions that a restart has lost, and that are not settled yet."""
+        return self._former_logs.lost(self.newest)
 
     def describe_lost(self, state: Path) -> list[str]:
         """Return a line on each lost decision, which names its file in the state folder `state`."""
@@ -208,16 +186,12 @@ class DocumentStore:
         # release has recorded them in another order after a rollback.
         earlier = self.log
         self._set_log(Log(self._founding_rules).extended(documents).extended(earlier.documents))
-        self._keep_former_log(FormerLog(documents=earlier.documents))
+        self._former_logs.keep(FormerLog(documents=earlier.documents), self.log.rules)
         for data in earlier.documents:
             if digest_of(data) not in self.log.digests:
                 told = describe_document(decode(data), earlier.rules)
                 advice = "was decided, but a restart has continued the run without it. Decide it again if you want it"
                 self._refuse(Rejected("refused", f"{told}: this {advice}"))
-
-    def _keep_former_log(self, former: FormerLog) -> None:
-        if former not in self._former_logs and find_lost(self._founding_rules, [former], self.log.rules):
-            self._former_logs += (former,)
 
     def _set_log(self, log: Log) -> None:
         """Adopt a longer log, and drop the requests that it has settled."""
@@ -332,7 +306,7 @@ class DocumentStore:
             self._announce(data, self.newest)
             self._requests = self._requests.plus(data)
         for data in waiting:
-            if data not in first and isinstance(self._judge(data), Accepted):
+            if data not in first and self._is_acceptable(data):
                 self._requests = self._requests.plus(data)
         self._digests = {digest_of(data) for data in self.held}
 
@@ -351,6 +325,9 @@ class DocumentStore:
             return verdict
         return unordered_documents.revise_verdict(verdict, self.log.rules, self.requests, data)
 
+    def _is_acceptable(self, data: bytes) -> bool:
+        return isinstance(self._judge(data), Accepted)
+
     def _announce(self, data: bytes, rules: Rules) -> None:
         """Report a document, unless it is held already."""
         digest = digest_of(data)
@@ -360,7 +337,7 @@ class DocumentStore:
         document = decode(data)
         member = document.change.member if isinstance(document, SignedKeyChange) else ""
         told = describe_document(document, rules)
-        self._sink(events.DocumentTaken(kind=_kind_of(document), digest=digest, told=told, member=member))
+        self._sink(events.DocumentTaken(kind=kind_of(document), digest=digest, told=told, member=member))
 
     def _refuse(self, verdict: Rejected | Equivocation) -> None:
         """Report a refusal, unless the same one has been reported."""
@@ -384,9 +361,7 @@ class DocumentStore:
         self._take_in_order(self.with_digests(stored.requests, files))
         self.scan_folder()
 
-        lost_before = find_lost(self._founding_rules, stored.former_logs, self.newest)
-        lost_files = self.with_digests([digest_of(lost.data) for lost in lost_before], files)
-        self._dismissed = {digest_of(lost.data) for lost in lost_before}.difference(map(digest_of, lost_files))
+        self._former_logs.dismiss_deleted(stored.former_logs, files, self.newest)
         self._in_files.update(set(files).intersection(self._kept_in_files()))
 
     def _restore_former_logs(self, files: Sequence[bytes]) -> None:
@@ -396,7 +371,7 @@ class DocumentStore:
             if not former.is_guessed:
                 self._set_log(self.log.extended(former.documents))
         for former in former_logs:
-            self._keep_former_log(former)
+            self._former_logs.keep(former, self.log.rules)
 
     def _kept_in_files(self) -> tuple[bytes, ...]:
         """Return the documents that have a file. That of a lost one is picked up as soon as it is valid again."""
@@ -420,21 +395,18 @@ class DocumentStore:
         """Adopt a log that this machine has saved. Its entries are verified again, but need no certificate."""
         log = _extend_cached(self.log, stored.documents)
         if len(log.documents) < len(stored.documents):
-            raise _damaged_log("an entry does not verify")
+            raise damaged_log("an entry does not verify")
         self._set_log(log)
-        self._former_logs = tuple(dict.fromkeys((*self._former_logs, *stored.former_logs)))
+        self._former_logs.add(stored.former_logs)
         self.take((), stored.heads)
 
     def scan_folder(self) -> list[bytes]:
         """Take the files in the state folder, and return the valid new ones."""
         known = set(self.held)
         files = [data for data in self._store.load_documents() if data not in known]
-        if self._former_logs:
-            # A lost decision has a report of its own, and its signers have not equivocated.
-            former_digests = [digest_of(data) for former in self._former_logs for data in former.documents]
-            former_files = set(self.with_digests(former_digests, files))
-            files = [data for data in files if data not in former_files or isinstance(self._judge(data), Accepted)]
-        self.take_unordered(files)
+        # A lost decision has a report of its own, and its signers have not equivocated.
+        former_files = set(self.with_digests(self._former_logs.digests, files))
+        self.take_unordered([data for data in files if data not in former_files or self._is_acceptable(data)])
         return [data for data in self.held if data not in known]
 
     async def save(self) -> None:
@@ -459,32 +431,15 @@ class DocumentStore:
 
     def _encode_log(self) -> bytes:
         requests = tuple(map(digest_of, self.requests))
-        return serialization.to_msgpack(
-            StoredLog(documents=self.log.documents, heads=self.heads, requests=requests, former_logs=self._former_logs)
-        )
+        former_logs = self._former_logs.logs
+        stored = StoredLog(documents=self.log.documents, heads=self.heads, requests=requests, former_logs=former_logs)
+        return serialization.to_msgpack(stored)
 
 
 @lru_cache(2)
 def _extend_cached(log: Log, documents: tuple[bytes, ...]) -> Log:
     """Verify a stored log. A command reads the same one several times, and thousands of bans take seconds."""
     return log.extended(documents)
-
-
-def decode_log(data: bytes | None) -> StoredLog:
-    """Decode the file STATE/governance/log, which is absent until there is a document. Raises `StateError`."""
-    if data is None:
-        return StoredLog(documents=(), heads=(), requests=())
-    try:
-        stored = msgspec.msgpack.decode(data, type=StoredLog)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise _damaged_log(str(error)) from None
-    if stored.version != 1:
-        raise StateError("the file governance/log was written by a newer release: upgrade this machine")
-    return stored
-
-
-def _damaged_log(cause: str) -> StateError:
-    return StateError(f"the file governance/log is damaged ({cause}): delete it, and it is restored from the run")
 
 
 def read_documents(founding_rules: Rules, state: Path) -> DocumentStore:
@@ -495,28 +450,3 @@ def read_documents(founding_rules: Rules, state: Path) -> DocumentStore:
     else:
         documents.load_log()
     return documents
-
-
-def file_name(data: bytes) -> str:
-    """Return the name of a document's file in STATE/governance."""
-    kind = _kind_of(decode(data)).replace(" ", "-")
-    return f"{kind}-{digest_of(data)[:_DIGEST_DIGITS_IN_NAME]}.json"
-
-
-def describe_document(document: SignedDocument, rules: Rules) -> str:
-    """Describe the effect of a document in one line."""
-    if isinstance(document, SignedKeyChange):
-        return describe_key_change(document.change)
-    if isinstance(document, SignedAmendment):
-        amendment = document.amendment
-        from_round = f" from round {amendment.from_round} on" if amendment.from_round > 1 else ""
-        return f"epoch {amendment.epoch}{from_round}: {amendment.reason}"
-    return describe_revocation(document.revocation, rules)
-
-
-def _kind_of(document: SignedDocument) -> str:
-    if isinstance(document, SignedKeyChange):
-        return KEY_CHANGE
-    if isinstance(document, SignedAmendment):
-        return "amendment"
-    return "revocation" if document.revocation.data is None else WITHDRAWAL

@@ -388,7 +388,7 @@ async def _state(
 async def _give_to_stopped_peers(document: bytes, states: Sequence[Path]) -> None:
     """Save the statement in the folders of peers that do not run, so that exports from there report it too."""
     from peers.running.state_folders import is_in_use
-    from swarm.storage.documents import file_name
+    from swarm.storage.document_files import file_name
     from swarm.storage.store import DiskStore
 
     for state in states:

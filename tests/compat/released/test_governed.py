@@ -24,7 +24,8 @@ from swarm.charter.withdrawal import Withdrawal, describe_withdrawal
 from swarm.identity.key import Identity
 from swarm.node.discovery.charters import apply_documents
 from swarm.storage.disk import read_file
-from swarm.storage.documents import DocumentStore, file_name
+from swarm.storage.document_files import file_name
+from swarm.storage.documents import DocumentStore
 from swarm.storage.past_rounds import record_reader
 from swarm.storage.store import DiskStore
 from tests.compat.released.stored_runs import CHARTER, StoredRun

@@ -9,7 +9,8 @@ from msgspec.structs import replace
 
 from swarm.errors import StateError
 from swarm.net import wire
-from swarm.storage.documents import DocumentStore, decode_log
+from swarm.storage.document_files import decode_log
+from swarm.storage.documents import DocumentStore
 from swarm.storage.memory_store import MemoryStore
 from tests.long import example_count
 from tests.simulation import peer_identity

@@ -20,7 +20,8 @@ from swarm.charter.log import Log
 from swarm.errors import StateError
 from swarm.identity.key import Identity
 from swarm.net import wire
-from swarm.storage.documents import MAX_AT_ONCE, MAX_REFUSED_AT_ONCE, DocumentStore, StoredLog, read_documents
+from swarm.storage.document_files import StoredLog
+from swarm.storage.documents import MAX_AT_ONCE, MAX_REFUSED_AT_ONCE, DocumentStore, read_documents
 from swarm.storage.rulebook import RoundRules, Rulebook
 from swarm.storage.store import DiskStore
 from tests.governing import make_amendment, make_revocation

@@ -1,22 +1,58 @@
-"""Reads from the state folder of a release before 0.12 what the members had decided before a rollback.
+"""Keeps the logs whose entries a restart has lost, and reads those of a release before 0.12 from its state folder.
 
-Those releases keep no log, but they set the abandoned records aside, which have the documents in their order. A second
+Such releases keep no log, but they set the abandoned records aside, which have the documents in their order. A second
 rollback may overwrite those records, and then only the documents' files remain. `swarm.compat.lost_decisions` compares
 the result with the rules in force.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 
 from swarm.chain.position import carried_documents, stored_digest
 from swarm.chain.records import Record, Value, value_digest
 from swarm.charter.epochs import Rules, digest_of
 from swarm.charter.log import Log
-from swarm.compat.lost_decisions import FormerLog
+from swarm.compat.lost_decisions import FormerLog, LostDecision, find_lost
 from swarm.compat.unordered_documents import guess_order
-from swarm.errors import ProtocolError
+from swarm.errors import CharterError, ProtocolError
 from swarm.net import wire
 from swarm.storage.store import Store
+
+
+class FormerLogs:
+    """The logs that one node had before a restart, as far as the run has lost some of their entries."""
+
+    def __init__(self, founding_rules: Rules) -> None:
+        self._founding_rules = founding_rules
+        self.logs: tuple[FormerLog, ...] = ()
+        self._dismissed: set[str] = set()
+        """The digests of the lost decisions whose files the user has deleted."""
+
+    @property
+    def digests(self) -> list[str]:
+        """The digests of all their entries."""
+        return [digest_of(data) for former in self.logs for data in former.documents]
+
+    def lost(self, rules: Rules) -> list[LostDecision]:
+        """Return the entries that these rules lack, unless the user has dismissed them. A withdrawal always stays."""
+        lost = find_lost(self._founding_rules, self.logs, rules)
+        return [entry for entry in lost if entry.withdrawal or digest_of(entry.data) not in self._dismissed]
+
+    def add(self, logs: Iterable[FormerLog]) -> None:
+        """Add logs that are not here yet."""
+        self.logs = tuple(dict.fromkeys((*self.logs, *logs)))
+
+    def keep(self, former: FormerLog, rules: Rules) -> None:
+        """Add a log if these rules lack any of its entries."""
+        if find_lost(self._founding_rules, [former], rules):
+            self.add([former])
+
+    def dismiss_deleted(self, saved_logs: Iterable[FormerLog], files: Iterable[bytes], rules: Rules) -> None:
+        """Dismiss the lost entries of logs that were saved earlier, if their files are gone."""
+        self._dismissed = {digest_of(lost.data) for lost in find_lost(self._founding_rules, saved_logs, rules)}
+        for data in files if self._dismissed else ():
+            with suppress(CharterError):
+                self._dismissed.discard(digest_of(data))
 
 
 def read_former_logs(founding_rules: Rules, store: Store, files: Sequence[bytes]) -> list[FormerLog]:
