@@ -93,8 +93,8 @@ class Restart(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     documents: tuple[str, ...] = ()
     """The digests of the governance documents with which the first new record must begin.
 
-    These are the entries of the log after `round`, so that a rollback leaves the rules alone, and the requests that
-    were waiting for a record, so that the founders can append to the log when its quorum is lost.
+    These are the entries of the log after `round`, so that a rollback leaves the rules alone. If the quorum is
+    lost, the founders also append the requests that were waiting for a record.
     """
 
 

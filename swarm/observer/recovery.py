@@ -107,7 +107,7 @@ class Recovery:
             witnesses=sorted(voter_set.witnesses.intersection(statuses).difference(new_voters)),
         )
         documents = await self._entrance.read_documents(self._chain, sorted(statuses)[:_MAX_ASKED])
-        restart = replace(restart, documents=documents.listed_by_restart(position.rules, position.round + 1))
+        restart = replace(restart, documents=documents.listed_by_recovery(position.rules, position.round + 1))
         # A request may have reached only this command, or a peer that is gone when the last founder has signed.
         await self._entrance.push_documents(documents, restart.peers)
         interrupted = self._chain.pending_restart

@@ -309,9 +309,7 @@ class Rollback:
         retraining = self._retraining_from(state.round)
         undoes = chain.end.round - state.round
         finish_from = self._finish_from_after(retraining)
-        documents = self._documents.listed_by_restart(chain.position(state.round).rules, self.head + 1)
-        # A request may have reached only this command, and the founders may take days to sign.
-        await self._entrance.push_documents(self._documents, self._present.intersection(voters))
+        documents = self._documents.listed_by_rollback(chain.position(state.round).rules)
         return replace(
             restart, undoes=undoes, epoch=epoch, retraining=retraining, finish_from=finish_from, documents=documents
         )
@@ -383,9 +381,7 @@ class Rollback:
             decision = describe_document(decode(omitted[0]), self.rules)
             raise StateError(f"this rollback would undo a later decision ({decision}). {_UNCHANGED}: begin it again")
         if not self._documents.can_supply(restored_rules, restart.documents):
-            raise StateError(
-                f"this rollback includes a request that has since become void. {_UNCHANGED}: begin it again"
-            )
+            raise StateError(f"this rollback lists a decision that no peer has. {_UNCHANGED}: begin it again")
 
     def _can_commit(self, restart: Restart, without: Collection[PeerId] = ()) -> bool:
         """Return whether those of a restart's voters that answer have a quorum, and a peer that can lead."""

@@ -130,8 +130,15 @@ class DocumentStore:
         due = [data for data in self.requests if is_due(data, round_number)]
         return apply_in_order(on_record, (*self.entries_after(on_record), *due))
 
-    def listed_by_restart(self, on_record: Rules, round_number: int) -> tuple[str, ...]:
-        """Return the `documents` of a new restart from a record with these rules, in a run at this round."""
+    def listed_by_rollback(self, on_record: Rules) -> tuple[str, ...]:
+        """Return the `documents` of a new rollback to a record with these rules.
+
+        They include no request. Rounds continue until the rollback is in force, and might record a conflicting one.
+        """
+        return tuple(map(digest_of, self.entries_after(on_record))) if self.log.rules.has_log else ()
+
+    def listed_by_recovery(self, on_record: Rules, round_number: int) -> tuple[str, ...]:
+        """Return the `documents` of a restart that replaces a lost quorum, and therefore appends the due requests."""
         if not self.log.rules.has_log:
             return ()  # Older peers would refuse the field.
         _, documents = self.upcoming(on_record, round_number)

@@ -19,7 +19,7 @@ from peers.cli.output import JsonFlag, print_result
 from swarm.charter import files
 from swarm.charter import restart as restarts
 from swarm.charter.documents import read_document, write_document
-from swarm.charter.epochs import Rules, digest_of
+from swarm.charter.epochs import Rules
 from swarm.charter.manifest import Charter
 from swarm.charter.restart import SignedRestart
 from swarm.charter.rules import check_voter_members
@@ -211,7 +211,6 @@ def _read_restart_point(charter: Charter, state: Path, round_number: int | None)
     newest_rules = documents.newest_after(last.rules)
     check_not_expired(newest_rules.charter, unix_s())
 
-    entries = documents.entries_after(target.rules)  # Requests are left out, since only this folder may have them.
     rollback: dict[str, int] = {}
     if target.round < last.round:
         rollback = rollback_fields(charter, undoes=last.round - target.round, epoch=last.rules.epoch)
@@ -223,7 +222,7 @@ def _read_restart_point(charter: Charter, state: Path, round_number: int | None)
         members=dict(target.voter_set.members),
         banned=_banned_peers(newest_rules, target, last),
         rollback=rollback,
-        documents=tuple(map(digest_of, entries)) if documents.log.rules.has_log else (),
+        documents=documents.listed_by_rollback(target.rules),
     )
 
 

@@ -3,6 +3,7 @@
 import asyncio
 from dataclasses import replace
 from functools import partial
+from unittest.mock import patch
 
 import pytest
 
@@ -14,7 +15,7 @@ from swarm import events
 from swarm.chain.position import ChainPosition, stored_position
 from swarm.chain.records import Record, Value
 from swarm.chain.restarts import read_restart
-from swarm.charter import epochs
+from swarm.charter import epochs, proposal
 from swarm.charter import restart as restarts
 from swarm.errors import ProtocolError
 from swarm.net import wire
@@ -23,7 +24,7 @@ from tests.charters import founded_charter, shrink_charter
 from tests.governing import change_charter, make_amendment
 from tests.simulated.consortium import Consortium, Decisions, start_consortium
 from tests.simulated.swarm_helpers import id_of, in_virtual_time, round_context, wait_until
-from tests.simulation import MEMBER_KEYS
+from tests.simulation import MEMBER_KEYS, peer_identity
 
 pytestmark = pytest.mark.usefixtures("simulated_date", "in_temporary_folder")
 
@@ -182,7 +183,12 @@ async def test_first_record_after_a_rollback_cannot_omit_an_entry() -> None:
 async def test_rollback_keeps_what_was_decided_while_it_awaited_signatures() -> None:
     run = await start_consortium(4)
     go_back = partial(restart._go_back, 0, or_earlier=True, keep_rate=True)
-    proposed = await run.command(0, go_back, check_founder)
+    # This request reaches only the command, and would make the withdrawal void if it came first.
+    history = run.rules.history_with(run.keys[3].peer_id)
+    change = proposal.new_key_change(run.rules, history, run.keys[3], key=peer_identity(600), term=0)
+    server = run.peers[0].engine.server
+    with patch.object(server, "documents_answer", lambda: wire.DocumentsAre((epochs.encode(change),))):
+        proposed = await run.command(0, go_back, check_founder)
     await run.withdraw(3)
     decided = Decisions.of(run.rules)
 

@@ -257,7 +257,7 @@ def test_a_restart_cannot_list_a_thiefs_request_that_a_recovery_has_since_made_v
     by_thief = ban(WITH_LOG, [OLD], peer=OWN_PEER)
     command = DocumentStore(WITH_LOG)
     command.take([by_thief])
-    listed = command.listed_by_restart(WITH_LOG, 1)
+    listed = command.listed_by_recovery(WITH_LOG, 1)
     assert listed == (digest_of(by_thief),)
     assert command.can_supply(WITH_LOG, listed)
 

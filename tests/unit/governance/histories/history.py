@@ -265,7 +265,7 @@ class History:
         if self.rollback is None:
             round_number = self.rng.randint(0, self.chain.head)
             command = await self.visit(self.rng.sample(self.nodes, 2))
-            listed = command.listed_by_restart(self.chain.rules[round_number], self.chain.head + 1)
+            listed = command.listed_by_rollback(self.chain.rules[round_number])
             self.rollback = _Rollback(round_number, listed)
             self.note("a rollback is planned", self.rollback)
             if self.rng.random() < 0.5:
@@ -295,7 +295,7 @@ class History:
         self.note("a quorum is lost" if known == self.decided else "a quorum is lost with its last decisions")
         self.decided = known
 
-        listed = command.listed_by_restart(self.chain.rules[-1], self.chain.head + 1)
+        listed = command.listed_by_recovery(self.chain.rules[-1], self.chain.head + 1)
         await self.restart_run(_Rollback(self.chain.head, listed), command, survivor)
 
     async def restart_run(self, restart: _Rollback, command: DocumentStore, holder: Peer | None = None) -> None:

@@ -13,7 +13,6 @@ from swarm.charter.revocation import Retractions
 from swarm.errors import CharterError
 from swarm.storage import documents, rulebook
 from swarm.storage.documents import DocumentStore
-from tests.long import lab_after
 from tests.unit.governance.histories.drawing import ACTIONS
 from tests.unit.governance.histories.history import play
 
@@ -29,9 +28,7 @@ PLANTED_FAULTS = {
     "former keys sign": (epochs, "keys_for_revocation", lambda charter, history, digest: history.keys),
     "a key change keeps all peers": (KeyHistory, "admits", lambda self, signer, peer: True),
     "a key change undoes an expulsion": (Retractions, "has_expelled", lambda self, history: False),
-    "a restart lists a void request": (DocumentStore, "can_supply", lambda self, on_record, listed: True),
 }
-"""The last one shows so rarely that CI leaves it out."""
 
 
 @pytest.fixture
@@ -50,7 +47,7 @@ def test_all_nodes_agree_with_the_model_whatever_is_decided() -> None:
 
 
 @pytest.mark.usefixtures("fresh_verdicts")
-@pytest.mark.parametrize("fault", lab_after(len(PLANTED_FAULTS) - 1, PLANTED_FAULTS))
+@pytest.mark.parametrize("fault", PLANTED_FAULTS)
 def test_a_planted_fault_is_caught(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(*PLANTED_FAULTS[fault])
 
