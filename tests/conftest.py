@@ -73,6 +73,12 @@ def commands_built_once() -> Iterator[None]:
 
 
 @pytest.fixture(scope="module", autouse=True)
+def default_ctrl_c() -> None:
+    """Undo the handler that a command or a script of an earlier test file has left in this process."""
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+@pytest.fixture(scope="module", autouse=True)
 def survivors_frozen() -> None:
     """Exclude the imports and caches of earlier test files from later garbage collections, to keep those short."""
     gc.collect()

@@ -223,8 +223,11 @@ async def test_a_flood_of_claims_does_not_stop_the_rounds(
 
 
 @in_virtual_time
-async def test_a_mean_of_too_few_members_is_not_committed_where_states_cross_borders() -> None:
+async def test_a_mean_of_too_few_members_is_not_committed_where_states_cross_borders(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     sim = Simulation(consortium_charter(3, regions=REGIONS, ceiling_s=30.0), seed=1)
+    monkeypatch.setattr("swarm.round.shortages._min_members", lambda run: 1)  # Honest peers would not even try.
 
     # Owners make no mean of only two members' updates.
     await start_peers(sim, (0, 1))

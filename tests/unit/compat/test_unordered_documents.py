@@ -6,12 +6,12 @@ from itertools import count, islice, permutations
 import pytest
 
 from swarm.chain.run import Run
-from swarm.charter import epochs, proposal
+from swarm.charter import epochs, former_keys, proposal
 from swarm.charter.epochs import Rules, apply_document, apply_record_documents
 from swarm.charter.key_change import KeyHistory
 from swarm.charter.log import apply_in_order
 from swarm.charter.manifest import Member
-from swarm.compat import former_keys, unordered_documents
+from swarm.compat import unordered_documents
 from swarm.identity.key import Identity
 from swarm.storage.documents import DocumentStore
 from swarm.storage.rulebook import RoundRules, Rulebook

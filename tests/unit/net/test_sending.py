@@ -149,7 +149,7 @@ def test_every_frame_that_travels_has_a_kind_in_the_ledger() -> None:
     nested_types = {"Vote", "Join", "Promise", "Roster", "Proposal", "Announcement", "RelayKey", "Value", "Record"}
     nested_types |= {"Name", "MeanMade", "QualityVote", "PartsKept", "AllKept", "SelfMask", "Summary", "ScoreReport"}
     nested_types |= {"Proposed", "Endorsed", "Invited", "Reply"}
-    nested_types |= {"ServerAddresses", "FinishNotice"}
+    nested_types |= {"ServerAddresses", "FinishNotice", "LogHead"}
     nested_types |= {"Endorsement", "PartSent", "InputList", "OwnerStatements", "SelfMasks"}
     # These belong to the transport, like libp2p's handshake and DHT calls. `AuditedDHT` records announcements.
     session_types = {"SessionProof", "StoreEntry", "EntryStored", "GetEntries", "EntriesAre"}
