@@ -19,7 +19,15 @@ from tests.charters import consortium_charter
 from tests.governing import change_charter
 from tests.legacy_charters import legacy_charter
 from tests.long import LONG, lab_after
-from tests.simulated.swarm_helpers import finish_and_check, id_of, ids_of, in_virtual_time, partition, swarm_events
+from tests.simulated.swarm_helpers import (
+    finish_and_check,
+    id_of,
+    ids_of,
+    in_virtual_time,
+    partition,
+    round_context,
+    swarm_events,
+)
 from tests.simulation import UPDATE_TOKENS, Simulation
 
 FOR_EVER_S = 1e6
@@ -137,9 +145,11 @@ async def test_a_death_among_slow_peers_makes_no_attempt_fail_and_nobody_late() 
     training_times = [takes_s(seconds) for seconds in (10.0, 10.0, 100.0, 100.0, 100.0)]
     sim = await start_unequal_peers(consortium_charter(5, ceiling_s=30.0), training_times)
     await sim.until_round(1, 0, within_s=115.0)
-    survivors = (0, 1, 2, 3)
+    next_leader = round_context(sim, 0).ballot(1).leader  # Its death would rightly cost an attempt.
+    victim = next(number for number in (4, 3) if id_of(number) != next_leader)
+    survivors = tuple(number for number in sim.peers if number != victim)
 
-    sim.kill(4)
+    sim.kill(victim)
     await sim.until_round(2, *survivors, within_s=110.0)
 
     commit = sim.peers[0].events_of(events.RoundCommitted)[-1]

@@ -170,9 +170,9 @@ def test_only_the_option_faults_turns_on_verification_and_a_witness_can_be_the_f
     output = tapestry("charter", "new", "tolerant.toml", *NEW_CHARTER[3:], *four_votes, "--faults", 1)
 
     usual = read_charter()
-    assert (usual.quorum.faults, usual.reduce.verified, usual.needs) == (0, False, "0.10")
+    assert (usual.quorum.faults, usual.reduce.verified, usual.needs) == (0, False, "0.12")
     tolerant = read_charter("tolerant.toml")
-    assert (tolerant.quorum.faults, tolerant.reduce.verified, tolerant.needs) == (1, True, "0.11")
+    assert (tolerant.quorum.faults, tolerant.reduce.verified, tolerant.needs) == (1, True, "0.12")
     assert "a round needs 3 of 4 votes" in output
 
 
