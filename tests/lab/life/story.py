@@ -254,7 +254,7 @@ class Life:
         """Invite a newcomer, let it join, and have these members sign its admission."""
         values = {"lyon=FR": f"{name}={NEWCOMERS[name]}"}
         invited = sponsors[0].machine.run(from_manual("guides/members.md", "tapestry run invite", values))
-        newcomer = Member(self._machines[name], invited.read(r"(tapestry join \w+)"), trains=False)
+        newcomer = Member(self._machines[name], invited.read(rf"{name}: (tapestry join \w+)"), trains=False)
 
         def is_proposed() -> bool:
             latest = sponsors[0].events_of(events.MembersAwaited)[-1:]
