@@ -5,7 +5,7 @@ after another, until the rest need its vote. So in a run with `quorum.faults`, a
 keeps its voters, and the round's value lists them. Only an amendment or a revocation takes such a vote away.
 
 A member that has *stopped* cleanly, by signing that its peers leave, gives up its vote as soon as the others have
-enough votes to tolerate the charter's faults. Until then it is listed in the same way.
+enough votes to tolerate as many faults without it. Until then it is listed in the same way.
 
 A member that has a peer in the roster votes through that peer, and its missing ones are dropped. Its dialable ones stay
 only if all the other members that could lead the next round may be faulty.

@@ -259,7 +259,7 @@ class VoterSet:
         absent = list_kept(offline)
         next_voters = VoterSet.after(run, roster, self, absent=absent)
         for member in sorted(stopped_members):
-            if next_voters.has_enough_votes(run):
+            if next_voters.has_votes_for(self.faults_to_keep(run)):
                 break
             offline |= {peer for peer in stopped if member_of.get(peer) == member}
             absent = list_kept(offline)
@@ -271,15 +271,20 @@ class VoterSet:
             return absent
         return list_kept(offline | leaving)
 
-    def has_enough_votes(self, run: Run, without: Set[PeerId] = frozenset()) -> bool:
-        """Return whether these voters, less some peers, tolerate as many faults as the run's members together do.
+    def faults_to_keep(self, run: Run) -> int:
+        """Return the tolerance that a clean stop must not lower: the present one, unless the rules now allow less."""
+        return min(self.faults, faults.fault_tolerance(run.charter, run.rules.revoked).faults)
+
+    def has_votes_for(self, fault_count: int, without: Set[PeerId] = frozenset()) -> bool:
+        """Return whether these voters, less some peers, have enough votes to tolerate this many faults.
 
         The volunteers' joint vote does not count, because it is lost as soon as they are offline.
         """
-        members = {member for peer, member in self.members if peer not in without} - {OPEN_MEMBER}
-        unnamed = self.voters - dict(self.members).keys() - without
-        votes = len(members) + len(unnamed)
-        return faults.max_faults(votes) >= faults.fault_tolerance(run.charter, run.rules.revoked).faults
+        member_of = dict(self.members)
+        peers = {peer for peer in self.peers - without if member_of.get(peer) != OPEN_MEMBER}
+        # Beside volunteers alone, witnesses have no votes of their own.
+        votes = assign_vote_weights(peers, self.witnesses - without, member_of).total if peers else 0
+        return faults.max_faults(votes) >= fault_count
 
     def _list_absent(self, run: Run, peers: Iterable[PeerId], stopped: Set[PeerId]) -> tuple[AbsentVoter, ...]:
         """Return the entries of those among some voters that the rules still admit."""

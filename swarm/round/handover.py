@@ -81,9 +81,12 @@ def _describe_handover(ctx: Context) -> str:
 
 def keeps_vote(ctx: Context) -> bool:
     """Return whether this peer stays a voter when it stops, because the others alone would tolerate fewer faults."""
-    if not (ctx.is_voter and ctx.voter_set.faults and ctx.run.rules.has_log):
+    voter_set = ctx.voter_set
+    if not (ctx.is_voter and voter_set.faults and ctx.run.rules.has_log):
         return False
-    return ctx.me in ctx.voter_set.stopped or not ctx.voter_set.has_enough_votes(ctx.run, without={ctx.me})
+    if ctx.me in voter_set.stopped:
+        return True
+    return not voter_set.has_votes_for(voter_set.faults_to_keep(ctx.run), without={ctx.me})
 
 
 def _offline_voters(ctx: Context) -> frozenset[PeerId]:

@@ -11,6 +11,7 @@ from swarm.node import proposals
 from swarm.node.reporting.progress import ProgressReporter
 from swarm.telemetry.waiting import describe_pause
 from tests.charters import consortium_charter
+from tests.governing import change_charter
 from tests.simulated.chaos.interrupt import say_goodbye
 from tests.simulated.features.helpers import ONE_CHUNK, SHORT_ROUND_S
 from tests.simulated.swarm_helpers import (
@@ -134,6 +135,21 @@ async def test_stopped_member_keeps_its_vote_only_while_the_run_needs_it() -> No
     await sim.start(4)
     await until_counted(sim, {0, 1, 2, 4})
     assert voting_peers(sim, 0) == {0, 1, 2, 4}
+    await finish_and_check(sim)
+
+
+@in_virtual_time
+async def test_voters_that_tolerate_no_fault_hand_over_so_that_any_member_can_resume_the_run() -> None:
+    """Three of the four members vote, as after `run recover`."""
+    charter = consortium_charter(3, members=4, round_s=SHORT_ROUND_S, elements=ONE_CHUNK, ceiling_s=10.0)
+    sim = await start_swarm(change_charter(charter, quorum={"faults": 1}), until_round=1)
+
+    await say_goodbye(sim, 2)
+    await say_goodbye(sim, 1)
+    assert voting_peers(sim, 0) == {0}
+
+    await sim.start(3)
+    await until_counted(sim, {0, 3})
     await finish_and_check(sim)
 
 

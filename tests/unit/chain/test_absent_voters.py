@@ -1,6 +1,7 @@
 """Tests which voters keep their vote when a leader leaves them out, or when they stop cleanly."""
 
 from collections.abc import Collection, Set
+from dataclasses import replace
 
 import pytest
 
@@ -13,6 +14,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from tests.charters import consortium_charter
 from tests.governing import change_charter
+from tests.simulation import peer_identity
 from tests.unit.chain.samples import small_charter
 
 RUN = Run(
@@ -73,17 +75,20 @@ def test_stopped_trainers_leave_their_members_vote_to_its_server() -> None:
     assert next_voters.peers == set(SERVERS)
 
 
-def voters_after_stops(run: Run, leaving: Collection[int], *, has_volunteer: bool = False) -> VoterSet:
-    """Return the voters after a first round in which the genesis peers with these numbers leave."""
+def voters_after_stops(
+    run: Run, leaving: Collection[int], *, has_volunteer: bool = False, voters: VoterSet | None = None
+) -> VoterSet:
+    """Return the voters after a round of `voters`, or of all genesis peers, in which those with these numbers leave."""
     genesis = run.charter.genesis
+    voters = voters or VoterSet.genesis(run)
     participants = [
         Participant(peer, member, "", contributes=True, dialable=True, tokens=1, leaves=number in leaving)
         for number, (peer, member) in enumerate(zip(genesis.peers, genesis.members, strict=True))
+        if peer in voters.peers
     ]
     if has_volunteer:
         participants.append(Participant(PeerId("stranger"), OPEN_MEMBER, "", contributes=True, dialable=True, tokens=1))
     roster = Roster(1, wire.Ballot(1, genesis.peers[0]), tuple(participants), weights=(1,) * len(participants))
-    voters = VoterSet.genesis(run)
     return VoterSet.after(run, roster, voters, absent=voters.absent_from(run, roster))
 
 
@@ -100,6 +105,37 @@ def test_clean_stops_lower_no_tolerance_and_keep_no_spare_vote_while_rounds_can_
 
     assert next_voters.faults == faults
     assert next_voters.vote_weights.total == votes
+
+
+@pytest.mark.parametrize(("members", "faults", "voters", "tolerated"), [(4, 1, 3, 0), (7, 2, 5, 1)])
+def test_stopped_member_gives_up_its_vote_if_the_others_tolerate_as_many_faults_without_it(
+    members: int, faults: int, voters: int, tolerated: int
+) -> None:
+    """Not all members vote, as after `run recover`."""
+    run = Run(consortium_charter(members, members=members, faults=faults))
+    genesis = VoterSet.genesis(run)
+    peers = run.charter.genesis.peers[:voters]
+    member_of = {peer: member for peer, member in genesis.members if peer in peers}
+    recovered = replace(genesis, peers=frozenset(peers), members=frozenset(member_of.items()))
+    assert recovered.faults == tolerated
+
+    next_voters = voters_after_stops(run, [0], voters=recovered)
+
+    assert next_voters.peers == set(peers[1:])
+    assert next_voters.faults == tolerated
+
+
+@pytest.mark.parametrize(("leaving", "has_volunteer"), [([1], False), ([0, 1], True)])
+def test_stopped_members_keep_their_votes_if_the_witnesses_would_otherwise_lose_theirs(
+    leaving: list[int], *, has_volunteer: bool
+) -> None:
+    witnesses = tuple(peer_identity(number).peer_id for number in range(10, 14))
+    run = Run(consortium_charter(2, members=2, witnesses=witnesses, faults=1))
+
+    next_voters = voters_after_stops(run, leaving, has_volunteer=has_volunteer)
+
+    assert next_voters.stopped == {run.charter.genesis.peers[number] for number in leaving}
+    assert next_voters.faults == 1
 
 
 def test_volunteers_do_not_replace_the_vote_of_a_stopped_member() -> None:
