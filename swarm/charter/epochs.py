@@ -204,10 +204,12 @@ class Rules:
 
     def may_revoke_alone(self, key: PeerId, count: int = 1) -> bool:
         """Return whether a member's key has room in its quota for this many more revocations."""
+        if not self.charter.quorum.faults:
+            return True
         history = self.history_with(key)
         keys = {key} if history is None else reserved_keys(self.charter, history)
         revocations = sum(revocation.key in keys for revocation in self.revoked.entries)
-        return not self.charter.quorum.faults or revocations + count <= MAX_OWN_REVOCATIONS
+        return revocations + count <= MAX_OWN_REVOCATIONS
 
     def has_overtaken(self, change: KeyChange) -> bool:
         """Return whether these rules have another key change in the place of this one, or have passed over it."""

@@ -16,7 +16,8 @@ A member also uses a revocation to state that it has withdrawn data (`withdrawal
 """
 
 import hashlib
-from dataclasses import dataclass, replace
+from bisect import bisect
+from dataclasses import dataclass, field, replace
 from functools import cached_property, lru_cache
 
 import msgspec
@@ -83,7 +84,7 @@ def revocation_bytes(revocation: Revocation) -> bytes:
     return canonical(serialization.to_builtins(revocation), "revocation")
 
 
-@lru_cache(2 * MAX_REVOCATIONS)  # Every new entry changes the digest of the whole list.
+@lru_cache(2 * MAX_REVOCATIONS)
 def revocation_digest(revocation: Revocation) -> str:
     """Return the SHA-256 of a revocation without its signatures, in hex."""
     return hashlib.sha256(revocation_bytes(revocation)).hexdigest()
@@ -120,22 +121,30 @@ def describe_scope(revocation: Revocation) -> str:
     return f"all passports by {revocation.key} are"
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class Retractions:
-    """All that has been taken back in a run: passports by revocations, data by withdrawals, and keys by key changes."""
+    """All that has been taken back in a run: passports by revocations, data by withdrawals, and keys by key changes.
+
+    Add entries only with `plus`. It extends the private indexes, which are too slow to rebuild for every log entry.
+    """
 
     entries: frozenset[Revocation] = frozenset()
     key_changes: tuple[SignedKeyChange, ...] = ()
     """The verified changes of all members, in the order in which they were applied."""
+    _entry_digests: tuple[str, ...] = field(default=(), compare=False, repr=False)
+    """The digests of the entries, sorted."""
+    _scopes: frozenset[tuple[str, str, str]] = field(default=frozenset(), compare=False, repr=False)
+    """The key, peer and passport of each entry that withdraws passports, where an empty string means any."""
+    _final: "Retractions | None" = field(default=None, compare=False, repr=False)
+    """The final entries, or None if all are final."""
 
     @cached_property
     def digest(self) -> bytes:
         """The SHA-256 over the sorted digests of the entries and of the key changes, or empty if there are none."""
         if not (self.entries or self.key_changes):
             return b""
-        entry_digests = sorted(map(revocation_digest, self.entries))
         change_digests = sorted(key_change_digest(signed.change) for signed in self.key_changes)
-        return hashlib.sha256("".join((*entry_digests, *change_digests)).encode()).digest()
+        return hashlib.sha256("".join((*self._entry_digests, *change_digests)).encode()).digest()
 
     def history_of(self, member: Member) -> KeyHistory:
         """Return the keys of one of the charter's members."""
@@ -157,10 +166,10 @@ class Retractions:
         """Return whether all passports that a member has signed for one peer are withdrawn."""
         return self.has_peer(history.key, peer) or any(self.final.has_peer(key, peer) for key in history.keys)
 
-    @cached_property
+    @property
     def final(self) -> "Retractions":
         """The list with only those entries that no key change undoes."""
-        return Retractions(frozenset(entry for entry in self.entries if entry.is_final))
+        return self if self._final is None else self._final
 
     @cached_property
     def of_passports(self) -> frozenset[Revocation]:
@@ -191,7 +200,7 @@ class Retractions:
 
     def reason_for(self, signed: SignedPassport, history: KeyHistory | None = None) -> str:
         """Return the reason of an entry that covers this passport, or an empty string if there is none."""
-        reasons = [entry.reason for entry in self.entries if Retractions(frozenset({entry})).withdraws(signed, history)]
+        reasons = [entry.reason for entry in self.entries if NO_RETRACTIONS.plus(entry).withdraws(signed, history)]
         return min(reasons, default="")
 
     def has_key(self, key: PeerId) -> bool:
@@ -204,7 +213,23 @@ class Retractions:
 
     def plus(self, revocation: Revocation) -> "Retractions":
         """Return the list with one more entry."""
-        return replace(self, entries=self.entries | {revocation})
+        if revocation in self.entries:
+            return self
+
+        digest = revocation_digest(revocation)
+        index = bisect(self._entry_digests, digest)
+        digests = (*self._entry_digests[:index], digest, *self._entry_digests[index:])
+
+        scopes = self._scopes
+        if revocation.data is None:
+            scopes |= {(revocation.key, revocation.peer, revocation.passport)}
+
+        final = self._final
+        if not revocation.is_final:
+            final = self.final
+        elif final is not None:
+            final = final.plus(revocation)
+        return replace(self, entries=self.entries | {revocation}, _entry_digests=digests, _scopes=scopes, _final=final)
 
     def with_key_change(self, signed: SignedKeyChange) -> "Retractions":
         """Return the list with one more key change, which the caller has verified."""
@@ -217,11 +242,6 @@ class Retractions:
             first_key = signed.change.first_key
             changes[first_key] = (*changes.get(first_key, ()), signed)
         return changes
-
-    @cached_property
-    def _scopes(self) -> frozenset[tuple[str, str, str]]:
-        """The key, peer and passport of each entry, where an empty string means any."""
-        return frozenset((entry.key, entry.peer, entry.passport) for entry in self.of_passports)
 
     @cached_property
     def _keys_with_single_passports(self) -> frozenset[str]:

@@ -2,6 +2,7 @@
 
 import asyncio
 import shutil
+from functools import reduce
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -115,7 +116,7 @@ def rules_stating(*statements: Withdrawal) -> Rules:
         Revocation(run_id=RULES.run_id, key=MEMBER_KEYS[0].peer_id, reason="why", data=statement)
         for statement in statements
     ]
-    return Rules(RULES.run_id, RULES.charter, revoked=Retractions(frozenset(revocations)))
+    return Rules(RULES.run_id, RULES.charter, revoked=reduce(Retractions.plus, revocations, Retractions()))
 
 
 def begin_guard(data: tuple[DataUsed, ...], *statements: Withdrawal) -> WithdrawalGuard:
