@@ -259,7 +259,7 @@ inline vote(voter, ballot, value) {
     fi
 }
 
-/* ---- The next round: VoterSet.after, and DocumentStore.record in swarm/storage/documents.py ---- */
+/* ---- The next round: VoterSet.after, and LogReplica.record in swarm/storage/log_replica.py ---- */
 
 inline take_record() {
     printf("the next round begins\n");

@@ -10,7 +10,7 @@ from peers.cli.output import print_message
 from swarm.charter import epochs, files
 from swarm.charter.documents import read_document
 from swarm.charter.epochs import MAX_DOCUMENT_BYTES, Rules, SignedDocument
-from swarm.charter.log import Equivocation, Rejected
+from swarm.charter.log import Refusal, Rejected
 from swarm.charter.signing import check_not_expired, verify_charter
 from swarm.clock import unix_s
 from swarm.errors import CharterError
@@ -65,7 +65,7 @@ def read_governance_document(path: Path) -> SignedDocument:
     return epochs.decode(read_document(path, MAX_DOCUMENT_BYTES, CharterError))
 
 
-def _report_refusals(refusals: list[Rejected | Equivocation], rules: Rules) -> None:
+def _report_refusals(refusals: list[Refusal], rules: Rules) -> None:
     """Raise `CharterError` for a refused document, or only mention it if a key change may be the cause.
 
     A state folder can still hold what a thief has signed with a key that has lost since.

@@ -10,8 +10,9 @@ nodes need not agree on them: the leader of an attempt chooses the ones that its
 
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
-from functools import cached_property
+from dataclasses import dataclass, replace
+from functools import cached_property, reduce
+from typing import Self
 
 from swarm.charter.amendment import MAX_EPOCH, SignedAmendment
 from swarm.charter.epochs import QuotaError, Rules, amendment_signers, apply_document, decode, digest_of
@@ -21,6 +22,8 @@ from swarm.errors import CharterError
 from swarm.identity.peer_id import PeerId
 
 MAX_DOCUMENTS = MAX_EPOCH + MAX_REVOCATIONS
+MAX_REFUSED_AT_ONCE = 64
+"""After this many invalid documents, the rest of a message is ignored."""
 
 
 def is_applied(rules: Rules, data: bytes) -> bool:
@@ -104,44 +107,85 @@ class Equivocation:
     reason: str
 
 
-Verdict = Accepted | AlreadyKnown | Rejected | Equivocation
+Refusal = Rejected | Equivocation
+Verdict = Accepted | AlreadyKnown | Refusal
 
 
 @dataclass(frozen=True)
 class Requests:
-    """The documents that wait at one node for a record, in the order of their arrival."""
+    """A log, and the documents that wait at one node to enter it, in the order of their arrival."""
 
+    log: Log
     newest: Rules
-    """The rules once all of them are recorded."""
+    """The rules once all requests are recorded."""
     unscheduled: Rules
     """The same without the amendments that name a later round, since those may wait for a long time."""
     documents: tuple[bytes, ...] = ()
+    digests: frozenset[str] = frozenset()
 
     @classmethod
-    def after(cls, log: Log) -> "Requests":
+    def after(cls, log: Log) -> Self:
         """Return an empty list of requests that follows a log."""
-        return cls(log.rules, log.rules)
+        return cls(log, log.rules, log.rules)
 
-    def plus(self, data: bytes) -> "Requests":
-        """Return the list with one more request."""
+    @property
+    def held(self) -> tuple[bytes, ...]:
+        """The entries of the log, followed by the requests."""
+        return (*self.log.documents, *self.documents)
+
+    def plus(self, data: bytes) -> Self:
+        """Return the list with one more request, without judging it. It replaces a copy with other signatures."""
+        digest = digest_of(data)
+        if digest in self.digests:
+            return self.replaced_by(other for other in self.documents if digest_of(other) != digest).plus(data)
+
         newest, _ = apply_in_order(self.newest, [data])
         unscheduled = self.unscheduled
         if is_due(data, round_number=1):
             unscheduled, _ = apply_in_order(unscheduled, [data])
-        return Requests(newest, unscheduled, (*self.documents, data))
+        documents = (*self.documents, data)
+        digests = self.digests | {digest}
+        return replace(self, newest=newest, unscheduled=unscheduled, documents=documents, digests=digests)
 
-    def judge(self, data: bytes, held: Sequence[bytes]) -> Verdict:
-        """Decide what to do with a document that has just arrived at a node, which holds the documents `held`."""
+    def replaced_by(self, documents: Iterable[bytes]) -> Self:
+        """Return a list of these requests instead, without judging them."""
+        return reduce(type(self).plus, documents, self.after(self.log))
+
+    def plus_valid(self, documents: Iterable[bytes], max_refused: int = MAX_DOCUMENTS) -> tuple[Self, list[Refusal]]:
+        """Return the list with those of the documents that are valid at their turn, and the verdicts on the others."""
+        requests = self
+        refusals: list[Refusal] = []
+        for data in documents:
+            verdict = requests.judge(data)
+            if isinstance(verdict, Accepted):
+                requests = requests.plus(data)
+            elif not isinstance(verdict, AlreadyKnown):
+                refusals.append(verdict)
+            if len(refusals) >= max_refused:
+                break
+        return requests, refusals
+
+    def plus_received(self, documents: Sequence[bytes]) -> tuple[Self, list[Refusal]]:
+        """Like `plus_valid`, for the documents in another node's message."""
+        return self.plus_valid(documents, MAX_REFUSED_AT_ONCE)
+
+    def plus_waiting(self, documents: Sequence[bytes]) -> Self:
+        """Return the list with those requests of a shorter log that can still be recorded."""
+        requests, _ = self.plus_valid(documents)
+        return requests
+
+    def judge(self, data: bytes) -> Verdict:
+        """Decide what to do with a document that has just arrived."""
         try:
             document = decode(data)
         except CharterError as error:
             return Rejected("malformed", str(error))
         if is_applied(self.newest, data) or is_applied(self.unscheduled, data):
             return AlreadyKnown()
-        if len(held) >= MAX_DOCUMENTS:
+        if len(self.log.documents) + len(self.documents) >= MAX_DOCUMENTS:
             return Rejected("too_many", f"{MAX_DOCUMENTS} documents are held here, and that is the most")
         if isinstance(document, SignedAmendment):
-            return judge_amendment(self.newest, held, data)
+            return judge_amendment(self.newest, self.held, data)
 
         try:
             apply_document(self.newest, data)

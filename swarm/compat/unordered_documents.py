@@ -1,8 +1,8 @@
 """Guesses the order of governance documents as releases before 0.12 do, for runs that have not adopted the ordered log.
 
 Peers of those releases put a document in force as soon as they have it, and derive the same rules from the same set.
-To share a round with them, a peer must therefore accept the same requests (`revise_verdict`) and choose the same ones
-for a record (`choose`). Recorded documents are never guessed, in any run.
+To share a round with them, a peer must therefore accept the same requests (`UnorderedRequests`) and choose the same
+ones for a record (`choose`). Recorded documents are never guessed, in any run.
 
 A revocation applies immediately, but a departure waits for the epoch that it names, because the amendments up to that
 may need its signer.
@@ -19,7 +19,9 @@ not list. A stolen key therefore cannot sign those, even where no record shows w
 from collections import Counter
 from collections.abc import Iterable, Sequence, Set
 from contextlib import suppress
+from functools import reduce
 from itertools import islice
+from typing import Self, TypeVar
 
 from swarm.charter.amendment import Amendment, SignedAmendment
 from swarm.charter.epochs import (
@@ -33,7 +35,19 @@ from swarm.charter.epochs import (
     revocation_signers,
 )
 from swarm.charter.key_change import KeyChange, SignedKeyChange
-from swarm.charter.log import Accepted, AlreadyKnown, Equivocation, Rejected, Verdict, apply_in_order, judge_amendment
+from swarm.charter.log import (
+    MAX_REFUSED_AT_ONCE,
+    Accepted,
+    AlreadyKnown,
+    Equivocation,
+    Log,
+    Refusal,
+    Rejected,
+    Requests,
+    Verdict,
+    apply_in_order,
+    judge_amendment,
+)
 from swarm.charter.revocation import SignedRevocation
 from swarm.errors import CharterError
 from swarm.identity.peer_id import PeerId
@@ -41,6 +55,62 @@ from swarm.identity.peer_id import PeerId
 MAX_RIVAL_KEY_CHANGES = 4
 """How many different changes one key may sign for the same position. Beyond that, only a recorded one applies."""
 _KEY_CHANGE_RANK = 2
+_GUESSED_AT_ONCE = 256
+"""A message is read in parts of this many documents, because guessing an order is slow."""
+
+_Requests = TypeVar("_Requests", bound=Requests)
+
+
+def requests_after(log: Log) -> Requests:
+    """Return an empty list of requests that follows a log, of the kind that its rules ask for."""
+    return Requests.after(log) if log.rules.has_log else UnorderedRequests.after(log)
+
+
+class UnorderedRequests(Requests):
+    """The requests that an older peer would hold, including those that lose to earlier ones."""
+
+    def plus_received(self, documents: Sequence[bytes]) -> tuple[Self, list[Refusal]]:
+        """Take the documents in a message, which an older node sends in any order."""
+        requests = self
+        refusals: list[Refusal] = []
+        for start in range(0, len(documents), _GUESSED_AT_ONCE):
+            requests, refused = plus_unordered(requests, documents[start : start + _GUESSED_AT_ONCE])
+            refusals += refused
+            if len(refusals) >= MAX_REFUSED_AT_ONCE:
+                break
+        return requests, refusals
+
+    def plus_waiting(self, documents: Sequence[bytes]) -> Self:
+        """Keep every request that a later document could still make valid."""
+        outvoted = _find_outvoted(self.log.rules, documents)
+        return reduce(type(self).plus, (data for data in documents if data not in outvoted), self)
+
+    def judge(self, data: bytes) -> Verdict:
+        """Revise the verdict that the order of arrival leads to, because an older peer has its own limits."""
+        verdict = super().judge(data)
+        is_unacceptable = isinstance(verdict, Rejected) and verdict.code in ("malformed", "too_many")
+        if is_unacceptable or isinstance(verdict, AlreadyKnown):
+            return verdict
+        if digest_of(data) in self.digests:
+            is_signed_again = isinstance(verdict, Accepted) and data not in self.documents
+            return verdict if is_signed_again else AlreadyKnown()
+
+        older_verdict = _judge(self.log.rules, self.documents, data)
+        is_over_limit = isinstance(older_verdict, Rejected) and older_verdict.code == "too_many"
+        return older_verdict if is_over_limit or isinstance(older_verdict, Accepted) else verdict
+
+
+def plus_unordered(requests: _Requests, documents: Sequence[bytes]) -> tuple[_Requests, list[Refusal]]:
+    """Like `Requests.plus_valid`, for documents whose order is unknown."""
+    # One document may become valid only through another, so refused ones are tried again while any is accepted.
+    guessed = guess_order(requests.newest, documents)
+    while True:
+        extended, refusals = requests.plus_valid(guessed)
+        if extended is requests or not refusals:
+            return extended, refusals
+        requests = extended
+        accepted = set(requests.documents)
+        guessed = [data for data in guessed if data not in accepted]
 
 
 def guess_order(rules: Rules, documents: Sequence[bytes]) -> list[bytes]:
@@ -223,7 +293,7 @@ def _needs_more_signatures(rules: Rules, document: SignedDocument, over_quota: S
     return len(revocation_signers(document, rules.member_keys)) < rules.threshold
 
 
-def find_outvoted(on_record: Rules, held: Iterable[bytes]) -> list[bytes]:
+def _find_outvoted(on_record: Rules, held: Iterable[bytes]) -> list[bytes]:
     """Return the held amendments and key changes that can never apply.
 
     These are the amendments whose epoch has another one in the commit records (`on_record`), all that follow them, and
@@ -245,27 +315,6 @@ def find_outvoted(on_record: Rules, held: Iterable[bytes]) -> list[bytes]:
         if has_lost_its_epoch or amendment.previous in losers:
             losers[digest_of(data)] = data
     return list(losers.values())
-
-
-def revise_verdict(verdict: Verdict, rules: Rules, held: Sequence[bytes], data: bytes) -> Verdict:
-    """Return the verdict on a new document, given the one that the order of arrival leads to.
-
-    An older peer also keeps a document that loses to an earlier one, and applies its own limits.
-
-    Args:
-        rules: The rules of the log.
-        held: The requests that this node has already accepted.
-    """
-    is_unacceptable = isinstance(verdict, Rejected) and verdict.code in ("malformed", "too_many")
-    if is_unacceptable or isinstance(verdict, AlreadyKnown):
-        return verdict
-    if digest_of(data) in map(digest_of, held):
-        is_signed_again = isinstance(verdict, Accepted) and data not in held
-        return verdict if is_signed_again else AlreadyKnown()
-
-    older_verdict = _judge(rules, held, data)
-    is_over_limit = isinstance(older_verdict, Rejected) and older_verdict.code == "too_many"
-    return older_verdict if is_over_limit or isinstance(older_verdict, Accepted) else verdict
 
 
 def _judge(rules: Rules, held: Sequence[bytes], data: bytes) -> Verdict:

@@ -27,6 +27,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.transport import StreamLostError
 from swarm.observer.entrance import ASK_LIMIT_S, Entrance
+from swarm.observer.restart_documents import listed_by_recovery
 from swarm.observer.visitor_chain import BOOTSTRAP, VisitorChain
 from swarm.round.halting import HALTED
 from swarm.storage.documents import DocumentStore
@@ -107,7 +108,7 @@ class Recovery:
             witnesses=sorted(voter_set.witnesses.intersection(statuses).difference(new_voters)),
         )
         documents = await self._entrance.read_documents(self._chain, sorted(statuses)[:_MAX_ASKED])
-        restart = replace(restart, documents=documents.listed_by_recovery(position.rules, position.round + 1))
+        restart = replace(restart, documents=listed_by_recovery(documents, position.rules, position.round + 1))
         # A request may have reached only this command, or a peer that is gone when the last founder has signed.
         await self._entrance.push_documents(documents, restart.peers)
         interrupted = self._chain.pending_restart

@@ -49,6 +49,7 @@ from swarm.net import wire
 from swarm.net.nat.relay import MAX_JOINED_PER_PEER
 from swarm.net.transport import StreamLostError
 from swarm.observer.entrance import Entrance
+from swarm.observer.restart_documents import can_supply, listed_by_rollback, omitted_by_restart
 from swarm.observer.restorable import RestorableState, ask_for_states, restore_limit_s
 from swarm.observer.visitor_chain import BOOTSTRAP, VisitorChain
 from swarm.storage.document_files import describe_document
@@ -309,7 +310,7 @@ class Rollback:
         retraining = self._retraining_from(state.round)
         undoes = chain.end.round - state.round
         finish_from = self._finish_from_after(retraining)
-        documents = self._documents.listed_by_rollback(chain.position(state.round).rules)
+        documents = listed_by_rollback(self._documents, chain.position(state.round).rules)
         return replace(
             restart, undoes=undoes, epoch=epoch, retraining=retraining, finish_from=finish_from, documents=documents
         )
@@ -376,11 +377,11 @@ class Rollback:
     def _refuse_if_it_omits_a_decision(self, restart: Restart) -> None:
         """Raise StateError if the rules would change, because of a decision that was recorded after the planning."""
         restored_rules = self._chain.position(min(restart.round, self.head)).rules
-        omitted = self._documents.omitted_by_restart(restored_rules, restart.documents)
+        omitted = omitted_by_restart(self._documents, restored_rules, restart.documents)
         if omitted:
             decision = describe_document(decode(omitted[0]), self.rules)
             raise StateError(f"this rollback would undo a later decision ({decision}). {_UNCHANGED}: begin it again")
-        if not self._documents.can_supply(restored_rules, restart.documents):
+        if not can_supply(self._documents, restored_rules, restart.documents):
             raise StateError(f"this rollback lists a decision that no peer has. {_UNCHANGED}: begin it again")
 
     def _can_commit(self, restart: Restart, without: Collection[PeerId] = ()) -> bool:

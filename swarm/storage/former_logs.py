@@ -47,6 +47,23 @@ class FormerLogs:
         if find_lost(self._founding_rules, [former], rules):
             self.add([former])
 
+    def restore(self, log: Log, store: Store, files: Sequence[bytes]) -> Log:
+        """If an earlier release has written the folder, return the log with what that had recorded before a rollback.
+
+        The entries that are no longer valid are kept as lost ones.
+        """
+        is_from_earlier_release = not self._founding_rules.has_log and store.load_log() is None
+        if not is_from_earlier_release or not (files or log.documents):
+            return log
+
+        former_logs = read_former_logs(self._founding_rules, store, files)
+        for former in former_logs:
+            if not former.is_guessed:
+                log = log.extended(former.documents)
+        for former in former_logs:
+            self.keep(former, log.rules)
+        return log
+
     def dismiss_deleted(self, saved_logs: Iterable[FormerLog], files: Iterable[bytes], rules: Rules) -> None:
         """Dismiss the lost entries of logs that were saved earlier, if their files are gone."""
         self._dismissed = {digest_of(lost.data) for lost in find_lost(self._founding_rules, saved_logs, rules)}

@@ -194,6 +194,7 @@ def _read_restart_point(charter: Charter, state: Path, round_number: int | None)
     from swarm.chain.position import ChainPosition, walk_stored_chain
     from swarm.chain.restarts import next_term
     from swarm.chain.run import Run
+    from swarm.observer.restart_documents import listed_by_rollback
     from swarm.storage.documents import read_documents
     from swarm.storage.past_rounds import record_reader
 
@@ -222,7 +223,7 @@ def _read_restart_point(charter: Charter, state: Path, round_number: int | None)
         members=dict(target.voter_set.members),
         banned=_banned_peers(newest_rules, target, last),
         rollback=rollback,
-        documents=documents.listed_by_rollback(target.rules),
+        documents=listed_by_rollback(documents, target.rules),
     )
 
 

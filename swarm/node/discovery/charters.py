@@ -10,6 +10,9 @@ from multiaddr import Multiaddr
 
 from swarm.chain.run import Run
 from swarm.charter import files, signing
+from swarm.charter.amendment import SignedAmendment
+from swarm.charter.epochs import decode
+from swarm.charter.log import is_applied
 from swarm.charter.manifest import Charter
 from swarm.errors import CharterError, NetworkError, ProtocolError
 from swarm.net import wire
@@ -108,7 +111,8 @@ async def apply_documents(run: Run, answers: Sequence[wire.DocumentsAre], store:
     theirs.record(documents.log.documents)
     theirs.take_answers(answers)
     if theirs.newest.epoch > documents.newest.epoch:
-        documents.drop_amendments_outside(theirs.newest)
+        amendments = [data for data in documents.requests if isinstance(decode(data), SignedAmendment)]
+        documents.drop({data for data in amendments if not is_applied(theirs.newest, data)})
 
     documents.take_answers(answers)
     await documents.save()

@@ -350,7 +350,7 @@ def test_a_banned_peer_is_no_voter_even_if_only_it_has_the_state() -> None:
         restart = await client.plan(4)
         assert restart.peers == (second_server,)
 
-        round_context(sim, 1).replica.rulebook.document_store.hold([sign_ban(sim, 3)])
+        round_context(sim, 1).replica.rulebook.document_store.put_first([sign_ban(sim, 3)])
         await client.refresh()
 
         with pytest.raises(NetworkError, match="away or banned"):

@@ -52,7 +52,7 @@ def amendment_refusal(rules: Rules, signers: Sequence[Identity] = ALL, **changes
 def judge(document: bytes, after: Sequence[bytes] = ()) -> log.Verdict:
     """Return the verdict on a document at a node with an empty log, which holds the requests `after`."""
     requests = reduce(log.Requests.plus, after, log.Requests.after(log.Log(FOUNDING)))
-    return requests.judge(document, after)
+    return requests.judge(document)
 
 
 def decode_amendment(document: bytes) -> SignedAmendment:
@@ -292,7 +292,7 @@ def test_two_amendments_for_one_epoch_are_an_equivocation_unless_one_is_forged()
 
     assert isinstance(judgement, log.Equivocation)
     assert judgement.both == {member.peer_id for member in ALL}, "these members have signed both"
-    assert isinstance(after_commit.judge(rival, [first]), log.Equivocation)
+    assert isinstance(after_commit.judge(rival), log.Equivocation)
     assert isinstance(judge(forged_rival, after=[first]), log.Rejected)
 
 

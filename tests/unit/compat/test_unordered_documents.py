@@ -9,7 +9,7 @@ from swarm.chain.run import Run
 from swarm.charter import epochs, former_keys, proposal
 from swarm.charter.epochs import Rules, apply_document, apply_record_documents
 from swarm.charter.key_change import KeyHistory
-from swarm.charter.log import apply_in_order
+from swarm.charter.log import Log, apply_in_order
 from swarm.charter.manifest import Member
 from swarm.compat import unordered_documents
 from swarm.identity.key import Identity
@@ -90,7 +90,8 @@ def test_of_two_changes_with_the_same_key_one_wins_everywhere_and_a_record_settl
     winner, loser = sorted((change(RULES, OLD, NEW), change(RULES, OLD, THIEF)), key=epochs.digest_of)
 
     assert received([winner, loser]) == received([loser, winner]) == apply_document(RULES, winner)
-    assert unordered_documents.find_outvoted(apply_record_documents(RULES, [loser], 1), [winner, loser]) == [winner]
+    after_record = unordered_documents.requests_after(Log(RULES).extended([loser]))
+    assert after_record.plus_waiting([winner, loser]).documents == (loser,)
 
 
 def test_too_many_rivals_cancel_each_other() -> None:

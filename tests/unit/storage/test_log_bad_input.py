@@ -16,12 +16,14 @@ from swarm.chain.log_heads import MAX_HEADS
 from swarm.chain.run import Run
 from swarm.charter import cosigning
 from swarm.charter.epochs import digest_of
-from swarm.charter.log import Log
+from swarm.charter.log import MAX_REFUSED_AT_ONCE, Log
 from swarm.errors import StateError
 from swarm.identity.key import Identity
 from swarm.net import wire
+from swarm.observer.restart_documents import can_supply, listed_by_recovery
 from swarm.storage.document_files import StoredLog
-from swarm.storage.documents import MAX_AT_ONCE, MAX_REFUSED_AT_ONCE, DocumentStore, read_documents
+from swarm.storage.documents import DocumentStore, read_documents
+from swarm.storage.log_replica import MAX_AT_ONCE
 from swarm.storage.rulebook import RoundRules, Rulebook
 from swarm.storage.store import DiskStore
 from tests.governing import make_amendment, make_revocation
@@ -257,13 +259,13 @@ def test_a_restart_cannot_list_a_thiefs_request_that_a_recovery_has_since_made_v
     by_thief = ban(WITH_LOG, [OLD], peer=OWN_PEER)
     command = DocumentStore(WITH_LOG)
     command.take([by_thief])
-    listed = command.listed_by_recovery(WITH_LOG, 1)
+    listed = listed_by_recovery(command, WITH_LOG, 1)
     assert listed == (digest_of(by_thief),)
-    assert command.can_supply(WITH_LOG, listed)
+    assert can_supply(command, WITH_LOG, listed)
 
     command.record([change(WITH_LOG, RECOVERY, NEW)])
 
-    assert not command.can_supply(WITH_LOG, listed)
+    assert not can_supply(command, WITH_LOG, listed)
 
 
 # --- the file governance/log ------------------------------------------------------------------------------------------

@@ -15,6 +15,7 @@ from swarm.charter.epochs import Rules, RulesId, digest_of
 from swarm.errors import CharterError
 from swarm.net import wire
 from swarm.node.discovery.charters import apply_documents
+from swarm.observer.restart_documents import can_supply, listed_by_recovery, listed_by_rollback, omitted_by_restart
 from swarm.storage.documents import DocumentStore
 from swarm.storage.memory_store import MemoryStore
 from tests.unit.governance.histories import model
@@ -265,7 +266,7 @@ class History:
         if self.rollback is None:
             round_number = self.rng.randint(0, self.chain.head)
             command = await self.visit(self.rng.sample(self.nodes, 2))
-            listed = command.listed_by_rollback(self.chain.rules[round_number])
+            listed = listed_by_rollback(command, self.chain.rules[round_number])
             self.rollback = _Rollback(round_number, listed)
             self.note("a rollback is planned", self.rollback)
             if self.rng.random() < 0.5:
@@ -274,7 +275,7 @@ class History:
         rollback, self.rollback = self.rollback, None
         command = await self.visit(self.nodes)
         restored = self.chain.rules[rollback.round]
-        if command.omitted_by_restart(restored, rollback.listed) or not command.can_supply(restored, rollback.listed):
+        if omitted_by_restart(command, restored, rollback.listed) or not can_supply(command, restored, rollback.listed):
             self.note("a rollback is refused")
             return
         is_second = len(self.decided.decided) > len(self.recorded[-1].decided)
@@ -295,7 +296,7 @@ class History:
         self.note("a quorum is lost" if known == self.decided else "a quorum is lost with its last decisions")
         self.decided = known
 
-        listed = command.listed_by_recovery(self.chain.rules[-1], self.chain.head + 1)
+        listed = listed_by_recovery(command, self.chain.rules[-1], self.chain.head + 1)
         await self.restart_run(_Rollback(self.chain.head, listed), command, survivor)
 
     async def restart_run(self, restart: _Rollback, command: DocumentStore, holder: Peer | None = None) -> None:
