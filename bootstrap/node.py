@@ -24,6 +24,7 @@ from multiaddr import Multiaddr
 
 from bootstrap.invite_secret import SecretAdmission
 from bootstrap.listening import Announce, ListeningReport, invite_addresses, sign_addresses
+from bootstrap.lost_entries import describe_conflict
 from bootstrap.opening import POLL_EVERY_S, Opening
 from bootstrap.reconnecting import keep_reconnecting
 from swarm import events
@@ -35,6 +36,7 @@ from swarm.charter import passport as passports
 from swarm.charter.documents import read_document
 from swarm.charter.epochs import Rules
 from swarm.charter.passport import Passport
+from swarm.charter.rules import OPEN_MEMBER
 from swarm.charter.signing import check_not_expired, verify_charter
 from swarm.clock import unix_s
 from swarm.compat.charters import min_release
@@ -155,6 +157,7 @@ class BootstrapNode:
         self._admission = SecretAdmission.load(charter)
         self._documents = DocumentStore(self._run.rules, self._store, sink)
         self._documents.load()
+        self._has_reported_conflict = False
         check_not_expired(self._run_now.charter, unix_s())
 
         self._address_book = AddressBook(state / ADDRESSES_NAME, self._identity.peer_id, self._log)
@@ -363,10 +366,20 @@ class BootstrapNode:
                 await stream.send(wire.FinishIs(self._finish_notices.signed))
             case wire.PushDocuments(documents, heads):
                 self._documents.take(documents, heads)
+                self._report_conflict(request, passport)
                 await self._documents.save()
 
             case _:
                 await self._answer_as_witness(stream, request)
+
+    def _report_conflict(self, push: wire.PushDocuments, sender: Passport) -> None:
+        """Tell the operator once if a member's log conflicts with this node's, unless records will settle that."""
+        if self._has_reported_conflict or self._witness.chain.position.round or sender.member == OPEN_MEMBER:
+            return
+        warning = describe_conflict(self._documents, push, self._state)
+        if warning:
+            self._has_reported_conflict = True
+            self._sink(events.Note(text=warning, is_warning=True))
 
     def _take_finish_notice(self, signed: wire.Sealed) -> wire.Missing | wire.Refusal:
         """Keep a peer's notice that the run has finished, and return the answer."""

@@ -100,6 +100,12 @@ class LogHeads:
             self._vouched.append(_Vouched(member, log.rules.in_force, length, sealed))
 
 
+def signed_length(heads: Sequence[wire.Sealed]) -> int:
+    """Return the length of the longest log that any of these heads claims, without verifying it."""
+    groups = _group_by_rules(heads[:MAX_HEADS], min_length=0)
+    return max((wire.decode(group[0].payload, wire.LogHead).length for group in groups.values()), default=0)
+
+
 def _group_by_rules(heads: Sequence[wire.Sealed], min_length: int) -> dict[RulesId, list[wire.Sealed]]:
     """Group well-formed heads of at least this length by the rules that they name, without verifying them."""
     groups: dict[RulesId, list[wire.Sealed]] = {}
