@@ -11,6 +11,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable
 from contextlib import closing
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
@@ -35,17 +36,47 @@ class Link:
     """How many bytes may be in flight in one direction of a stream before its sender waits."""
 
 
+class _Transfer(NamedTuple):
+    """A frame on its way through limited links."""
+
+    sender: "StreamEnd"
+    frame: bytes
+    later_pipes: "list[_Pipe]"
+
+
 class _Pipe:
-    """One direction of a peer's link, which all of its bulk streams share: frames go through it one after another."""
+    """One direction of a peer's link, which all of its bulk streams share: frames go through it one after another.
 
-    def __init__(self, bytes_per_s: float) -> None:
-        self._bytes_per_s = bytes_per_s
-        self._free_s = 0.0
+    Frames that wait for an uplink are still in their sender's process, so they stop and die with it. A real kernel
+    takes only a fraction of a frame in advance (`swarm.net.tcp.pipe`), for which the frame in transit stands.
+    """
 
-    def finish_time_s(self, now_s: float, size_bytes: int) -> float:
-        """Queue a frame that arrives now, and return the time at which it will have passed through."""
-        self._free_s = max(self._free_s, now_s) + size_bytes / self._bytes_per_s
-        return self._free_s
+    def __init__(self, bytes_per_s: float, is_paused: Callable[[], bool] = lambda: False) -> None:
+        self.bytes_per_s = bytes_per_s
+        self._is_paused = is_paused
+        self._waiting: deque[_Transfer] = deque()
+        self._is_busy = False
+
+    def add(self, transfer: _Transfer) -> None:
+        self._waiting.append(transfer)
+        self.start_next()
+
+    def start_next(self) -> None:
+        """Begin to carry the first waiting frame, unless the pipe is busy or paused."""
+        if self._is_busy or not self._waiting or self._is_paused():
+            return
+        self._is_busy = True
+        transfer = self._waiting.popleft()
+        asyncio.get_running_loop().call_later(len(transfer.frame) / self.bytes_per_s, self._finish, transfer)
+
+    def _finish(self, transfer: _Transfer) -> None:
+        self._is_busy = False
+        transfer.sender.pass_through(transfer.frame, transfer.later_pipes)
+        self.start_next()
+
+    def drop_waiting(self) -> None:
+        while self._waiting:
+            self._waiting.popleft().sender.note_left_pipes()
 
 
 class MemoryNetwork:
@@ -81,8 +112,9 @@ class MemoryNetwork:
         self._slowness: dict[PeerId, float] = {}
         self.rates_bps: dict[PeerId, tuple[int, int]] = {}
         """The upload and download rate that each peer's transport reports."""
-        self._pipes: dict[PeerId, tuple[_Pipe, _Pipe]] = {}
-        """The uplink and the downlink of each peer whose link is limited."""
+        self._uplinks: dict[PeerId, _Pipe] = {}
+        self._downlinks: dict[PeerId, _Pipe] = {}
+        """The two directions of each link that is limited."""
         self.limits_bps: dict[PeerId, int] = {}
 
     def transport(self, peer: PeerId, *, dialable: bool = True) -> "MemoryTransport":
@@ -98,18 +130,25 @@ class MemoryNetwork:
         """End the peer's process: all its streams break, and new ones are refused."""
         self._deaths[peer] += 1
         self.handlers.pop(peer, None)
+        if peer in self._uplinks:
+            self._uplinks[peer].drop_waiting()
         for end in list(self._ends.pop(peer, ())):
             end.close()
         for task in self._serving.pop(peer, {}):
             task.cancel()
 
     def freeze(self, peer: PeerId) -> None:
-        """Stop the peer without closing its streams, as SIGSTOP does. Frames to and from it wait until `thaw`."""
+        """Stop the peer without closing its streams, as SIGSTOP does.
+
+        Frames to and from it wait until `thaw`, except for those that have left it already.
+        """
         self._frozen.add(peer)
 
     def thaw(self, peer: PeerId) -> None:
         self._frozen.discard(peer)
         self._thawed.fire()
+        if peer in self._uplinks:
+            self._uplinks[peer].start_next()
 
     def slow(self, peer: PeerId, factor: float) -> None:
         """Make frames to and from the peer take `factor` times as long. A factor of 1 restores the normal speed."""
@@ -121,18 +160,21 @@ class MemoryNetwork:
         Other streams ignore the limit. A test's model is so small that a request to join a round would otherwise take
         as long as a chunk.
         """
-        self._pipes[peer] = _Pipe(bytes_per_s), _Pipe(bytes_per_s)
+        if peer in self._uplinks:
+            self._uplinks[peer].bytes_per_s = bytes_per_s
+            self._downlinks[peer].bytes_per_s = bytes_per_s
+        else:
+            self._uplinks[peer] = _Pipe(bytes_per_s, is_paused=lambda: peer in self._frozen)
+            self._downlinks[peer] = _Pipe(bytes_per_s)
         self.limits_bps[peer] = int(8 * bytes_per_s)
 
     def pipes_between(self, source: PeerId, target: PeerId) -> list[_Pipe]:
         """Return the limited links that a bulk frame passes through, in order."""
         pipes: list[_Pipe] = []
-        if source in self._pipes:
-            uplink, _ = self._pipes[source]
-            pipes.append(uplink)
-        if target in self._pipes:
-            _, downlink = self._pipes[target]
-            pipes.append(downlink)
+        if source in self._uplinks:
+            pipes.append(self._uplinks[source])
+        if target in self._downlinks:
+            pipes.append(self._downlinks[target])
         return pipes
 
     def declare_rates(self, peer: PeerId, up_bps: int, down_bps: int) -> None:
@@ -291,6 +333,7 @@ class StreamEnd:
         await network.until_thawed(self.local, self.remote)
         while self._in_flight_bytes > network.link.window_bytes and not self._closed:
             await self._changed.wait()
+            await network.until_thawed(self.local)  # It may have been frozen while it waited.
         if self._closed:
             raise StreamLostError(f"stream to {self.remote} is closed")
 
@@ -302,7 +345,7 @@ class StreamEnd:
         elif pipes:
             self._in_flight_bytes += len(frame)
             self._in_pipes += 1
-            self._pass_through(frame, pipes)
+            self.pass_through(frame, pipes)
             return
         self._arrive_at(loop.time() + travel_s, frame)
 
@@ -312,15 +355,17 @@ class StreamEnd:
         self._in_flight_bytes += len(frame)
         asyncio.get_running_loop().call_at(self._last_arrival_s, self._arrive, frame)
 
-    def _pass_through(self, frame: bytes, pipes: list[_Pipe]) -> None:
+    def pass_through(self, frame: bytes, pipes: list[_Pipe]) -> None:
         """Send a frame through the remaining limited links, one after the other, and then deliver it."""
-        loop = asyncio.get_running_loop()
         if pipes:
-            finish_s = pipes[0].finish_time_s(loop.time(), len(frame))
-            loop.call_at(finish_s, self._pass_through, frame, pipes[1:])
+            pipes[0].add(_Transfer(self, frame, pipes[1:]))
             return
-        self._in_pipes -= 1
         self._arrive(frame)
+        self.note_left_pipes()
+
+    def note_left_pipes(self) -> None:
+        """Note that a frame has arrived or was dropped. The last one of a closed stream closes the other end."""
+        self._in_pipes -= 1
         if self._closed and not self._in_pipes:
             self.other.close()
 
@@ -353,7 +398,7 @@ class StreamEnd:
         self._network.forget(self)
         self._changed.fire()
         if self._in_pipes:
-            return  # `_pass_through` closes the other end after the last frame
+            return  # `note_left_pipes` closes the other end after the last frame
         # The other end closes after the frames that are still on their way.
         loop = asyncio.get_running_loop()
         loop.call_at(max(self._last_arrival_s, loop.time()) + self._network.link.min_latency_s, self.other.close)

@@ -7,7 +7,6 @@ import asyncio
 
 import pytest
 
-from benchmarks.memory_network import StreamEnd
 from swarm import events
 from swarm.charter.manifest import Deadlines
 from tests.long import LAB, LONG, lab_after
@@ -19,8 +18,8 @@ BILLION = 10**9
 SMALLEST_MODEL = BILLION // 4
 """Its parts take longer than a fixed ceiling on a link of 20 Mbit/s. Simulating longer transfers costs more."""
 VICTIM = 2
-MAX_NOTICE_S = 20.0
-"""How soon after its last frame has arrived a silent peer must be given up, for a model of any size."""
+MAX_NOTICE_S = 30.0
+"""How soon a silent peer must be given up, for a model of any size."""
 
 
 @pytest.mark.parametrize(
@@ -74,20 +73,6 @@ async def test_a_link_that_is_five_times_slower_is_waited_for(parameters: int, p
         await finish_and_check(sim)
 
 
-def note_arrivals_from_victim(monkeypatch: pytest.MonkeyPatch) -> list[float]:
-    """Return a list that gets the time of each arrival. At this scale, frames under way take many seconds to drain."""
-    arrivals_s: list[float] = []
-    arrive = StreamEnd._arrive
-
-    def arrive_and_note(end: StreamEnd, frame: bytes) -> None:
-        if end.local == id_of(VICTIM):
-            arrivals_s.append(asyncio.get_running_loop().time())
-        arrive(end, frame)
-
-    monkeypatch.setattr(StreamEnd, "_arrive", arrive_and_note)
-    return arrivals_s
-
-
 async def wait_until_victim_is_given_up(peer: SimPeer) -> float:
     """Return the time at which a peer stops waiting for the victim as an owner of chunks."""
     while True:
@@ -108,15 +93,13 @@ async def wait_until_victim_is_given_up(peer: SimPeer) -> float:
 )
 @LONG
 @in_virtual_time
-async def test_a_peer_that_dies_or_hangs_is_noticed_by_its_silence(
-    fault: str, parameters: int, mbit_s: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    arrivals_s = note_arrivals_from_victim(monkeypatch)
+async def test_a_peer_that_dies_or_hangs_is_noticed_by_its_silence(fault: str, parameters: int, mbit_s: int) -> None:
     sim = LargeModelSimulation(parameters, mbit_s=mbit_s, peers=4)
     with sim.real_costs():
         await sim.start_all()
         await sim.until_reducing(1, for_s=30)
 
+        fault_at_s = asyncio.get_running_loop().time()
         if fault == "kill":
             sim.kill(VICTIM)
         else:
@@ -126,6 +109,6 @@ async def test_a_peer_that_dies_or_hangs_is_noticed_by_its_silence(
         await sim.until_round(1, *survivors, within_s=PATIENCE_S)
 
         last_noticed_at_s = max(await noticing)
-        assert last_noticed_at_s - arrivals_s[-1] < MAX_NOTICE_S
+        assert last_noticed_at_s - fault_at_s < MAX_NOTICE_S
         assert sim.left_out(1) <= {VICTIM}
         await finish_and_check(sim)
