@@ -337,10 +337,12 @@ def test_one_bad_source_delays_a_newcomer_only_by_seconds(answer: Answer) -> Non
 
 
 def test_newcomer_reports_progress_and_resumes_after_an_interruption() -> None:
+    chain = long_chain()  # Its first call runs an event loop of its own.
+
     async def main() -> None:
-        sources = make_sources(long_chain())
+        sources = make_sources(chain)
         source = await sources.add(50)
-        sources.network.limit_link(source, 4 * len(long_chain()[0].record))  # four records a second
+        sources.network.limit_link(source, 4 * len(chain[0].record))  # four records a second
 
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(sources.catch_up([source]), timeout=30)
@@ -349,9 +351,9 @@ def test_newcomer_reports_progress_and_resumes_after_an_interruption() -> None:
         assert any(f"of {ROUNDS}" in note for note in sources.notes())
 
         caught_up = await sources.catch_up([source])
-        assert_same_head(caught_up.head, long_chain()[-1].after)
+        assert_same_head(caught_up.head, chain[-1].after)
         # The state itself is as large as a few records.
-        assert caught_up.bytes_received < (ROUNDS - saved_rounds + 5) * len(long_chain()[-1].record)
+        assert caught_up.bytes_received < (ROUNDS - saved_rounds + 5) * len(chain[-1].record)
 
     run_virtual(main())
 
