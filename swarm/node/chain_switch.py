@@ -385,6 +385,9 @@ class ChainSwitch:
             with suppress(StateError):  # `_replace_stored_chain` may free space, and then tries again.
                 await store.save_snapshot(head.round, head.vectors)
 
+        # A peer that starts again before the term's first record follows the restart a second time. By then its
+        # results after the fork are of the new chain, and it may have voted for them.
+        is_repetition = ctx.replica.acceptor.state.term >= term and shared.round == ctx.head.round
         if self.may_fork:
             await ctx.replica.acceptor.start_over()
         elif term > ctx.voter_set.term:
@@ -402,7 +405,7 @@ class ChainSwitch:
 
         async with self.restorer.lock:
             store.deferred.clear()
-            if term > ctx.voter_set.term:
+            if term > ctx.voter_set.term and not is_repetition:
                 await self._plan_cleanup(shared.round, head)
             await self._replace_stored_chain(shared, head, staged)
             await self.cleanup.carry_out()

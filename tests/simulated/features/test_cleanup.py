@@ -4,6 +4,7 @@ Four members have a peer each. Member 0 withdraws data, and the tests watch the 
 """
 
 import asyncio
+from unittest.mock import patch
 
 import pytest
 
@@ -85,6 +86,28 @@ async def test_offline_peer_cleans_up_although_it_hears_only_of_a_later_rollback
     await run.join(WATCHED)
 
     await check_cleaned_up(run, affected)
+
+
+@in_virtual_time
+async def test_peer_that_starts_again_before_the_first_record_keeps_the_new_chains_results() -> None:
+    run = await start_consortium(4)
+    await withdraw(run)
+    rollback = asyncio.create_task(run.roll_back(FIRST_AFFECTED - 1, SIGNERS))
+    await wait_until(lambda: has_noted(run, WATCHED, REPORT))
+    rollback.cancel()
+    for number in (1, 2, WATCHED):
+        run.kill(number)
+    assert files_of(run).load_record(FIRST_AFFECTED) is None
+    voted_digest = bytes(32)
+    await files_of(run).save_results(FIRST_AFFECTED, voted_digest, [b"means"])
+
+    await run.join(WATCHED)
+    peer = run.peers[WATCHED]
+    # A real node catches up before its first round, and thereby follows the stored restart again.
+    with patch.object(peer.engine, "run", lambda *_, **__: peer.engine.catch_up()):
+        await peer.task
+
+    assert files_of(run).load_result(FIRST_AFFECTED, voted_digest, 0, 5) == b"means"
 
 
 @LONG
