@@ -17,6 +17,7 @@ from peers.cli.peer import check_and_create_screen, run_peer
 from peers.cli.start.founder import Founder
 from peers.hosting.server import ServerProcess, direct_addresses, peer_listen_address
 from peers.machine.scratch import hidden_beside
+from peers.models.card import read_card_position
 from peers.models.files import CARD_NAME
 from peers.running import state_folders
 from peers.running.jurisdiction import guess_jurisdiction
@@ -35,6 +36,7 @@ from swarm.net.addresses import parse_listen_address, port_of
 from swarm.net.invite import decode
 from swarm.net.offered import parse_announced
 from swarm.net.tcp.port import check_free
+from swarm.node.lifecycle.export_log import log_export
 from swarm.node.lifecycle.paths import BOOTSTRAP_ADDRESS, CHARTER_NAME, founder_key_path
 from swarm.node.lifecycle.preflight_process import PASSPORT_NAME
 from swarm.node.lifecycle.signals import tolerate_closed_output
@@ -164,4 +166,7 @@ def _copy_model(exported: Path, model: Path) -> Path:
     with hidden_beside(model, "tapestry start") as staging:
         shutil.copytree(exported, staging / MODEL_NAME)
         rename_path(staging / MODEL_NAME, model)
+    position = read_card_position(model)
+    if position is not None:
+        log_export(position.run_id, model, [(position.round, position.state_digest)])
     return model

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from typer.testing import CliRunner
 
 from peers.cli.app import app
+from peers.cli.start.hosting import _copy_model
 from peers.founding.withdrawn_data import withdrawn_data_warnings
 from peers.provenance.statement import Lineage
 from peers.provenance.subjects import STATEMENT_NAME
@@ -290,6 +291,7 @@ def test_a_retraining_lists_affected_exports_and_deletes_only_the_peers_own_file
     state = Path(shutil.copytree(withdrawn_run.refused, tmp_path / "state"))
     affected = export(state, tmp_path / "affected")
     converted = export(affected, tmp_path / "converted")
+    of_start = _copy_model(affected, tmp_path / "model")
     export(state, tmp_path / "clean", "--round", CLEAN_ROUND)
     export(withdrawn_run.retrained, tmp_path / "retrained")
     shutil.rmtree(export(affected, tmp_path / "gone"))
@@ -329,7 +331,7 @@ def test_a_retraining_lists_affected_exports_and_deletes_only_the_peers_own_file
     failure, *listed = (note.text for note in notes if note.is_warning)
     assert str(held) in failure
     listed_paths = [Path(text.rpartition(": ")[2]) for text in listed]
-    assert listed_paths == [affected, converted, state / "shared-base", state / "trainer/local"]
+    assert listed_paths == [affected, converted, of_start, state / "shared-base", state / "trainer/local"]
 
     optimizer.mkdir()  # of the new chain
     assert start_peer() == {held, state / "cleanup.json"}
