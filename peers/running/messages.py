@@ -260,8 +260,8 @@ def describe_event(event: events.AnyEvent) -> list[StyledLine]:
         case events.LedgerGapRecorded():
             text = (
                 f"this state folder is an older copy, such as a backup: its ledger lacks {event.description}. The gap "
-                "is on record, and the peer goes on. Keep any newer copy as evidence, but never start it. If you have "
-                "withdrawn data since the backup, withdraw it again"
+                "is on record, and the peer continues. Keep any newer copy as evidence, but never start it. If you "
+                "have withdrawn data since the backup, withdraw it again"
             )
             return [(text, "yellow")]
         case events.LedgerGapDeclared():
