@@ -142,6 +142,12 @@ class Steering:
         # A later term means that a rollback has resumed the run.
         return 0 if finish is None or finish.term < self.term else finish.round
 
+    def can_record_after_finish(self) -> bool:
+        """Return whether enough voters of a finished run have stayed to record the delivered documents."""
+        # Only an answer counts, because the announcements of those that have exited remain for a while.
+        gone = self._chain.voters.voters.difference(self._chain.source_peers)
+        return self.end.rules.has_log and self._can_commit_without(gone | self._excluded_by(self.rules))
+
     async def peers(self) -> dict[PeerId, str]:
         """Return the peers that are online or appear in a recent record, each with its member's name."""
         self._report("reading the recent records")

@@ -8,7 +8,7 @@ import typer
 
 from peers.cli.output import JsonFlag
 from peers.cli.run.access import InviteArgument, KeyOption, find_access, split_invite
-from peers.cli.run.enacting import enact, open_steering
+from peers.cli.run.enacting import enact, fetch_steering
 from peers.cli.run.peer_names import Purpose, resolve_peer
 from peers.cli.run.visit import Outcome, Visit, check_member, visit_run
 from swarm.charter.admission import member_named
@@ -57,7 +57,7 @@ async def ban_peers(typed: Sequence[str], reason: str, visit: Visit, *, anyway: 
     Raises:
         UsageError: A peer is unknown or ambiguous, or is a server and `anyway` is not set. Nobody is banned then.
     """
-    steering = await open_steering(visit)
+    steering = await fetch_steering(visit)
     member_by_peer = await steering.peers()
     rules = steering.rules
     names, has_all_names = await steering.names()

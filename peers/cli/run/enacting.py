@@ -27,12 +27,18 @@ if TYPE_CHECKING:
     from swarm.observer.steering import Steering
 
 
-async def open_steering(visit: Visit) -> "Steering":
-    """Fetch the run's newest record and rules, or raise a `StateError` if the run has finished."""
+async def fetch_steering(visit: Visit) -> "Steering":
+    """Fetch the run's newest record and rules, even if it has finished, since its nodes may still serve the model."""
     from swarm.observer.steering import Steering
 
     steering = Steering(visit.entrance, visit.report)
     await steering.refresh()
+    return steering
+
+
+async def open_steering(visit: Visit) -> "Steering":
+    """Like `fetch_steering`, but raise a `StateError` if the run has finished."""
+    steering = await fetch_steering(visit)
     last_round = await steering.finished_round()
     if last_round:
         raise StateError(
@@ -117,6 +123,16 @@ async def enact(
         return
 
     await steering.deliver(signed)
+    has_finished = bool(await steering.finished_round())
+    if has_finished and not steering.can_record_after_finish():
+        outcome.add(
+            "the run has finished, and too few of its voters are online to record this. The nodes that are online "
+            "follow it from now on, and the next record carries it",
+            in_force=False,
+            missing_signatures=0,
+        )
+        return
+
     position = await steering.wait_until_committed()
     if isinstance(position, NoQuorum):
         # The documents shut out so many voters that the rest cannot commit the record which would carry them.
@@ -133,7 +149,7 @@ async def enact(
         expelled = proposal.expelled_by(document, position.rules)
         if expelled is not None:
             outcome.add(f"{expelled.name} is expelled")
-    if position.rules.last_round:
+    if position.rules.last_round and not has_finished:
         last_round = max(first_round, position.rules.last_round)
         outcome.add(f"the run finishes with round {last_round}", last_round=last_round)
 

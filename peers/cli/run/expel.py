@@ -7,7 +7,7 @@ import typer
 
 from peers.cli.output import JsonFlag
 from peers.cli.run.access import InviteArgument, KeyOption, find_access, split_last_argument
-from peers.cli.run.enacting import describe_documents, enact, open_steering
+from peers.cli.run.enacting import describe_documents, enact, fetch_steering
 from peers.cli.run.visit import Outcome, Visit, check_member, fetch_board, visit_run
 from swarm.charter.amendment import check_reason
 from swarm.charter.proposal import expelled_by
@@ -43,7 +43,7 @@ async def expel_member(typed: str, reason: str, visit: Visit) -> Outcome:
     """
     from swarm.governance.wording import SHORT_ID
 
-    steering = await open_steering(visit)
+    steering = await fetch_steering(visit)
     rules = steering.rules
     member = find_member(rules, typed)
     history = rules.revoked.history_of(member)
@@ -55,12 +55,10 @@ async def expel_member(typed: str, reason: str, visit: Visit) -> Outcome:
         outcome.add(f"{member.name} is expelled already", in_force=True)
         return outcome
     if rules.revoked.has_expelled(history):
-        outcome.add(
-            f"the expulsion of {member.name} has all its signatures, and counts once a record carries it. If no more "
-            "rounds are committed, `tapestry run recover` replaces the voters",
-            in_force=False,
-            missing_signatures=0,
-        )
+        text = f"the expulsion of {member.name} has all its signatures, so the nodes that have it refuse its peers"
+        if not await steering.finished_round():
+            text += ". It counts once a record carries it. If none comes, `tapestry run recover` replaces the voters"
+        outcome.add(text, in_force=False, missing_signatures=0)
         return outcome
 
     # Signatures add up only on one and the same document, so a member that gives no reason joins an open proposal.

@@ -8,7 +8,7 @@ import typer
 
 from peers.cli.output import JsonFlag, print_message
 from peers.cli.run.access import InviteArgument, KeyOption, find_access, split_invite
-from peers.cli.run.enacting import describe_documents, enact, open_steering
+from peers.cli.run.enacting import describe_documents, enact, fetch_steering, open_steering
 from peers.cli.run.restart import deliver_rollback, open_rollback
 from peers.cli.run.visit import (
     AwaitsSignatures,
@@ -108,10 +108,8 @@ async def find_open_proposal(typed_id: str, visit: Visit) -> tuple[list[proposal
         UsageError: No proposal or several fit. The error's notes list all open ones.
     """
     from swarm.governance import wording
-    from swarm.observer.steering import Steering
 
-    steering = Steering(visit.entrance, visit.report)  # Not `open_steering`, as a rollback may follow a run's end.
-    await steering.refresh()
+    steering = await fetch_steering(visit)
     rules = steering.rules
     key = visit.key.peer_id
     board = await fetch_board(visit, rules, steering.next_term)
@@ -154,10 +152,10 @@ async def _describe(documents: list[proposal.Document], visit: Visit) -> Outcome
 
 async def sign_documents(documents: list[proposal.Document], file: Path | None, visit: Visit) -> Outcome:
     """Sign amendments and revocations, and put them in force if this signature is the last that they need."""
-    steering = await open_steering(visit)
-    for document in documents:
-        if isinstance(document, SignedAmendment):
-            steering.check(document)
+    amendments = [document for document in documents if isinstance(document, SignedAmendment)]
+    steering = await open_steering(visit) if amendments else await fetch_steering(visit)
+    for amendment in amendments:
+        steering.check(amendment)
     outcome = describe_documents(documents, steering.rules)
     recorded = steering.end.rules
     if all(proposal.is_revoked_already(document, recorded) for document in documents):

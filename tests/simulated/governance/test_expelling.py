@@ -1,5 +1,6 @@
 """Tests `tapestry run expel`: what the signers read, second attempts, and key changes while they sign."""
 
+import asyncio
 from functools import partial
 from pathlib import Path
 
@@ -7,7 +8,9 @@ import pytest
 from msgspec.structs import replace
 
 from peers.cli.run import sign
+from peers.cli.run.ban import ban_peers
 from peers.cli.run.expel import expel_member
+from peers.cli.run.finish import finish_run
 from peers.cli.run.visit import Outcome, Visit, fetch_board
 from swarm.charter.epochs import Rules
 from swarm.charter.revocation import LEAVES, NO_REASON
@@ -17,7 +20,7 @@ from swarm.governance.wording import describe_proposal
 from swarm.node import proposals
 from tests.charters import founded_charter
 from tests.simulated.consortium import Consortium, Decisions, start_consortium
-from tests.simulated.swarm_helpers import in_virtual_time
+from tests.simulated.swarm_helpers import id_of, in_virtual_time, round_context
 from tests.unit.peers.cli.invoking import expect_usage_error
 
 pytestmark = pytest.mark.usefixtures("simulated_date", "in_temporary_folder")
@@ -94,6 +97,50 @@ async def test_member_that_has_left_is_expelled_for_good_after_the_proposer_repl
 
     assert outcomes[-1].fields["in_force"]
     assert run.rules.revoked.has_expelled(run.rules.revoked.history_of(run.rules.charter.members[3]))
+
+
+async def finish_and_stay(run: Consortium, staying: range) -> None:
+    """Finish the run, after which only these peers stay online."""
+    await run.agree(partial(finish_run, 1), [0, 1, 2])
+    await asyncio.gather(*(peer.task for peer in run.peers.values()))
+    for number, peer in run.peers.items():
+        if number in staying:
+            peer.task = asyncio.create_task(peer.engine.wait_for_restart())
+        else:
+            run.kill(number)
+    await asyncio.sleep(10.0)
+
+
+@in_virtual_time
+async def test_finished_run_records_an_expulsion_and_keeps_its_model() -> None:
+    run = await start_with_boards(4)
+    await finish_and_stay(run, range(4))
+    final_model = round_context(run, 0).head.state_digest
+
+    outcome = await run.expel(3, [0, 1, 2])
+    run.end_excluded_peers()
+
+    assert outcome.lines[-1] == "d is expelled"
+    assert list(Decisions.of(run.rules).member_keys) == ["a", "b", "c"]
+    assert round_context(run, 0).head.state_digest == final_model
+
+
+@in_virtual_time
+async def test_last_peer_of_a_finished_run_refuses_those_who_are_banned_or_expelled() -> None:
+    run = await start_with_boards(4)
+    await finish_and_stay(run, range(1))
+
+    banned = await run.command(1, partial(ban_peers, [id_of(1)], "stolen"))
+    expelled = await run.expel(3, [0, 1, 2])
+
+    for outcome in (banned, expelled):
+        assert "too few of its voters are online" in outcome.lines[-1]
+        assert not outcome.fields["in_force"]
+    revoked = round_context(run, 0).replica.rulebook.upcoming.rules.revoked
+    _, of_b, _, of_d = map(revoked.history_of, run.charter.members)
+    assert revoked.has_banned(of_b, id_of(1))
+    assert revoked.has_expelled(of_d)
+    assert "recover" not in (await expel(run, 0, "d")).lines[-1]
 
 
 def test_mistyped_name_gets_a_suggestion_or_the_list_of_members() -> None:
