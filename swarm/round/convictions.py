@@ -22,6 +22,7 @@ from swarm.chain.position import stored_position
 from swarm.chain.records import Decided, value_digest
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
+from swarm.chain.voter_set import VoterSet
 from swarm.charter.rules import OPEN_MEMBER
 from swarm.errors import ProtocolError, StateError
 from swarm.identity.peer_id import PeerId
@@ -189,10 +190,11 @@ class Convictions:
                 return
 
     async def resume(self) -> None:
-        """Judge the forgeries that earlier processes of this peer have proved in this term. Call this at the start."""
+        """Judge the forgeries that earlier processes of this peer have proved in this term. Call this at the start.
+
+        The voters of each forgery's own round count, as they would have if this peer had kept running.
+        """
         replica = self._replica
-        if replica.voter_set.faults:
-            return
         store = replica.store
         prefix = _evidence_prefix(replica.voter_set.term)
         names = [name for name in store.evidence_names() if name.startswith(prefix)]
@@ -200,43 +202,38 @@ class Convictions:
             with suppress(ProtocolError, StateError):  # `tapestry audit evidence` reports damaged files
                 evidence = store.load_evidence(name) or b""
                 forgery = prove_forgery(replica.run, store.load_record, evidence)
-                if not self._was_tolerated(forgery):
-                    await self._judge_forgery(forgery, evidence, "this peer had proved that before it was restarted")
+                if _is_reason_to_halt(forgery, self._voters_of(forgery.roster)):
+                    await self._halt_on(forgery, evidence, "this peer had proved that before it was restarted")
 
-    def _was_tolerated(self, forgery: ProvenForgery) -> bool:
-        """Return whether the voters of a forgery's own round gave no reason to halt, whatever the voters are now."""
-        roster = forgery.roster
+    def _voters_of(self, roster: Roster) -> VoterSet:
+        """Return the voters of a roster's round, or the current ones if the record before it does not name them."""
         position = stored_position(self._replica.run.genesis, self._replica.store.load_record, roster.round - 1)
         if position is None or position.voter_set.term != roster.ballot.term:
-            return False  # a restart has named that round's voters
-        return position.voter_set.faults > 0 or forgery.culprit not in position.voter_set.peers
+            return self._replica.voter_set
+        return position.voter_set
 
     async def judge_evidence(self, evidence: bytes) -> None:
         """Verify a halted peer's evidence, and halt if this peer has adopted that forgery, or when it is about to.
 
+        Only a current voter's forgery counts, and only while no fault is tolerated. Such a voter could stop the run in
+        any case, whereas a former one must not be able to do so by incriminating itself.
+
         Raises:
             ProtocolError: The evidence proves no forgery.
         """
-        forgery = prove_forgery(self._replica.run, self._replica.store.load_record, evidence)
-        await self._judge_forgery(forgery, evidence, "a halted peer has shown the proof")
-
-    async def _judge_forgery(self, forgery: ProvenForgery, evidence: bytes, reason: str) -> None:
-        """Halt if this peer has adopted a forgery, or when it is about to.
-
-        Only a current voter's forgery counts, and only while no fault is tolerated. Such a voter could stop the run in
-        any case, whereas a former one must not be able to do so by incriminating itself.
-        """
-        roster = forgery.roster
-        culprit = forgery.culprit
-        voter_set = self._replica.voter_set
-        is_current_term = roster.ballot.term == voter_set.term
-        if voter_set.faults or not is_current_term or not _is_admitted_voter(culprit, roster, voter_set.peers):
+        replica = self._replica
+        forgery = prove_forgery(replica.run, replica.store.load_record, evidence)
+        if not _is_reason_to_halt(forgery, replica.voter_set):
             return
         # No record names a group's sums, so a voter could sign a false one later, and have the run rolled back at will.
-        is_recent = self._replica.head.round - roster.round < self._replica.run.kept_rounds
-        if not forgery.subject and not is_recent:
-            return
+        is_recent = replica.head.round - forgery.roster.round < replica.run.kept_rounds
+        if forgery.subject or is_recent:
+            await self._halt_on(forgery, evidence, "a halted peer has shown the proof")
 
+    async def _halt_on(self, forgery: ProvenForgery, evidence: bytes, reason: str) -> None:
+        """Halt if this peer has adopted a voter's forgery, or when it is about to."""
+        roster = forgery.roster
+        culprit = forgery.culprit
         name = _evidence_name(roster, culprit)
         conviction = _Conviction(culprit, roster, forgery.subject, name, evidence, reason, is_by_admitted_voter=True)
         if conviction not in self._convictions:
@@ -310,6 +307,14 @@ def _evidence_prefix(term: int) -> str:
 
 def _evidence_name(roster: Roster, culprit: PeerId) -> str:
     return f"{_evidence_prefix(roster.ballot.term)}{roster.round}-{roster.ballot.attempt}-{culprit[-8:]}"
+
+
+def _is_reason_to_halt(forgery: ProvenForgery, voter_set: VoterSet) -> bool:
+    """Return whether these voters tolerate no fault, and an admitted one of them has forged in their term."""
+    roster = forgery.roster
+    if voter_set.faults or roster.ballot.term != voter_set.term:
+        return False
+    return _is_admitted_voter(forgery.culprit, roster, voter_set.peers)
 
 
 def _is_admitted_voter(peer: PeerId, roster: Roster, voters: Set[PeerId]) -> bool:

@@ -1,5 +1,6 @@
 """Tests that a conviction outlasts a restart of the peers' processes, and the founders' restart or rollback."""
 
+import asyncio
 from collections.abc import Iterable
 from dataclasses import replace
 
@@ -18,6 +19,7 @@ from tests.simulated.swarm_helpers import (
     round_context,
     run_more_rounds,
     swarm_events,
+    voting_peers,
     wait_until,
 )
 
@@ -79,30 +81,61 @@ async def test_an_owner_is_barred_again_after_a_rollback_has_undone_its_bar(is_s
         assert is_barred()
 
 
+async def prove_without_halting(scenario: Scenario) -> None:
+    """Wait until the last honest peer has saved the proof of a committed forgery. Its process then fails to halt."""
+    sim = scenario.sim
+    unlucky, slow = scenario.honest
+    forged = forge_subtly(scenario)
+    sample_nothing(scenario, [unlucky])
+    check_slowly(scenario, slow)
+    first_process = round_context(sim, slow).verifier.convictions
+
+    async def do_nothing(*_: object) -> None:
+        return None
+
+    scenario.override(Convictions, "judge", lambda *_: True, do_nothing)
+    scenario.override(Convictions, "halt_if_forged", lambda judge, _: judge is first_process, do_nothing)
+    await wait_until(sim.peers[slow].store.evidence_names, every_s=0.01)
+    assert scenario.records(unlucky)[0].roster.digest in forged
+    assert not swarm_events(sim, events.RunHalted)
+
+
 @in_virtual_time
 async def test_a_peer_halts_on_a_forgery_that_it_had_proved_before_its_restart() -> None:
     """It is killed after saving the proof and before halting. Nobody else knows of the forgery."""
     async with running_scenario(THREE_MEMBERS, leads=True) as scenario:
         sim = scenario.sim
         unlucky, slow = scenario.honest
-        forge_subtly(scenario)
-        sample_nothing(scenario, [unlucky])
-        check_slowly(scenario, slow)
-        first_process = round_context(sim, slow).verifier.convictions
-
-        async def do_nothing(*_: object) -> None:
-            return None
-
-        scenario.override(Convictions, "judge", lambda *_: True, do_nothing)
-        scenario.override(Convictions, "halt_if_forged", lambda judge, _: judge is first_process, do_nothing)
-        await wait_until(sim.peers[slow].store.evidence_names, every_s=0.01)
-        assert not swarm_events(sim, events.RunHalted)
+        await prove_without_halting(scenario)
 
         await restart_peers(scenario, [slow])
         await wait_until(lambda: sim.peers[unlucky].events_of(events.RunHalted))
 
     for number in scenario.honest:
         assert [halt.round for halt in sim.peers[number].events_of(events.RunHalted)] == [scenario.first_round]
+
+
+@in_virtual_time
+async def test_a_restarted_peer_halts_on_its_own_proof_although_the_forger_has_lost_its_vote() -> None:
+    async with running_scenario(THREE_MEMBERS, leads=True) as scenario:
+        sim = scenario.sim
+        unlucky, slow = scenario.honest
+        newcomers = {3, 4}
+        await prove_without_halting(scenario)
+        sim.kill(slow)
+
+        sample_nothing(scenario, newcomers)
+        for number in newcomers:
+            await sim.start(number)
+        await wait_until(lambda: newcomers <= voting_peers(sim, unlucky))
+        sim.kill(scenario.faulty)
+        await wait_until(lambda: scenario.faulty not in voting_peers(sim, unlucky))
+
+        await sim.start(slow)
+        await wait_until(lambda: sim.peers[slow].engine and sim.peers[slow].engine.ctx)
+        await asyncio.sleep(1.0)
+
+    assert [halt.round for halt in sim.peers[slow].events_of(events.RunHalted)] == [scenario.first_round]
 
 
 @in_virtual_time
