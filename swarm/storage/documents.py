@@ -12,10 +12,7 @@ from pathlib import Path
 from swarm import events
 from swarm.chain.position import stored_documents
 from swarm.charter.epochs import Rules, digest_of
-from swarm.charter.log import (
-    Accepted,
-    Log,
-)
+from swarm.charter.log import Accepted, Log
 from swarm.compat.lost_decisions import FormerLog, LostDecision, describe_lost
 from swarm.errors import StateError
 from swarm.storage.document_files import StoredLog, damaged_log, decode_log, file_name
