@@ -115,7 +115,7 @@ def _with_model(census: "Census", tokenizer: Path | None, sequence_length: int |
 
 def _show_preview(preview: "Preview", census: "Census", *, as_json: bool) -> None:
     """Print the text of one file, and on stderr what a peer does with it and what it lacks."""
-    from peers.data.formats.remarks import Unreadable, UnreadableError
+    from peers.documents.remarks import Unreadable, UnreadableError
 
     unreadable: list[Unreadable] = []
     remarks = census.accounting.remarks

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from peers.data.chat.tally import ConversationTally
-from peers.data.formats.remarks import Remarks
+from peers.documents.remarks import Remarks
 from peers.terminal.figures import format_size
 from swarm.sovereignty.files.data_folder import LeftOut, describe_left_out, format_file_count, group_by_cause
 from swarm.sovereignty.files.labelling import LabelledFile, Survey

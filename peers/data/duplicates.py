@@ -16,9 +16,9 @@ from typing import TypeVar
 from blake3 import blake3
 
 from peers.data.chat import Conversation
-from peers.data.formats.remarks import Remark, Remarks, UnreadableError
 from peers.data.gather import DataFile, Parts, parts_of
 from peers.data.shards.chat_files import has_conversations, rows_of
+from peers.documents.remarks import Remark, Remarks, UnreadableError
 from swarm.errors import DataError
 from swarm.sovereignty.files.formats import FileKind, format_of
 

@@ -12,9 +12,9 @@ from pathlib import Path
 import blake3
 import msgspec
 
-from peers.data.formats.remarks import Remarks
 from peers.data.gather import DataFile
 from peers.data.questions import Question, exam_name, has_rows, read_questions
+from peers.documents.remarks import Remarks
 from swarm.errors import DataError, PolicyError, UnlabelledDataError, UsageError
 from swarm.sandbox.levels import NONE
 from swarm.sovereignty.files.labelling import LabelledFile, Survey, is_for_evaluation_alone

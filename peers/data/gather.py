@@ -21,12 +21,12 @@ import blake3
 import msgspec
 import numpy as np
 
-from peers.data.documents.embedded import cut_outside_base64, without_base64
-from peers.data.documents.reading import EXTRACTION_VERSION, extracted
 from peers.data.formats.lines import text_parts
-from peers.data.formats.remarks import Remarks, UnreadableError
 from peers.data.formats.rows import documents
 from peers.data.text import OpenFile, Text, open_file, read_errors
+from peers.documents.embedded import cut_outside_base64, without_base64
+from peers.documents.reading import EXTRACTION_VERSION, extracted
+from peers.documents.remarks import Remarks, UnreadableError
 from swarm.errors import DataError
 from swarm.platform.files import open_descriptor, remove_file, rename_path
 from swarm.sovereignty.files.formats import FileKind, Format, format_of

@@ -13,11 +13,11 @@ from typing import Any
 
 from peers.data.formats.cells import parse_structure
 from peers.data.formats.fields import Row, is_null, unread_field_remarks
-from peers.data.formats.remarks import Remark, Remarks
 from peers.data.formats.rows import rows
 from peers.data.formats.tables import NO_HEADER
 from peers.data.gather import DataFile
 from peers.data.text import read_errors
+from peers.documents.remarks import Remark, Remarks
 from swarm.errors import DataError
 from swarm.sovereignty.files.formats import format_of
 

@@ -12,8 +12,8 @@ from typing import Any
 
 from peers.data.accounting import relative_name
 from peers.data.choice import DataSelection
-from peers.data.formats.remarks import Unreadable
 from peers.data.gather import DataFile
+from peers.documents.remarks import Unreadable
 from peers.terminal.figures import format_count
 from swarm.errors import DataError
 from swarm.sovereignty.files.labelling import LabelledFile

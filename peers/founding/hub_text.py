@@ -20,10 +20,10 @@ from huggingface_hub.utils import build_hf_headers, hf_raise_for_status, http_ba
 
 from peers.data.accounting import Accounting
 from peers.data.formats.missing_text import FieldError
-from peers.data.formats.remarks import Remarks
 from peers.data.gather import DataFile, Parts, parts_in
 from peers.data.shards.chat_files import ConversationsError, Row, has_conversations_in, rows_in
 from peers.data.shards.pieces import OnProgress, TextFile
+from peers.documents.remarks import Remarks
 from peers.founding.hub_selection import common_folder, format_names, select_config, select_files
 from peers.models.hub import MAIN, is_commit
 from peers.models.hub_download import HTTP_ERROR, LISTING_TIMEOUT_S, silence_hub_warnings

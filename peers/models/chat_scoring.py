@@ -15,12 +15,12 @@ import torch
 from numpy.typing import NDArray
 
 from peers.data.chat import Conversation, ModelCheck
-from peers.data.formats.remarks import Remarks
 from peers.data.gather import DataFile, select_scored_files
 from peers.data.masks import count_targets, ids_of, is_target, mask_prompts, sequence_of
 from peers.data.shards.chat_files import rows_of
 from peers.data.shards.conversations import fill_sequences
 from peers.data.tokens import TextTokenizer
+from peers.documents.remarks import Remarks
 from peers.models.loss import causal_loss
 from peers.models.packing import within_documents
 from peers.models.reading import Reading

@@ -32,13 +32,13 @@ from numpy.typing import NDArray
 
 from peers.data.chat import Cause, ChatTemplate, ConversationTally, ModelCheck
 from peers.data.duplicates import Duplicates
-from peers.data.formats.remarks import Remarks
 from peers.data.gather import DataFile, copy_errors, gather
 from peers.data.masks import mask_prompts
 from peers.data.shards.chat_files import has_conversations, rows_of
 from peers.data.shards.encoding import TokenizerEncoding
 from peers.data.shards.pieces import DocumentPart
 from peers.data.text import OpenFile, Text
+from peers.documents.remarks import Remarks
 from peers.privacy.keystream import Keystream
 from swarm.errors import DataError, PolicyError
 from swarm.sovereignty.policy import Unit

@@ -8,8 +8,8 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from peers.data.evaluation import ScoredData
-from peers.data.formats.remarks import Remarks
 from peers.data.handover import leave_remarks
+from peers.documents.remarks import Remarks
 from peers.training.context import TrainerContext
 from peers.training.evaluation_sets import EvaluationSample, SampleReader
 from peers.training.exams import Exam, exam_context, load_exam

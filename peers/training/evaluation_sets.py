@@ -22,11 +22,11 @@ from numpy.typing import NDArray
 
 from peers.data.chat import Conversation, ModelCheck
 from peers.data.evaluation import ScoredData
-from peers.data.formats.remarks import Remarks
 from peers.data.gather import DataFile
 from peers.data.masks import is_target, mask_prompts
 from peers.data.shards.chat_files import has_conversations, rows_of
 from peers.data.shards.pieces import TextFile, pieces_of
+from peers.documents.remarks import Remarks
 from peers.models.reading import Reading
 from peers.training.sequence_scoring import Tokens, sample_digest
 from swarm.diloco.evaluation import Measurement

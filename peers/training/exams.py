@@ -15,8 +15,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from peers.data.evaluation import ScoredData, read_exam
-from peers.data.formats.remarks import Remark, Remarks
 from peers.data.masks import mask_prompts
+from peers.documents.remarks import Remark, Remarks
 from peers.models.reading import Reading
 from peers.training.sequence_scoring import Tokens, sample_digest
 from swarm.charter.manifest import Charter

@@ -16,11 +16,11 @@ from typing import Any
 
 import torch
 
-from peers.data.formats.remarks import Remarks
 from peers.data.gather import DataFile, read_beginnings
 from peers.data.handover import leave_remarks
 from peers.data.shards.chat_files import has_conversations
 from peers.data.shards.mixture import Mixture
+from peers.documents.remarks import Remarks
 from peers.machine import memory_plan, spare_memory
 from peers.machine.accelerator import Device, DeviceChoice
 from peers.machine.device import report_reserved

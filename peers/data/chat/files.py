@@ -23,9 +23,9 @@ from peers.data.formats.fields import (
     value_at,
 )
 from peers.data.formats.missing_text import FieldError
-from peers.data.formats.remarks import Remark, Remarks
 from peers.data.formats.rows import TEXT_FIELD, rows
 from peers.data.formats.tables import NO_HEADER
+from peers.documents.remarks import Remark, Remarks
 from swarm.errors import DataError
 from swarm.sovereignty.policy import Quoting
 

@@ -49,7 +49,7 @@ from peers.data.formats.fields import (
     value_at,
     with_lower_case_names,
 )
-from peers.data.formats.remarks import Remark
+from peers.documents.remarks import Remark
 from swarm.errors import DataError
 
 MAY_BE_TURNS = ("contents", "chosen")

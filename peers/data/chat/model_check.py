@@ -15,8 +15,8 @@ from peers.data.chat.conversation import Conversation, Form, Turn
 from peers.data.chat.rendering import RefusedError
 from peers.data.chat.template import MAX_ANSWERS, ChatTemplate
 from peers.data.chat.turns import reasoning_fields
-from peers.data.formats.remarks import Remark
 from peers.data.shards.vocabulary import read_vocabulary
+from peers.documents.remarks import Remark
 from swarm.errors import ModelError
 
 _SPELLED = Remark(

@@ -5,7 +5,7 @@ from collections import Counter, defaultdict
 from collections.abc import Mapping
 from enum import StrEnum
 
-from peers.data.formats.remarks import format_counts_by_file
+from peers.documents.remarks import format_counts_by_file
 from swarm.text.escaping import printable
 
 

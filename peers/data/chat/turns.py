@@ -15,7 +15,7 @@ from typing import Any, cast
 from peers.data.chat.conversation import Turn
 from peers.data.formats.cells import parse_structure
 from peers.data.formats.fields import Row, format_names, is_null, unread_field_remarks, with_lower_case_names
-from peers.data.formats.remarks import Remark
+from peers.documents.remarks import Remark
 from swarm.errors import DataError
 
 FlaggedTurns = list[tuple[Turn, bool]]

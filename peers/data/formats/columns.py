@@ -11,9 +11,9 @@ from collections.abc import Collection, Iterator
 from typing import Any, BinaryIO
 
 from peers.data.formats.cells import TOO_DEEP, sanitize
-from peers.data.formats.compressed import ALWAYS_ALLOWED_BYTES, MAX_RATIO, DecompressionError, chunks, open_decompressed
 from peers.data.formats.fields import Row
 from peers.data.formats.lines import MAX_CHARACTERS
+from peers.documents.compressed import ALWAYS_ALLOWED_BYTES, MAX_RATIO, DecompressionError, chunks, open_decompressed
 from swarm.errors import DataError
 from swarm.runtime.install_commands import install_extra
 from swarm.sovereignty.files.formats import FileKind, Format, Packed

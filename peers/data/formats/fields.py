@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterator, Mapping
 from itertools import islice
 from typing import Any, cast
 
-from peers.data.formats.remarks import Remark
+from peers.documents.remarks import Remark
 
 Row = Mapping[str, Any]
 ABSENT = object()

@@ -14,7 +14,7 @@ import msgspec
 from peers.data.formats.cells import TOO_DEEP, sanitize
 from peers.data.formats.fields import Row, unread_field_remarks
 from peers.data.formats.lines import MAX_CHARACTERS
-from peers.data.formats.remarks import Remark
+from peers.documents.remarks import Remark
 from swarm.errors import DataError
 
 _TYPE_NAMES: dict[type, str] = {list: "an array", str: "a text", bool: "a truth value", type(None): "null"}

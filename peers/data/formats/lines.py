@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from itertools import chain
 from typing import BinaryIO
 
-from peers.data.formats.compressed import DecompressionError, chunks
+from peers.documents.compressed import DecompressionError, chunks
 from swarm.errors import DataError
 from swarm.sovereignty.files.formats import Packed
 from swarm.text.decoding import NotTextError, decode_chunks, is_encoding

@@ -18,7 +18,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain
 
-from peers.data.formats.remarks import Remarks
+from peers.documents.remarks import Remarks
 from swarm.errors import DataError
 from swarm.sovereignty.policy import Quoting
 

@@ -15,9 +15,9 @@ from peers.data.formats.fields import UNREAD, Row, has_chat_fields, is_null, unr
 from peers.data.formats.json_rows import json_lines, json_values
 from peers.data.formats.lines import lines_of, text_parts
 from peers.data.formats.missing_text import missing_text_error
-from peers.data.formats.remarks import Remark, Remarks
 from peers.data.formats.tables import csv_rows
 from peers.data.formats.wiki import wiki_rows
+from peers.documents.remarks import Remark, Remarks
 from swarm.errors import DataError
 from swarm.sovereignty.files.formats import DATA_SUFFIXES, FileKind, Format, format_of
 from swarm.sovereignty.policy import Quoting

@@ -17,7 +17,7 @@ from peers.data.formats.fields import Row, format_names
 from peers.data.formats.lines import MAX_CHARACTERS
 from peers.data.formats.missing_text import FieldError
 from peers.data.formats.quoting import Splitter, TableLayout
-from peers.data.formats.remarks import Remark, Remarks
+from peers.documents.remarks import Remark, Remarks
 from swarm.errors import DataError
 from swarm.sovereignty.files.formats import FileKind, format_of
 from swarm.sovereignty.policy import Quoting

@@ -24,13 +24,13 @@ from numpy.typing import NDArray
 
 from peers.data import chat
 from peers.data.duplicates import Duplicates
-from peers.data.formats.remarks import Remarks
 from peers.data.gather import DataFile, Parts
 from peers.data.shards.chat_files import ChatFile, ConversationsError, Row, encode_rows
 from peers.data.shards.encoding import Encoding
 from peers.data.shards.layout import CHAT_TOKEN_TYPE, TokenType
 from peers.data.shards.pieces import DocumentPart, OnProgress, TextFile, pieces_of
 from peers.data.shards.position import PackPosition, PackTally
+from peers.documents.remarks import Remarks
 from swarm.errors import DataError
 
 _BATCH_BYTES = 2**21

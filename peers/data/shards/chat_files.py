@@ -13,11 +13,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from peers.data.chat import Cause, ChatTemplate, Conversation, ConversationTally, conversations, holds_conversations
-from peers.data.formats.remarks import Remarks
 from peers.data.gather import DataFile, read_from
 from peers.data.masks import mask_prompts
 from peers.data.shards.layout import CHAT_TOKEN_TYPE
 from peers.data.shards.pieces import OnProgress, TextFile
+from peers.documents.remarks import Remarks
 from swarm.errors import UsageError
 from swarm.sovereignty.files.formats import format_of
 

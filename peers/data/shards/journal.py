@@ -20,13 +20,13 @@ from pathlib import Path
 import blake3
 import msgspec
 
-from peers.data.documents.reading import EXTRACTION_VERSION
 from peers.data.shards.layout import can_resume, files_of, unmark_duplicated
 from peers.data.shards.manifest import TOKENIZER_FOLDER, shard_digest
 from peers.data.shards.pieces import TextFile
 from peers.data.shards.position import PackPosition
 from peers.data.shards.writing import open_shard_name
 from peers.data.tokenizer import tokenizer_digest_of
+from peers.documents.reading import EXTRACTION_VERSION
 from peers.machine.scratch import empty_folder, hidden_name, locked
 from swarm.platform.files import remove_file, remove_tree
 from swarm.storage.disk import read_file, replace_file

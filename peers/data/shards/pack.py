@@ -17,7 +17,6 @@ from typing import Protocol
 import msgspec
 
 from peers.data.choice import DataSelection
-from peers.data.formats.remarks import Remarks
 from peers.data.gather import DataFile
 from peers.data.shards.batching import Packing
 from peers.data.shards.chat_files import ChatFile, ConversationsError, local_file
@@ -29,6 +28,7 @@ from peers.data.shards.position import PackPosition, PackTally
 from peers.data.shards.vocabulary import MAX_VOCABULARY, copy_vocabulary, read_vocabulary, train_vocabulary
 from peers.data.shards.writing import no_text_error, sort_by_dataset, write_manifest_and_policy, write_shards
 from peers.data.tokenizer import tokenizer_digest_of
+from peers.documents.remarks import Remarks
 from peers.terminal.figures import format_count, format_size
 from swarm.errors import DataError, StateError, UsageError
 from swarm.platform.files import rename_path

@@ -13,9 +13,9 @@ from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
 
-from peers.data.formats.remarks import Remarks
 from peers.data.gather import DataFile, Parts, parts_of
 from peers.data.text import read_errors
+from peers.documents.remarks import Remarks
 from swarm.sovereignty.files.formats import FileKind, format_of
 
 END = "<|endoftext|>"

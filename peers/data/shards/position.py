@@ -8,10 +8,10 @@ from collections import Counter
 
 import msgspec
 
-from peers.data.formats.remarks import Remark
 from peers.data.shards.layout import TokenType
 from peers.data.shards.manifest import ShardEntry
 from peers.data.shards.pieces import END
+from peers.documents.remarks import Remark
 from peers.terminal.figures import format_count
 
 

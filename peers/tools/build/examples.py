@@ -20,11 +20,11 @@ from peers.data.chat.turns import are_turns
 from peers.data.duplicates import Duplicates
 from peers.data.formats.fields import format_names, is_null, unread_field_remarks
 from peers.data.formats.missing_text import FieldError
-from peers.data.formats.remarks import Remarks
 from peers.data.formats.rows import rows
 from peers.data.gather import DataFile
 from peers.data.shards.chat_files import conversations_in
 from peers.data.text import read_errors
+from peers.documents.remarks import Remarks
 from peers.privacy.extraction import Canary
 from peers.tools.build.decontamination import HeldOutFilter
 from swarm.errors import DataError

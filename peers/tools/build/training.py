@@ -26,8 +26,8 @@ from transformers.trainer import SCALER_NAME
 from peers.data.chat import Cause, ChatTemplate, ConversationTally, ModelCheck
 from peers.data.chat.stops import stop_tokens
 from peers.data.duplicates import Duplicates
-from peers.data.formats.remarks import Remarks
 from peers.data.gather import gather
+from peers.documents.remarks import Remarks
 from peers.founding.turn_end import is_learnt
 from peers.models.reading import Reading, encoder
 from peers.tools.build import checkpoints

@@ -25,9 +25,9 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from peers.data.digests import matches_digest, weights_digest
-from peers.data.formats.remarks import Remarks
 from peers.data.gather import as_text_files
 from peers.data.portable_tokenizer import make_tokenizer_portable
+from peers.documents.remarks import Remarks
 from peers.machine.drivers import allocator_settings
 from peers.models.files import put_licences, put_stop_tokens
 from peers.models.reading import Reading, encoder, reading_of

@@ -20,8 +20,8 @@ from lm_eval.tasks._yaml_loader import load_yaml
 
 from peers.data.formats.cells import json_types, parse_structure
 from peers.data.formats.fields import Row
-from peers.data.formats.remarks import Remarks
 from peers.data.questions import read_questions, task_rows
+from peers.documents.remarks import Remarks
 from peers.models.hub_download import HTTP_ERROR
 from peers.tools.eval_tasks.confined import CodeError, confined
 from peers.tools.eval_tasks.hub_metrics import refuse_late_metrics

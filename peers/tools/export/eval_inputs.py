@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from peers.data.accounting import Accounting
-from peers.data.formats.remarks import Remarks
 from peers.data.formats.rows import TEXT_FIELD
+from peers.documents.remarks import Remarks
 from peers.tools.export.text_file import TextFile
 from swarm.charter.countries import code_of, format_country
 from swarm.errors import DataError, PolicyError, UsageError

@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import BinaryIO
 
 from peers.data.formats.missing_text import FieldError
-from peers.data.formats.remarks import Remarks
 from peers.data.gather import DataFile, documents_in
+from peers.documents.remarks import Remarks
 from swarm.errors import DataError
 from swarm.sovereignty.files.formats import format_of
 from swarm.sovereignty.policy import Quoting

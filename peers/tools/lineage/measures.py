@@ -12,8 +12,8 @@ from statistics import median
 from tempfile import TemporaryDirectory
 
 from peers.data.accounting import Accounting, accounting_of
-from peers.data.formats.remarks import Remarks
 from peers.data.gather import DataFile, as_text_files
+from peers.documents.remarks import Remarks
 from peers.provenance.statement import Measure
 from swarm.chain.quality import tally_of
 from swarm.chain.records import Decided

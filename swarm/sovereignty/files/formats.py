@@ -1,6 +1,6 @@
 """Recognises the format of a data file from its name alone, and lists all known endings (file name extensions).
 
-The files themselves are read by `peers.data.formats.rows` and `peers.data.documents`.
+The files themselves are read by `peers.data.formats.rows` and `peers.documents`.
 """
 
 import re

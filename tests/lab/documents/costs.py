@@ -10,7 +10,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-from peers.data.documents.mail.markup import MAX_HTML_BYTES
+from peers.documents.mail.markup import MAX_HTML_BYTES
 from tests.lab.documents.content import draw_document
 from tests.lab.documents.languages import LANGUAGES
 from tests.paths import ROOT

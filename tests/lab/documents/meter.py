@@ -15,7 +15,7 @@ from pathlib import Path
 
 import psutil
 
-from peers.data.formats.remarks import Remarks
+from peers.documents.remarks import Remarks
 from swarm.errors import DataError
 from tests.lab.documents.readers import read_with_pypdf, training_text
 

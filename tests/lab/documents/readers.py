@@ -5,8 +5,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from peers.data.formats.remarks import Remarks
 from peers.data.gather import DataFile, parts_of
+from peers.documents.remarks import Remarks
 from swarm.errors import DataError
 
 

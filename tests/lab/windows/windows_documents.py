@@ -6,11 +6,11 @@ from types import SimpleNamespace
 import psutil
 import pytest
 
-from peers.data.documents import reading
-from peers.data.documents.limits import ParserLimits
 from peers.data.gather import DataFile, documents_in
+from peers.documents import reading
+from peers.documents.limits import ParserLimits
 from swarm.errors import DataError
-from tests.unit.peers.data.documents.parser_faults import faulty_parser  # noqa: F401
+from tests.unit.peers.documents.parser_faults import faulty_parser  # noqa: F401
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ SYSTEM_SPECIFIC = (
     "swarm/clock.py",  # the only module that may read the system's clocks
     "benchmarks/",  # they measure Linux, with its namespaces and /proc
     "peers/cluster/",  # users copy it to their Linux clusters, so it cannot import `swarm`
-    "peers/data/documents/process.py",  # it recognises the signal of a parser's timer
+    "peers/documents/process.py",  # it recognises the signal of a parser's timer
 )
 SPECIFIC_NAMES = re.compile(
     r"""

@@ -10,10 +10,10 @@ from typer.testing import CliRunner, Result
 from peers.cli.app import app
 from tests.command_line import tapestry
 from tests.unit.peers.data.data_folder import data_show_report, write_data_folder
-from tests.unit.peers.data.documents.parser_faults import make_plain_mail
 from tests.unit.peers.data.packing import invoke_pack, pack_corpus, read_packed_texts, write_tokenizer
 from tests.unit.peers.data.policies import write_open_policy
 from tests.unit.peers.data.sample_documents import SCANNED_PAGE, make_docx, make_mbox, make_pdf
+from tests.unit.peers.documents.parser_faults import make_plain_mail
 
 FILES = 'files = ["**/*.docx", "*.html", "*.mbox", "*.pdf", "*.eml", "*.jsonl"]'
 BROKEN_NAMES = [f"old/{number:02}.docx" for number in range(25)]

@@ -13,8 +13,8 @@ import pyarrow
 import pyarrow.ipc
 import pyarrow.parquet
 
-from peers.data.formats import compressed
 from peers.data.formats.rows import documents
+from peers.documents import compressed
 
 GIT_LFS_POINTER = b"version https://git-lfs.github.com/spec/v1\noid sha256:" + b"7" * 64 + b"\nsize 4096000\n"
 """What a clone holds in place of a large file until `git lfs pull` downloads it."""

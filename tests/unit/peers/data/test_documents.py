@@ -12,8 +12,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from peers.data.formats import compressed, lines
+from peers.data.formats import lines
 from peers.data.formats.rows import documents
+from peers.documents import compressed
 from swarm.errors import DataError
 from tests.long import LAB, example_count
 from tests.unit.peers.data.file_formats import COMPRESSORS, ENCODERS, encode_json_lines, read_documents

@@ -11,9 +11,9 @@ import pyarrow
 import pyarrow.ipc
 import pytest
 
-from peers.data.formats import compressed
-from peers.data.formats.remarks import Remarks
 from peers.data.formats.rows import describe_format, documents
+from peers.documents import compressed
+from peers.documents.remarks import Remarks
 from swarm.errors import DataError
 from tests.unit.peers.data.conversation_files import Row, make_file
 from tests.unit.peers.data.file_formats import (

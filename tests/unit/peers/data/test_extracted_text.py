@@ -15,8 +15,8 @@ from pathlib import Path
 import pytest
 
 from peers.data import gather
-from peers.data.documents.embedded import cut_outside_base64, without_base64
-from peers.data.formats.remarks import Remarks
+from peers.documents.embedded import cut_outside_base64, without_base64
+from peers.documents.remarks import Remarks
 from swarm.errors import DataError
 from tests.unit.peers.data.data_folder import data_show_report, write_data_folder
 from tests.unit.peers.data.packing import pack_corpus, read_packed_texts, write_tokenizer

@@ -21,8 +21,8 @@ import pytest
 from peers.data.chat import ChatTemplate, Tokens
 from peers.data.formats import cells, columns, json_rows, lines
 from peers.data.formats.cells import parse_structure
-from peers.data.formats.remarks import Remarks
 from peers.data.formats.rows import documents
+from peers.documents.remarks import Remarks
 from swarm.errors import DataError
 from tests.long import IS_THOROUGH, LONG, example_count
 from tests.unit.peers.data.chat_encoder import CHATML_WITH_TOOLS_AND_REASONING

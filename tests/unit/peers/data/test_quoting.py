@@ -13,8 +13,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from peers.data.formats import quoting
-from peers.data.formats.remarks import Remarks
 from peers.data.formats.rows import documents
+from peers.documents.remarks import Remarks
 from swarm.errors import DataError
 from tests.long import example_count
 from tests.unit.peers.data.file_formats import encode_csv, read_documents

@@ -13,11 +13,11 @@ from pathlib import Path
 import pytest
 
 from peers.data.chat import Cause, Conversation, ModelCheck, conversation_of
-from peers.data.formats.remarks import Remark, Remarks
 from peers.data.formats.rows import documents
 from peers.data.shards import own
 from peers.data.shards.encoding import TokenizerEncoding
 from peers.data.shards.vocabulary import read_vocabulary
+from peers.documents.remarks import Remark, Remarks
 from swarm.errors import DataError
 from tests.command_line import tapestry
 from tests.long import example_count

@@ -13,7 +13,6 @@ import pytest
 import tomli_w
 
 from peers.data.chat import conversations
-from peers.data.formats.remarks import Remarks
 from peers.data.gather import DataFile
 from peers.demo.members import PilotData, PilotMember, prepare_data
 from peers.demo.own_text import (
@@ -26,6 +25,7 @@ from peers.demo.own_text import (
     truncate_text,
 )
 from peers.demo.settings import HELD_OUT_BYTES, Settings
+from peers.documents.remarks import Remarks
 from peers.tools.build.examples import read_preferences
 from peers.tools.build.recipe import read_recipe
 from peers.tools.build.scoring_plan import held_out_files, own_languages

@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Any
 
 from peers.data.evaluation import ScoredData
-from peers.data.formats.remarks import Remarks
 from peers.data.gather import DataFile
 from peers.data.masks import mask_prompts
+from peers.documents.remarks import Remarks
 from peers.models.reading import Reading
 from peers.training.exams import load_exam
 from peers.training.sequence_scoring import Passes, SequenceScorer

@@ -12,9 +12,9 @@ import pytest
 import torch
 
 from peers.data.evaluation import EvaluationPlan
-from peers.data.formats.remarks import Remarks
 from peers.data.handover import take_remarks
 from peers.data.masks import ids_of
+from peers.documents.remarks import Remarks
 from peers.machine.accelerator import MemoryMode
 from peers.machine.trainer_memory import AdapterLayout
 from peers.models.lora.adapter import add_adapter

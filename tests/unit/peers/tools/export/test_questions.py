@@ -12,8 +12,8 @@ from typing import Any
 import pandas as pd
 import pytest
 
-from peers.data.formats.remarks import Remarks
 from peers.data.questions import read_questions
+from peers.documents.remarks import Remarks
 from peers.tools.eval_tasks.task_files import tasks_at
 from swarm.errors import DataError
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from peers.data.formats.remarks import Remarks
+from peers.documents.remarks import Remarks
 from peers.models.initial_state import InitialState, initial_state
 from peers.provenance.statement import Measure
 from peers.tools.lineage.measures import find_held_out_files, score_held_out

@@ -1,5 +1,0 @@
-"""Extracts the text that the reader of a PDF sees, in reading order. Begin with `reader.py`."""
-
-from peers.data.documents.pdf.reader import pdf_text
-
-__all__ = ["pdf_text"]

@@ -1,0 +1,146 @@
+"""A PDF that is encrypted, damaged or too large is refused with the cause, and a damaged page is counted."""
+
+import random
+
+import pytest
+
+from peers.documents.limits import RefusedError
+from peers.documents.pdf import glyphs, reader, remarks
+from tests.unit.peers.data.sample_documents import make_pdf
+from tests.unit.peers.documents.pdf_files import BlockFont, actual_text, read, stream, text_at, write_pdf
+
+TOO_LARGE = "more than 8,388,608 bytes"
+
+
+def test_a_pdf_that_needs_a_password_is_refused() -> None:
+    with pytest.raises(RefusedError, match="it is encrypted"):
+        read(make_pdf("Minutes", password="x"))
+
+
+def test_a_pdf_that_is_only_protected_against_changes_is_read() -> None:
+    assert read(make_pdf("Minutes", password="")) == ("Minutes", {})
+
+
+@pytest.mark.parametrize("content", [b"", b"<html>", write_pdf(text_at("Minutes"))[:200]], ids=["empty", "HTML", "cut"])
+def test_a_broken_file_is_refused(content: bytes) -> None:
+    with pytest.raises(RefusedError, match="damaged, or not PDF"):
+        read(content)
+
+
+def test_a_damaged_page_is_counted_and_a_blank_one_is_not() -> None:
+    content = write_pdf(text_at("Lost"), "", text_at("Kept")).replace(b"stream\nx\x9c", b"stream\nzz", 1)
+
+    assert read(content) == ("Kept", {remarks.DAMAGED: 1})
+
+
+def test_a_pdf_that_unpacks_too_far_is_refused_before_any_page_is_read(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr(reader, "read_page")  # so any attempt to read one fails in another way
+    page_of_4_mb = "q Q " * 10**6
+
+    with pytest.raises(RefusedError, match=TOO_LARGE):
+        read(write_pdf(page_of_4_mb, page_of_4_mb, page_of_4_mb))
+
+
+REPAIRABLE = {
+    "no pointer to the table of objects": (b"startxref", b"         "),
+    "pages of a wrong type": (b"/Type/Pages", b"/Type/Other"),
+}
+
+
+@pytest.mark.parametrize("damage", REPAIRABLE)
+def test_a_pdf_that_needs_repair_is_read(damage: str) -> None:
+    assert read(write_pdf(text_at("Minutes")).replace(*REPAIRABLE[damage])) == ("Minutes", {})
+
+
+@pytest.mark.parametrize("damage", REPAIRABLE)
+def test_a_pdf_that_needs_repair_may_unpack_no_further(damage: str) -> None:
+    with pytest.raises(RefusedError, match=TOO_LARGE):
+        read(write_pdf("q Q " * 3 * 10**6).replace(*REPAIRABLE[damage]))
+
+
+def test_a_missing_page_is_counted() -> None:
+    content = write_pdf(text_at("Lost"), text_at("Kept")).replace(b"/Kids[3 0 R", b"/Kids[9 0 R")
+
+    assert read(content) == ("Kept", {remarks.DAMAGED: 1})
+
+
+def test_forms_that_draw_each_other_a_billion_times_are_refused() -> None:
+    forms = [
+        stream("/Next Do " * 10, f"/Subtype/Form/BBox[0 0 9 9]/Resources<</XObject<</Next {number + 1} 0 R>>>>")
+        for number in range(3, 13)
+    ]
+
+    with pytest.raises(RefusedError, match=TOO_LARGE):
+        read(write_pdf("/Next Do", objects=[*forms, "null"], resources="/XObject<</Next 3 0 R>>"))
+
+
+def test_too_many_pages_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reader, "MAX_PAGES", 2)
+
+    with pytest.raises(RefusedError, match="more than 2 pages: split it"):
+        read(write_pdf("", "", ""))
+
+
+def test_too_many_characters_on_a_page_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(glyphs, "MAX_PAGE_CHARACTERS", 5)
+
+    with pytest.raises(RefusedError, match="more than 5 characters"):
+        read(write_pdf(text_at("Minutes")))
+
+
+def test_no_page_is_lost_when_the_file_is_opened_anew(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reader, "_BYTES_PER_OPENING", 1)
+    titles = [f"Part {letter}" for letter in "ABCDEFGHIJ"]
+
+    assert read(write_pdf(*(text_at(title, y=400) for title in titles)))[0] == "\n\n".join(titles)
+
+
+def random_page(rng: random.Random, font: BlockFont) -> str:
+    """Return operators that paint glyphs of many scripts in any size, direction and place, often over each other."""
+    alphabet = [*"ab1-.( ´^\xad\u0301\u200c\u200e\ue000שלم\u064eकि\u094dน図と한█", "لا", "ffi"]  # noqa: RUF001
+    states = [
+        "",
+        "",
+        "",
+        "3 Tr",
+        "1 g",
+        "0 Tz",
+        "-9 Tc",
+        "4 Ts",
+        "0 1 -1 0 200 0 cm",
+        "-1 0 0 1 200 0 cm",
+        "0 0 0 0 0 0 cm",
+    ]
+    operators = ""
+    for _ in range(rng.randrange(1, 30)):
+        painted = rng.choices(alphabet, k=rng.choice([1, 1, 2, 9]))
+        x, y = rng.randrange(0, 200, 10), rng.randrange(90, 140, 4)
+        text = font.at(painted, x, y, rng.choice([10, 10, 10, 5, 30, 0, -10, 9999]))
+        if rng.random() < 0.2:
+            replacement = "".join(rng.choices(alphabet, k=rng.randrange(3)))
+            text = actual_text(replacement, text)
+        operators += f"q {rng.choice(states)} {text} Q "
+    return operators
+
+
+def test_any_arrangement_of_glyphs_gives_text_without_internal_marks() -> None:
+    rng = random.Random(1)
+    for _ in range(15):
+        font = BlockFont()
+
+        text, _ = read(font.write_pdf(random_page(rng, font), random_page(rng, font)))
+
+        assert not set(text) & set("\ufdd0\ufdd1\ufdd2\ufdd3\ufffd\xad")
+
+
+def test_a_damaged_file_gives_text_or_a_refusal() -> None:
+    rng = random.Random(1)
+    intact = write_pdf(text_at("The quay is open."), page_entries="/CropBox[0 650 200 750]")
+    for _ in range(60):
+        position = rng.randrange(len(intact))
+        try:
+            text, _ = read(intact[:position] + rng.randbytes(3) + intact[position + rng.randrange(9) :])
+        except RefusedError as error:
+            assert "quay" not in str(error)
+        else:
+            assert len(text) < 100
