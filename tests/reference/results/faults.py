@@ -184,7 +184,8 @@ def steering() -> Rows:
 def consortium_life() -> Rows:
     """Three members train a tiny model with secure sums, on hosts in their own network namespaces, one behind NAT.
     They type only commands that a screen or the manual suggests. After each mishap, all three must count in rounds
-    again. One member has planted two secrets in the text that it later withdraws.
+    again. They admit two more members, and expel one that has sponsored the other. One member has planted two secrets
+    in the text that it later withdraws.
 
     A secret's exposure is 10 bits if the model prefers it to all 1,023 alternatives, and averages 1.4 bits for a model
     that never saw it. The times include the start of every command, on a busy machine that runs all hosts.
