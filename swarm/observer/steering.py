@@ -34,6 +34,7 @@ from swarm.errors import CharterError, NetworkError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.observer.entrance import Entrance
+from swarm.observer.older_nodes import check_older_nodes
 from swarm.observer.recovery import Recovery, RecoveryPlan
 from swarm.observer.visitor_chain import BOOTSTRAP, VisitorChain
 from swarm.round.due import poll_interval_s
@@ -249,11 +250,12 @@ class Steering:
 
         Raises:
             ConflictError: the first voter holds another amendment for the same epoch.
-            CharterError: a document is not valid, or no node accepts it.
+            CharterError: a document is not valid, no node accepts it, or a node of an older release would ignore it.
         """
         self._report("handing the document to the peers")
         excluded = self._excluded_by(_rules_after(self.rules, documents))
         staying = [peer for peer in self._delivery_order() if peer not in excluded]
+        await check_older_nodes(self._entrance, self._chain, staying, documents)
 
         # One peer must accept the documents before the others get them, so that a conflict stops here.
         # They go out with all that they follow on from, which a node that was offline may lack.

@@ -3,7 +3,7 @@
     mixed    Peers of both releases share a run through two key changes and a rollback. Then the others upgrade, adopt
              the ordered log as their screens say, and roll back to before that.
     repair   A rollback under 0.11 loses an admission and the new member's withdrawal. An upgraded peer reports both,
-             and the command that it names brings them back.
+             and the command that it names brings them back. That command refuses while peers of 0.11 still run.
 
 Every peer and every command is a real process of its member's release, with a stand-in trainer. Release 0.11 comes from
 git. A step that fails ends the lab with an error.
@@ -108,15 +108,27 @@ class Consortium:
 
     def type(self, member: str, *arguments: object) -> dict[str, Any]:
         """Run a command on a member's machine, and return its report."""
-        cache = {CACHE_VARIABLE: str(Path(f"{member}-cache").resolve())}
-        command = RunningCommand(*arguments, "--json", command=self._command_of(member), environment=cache)
-        self._cleanup.callback(command.kill)
+        command = self._start_command(member, *arguments, "--json")
         assert command.end() == 0, command.output
         return json.loads(command.stdout)
+
+    def _start_command(self, member: str, *arguments: object) -> RunningCommand:
+        cache = {CACHE_VARIABLE: str(Path(f"{member}-cache").resolve())}
+        command = RunningCommand(*arguments, command=self._command_of(member), environment=cache)
+        self._cleanup.callback(command.kill)
+        return command
 
     def steer(self, member: str, command: str, *arguments: object) -> dict[str, Any]:
         """Run a command of `tapestry run` with a member's key."""
         return self.type(member, "run", command, self._invite, "--identity", self.key_files[member], *arguments)
+
+    def steer_in_vain(self, member: str, command: str, *arguments: object) -> str:
+        """Run a command of `tapestry run` that has to fail, and return its error."""
+        running = self._start_command(
+            member, "run", command, self._invite, "--identity", self.key_files[member], *arguments
+        )
+        assert running.end() != 0, running.output
+        return unwrap(running.stderr)
 
     def agree(self, signers: Sequence[str], *command: object) -> None:
         """Let the first signer propose something, and the others sign it."""
@@ -249,7 +261,13 @@ def repair_a_rollback(run: Consortium) -> None:
     lost_admission, lost_withdrawal = _lost_decisions(run, "ada")
     assert "tapestry run withdraw" in lost_withdrawal
 
-    for name in (SERVER, "bo", "cy"):
+    run.upgrade("cy")
+    run.check_rounds("cy upgrades", without=["eva"])
+    refusal = run.steer_in_vain("cy", *_command_in(lost_admission))
+    assert "Upgrade and restart these nodes" in refusal and " of bo" in refusal, refusal
+    run.check_rounds("cy's signature is refused, because bo runs 0.11", without=["eva"])
+
+    for name in (SERVER, "bo"):
         run.upgrade(name)
         run.check_rounds(f"{name} upgrades", without=["eva"])
     assert run.steer("cy", *_command_in(lost_admission))["in_force"]

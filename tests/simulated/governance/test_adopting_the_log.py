@@ -12,7 +12,10 @@ from swarm.charter import proposal
 from swarm.charter.epochs import Rules
 from swarm.charter.manifest import Charter
 from swarm.charter.needs import with_needs
+from swarm.errors import CharterError
+from swarm.governance.invitations import admission_amendment
 from swarm.node.upgrade_advice import ADOPT_LOG, keep_advising
+from swarm.versioning.serialization import FIRST_RELEASE
 from tests.charters import founded_charter, shrink_charter
 from tests.governing import change_charter
 from tests.simulated.consortium import Consortium, Decisions
@@ -92,3 +95,41 @@ async def test_the_command_is_named_once_when_the_last_voter_has_upgraded() -> N
     advising.cancel()
 
     assert count_advice() == 1
+
+
+def hold_invalid_copy(run: Consortium, number: int, document: proposal.Document) -> None:
+    """Give a peer a copy with too few signatures, as release 0.11 keeps one after a rollback has voided a signature."""
+    copy = proposal.add_signature(document, run.rules, run.keys[0])
+    round_context(run, number).replica.rulebook.document_store.put_first([proposal.encode(copy)])
+
+
+@pytest.mark.parametrize("release", ["0.11", FIRST_RELEASE], ids=["known", "hidden by a relay"])
+@in_virtual_time
+async def test_a_lost_admission_is_refused_until_the_voter_with_its_invalid_copy_has_upgraded(release: str) -> None:
+    run = await start_run_of_0_11()
+    run.network.releases.update({id_of(0): "0.12", id_of(1): "0.12", id_of(2): "0.11", id_of(3): release})
+    admission = admission_amendment(run.rules, "e", "DE", run.keys[4].peer_id)
+    hold_invalid_copy(run, 3, admission)
+
+    with pytest.raises(CharterError, match=f"Upgrade and restart these nodes.*: …{id_of(3)[-8:]} of d$"):
+        await run.enact(admission, signers=[0, 1, 2])
+    await run.train()
+    assert run.rules.epoch == 0
+
+    run.network.releases[id_of(3)] = "0.12"
+    await run.enact(admission, signers=[0, 1, 2])
+    await run.train()
+    assert round_context(run, 3).head.rules.epoch == 1
+
+
+@in_virtual_time
+async def test_an_older_voter_cannot_prevent_its_expulsion_with_an_invalid_copy() -> None:
+    run = await start_run_of_0_11()
+    run.network.releases[id_of(3)] = "0.11"
+    expulsion = run.expulsion(3, proposer=0)
+    hold_invalid_copy(run, 3, expulsion)
+
+    await run.enact(expulsion, signers=[0, 1, 2])
+    await run.train()
+
+    assert list(Decisions.of(run.rules).member_keys) == ["a", "b", "c"]
