@@ -11,6 +11,7 @@ document with which the founders name new voters, and it begins a new *term*.
 from contextlib import suppress
 
 from swarm import events
+from swarm.chain.committee import useful_contributors
 from swarm.chain.joins import is_still_admitted
 from swarm.chain.position import stored_rules
 from swarm.chain.records import Value, value_digest
@@ -213,6 +214,7 @@ class Context:
         """Open the next round after the head has moved, and forget everything that belonged to earlier rounds."""
         self.aggregator.end_round()
         ended = self.open_round
+        self._end_backoff_of_counted_peers()
         self.open_round = OpenRound(undelivered=self.means.backoff.sitting_out(self.round))
         self.peer.forget_warnings()
         self.inbox.begin_round()
@@ -227,6 +229,12 @@ class Context:
         self._begin_due_rule(ended)
         self.means.suspects.follow(self.head.round, self.voter_set.origin.service)
         self.means.suspects.set_voters(self.voter_set)
+
+    def _end_backoff_of_counted_peers(self) -> None:
+        """Let the peers whose updates the last record has counted take part again, because they evidently work."""
+        last = self.replica.archive.committed(self.head.round)
+        if last is not None and not last.value.keeps_base:
+            self.means.backoff.note_counted(self.head.round, useful_contributors(last.roster, last.value.contributors))
 
     def _begin_due_rule(self, ended: OpenRound) -> None:
         """Tell the due rule about the last committed roster, and when this peer received it."""

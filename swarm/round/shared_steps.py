@@ -183,7 +183,9 @@ def _note_undelivered(ctx: Context, reduction: Reduction) -> None:
     undelivered = find_undelivered(roster, results, awaited=chunks - len(results))
     ctx.open_round.note_undelivered(roster.ballot.attempt, undelivered)
     if ctx.run.secure is None:  # secure sums leave members out by a rule of their own (`leave_one_out.py`)
-        ctx.means.backoff.note_undelivered(roster.round, undelivered)
+        leader = roster.ballot.leader
+        leading_member = dict(ctx.voter_set.members).get(leader, leader)
+        ctx.means.backoff.note_undelivered(roster.round, undelivered, leading_member, ctx.voter_set.faults)
 
 
 async def verify_candidate(

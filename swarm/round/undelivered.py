@@ -9,8 +9,8 @@ The owner of an empty result states which updates did arrive. That may be a lie,
 counts. A faulty owner could otherwise keep its place by vouching for itself, or by making the only mean of each round.
 """
 
-from collections import Counter
-from collections.abc import Sequence
+from collections import Counter, defaultdict
+from collections.abc import Sequence, Set
 
 from swarm.chain.roster import Roster
 from swarm.errors import ProtocolError
@@ -26,15 +26,23 @@ class Backoff:
 
     They sit out the rest of the round at first, and twice as many rounds after each failure that soon follows. All of
     them return in the same round, so that one attempt tries them all.
+
+    A faulty leader can make any update go missing, by taking all chunks or by holding its roster back. So a peer's
+    failures count only once they have happened under the leaders of more members than may be faulty.
     """
 
     def __init__(self) -> None:
         self._peers = frozenset[PeerId]()
         self._rounds = range(0)
         """The rounds that those peers sit out, beginning with the one in which they have failed."""
+        self._leading_members = defaultdict[PeerId, set[str]](set)
+        """For each peer, the members that have led its failed attempts since a record last counted its update."""
 
-    def note_undelivered(self, round_number: int, peers: frozenset[PeerId]) -> None:
+    def note_undelivered(self, round_number: int, missing: Set[PeerId], leading_member: str, faults: int) -> None:
         """Note the peers whose missing updates have made an attempt at this round fail, if there are any."""
+        for peer in missing:
+            self._leading_members[peer].add(leading_member)
+        peers = frozenset(peer for peer in missing if len(self._leading_members[peer]) > faults)
         if not peers:
             return
         if round_number in self._rounds:
@@ -46,6 +54,14 @@ class Backoff:
         count = min(2 * len(self._rounds), _MAX_ROUNDS_SAT_OUT) if is_repeat else 1
         self._peers = peers
         self._rounds = range(round_number, round_number + count)
+
+    def note_counted(self, round_number: int, peers: Set[PeerId]) -> None:
+        """Note the peers whose updates a round's record has counted. Those that were to sit it out return at once."""
+        for peer in peers:
+            self._leading_members.pop(peer, None)
+        # Peers that have already returned are remembered, because broken updates are counted now and then.
+        if round_number in self._rounds:
+            self._peers -= peers
 
     def sitting_out(self, round_number: int) -> frozenset[PeerId]:
         """Return the peers whose updates a round does without."""

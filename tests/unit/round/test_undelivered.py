@@ -70,7 +70,7 @@ def failed_rounds(broken_rounds: Iterable[int]) -> list[int]:
     failed = []
     for round_number in broken_rounds:
         if not backoff.sitting_out(round_number):
-            backoff.note_undelivered(round_number, SECOND_REGION)
+            backoff.note_undelivered(round_number, SECOND_REGION, "oslo", faults=0)
             failed.append(round_number)
     return failed
 
@@ -89,9 +89,30 @@ def test_rollback_ends_the_sitting_out() -> None:
 
 def test_failure_of_another_peer_keeps_nobody_out_for_longer() -> None:
     backoff = Backoff()
-    backoff.note_undelivered(1, SECOND_REGION)
-    backoff.note_undelivered(2, SECOND_REGION)
-    backoff.note_undelivered(3, frozenset({PEERS[0]}))
+    backoff.note_undelivered(1, SECOND_REGION, "oslo", faults=0)
+    backoff.note_undelivered(2, SECOND_REGION, "oslo", faults=0)
+    backoff.note_undelivered(3, frozenset({PEERS[0]}), "oslo", faults=0)
 
     assert backoff.sitting_out(3) == {PEERS[0], *SECOND_REGION}
     assert not backoff.sitting_out(4)
+
+
+def test_failures_count_only_under_more_leaders_than_may_be_faulty() -> None:
+    backoff = Backoff()
+    for round_number in (1, 2):
+        backoff.note_undelivered(round_number, SECOND_REGION, "oslo", faults=1)
+    assert not backoff.sitting_out(2)
+
+    backoff.note_undelivered(3, SECOND_REGION, "madrid", faults=1)
+    backoff.note_undelivered(4, {PEERS[0], *SECOND_REGION}, "oslo", faults=1)
+    assert backoff.sitting_out(5) == SECOND_REGION
+
+
+def test_only_the_counted_peers_return_early() -> None:
+    backoff = Backoff()
+    for round_number in (1, 2):
+        backoff.note_undelivered(round_number, SECOND_REGION, "oslo", faults=0)
+
+    backoff.note_counted(2, {PEERS[3]})
+
+    assert backoff.sitting_out(3) == set(PEERS[4:])
