@@ -26,6 +26,7 @@ from bootstrap.invite_secret import SecretAdmission
 from bootstrap.listening import Announce, ListeningReport, invite_addresses, sign_addresses
 from bootstrap.lost_entries import describe_conflict
 from bootstrap.opening import POLL_EVERY_S, Opening
+from bootstrap.quorum_log import QuorumLog
 from bootstrap.reconnecting import keep_reconnecting
 from swarm import events
 from swarm.chain.position import check_opening_is_timely
@@ -166,6 +167,7 @@ class BootstrapNode:
         self._reported_last_round = 0
 
         self._board = Board(self._rules_and_next_term, unix_s, self._state / BOARD_NAME)
+        self._quorum_log = QuorumLog(self._log)
         self._relay = Relay()
         # These three exist once the node is listening.
         self._signed_addresses: wire.Sealed | None = None
@@ -253,17 +255,24 @@ class BootstrapNode:
         try:
             while True:
                 await asyncio.sleep(_REPORT_EVERY_S)
-                position = self._witness.chain.position
-                self._board.merge()
-                if len(self._board.rules.charter.members) < 2:
-                    continue
-                awaited = NOTHING_AWAITED
-                is_over = 0 < position.rules.last_round <= position.round
-                if not is_over and self._finish_notices.finish(self._board.rules) is None:
-                    awaited = find_absent_members(self._board.rules, await self._announcements())
-                await reporter.report(with_open_matters(awaited, self._board, position.round))
+                await self._report_awaited(reporter)
         finally:
             reporter.remove_file()
+
+    async def _report_awaited(self, reporter: AwaitedReporter) -> None:
+        position = self._witness.chain.position
+        self._board.merge()
+        rules = self._board.rules
+        awaited = NOTHING_AWAITED
+        is_over = 0 < position.rules.last_round <= position.round
+        if not is_over and self._finish_notices.finish(rules) is None:
+            announcements = await self._announcements()
+            # A node without records knows only the first round's voters, which may have been replaced long ago.
+            voter_set = position.voter_set if position.round else None
+            awaited = find_absent_members(rules, announcements, voter_set=voter_set)
+            self._quorum_log.update(awaited, announcements, voter_set)
+        if len(rules.charter.members) > 1:
+            await reporter.report(with_open_matters(awaited, self._board, position.round))
 
     def _build_server(self, transport: AuditedTransport) -> Server:
         observer_service = ObserverService(

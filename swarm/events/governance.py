@@ -91,4 +91,4 @@ class MembersAwaited(Event, frozen=True, kw_only=True):
     needs_signature: bool = False
     """Whether a proposal waits for this peer's member. On a node without a member, whether one waits for anybody."""
     missing_voters: tuple[str, ...] = ()
-    """If it is paused only for lack of a quorum, the members whose voting peers are offline."""
+    """If it lacks a quorum, the members whose voting peers are offline."""

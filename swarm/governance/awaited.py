@@ -67,10 +67,10 @@ def find_absent_members(
 
     members = [member.name for member in rules.active_members]
     absent = tuple(name for name in members if name not in present)
-    if isinstance(charter.aggregation, SecureSum) and len(present) < SECURE_MEMBERS:
-        return replace(NOTHING_AWAITED, absent=absent, pauses=True)
     missing_voters = () if voter_set is None else _find_missing_voters(voter_set, absent)
-    return replace(NOTHING_AWAITED, absent=absent, pauses=bool(missing_voters), missing_voters=missing_voters)
+    are_too_few_for_sum = isinstance(charter.aggregation, SecureSum) and len(present) < SECURE_MEMBERS
+    pauses = are_too_few_for_sum or bool(missing_voters)
+    return replace(NOTHING_AWAITED, absent=absent, pauses=pauses, missing_voters=missing_voters)
 
 
 def _find_missing_voters(voter_set: VoterSet, absent: Collection[str]) -> tuple[str, ...]:

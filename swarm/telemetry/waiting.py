@@ -9,7 +9,11 @@ from swarm.text.names import format_names
 
 NEEDS_THREE_MEMBERS = "secure aggregation needs three members"
 HOW_TO_SIGN = "tapestry run sign"
-_NEEDS_VOTERS = "too few members with a vote are online. Rounds resume by themselves when enough are back"
+HOW_TO_REGAIN_QUORUM = (
+    "Rounds resume by themselves when enough are back. If they are gone for good, a founder types "
+    "`tapestry run recover`"
+)
+_NEEDS_VOTERS = f"too few members with a vote are online. {HOW_TO_REGAIN_QUORUM}"
 _SIGNATURES = re.compile(r".* \((\d+ of \d+ signatures; .*)\)")
 """Matches a line of `swarm.governance.wording.describe_proposal`. Its group is the part that a signature changes."""
 

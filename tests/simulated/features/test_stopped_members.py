@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Iterable
+from pathlib import Path
 
 import pytest
 
@@ -27,6 +28,7 @@ from tests.simulated.swarm_helpers import (
     wait_until,
 )
 from tests.simulation import Simulation
+from tests.unit.peers.running.recorded_screen import RecordedScreen
 
 TOO_FEW_TRAIN = "but too few train"
 SETTLED_S = 45.0
@@ -150,6 +152,29 @@ async def test_voters_that_tolerate_no_fault_hand_over_so_that_any_member_can_re
 
     await sim.start(3)
     await until_counted(sim, {0, 3})
+    await finish_and_check(sim)
+
+
+@in_virtual_time
+async def test_screen_names_the_recovery_when_clean_stops_leave_a_secure_run_without_a_quorum(tmp_path: Path) -> None:
+    sim = await start_swarm(charter_of(4, None, is_secure=True), until_round=1)
+    engine = sim.peers[0].engine
+    assert engine is not None
+    engine.background_tasks.append(
+        asyncio.create_task(proposals.keep_sharing(engine, proposals.open_board(engine, None)))
+    )
+
+    await say_goodbye(sim, 3)
+    await say_goodbye(sim, 2)
+    await asyncio.sleep(SETTLED_S)
+
+    screen = RecordedScreen(tmp_path)
+    screen.see(sim.peers[0].events_of(events.MembersAwaited)[-1])
+    assert "Waiting for m2, m3: too few members with a vote are online" in screen.printed
+    assert "`tapestry run recover`" in screen.printed
+
+    await sim.start(2)
+    await until_counted(sim, {0, 1, 2})
     await finish_and_check(sim)
 
 
