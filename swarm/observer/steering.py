@@ -137,8 +137,12 @@ class Steering:
 
     async def finished_round(self) -> int:
         """Return the round with which the run has finished, or 0 if it has not."""
-        if 0 < self.end.rules.last_round <= self.end.round:
-            return self.end.round
+        rules = self.end.rules
+        if 0 < rules.last_round <= self.end.round:
+            # Later records only carry the members' decisions, unless one has an amendment, which has moved the end.
+            since_end = range(rules.last_round, self.end.round + 1)
+            index = bisect_left(since_end, rules.epoch, key=lambda number: self._chain.position(number).rules.epoch)
+            return since_end[index]
         finish = await self._entrance.reported_finish() if self._chain.has_only_bootstrap_nodes else None
         # A later term means that a rollback has resumed the run.
         return 0 if finish is None or finish.term < self.term else finish.round

@@ -9,12 +9,13 @@ from msgspec.structs import replace
 
 from peers.cli.run import sign
 from peers.cli.run.ban import ban_peers
+from peers.cli.run.enacting import open_steering
 from peers.cli.run.expel import expel_member
 from peers.cli.run.finish import finish_run
 from peers.cli.run.visit import Outcome, Visit, fetch_board
 from swarm.charter.epochs import Rules
 from swarm.charter.revocation import LEAVES, NO_REASON
-from swarm.errors import UsageError
+from swarm.errors import StateError, UsageError
 from swarm.governance.expulsion import describe_consequences, find_member
 from swarm.governance.wording import describe_proposal
 from swarm.node import proposals
@@ -116,6 +117,7 @@ async def test_finished_run_records_an_expulsion_and_keeps_its_model() -> None:
     run = await start_with_boards(4)
     await finish_and_stay(run, range(4))
     final_model = round_context(run, 0).head.state_digest
+    last_round = round_context(run, 0).head.round
 
     outcome = await run.expel(3, [0, 1, 2])
     run.end_excluded_peers()
@@ -123,6 +125,8 @@ async def test_finished_run_records_an_expulsion_and_keeps_its_model() -> None:
     assert outcome.lines[-1] == "d is expelled"
     assert list(Decisions.of(run.rules).member_keys) == ["a", "b", "c"]
     assert round_context(run, 0).head.state_digest == final_model
+    with pytest.raises(StateError, match=f"finished with round {last_round}\\b"):
+        await run.command(0, open_steering)
 
 
 @in_virtual_time
