@@ -116,14 +116,16 @@ def shared_work(run: Run) -> Generator[None]:
     def run_id(charter: Charter) -> str:
         return run.id
 
+    shared_limits = lru_cache(8)(MeanLimits)
     with (
         patch("swarm.net.wire.encode", encode_once),
         patch("swarm.net.wire.decode", decode_once),
-        patch("swarm.round.aggregation.ReducePlan", lru_cache(8)(ReducePlan)),
+        patch("swarm.round.schemes.scheme.ReducePlan", lru_cache(8)(ReducePlan)),
         patch("swarm.round.shared_steps.reduce_limit_s", lru_cache(8)(deadlines.reduce_limit_s)),
-        patch("swarm.round.aggregation.unproven_volunteers", lru_cache(8)(committee.unproven_volunteers)),
-        patch("swarm.round.aggregation.refused_owners", lru_cache(8)(committee.refused_owners)),
-        patch("swarm.round.checks.MeanLimits", lru_cache(8)(MeanLimits)),
+        patch("swarm.round.schemes.plain.unproven_volunteers", lru_cache(8)(committee.unproven_volunteers)),
+        patch("swarm.round.schemes.plain.refused_owners", lru_cache(8)(committee.refused_owners)),
+        patch("swarm.round.checks.MeanLimits", shared_limits),
+        patch("swarm.round.schemes.plain.MeanLimits", shared_limits),
         patch("swarm.round.checks.useful_contributors", lru_cache(8)(useful_contributors)),
         patch("swarm.chain.voter_set.VoterSet.after", lru_cache(256)(VoterSet.after)),
         patch("swarm.charter.passport.run_id", run_id),

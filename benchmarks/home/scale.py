@@ -88,7 +88,8 @@ class Scale:
         self.sampled_chunks = min(max_sampled_chunks(real), real.grid.chunks // fragments)
         """The number of chunks of an update that a real spot check examines."""
 
-        sum_bytes = self.run.part_bytes(0) if real.sums_stay_masked else self.run.codec.encoded_bytes(chunk_elements)
+        sums_stay_masked = real.secure is not None and real.secure.across_regions and not real.masks_in_groups
+        sum_bytes = self.run.part_bytes(0) if sums_stay_masked else self.run.codec.encoded_bytes(chunk_elements)
         self._payload_bytes = {
             b"Part": self.run.part_bytes(0),
             b"Sum": sum_bytes,

@@ -187,7 +187,7 @@ class Run:
 
     @property
     def checks_means(self) -> bool:
-        """Whether means come with their inner products with the updates (`swarm.reduce.inspector`)."""
+        """Whether means come with their inner products with the updates (`aggregation.checked`)."""
         return isinstance(self.charter.aggregation, Mean) and self.charter.aggregation.checked
 
     @property
@@ -211,11 +211,6 @@ class Run:
     def masks_in_groups(self) -> bool:
         """Whether sums are secure, and made in groups that survive dropouts (`aggregation.group_size`)."""
         return self.charter.masks_in_groups
-
-    @property
-    def sums_stay_masked(self) -> bool:
-        """Whether all peers mask together although regions sum first, so that only the root's owner unmasks a chunk."""
-        return self.secure is not None and self.secure.across_regions and not self.masks_in_groups
 
     @property
     def min_members(self) -> int:

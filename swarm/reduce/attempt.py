@@ -186,6 +186,8 @@ class Attempt:
     results_pacer: LanePacer = field(default_factory=LanePacer)
     on_heard: Callable[[PeerId], None] = lambda peer: None
     """Called with the sender of every result and statement on a lane, as a sign that it is alive."""
+    recovery_s: float = 0.0
+    """The time that the sums may need beyond the deadline, in order to continue without peers that drop out."""
 
     def closes_after_s(self, level: int) -> float:
         """Return how long an owner at this level of the plan waits for parts and sums."""
@@ -200,13 +202,6 @@ class Attempt:
     def opening_limit_s(self) -> float:
         """How long the peers on a masking group's list may take to sign it, and to reveal their self-masks."""
         return _MIN_OPENING_S + self.run.chunk_transfer_s + self.run.state_pass_s
-
-    @property
-    def recovery_s(self) -> float:
-        """The time in which a masking group can drop late peers, send their chunks again, and open its sum."""
-        if not self.run.masks_in_groups:
-            return 0.0
-        return 2 * self.answer_limit_s + self.limit_s + self.opening_limit_s
 
     @property
     def window_chunks(self) -> int:

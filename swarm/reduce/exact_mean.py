@@ -10,7 +10,7 @@ An *input* is a *part*, which is a chunk of one update, or a *sum*, which is the
 Shape letter: n elements of the chunk.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
 import numpy as np
@@ -48,26 +48,27 @@ def data_digest(data: Buffer) -> bytes:
     return result_digest(b"", data)
 
 
-def is_masked(run: Run, signed_input: SignedInput) -> bool:
-    """Return whether an input consists of masked integers, which are added up before they are decoded."""
-    return run.secure is not None and (run.sums_stay_masked or not signed_input.is_sum)
-
-
 def in_roster_order(inputs: Iterable[SignedInput]) -> list[SignedInput]:
     return sorted(inputs, key=lambda signed_input: min(signed_input.indices))
 
 
-def average(run: Run, roster: Roster, inputs: Sequence[SignedInput], sum_n: Vector) -> Vector:
+def average(
+    run: Run,
+    roster: Roster,
+    inputs: Sequence[SignedInput],
+    sum_n: Vector,
+    is_masked: Callable[[SignedInput], bool] = lambda signed_input: False,
+) -> Vector:
     """Compute the weighted mean of some validated inputs in `sum_n`, and return it.
 
     If some of the inputs are masked, `sum_n` must already hold their unmasked and weighted sum.
     """
-    is_first = not any(is_masked(run, signed_input) for signed_input in inputs)
+    is_first = not any(is_masked(signed_input) for signed_input in inputs)
     total_weight = 0
     for signed_input in in_roster_order(inputs):
         weight = sum(roster.weights[index] for index in signed_input.indices)
         total_weight += weight
-        if not is_masked(run, signed_input):
+        if not is_masked(signed_input):
             scale = weight * signed_input.factor
             run.codec.accumulate(signed_input.data, sum_n.size, scale, sum_n, is_first, is_checked=True)
             is_first = False

@@ -6,7 +6,7 @@ digests, so any peer of the roster may see it. The inputs' values obey the rules
 """
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from swarm.chain.owner_statements import read_statement
@@ -17,7 +17,6 @@ from swarm.identity.key import Identity
 from swarm.net import wire
 from swarm.reduce.exact_mean import SignedInput, data_digest
 from swarm.reduce.group_tree import MAX_GROUP_PEERS
-from swarm.reduce.grouping import divide_roster
 from swarm.vector.grid import Buffer
 
 _MAX_PART_STATEMENT_BYTES = 256
@@ -93,7 +92,11 @@ class VerifiedList:
         return min((roster.members_in(entry.bitmap) if entry.is_sum else 1 for entry in self.inputs), default=0)
 
 
-def verify_list(data: bytes, run: Run, roster: Roster, chunk: int, owner: int) -> VerifiedList:
+CheckSums = Callable[[Sequence[SignedInput], Run, Roster, int], None]
+"""Gets a list's inputs and its owner's index. It raises ProtocolError if a sum is by a peer that may not make it."""
+
+
+def verify_list(data: bytes, run: Run, roster: Roster, chunk: int, owner: int, check_sums: CheckSums) -> VerifiedList:
     """Decode an owner's list of inputs for a chunk, and verify everything that needs no values.
 
     Raises:
@@ -107,7 +110,10 @@ def verify_list(data: bytes, run: Run, roster: Roster, chunk: int, owner: int) -
     counts = Counter(index for signed_input in inputs for index in signed_input.indices)
     if any(count > 1 for count in counts.values()):
         raise ProtocolError("an update that counts twice")
-    _check_authors_of_sums(inputs, run, roster, owner)
+    own_sums = [entry for entry in inputs if entry.is_sum and entry.statement.author == roster.peers[owner]]
+    if len(own_sums) > 1:
+        raise ProtocolError("several sums of the same owner")
+    check_sums(inputs, run, roster, owner)
 
     # The comparisons are written so that a NaN fails them.
     factors = [signed_input.factor for signed_input in inputs]
@@ -140,16 +146,8 @@ def _verify_input(entry: wire.ListedInput, run: Run, roster: Roster, chunk: int)
     return SignedInput(entry.statement, indices, entry.contributors, statement.digest, b"", entry.factor)
 
 
-def _check_authors_of_sums(inputs: Sequence[SignedInput], run: Run, roster: Roster, owner: int) -> None:
+def check_sums_of_regions(inputs: Sequence[SignedInput], run: Run, roster: Roster, owner: int) -> None:
     """Check that no sum could hide parts from the voters that may read them, or from the limits on a mean's inputs."""
-    own_sums = [entry for entry in inputs if entry.is_sum and entry.statement.author == roster.peers[owner]]
-    if len(own_sums) > 1:
-        raise ProtocolError("several sums of the same owner")
-
-    if run.masks_in_groups:
-        _check_sums_of_groups(inputs, run, roster)
-        return
-
     owners_region = _region_of(run, roster, owner)
     owners_region_size = sum(_region_of(run, roster, index) == owners_region for index in roster.index.values())
     for signed_input in inputs:
@@ -166,15 +164,6 @@ def _check_authors_of_sums(inputs: Sequence[SignedInput], run: Run, roster: Rost
                 raise ProtocolError("parts beside a sum of the same owner")
         elif region == owners_region and owners_region_size <= MAX_GROUP_PEERS:
             raise ProtocolError("a sum from the owner's own group")
-
-
-def _check_sums_of_groups(inputs: Sequence[SignedInput], run: Run, roster: Roster) -> None:
-    """Check that each sum is one that its author's masking group may have opened."""
-    grouping = divide_roster(run, roster)
-    for signed_input in inputs:
-        author = roster.index[signed_input.statement.author]
-        if signed_input.is_sum and not grouping.may_open(grouping.group_of(author), signed_input.indices):
-            raise ProtocolError("a sum of another group than its author's, or of too few of its members")
 
 
 def _region_of(run: Run, roster: Roster, index: int) -> str:

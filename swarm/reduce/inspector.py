@@ -8,24 +8,20 @@ encoding, and signs a *statement* (`wire.MeanMade`) with these figures. A receiv
 same bytes, and refuses a mean of more than twice the limit. Quantising never doubles a vector's length, so no updates,
 however wrong, can make an honest owner fail this check. Secure sums have no such limits.
 
-A length says nothing about the direction. Under `aggregation.checked`, the owner therefore also signs the inner product
-of each update with the encoded mean, divided by the mean's squared norm. For a true mean, the weighted average of these
-products, the *agreement*, is 1. Every receiver computes the agreement, and every sender verifies its own product.
+A length says nothing about the direction. Under `reduce.verified`, the statement therefore also names the mean's inputs
+(`input_lists.py`). Older charters may check inner products instead (`swarm.legacy.checked_means`).
 
-Under `reduce.verified`, which replaces that check, the statement names the mean's inputs instead (`input_lists.py`).
-
-Shape letters: n elements of a chunk, C contributors.
+Shape letter: n elements of a chunk.
 """
 
 import math
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TypeVar
+from typing import ClassVar, TypeVar
 
 import msgspec
-import numpy as np
 
-from swarm.chain.lengths import ZERO_RMS, MeanLimits
+from swarm.chain.lengths import MeanLimits
 from swarm.chain.owner_statements import is_proof, read_statement
 from swarm.chain.records import check_contributors
 from swarm.chain.roster import Roster, result_digest
@@ -35,8 +31,8 @@ from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.reduce.delivery import AuxiliaryResidual, Delivery
-from swarm.reduce.guarded_sum import GuardedSum, InnerProduct
-from swarm.reduce.mean_limiting import MAX_QUANTISATION_GROWTH, limit_mean, rms_of
+from swarm.reduce.guarded_sum import GuardedSum
+from swarm.reduce.mean_limiting import MAX_QUANTISATION_GROWTH, MeanLimiter, rms_of
 from swarm.reduce.open_sums import ClosedSum
 from swarm.reduce.plan import ReducePlan
 from swarm.vector.blocks import BlockCodec
@@ -46,11 +42,8 @@ from swarm.vector.grid import Buffer, Vector
 from swarm.vector.kernels import kernels
 from swarm.vector.threads import on_loop, scratch
 
-_PRODUCT_TOLERANCE = 1e-3
-"""The inner products that two machines compute differ by less than this share of the product of the norms."""
-_WIRE_FLOAT = np.dtype("<f4")
-PRODUCT_BYTES = 2 * _WIRE_FLOAT.itemsize
-"""The size of one contributor's row in a mean's `products` (see `_product_row`)."""
+PRODUCT_BYTES = 8
+"""The size of one contributor's row in a mean's `products`, for which every frame has room."""
 
 Mean = TypeVar("Mean", wire.ChunkResult, wire.Sum)
 
@@ -124,8 +117,8 @@ class Inspector:
     identity: Identity
     on_refused: Callable[[wire.Sealed, str], None]
     """Called with the signed statement and the fault of each wrong mean, including this peer's own."""
-    on_disputed: Callable[[wire.Sealed], None] = lambda sealed: None
-    """Called with the signed statement of each result that misstates its inner product with this peer's update."""
+
+    _limiter_type: ClassVar[type[MeanLimiter]] = MeanLimiter
 
     def __post_init__(self) -> None:
         self.measured: dict[bytes, float] = {}
@@ -147,38 +140,14 @@ class Inspector:
         share: float = 1.0,
         codec: Codec | None = None,
     ) -> ClosedSum:
-        """Make a mean pass the receivers' checks, as `limit_mean` describes. The default codec is that of results."""
+        """Make a mean pass the receivers' checks, as `MeanLimiter` describes. The default codec is that of results."""
         assert self.limits is not None
-        return limit_mean(
-            chunk,
-            closed,
-            run=self.run,
-            roster=self.roster,
-            limits=self.limits,
-            codec=codec or self.run.result_codec,
-            residual=residual,
-            share=share,
-        )
+        limiter = self._limiter_type(self.run, self.roster, self.limits)
+        return limiter.limit(chunk, closed, codec=codec or self.run.result_codec, residual=residual, share=share)
 
     def attach_products(self, mean: Mean, updates: GuardedSum | None) -> Mean:
-        """Return this peer's mean together with its inner products with the updates, if the charter requires them."""
-        if not self.run.checks_means or updates is None:
-            return mean
-        try:
-            mean_n = self._codec_of(mean).decode(mean.data, self.run.grid.length(mean.chunk))
-        except ProtocolError:
-            return mean
-
-        # Receivers expect products above ZERO_RMS. The threshold here is lower, since they may measure a little more.
-        rms = rms_of(mean_n)
-        if not ZERO_RMS / 2 < rms < math.inf:
-            return mean
-
-        mean_n /= np.float32(rms * rms * mean_n.size)  # its squared norm
-        products = updates.products(mean_n)
-        peers = [self.roster.peers[index] for index in self.roster.contributors(mean.contributors)]
-        rows = [_product_row(products[peer]) for peer in peers]
-        return msgspec.structs.replace(mean, products=np.array(rows, _WIRE_FLOAT).tobytes())
+        """Return this peer's mean unchanged. Only the check by inner products attaches any."""
+        return mean
 
     def sign(self, mean: Mean, inputs: bytes = b"", arrived: bytes = b"") -> Mean:
         """Return this peer's mean with a signed statement. A wrong mean is signed too, so that others learn of it.
@@ -248,33 +217,7 @@ class Inspector:
         return ""
 
     def compare(self, result: wire.ChunkResult, own_index: int, delivery: Delivery, rms: float) -> None:
-        """Recompute a result's inner product with this peer's update, and call `on_disputed` if it was misstated.
-
-        `rms` is the value from `check`. A disputed result still counts, because this peer may be the faulty one.
-        """
-        if not result.products or result.made is None or result.made.author == self.identity.peer_id:
-            return
-        contributors = self.roster.contributors(result.contributors)
-        if own_index not in contributors or len(result.products) != PRODUCT_BYTES * len(contributors):
-            return
-
-        offset = PRODUCT_BYTES * contributors.index(own_index)
-        factor, stated_product = np.frombuffer(result.products, _WIRE_FLOAT, count=2, offset=offset).tolist()
-        is_of_group = factor < 0 and self.plan.depth > 1
-        if factor == 0 or is_of_group:
-            return  # the product of a whole group's sum is known only to that group's owner
-        if not ZERO_RMS / 2 < rms < math.inf:
-            return
-        x_n = delivery.as_received(result.chunk)
-        if x_n is None:
-            return
-
-        mean_n = np.empty_like(x_n)  # not `scratch`, which holds x_n
-        self.run.result_codec.decode_into(result.data, mean_n, is_checked=True)
-        product = float(np.dot(x_n, mean_n)) / (rms * rms * x_n.size)
-        tolerance = _PRODUCT_TOLERANCE * (1 + rms_of(x_n) / rms)
-        if not abs(product - stated_product) <= tolerance:  # NaN fails as well
-            on_loop(self.on_disputed, result.made)
+        """Do nothing. Only the check by inner products compares a result's figures with this peer's update."""
 
     def _may_own_result(self, peer: PeerId, chunk: int) -> bool:
         """Return whether a peer is a chunk's first owner in the root group, or would take over if others failed."""
@@ -314,38 +257,15 @@ class Inspector:
             min_rms=self.limits.min_rms(mean.chunk, mean.contributors),
             max_rms=MAX_QUANTISATION_GROWTH * self.limits.max_rms(mean.chunk, mean.contributors),
             products=chunk_digest(mean.products) if mean.products else b"",
-            agreement=self._agreement(mean) if run.checks_means and rms > ZERO_RMS else 1.0,
+            agreement=self._agreement(mean, rms),
         )
 
-    def _agreement(self, mean: Mean) -> float:
-        """Return the weighted average of a mean's products, or NaN if they are missing or invalid.
-
-        The result has the same bits on every CPU.
-        """
-        weights = [self.roster.weights[index] for index in self.roster.contributors(mean.contributors)]
-        if not any(weights) or len(mean.products) != PRODUCT_BYTES * len(weights):
-            return math.nan
-        rows_C2 = np.frombuffer(mean.products, _WIRE_FLOAT).reshape(-1, 2)  # see `_product_row` for the two columns
-        if not np.isfinite(rows_C2).all():
-            return math.nan
-
-        factors_C = np.abs(rows_C2[:, 0], dtype=np.float64)
-        if factors_C.max() != 1:  # the guards lengthen no update, and leave the median one unchanged
-            return math.nan
-        products_C = rows_C2[:, 1]
-        return math.fsum((factors_C * products_C * weights).tolist()) / sum(weights)
+    def _agreement(self, mean: Mean, rms: float) -> float:
+        """Return the agreement of a true mean. Only the check by inner products measures it."""
+        return 1.0
 
     def _codec_of(self, mean: wire.ChunkResult | wire.Sum) -> Codec:
         return self.run.codec if isinstance(mean, wire.Sum) else self.run.result_codec
-
-
-def _product_row(product: InnerProduct) -> tuple[float, float]:
-    """Return a contributor's row in a mean's `products`: the factor that scaled its update, and the inner product.
-
-    The wire format marks the product of a whole group's mean by negating the factor.
-    """
-    signed_factor = -product.factor if product.is_of_group else product.factor
-    return signed_factor, product.value
 
 
 def _subject(statement: wire.MeanMade) -> tuple[int, bytes, int, bool, bytes, bytes]:

@@ -207,9 +207,13 @@ class OpenSums:
         if self._kept is None:
             mean_n = np.divide(sum_n, np.float32(weight), out=sum_n)
         else:
-            mean_n = average(self._run, self._roster, open_sum.inputs, sum_n)
+            mean_n = average(self._run, self._roster, open_sum.inputs, sum_n, self._is_masked)
         derivation = Derivation(tuple(open_sum.inputs), self_masks=open_sum.self_masks)
         return ClosedSum(frozenset(open_sum.counted), mean_n, error_factor, derivation=derivation)
+
+    def _is_masked(self, signed_input: SignedInput) -> bool:
+        """Return whether an input consists of masked integers, which are added up before they are decoded."""
+        return False
 
     def discard(self, chunk: int) -> None:
         """Drop a chunk's sum and recycle its buffer. No thread may be working on it."""

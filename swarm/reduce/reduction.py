@@ -76,6 +76,10 @@ class PlainSums:
         """Create the `Owner` that handles this peer's chunks."""
         return Owner(attempt, self._open_sums)
 
+    def recovery_s(self, attempt: Attempt) -> float:
+        """Return the value for `Attempt.recovery_s`."""
+        return 0.0
+
     def begin(self, abandon: Callable[[str], None], drop_peer: Callable[[int], None]) -> None:
         """Prepare for the all-reduce.
 
@@ -155,6 +159,7 @@ class Reduction:
             kept=kept,
             opposed_results=opposed_results,
         )
+        self._attempt.recovery_s = sums.recovery_s(self._attempt)
 
         # Deadlines that scale with the model can be long, so such runs do not rely on them to notice a dead peer.
         self._detects_silence = run.charter.deadlines.are_scaled

@@ -25,6 +25,7 @@ from swarm.reduce.mean_limiting import MAX_QUANTISATION_GROWTH
 from swarm.reduce.plan import ReducePlan
 from swarm.round.local_peer import LocalPeer
 from swarm.round.replica import Replica
+from swarm.round.schemes.factory import summing_scheme
 from swarm.round.suspects import Suspects
 from swarm.round.undelivered import Backoff
 from swarm.telemetry import warnings
@@ -89,8 +90,13 @@ class MeanChecks:
         last = self._replica.archive.committed(self._replica.head.round)
         return Lengths() if last is None else last.value.lengths
 
-    def create_inspector(self, roster: Roster, plan: ReducePlan) -> Inspector:
-        """Return the inspector for a roster's all-reduce. Report its refused owners, and warn of irreplaceable ones."""
+    def create_inspector(self, roster: Roster, plan: ReducePlan) -> Inspector | None:
+        """Return a roster's inspector, if it has one. Report its refused owners, and warn of irreplaceable ones."""
+        scheme = summing_scheme(self._replica.run)
+        inspector = scheme.create_inspector(roster, plan, self.recorded_lengths(), self._peer.identity, self.suspects)
+        if inspector is None:
+            return None
+
         refused = {statement.author for statement in roster.refused}
         self.suspects.receive_proofs(roster.refused, refused)
         for peer in sorted(refused & roster.index.keys()):
@@ -101,12 +107,8 @@ class MeanChecks:
             if is_at_fault and plan.owner(plan.root, 0, plan.root.indices - {index}) == index:
                 self._peer.warn(warnings.cannot_replace(peer))
 
-        run = self._replica.run
-        limits = MeanLimits(run, roster, self.recorded_lengths()) if run.secure is None else None
-        self._inspector = Inspector(
-            run, roster, plan, limits, self._peer.identity, self.suspects.refuse, self.suspects.dispute
-        )
-        return self._inspector
+        self._inspector = inspector
+        return inspector
 
     async def check(self, encoded: bytes, results: Sequence[Buffer]) -> None:
         """Check the results of an encoded value, and its summary of their norms.

@@ -23,11 +23,11 @@ from swarm.charter.epochs import apply_record_documents
 from swarm.errors import CharterError, ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.reduce.input_lists import VerifiedList, verify_list
+from swarm.reduce.input_lists import VerifiedList
 from swarm.reduce.kept_inputs import MeanInputs
-from swarm.reduce.recomputation import Recomputation, UnverifiableError
+from swarm.reduce.recomputation import UnverifiableError
+from swarm.round.schemes.factory import summing_scheme
 from swarm.vector.digest import chunk_digest
-from swarm.vector.secure_codes import unpack_ranges
 
 
 @dataclass(frozen=True)
@@ -143,15 +143,16 @@ def _find_fault(
     run: Run, roster: Roster, owner: int, statement: wire.MeanMade, proof: ForgedMeanProof
 ) -> tuple[str, VerifiedList]:
     """Return what is wrong with a mean, if anything, and its list of inputs, which is empty if that is the fault."""
+    scheme = summing_scheme(run)
     try:
-        verified = verify_list(proof.input_list, run, roster, statement.chunk, owner)
+        verified = scheme.verify_list(proof.input_list, roster, statement.chunk, owner)
     except ProtocolError as error:
         return f"lists {error}", VerifiedList()
 
-    ranges_K = None if run.secure is None else unpack_ranges(proof.ranges, run.secure_codes.blocks(run.grid.elements))
+    recomputation = scheme.create_recomputation(roster, proof.ranges)
     inputs = MeanInputs(proof.input_list, verified, dict(zip(verified.digests, proof.data, strict=False)))
     try:
-        return Recomputation(run, roster, ranges_K).find_fault(statement, inputs), verified
+        return recomputation.find_fault(statement, inputs), verified
     except UnverifiableError as error:
         raise ProtocolError(str(error)) from None
 

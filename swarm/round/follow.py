@@ -83,7 +83,7 @@ class Follower:
         # A voter's join is its Paxos promise, so the promise must be on disk before the join is signed.
         if ctx.is_voter and not await ctx.replica.acceptor.promise(ctx.round, self._ballot):
             raise AttemptError("this peer has promised a later attempt")
-        await ctx.aggregator.measure_for_secure_sum(self._offer)
+        await ctx.aggregator.measure_update(self._offer)
         self._join = make_signed_join(ctx, self._ballot, self._offer, self._trainer.held_out)
         await self._leader.open(wire.JoinRound(self._join, ctx.means.suspects.for_join))
 

@@ -106,7 +106,7 @@ class Leader:
             raise AttemptError("this peer has promised a later attempt")
         await check_own_choice(ctx)
 
-        await ctx.aggregator.measure_for_secure_sum(self._offer)
+        await ctx.aggregator.measure_update(self._offer)
         self._own_join = make_signed_join(ctx, self._ballot, self._offer, self._trainer.held_out)
         self._has_begun_forming = True
         await self._forming.run()

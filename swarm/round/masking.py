@@ -12,11 +12,10 @@ from swarm.chain.roster import Roster
 from swarm.chain.run import Run
 from swarm.charter.rules import SECURE_MEMBERS
 from swarm.reduce.attempt import denial_event
-from swarm.reduce.grouping import divide_roster
 from swarm.reduce.plan import ReducePlan
 from swarm.reduce.secure.driver import SecureSumDriver
-from swarm.reduce.secure.masking_groups import MaskingGroups, form_masking_groups
 from swarm.reduce.secure.peer_state import SecurePeerState
+from swarm.reduce.secure.protocol import MaskingProtocol
 from swarm.round.local_peer import LocalPeer
 from swarm.round.outcome import Offer
 from swarm.sovereignty.reasons import Reason
@@ -27,18 +26,26 @@ class Masking:
     """This peer's place in the secure sums of one roster: its secrets and its masking group."""
 
     def __init__(
-        self, peer: LocalPeer, run: Run, masks: SecurePeerState, roster: Roster, plan: ReducePlan, ranges_K: Vector
+        self,
+        peer: LocalPeer,
+        run: Run,
+        protocol: MaskingProtocol,
+        masks: SecurePeerState,
+        roster: Roster,
+        plan: ReducePlan,
+        ranges_K: Vector,
     ) -> None:
         self._peer = peer
         self._run = run
+        self._protocol = protocol
         self._masks = masks
         self._roster = roster
         self._plan = plan
         self._index = roster.index[peer.me]
         self._secrets = masks.take(roster.ballot)
         self._ranges_K = ranges_K
-        self.masking_groups: MaskingGroups = form_masking_groups(run, roster, plan, ranges_K)
-        self._left_out = divide_roster(run, roster).left_out if run.masks_in_groups else ""
+        self.masking_groups = protocol.form_groups(run, roster, plan, ranges_K)
+        self._left_out = self.masking_groups.left_out
 
     def report_left_out(self) -> None:
         """Tell the user if the sums leave out a member that has joined."""
@@ -72,7 +79,7 @@ class Masking:
             offer.is_spent = True
             await self._masks.spend(self._roster.round)
 
-        return SecureSumDriver(
+        return self._protocol.driver(
             run=self._run,
             roster=self._roster,
             plan=self._plan,

@@ -7,8 +7,8 @@ from swarm.chain.quality import tally_of
 from swarm.chain.records import Decided
 from swarm.chain.run import Run
 from swarm.charter.manifest import CROSSING_MEMBERS
-from swarm.reduce.grouping import divide_roster
 from swarm.round.context import Context
+from swarm.round.schemes.factory import summing_scheme
 
 
 def report_round(ctx: Context, decided: Decided, attempt: int, seconds: float) -> None:
@@ -61,7 +61,7 @@ def _describe_crossing(run: Run, decided: Decided) -> Literal["", "members", "fe
     if len({participant.region for participant in roster.participants}) == 1:
         return ""
     if run.secure is not None and run.secure.across_regions:
-        has_several_groups = run.masks_in_groups and len(divide_roster(run, roster).leaves) > 1
+        has_several_groups = len(summing_scheme(run).leaves(roster)) > 1
         return "members" if has_several_groups else "masked"
 
     member_counts: list[int] = []

@@ -20,12 +20,13 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.calls import Caller
 from swarm.net.transport import Buffer, StreamLostError
-from swarm.reduce.input_lists import VerifiedList, max_list_bytes, may_read_inputs, may_read_parts, verify_list
+from swarm.reduce.input_lists import VerifiedList, max_list_bytes, may_read_inputs, may_read_parts
 from swarm.reduce.kept_inputs import KeptInputs, MeanInputs
 from swarm.reduce.mean_limiting import MAX_QUANTISATION_GROWTH
 from swarm.reduce.recomputation import Recomputation, UnverifiableError
 from swarm.reduce.sampling import Sampling
 from swarm.round.deadlines import Phase, scaled_deadlines
+from swarm.round.schemes.factory import summing_scheme
 from swarm.vector.digest import chunk_digest
 from swarm.vector.threads import compute
 
@@ -118,7 +119,8 @@ class RosterMeans:
             if chunk_digest(answer.data) != statement.inputs:
                 raise ProtocolError("it shows another list of inputs than was signed")
             try:
-                verified = verify_list(answer.data, run, roster, statement.chunk, roster.index[signed.author])
+                owner = roster.index[signed.author]
+                verified = summing_scheme(run).verify_list(answer.data, roster, statement.chunk, owner)
             except ProtocolError as error:
                 return Forged(signed, MeanInputs(answer.data, VerifiedList(), {}), f"lists {error}")
 

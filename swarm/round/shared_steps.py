@@ -115,10 +115,7 @@ async def begin_reduction(ctx: Context, roster: Roster, offer: Offer | None, *, 
         )
     )
     plan = ctx.aggregator.make_plan(ctx.run, roster)
-
-    # Masked sums have no meaningful norm, so they need an inspector only if they are signed.
-    needs_inspector = ctx.run.secure is None or ctx.run.verifies_means
-    inspector = ctx.means.create_inspector(roster, plan) if needs_inspector else None
+    inspector = ctx.means.create_inspector(roster, plan)
     limits = None if inspector is None else inspector.limits
     verified = ctx.verifier.begin_attempt(roster, plan, limits)
     kept = None if verified is None else verified.kept

@@ -14,6 +14,7 @@ from swarm.charter.rules import SECURE_MEMBERS
 from swarm.identity.peer_id import PeerId
 from swarm.round.attendance import TRAINING_PHASES
 from swarm.round.context import Context
+from swarm.round.schemes.factory import summing_scheme
 from swarm.telemetry.waiting import NEEDS_THREE_MEMBERS
 
 
@@ -47,7 +48,7 @@ def describe_lack_of_trainers(run: Run) -> str:
     needed = _min_members(run)
     if run.min_members > 1:
         rule = f"a mean needs the updates of {needed} members, and of {run.min_members} in one region"
-    elif run.secure is not None and needed == SECURE_MEMBERS:
+    elif needed == summing_scheme(run).min_members == SECURE_MEMBERS:
         rule = NEEDS_THREE_MEMBERS
     else:
         rule = f"a mean needs the updates of {needed} members, because each one's weight is capped"
@@ -56,8 +57,7 @@ def describe_lack_of_trainers(run: Run) -> str:
 
 def _min_members(run: Run) -> int:
     """Return how many members must bring an update to a round."""
-    for_secure_sum = 1 if run.secure is None else SECURE_MEMBERS
-    return max(min_training_members(run.charter), for_secure_sum, run.min_members)
+    return max(min_training_members(run.charter), summing_scheme(run).min_members, run.min_members)
 
 
 def _trainers(ctx: Context) -> Iterator[tuple[str, str]]:

@@ -34,7 +34,6 @@ from swarm.net.transport import StreamLostError
 from swarm.reduce.kept_inputs import KeptInputs
 from swarm.reduce.opposed_results import OpposedResults
 from swarm.reduce.plan import ReducePlan
-from swarm.reduce.recomputation import Recomputation
 from swarm.reduce.reduction import Reduction
 from swarm.reduce.sampling import Sampling, shuffled
 from swarm.round.aggregation import Aggregator
@@ -102,10 +101,8 @@ class Verifier:
         sample = sampling.draw(own_index, secret) if own_index in sampling.checkers else frozenset[int]()
         kept = KeptInputs(run, roster, self._peer.identity, self._replica.archive.hold_input, sample)
 
-        ranges_K = None if run.secure is None else self._aggregator.masks.ranges(run, roster.round)
-        means = RosterMeans(
-            run, roster, Recomputation(run, roster, ranges_K), self._peer.caller, self._replica.attempt_documents
-        )
+        recomputation = self._aggregator.create_recomputation(roster)
+        means = RosterMeans(run, roster, recomputation, self._peer.caller, self._replica.attempt_documents)
         self.convictions.remember(means, sampling.checkers)
         check = SampleCheck(means, sampling, kept, limits, partial(self._on_finding, means))
         opposed_results = OpposedResults(run) if own_index in sampling.checkers else None

@@ -28,6 +28,7 @@ from swarm.chain.run import Run
 from swarm.charter import restart as restarts
 from swarm.charter.manifest import Charter, Outer, Recipe
 from swarm.charter.needs import with_needs
+from swarm.legacy.checked_means import ProductInspector
 from swarm.net import wire
 from swarm.node.training.interface import Update
 from swarm.reduce.guarded_sum import GuardedSum
@@ -259,9 +260,9 @@ def spoilt_copies() -> Generator[dict[str, list[tuple[float, bool]]]]:
     """
     verdicts = {name: [] for name in FAULTS}
     rng = np.random.default_rng(0)
-    real_attach_products = Inspector.attach_products
+    real_attach_products = ProductInspector.attach_products
 
-    def attach_products(inspector: Inspector, mean: Any, updates: GuardedSum | None) -> Any:
+    def attach_products(inspector: ProductInspector, mean: Any, updates: GuardedSum | None) -> Any:
         honest = real_attach_products(inspector, mean, updates)
         if not honest.products or not isinstance(mean, wire.ChunkResult):
             return honest
@@ -276,7 +277,7 @@ def spoilt_copies() -> Generator[dict[str, list[tuple[float, bool]]]]:
             verdicts[name].append((statement.agreement, is_proof(statement)))
         return honest
 
-    with patch.object(Inspector, "attach_products", attach_products):
+    with patch.object(ProductInspector, "attach_products", attach_products):
         yield verdicts
 
 

@@ -11,10 +11,9 @@ peer reveals it. An update stays private because of four invariants:
 4. An update is in at most one readable sum, because the difference between two sums could expose it. A peer therefore
    saves to disk that its update is *spent* before it reveals its self-mask (`driver.py`).
 
-With `aggregation.group_size`, each group has its own list, which leaves out the peers that have dropped out
-(`dropouts.py`, `coordination.py`). Without it, the only possible list is that of all contributors, and a peer signs it
-once it has the owners' receipts (`receipts.py`).
+Each group has its own list, which leaves out the peers that have dropped out (`dropouts.py`, `coordination.py`). Older
+charters have no `aggregation.group_size`, and `swarm.legacy.ungrouped_sums` implements their sums.
 
 `sums.py` connects all this to the ordinary all-reduce, and `parts.py` encodes and masks this peer's parts, with the
-arithmetic of `group_codes.py`.
+arithmetic of `group_codes.py`. Voters open a sum again with `recomputation.py`.
 """

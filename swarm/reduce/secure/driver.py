@@ -14,6 +14,7 @@ this peer stay, to receive their results and to average the chunks that it owns 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass
+from typing import ClassVar
 
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
@@ -22,7 +23,6 @@ from swarm.chain.roster import Roster
 from swarm.chain.run import Run
 from swarm.errors import ProtocolError, StateError
 from swarm.net import wire
-from swarm.net.transport import Buffer
 from swarm.reduce.grouping import divide_roster
 from swarm.reduce.plan import ReducePlan
 from swarm.reduce.secure import phases
@@ -30,13 +30,11 @@ from swarm.reduce.secure.coordination import Coordination, Message
 from swarm.reduce.secure.dropouts import Decision, Dropouts
 from swarm.reduce.secure.group_codes import GroupCodes
 from swarm.reduce.secure.masking_groups import MaskingGroups
-from swarm.reduce.secure.outboxes import Outbox, Outboxes, Statement
+from swarm.reduce.secure.outboxes import Outboxes, Statement
 from swarm.reduce.secure.phases import Code
-from swarm.reduce.secure.receipts import ReceiptDigests
 from swarm.reduce.secure.statements import StatementReader
 from swarm.vector.grid import Vector
 from swarm.vector.masks import KEY_BYTES, SEED_BYTES, chunk_key, pair_secret, pair_seed
-from swarm.vector.threads import on_loop
 
 Random = Callable[[int], bytes]
 """Returns this many secret random bytes. It is the operating system's generator, except in tests."""
@@ -100,10 +98,12 @@ class SecureSumDriver:
     """Saves durably that this peer's update is spent."""
     sink: events.Sink
 
+    _codes_type: ClassVar[type[GroupCodes]] = GroupCodes
+
     def __post_init__(self) -> None:
         self.masking_group = self.masking_groups.summed_by(self.plan.neighbours(self.index))
         """The peers whose masked parts this peer adds up as an owner, and with which it masks its own."""
-        self.group_codes = GroupCodes(self.run, self.roster, self.masking_group)
+        self.group_codes = self._codes_type(self.run, self.roster, self.masking_group)
         self.on_change: Callable[[], None] = lambda: None
         """Called whenever an owner may be able to close its sums."""
         self.on_missing: Callable[[int], None] = lambda index: None
@@ -124,19 +124,20 @@ class SecureSumDriver:
         self._pair_secrets: dict[int, bytes] = {}
         self._signed_self_masks: dict[int, wire.Sealed] = {}
         """The first self-mask of each peer, which is the one that this peer unmasks with."""
-        self._receipts = ReceiptDigests(self.plan, self.run.grid.chunks, self.index)
         self._reveal_task: asyncio.Task[None] | None = None
         self._opening_limit_s = 0.0
         self._opening_timer: asyncio.TimerHandle | None = None
         self._coordination = self._create_coordination()
         self._phases = self._initial_phases()
         signers = self._phases.contributors
-        self._reader = StatementReader(self.run.id, self.roster, self.index, signers, self.masking_group)
-        dropouts = None if self._coordination is None else self._coordination.dropouts
-        self.outboxes = Outboxes(self.plan, self.index, dropouts, across_regions=self.masking_groups.across_regions)
+        self._reader = StatementReader(self.run.id, self.roster, signers, self.masking_group)
+        self.outboxes = self._create_outboxes()
+
+    def _create_outboxes(self) -> Outboxes:
+        return Outboxes(self.plan, self.index, None if self._coordination is None else self._coordination.dropouts)
 
     def _create_coordination(self) -> Coordination | None:
-        if not self.run.masks_in_groups or not self.masking_group:
+        if not self.masking_group:
             return None
         return Coordination(
             dropouts=Dropouts(self.roster, self.plan, self.index, self.masking_group),
@@ -149,17 +150,8 @@ class SecureSumDriver:
         )
 
     def _initial_phases(self) -> phases.Phases:
-        if self.run.masks_in_groups:
-            index = self.index if self.index in self.masking_group else None
-            return phases.Phases(index, self.masking_group, awaited_receipts=frozenset(), missing=None)
-
-        contributors = self.masking_groups.contributors
-        if self.index not in contributors:
-            return phases.Phases(index=None, contributors=contributors, awaited_receipts=frozenset())
-
-        owners = {self.plan.upstream(self.index, chunk, frozenset()) for chunk in range(self.run.grid.chunks)}
-        awaited = frozenset(owner for owner in owners if owner is not None and self._is_masked_between(owner))
-        return phases.Phases(index=self.index, contributors=contributors, awaited_receipts=awaited)
+        index = self.index if self.index in self.masking_group else None
+        return phases.Phases(index, self.masking_group, awaited_receipts=frozenset(), missing=None)
 
     def start(self) -> None:
         """Derive the secret that this peer shares with each other peer of its group, and take the first actions."""
@@ -182,14 +174,20 @@ class SecureSumDriver:
             except ProtocolError:
                 self.leave(Code.BAD_KEY, f"the mask key of {peer} gives no secret", {other})
                 return
-            if self.run.masks_in_groups:
-                secret = pair_seed(secret, self.masking_groups.sum_id, self.index, other)
-            elif secret in pair_secrets.values():
-                # One peer has copied another's key, so the two masks could cancel within this peer's own parts.
+            seed = self._pair_seed(other, secret, pair_secrets)
+            if seed is None:
                 self.leave(Code.BAD_KEY, f"the mask key of {peer} gives the same secret as another peer's")
                 return
-            pair_secrets[other] = secret
+            pair_secrets[other] = seed
         self._pair_secrets = pair_secrets
+
+    def _pair_seed(self, other: int, secret: bytes, earlier: Mapping[int, bytes]) -> bytes | None:
+        """Return the seed of the masks that this peer shares with another, or None if it repeats an earlier seed.
+
+        A peer may copy another's key, and two equal masks could cancel within this peer's own parts. These seeds are
+        bound to both peers' indices, so they never repeat.
+        """
+        return pair_seed(secret, self.masking_groups.sum_id, self.index, other)
 
     def watch_for_dropouts(self, *, parts_limit_s: float, answer_limit_s: float, opening_limit_s: float) -> None:
         """Begin the group's agreement on dropouts, if there is one. `Attempt` describes the limits."""
@@ -213,9 +211,8 @@ class SecureSumDriver:
 
         An unspent update may next enter another attempt or the residual, which a late signature must not change.
         """
-        has_role = bool(self.masking_group) if self.run.masks_in_groups else self.contributes
         is_open = self.opening is not None or self.has_revealed
-        if has_role and not is_open and not self.is_over:
+        if self._takes_part and not is_open and not self.is_over:
             leader = self.roster.index.get(self.roster.ballot.leader)
             blamed = () if leader is None else (leader,)
             self.leave(Code.MEMBER_LOST, "the attempt has ended before the sum was complete", blamed)
@@ -242,6 +239,10 @@ class SecureSumDriver:
         return self._phases.index is not None
 
     @property
+    def _takes_part(self) -> bool:
+        return bool(self.masking_group)
+
+    @property
     def is_over(self) -> bool:
         """Whether the sum has failed."""
         return self._phases.ended is not None
@@ -259,12 +260,12 @@ class SecureSumDriver:
     @property
     def needs_parts(self) -> bool:
         """Whether a part that this peer sends now can still count. Once a group has its list, none is lacking."""
-        return self.awaits_list or not self.run.masks_in_groups
+        return self.awaits_list
 
     @property
     def has_other_groups(self) -> bool:
         """Whether the attempt has sums that can succeed without that of this peer's group."""
-        return self.run.masks_in_groups and len(self.masking_groups.groups) > 1
+        return len(self.masking_groups.groups) > 1
 
     # --- dropouts -----------------------------------------------------------------------------------------------------
 
@@ -275,11 +276,9 @@ class SecureSumDriver:
 
     def note_lost(self, index: int, reason: str) -> None:
         """Handle the loss of a peer."""
-        if not self.run.masks_in_groups:
-            self.fail(Code.MEMBER_LOST, reason)
-        elif self._coordination is None or index not in self.plan.neighbours(self.index):
+        if self._coordination is None or index not in self.plan.neighbours(self.index):
             return
-        elif not self.awaits_list:
+        if not self.awaits_list:
             if index in self.unrevealed:
                 self.fail(Code.MEMBER_LOST, reason, {index})
         elif self.roster.peers[index] == self.roster.ballot.leader:
@@ -349,27 +348,6 @@ class SecureSumDriver:
         """The peers in the sum of this peer's masking group whose self-masks it does not know yet."""
         return (self.masking_group & self._phases.survivors) - self._phases.seeds.keys()
 
-    # --- receipts -----------------------------------------------------------------------------------------------------
-
-    def needs_receipts(self, other: int) -> bool:
-        """Return whether the masked frames between this peer and another are confirmed by receipts."""
-        return not self.run.masks_in_groups and self._is_masked_between(other)
-
-    def note_sent(self, owner: int, chunk: int, data: Buffer) -> None:
-        """Hash a masked part or sum that goes to an owner, so that its receipt can be checked. May run in a thread."""
-        self._receipts.note_sent(owner, chunk, data)
-
-    def note_received(self, sender: int, chunk: int, data: Buffer, outbox: Outbox) -> None:
-        """Hash a sender's masked part or sum, and after its last one queue a receipt for all. May run in a thread."""
-        digest = self._receipts.note_received(sender, chunk, data)
-        if digest is not None and not self.is_over:
-            receipt = wire.PartsKept(self.run.id, self.masking_groups.sum_id, self.roster.peers[sender], digest)
-            on_loop(outbox.put_nowait, wire.KeptIs(self.seal(receipt)))
-
-    def _is_masked_between(self, other: int) -> bool:
-        """Return whether what this peer exchanges with another is masked, instead of being a group's plain mean."""
-        return self.masking_groups.across_regions or other in self.plan.neighbours(self.index)
-
     # --- incoming statements ------------------------------------------------------------------------------------------
 
     def receive(self, sender: int, statement: Statement) -> None:
@@ -397,16 +375,7 @@ class SecureSumDriver:
         self._coordination.receive(sender, message)
 
     def _receive_receipt(self, owner: int, sealed: wire.Sealed) -> None:
-        if self.run.masks_in_groups:
-            raise ProtocolError("a receipt, although groups report to a coordinator instead")
-        digest, sum_id = self._reader.read_receipt(sealed, owner)
-        if not self._check_sum_id(owner, sum_id):
-            return
-
-        if self._receipts.digest_of_sent(owner) != digest:
-            self.fail(Code.BAD_RECEIPT, f"{self.roster.peers[owner]} signed for other parts than it was sent")
-            return
-        self._apply(phases.advance(self._phases, phases.OwnerReceipt(owner)))
+        raise ProtocolError("a receipt, although groups report to a coordinator instead")
 
     def _receive_ack(self, sender: int, sealed: wire.Sealed) -> None:
         ack, sum_id = self._reader.read_ack(sealed)
@@ -430,7 +399,7 @@ class SecureSumDriver:
         This ends only the sender's lane. If it ended the sum, a member that is left out could still stop every attempt
         with the statements that it has kept from earlier ones.
         """
-        if self.run.masks_in_groups and sender != author and sum_id != self.masking_groups.sum_id:
+        if sender != author and sum_id != self.masking_groups.sum_id:
             raise ProtocolError("another peer's statement about another secure sum")
 
     def _check_sum_id(self, author: int, sum_id: bytes) -> bool:

@@ -1,20 +1,21 @@
 """Turns the updates of one masking group into weighted integer codes, and their masked sum back into numbers.
 
-In a sum of 16 bits, each peer multiplies its codes by its weight. A sum of one byte has no room for that, so a peer
-instead scales its update by its share of the group's largest weight, which is the same as widening its ranges.
+A sum of one byte has no room for a peer to multiply its codes by its weight. A peer therefore scales its update by its
+share of the group's largest weight, which is the same as widening its ranges.
 
 An owner and the voters that check it open a sum with this same code, and so get the same bits.
 
 Shape letters: n elements of a chunk, k blocks of it.
 """
 
-from collections.abc import Mapping, Set
+from collections.abc import Collection, Mapping, Set
 from dataclasses import replace
 
 import numpy as np
 
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
+from swarm.errors import ProtocolError
 from swarm.net import wire
 from swarm.vector import masks
 from swarm.vector.grid import Vector
@@ -30,26 +31,25 @@ class GroupCodes:
     def __init__(self, run: Run, roster: Roster, group: Set[int]) -> None:
         self._group = group
         self._weights = roster.weights
-        self._is_one_byte = run.masks_in_groups and bool(group)
-        self.codes = replace(run.secure_codes, group_peers=len(group)) if self._is_one_byte else run.secure_codes
-        self._unit_weight = max(roster.weights[index] for index in group) if self._is_one_byte else 1
-        """The weight in the mean that a code stands for, before it is multiplied."""
+        self.codes = replace(run.secure_codes, group_peers=len(group)) if group else run.secure_codes
+        self._unit_weight = max((roster.weights[index] for index in group), default=1)
+        """The weight in the mean that a code stands for."""
 
-    @property
-    def fits(self) -> bool:
-        """Whether the sum of the whole group's codes can never wrap around."""
-        if self._is_one_byte and len(self._group) > MAX_GROUP_CONTRIBUTORS:
-            return False
-        return self.codes.fits(sum(map(self.multiplier, self._group)))
+    def check_fit(self) -> None:
+        """Raise ProtocolError if the sum of the whole group's codes could wrap around."""
+        peers = len(self._group)
+        if peers > MAX_GROUP_CONTRIBUTORS or not self.codes.fits(peers):
+            raise ProtocolError(
+                f"a secure sum takes {MAX_GROUP_CONTRIBUTORS} peers at most, and {peers} cannot be divided into "
+                "groups that each have three members and a dialable peer: let each member run fewer peers"
+            )
 
-    def multiplier(self, index: int) -> int:
-        """Return the integer by which a peer multiplies its codes."""
-        return 1 if self._is_one_byte else self._weights[index]
+    def _count_codes(self, indices: Collection[int]) -> int:
+        """Return how many codes are in each element of these peers' sum."""
+        return len(indices)
 
     def ranges_of_peer(self, index: int, ranges_k: Vector) -> Vector:
         """Return the ranges to which a peer clips its update, given the public ones."""
-        if not self._is_one_byte:
-            return ranges_k
         return ranges_k * np.float32(self._unit_weight / max(1, self._weights[index]))
 
     def open_sum(
@@ -72,7 +72,7 @@ class GroupCodes:
                 pair_keys.append((index, other, masks.chunk_key(seed, self_mask.group, "pair", chunk)))
         masks.unmask(sum_n, own_keys, pair_keys)
 
-        total = sum(map(self.multiplier, self_masks))
+        total = self._count_codes(self_masks)
         if not self.codes.is_sum(sum_n, total):
             return False
         self.codes.decode_sum(sum_n, ranges_k * np.float32(self._unit_weight), total, out_n)

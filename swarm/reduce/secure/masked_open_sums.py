@@ -4,12 +4,11 @@ A *part* is one chunk of one peer's update. It is hidden by pairwise masks, whic
 and by a *self-mask*, which its peer reveals once all parts have arrived.
 
 An owner unmasks its own group's sum and then treats it like any other mean, and the sums from other groups arrive as
-plain means. If all peers form one masking group although regions sum first, sums stay masked on their way up, and only
-the root's owner unmasks the total.
+plain means.
 
 Masks can be removed only from the sum of exactly the peers that have revealed their self-masks. The parts of a peer
-that has dropped out are therefore subtracted again. Under `aggregation.group_size`, a chunk closes without this peer's
-group if its sum has failed, or if the chunk was inherited from an owner whose own part is gone with it.
+that has dropped out are therefore subtracted again. A chunk closes without this peer's group if its sum has failed, or
+if the chunk was inherited from an owner whose own part is gone with it.
 """
 
 from collections.abc import Set
@@ -20,8 +19,9 @@ from swarm.chain.roster import Roster
 from swarm.chain.run import Run
 from swarm.errors import ProtocolError
 from swarm.net import wire
+from swarm.reduce.exact_mean import SignedInput
 from swarm.reduce.grouping import divide_roster
-from swarm.reduce.kept_inputs import Derivation, KeptInputs
+from swarm.reduce.kept_inputs import KeptInputs
 from swarm.reduce.open_sums import OpenSums
 from swarm.reduce.secure.driver import SecureSumDriver
 from swarm.reduce.secure.parts import MaskedParts
@@ -60,8 +60,6 @@ class MaskedOpenSums(OpenSums):
         return self._add_masked(chunk, {own_index}, data)
 
     def _add_sum(self, indices: Set[int], group_sum: wire.Sum) -> bool:
-        if self._driver.masking_groups.across_regions:
-            return self._add_masked(group_sum.chunk, indices, group_sum.data)
         self._check_contributors(group_sum)
         return super()._add_sum(indices, group_sum)
 
@@ -71,15 +69,13 @@ class MaskedOpenSums(OpenSums):
             self._accumulate(chunk, {own_index}, self._parts.masked(chunk))
 
     def copy_for_later(self, group_sum: wire.Sum) -> wire.Sum:
-        if not self._run.masks_in_groups:
-            raise ProtocolError("a secure sum from an heir: no owner is replaced there")
         self._check_contributors(group_sum)
         return super().copy_for_later(group_sum)
 
     def _check_contributors(self, group_sum: wire.Sum) -> None:
         """Refuse a sum that no group may have opened, because it would make the whole round's value invalid."""
         indices = frozenset(self._roster.contributors(group_sum.contributors))
-        if self._run.masks_in_groups and not divide_roster(self._run, self._roster).may_count(indices):
+        if not divide_roster(self._run, self._roster).may_count(indices):
             raise ProtocolError("a secure sum of too few of its group's members")
 
     def waits_for(self, chunk: int, scope: Set[int]) -> Set[int]:
@@ -119,12 +115,7 @@ class MaskedOpenSums(OpenSums):
 
         survivors = frozenset(opening.self_masks)
         if not survivors <= added:
-            if self._run.masks_in_groups:
-                self._remove_parts(chunk, added)
-                return True
-            absent = [self._roster.peers[index] for index in sorted(survivors - added)]
-            on_loop(driver.fail, Code.INCOMPLETE, f"chunk {chunk} was closed without the parts of {', '.join(absent)}")
-            return False
+            return self._close_without_group(chunk, added, absent=survivors - added)
 
         self._remove_parts(chunk, added - survivors)
         codes_n = self._masked_sums.pop(chunk)
@@ -145,11 +136,18 @@ class MaskedOpenSums(OpenSums):
             open_sum.self_masks = opening.encoded
         return True
 
+    def _close_without_group(self, chunk: int, added: Set[int], absent: Set[int]) -> bool:
+        """Drop a masked sum that lacks the parts of some peers on the list. Return whether the chunk may close."""
+        self._remove_parts(chunk, added)
+        return True
+
+    def _is_masked(self, signed_input: SignedInput) -> bool:
+        return not signed_input.is_sum
+
     def _remove_parts(self, chunk: int, indices: Set[int]) -> None:
         """Take some peers' parts out of a chunk's masked sum and its inputs.
 
-        This needs the parts' bytes. Only sums in groups continue without a peer, and their owners keep all inputs for
-        the voters that verify means.
+        This needs the parts' bytes, which owners keep for the voters that verify means.
         """
         open_sum = self._open_sum(chunk)
         sum_n = self._masked_sums.get(chunk)
@@ -158,16 +156,6 @@ class MaskedOpenSums(OpenSums):
         if sum_n is not None:
             for part in removed:
                 masks.subtract(sum_n, np.frombuffer(part.data, sum_n.dtype))
-
-    def take_masked(self, chunk: int) -> tuple[frozenset[int], bytes, Derivation]:
-        """Close a sum that goes up still masked. Return the peers whose parts are in it, its bytes and its inputs."""
-        sum_n = self._masked_sums.pop(chunk, None)
-        counted = frozenset(self._masked_indices.pop(chunk, ()))
-        open_sum = self._open_sums.pop(chunk, None)
-        inputs = () if open_sum is None else tuple(open_sum.inputs)
-        if sum_n is None:
-            sum_n = np.zeros(self._run.grid.length(chunk), self._run.secure_codes.dtype)
-        return counted, sum_n.tobytes(), Derivation(inputs)
 
     def discard(self, chunk: int) -> None:
         self._masked_sums.pop(chunk, None)

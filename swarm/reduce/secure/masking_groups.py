@@ -5,9 +5,7 @@ contributors in one leaf group of the plan. It needs at least three distinct mem
 could compute the other's update. A peer that is in no masking group contributes nothing to this round. All peers
 compute the same groups, or refuse the roster for the same reason.
 
-With `aggregation.group_size`, the leaves are made for this (`../grouping.py`), and each group proceeds by itself.
-Without it, they are regions or their cohorts, which form a single masking group if the charter masks across regions.
-No peer then reveals its *self-mask*, the last mask on a sum, until the contributors of all groups are ready.
+The leaves are made for this (`../grouping.py`), and each group proceeds by itself.
 """
 
 from collections.abc import Iterable
@@ -20,7 +18,7 @@ from swarm.charter.rules import SECURE_MEMBERS
 from swarm.errors import ProtocolError
 from swarm.reduce.grouping import count_members, divide_roster
 from swarm.reduce.plan import ReducePlan
-from swarm.reduce.secure.group_codes import MAX_GROUP_CONTRIBUTORS, GroupCodes
+from swarm.reduce.secure.group_codes import GroupCodes
 from swarm.telemetry.waiting import NEEDS_THREE_MEMBERS, waiting_for
 from swarm.vector.grid import Vector
 from swarm.vector.masks import group_id
@@ -35,8 +33,8 @@ class MaskingGroups:
     """A digest of the run, round, roster and ranges, to which all keys are bound. Statements carry it as `group`."""
     groups: tuple[frozenset[int], ...]
     """The roster indices in each group."""
-    across_regions: bool
-    """Whether the whole roster has a single group, so that sums are still masked when they cross a border."""
+    left_out: str = ""
+    """The member that the sums do without, because earlier ones have failed. It is usually empty."""
 
     @cached_property
     def contributors(self) -> frozenset[int]:
@@ -47,7 +45,7 @@ class MaskingGroups:
         """Return the masking group whose parts the owners in this leaf group add up, or an empty set if it has none."""
         leaf_indices = frozenset(neighbours)
         for group in self.groups:
-            if self.across_regions or group <= leaf_indices:
+            if group <= leaf_indices:
                 return group
         return frozenset()
 
@@ -58,31 +56,31 @@ def form_masking_groups(run: Run, roster: Roster, plan: ReducePlan, ranges_K: Ve
     Raises:
         ProtocolError: No group has enough members, or the weighted sum of a group could overflow.
     """
-    rule = run.secure
-    assert rule is not None
-    if run.masks_in_groups:
-        grouping = divide_roster(run, roster)
-        min_members = grouping.min_members
-        candidates = [leaf & grouping.contributors for leaf in plan.summing_groups]
-        groups = [group for group in candidates if grouping.may_open(group, group)]
-    else:
-        min_members = SECURE_MEMBERS
-        contributors = frozenset(index for index, entry in enumerate(roster.participants) if entry.contributes)
-        candidates = [leaf & contributors for leaf in plan.summing_groups]
-        if run.sums_stay_masked:
-            candidates = [frozenset[int]().union(*candidates)]
-        groups = [group for group in candidates if count_members(roster, group) >= min_members]
+    grouping = divide_roster(run, roster)
+    candidates = [leaf & grouping.contributors for leaf in plan.summing_groups]
+    large_enough = [group for group in candidates if grouping.may_open(group, group)]
+    groups = usable_groups(run, roster, large_enough, grouping.min_members, GroupCodes)
+    sum_id = group_id(run.id, roster.round, roster.digest, pack_ranges(ranges_K))
+    return MaskingGroups(sum_id, groups, grouping.left_out)
 
-    if not rule.across_regions:
+
+def usable_groups(
+    run: Run, roster: Roster, groups: list[frozenset[int]], min_members: int, codes_type: type[GroupCodes]
+) -> tuple[frozenset[int], ...]:
+    """Of some groups with at least `min_members` members, return in order those whose sums may leave their regions.
+
+    Raises:
+        ProtocolError: None is left, or the weighted sum of a group could overflow.
+    """
+    assert run.secure is not None
+    if not run.secure.across_regions:
         groups = [group for group in groups if _may_cross(roster, group, groups, run.min_members)]
     if not groups:
         raise ProtocolError(_describe_shortage(run, roster, min_members))
 
     for group in groups:
-        _check_fit(run, roster, group)
-
-    sum_id = group_id(run.id, roster.round, roster.digest, pack_ranges(ranges_K))
-    return MaskingGroups(sum_id, tuple(sorted(groups, key=min)), run.sums_stay_masked)
+        codes_type(run, roster, group).check_fit()
+    return tuple(sorted(groups, key=min))
 
 
 def _describe_shortage(run: Run, roster: Roster, min_members: int) -> str:
@@ -97,20 +95,6 @@ def _describe_shortage(run: Run, roster: Roster, min_members: int) -> str:
     if run.secure.across_regions:
         return f"{need}, and too few may take part in this attempt"
     return f"{need} in one region, and too few are here from each"
-
-
-def _check_fit(run: Run, roster: Roster, group: frozenset[int]) -> None:
-    group_codes = GroupCodes(run, roster, group)
-    if group_codes.fits:
-        return
-    if run.masks_in_groups:
-        raise ProtocolError(
-            f"a secure sum takes {MAX_GROUP_CONTRIBUTORS} peers at most, and {len(group)} cannot be divided into "
-            "groups that each have three members and a dialable peer: let each member run fewer peers"
-        )
-    weight = sum(roster.weights[index] for index in group)
-    bits = group_codes.codes.bits
-    raise ProtocolError(f"weights of {weight} together at {bits} bits do not fit into the 16 bits of a secure sum")
 
 
 def _may_cross(roster: Roster, group: frozenset[int], all_groups: list[frozenset[int]], min_members: int) -> bool:

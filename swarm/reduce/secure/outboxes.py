@@ -1,8 +1,7 @@
 """Queues the statements of a secure sum for the lanes that are to carry them.
 
 A *lane* is a stream between a sender of parts and an owner. Not all pairs of peers have one, so acknowledgements and
-self-masks are signed and passed on: in a group by its coordinator, and without groups by everybody. A lane that opens
-late still gets all statements so far.
+self-masks are signed, and the group's coordinator passes them on. A lane that opens late gets all statements so far.
 
 Peers are identified by their indices in the roster.
 """
@@ -24,14 +23,12 @@ class Outboxes:
 
     Args:
         dropouts: This peer's view of who coordinates its group, or None if there is no coordinator.
-        across_regions: Whether sums stay masked across regions, so that all owners need all self-masks.
     """
 
-    def __init__(self, plan: ReducePlan, index: int, dropouts: Dropouts | None, *, across_regions: bool) -> None:
+    def __init__(self, plan: ReducePlan, index: int, dropouts: Dropouts | None) -> None:
         self._plan = plan
         self._index = index
         self._dropouts = dropouts
-        self._across_regions = across_regions
         self._history: list[tuple[int, Statement]] = []
         """The statements so far, each with its author."""
         self._recipients: dict[Outbox, int] = {}
@@ -58,13 +55,10 @@ class Outboxes:
                 outbox.put_nowait(statement)
 
     def _is_for(self, recipient: int, author: int, statement: Statement) -> bool:
-        if recipient == author:
-            return False
-        is_in_authors_group = recipient in self._plan.neighbours(author)
-        if self._dropouts is None:
-            is_self_mask = isinstance(statement, wire.SelfMaskIs)
-            return self._across_regions or is_in_authors_group or not is_self_mask
+        return recipient != author and self._passes_on(recipient, author, statement)
 
+    def _passes_on(self, recipient: int, author: int, statement: Statement) -> bool:
+        assert self._dropouts is not None, "a peer without a masking group accepts and makes no statement"
         if isinstance(statement, wire.PartsReport):
             return recipient in self._dropouts.coordinators or recipient in statement.missing
-        return is_in_authors_group and self._index in (author, self._dropouts.coordinator)
+        return recipient in self._plan.neighbours(author) and self._index in (author, self._dropouts.coordinator)

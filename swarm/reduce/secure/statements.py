@@ -25,20 +25,9 @@ class StatementReader:
 
     run_id: str
     roster: Roster
-    index: int
-    """This peer's index in the roster."""
     signers: frozenset[int]
-    """The contributors that sign the same list as this peer. Without groups, they may span several masking groups."""
+    """The contributors that sign the same list as this peer."""
     masking_group: frozenset[int]
-
-    def read_receipt(self, sealed: wire.Sealed, owner: int) -> tuple[bytes, bytes]:
-        """Return the digest of this peer's parts that an owner has signed, and the sum's id."""
-        receipt = wire.unseal(sealed, wire.PartsKept)
-        is_from_owner = self.roster.index.get(sealed.author) == owner
-        is_for_this_peer = receipt.run_id == self.run_id and receipt.sender == self.roster.peers[self.index]
-        if not is_from_owner or not is_for_this_peer:
-            raise ProtocolError("a receipt of or for somebody else")
-        return receipt.digest, receipt.group
 
     def read_ack(self, sealed: wire.Sealed) -> tuple[phases.Ack, bytes]:
         """Return the list that a contributor has signed, and the sum's id."""

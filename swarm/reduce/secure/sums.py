@@ -5,8 +5,7 @@ A `Reduction` that is given `MaskedSums` instead of `PlainSums` routes its chunk
 - Its *lanes*, the streams between senders and owners, also carry the signed *statements* of `driver.py`.
 - Its owner sees only masked *parts*, which are chunks of single updates. It can read their sum once every contributor
   has revealed its *self-mask*.
-- Within a masking group, only its coordinator decides that a peer is missing (`dropouts.py`). Without
-  `aggregation.group_size`, the loss of any peer ends the attempt.
+- Within a masking group, only its coordinator decides that a peer is missing (`dropouts.py`).
 """
 
 import asyncio
@@ -23,7 +22,6 @@ from swarm.net.audited import AuditedStream
 from swarm.net.transport import StreamLostError
 from swarm.reduce.attempt import Attempt, UpwardFrame
 from swarm.reduce.delivery import Contribution
-from swarm.reduce.grouping import count_members
 from swarm.reduce.kept_inputs import KeptInputs
 from swarm.reduce.owner import Owner
 from swarm.reduce.reduction import PlainSums
@@ -34,9 +32,6 @@ from swarm.reduce.secure.parts import MaskedParts
 from swarm.reduce.secure.phases import Code
 from swarm.sovereignty.permit import Permit
 from swarm.vector.chunk_store import ChunkStore
-from swarm.vector.threads import compute
-
-_DataFrame = wire.Part | wire.Sum
 
 
 class MaskedLane(AuditedStream):
@@ -59,9 +54,6 @@ class MaskedLane(AuditedStream):
         self._driver = driver
         self._remote_index = remote_index
         self._on_heard = on_heard
-        self._needs_receipts = driver.needs_receipts(remote_index)
-        self._unhashed: _DataFrame | None = None
-        """The last part or sum that was received, until it has been hashed for the receipt."""
 
     def __enter__(self) -> "MaskedLane":
         self._outbox = self._driver.outboxes.open(self._remote_index)
@@ -72,9 +64,7 @@ class MaskedLane(AuditedStream):
         self._statement_task.cancel()
 
     async def send(self, frame: wire.Frame, permit: Permit | None = None) -> None:
-        """Send a frame. A part or sum is hashed first, so that the owner's receipt can be checked."""
-        if self._needs_receipts and isinstance(frame, _DataFrame):
-            await compute(len(frame.data), self._driver.note_sent, self._remote_index, frame.chunk, frame.data)
+        """Send a frame."""
         # The last result ends a lane, so it must not overtake a statement.
         while isinstance(frame, wire.ChunkResult) and not self._outbox.empty():
             await self._send_statement(self._outbox.get_nowait())
@@ -82,19 +72,9 @@ class MaskedLane(AuditedStream):
 
     async def receive(self, expected: Any, max_bytes: int) -> Any:
         """Return the next frame of the expected type, passing any statements before it to the driver."""
-        # The previous part is hashed at exactly this point. An owner signs only for parts that it has added to a sum,
-        # which it has done by the time it asks for the next frame. And reading that frame overwrites the part's bytes.
-        previous = self._unhashed
-        if previous is not None:
-            note_received = self._driver.note_received
-            data = previous.data
-            await compute(len(data), note_received, self._remote_index, previous.chunk, data, self._outbox)
-            self._unhashed = None
-
         while True:
             frame = await super().receive(expected | Statement, max_bytes)
             if not isinstance(frame, Statement):
-                self._unhashed = frame if self._needs_receipts and isinstance(frame, _DataFrame) else None
                 return frame
             self._on_heard(self.remote)
             self._driver.receive(self._remote_index, frame)
@@ -144,30 +124,17 @@ class MaskedOwner(Owner):
         """Return the awaited senders without time limits, because a self-mask has to wait for everyone's parts."""
         return dict.fromkeys(super().awaited(), math.inf)
 
-    def members_behind(self, group_sum: wire.Sum) -> int:
-        """Return the number of members that hide each update. If a sum is still masked, its whole group counts."""
-        members = super().members_behind(group_sum)
-        if members and self._driver.masking_groups.across_regions:
-            return count_members(self._attempt.roster, self._driver.masking_group)
-        return members
-
     def _give_up_waiting(self, chunk: int, level: int) -> None:
-        """Fail the secure sum if a chunk is incomplete at its last deadline. Self-masks may miss the earlier ones.
-
-        A group must have opened its sum by the first deadline. Other groups are then waited for as in a plain mean.
-        """
-        driver = self._driver
-        if self._attempt.run.masks_in_groups:
-            is_late = not self._masked_sums.may_close(self._scope_indices(chunk))
-        else:
-            is_late = level >= self._scope(chunk).level and not self._is_complete(chunk)
-
-        if is_late:
-            waited_s = self._attempt.closes_after_s(level)
-            peers = ", ".join(self._attempt.roster.peers[index] for index in sorted(self._missing(chunk)))
-            driver.fail(Code.TOO_LATE, f"after {waited_s:.1f} s parts or self-masks are missing: {peers}")
-        if self._attempt.run.masks_in_groups and not driver.has_left:
+        """Fail the group's sum if it is not open by a deadline. Other groups are waited for as in a plain mean."""
+        if not self._masked_sums.may_close(self._scope_indices(chunk)):
+            self._fail_as_late(chunk, level)
+        if not self._driver.has_left:
             super()._give_up_waiting(chunk, level)
+
+    def _fail_as_late(self, chunk: int, level: int) -> None:
+        waited_s = self._attempt.closes_after_s(level)
+        peers = ", ".join(self._attempt.roster.peers[index] for index in sorted(self._missing(chunk)))
+        self._driver.fail(Code.TOO_LATE, f"after {waited_s:.1f} s parts or self-masks are missing: {peers}")
 
     def _is_complete(self, chunk: int) -> bool:
         """Return whether a sum has all its parts and self-masks, including this peer's own self-mask."""
@@ -180,16 +147,13 @@ class MaskedOwner(Owner):
         if is_valid:
             super()._finish(chunk)
 
-    def _pass_up(self, chunk: int) -> None:
-        if self._driver.masking_groups.across_regions:
-            counted, data, derivation = self._masked_sums.take_masked(chunk)
-            self._queue_sum(wire.Sum(chunk, self._attempt.roster.bitmap(counted), memoryview(data)), derivation)
-        else:
-            super()._pass_up(chunk)
-
 
 class MaskedSums(PlainSums):
     """The way in which an attempt adds up updates under secure aggregation. `PlainSums` describes the methods."""
+
+    _parts_type: type[MaskedParts] = MaskedParts
+    _open_sums_type: type[MaskedOpenSums] = MaskedOpenSums
+    _owner_type: type[MaskedOwner] = MaskedOwner
 
     def __init__(
         self,
@@ -200,15 +164,19 @@ class MaskedSums(PlainSums):
         store: ChunkStore,
         kept: KeptInputs | None,
     ) -> None:
-        parts = MaskedParts(run, contribution, driver, store)
-        self._masked_sums = MaskedOpenSums(run, roster, driver, parts, kept)
+        parts = self._parts_type(run, contribution, driver, store)
+        self._masked_sums = self._open_sums_type(run, roster, driver, parts, kept)
         super().__init__(parts, self._masked_sums)
         self.driver = driver
 
     def create_owner(self, attempt: Attempt) -> MaskedOwner:
         self._attempt = attempt
-        self._owner = MaskedOwner(attempt, self._masked_sums, self.driver)
+        self._owner = self._owner_type(attempt, self._masked_sums, self.driver)
         return self._owner
+
+    def recovery_s(self, attempt: Attempt) -> float:
+        """Return the time in which a masking group can drop late peers, send their chunks again, and open its sum."""
+        return 2 * attempt.answer_limit_s + attempt.limit_s + attempt.opening_limit_s
 
     def begin(self, abandon: Callable[[str], None], drop_peer: Callable[[int], None]) -> None:
         driver = self.driver
@@ -234,7 +202,7 @@ class MaskedSums(PlainSums):
         self._attempt.changed.fire()
 
     def lane(self, stream: AuditedStream, index: int) -> AbstractContextManager[AuditedStream]:
-        if self._attempt.run.masks_in_groups and index not in self._attempt.plan.neighbours(self.driver.index):
+        if index not in self._attempt.plan.neighbours(self.driver.index):
             return super().lane(stream, index)  # groups exchange only opened sums and results
         return MaskedLane(stream, self.driver, index, self._attempt.on_heard)
 

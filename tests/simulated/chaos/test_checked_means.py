@@ -18,8 +18,8 @@ from swarm import events
 from swarm.chain.committee import barred_owners
 from swarm.charter.manifest import Charter, Mean
 from swarm.charter.needs import with_needs
+from swarm.legacy.checked_means import ProductInspector
 from swarm.reduce.guarded_sum import GuardedSum
-from swarm.reduce.inspector import Inspector
 from swarm.reduce.reduction import Reduction
 from tests.faulty_owner import OwnerFault
 from tests.governing import change_charter
@@ -148,11 +148,11 @@ async def test_a_sender_that_accuses_all_owners_costs_them_nothing_and_no_round_
     leader = choose_peer(sim, leads=True)
     accuser = leader if leader in TRAINERS else 1
 
-    def dispute_every_result(inspector: Inspector, result, *_: object) -> None:
+    def dispute_every_result(inspector: ProductInspector, result, *_: object) -> None:
         if inspector.identity.peer_id == id_of(accuser):
             inspector.on_disputed(result.made)
 
-    with patch.object(Inspector, "compare", dispute_every_result):
+    with patch.object(ProductInspector, "compare", dispute_every_result):
         await sim.until_round(8, within_s=5 * ROUND_S + 3)
 
     assert has_warned(sim, accuser, DISPUTE_WARNING)

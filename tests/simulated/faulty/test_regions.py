@@ -15,9 +15,9 @@ import pytest
 from swarm.chain.roster import result_digest
 from swarm.charter.manifest import CROSSING_MEMBERS
 from swarm.identity.peer_id import PeerId
+from swarm.legacy.ungrouped_sums.sums import UngroupedOpenSums
 from swarm.net import wire
 from swarm.reduce.open_sums import OpenSums
-from swarm.reduce.secure.masked_open_sums import MaskedOpenSums
 from swarm.round.convictions import Convictions
 from tests.long import LAB
 from tests.simulated.faulty.forgeries import forge_subtly, sample_nothing, skip_own_checks
@@ -130,14 +130,14 @@ async def test_far_voters_do_not_believe_a_single_accuser() -> None:
 async def test_every_voter_can_prove_the_forgery_of_a_sum_that_is_masked_across_regions() -> None:
     async with running_scenario(MASKED_ACROSS) as scenario:
 
-        def is_faulty(open_sums: MaskedOpenSums, _chunk: int) -> bool:
+        def is_faulty(open_sums: UngroupedOpenSums, _chunk: int) -> bool:
             return open_sums._roster.peers[open_sums._driver.index] == scenario.faulty_id
 
         def add_one(honest: Any, *arguments: Any) -> Any:
             counted, data, derivation = honest(*arguments)
             return counted, (np.frombuffer(data, np.uint16) + np.uint16(1)).tobytes(), derivation
 
-        scenario.override(MaskedOpenSums, "take_masked", is_faulty, add_one)
+        scenario.override(UngroupedOpenSums, "take_masked", is_faulty, add_one)
         skip_own_checks(scenario)
         outcome = await scenario.observe(rounds=3)
 

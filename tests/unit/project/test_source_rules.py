@@ -91,6 +91,7 @@ PRIVATE_LOOP = ROOT / "peers/training/private_loop.py"
 FILES_WITH_SECRETS = [
     *sorted((ROOT / "swarm/identity").rglob("*.py")),
     *sorted((ROOT / "swarm/reduce/secure").rglob("*.py")),
+    *sorted((ROOT / "swarm/legacy/ungrouped_sums").rglob("*.py")),
     ROOT / "swarm/vector/masks.py",
     ROOT / "swarm/vector/secure_codes.py",
     ROOT / "peers/privacy/keystream.py",

@@ -1,11 +1,15 @@
 """A round of four volunteers and four chunks, and the `Inspector` with which each of them signs and checks means."""
 
+from unittest.mock import Mock
+
 from swarm.chain.lengths import Lengths, MeanLimits
 from swarm.chain.roster import Participant, Roster
 from swarm.chain.run import Run
 from swarm.net import wire
 from swarm.reduce.inspector import Inspector
 from swarm.reduce.plan import ReducePlan
+from swarm.round.schemes.factory import summing_scheme
+from swarm.round.suspects import Suspects
 from tests.legacy_charters import legacy_charter, with_timed_rounds
 from tests.simulation import peer_identity
 
@@ -42,5 +46,7 @@ def make_inspector(
     """Return a peer's inspector. It appends to `refused` the signed statement of each owner that it blames."""
     statements = [] if refused is None else refused
     plan = ReducePlan(roster, CHUNKS, levels=2)
-    limits = MeanLimits(run, roster, EARLIER_LENGTHS)
-    return Inspector(run, roster, plan, limits, KEYS[index], on_refused=lambda sealed, _: statements.append(sealed))
+    suspects = Mock(Suspects, refuse=lambda sealed, _fault: statements.append(sealed))
+    inspector = summing_scheme(run).create_inspector(roster, plan, EARLIER_LENGTHS, KEYS[index], suspects)
+    assert inspector is not None
+    return inspector

@@ -106,5 +106,5 @@ def test_codes_at_the_ends_of_their_ranges_add_up_without_wrapping(weights: tupl
     limits = [weights[index] * group_codes.ranges_of_peer(index, ranges_K).item() for index in group]
 
     assert limits == pytest.approx([max(weights)] * len(weights))
-    assert group_codes.fits
+    group_codes.check_fit()
     assert 2 * codes.zero * len(weights) <= 255 < 2 * (codes.zero + 1) * len(weights)

@@ -15,7 +15,8 @@ from msgspec.structs import replace
 from benchmarks.memory_network import run_virtual
 from swarm.errors import ProtocolError
 from swarm.net import wire
-from swarm.reduce.input_lists import VerifiedList, max_list_bytes, may_read_inputs, verify_list, verify_part
+from swarm.reduce.input_lists import VerifiedList, max_list_bytes, may_read_inputs, verify_part
+from swarm.round.schemes.factory import summing_scheme
 from tests.simulated.faulty.scenario import TWO_REGIONS
 from tests.simulation import peer_identity
 from tests.unit.chain.samples import STRANGER
@@ -43,7 +44,8 @@ class FirstResult:
         (self.sum,) = (entry for entry in self.listed.inputs if entry.contributors)
 
     def verify(self, *inputs: wire.ListedInput, **fields: Any) -> VerifiedList:
-        return verify_list(wire.encode(wire.InputList(inputs, **fields)), self.run, self.roster, 0, self.owner)
+        encoded = wire.encode(wire.InputList(inputs, **fields))
+        return summing_scheme(self.run).verify_list(encoded, self.roster, 0, self.owner)
 
     def part(self, signer: Any = None, **changes: Any) -> wire.ListedInput:
         """Return the first part with a changed statement, which its sender or `signer` has signed."""

@@ -22,12 +22,11 @@ from swarm.chain.run import Run
 from swarm.charter import passport as passports
 from swarm.charter.manifest import Codec
 from swarm.errors import ProtocolError
+from swarm.legacy.ungrouped_sums.driver import UngroupedDriver
 from swarm.net import wire
 from swarm.net.tasks import Signal
 from swarm.reduce.attempt import Attempt, ChunkResults, UpwardFrame
 from swarm.reduce.delivery import AuxiliaryResidual, Contribution, Delivery
-from swarm.reduce.grouping import divide_roster
-from swarm.reduce.input_lists import verify_list
 from swarm.reduce.inspector import Inspector, Mean
 from swarm.reduce.judge import Judge
 from swarm.reduce.kept_inputs import KeptInputs, MeanInputs
@@ -37,10 +36,9 @@ from swarm.reduce.plan import ReducePlan
 from swarm.reduce.recomputation import Recomputation, UnverifiableError
 from swarm.reduce.reduction import PlainSums
 from swarm.reduce.secure.driver import Secrets, SecureSumDriver
-from swarm.reduce.secure.masking_groups import form_masking_groups
-from swarm.reduce.secure.sums import MaskedSums
 from swarm.round.outcome import Offer
 from swarm.round.residual import settle_residual
+from swarm.round.schemes.factory import summing_scheme
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
 from swarm.vector.chunk_store import ChunkStore
@@ -116,7 +114,7 @@ class HandRound:
         encoded_list = mean.inputs.encoded_list
         try:
             owner = self.roster.index[mean.signed.author]
-            verified = verify_list(encoded_list, self.run, self.roster, statement.chunk, owner)
+            verified = summing_scheme(self.run).verify_list(encoded_list, self.roster, statement.chunk, owner)
             fault = self.recomputation.find_fault(statement, MeanInputs(encoded_list, verified, mean.inputs.data))
         except (ProtocolError, UnverifiableError) as error:
             return str(error)
@@ -195,12 +193,13 @@ class _Side:
 
     def _make_driver(self, terms: _Terms, secrets: Secrets) -> SecureSumDriver:
         assert terms.ranges_K is not None
-        return SecureSumDriver(
+        protocol = summing_scheme(terms.run).protocol
+        return protocol.driver(
             run=terms.run,
             roster=terms.roster,
             plan=terms.plan,
             index=self.index,
-            masking_groups=form_masking_groups(terms.run, terms.roster, terms.plan, terms.ranges_K),
+            masking_groups=protocol.form_groups(terms.run, terms.roster, terms.plan, terms.ranges_K),
             ranges_K=terms.ranges_K,
             secrets=secrets,
             seal=lambda statement: wire.seal(self.peer.identity, statement),
@@ -211,7 +210,8 @@ class _Side:
     def _make_sums(self, terms: _Terms, contribution: Contribution | None) -> PlainSums:
         peer = self.peer
         if self.driver is not None:
-            return MaskedSums(terms.run, terms.roster, contribution, self.driver, peer.residual_store, self.kept)
+            sums_type = summing_scheme(terms.run).protocol.sums
+            return sums_type(terms.run, terms.roster, contribution, self.driver, peer.residual_store, self.kept)
         delivery = Delivery(terms.run, contribution, peer.residual_store)
         if peer.auxiliary_residual is not None:
             delivery.auxiliary_residual = peer.auxiliary_residual.begin(terms.roster.round)
@@ -264,7 +264,8 @@ class HandSwarm:
         self._round += 1
         secrets = [None if run.secure is None else Secrets.fresh(self._random.bytes) for _ in self.peers]
         roster = self._sign_roster(secrets)
-        leaves = divide_roster(run, roster).leaves if run.masks_in_groups else ()
+        scheme = summing_scheme(run)
+        leaves = scheme.leaves(roster)
         plan = ReducePlan(roster, run.grid.chunks, run.charter.reduce.levels, run.min_members, leaves=leaves)
         limits = MeanLimits(run, roster, self._lengths) if run.secure is None else None
         terms = _Terms(run, roster, plan, limits, self._ranges_K)
@@ -290,7 +291,8 @@ class HandSwarm:
             [run.result_codec.decode(entry.data, run.grid.length(entry.chunk)) for entry in results]
         )
         await self._commit(terms, sides, results, mean_N)
-        return HandRound(run, roster, limits, Recomputation(run, roster, terms.ranges_K), means, results, mean_N)
+        ranges = None if terms.ranges_K is None else pack_ranges(terms.ranges_K)
+        return HandRound(run, roster, limits, scheme.create_recomputation(roster, ranges), means, results, mean_N)
 
     def _sign_roster(self, secrets: Sequence[Secrets | None]) -> Roster:
         run = self.run
@@ -342,7 +344,7 @@ class HandSwarm:
                 if isinstance(frame, wire.Sum):
                     sums += side.made(frame)
                 await receiver.owner.receive(side.index, chunk, frame)
-                if side.driver is not None and receiver.driver is not None and not self.run.masks_in_groups:
+                if isinstance(side.driver, UngroupedDriver) and isinstance(receiver.driver, UngroupedDriver):
                     side.driver.note_sent(receiver.index, chunk, frame.data)
                     receiver.driver.note_received(side.index, chunk, frame.data, lanes[receiver, side])
             waiting = not_ready

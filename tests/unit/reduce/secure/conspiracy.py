@@ -26,8 +26,8 @@ from swarm.charter.manifest import SecureSum
 from swarm.charter.needs import with_needs
 from swarm.errors import ProtocolError
 from swarm.identity.key import Identity
+from swarm.legacy.ungrouped_sums.receipts import ReceiptDigests
 from swarm.net import wire
-from swarm.reduce.grouping import divide_roster
 from swarm.reduce.plan import ReducePlan
 from swarm.reduce.secure import driver as driver_module
 from swarm.reduce.secure.driver import Secrets, SecureSumDriver
@@ -35,10 +35,10 @@ from swarm.reduce.secure.dropouts import Decision
 from swarm.reduce.secure.outboxes import Outbox, Statement
 from swarm.reduce.secure.peer_state import SecurePeerState
 from swarm.reduce.secure.phases import Code
-from swarm.reduce.secure.receipts import ReceiptDigests
 from swarm.round.local_peer import LocalPeer
 from swarm.round.masking import Masking
 from swarm.round.outcome import Offer
+from swarm.round.schemes.factory import summing_scheme
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
 from swarm.storage.memory_store import MemoryStore
@@ -120,12 +120,12 @@ class HonestPeer:
     def enter(self, roster: Roster) -> SecureSumDriver:
         """Return this peer's started driver for a roster. Raises ProtocolError if the roster can have no sum."""
         run = self._run
-        leaves = divide_roster(run, roster).leaves if run.masks_in_groups else ()
-        plan = ReducePlan(roster, CHUNKS, levels=1, leaves=leaves)
+        scheme = summing_scheme(run)
+        plan = ReducePlan(roster, CHUNKS, levels=1, leaves=scheme.leaves(roster))
         ranges_K = self._state.ranges(run, ROUND)
         assert ranges_K is not None
 
-        masking = Masking(cast(LocalPeer, self), run, self._state, roster, plan, ranges_K)
+        masking = Masking(cast(LocalPeer, self), run, scheme.protocol, self._state, roster, plan, ranges_K)
         driver = masking.make_driver(self.offer if masking.admits(self.offer) else None)
         driver.start()
         if driver.contributes and driver.secrets is None:

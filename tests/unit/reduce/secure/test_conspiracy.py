@@ -15,16 +15,17 @@ import numpy as np
 import pytest
 
 from swarm import events
+from swarm.legacy.ungrouped_sums import driver as ungrouped_driver
 from swarm.net import wire
 from swarm.reduce import grouping
 from swarm.reduce.delivery import Contribution
 from swarm.reduce.secure import driver as driver_module
-from swarm.reduce.secure import masking_groups, phases
+from swarm.reduce.secure import phases
 from swarm.reduce.secure.driver import Secrets, SecureSumDriver
-from swarm.reduce.secure.parts import MaskedParts
 from swarm.reduce.secure.peer_state import SecurePeerState
 from swarm.round.masking import Masking
 from swarm.round.outcome import Offer
+from swarm.round.schemes.factory import summing_scheme
 from swarm.sovereignty.permit import Permit
 from swarm.vector import masks
 from swarm.vector.chunk_store import ChunkStore
@@ -139,7 +140,7 @@ def await_no_signatures(patch: pytest.MonkeyPatch) -> None:
 
 def sum_two_members(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(grouping, "SECURE_MEMBERS", 2)
-    patch.setattr(masking_groups, "SECURE_MEMBERS", 2)
+    patch.setattr(ungrouped_driver, "SECURE_MEMBERS", 2)
 
 
 def sign_lists_of_any_length(patch: pytest.MonkeyPatch) -> None:
@@ -239,7 +240,9 @@ def test_equation_describes_the_bytes_of_the_real_part(group_size: int) -> None:
         driver = peer.enter(roster)
         permit = peer.gate.check_aggregate(members=1, recipient=peer.me, recipient_region="eu")
         assert isinstance(permit, Permit)
-        parts = MaskedParts(run, Contribution(peer.offer.x_N, permit), driver, ChunkStore(int8_slot_bytes(run.grid)))
+        contribution = Contribution(peer.offer.x_N, permit)
+        store = ChunkStore(int8_slot_bytes(run.grid))
+        parts = summing_scheme(run).protocol.sums(run, roster, contribution, driver, store, None).delivery
         codes = driver.group_codes.codes
 
         expected_n = np.zeros(CHUNK_ELEMENTS, np.int64)

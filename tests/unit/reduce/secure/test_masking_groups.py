@@ -22,7 +22,7 @@ from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.reduce.plan import ReducePlan
-from swarm.reduce.secure.masking_groups import form_masking_groups
+from swarm.round.schemes.factory import summing_scheme
 from swarm.vector.secure_codes import SecureCodes
 from tests.charters import consortium_charter
 from tests.legacy_charters import legacy_charter
@@ -65,7 +65,7 @@ def find_contributors(roster: Roster, *, across_regions: bool) -> frozenset[int]
     run = make_run(across_regions=across_regions)
     plan = ReducePlan(roster, run.grid.chunks, levels=2, min_members=run.min_members)
     clipping_ranges = np.ones(1, np.float32)
-    return form_masking_groups(run, roster, plan, clipping_ranges).contributors
+    return summing_scheme(run).protocol.form_groups(run, roster, plan, clipping_ranges).contributors
 
 
 @within_and_across_regions
