@@ -7,6 +7,7 @@ Tendermint and HotStuff-2, and `spec/` has a model of it.
 """
 
 from collections.abc import Sequence
+from functools import partial
 
 from swarm.chain.position import ChainPosition
 from swarm.chain.records import rules_after, value_digest
@@ -57,6 +58,14 @@ def check_endorsed(
     endorsed_in, authors = read_endorsements(endorsements, run, position, value)
     if endorsed_in != ballot or not position.voter_set.has_quorum(authors):
         raise ProtocolError("a value that no quorum has endorsed in its ballot")
+
+
+def check_vote_endorsements(
+    endorsements: Sequence[wire.Sealed], run: Run, position: ChainPosition, value: bytes, ballot: wire.Ballot
+) -> None:
+    """Check that a vote for an encoded value has the endorsements that its round demands, which may be none."""
+    verify = partial(check_endorsed, endorsements, run, position, value, ballot)
+    position.voter_set.rule.check_endorsements(endorsements, verify)
 
 
 def read_justification(

@@ -26,7 +26,8 @@ from swarm.chain.quality import tally_of
 from swarm.chain.restarts import check_signers, listed_documents, postponed_finish, voters_in_force
 from swarm.chain.roster import Roster, packed_bitmaps, read_roster, unpacked_bitmaps
 from swarm.chain.run import Run
-from swarm.chain.voter_set import MAX_PEERS_PER_MEMBER, VoterSet, check_voters_signed
+from swarm.chain.voter_set import VoterSet, check_voters_signed
+from swarm.chain.voting.lies import MAX_PEERS_PER_MEMBER
 from swarm.charter.epochs import Rules, apply_record_documents, digest_of
 from swarm.charter.manifest import NoFloor
 from swarm.errors import CharterError, ProtocolError
@@ -261,9 +262,7 @@ def read_value(
 def _read_value(
     data: bytes, run: Run, voter_set: VoterSet, round_number: int, previous: bytes, base_digest: bytes
 ) -> tuple[Value, Roster]:
-    # Voters are locked on a value, so it must still fit into a message when endorsements or votes are added to it.
-    if voter_set.faults and len(data) > wire.MAX_CONTROL_BYTES // 2:
-        raise ProtocolError(f"a value of {len(data)} bytes, which leaves no room for its votes")
+    voter_set.rule.check_value_size(len(data))
     value = wire.decode(data, Value)
     if value.run_id != run.id or value.round != round_number:
         raise ProtocolError(f"a value of another run or round (wanted round {round_number}, got {value.round})")
@@ -307,7 +306,7 @@ def _check_closing(run: Run, voter_set: VoterSet, roster: Roster) -> None:
     voters_of_term = voter_set.of_term(roster.ballot.term)
     if voters_of_term is None or not voters_of_term.has_ballot(run.id, roster.round, roster.ballot):
         raise ProtocolError(f"a value whose roster is of a ballot that no attempt of round {roster.round} has")
-    if not voters_of_term.may_close(roster.peers):
+    if not voters_of_term.rule.may_close(roster.peers):
         raise ProtocolError(f"a value whose roster has no quorum of round {roster.round}'s voters in it")
     check_voters_signed(voters_of_term, roster)
 
@@ -315,7 +314,7 @@ def _check_closing(run: Run, voter_set: VoterSet, roster: Roster) -> None:
     for participant in roster.participants:
         peers_by_member.setdefault(participant.member, set()).add(participant.peer)
     for member, peers in peers_by_member.items():
-        if not voters_of_term.has_room_for(member, peers):
+        if not voters_of_term.rule.has_room_for(member, peers):
             raise ProtocolError(f"a value whose roster has more than {MAX_PEERS_PER_MEMBER} peers of one member")
 
 
@@ -473,7 +472,7 @@ def check_votes(
 
     # The quorum must lie within one ballot. Votes from different ballots do not add up to a decision in Paxos.
     groups = [voters - disqualified for ballot, voters in voters_by_ballot.items() if ballot.term == voter_set.term]
-    if not any(voter_set.decides(voters, roster.peers) for voters in groups):
+    if not any(voter_set.rule.decides(voters, roster.peers) for voters in groups):
         weights = voter_set.vote_weights
         best = float(max((weights.count(voters) for voters in groups), default=0))
         message = f"a record of round {roster.round} with {best:.3g} of {weights.total} votes: no quorum"

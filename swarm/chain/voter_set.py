@@ -1,8 +1,7 @@
 """Determines who votes on a round, what counts as a quorum, and who leads each attempt.
 
-All of this follows from the last record, or from the charter for round 1, so every peer computes the same. A quorum is
-more than half of the total vote weight, and larger if the run tolerates faulty members (`vote_weights.py`). All code
-that counts votes asks `VoterSet`.
+All of this follows from the last record, or from the charter for round 1, so every peer computes the same. Votes are
+counted by member (`vote_weights.py`), and the voters' `rule` says how many of them decide (`voting/rule.py`).
 
 If a run loses its quorum for good, its founders can sign a *restart* that names new voters. Each restart begins a new
 *term*, whose ballots outrank all earlier ones.
@@ -20,6 +19,8 @@ from swarm.chain.participant import Participant
 from swarm.chain.roster import Roster, sites_of
 from swarm.chain.run import Run
 from swarm.chain.vote_weights import VoteWeights, assign_vote_weights
+from swarm.chain.voting.factory import choose_voting_rule
+from swarm.chain.voting.rule import VotingRule
 from swarm.charter import faults
 from swarm.charter import passport as passports
 from swarm.charter.admission import Admitted
@@ -31,8 +32,6 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.wire import Ballot
 
-MAX_PEERS_PER_MEMBER = 64
-"""In a round that tolerates faults, a member has at most this many peers, so that it cannot fill the roster."""
 _CACHED_LEADER_ORDERS = 64
 
 
@@ -53,7 +52,7 @@ class VoterSet:
     replaced: "VoterSet | None" = None
     """The voter set that the last of those restarts replaced."""
     allows_minority: bool = False
-    """Whether the quorum kind is `available`. If a roster then lacks a quorum, a majority of its voters decides."""
+    """Whether the quorum kind is `available`. It serves only to choose `rule`."""
     members: frozenset[tuple[PeerId, str]] = frozenset()
     """Pairs of a peer and its member. A peer that is not listed has a vote of its own."""
     passports: frozenset[SignedPassport] = field(default=frozenset(), compare=False, repr=False)
@@ -96,6 +95,12 @@ class VoterSet:
             return 0
         return min(self.max_faults, (self.vote_weights.total - 1) // 3)
 
+    @cached_property
+    def rule(self) -> VotingRule:
+        """The voting rule of these voters."""
+        rule_class = choose_voting_rule(self.faults, allows_minority=self.allows_minority)
+        return rule_class(self.peers, self.witnesses, self.members, self.vote_weights, self.faults)
+
     @property
     def quorum_threshold(self) -> float:
         """The number of votes that a quorum must exceed."""
@@ -103,7 +108,7 @@ class VoterSet:
 
     def has_quorum(self, peers: Iterable[PeerId]) -> bool:
         """Return whether `peers` have more votes than `quorum_threshold`."""
-        return self.vote_weights.is_quorum(peers, self.faults)
+        return self.rule.has_quorum(peers)
 
     def includes_honest(self, peers: Iterable[PeerId]) -> bool:
         """Return whether `peers` have more votes than may be faulty."""
@@ -126,43 +131,6 @@ class VoterSet:
         heaviest = max(shares, key=lambda peer: shares[peer])
         return not self.has_quorum(self.voters - {heaviest})
 
-    def first_quorum(self, peers: Iterable[PeerId]) -> list[PeerId]:
-        """Return the first voters among `peers` that form a quorum, or all the voters among them if there is none."""
-        shares = self.vote_weights.shares
-        needed = self.vote_weights.quorum_parts(self.faults)
-        quorum: list[PeerId] = []
-        weight = 0
-        for peer in peers:
-            if weight >= needed:
-                break
-            if peer in self.voters:
-                quorum.append(peer)
-                weight += shares[peer]
-        return quorum
-
-    def may_close(self, roster: Iterable[PeerId]) -> bool:
-        """Return whether these peers are enough for a leader to sign a roster and begin to average.
-
-        Witnesses never join a roster, so they count as present.
-        """
-        if self.allows_minority:
-            return not self.peers.isdisjoint(roster)
-        return self.has_quorum(self.witnesses.union(roster))
-
-    def has_room_for(self, member: str, peers: Set[PeerId]) -> bool:
-        """Return whether a roster may have these peers of one member. Those that vote already are always welcome."""
-        if not self.faults or member == OPEN_MEMBER:
-            return True
-        return len(peers) <= MAX_PEERS_PER_MEMBER or peers <= self.peers
-
-    def decides(self, votes: Iterable[PeerId], roster: Iterable[PeerId]) -> bool:
-        """Return whether the votes of these peers commit a value with this roster."""
-        voters_in_roster = self.peers.intersection(roster)
-        # This is the only way to decide without a quorum. It lets both sides of a partition commit, so chains can fork.
-        if self.allows_minority and not self.has_quorum(voters_in_roster):
-            return self.vote_weights.is_majority(voters_in_roster.intersection(votes), voters_in_roster)
-        return self.has_quorum(votes)
-
     # --- leaders ------------------------------------------------------------------------------------------------------
 
     @cached_property
@@ -177,7 +145,7 @@ class VoterSet:
 
         If members may be faulty, a member's peers share one turn. It could otherwise lead almost every attempt.
         """
-        member_of = dict(self.members) if self.faults else {}
+        member_of = self.rule.answerable_members
         turns: dict[tuple[str, str], list[PeerId]] = {}
         for peer in sorted(self.eligible_leaders):
             key = ("member", member_of[peer]) if peer in member_of else ("peer", peer)
@@ -224,7 +192,7 @@ class VoterSet:
         # Only dialable peers lead. A faulty leader that left out those of all other members would lead every attempt.
         dialable = named - self.undialable
         leading_members = {*dialable_members, *(member_of[peer] for peer in kept & dialable)} - {OPEN_MEMBER}
-        if self.faults and len(leading_members) <= self.faults:
+        if self.rule.may_all_lie(leading_members):
             kept |= {peer for peer in dialable if member_of[peer] not in leading_members}
         return kept
 

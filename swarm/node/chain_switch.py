@@ -1,17 +1,12 @@
-"""Switches a peer to another chain of records: one that the founders restarted, or a heavier one after a partition.
+"""Switches a peer to the chain of records that the founders have restarted.
 
-A chain is the sequence of commit records, and its *head* is the state after the last one. A peer leaves its chain in
-two cases:
+A chain is the sequence of commit records, and its *head* is the state after the last one. A *restart* names an existing
+record and new voters to continue from it. Each restart begins a higher *term*, and the highest term wins. A restart
+that undoes rounds is a rollback. Any other fork is a participant's fault, and halts the peer instead
+(`swarm.round.fork_watch`).
 
-  - The founders have signed a *restart*, which names an existing record and new voters to continue from it. Each
-    restart begins a higher *term*, and the highest term wins. A restart that undoes rounds is a rollback.
-  - Under the quorum `available`, both sides of a network partition keep committing. Afterwards the *heavier* chain
-    wins, which is the one whose rounds since the fork counted more members' updates (`swarm.sync.forks`).
-
-Any other fork is a participant's fault, and halts the peer instead (`swarm.round.fork_watch`).
-
-`keep_comparing` runs in the background and notes such cases in the inbox. `ChainSync` then calls `switch_chain`, with
-the peers to download from (`sources`).
+`keep_comparing` runs in the background and notes restarts in the inbox. `ChainSync` then calls `switch_chain`, with the
+peers to download from (`sources`).
 
 The order of the steps makes a switch safe against crashes:
 
@@ -32,13 +27,11 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 
 from swarm import events
-from swarm.chain.forks import may_fork_by_design
-from swarm.chain.position import ChainPosition, stored_digest, stored_position
+from swarm.chain.position import ChainPosition, stored_position
 from swarm.chain.restarts import ballot_term, read_restart, read_restarts
 from swarm.chain.roster import Roster
 from swarm.chain.voter_set import sample_peers
 from swarm.charter.restart import Restart
-from swarm.clock import monotonic_s
 from swarm.errors import NetworkError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -57,19 +50,15 @@ from swarm.sync.catchup import CatchUp, ChooseSources
 from swarm.sync.forks import Fork, find_fork
 from swarm.sync.partial import DownloadStore
 from swarm.sync.records import peer_record_source
-from swarm.sync.survey import survey
 from swarm.vector.grid import Readable
 
 COMPARE_EVERY_S = 2.0
 _PEERS_PER_COMPARISON = 2
 """The number of peers that are asked for their head in each comparison. They are drawn anew every time."""
-_MAX_FAILURES = 3
-_IGNORE_FOR_S = 600.0
-"""How long a peer is ignored after it has proven a better chain, but repeatedly failed to provide its state."""
 
 
 @dataclass(frozen=True)
-class _BranchPoint:
+class BranchPoint:
     """The place at which another chain branches off from this peer's."""
 
     shared: ChainPosition
@@ -122,13 +111,6 @@ class ChainSwitch:
     _skipped_roster: Roster | None = field(default=None, init=False)
     _reported_restart: Restart | None = field(default=None, init=False)
     _awaited_restart: Restart | None = field(default=None, init=False)
-    _failures: int = field(default=0, init=False)
-    _ignored_until_s: dict[PeerId, float] = field(default_factory=dict[PeerId, float], init=False)
-
-    @property
-    def may_fork(self) -> bool:
-        """Whether a partition can fork this run's chain. In other runs, `ForkWatch` treats a fork as a fault."""
-        return may_fork_by_design(self.ctx.run)
 
     # --- comparing ----------------------------------------------------------------------------------------------------
 
@@ -143,15 +125,7 @@ class ChainSwitch:
     def _peers_to_compare(self) -> set[PeerId]:
         """Return the peers whose chain may differ from this one."""
         ctx = self.ctx
-        peers = set(ctx.peer.announced())
-        if ctx.voter_set.term:
-            # A bootstrap node that was lost returns with an empty DHT, so its former peers must tell it of restarts.
-            peers.update(ctx.peer.seeds)
-        peers.discard(ctx.me)
-        if self.may_fork:
-            # The peers that a partition has cut off are those outside the voter set.
-            peers -= ctx.voter_set.peers
-
+        peers = self._other_peers()
         reduction = ctx.aggregator.reduction
         roster = None if reduction is None else reduction.roster
         if roster is not None and roster is not self._skipped_roster and not ctx.run.charter.training.round_seconds:
@@ -164,31 +138,28 @@ class ChainSwitch:
             peers |= ctx.voter_set.peers & ctx.open_round.partition.silent
         return peers
 
+    def _other_peers(self) -> set[PeerId]:
+        ctx = self.ctx
+        peers = set(ctx.peer.announced())
+        if ctx.voter_set.term:
+            # A bootstrap node that was lost returns with an empty DHT, so its former peers must tell it of restarts.
+            peers.update(ctx.peer.seeds)
+        return peers - {ctx.me}
+
     async def _ask_status(self, peer: PeerId) -> wire.Status | None:
         caller = self.ctx.peer.caller
         return await caller.try_ask(peer, wire.GetStatus(), wire.Status, wire.MAX_REQUEST_BYTES, SHORT_CALL_S)
 
-    async def _compare(self, peer: PeerId) -> None:
-        """Send a peer the restarts that it lacks, and note it if its chain is better than this one."""
+    async def _compare(self, peer: PeerId) -> wire.Status | None:
+        """Send a peer the restarts that it lacks, and learn from its status, which is returned too."""
         ctx = self.ctx
         status = await self._ask_status(peer)
         if status is None:
-            return
+            return None
         if status.term < ctx.voter_set.term and status.phase != "bootstrap":
             await ctx.peer.push([peer], wire.PushRestarts(load_restarts(ctx.replica.store)))
         ctx.receive_status(peer, status)
-
-        if not self.may_fork or ctx.inbox.better_chain_peer is not None:
-            return
-        load_record = ctx.replica.store.load_record
-        if status.head <= ctx.head.round and stored_digest(load_record, status.head) == status.head_digest:
-            return  # The peer is on this chain, at the same round or an earlier one.
-        if monotonic_s() < self._ignored_until_s.get(peer, 0.0):
-            return
-
-        fork = await self._find_fork(peer, status.head)
-        if fork is not None and fork.ours and fork.is_theirs_better:
-            ctx.inbox.note_better_chain(peer)
+        return status
 
     async def _find_fork(self, peer: PeerId, their_round: int) -> Fork | None:
         ctx = self.ctx
@@ -202,15 +173,8 @@ class ChainSwitch:
     # --- switching ----------------------------------------------------------------------------------------------------
 
     async def switch_chain(self, sources: Sequence[PeerId]) -> bool:
-        """Follow a pending restart, or else a better chain that this peer knows of. Return whether the head moved."""
-        ctx = self.ctx
-        if ctx.replica.is_restart_due:
-            return await self._follow_restart(sources)
-
-        peer = ctx.inbox.pop_better_chain_peer()
-        if peer is None:
-            return False
-        return await self._follow_better_chain(peer, sources)
+        """Follow a pending restart, if there is one. Return whether the head moved."""
+        return self.ctx.replica.is_restart_due and await self._follow_restart(sources)
 
     async def _follow_restart(self, sources: Sequence[PeerId]) -> bool:
         """Go back to the record that the pending restart names. The next round then puts the restart in force."""
@@ -233,7 +197,7 @@ class ChainSwitch:
 
         rounds_lost = ctx.head.round - position.round
         choose_sources = partial(sources_in_term, ctx.peer, ballot_term(ctx.run, restart), sources)
-        branch = _BranchPoint(position, restarted=position.restarted(ctx.run, ctx.inbox.restarts))
+        branch = BranchPoint(position, restarted=position.restarted(ctx.run, ctx.inbox.restarts))
         if not await self._switch(branch, choose_sources):
             text = (
                 f"the founders restart from round {position.round}, and no peer gives that state yet. If the peer that "
@@ -278,61 +242,14 @@ class ChainSwitch:
 
             old_digest = ctx.head.record_digest
             choose_sources = partial(sources_in_term, ctx.peer, term, list(heads))
-            has_switched = await self._switch(_BranchPoint(fork.at), choose_sources)
+            has_switched = await self._switch(BranchPoint(fork.at), choose_sources)
             if has_switched and ctx.head.record_digest != old_digest:
                 if fork.ours:
                     self._report(fork.at, len(fork.ours), f"the chain of the founders' term {restart.term}")
                 return True
         return False
 
-    async def _follow_better_chain(self, peer: PeerId, sources: Sequence[PeerId]) -> bool:
-        """Switch to a peer's chain if it is still better than this one, and return whether that succeeded."""
-        ctx = self.ctx
-        fork = await self._find_fork(peer, ctx.head.round)
-        if fork is None or not fork.is_theirs_better:
-            return False
-
-        their_voters = fork.theirs[-1].voters
-        is_new_term = their_voters is not None and their_voters.term > ctx.voter_set.term
-        if len(fork.ours) > ctx.run.kept_rounds and not is_new_term:
-            reason = (
-                f"this chain parted from a heavier one {len(fork.ours)} rounds ago. This peer switches to that one. "
-                "Its own records and last checkpoint stay in its --state folder, with names that end in .damaged"
-            )
-            self.sink(events.ChainsApart(peer=peer, rounds=len(fork.ours), reason=reason))
-            self.checkpoints.queue_head(ctx.head)
-
-        their_digests = {decided.digest for decided in fork.theirs}
-        answers = await survey(self.caller, sources)
-        on_their_chain = [other for other, status in answers.statuses.items() if status.head_digest in their_digests]
-        if not await self._switch(_BranchPoint(fork.at), [peer, *on_their_chain]):
-            await self._retry_or_ignore(peer)
-            return False
-
-        self._failures = 0
-        reason = "a chain of a later term" if is_new_term else "a chain with more weight, or as much and a lower digest"
-        self._report(fork.at, len(fork.ours), reason, weight_lost=fork.weight_lost, weight_won=fork.weight_won)
-        return True
-
-    async def _retry_or_ignore(self, peer: PeerId) -> None:
-        """Schedule another try after a failed switch, or ignore the peer for a while after too many.
-
-        Without this limit, one peer could pause all trainers by showing records and withholding their state.
-        """
-        self._failures += 1
-        if self._failures < _MAX_FAILURES:
-            self.ctx.inbox.note_better_chain(peer)
-            await asyncio.sleep(COMPARE_EVERY_S)
-            return
-
-        self._failures = 0
-        self.ctx.inbox.pop_better_chain_peer()
-        now_s = monotonic_s()
-        self._ignored_until_s = {other: until_s for other, until_s in self._ignored_until_s.items() if until_s > now_s}
-        self._ignored_until_s[peer] = now_s + _IGNORE_FOR_S
-        self._note(f"{peer} does not give the state of its heavier chain: this peer continues, and asks again later")
-
-    async def _switch(self, branch: _BranchPoint, sources: Sequence[PeerId] | ChooseSources) -> bool:
+    async def _switch(self, branch: BranchPoint, sources: Sequence[PeerId] | ChooseSources) -> bool:
         """Continue from the other chain's latest verified state, or return False if none is available.
 
         `sources` are the peers to download from, or a function that chooses them.
@@ -346,7 +263,7 @@ class ChainSwitch:
         return True
 
     async def _fetch_head(
-        self, branch: _BranchPoint, sources: Sequence[PeerId] | ChooseSources, staged: Store
+        self, branch: BranchPoint, sources: Sequence[PeerId] | ChooseSources, staged: Store
     ) -> Head | None:
         """Catch up with the other chain in `staged`, starting from this peer's own state at the fork if it has that."""
         catch_up = CatchUp(self.ctx.run.whole, staged, self.caller, sources, self.partials, self.sink)
@@ -367,7 +284,7 @@ class ChainSwitch:
                 return own_state.pin()
             return caught_up.head
 
-    async def _adopt(self, branch: _BranchPoint, head: Head, staged: MemoryStore) -> None:
+    async def _adopt(self, branch: BranchPoint, head: Head, staged: MemoryStore) -> None:
         """Make the other chain's head this peer's own (steps 2 to 4 in the module's docstring)."""
         ctx = self.ctx
         store = ctx.replica.store
@@ -388,13 +305,7 @@ class ChainSwitch:
         # A peer that starts again before the term's first record follows the restart a second time. By then its
         # results after the fork are of the new chain, and it may have voted for them.
         is_repetition = ctx.replica.acceptor.state.term >= term and shared.round == ctx.head.round
-        if self.may_fork:
-            await ctx.replica.acceptor.start_over()
-        elif term > ctx.voter_set.term:
-            if start.voter_set.restarts:
-                await store.save_restarts(encode_restarts(start.voter_set.restarts))
-            # Votes that the founders have overruled must not decide a round again.
-            await ctx.replica.acceptor.begin_term(shared.round, term)
+        await self._end_promises(branch, term)
 
         is_rollback = term > ctx.voter_set.term and shared.round < ctx.head.round
         if is_rollback:
@@ -411,6 +322,16 @@ class ChainSwitch:
             await self.cleanup.carry_out()
         ctx.replica.move_head(head.pin())
         ctx.begin_round()
+
+    async def _end_promises(self, branch: BranchPoint, term: int) -> None:
+        """Put a later term on disk, because votes that the founders have overruled must not decide a round again."""
+        replica = self.ctx.replica
+        if term <= replica.voter_set.term:
+            return
+        restarts = branch.start.voter_set.restarts
+        if restarts:
+            await replica.store.save_restarts(encode_restarts(restarts))
+        await replica.acceptor.begin_term(branch.shared.round, term)
 
     async def _replace_stored_chain(self, shared: ChainPosition, head: Head, staged: MemoryStore) -> None:
         """Set aside the snapshots and records after `shared`, and write those of the new chain."""

@@ -31,7 +31,6 @@ from swarm.net.tasks import first_of
 from swarm.net.throttle import Throttle
 from swarm.net.transport import DHT, Transport
 from swarm.node import lost_votes
-from swarm.node.chain_switch import ChainSwitch
 from swarm.node.chain_sync import ChainSync, Reconnect
 from swarm.node.cleanup import Cleanup
 from swarm.node.discovery.announcements import MAX_IDLE_PERIOD_S
@@ -47,6 +46,7 @@ from swarm.node.restore_recovery import RestoreRecovery
 from swarm.node.rollbacks import report_rollback, serve_rollback
 from swarm.node.round_loop import RoundLoop
 from swarm.node.spot_checks.trainer_side import CheckedTrainer, serve_spot_check
+from swarm.node.switch_factory import choose_chain_switch
 from swarm.node.trainer_rounds import TrainerRounds
 from swarm.node.training.interface import Trainer
 from swarm.round import handover
@@ -261,7 +261,7 @@ class Engine:
         halting = Halting(self._store, self._sink, head.voter_set.term)
         ctx = Context(peer, Replica(self._rulebook, self._store, acceptor, head, halting, self.checkpoints))
         self.ctx = ctx
-        self._chain_switch = ChainSwitch(
+        self._chain_switch = choose_chain_switch(ctx.run)(
             ctx, self.caller, self._partials, self.checkpoints, self.restorer, self._cleanup, self._sink
         )
         self._loop = RoundLoop(

@@ -226,7 +226,8 @@ class Recovery:
             for status in self._chain.source_peers.values()
         )
         # Suppose that all of them are in the roster (the second argument), and that all of them vote (the first).
-        return has_state and voter_set.decides(answering, answering) and bool(answering & voter_set.eligible_leaders)
+        can_decide = voter_set.rule.decides(answering, answering)
+        return has_state and can_decide and bool(answering & voter_set.eligible_leaders)
 
     async def _find_newest_state(self, peers: list[PeerId]) -> ChainPosition | None:
         """Return the newest position whose state one of the peers offers."""

@@ -361,7 +361,7 @@ class Steering:
         halted = {peer for peer, status in self._chain.source_peers.items() if status.phase == HALTED}
         online = (voters.voters - excluded - halted) & {*self._chain.source_peers, *self._announced}
         # Suppose that all of them are in the roster (the second argument), and that all of them vote (the first).
-        return voters.decides(online, online) and bool(online & voters.eligible_leaders)
+        return voters.rule.decides(online, online) and bool(online & voters.eligible_leaders)
 
     def _excluded_by(self, rules: Rules) -> frozenset[PeerId]:
         """Return the voters and the online peers that these rules do not admit."""

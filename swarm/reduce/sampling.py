@@ -24,7 +24,6 @@ import blake3
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
 from swarm.chain.voter_set import VoterSet
-from swarm.charter.rules import OPEN_MEMBER
 from swarm.charter.sizes import CHECKED_SHARE
 from swarm.reduce.input_lists import may_read_parts
 from swarm.reduce.plan import ReducePlan
@@ -153,7 +152,7 @@ def _members_of_checkers(roster: Roster, voter_set: VoterSet) -> dict[int, str]:
     for index, participant in enumerate(roster.participants):
         if participant.peer in voter_set.peers:
             member_of[index] = member_of_voter.get(participant.peer, participant.peer)
-        elif not voter_set.faults and participant.member != OPEN_MEMBER:
+        elif voter_set.rule.trusts(participant.member):
             member_of[index] = participant.member
     return member_of
 

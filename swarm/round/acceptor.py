@@ -25,7 +25,7 @@ never received the record of round 7. Older rounds are always refused, so their 
 """
 
 import asyncio
-from collections.abc import Callable, Mapping, Set
+from collections.abc import Callable
 
 import msgspec
 from msgspec.structs import replace
@@ -152,28 +152,6 @@ def _with_round(state: AcceptorState, of_round: AcceptorState) -> AcceptorState:
     if of_round.round == state.round:
         return of_round
     return replace(state, before=of_round)
-
-
-def highest(accepted: list[Accepted]) -> Accepted | None:
-    """Return the vote with the highest ballot, whose value a leader with a quorum of promises must propose again."""
-    return max(accepted, key=lambda vote: vote.ballot, default=None)
-
-
-def may_be_decided(
-    value: bytes, accepted: Mapping[PeerId, Accepted], promised: Set[PeerId], voter_set: VoterSet
-) -> bool:
-    """Return whether a quorum can have voted for `value` in an earlier ballot.
-
-    Every ballot proposes a decided value again, so after a decision every later vote is for that value too. A peer that
-    has promised, and whose highest vote is not for the value, was therefore not in the deciding quorum. The value may
-    be decided only if all the other voters together form a quorum.
-
-    Args:
-        accepted: The highest vote of each peer in `promised` that has voted.
-        promised: The peers that have promised the current ballot.
-    """
-    against = {peer for peer in promised if peer not in accepted or accepted[peer].value != value}
-    return voter_set.has_quorum(voter_set.voters - against)
 
 
 class Acceptor:

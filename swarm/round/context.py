@@ -172,14 +172,9 @@ class Context:
             self.call_to(min(attempt, int(credible_attempt)))
 
     def may_leave(self, attempt: int) -> bool:
-        """Return whether this peer may move on from an attempt that has failed for it.
-
-        If the run tolerates faults, nobody would follow a lone voter, and its promise would keep it from returning. So
-        it moves on only once a quorum has reached its attempt, which is enough for all honest voters to follow there.
-        """
-        if not self.voter_set.faults or attempt <= 1:
-            return True
-        return self.voter_set.has_quorum({self.me, *self.open_round.attempt_claims.claimants(attempt)})
+        """Return whether this peer may move on from an attempt that has failed for it."""
+        arrived = {self.me, *self.open_round.attempt_claims.claimants(attempt)}
+        return self.voter_set.rule.may_leave(attempt, arrived)
 
     def status_request(self) -> wire.GetStatus:
         """Return this peer's request for another's status, which states its own attempt if the voters must know it."""
@@ -394,7 +389,7 @@ class Context:
         claims = self.open_round.due_claims
         claim = -(monotonic_s() + left_s)
         claims.note(self.voter_set, voter, claim)
-        if not self.voter_set.faults or self.voter_set.includes_honest(claims.claimants(claim)):
+        if self.voter_set.rule.believes(claims.claimants(claim)):
             self.due.receive_time_left(left_s)
 
     async def _ask_restarts(self, peer: PeerId) -> None:

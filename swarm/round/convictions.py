@@ -310,11 +310,11 @@ def _evidence_name(roster: Roster, culprit: PeerId) -> str:
 
 
 def _is_reason_to_halt(forgery: ProvenForgery, voter_set: VoterSet) -> bool:
-    """Return whether these voters tolerate no fault, and an admitted one of them has forged in their term."""
+    """Return whether a voter that these voters have to trust has forged in their term."""
     roster = forgery.roster
-    if voter_set.faults or roster.ballot.term != voter_set.term:
+    if roster.ballot.term != voter_set.term or not _is_admitted_voter(forgery.culprit, roster, voter_set.peers):
         return False
-    return _is_admitted_voter(forgery.culprit, roster, voter_set.peers)
+    return voter_set.rule.trusts(roster.participants[roster.index[forgery.culprit]].member)
 
 
 def _is_admitted_voter(peer: PeerId, roster: Roster, voters: Set[PeerId]) -> bool:

@@ -16,7 +16,6 @@ from functools import cached_property
 
 from swarm import events
 from swarm.charter.passport import CLOCK_SKEW_S
-from swarm.charter.rules import OPEN_MEMBER
 from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
@@ -132,7 +131,7 @@ class Forming:
     def _handle_missing_quorum(self, promised: Set[PeerId], limit_s: float) -> None:
         """Report the lack of a quorum once `limit_s` has passed, and end the attempt after the longest deadline."""
         voter_set = self._ctx.voter_set
-        if self._trying_s >= limit_s and not self._has_reported_no_quorum and not voter_set.allows_minority:
+        if self._trying_s >= limit_s and not self._has_reported_no_quorum and not voter_set.rule.may_continue(promised):
             self._has_reported_no_quorum = True
             self._report_no_quorum(promised)
         if self._trying_s >= self._ctx.ceiling_s(Phase.JOIN) + self._call_limit_s:
@@ -190,18 +189,12 @@ class Forming:
         return monotonic_s() - max(self.began_s, self._ctx.due.steps_needed_until_s)
 
     def _has_enough_promises(self, promised: Set[PeerId], limit_s: float) -> bool:
-        """Return whether a roster may close on these promises, which normally takes a quorum.
-
-        With the `available` quorum a minority suffices, but only after the deadline, and only if no other dialable
-        voter answers.
-        """
+        """Return whether a roster may close on these promises. Before the deadline, every voter is awaited."""
         voter_set = self._ctx.voter_set
-        if voter_set.has_quorum(promised):
-            return True
-        if not voter_set.allows_minority or self._trying_s < limit_s:
-            return False
-        reachable = voter_set.peers - voter_set.undialable - self._dead() - self._ctx.attendance.unadmitted
-        return reachable <= promised
+        awaited = voter_set.voters
+        if self._trying_s >= limit_s:
+            awaited = voter_set.peers - voter_set.undialable - self._dead() - self._ctx.attendance.unadmitted
+        return voter_set.rule.has_enough_promises(promised, awaited)
 
     # --- whom to wait for ---------------------------------------------------------------------------------------------
 
@@ -210,8 +203,7 @@ class Forming:
         now_unix_s = self._ctx.peer.wall_clock()
         for follower in self.followers:
             participant = follower.participant
-            is_untrusted = participant.member == OPEN_MEMBER or self._ctx.voter_set.faults > 0
-            margin_s = _UNTRUSTED_MARGIN_S if is_untrusted else 0
+            margin_s = 0 if self._ctx.voter_set.rule.trusts(participant.member) else _UNTRUSTED_MARGIN_S
             if not participant.valid_from_s <= now_unix_s < participant.expires_s - margin_s:
                 follower.send(wire.Refusal("passport", "the passport in the join is not valid now, or about to expire"))
                 follower.dismiss()

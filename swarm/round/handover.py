@@ -97,7 +97,7 @@ def _offline_voters(ctx: Context) -> frozenset[PeerId]:
 def _may_have_quorum(ctx: Context) -> bool:
     """Return whether a record may still come, as far as this peer knows."""
     voter_set = ctx.voter_set
-    return voter_set.allows_minority or voter_set.has_quorum(voter_set.voters - _offline_voters(ctx))
+    return voter_set.rule.may_continue(voter_set.voters - _offline_voters(ctx))
 
 
 def _is_vote_needed(ctx: Context) -> bool:

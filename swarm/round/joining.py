@@ -2,27 +2,23 @@
 
 A *join* is a peer's request to be in an attempt's roster. A voter's join is also its Paxos promise, and reports its
 highest earlier vote in the round. The leader must propose the value of the highest reported vote again, because it may
-have been decided. There are two exceptions: a value that provably was not decided, and, with the `available` quorum, a
-value that the peers present could never decide.
-
-In a run that tolerates faults, a reported vote counts only with the quorum of endorsements on which it was cast, so
-nobody can invent one.
+have been decided. The voting rule says which reported votes count (`swarm.chain.voting`).
 """
 
 from collections.abc import Mapping, Set
 
 import msgspec
 
-from swarm.chain.endorsements import check_endorsed
+from swarm.chain.endorsements import check_vote_endorsements
 from swarm.chain.participant import MAX_HELD_OUT, MAX_HELD_OUT_AGE
-from swarm.chain.records import DIGEST_BYTES
+from swarm.chain.records import DIGEST_BYTES, Value
+from swarm.chain.voting.rule import VotedValue
 from swarm.charter.manifest import NoFloor
 from swarm.compat.charters import stated_release
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.transport import StreamLostError
-from swarm.round.acceptor import highest, may_be_decided
 from swarm.round.broadcast import are_many
 from swarm.round.context import Context
 from swarm.round.deadlines import Phase
@@ -144,37 +140,23 @@ def check_accepted(replica: Replica, ballot: wire.Ballot, accepted: wire.Accepte
     if accepted.ballot > ballot or not replica.voter_set.has_ballot(replica.run.id, replica.round, accepted.ballot):
         raise ProtocolError("a vote in an impossible ballot, or in a later one than its promise")
     replica.head.position.read(replica.run, accepted.value)
-    if replica.voter_set.faults:
-        check_endorsed(accepted.endorsements, replica.run, replica.head.position, accepted.value, accepted.ballot)
-    elif accepted.endorsements:
-        raise ProtocolError("a vote with endorsements, in a round that has none")
+    check_vote_endorsements(accepted.endorsements, replica.run, replica.head.position, accepted.value, accepted.ballot)
 
 
 def vote_to_propose_again(
     replica: Replica, attempt: int, votes: Mapping[PeerId, wire.Accepted], present: Set[PeerId], witnesses: Set[PeerId]
 ) -> wire.Accepted | None:
-    """Return the earlier vote whose value the leader must propose again, or None if it may make a new value.
+    """Return the earlier vote whose value the leader must propose again (`VotingRule.vote_to_propose_again`)."""
 
-    Args:
-        votes: The highest vote of each voter that has promised this ballot.
-        present: The leader and its followers.
-        witnesses: The witnesses that have promised.
-    """
-    if replica.voter_set.faults:
-        return highest(list(votes.values()))  # its endorsements unlock every voter that has reported a lower one
+    def read(encoded: bytes) -> VotedValue:
+        value, roster = replica.head.position.read(replica.run, encoded)
+        return VotedValue(roster.peers, _is_unwanted(replica, attempt, value))
 
-    promised = present | witnesses
-    binding_votes = [vote for vote in votes.values() if not _is_void(replica, attempt, vote.value, votes, promised)]
-    accepted = highest(binding_votes)
-    if accepted is None or not _can_be_decided_here(replica, accepted.value, present):
-        return None
-    return accepted
+    return replica.voter_set.rule.vote_to_propose_again(votes, present, witnesses, read)
 
 
-def _is_void(
-    replica: Replica, attempt: int, value: bytes, votes: Mapping[PeerId, wire.Accepted], promised: Set[PeerId]
-) -> bool:
-    """Return whether a value should be abandoned, which is safe only if it cannot have been decided.
+def _is_unwanted(replica: Replica, attempt: int, value: Value) -> bool:
+    """Return whether a value should be abandoned if it cannot have been decided.
 
     An undecided value is normally still worth proposing again. There are three reasons not to:
 
@@ -183,25 +165,6 @@ def _is_void(
     - The run verifies its means. That is possible only in the value's own attempt, so a voter could report a forgery.
     - Several attempts have failed. A voter may be reporting a value whose results nobody has.
     """
-    voter_set = replica.voter_set
-    decoded, _ = replica.head.position.read(replica.run, value)
-    if voter_set.allows_minority:
-        return False  # a minority may have decided it, so nothing proves that it is undecided
-
-    run = replica.run_of(decoded)
+    run = replica.run_of(value)
     has_quality_votes = not isinstance(run.charter.quality, NoFloor)
-    if not has_quality_votes and not run.verifies_means and attempt <= _PATIENT_ATTEMPTS:
-        return False
-    return not may_be_decided(value, votes, promised & voter_set.voters, voter_set)
-
-
-def _can_be_decided_here(replica: Replica, value: bytes, present: Set[PeerId]) -> bool:
-    """Return whether the peers present could decide a value with earlier votes. A quorum always can.
-
-    With the `available` quorum, the peers in the value's roster may be out of reach. Those that are present do not wait
-    for them, because if the others have decided the value, they are on a chain of their own.
-    """
-    if not replica.voter_set.allows_minority:
-        return True
-    _, roster = replica.head.position.read(replica.run, value)
-    return replica.voter_set.decides(present, roster.peers)
+    return has_quality_votes or run.verifies_means or attempt > _PATIENT_ATTEMPTS

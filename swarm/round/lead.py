@@ -384,7 +384,7 @@ class Leader:
         next_voters = VoterSet.after(
             ctx.run, roster, ctx.voter_set, service, ctx.voter_set.absent_from(ctx.run, roster)
         )
-        if not (next_voters.allows_minority or next_voters.has_quorum(present | self._forming.promises.keys())):
+        if not next_voters.rule.may_continue(present | self._forming.promises.keys()):
             raise ProtocolError("too many peers of this roster were lost for the next round to have a quorum")
         return service
 

@@ -76,7 +76,7 @@ class Partition:
     def missing(self, voter_set: VoterSet) -> frozenset[PeerId]:
         """Return the silent voters if rounds cannot commit without them, and an empty set otherwise."""
         present = voter_set.voters - self.silent
-        if voter_set.allows_minority or voter_set.has_quorum(present):
+        if voter_set.rule.may_continue(present):
             return frozenset()
         return voter_set.voters - present
 

@@ -43,8 +43,7 @@ _POLLS_WHEN_IDLE = 8
 async def poll_voters(ctx: Context) -> None:
     """Ask the voters for this round's record and their attempt after a failure, and note which of them are silent."""
     announced = ctx.peer.announced().keys()
-    # With faults, this peer must learn the attempts of a quorum, so it also asks the undialable voters through relays.
-    undialable = frozenset[PeerId]() if ctx.voter_set.faults else ctx.voter_set.undialable
+    undialable = ctx.voter_set.rule.unpolled(ctx.voter_set.undialable)
     dialable = ctx.voter_set.voters.union(_peers_ahead(ctx)) - undialable - {ctx.me}
     salt = f"{ctx.me}/{ctx.round}/{ctx.open_round.attempt}"
     if not ctx.may_leave(ctx.open_round.attempt):
@@ -154,11 +153,8 @@ async def _poll_leader(ctx: Context, leader: PeerId) -> bool:
         is_leader_present = status is not None and status.head >= ctx.head.round
 
     # Voters always poll each other, to stay in the same attempt. Other peers turn to them if the leader is missing.
-    # If the leader may be faulty, its word alone moves nobody.
-    needs_voters = ctx.is_voter or not is_leader_present or ctx.voter_set.faults > 0
-    voters = sorted(ctx.voter_set.eligible_leaders) if needs_voters else []
-    if ctx.voter_set.faults:
-        voters += sorted(ctx.voter_set.witnesses)
+    needs_news = ctx.is_voter or not is_leader_present
+    voters = ctx.voter_set.rule.voters_to_poll(ctx.voter_set.eligible_leaders, needs_news=needs_news)
     sampled_voters = sample_peers(voters, _VOTERS_POLLED, f"{ctx.me}/{monotonic_s()}")
     polled = {*sampled_voters, *_peers_ahead(ctx)} - {ctx.me, leader}
     await asyncio.gather(*(ask_status(ctx, peer) for peer in sorted(polled)))
@@ -210,9 +206,7 @@ async def _ask_record(ctx: Context, peer: PeerId) -> None:
 
 async def _push_missing_record(ctx: Context, peer: PeerId, status: wire.Status) -> None:
     """Send a lagging voter its next record once the round is due. It may know neither that it votes nor whom to ask."""
-    # A witness gets its records from leaders, unless those may be faulty.
-    voters = ctx.voter_set.voters if ctx.voter_set.faults else ctx.voter_set.peers
-    is_lagging_voter = 0 <= status.head < ctx.head.round and peer in voters
+    is_lagging_voter = 0 <= status.head < ctx.head.round and peer in ctx.voter_set.rule.record_recipients
     if not is_lagging_voter or ctx.due.left_s > 0:
         return
     record = ctx.replica.store.load_record(status.head + 1)

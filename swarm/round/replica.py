@@ -64,7 +64,7 @@ class Inbox:
     known_head: int = 0
     """The highest round that another peer claims to have committed, without having pushed its record."""
     head_claims: Claims = field(default_factory=Claims)
-    """The rounds that voters claim to have committed, in a run that tolerates faults."""
+    """The rounds that voters claim to have committed."""
     doubted_until_s: float = 0.0
     """Until this time, claims of later rounds are ignored."""
     is_state_suspect: bool = False
@@ -312,13 +312,11 @@ class Replica:
         A claim interrupts an attempt. So if the run tolerates faults, it counts only once an honest voter must have
         made it too. Until then, polling asks that peer for the record, which proves itself.
         """
-        if not self.voter_set.faults:
-            self.inbox.note_peer_ahead(head)
-            return
         self.inbox.head_claims.note(self.voter_set, peer, min(head, wire.MAX_ROUND))
-        credible_head = self.inbox.head_claims.credible(self.voter_set)
-        if credible_head is not None:
-            self.inbox.note_peer_ahead(int(credible_head))
+        vouched_head = int(self.inbox.head_claims.credible(self.voter_set) or 0)
+        credible_head = self.voter_set.rule.credible(head, vouched_head)
+        if credible_head:
+            self.inbox.note_peer_ahead(credible_head)
 
     def receive_record(self, record: bytes) -> None:
         """Put another peer's record into the inbox. A record of a later round counts at most as a claim.
@@ -333,7 +331,7 @@ class Replica:
             if restarts:  # the record's value can be read only in their term
                 self.receive_restarts(restarts)
             self.inbox.put_record(record)
-        elif round_number > self.round and not self.voter_set.faults:
+        elif self.voter_set.rule.credible(round_number, vouched=self.round) > self.round:
             self.inbox.note_peer_ahead(round_number)
 
     def receive_restarts(self, documents: tuple[bytes, ...]) -> None:

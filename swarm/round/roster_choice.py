@@ -6,7 +6,6 @@ quorum. A member that is left out still receives the proposal, and keeps its upd
 
 from collections.abc import Sequence
 
-from swarm.charter.rules import OPEN_MEMBER
 from swarm.identity.peer_id import PeerId
 from swarm.round.context import Context
 from swarm.round.followers import FollowerConnection
@@ -26,7 +25,7 @@ def choose_followers(ctx: Context, followers: Sequence[FollowerConnection]) -> l
     voter_set = ctx.voter_set
     present_voters = voter_set.peers.intersection([ctx.me, *(follower.peer for follower in followers)])
     for voter in sorted(unwanted & present_voters):
-        if voter_set.may_close(present_voters - {voter}):
+        if voter_set.rule.may_close(present_voters - {voter}):
             present_voters -= {voter}
     return [follower for follower in followers if follower.peer in present_voters or follower.peer not in unwanted]
 
@@ -40,22 +39,10 @@ def _unwanted_contributors(ctx: Context, followers: Sequence[FollowerConnection]
 
 
 def _failing_member(ctx: Context, followers: Sequence[FollowerConnection]) -> list[PeerId]:
-    """Return the peers of one member that keeps failing as an owner, in a round that tolerates faults.
-
-    An owner that stays connected and sends no results can empty most means, because its heirs start too late. The
-    owners that pass its results on then seem to fail too, so attempts do without the failing members in turn.
-    """
-    if not ctx.voter_set.faults:
-        return []
-    failures = ctx.open_round.owner_failures
-    failing = [follower for follower in followers if failures[follower.peer] >= _REPEATED_FAILURES]
-    members = sorted({follower.participant.member for follower in failing})
-    if not members:
-        return []
-    member = members[ctx.open_round.attempt % len(members)]
-    if member == OPEN_MEMBER:  # volunteers do not answer for each other
-        followers = failing
-    return [follower.peer for follower in followers if follower.participant.member == member]
+    """Return the peers that the voting rule leaves out, because they or their member keep failing as owners."""
+    participants = [follower.participant for follower in followers]
+    failing = [entry for entry in participants if ctx.open_round.owner_failures[entry.peer] >= _REPEATED_FAILURES]
+    return ctx.voter_set.rule.peers_to_leave_out(participants, failing, ctx.open_round.attempt)
 
 
 def _irreplaceable_suspects(ctx: Context, followers: Sequence[FollowerConnection]) -> list[PeerId]:

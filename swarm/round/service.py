@@ -9,14 +9,14 @@ and revocations.
 """
 
 import asyncio
+from collections.abc import Iterator
 
 from swarm import events
 from swarm.chain.endorsements import MAX_ENDORSEMENT_BYTES
 from swarm.chain.joins import read_join
 from swarm.chain.participant import Participant
-from swarm.chain.voter_set import MAX_PEERS_PER_MEMBER
+from swarm.chain.voting.lies import MAX_PEERS_PER_MEMBER
 from swarm.charter.passport import MAX_PASSPORT_BYTES
-from swarm.charter.rules import OPEN_MEMBER
 from swarm.clock import monotonic_s
 from swarm.compat.charters import ONE_PROTOCOL, is_outdated
 from swarm.errors import ProtocolError
@@ -179,7 +179,7 @@ async def _serve_join(ctx: Context, stream: AuditedStream, signed_join: wire.Sea
 
     if stream.remote in ctx.voter_set.peers:
         ctx.note_claimed_attempt(stream.remote, join.ballot.attempt)
-    if ctx.voter_set.faults and join.ballot.attempt > ctx.latest_attempt + _MAX_ATTEMPTS_AHEAD:
+    if join.ballot.attempt > ctx.voter_set.rule.credible(join.ballot.attempt, ctx.latest_attempt + _MAX_ATTEMPTS_AHEAD):
         return wire.Refusal("early", f"this peer is still in attempt {ctx.latest_attempt}")
     if ctx.run.charter.deadlines.are_scaled:
         stream.send_timeout_s = None  # a busy voter may read nothing for minutes, so the leader probes it instead
@@ -189,12 +189,14 @@ async def _serve_join(ctx: Context, stream: AuditedStream, signed_join: wire.Sea
 
 def _has_room_in_member(ctx: Context, ballot: wire.Ballot, newcomer: Participant) -> bool:
     """Return whether a non-voter fits into the roster while places are reserved for all voters of its member."""
-    if not ctx.voter_set.faults or newcomer.member == OPEN_MEMBER:
-        return True  # which spares a pass over thousands of followers
-    followers = ctx.followers.connected(ctx.round, ballot)
-    joined = {follower.peer for follower in followers if follower.participant.member == newcomer.member}
-    voters = {peer for peer, member in ctx.voter_set.members if member == newcomer.member}
-    return ctx.voter_set.has_room_for(newcomer.member, {newcomer.peer, *joined, *voters})
+
+    def peers_of_member() -> Iterator[PeerId]:  # It is lazy, because most rules need no pass over all followers.
+        yield newcomer.peer
+        followers = ctx.followers.connected(ctx.round, ballot)
+        yield from (follower.peer for follower in followers if follower.participant.member == newcomer.member)
+        yield from (peer for peer, member in ctx.voter_set.members if member == newcomer.member)
+
+    return ctx.voter_set.rule.has_room_for(newcomer.member, peers_of_member())
 
 
 def _check_join_size(signed_join: wire.Sealed, join: wire.Join, *, is_voter: bool) -> None:

@@ -262,7 +262,7 @@ class Suspects:
         """Return each author's last statement, for as many of the last authors as a join or a roster may have.
 
         A faulty member could crowd out the statement that matters with those of peers that it has made up. So voters
-        come last, and one statement stands for all the voters of a member (`swarm.chain.avoided_owners`).
+        come last, and one statement stands for all the voters of a member (`VotingRule.avoided_owners`).
         """
         latest: dict[tuple[bool, str], wire.Sealed] = {}
         for signed in statements:
@@ -275,7 +275,7 @@ class Suspects:
 
     def set_voters(self, voter_set: VoterSet) -> None:
         """Learn who votes on the open round."""
-        self._member_of_voter = dict(voter_set.members) if voter_set.faults else {}
+        self._member_of_voter = voter_set.rule.answerable_members
 
     def follow(self, round_number: int, service: Service) -> None:
         """Learn from a committed round: report newly barred owners, and forget statements that are no longer needed."""

@@ -235,10 +235,8 @@ class Verifier:
             return _Objection(f"{second_result.author} has signed two results for one chunk", is_proven=False)
 
         if self._peer.me not in roster.index:
-            # This voter may read no parts, and relies on an honest voter inside the roster. Every quorum has one,
-            # unless the roster was closed with the help of witnesses, which recompute nothing.
-            voter_set = self._replica.voter_set
-            if voter_set.faults and not voter_set.has_quorum(roster.peers):
+            # This voter may read no parts, and relies on the voters inside the roster.
+            if not self._replica.voter_set.rule.is_checked_by_others(roster.peers):
                 return _Objection("the roster lacks this peer, and is too small to be checked", is_proven=False)
             return None
         attempt = self.attempt

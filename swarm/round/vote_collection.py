@@ -137,6 +137,7 @@ class VoteCollection:
     ) -> tuple[wire.Sealed, ...]:
         """Wait until a quorum has signed a statement, and return its signatures."""
         ctx = self._ctx
+        rule = self._voter_set.rule
         # If the value withdraws a voter's passport, that voter counts only if the roster lists it with a new one.
         rules = records.rules_after(ctx.head.rules, self._candidate.value)
         disqualified = self._voter_set.withdrawn(rules) - self._roster_peers
@@ -155,8 +156,8 @@ class VoteCollection:
                     has_asked_witnesses = True
                     self._ask_witnesses(question, expected, signatures)
 
-            if self._voter_set.decides(signatures, self._roster_peers):
-                return self._certificate(signatures)
+            if rule.decides(signatures, self._roster_peers):
+                return tuple(signatures[peer] for peer in rule.certificate_signers(sorted(signatures)))
             if self._drops_silent_followers and not self._can_still_decide(signatures):
                 raise AttemptError("too many voters have left or fallen silent")
             left_s = self._deadline_s - monotonic_s()
@@ -165,18 +166,11 @@ class VoteCollection:
                 raise AttemptError(f"too few {kind} came back in time")
             await asyncio.sleep(PAUSE_PER_FOLLOWER_S * len(self.recipients))
 
-    def _certificate(self, signatures: _Signatures) -> tuple[wire.Sealed, ...]:
-        """Return just enough signatures for a quorum, or those of all voters if the charter lets a minority decide."""
-        voter_set = self._voter_set
-        voters = sorted(voter_set.voters & signatures.keys())
-        signers = voters if voter_set.allows_minority else voter_set.first_quorum(voters)
-        return tuple(signatures[peer] for peer in signers)
-
     def _can_still_decide(self, signatures: _Signatures) -> bool:
         """Return whether the remaining voters could complete a certificate."""
         ctx = self._ctx
         connected = {follower.peer for follower in ctx.followers.connected(ctx.round, self._ballot)}
-        return ctx.voter_set.decides({*signatures, *connected, *ctx.voter_set.witnesses}, self._roster_peers)
+        return ctx.voter_set.rule.decides({*signatures, *connected, *ctx.voter_set.witnesses}, self._roster_peers)
 
     def _signature_of(self, follower: FollowerConnection, expected: _Statement) -> wire.Sealed | None:
         """Return a follower's own signature of the expected statement, or None if it has not sent one."""
@@ -195,31 +189,21 @@ class VoteCollection:
     # A witness does not store the round's means, so it signs only on evidence that other peers do (`witness.py`).
 
     def _request_for_endorsements(self, endorsements: Mapping[PeerId, wire.Sealed]) -> wire.AskEndorsement | None:
-        evidence = self._of_an_honest_holder(endorsements)
-        if evidence is None:
+        evidence = self._evidence_of_holders(endorsements)
+        if not evidence:
             return None
         return wire.AskEndorsement(self._proposal, self._candidate.encoded, evidence, self._justification)
 
     def _request_for_votes(self, votes: Mapping[PeerId, wire.Sealed]) -> wire.AskVote | None:
-        evidence = self._of_an_honest_holder(votes) if self._voter_set.faults else self._of_most_holders(votes)
-        if evidence is None:
+        evidence = self._evidence_of_holders(votes)
+        if not evidence:
             return None
         return wire.AskVote(self._proposal, self._candidate.encoded, evidence, self._endorsements)
 
-    def _of_an_honest_holder(self, signatures: Mapping[PeerId, wire.Sealed]) -> tuple[wire.Sealed, ...] | None:
-        """Return the signatures of the voting peers, or None while all of those may be faulty."""
-        holders = sorted(self._voter_set.peers & signatures.keys())
-        if not self._voter_set.includes_honest(holders):
-            return None
+    def _evidence_of_holders(self, signatures: Mapping[PeerId, wire.Sealed]) -> tuple[wire.Sealed, ...]:
+        """Return the signatures that convince a witness, or none while they are too few."""
+        holders = self._voter_set.rule.convincing_holders(signatures.keys(), self.roster, self._ballot)
         return tuple(signatures[peer] for peer in holders)
-
-    def _of_most_holders(self, votes: Mapping[PeerId, wire.Sealed]) -> tuple[wire.Sealed, ...] | None:
-        """Return the votes of most of the roster, or the leader's own for a value from an earlier attempt, or None."""
-        if self.roster.ballot < self._ballot:
-            return (votes[self._ctx.me],)
-        if self.roster.vote_weights.is_majority(votes):
-            return tuple(votes[peer] for peer in sorted(self._roster_peers & votes.keys()))
-        return None
 
     def _ask_witnesses(
         self, question: wire.AskEndorsement | wire.AskVote, expected: _Statement, signatures: _Signatures

@@ -16,7 +16,7 @@ Like any voter, a witness refuses a value if the quality votes that members sent
 
 from dataclasses import dataclass, field
 
-from swarm.chain.endorsements import check_endorsed, read_endorsements, read_justification
+from swarm.chain.endorsements import check_vote_endorsements, read_endorsements, read_justification
 from swarm.chain.position import ChainPosition
 from swarm.chain.records import count_votes, rules_after, value_digest
 from swarm.chain.run import Run
@@ -105,7 +105,8 @@ class Witness:
         # A faulty leader could ask for a promise that nobody can outbid. Locks keep the run safe without promises, so
         # the witness then makes one only for an attempt that an honest voter has reached.
         voter_set = self.chain.position.voter_set
-        is_credible = not voter_set.faults or request.ballot.attempt <= max(1, self._credible_attempt())
+        attempt = request.ballot.attempt
+        is_credible = attempt <= voter_set.rule.credible(attempt, vouched=max(1, self._credible_attempt()))
         if is_credible and not await self.acceptor.promise(request.round, request.ballot):
             return _PROMISED
         accepted = self.acceptor.vote_to_report(request.round, voter_set)
@@ -144,12 +145,9 @@ class Witness:
 
         if not self._has_enough_holders(request, proposal):
             return _TOO_FEW_HOLDERS
-        position = self.chain.position
-        if position.voter_set.faults:
-            check_endorsed(request.endorsements, self.run, position, request.value, ballot)
-        elif request.endorsements:
-            raise ProtocolError("endorsements in a round that has none")
-        elif self._objects_to(request.value, ballot):
+        check_vote_endorsements(request.endorsements, self.run, self.chain.position, request.value, ballot)
+        # Endorsers have had their chance to object.
+        if not request.endorsements and self._objects_to(request.value, ballot):
             return _VOTES_LEFT_OUT
 
         if not await self.acceptor.accept(proposal.round, ballot, request.value, request.endorsements):
@@ -169,18 +167,14 @@ class Witness:
     def _has_enough_holders(self, request: wire.AskVote, proposal: wire.Proposal) -> bool:
         """Return whether enough peers have voted. A peer saves the results before it votes, so each one holds them."""
         position = self.chain.position
-        voter_set = position.voter_set
+        rule = position.voter_set.rule
         _, roster = position.read(self.run, request.value)
-        max_votes = len(voter_set.peers) if voter_set.faults else len(roster.participants)
-        if len(request.votes) > max_votes:
+        if len(request.votes) > len(rule.possible_holders(roster)):
             raise ProtocolError("more votes than there are peers in the roster")
 
         voters_by_ballot = count_votes(request.votes, self.run, proposal.round, proposal.value_digest)
-        holders = voters_by_ballot.get(proposal.ballot, frozenset())
-        if voter_set.faults:
-            return voter_set.includes_honest(holders & voter_set.peers)
-        is_proposed_again = proposal.ballot > roster.ballot and proposal.ballot.leader in holders
-        return is_proposed_again or roster.vote_weights.is_majority(holders)
+        signers = voters_by_ballot.get(proposal.ballot, frozenset())
+        return bool(rule.convincing_holders(signers, roster, proposal.ballot))
 
     def _objects_to(self, encoded: bytes, ballot: wire.Ballot) -> bool:
         """Return whether a value omits quality votes that would reverse its outcome."""

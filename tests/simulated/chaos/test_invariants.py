@@ -13,7 +13,7 @@ import pytest
 
 from benchmarks.memory_network import run_virtual
 from swarm.chain.roster import result_digest
-from swarm.chain.voter_set import VoterSet
+from swarm.chain.voting.rule import VotingRule
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
@@ -136,7 +136,7 @@ def test_acceptor_that_forgets_on_restart_is_detected() -> None:
 async def test_commit_with_too_few_votes_is_detected() -> None:
     """Each peer is cut off, and commits with its own vote. The checks count with the real quorum."""
     sim = Simulation(change_charter(consortium_charter(PEERS, ceiling_s=5.0), weights={"cap_percent": 100}), seed=1)
-    with patch.object(VoterSet, "has_quorum", lambda _self, peers: bool(set(peers))):
+    with patch.object(VotingRule, "has_quorum", lambda _self, peers: bool(set(peers))):
         await start_peers(sim, range(PEERS))
         partition(sim, [0], [1], [2])
         await sim.until_round(2, within_s=60.0)

@@ -45,7 +45,7 @@ class RogueLeader:
         self._replica: Replica | None = None
         sim.scores[self.number] = falling_loss
         real_hold_quality_vote = QualityFloor.hold_quality_vote
-        real_is_void = joining._is_void
+        real_is_unwanted = joining._is_unwanted
 
         async def hold_quality_vote(
             floor: QualityFloor,
@@ -70,12 +70,12 @@ class RogueLeader:
             assert isinstance(own_answer.frame, wire.CastQuality)
             return QualityOutcome(candidate, (own_answer.frame.vote,), is_rejected=False, successor=computed.successor)
 
-        def is_void(replica: Replica, *arguments: Any) -> bool:
+        def is_unwanted(replica: Replica, *arguments: Any) -> bool:
             """An honest leader abandons a refused proposal of an earlier attempt, but the rogue proposes it again."""
-            return replica is not self._replica and real_is_void(replica, *arguments)
+            return replica is not self._replica and real_is_unwanted(replica, *arguments)
 
         monkeypatch.setattr(QualityFloor, "hold_quality_vote", hold_quality_vote)
-        monkeypatch.setattr(joining, "_is_void", is_void)
+        monkeypatch.setattr(joining, "_is_unwanted", is_unwanted)
 
 
 def with_short_deadlines(charter: Charter) -> Charter:

@@ -11,8 +11,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from swarm.chain import records, voter_set
+from swarm.chain import records
 from swarm.chain.roster import Roster
+from swarm.chain.voting import lies
 from swarm.net import wire
 from swarm.reduce.reduction import Reduction
 from swarm.round import lead, service
@@ -179,7 +180,7 @@ async def test_a_member_with_many_peers_leads_no_more_attempts_than_the_others()
 @in_virtual_time
 async def test_a_member_cannot_fill_the_roster_with_its_peers(monkeypatch: pytest.MonkeyPatch) -> None:
     max_peers = 2
-    for module in (voter_set, service):
+    for module in (lies, service):
         monkeypatch.setattr(module, "MAX_PEERS_PER_MEMBER", max_peers)
     sim = await start_members()
     for multiple in range(1, 4):

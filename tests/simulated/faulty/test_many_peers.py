@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from swarm.chain import voter_set
+from swarm.chain.voting import lies
 from swarm.node.training.interface import Update
 from swarm.reduce.secure import group_codes
 from swarm.round.aggregation import Aggregator
@@ -71,9 +71,9 @@ async def test_member_with_four_peers_cannot_inflate_the_mean(claim_factor: int)
 async def test_member_with_all_its_permitted_peers_cannot_stop_the_sums(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its peers are unmodified. The limits on a member and on a group are both divided by 8, to save minutes."""
     monkeypatch.setattr(group_codes, "MAX_GROUP_CONTRIBUTORS", group_codes.MAX_GROUP_CONTRIBUTORS // 8)
-    monkeypatch.setattr(voter_set, "MAX_PEERS_PER_MEMBER", voter_set.MAX_PEERS_PER_MEMBER // 8)
+    monkeypatch.setattr(lies, "MAX_PEERS_PER_MEMBER", lies.MAX_PEERS_PER_MEMBER // 8)
     async with running_scenario(SECURE) as scenario:
-        await add_peers(scenario, scenario.faulty, voter_set.MAX_PEERS_PER_MEMBER - 1, dialable=False)
+        await add_peers(scenario, scenario.faulty, lies.MAX_PEERS_PER_MEMBER - 1, dialable=False)
         outcome = await scenario.observe(rounds=4, limit_s=50)
 
     assert outcome.rounds >= 4, f"the sums have stopped: {outcome}"

@@ -102,7 +102,7 @@ class RoundBuilder:
         """Return a record with a quorum's votes, for this roster or the honest one."""
         encoded = pack_value(self.value(message or self.roster_message()))
         voter_set = self.position.voter_set
-        voters = [self.keys[peer] for peer in voter_set.first_quorum(sorted(voter_set.peers))]
+        voters = [self.keys[peer] for peer in voter_set.rule.certificate_signers(sorted(voter_set.peers))]
         return make_record(self.run, self.round, self.ballot, encoded, voters)
 
     def commit(self) -> ChainPosition:

@@ -39,7 +39,7 @@ def voters_after(voters: VoterSet, left_out: Set[PeerId], leaving: Set[PeerId] =
         for peer in sorted(EVERYBODY - left_out)
     )
     roster = Roster(1, wire.Ballot(1, SERVERS[0]), participants, weights=(1,) * len(participants))
-    assert voters.may_close(roster.peers)
+    assert voters.rule.may_close(roster.peers)
     return VoterSet.after(RUN, roster, voters, absent=voters.absent_from(RUN, roster))
 
 

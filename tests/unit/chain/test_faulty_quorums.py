@@ -26,7 +26,7 @@ def test_the_size_of_a_quorum_is_the_one_that_the_charter_states(
     voter_set = make_voter_set("abcdefg"[:members], 0, max_faults)
 
     assert voter_set.faults == faults
-    assert len(voter_set.first_quorum(sorted(voter_set.voters))) == quorum
+    assert len(voter_set.rule.certificate_signers(sorted(voter_set.voters))) == quorum
     assert FaultTolerance(members, faults).quorum == quorum
 
 

@@ -196,18 +196,18 @@ def test_first_round_needs_a_majority_even_with_the_available_quorum() -> None:
 
 
 def test_available_quorum_lets_a_roster_close_with_any_one_voter() -> None:
-    assert AVAILABLE.may_close({A})
-    assert not AVAILABLE.may_close({NEWCOMER})
-    assert not STRICT.may_close({A, B})
+    assert AVAILABLE.rule.may_close({A})
+    assert not AVAILABLE.rule.may_close({NEWCOMER})
+    assert not STRICT.rule.may_close({A, B})
 
 
 def test_available_quorum_is_a_majority_of_the_voters_present() -> None:
-    assert AVAILABLE.decides(votes={A, B}, roster={A, B})
-    assert not AVAILABLE.decides(votes={A}, roster={A, B})
-    assert AVAILABLE.decides(votes={A}, roster={A, NEWCOMER})
-    assert not STRICT.decides(votes={A, B}, roster={A, B})
+    assert AVAILABLE.rule.decides(votes={A, B}, roster={A, B})
+    assert not AVAILABLE.rule.decides(votes={A}, roster={A, B})
+    assert AVAILABLE.rule.decides(votes={A}, roster={A, NEWCOMER})
+    assert not STRICT.rule.decides(votes={A, B}, roster={A, B})
 
 
 def test_available_quorum_is_a_majority_of_all_voters_if_that_many_are_present() -> None:
-    assert not AVAILABLE.decides(votes={A, B}, roster={A, B, C})
-    assert AVAILABLE.decides(votes={A, B, C}, roster={A, B, C, D, E})
+    assert not AVAILABLE.rule.decides(votes={A, B}, roster={A, B, C})
+    assert AVAILABLE.rule.decides(votes={A, B, C}, roster={A, B, C, D, E})

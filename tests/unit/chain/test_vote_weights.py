@@ -101,14 +101,14 @@ def test_quorum_matches_a_naive_count(peer_counts: dict[str, int], witnesses: in
 
 
 @given(PEER_COUNTS, st.integers(0, 3), st.randoms(use_true_random=False))
-def test_first_quorum_is_the_shortest_prefix_that_is_a_quorum(
+def test_certificate_has_the_shortest_prefix_that_is_a_quorum(
     peer_counts: dict[str, int], witnesses: int, random: Random
 ) -> None:
     voter_set = make_voter_set(peer_counts, witnesses)
     order = [PeerId("a stranger"), *sorted(voter_set.voters)]
     random.shuffle(order)
 
-    quorum = voter_set.first_quorum(order)
+    quorum = voter_set.rule.certificate_signers(order)
 
     assert voter_set.has_quorum(quorum)
     assert not voter_set.has_quorum(quorum[:-1])

@@ -25,9 +25,11 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
 
 from swarm.chain.voter_set import VoterSet
+from swarm.chain.voting.crashes import ToleratesCrashes
+from swarm.chain.voting.rule import highest
 from swarm.identity.peer_id import PeerId
 from swarm.net.wire import Accepted, Ballot
-from swarm.round.acceptor import AcceptorState, accept, highest, may_be_decided, promise
+from swarm.round.acceptor import AcceptorState, accept, promise
 from tests.long import example_count
 
 ROUND = 1
@@ -161,7 +163,9 @@ class PaxosModel:
 
         candidates = list(votes.values())
         if is_reluctant:
-            candidates = [vote for vote in candidates if may_be_decided(vote.value, votes, joined, self.voter_set)]
+            rule = self.voter_set.rule
+            assert isinstance(rule, ToleratesCrashes)
+            candidates = [vote for vote in candidates if rule.may_be_decided(vote.value, votes, joined)]
         binding_vote = highest(candidates)
         if binding_vote != highest(list(votes.values())):
             self.skipped_values += 1

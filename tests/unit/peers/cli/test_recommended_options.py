@@ -108,7 +108,7 @@ NEVER_PRINTED: dict[str, tuple[str, ...]] = {
     "peers.tools.export.write.Export": _PEERS,
     "peers.tools.export.gguf_file._read_generation_settings": _PEERS,
     "peers.tools.export.gguf_model.unsupported": _PEERS,
-    "swarm.node.chain_switch.ChainSwitch": ("bench home",),  # it prints no notes of its peers
+    "swarm.legacy.heavier_chains.HeavierChainSwitch": ("bench home",),  # it prints no notes of its peers
     "peers.running.state_folders.lock": _READERS,  # they lock only a folder that nobody holds
     "swarm.node.lifecycle.paths.default_state": (
         *_READERS,
