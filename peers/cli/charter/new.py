@@ -76,6 +76,7 @@ def new(
 
     training = charter.training
     pacing = explain_pacing(charter, options)
+    old_rules = _old_rules(charter)
     document = {
         "file": str(out),
         "state_file": str(weights_file),
@@ -87,6 +88,7 @@ def new(
         "fragments": training.fragments,
         "pacing": pacing,
         "faults": faults_json(charter),
+        "old_rules": old_rules,
     }
 
     size = format_model_size(charter.model) if charter.model.is_adapter else f"{charter.model.parameters:,} parameters"
@@ -99,6 +101,10 @@ def new(
     if options.faults is not None:
         lines.append(describe_faults(charter))
     lines += [f"note: {text}" for text in (*quorum_warnings(charter), *_small_region_warnings(charter))]
+    if old_rules:
+        lines.append(
+            f"note: this charter has old rules: {', '.join(old_rules)}. `tapestry found` writes the current ones"
+        )
     lines += [f"warning: {text}" for text in warnings]
     lines.append(
         f"next: {charter.founders.threshold} of {len(charter.founders.keys)} founders run "
@@ -135,6 +141,17 @@ def _parse_genesis(peers: list[str], witnesses: list[str]) -> manifest.Genesis:
         members=member_names if any(member_names) else (),
         witnesses=tuple(arguments.parse_peer(text, "--witness") for text in witnesses),
     )
+
+
+def _old_rules(charter: manifest.Charter) -> list[str]:
+    """Return the charter's rules that `found` no longer writes, and that this command keeps for existing scripts."""
+    is_secure = isinstance(charter.aggregation, manifest.SecureSum)
+    has_rule = {
+        "unverified means": not charter.reduce.verified,
+        "secure sums without groups": is_secure and not charter.masks_in_groups,
+        "the quorum `available`": charter.quorum.kind == "available",
+    }
+    return [rule for rule, is_present in has_rule.items() if is_present]
 
 
 def _small_region_warnings(charter: manifest.Charter) -> list[str]:

@@ -19,6 +19,7 @@ from swarm.charter import files
 from swarm.charter.manifest import Charter, RateDecay, Recipe
 from swarm.errors import ModelError
 from tests.command_line import tapestry
+from tests.simulation import peer_identity
 from tests.unit.charter import samples
 from tests.unit.peers.cli.commands import COMMANDS
 from tests.unit.peers.cli.invoking import expect_refusal, expect_usage_error, run_command
@@ -42,6 +43,27 @@ def working_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 def read_charter(name: str = "run.toml") -> Charter:
     return files.read(Path(name)).charter
+
+
+@pytest.mark.parametrize(
+    ("options", "old_rules"),
+    [
+        ("", "unverified means"),
+        ("--open", "unverified means, the quorum `available`"),
+        (
+            f"--aggregation secure_sum --member Bo={peer_identity(7).peer_id} --member Cy={peer_identity(8).peer_id}",
+            "unverified means, secure sums without groups",
+        ),
+    ],
+)
+def test_new_charter_names_its_old_rules(options: str, old_rules: str) -> None:
+    output = " ".join(tapestry(*NEW_CHARTER, *options.split()).split())
+
+    assert f"this charter has old rules: {old_rules}. `tapestry found`" in output
+
+
+def test_new_charter_with_verified_means_has_no_old_rules() -> None:
+    assert "old rules" not in tapestry(*NEW_CHARTER, "--faults", 0)
 
 
 @pytest.mark.parametrize(
