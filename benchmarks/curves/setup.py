@@ -13,7 +13,8 @@ from msgspec.structs import replace
 
 from benchmarks.scaling.jobs import Size
 from peers.founding.pacing import OVERLAPPED_OUTER, SHORT_RUN_OUTER
-from swarm.charter.manifest import BLOCK_ELEMENTS, RESULT_CODECS, Nesterov, Reduce, Training
+from swarm.charter.manifest import Nesterov, Reduce, Training
+from swarm.vector.codec import BLOCK_ELEMENTS, BUILT_IN_CODECS
 
 CodecName = Literal["float32", "bfloat16", "int8", "int4", "int2"]
 CODECS: tuple[CodecName, ...] = get_args(CodecName)
@@ -129,7 +130,7 @@ class Variant(msgspec.Struct, frozen=True, kw_only=True):
         return Reduce(
             codec=self.codec,
             block_elements=self.block_elements,
-            result_codec=RESULT_CODECS.get(self.codec, ""),
+            result_codec=BUILT_IN_CODECS[self.codec].result_codec,
             chunk_elements=chunk_elements,
         )
 

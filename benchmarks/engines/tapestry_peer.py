@@ -27,7 +27,7 @@ from swarm import events
 from swarm.chain.run import Run
 from swarm.charter import files, manifest
 from swarm.charter.faults import max_faults
-from swarm.charter.manifest import BLOCK_ELEMENTS, CROSSING_MEMBERS, RESULT_CODECS, Charter, Codec, Reduce
+from swarm.charter.manifest import CROSSING_MEMBERS, Charter, Codec, Reduce
 from swarm.charter.needs import with_needs
 from swarm.charter.passport import SignedPassport, issue
 from swarm.charter.rules import MAX_GROUP_SIZE
@@ -45,6 +45,7 @@ from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import Ledger
 from swarm.storage.store import Store
+from swarm.vector.codec import BLOCK_ELEMENTS, BUILT_IN_CODECS
 from swarm.vector.digest import state_digest
 from swarm.vector.grid import Vector
 
@@ -231,7 +232,7 @@ def bench_charter(context: WorkerContext, introductions: list[Introduction]) -> 
         codec=codec,
         chunk_elements=context.plan.chunk_elements,
         block_elements=BLOCK_ELEMENTS.get(codec, Reduce().block_elements),
-        result_codec=RESULT_CODECS.get(codec, ""),
+        result_codec=BUILT_IN_CODECS[codec].result_codec,
         levels=context.site.levels,
         min_contributors=context.site.min_contributors,
         single_update_may_cross=context.site.min_contributors < CROSSING_MEMBERS,

@@ -13,10 +13,11 @@ import numpy as np
 from msgspec.structs import replace
 
 from swarm.chain.run import Run
-from swarm.charter.manifest import BLOCK_ELEMENTS, Charter, SecureSum
+from swarm.charter.manifest import Charter, SecureSum
 from swarm.charter.sizes import CHECKED_SHARE
 from swarm.node.spot_checks.trainer_side import max_sampled_chunks
 from swarm.reduce.sampling import max_sample_bytes
+from swarm.vector.codec import BLOCK_ELEMENTS
 from swarm.vector.digest import LEAF_BYTES, state_digest
 from swarm.vector.grid import Grid
 

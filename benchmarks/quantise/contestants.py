@@ -13,8 +13,8 @@ from typing import Any, Protocol
 import numpy as np
 import torch
 
-from swarm.charter.manifest import BLOCK_ELEMENTS, Reduce
-from swarm.vector.codec import make_codec
+from swarm.charter.manifest import Reduce
+from swarm.vector.codec import BLOCK_ELEMENTS, make_codec
 from swarm.vector.codec_base import Encoded
 from swarm.vector.grid import Vector
 

@@ -35,9 +35,10 @@ from peers.demo.text.store import Corpus
 from peers.founding.presets import transfer_seconds
 from peers.founding.throughput import step_seconds
 from peers.machine.device import Device, DeviceChoice, probe
-from swarm.charter.manifest import BLOCK_ELEMENTS, Charter, Recipe, Training
+from swarm.charter.manifest import Charter, Recipe, Training
 from swarm.errors import DataError, UsageError
 from swarm.text.escaping import shell_word
+from swarm.vector.codec import BLOCK_ELEMENTS
 
 OPTIMIZERS = {"adamw": "AdamW", "muon": "Muon"}
 """The baselines' optimizers, with their titles."""

@@ -25,9 +25,8 @@ from benchmarks.wan.machine_load import SATURATED
 from benchmarks.wan.scenarios import AnyScenario, Scenario
 from benchmarks.workers.control import PROGRESS, Workers
 from benchmarks.workers.interface import Plan, RoundFigures, Site
-from swarm.charter.manifest import BLOCK_ELEMENTS, RESULT_CODECS
 from swarm.clock import pause_s
-from swarm.vector.codec import make_codec
+from swarm.vector.codec import BLOCK_ELEMENTS, BUILT_IN_CODECS, make_codec
 
 _Result = TypeVar("_Result", bound="ScenarioResult")
 _WARM_UP_ROUNDS = 3
@@ -130,7 +129,7 @@ def measure(scenario: Scenario, *, mb: int, rounds: int, rest_s: float, codec: s
 def _mean_encoded_bytes(codec: str, elements: int) -> int:
     """Return the mean of a vector's size as an update and as a result, which may use different codecs."""
     total_bytes = 0
-    for name in (codec, RESULT_CODECS.get(codec, codec)):
+    for name in (codec, BUILT_IN_CODECS[codec].result_codec or codec):
         total_bytes += make_codec(name, BLOCK_ELEMENTS.get(name, 1)).encoded_bytes(elements)
     return total_bytes // 2
 

@@ -46,7 +46,7 @@ from peers.models.weights import flatten_parameters, load_model
 from peers.training.learning_rate import share_at
 from peers.training.step import InnerStep, StepOptions
 from swarm import events
-from swarm.chain.run import outer_rule
+from swarm.charter.components import outer_rule
 from swarm.charter.manifest import Charter
 from swarm.errors import DataError
 from swarm.identity.peer_id import parse_peer_id

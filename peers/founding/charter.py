@@ -118,7 +118,7 @@ def write_charter(
     from peers.founding.initial_weights import create_initial_weights  # imports numpy
     from peers.founding.withdrawn_data import withdrawn_data_warnings
     from peers.models.initial_state_file import create_initial_state_file
-    from swarm.chain.run import outer_rule
+    from swarm.charter.components import outer_rule
 
     with create_initial_state_file(initial_weights_path(out)) as file:
         charter, weights = create_initial_weights(drafted, options, lora, file.allocate_base, report)
@@ -241,11 +241,13 @@ def _draft_outer(options: RunOptions) -> manifest.Outer:
 
 
 def _draft_reduce(options: RunOptions) -> manifest.Reduce:
+    from swarm.vector.codec import BLOCK_ELEMENTS  # imports numpy
+
     defaults = manifest.Reduce()
     codec = options.codec or defaults.codec
     return manifest.Reduce(
         codec=codec,
-        block_elements=manifest.BLOCK_ELEMENTS.get(codec, defaults.block_elements),
+        block_elements=BLOCK_ELEMENTS.get(codec, defaults.block_elements),
         result_codec=options.result_codec or "",
         chunk_elements=options.chunk_elements,
         levels=cast(Literal[1, 2], options.levels),

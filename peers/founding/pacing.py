@@ -14,7 +14,7 @@ second. Without groups, they take the third only if the founder asks for it, bec
 from msgspec.structs import replace
 
 from peers.founding.options import RunOptions
-from swarm.charter.manifest import BLOCK_ELEMENTS, RESULT_CODECS, Charter, Codec, Mean, Nesterov, Outer, Reduce
+from swarm.charter.manifest import Charter, Codec, Mean, Nesterov, Outer, Reduce
 from swarm.charter.needs import with_needs
 from swarm.charter.rules import MAX_CHUNK_ELEMENTS, MIN_CHUNKS_PER_FRAGMENT
 
@@ -170,14 +170,16 @@ def with_codec(charter: Charter, codec: Codec, result_codec: Codec | None = None
 
     Without `result_codec`, results take the codec that goes with it, provided that chunks hold whole blocks of that.
     """
-    matching_codec = RESULT_CODECS.get(codec)
-    if matching_codec is not None and charter.reduce.chunk_elements % BLOCK_ELEMENTS[matching_codec]:
+    from swarm.vector.codec import BLOCK_ELEMENTS, BUILT_IN_CODECS  # imports numpy
+
+    matching_codec = BUILT_IN_CODECS[codec].result_codec
+    if matching_codec and charter.reduce.chunk_elements % BLOCK_ELEMENTS[matching_codec]:
         matching_codec = codec
     reduce = replace(
         charter.reduce,
         codec=codec,
         block_elements=BLOCK_ELEMENTS.get(codec, charter.reduce.block_elements),
-        result_codec=result_codec or matching_codec or "",
+        result_codec=result_codec or matching_codec,
     )
     return replace(charter, reduce=reduce)
 

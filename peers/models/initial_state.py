@@ -15,7 +15,7 @@ import torch
 from peers.models.model import build
 from peers.models.outline import Outline, Relocate, weightless
 from peers.models.progress import Notify, progress_reporter, report_nothing
-from swarm.chain.run import outer_rule
+from swarm.charter.components import outer_rule
 from swarm.charter.manifest import Outer, Reduce
 from swarm.errors import ModelError
 from swarm.vector.digest import state_digest

@@ -17,15 +17,16 @@ from functools import cached_property
 
 from swarm.chain.link_times import local_pass_s, transfer_s
 from swarm.chain.token_weights import median_claim, member_cap, slow_update_scale, uncapped_weights
+from swarm.charter.components import outer_rule, result_codec, update_codec
 from swarm.charter.epochs import Rules
-from swarm.charter.manifest import BLOCK_ELEMENTS, Charter, Mean, Nesterov, Outer, Reduce, SecureSum
+from swarm.charter.manifest import Charter, Mean, Nesterov, Reduce, SecureSum
 from swarm.charter.sizes import fragments_of
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.sovereignty.gate import BorderRules
-from swarm.vector.codec import Codec, make_codec
+from swarm.vector.codec_base import Codec
 from swarm.vector.grid import Buffer, Fragments, Grid
-from swarm.vector.outer import AdamWRule, NesterovRule, OuterRule
+from swarm.vector.outer import OuterRule
 from swarm.vector.secure_codes import SecureCodes
 from swarm.vector.weights import capped_members, capped_weights
 
@@ -35,23 +36,11 @@ _CHUNKS_AHEAD = 16
 """How many chunks on other streams may travel ahead of one that was asked for."""
 _HEARTBEATS_PER_ROUND = 60
 _MAX_HEARTBEAT_S = 5.0
-_NORM_GROWTH = {"int2": 1.62, "int3": 1.6}
-"""By what factor quantising may lengthen a vector, for the codecs with the fewest bits."""
-_OTHER_NORM_GROWTH = 1.05
 
 
 def max_quantised_norm(codec: Codec, norm: float) -> float:
     """Return the largest norm that a vector can have after quantising, if the sender's gate allows `norm`."""
-    return norm * _NORM_GROWTH.get(codec.name, _OTHER_NORM_GROWTH)
-
-
-def outer_rule(outer: Outer) -> OuterRule:
-    """Return the outer optimizer that a charter names. Raises `ValueError` if its settings make no sense."""
-    if isinstance(outer, Nesterov):
-        return NesterovRule(
-            lr=outer.lr, momentum=outer.momentum, full_lr_peers=outer.full_lr_peers, state_dtype=outer.state_dtype
-        )
-    return AdamWRule(lr=outer.lr, beta1=outer.beta1, beta2=outer.beta2, eps=outer.eps, weight_decay=outer.weight_decay)
+    return norm * codec.max_norm_growth
 
 
 @dataclass(frozen=True, eq=False)
@@ -172,13 +161,12 @@ class Run:
     @cached_property
     def codec(self) -> Codec:
         """The codec of parts and sums."""
-        return make_codec(self.charter.reduce.codec, self.charter.reduce.block_elements)
+        return update_codec(self.charter.reduce)
 
     @cached_property
     def result_codec(self) -> Codec:
         """The codec of results."""
-        name = self.charter.reduce.result_codec
-        return make_codec(name, BLOCK_ELEMENTS.get(name, 1)) if name else self.codec
+        return result_codec(self.charter.reduce)
 
     @property
     def is_guarded(self) -> bool:

@@ -12,6 +12,7 @@ import msgspec
 
 from swarm.charter.model import Model
 from swarm.identity.peer_id import PeerId
+from swarm.vector.codec_names import CodecName
 
 
 # frozen and kw_only are inherited; they are repeated below because type checkers do not see that.
@@ -202,16 +203,7 @@ class AdamW(_Part, frozen=True, kw_only=True, tag="adamw", tag_field="kind"):
 Outer = Nesterov | AdamW
 
 
-Codec = Literal["float32", "bfloat16", "int8", "int4", "int3", "int2"]
-BLOCK_ELEMENTS = {"int8": 128, "int4": 64, "int3": 256, "int2": 128}
-"""The block size of each codec that has blocks, chosen by measurement (`tapestry bench blocks`)."""
-RESULT_CODECS: dict[str, Codec] = {"int2": "int3"}
-"""The codec for results, for those update codecs that need a finer one.
-
-The rounding errors of the updates nearly cancel in the mean, but nothing reduces the error of the result.
-"""
-
-
+Codec = CodecName
 CROSSING_MEMBERS = 3
 """The minimum number of members in a sum that crosses a border, unless it is masked or single updates may cross.
 
@@ -224,7 +216,7 @@ class Reduce(_Part, frozen=True, kw_only=True):
     """The format in which peers send their updates, and regions their sums. Masked updates have their own format."""
     block_elements: int = 128
     """Elements per quantisation scale. `found` uses 128 for `int8` and `int2`, 64 for `int4` and 256 for `int3`."""
-    result_codec: Literal["", "float32", "bfloat16", "int8", "int4", "int3", "int2"] = ""
+    result_codec: Literal["", Codec] = ""
     """The format in which the averaged results travel back. If it is empty, they use `codec`."""
     chunk_elements: int = 262_144
     """The size of the chunks into which updates are split. Each chunk is averaged by one peer, its owner."""

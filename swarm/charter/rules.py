@@ -90,8 +90,6 @@ _MAX_BFLOAT16_MOMENTUM = 0.99
 
 # The all-reduce.
 MAX_BLOCK_ELEMENTS = 65_536
-FEW_BITS_BLOCKS = (64, 128, 256)
-"""The block sizes that the codecs `int2` and `int3` support."""
 MIN_CHUNKS_PER_FRAGMENT = 16
 """A fragment needs several chunks, so that they can be distributed among its owners."""
 MAX_CHUNK_ELEMENTS = 16_777_216
@@ -216,6 +214,8 @@ def _check_model(model: Model) -> None:
 
 
 def _check_reduce(reduce: manifest.Reduce) -> None:
+    from swarm.vector.codec import BLOCK_ELEMENTS, BUILT_IN_CODECS  # imports numpy
+
     check_number("reduce.block_elements", reduce.block_elements, 1, MAX_BLOCK_ELEMENTS)
     check_number("reduce.chunk_elements", reduce.chunk_elements, 1, MAX_CHUNK_ELEMENTS)
     if reduce.chunk_elements % reduce.block_elements != 0:
@@ -223,9 +223,11 @@ def _check_reduce(reduce: manifest.Reduce) -> None:
             f"reduce.chunk_elements ({reduce.chunk_elements}) is not a multiple of "
             f"reduce.block_elements ({reduce.block_elements})"
         )
-    if reduce.codec in ("int2", "int3") and reduce.block_elements not in FEW_BITS_BLOCKS:
-        raise CharterError(f"reduce.block_elements ({reduce.block_elements}) of {reduce.codec} must be 64, 128 or 256")
-    result_block_elements = manifest.BLOCK_ELEMENTS.get(reduce.result_codec, 1)
+    block_sizes = BUILT_IN_CODECS[reduce.codec].block_sizes
+    if block_sizes and reduce.block_elements not in block_sizes:
+        choices = f"{', '.join(map(str, block_sizes[:-1]))} or {block_sizes[-1]}"
+        raise CharterError(f"reduce.block_elements ({reduce.block_elements}) of {reduce.codec} must be {choices}")
+    result_block_elements = BLOCK_ELEMENTS.get(reduce.result_codec, 1)
     if reduce.chunk_elements % result_block_elements != 0:
         raise CharterError(f"reduce.chunk_elements ({reduce.chunk_elements}) is no multiple of result_codec's blocks")
 
@@ -450,6 +452,8 @@ def _check_privacy(privacy: manifest.Privacy) -> None:
 
 
 def _check_aggregation(charter: manifest.Charter) -> None:
+    from swarm.vector.codec import BLOCK_ELEMENTS  # imports numpy
+
     aggregation = charter.aggregation
     is_guarded = isinstance(aggregation, manifest.Mean) and aggregation.guarded
     if charter.weights.audited and not (is_guarded and len(charter.regions) == 1):
@@ -463,7 +467,7 @@ def _check_aggregation(charter: manifest.Charter) -> None:
         if charter.reduce.verified:
             raise CharterError("reduce.verified replaces aggregation.checked: set only one")
         # Larger blocks can quantise an honest mean so badly that it fails the check.
-        max_block_elements = manifest.BLOCK_ELEMENTS.get(charter.reduce.codec)
+        max_block_elements = BLOCK_ELEMENTS.get(charter.reduce.codec)
         if max_block_elements is not None and charter.reduce.block_elements > max_block_elements:
             raise CharterError(f"aggregation.checked needs reduce.block_elements of {max_block_elements} at most")
 

@@ -29,14 +29,6 @@ from swarm.reduce.length_guard import max_length_ratio
 _SLACK = 1.01
 _IDLE_SHARE = 0.5
 """A chunk is idle if its median update is shorter than this share of a busy chunk's mean."""
-_MAX_CARRIED_SHARES = {"int2": 0.6, "int3": 0.5, "int4": 0.3}
-"""The longest carried error, as a share of the mean, by the codec of the means that it comes from."""
-_OTHER_MAX_CARRIED_SHARE = 0.05
-
-
-def max_carried_rms(codec_name: str, mean_rms: float) -> float:
-    """Return the length of the longest error that may be added to a mean which this codec will encode."""
-    return _MAX_CARRIED_SHARES.get(codec_name, _OTHER_MAX_CARRIED_SHARE) * mean_rms
 
 
 def exceeds(rms: float, max_rms: float) -> bool:

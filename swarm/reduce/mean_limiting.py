@@ -18,7 +18,6 @@ from swarm.chain.roster import Roster
 from swarm.chain.run import Run
 from swarm.reduce.delivery import AuxiliaryResidual
 from swarm.reduce.exact_mean import add_carried_error, apply_scale
-from swarm.reduce.input_limits import max_carried_rms
 from swarm.reduce.open_sums import ClosedSum
 from swarm.vector.codec_base import Codec
 from swarm.vector.grid import Buffer, Vector, sum_of_squares
@@ -86,7 +85,7 @@ class MeanLimiter:
         carried_error: Buffer = b""
         if error_n is not None:
             if self.run.verifies_means:
-                carried_error = _add_verifiable_error(self.run, mean_n, error_n, max_carried_rms(codec.name, rms))
+                carried_error = _add_verifiable_error(self.run, mean_n, error_n, codec.max_error_share * rms)
             else:
                 mean_n += error_n
             rms = rms_of(mean_n)

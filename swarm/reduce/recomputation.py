@@ -18,7 +18,7 @@ from swarm.chain.run import Run
 from swarm.errors import ProtocolError
 from swarm.net import wire
 from swarm.reduce.exact_mean import SignedInput, add_carried_error, apply_scale, average
-from swarm.reduce.input_limits import InputLimits, exceeds, max_carried_rms
+from swarm.reduce.input_limits import InputLimits, exceeds
 from swarm.reduce.inspector import measure_rms
 from swarm.reduce.kept_inputs import MeanInputs
 from swarm.reduce.mean_limiting import MAX_QUANTISATION_GROWTH, rms_of
@@ -95,7 +95,7 @@ class Recomputation:
             carried_error = mean_inputs.data[verified.carried_error]
             # Malformed bytes measure as NaN, which exceeds every limit.
             carried_rms = measure_rms(run.result_codec, carried_error, elements)
-            if exceeds(carried_rms, max_carried_rms(codec.name, rms_of(mean_n))):
+            if exceeds(carried_rms, codec.max_error_share * rms_of(mean_n)):
                 raise ProtocolError("includes a larger error from earlier rounds than quantising can cause")
             add_carried_error(run, mean_n, carried_error)
         apply_scale(mean_n, verified.scale)

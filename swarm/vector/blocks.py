@@ -185,6 +185,7 @@ class Int8Block(BlockCodec):
     """The codec with codes in [-127, 127], which take one byte each, in order."""
 
     name = "int8"
+    usual_block_elements = 128
     _limit = 127
 
     def _code_bytes(self, elements: int) -> int:
@@ -209,6 +210,8 @@ class Int4Block(BlockCodec):
     """
 
     name = "int4"
+    usual_block_elements = 64
+    max_error_share = 0.3
     _limit = 7
 
     def _code_bytes(self, elements: int) -> int:

@@ -2,13 +2,13 @@
 
 The codecs are in `floats.py` (`float32`, `bfloat16`), `blocks.py` (`int8`, `int4`) and `few_bit_codecs.py` (`int3`,
 `int2`). Their block sizes are a compromise (`tapestry bench blocks`), because short blocks spend bytes on scales,
-whereas long ones let an outlier spoil more values. To add a codec:
+whereas long ones let an outlier spoil more values.
 
-1. Subclass `BlockCodec`, or `FewBitCodec` for two or three bits, and add it to `_BLOCKS`.
-2. In `swarm.charter`, extend `Codec`, `Reduce.result_codec` and `BLOCK_ELEMENTS` (manifest.py), `_encoded_bytes`
-   (sizes.py), and any limits on block sizes (rules.py). The option `--codec` and a charter's `needs` follow from these.
-3. If it lengthens Gaussian vectors by more than 5 %, add it to `_NORM_GROWTH` in `swarm.chain.run`.
-4. List it in the tests test_codec.py, test_codec_properties.py and test_bench_quantise.py, and in
+To add a codec:
+
+1. Subclass `Codec`, declare its block size and its limits there, and add it to `_FLOATS` or `_BLOCKS`.
+2. Add its name to codec_names.py. The option `--codec` and a charter's `needs` follow from that.
+3. List it in the tests test_codec.py, test_codec_properties.py and test_bench_quantise.py, and in
    `benchmarks.quantise.contestants`. Then compare it with `tapestry bench quantise`.
 """
 
@@ -19,6 +19,12 @@ from swarm.vector.floats import Bfloat16Codec, Float32Codec
 
 _FLOATS = {codec.name: codec for codec in (Float32Codec, Bfloat16Codec)}
 _BLOCKS = {codec.name: codec for codec in (Int8Block, Int4Block, Int3Block, Int2Block)}
+BUILT_IN_CODECS: dict[str, type[Codec]] = {**_FLOATS, **_BLOCKS}
+"""The built-in codecs by name."""
+BLOCK_ELEMENTS = {
+    name: codec.usual_block_elements for name, codec in BUILT_IN_CODECS.items() if codec.usual_block_elements
+}
+"""The usual block size of each built-in codec that has blocks."""
 
 
 def make_codec(name: str, block_elements: int) -> Codec:

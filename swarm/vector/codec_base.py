@@ -5,9 +5,11 @@ The bytes to decode come from other peers, so every decoding method validates th
 """
 
 from abc import ABC, abstractmethod
+from typing import Literal
 
 import numpy as np
 
+from swarm.vector.codec_names import CodecName
 from swarm.vector.grid import Buffer, Vector
 
 Encoded = bytes | memoryview
@@ -15,10 +17,27 @@ Encoded = bytes | memoryview
 
 
 class Codec(ABC):
-    """A format for float32 values on the wire. An instance has no mutable state, so threads may share it."""
+    """A format for float32 values on the wire. An instance has no mutable state, so threads may share it.
+
+    The class declares everything that the protocol needs to know about the format. Peers refuse each other's messages
+    by these limits, so the values of a released codec must never change.
+    """
 
     name: str
     """The codec's name in the charter."""
+    usual_block_elements: int | None = None
+    """The block size that new runs and all results use, or None for a codec without blocks."""
+    block_sizes: tuple[int, ...] = ()
+    """The only block sizes that the codec supports. If it is empty, any size works."""
+    result_codec: Literal["", CodecName] = ""
+    """The finer codec that new runs use for results, if this one is too coarse for them.
+
+    The rounding errors of the updates nearly cancel in the mean, but nothing reduces the error of the result.
+    """
+    max_norm_growth: float = 1.05
+    """The factor by which encoding may lengthen a vector."""
+    max_error_share: float = 0.05
+    """The longest quantisation error that may be carried into a later mean, as a share of that mean's length."""
 
     @abstractmethod
     def encoded_bytes(self, elements: int) -> int:

@@ -37,17 +37,18 @@ _Bytes = npt.NDArray[np.uint8]
 
 
 class FewBitCodec(Codec):
-    """The common part of `int2` and `int3`, whose subclasses define only the number of bits in a code.
+    """The common part of `int2` and `int3`, whose subclasses define the number of bits and their limits.
 
     An encoding holds the scales of all blocks, then their tops, then the positions of the tops, and then all codes. The
     codes of a short last block are padded with zeros to a whole block. A block of zeros is encoded as zeros.
     """
 
+    block_sizes = (64, 128, 256)
     _bits: int
     """The number of bits in a code."""
 
     def __init__(self, block_elements: int) -> None:
-        if block_elements not in (64, 128, 256):
+        if block_elements not in self.block_sizes:
             raise ValueError(f"an {self.name} block has 64, 128 or 256 elements, not {block_elements}")
         self._block = block_elements
         self._code_bytes = block_elements * self._bits // 8
@@ -160,6 +161,10 @@ class Int2Block(FewBitCodec):
     """The codec whose values are plus or minus 1 or 4 times their block's scale."""
 
     name = "int2"
+    usual_block_elements = 128
+    result_codec = "int3"
+    max_norm_growth = 1.62
+    max_error_share = 0.6
     _bits = 2
 
 
@@ -167,4 +172,7 @@ class Int3Block(FewBitCodec):
     """The codec whose values are plus or minus 1, 3, 6 or 10 times their block's scale."""
 
     name = "int3"
+    usual_block_elements = 256
+    max_norm_growth = 1.6
+    max_error_share = 0.5
     _bits = 3

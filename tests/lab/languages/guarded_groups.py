@@ -11,11 +11,10 @@ from itertools import product
 
 import numpy as np
 
-from swarm.charter.manifest import BLOCK_ELEMENTS
 from swarm.identity.peer_id import PeerId
 from swarm.reduce.guarded_sum import GuardedSum, Merged
 from swarm.reduce.judge import Judge
-from swarm.vector.codec import Codec, make_codec
+from swarm.vector.codec import BLOCK_ELEMENTS, Codec, make_codec
 from swarm.vector.grid import Grid, Vector, sum_of_squares
 from tests.lab.languages.updates import LANGUAGES, Training
 

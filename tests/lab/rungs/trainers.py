@@ -14,7 +14,7 @@ from peers.models.weights import model_from_base
 from peers.training.learning_rate import share_at
 from peers.training.step import InnerStep, StepOptions, model_for
 from peers.training.summing import bf16_embeddings
-from swarm.chain.run import outer_rule
+from swarm.charter.components import outer_rule
 from swarm.node.training.messages import Base
 from swarm.vector.grid import Vector
 from tests.lab.rungs.cases import Case

@@ -9,7 +9,8 @@ from peers.founding.hyperparameters import usual_optimizer_settings
 from peers.founding.pacing import OVERLAPPED_OUTER
 from peers.machine.needs import Needs, needs_of
 from peers.machine.trainer_memory import DRIVER_BYTES, TrainerSetup
-from swarm.charter.manifest import BLOCK_ELEMENTS, RESULT_CODECS, Charter, Reduce, Training
+from swarm.charter.manifest import Charter, Reduce, Training
+from swarm.vector.codec import BLOCK_ELEMENTS, BUILT_IN_CODECS
 from tests.unit.charter import samples
 
 LENGTH = 2048
@@ -67,7 +68,9 @@ class Row:
             charter,
             model=replace(charter.model, parameters=self.parameters, config_json=self.config_json),
             genesis=replace(charter.genesis, peers=charter.genesis.peers[:1] * PEERS),
-            reduce=Reduce(codec="int2", block_elements=BLOCK_ELEMENTS["int2"], result_codec=RESULT_CODECS["int2"]),
+            reduce=Reduce(
+                codec="int2", block_elements=BLOCK_ELEMENTS["int2"], result_codec=BUILT_IN_CODECS["int2"].result_codec
+            ),
             training=Training(
                 waits=False,
                 fragments=FRAGMENTS,

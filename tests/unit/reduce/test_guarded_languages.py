@@ -7,11 +7,10 @@ unrelated but real update from noise is its structure: some columns of a weight 
 import numpy as np
 import pytest
 
-from swarm.charter.manifest import BLOCK_ELEMENTS
 from swarm.identity.peer_id import PeerId
 from swarm.reduce.judge import Judge
 from swarm.reduce.magnitudes import structure_score
-from swarm.vector.codec import make_codec
+from swarm.vector.codec import BLOCK_ELEMENTS, make_codec
 from swarm.vector.grid import Vector
 from tests.unit.reduce.guarded_sums import LENGTH, ZEROS, ever_left_out, left_out_after_rounds, merge_parts, random_part
 

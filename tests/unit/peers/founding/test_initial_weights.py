@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from peers.models.initial_state import initial_state
-from swarm.chain.run import outer_rule
+from swarm.charter.components import outer_rule
 from swarm.charter.manifest import AdamW, Nesterov, Outer, Reduce
 from swarm.errors import StateError
 from swarm.vector.digest import state_digest
