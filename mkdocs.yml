@@ -49,6 +49,7 @@ nav:
       - guides/models.md
       - guides/frameworks.md
       - guides/rerankers.md
+      - guides/plugins.md
       - guides/steering.md
       - guides/members.md
       - guides/scores.md

@@ -12,6 +12,7 @@ from swarm.errors import (
     ModelError,
     NetworkError,
     PassportError,
+    PluginError,
     PolicyError,
     ProtocolError,
     StateError,
@@ -27,7 +28,9 @@ if TYPE_CHECKING:
     from peers.hugging_face import TapestryCallback, frozen_folder, lora_config
     from peers.training.inner_optimizer import inner_optimizer
     from peers.training.learning_rate import set_rate
+    from swarm.diloco.algorithm import DiLoCo
     from swarm.diloco.optimizer import SwarmOptimizer
+    from swarm.vector.plugins import CodecPlugin, OuterPlugin
 
 _install_aliases(_MOVED)
 
@@ -39,8 +42,11 @@ _LAZY_MODULES = {
     "TapestryCallback": "peers.hugging_face",
     "lora_config": "peers.hugging_face",
     "frozen_folder": "peers.hugging_face",
+    "DiLoCo": "swarm.diloco.algorithm",
+    "CodecPlugin": "swarm.vector.plugins",
+    "OuterPlugin": "swarm.vector.plugins",
 }
-"""The modules of the public names that need torch or transformers. Each is imported when its name is first used."""
+"""The modules of the public names that need slow imports. Each is imported when its name is first used."""
 
 __all__ = [
     "join",
@@ -52,6 +58,9 @@ __all__ = [
     "TapestryCallback",
     "lora_config",
     "frozen_folder",
+    "DiLoCo",
+    "CodecPlugin",
+    "OuterPlugin",
     "TapestryError",
     "UsageError",
     "IdentityError",
@@ -62,6 +71,7 @@ __all__ = [
     "DataError",
     "StateError",
     "ModelError",
+    "PluginError",
     "NetworkError",
     "ProtocolError",
 ]

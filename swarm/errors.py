@@ -12,6 +12,7 @@
     ├── LineageError              a statement or an exit bundle is not what was signed, or lacks a document it needs
     ├── ModelError                transformers refuses the config, or the model is not the charter's
     ├── DeviceError               the chosen accelerator is missing, or its memory is too small for one sequence
+    ├── PluginError               a codec or outer optimizer is missing, is not the charter's, or has failed
     ├── NetworkError              an address that cannot be reached, a port in use, a daemon that does not start
     └── ProtocolError             a stranger's frame broke the rules; its stream is closed, nothing else changes
         └── RulesApartError       its author has other amendments or revocations, so both peers exchange documents
@@ -81,6 +82,10 @@ class ModelError(TapestryError):
 
 class DeviceError(TapestryError):
     """This machine cannot compute what the user asked for."""
+
+
+class PluginError(TapestryError):
+    """A plug-in is missing, differs from the one that the charter pins, or has failed."""
 
 
 class NetworkError(TapestryError):

@@ -147,7 +147,11 @@ def found(
     round_seconds: Annotated[
         float | None, _training("S", "Minimum time from one round to the next.", rules.MIN_ROUND_S, rules.MAX_ROUND_S)
     ] = None,
-    codec: Annotated[Codec | None, _training("CODEC", f"Codec of updates: {', '.join(get_args(Codec))}.")] = None,
+    codec: Annotated[
+        str | None, _training("CODEC", f"Codec of updates: {', '.join(get_args(Codec))} or a plug-in.")
+    ] = None,
+    outer: Annotated[str | None, _training("PLUGIN", "An installed plug-in as the outer optimizer.")] = None,
+    outer_lr: Annotated[float | None, _training("X", "The rate of that plug-in.", 0, rules.MAX_RATE)] = None,
     gpu_gb: Annotated[float, _training("G", "Memory of the smallest card, in GB.", 1, 1000)] = RunOptions.gpu_gb,
     monthly_gb: Annotated[
         float | None, _costs("G", "Lengthen rounds until a PC needs at most this traffic a month.", min=0.1, max=1e6)
@@ -194,6 +198,10 @@ def found(
         raise UsageError("--rounds and --epsilon plan rounds of equal steps: leave out --tokens and --round-seconds")
     if replay is not None and not corpus:
         raise UsageError("--replay is mixed into the run's new text: give that with --corpus")
+    if outer in ("nesterov", "adamw"):
+        raise UsageError("--outer takes a plug-in here: leave it out, or use `tapestry charter new`")
+    if outer_lr is not None and not outer:
+        raise UsageError("--outer-lr is the rate of a plug-in: name one with --outer")
     is_own_model = new_run.is_own_model(adopt)
     if monthly_gb and round_seconds:
         raise UsageError("--monthly-gb chooses the length of a round: leave it or --round-seconds out")
@@ -241,6 +249,8 @@ def found(
         link_mbit=link_mbit,
         round_seconds=round_seconds,
         codec=codec,
+        outer=outer or RunOptions.outer,
+        outer_lr=outer_lr,
         gpu_gb=gpu_gb,
         aggregation="secure_sum" if secure else "mean",
         epsilon=epsilon or 0.0,

@@ -20,6 +20,7 @@ from peers.founding.faults import with_faults
 from peers.founding.hyperparameters import DAY_S, usual_decay, usual_optimizer_settings, with_spare_days
 from peers.founding.masking_groups import with_masking_groups
 from peers.founding.options import RunOptions
+from peers.founding.plugins import outer_plugin, with_codec_plugin
 from peers.founding.presets import Preset
 from peers.models.lora.options import parse_lora_options
 from peers.terminal.option_names import name_options_in_errors
@@ -32,6 +33,7 @@ from swarm.clock import unix_s
 from swarm.errors import CharterError, UsageError
 from swarm.platform.files import remove_file
 from swarm.text.escaping import shell_word
+from swarm.vector.codec_names import is_built_in
 
 if TYPE_CHECKING:
     from peers.models.progress import Notify
@@ -237,24 +239,27 @@ def _draft_training(options: RunOptions) -> manifest.Training:
 def _draft_outer(options: RunOptions) -> manifest.Outer:
     if options.outer == "nesterov":
         return manifest.Nesterov(**_without_none(lr=options.outer_lr, momentum=options.outer_momentum))
-    return manifest.AdamW(**_without_none(lr=options.outer_lr))
+    if options.outer == "adamw":
+        return manifest.AdamW(**_without_none(lr=options.outer_lr))
+    return outer_plugin(options.outer, options.outer_lr)
 
 
 def _draft_reduce(options: RunOptions) -> manifest.Reduce:
     from swarm.vector.codec import BLOCK_ELEMENTS  # imports numpy
 
-    defaults = manifest.Reduce()
-    codec = options.codec or defaults.codec
-    return manifest.Reduce(
-        codec=codec,
-        block_elements=BLOCK_ELEMENTS.get(codec, defaults.block_elements),
-        result_codec=options.result_codec or "",
+    reduce = manifest.Reduce(
         chunk_elements=options.chunk_elements,
         levels=cast(Literal[1, 2], options.levels),
         max_rms=options.max_rms,
         min_contributors=options.min_contributors,
         single_update_may_cross=options.single_update_may_cross,
     )
+    codec = options.codec or "int8"
+    if is_built_in(codec):
+        reduce = replace(reduce, codec=codec, block_elements=BLOCK_ELEMENTS.get(codec, reduce.block_elements))
+    else:
+        reduce = with_codec_plugin(reduce, codec)
+    return replace(reduce, result_codec=options.result_codec or reduce.result_codec)
 
 
 def _draft_aggregation(options: RunOptions) -> manifest.SecureSum | manifest.Mean:

@@ -190,7 +190,7 @@ def _with_steps_that_outlast_rounds(charter: Charter, options: RunOptions) -> Ch
 
 def _with_outer_step(charter: Charter, options: RunOptions) -> Charter:
     """Return the draft with the outer optimizer that suits its model, its length, and whether its trainers wait."""
-    if not charter.model.config_json:
+    if options.has_outer_plugin or not charter.model.config_json:
         return charter
     outer = usual_outer(charter, options, waits=charter.training.waits)
     # A run from scratch keeps the preset's adaptive outer step if it is long, or has the overlap for which that step is

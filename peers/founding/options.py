@@ -145,7 +145,7 @@ class RunOptions:
     seed: Annotated[int, _inner("N", "Seed of untrained weights.", min=0)] = 0
 
     outer: Annotated[
-        Literal["nesterov", "adamw"], _rounds("RULE", "Outer optimizer, which every peer applies: nesterov or adamw.")
+        str, _rounds("RULE", "Outer optimizer, which every peer applies: nesterov, adamw or a plug-in.")
     ] = "nesterov"
     outer_lr: Annotated[float | None, _rounds("X", "Its rate; chosen if left out.")] = None
     outer_momentum: Annotated[
@@ -160,8 +160,10 @@ class RunOptions:
         _rounds("RULE", "uniform or tokens; unmasked timed rounds prefer tokens."),
     ] = None
     codec: Annotated[
-        Codec | None,
-        _rounds("CODEC", f"Codec of updates ({', '.join(get_args(Codec))}); slow links lower the default."),
+        str | None,
+        _rounds(
+            "CODEC", f"Codec of updates ({', '.join(get_args(Codec))} or a plug-in); slow links lower the default."
+        ),
     ] = None
     result_codec: Annotated[Codec | None, _rounds("CODEC", "Codec of means; follows --codec.")] = None
     levels: Annotated[
@@ -231,6 +233,11 @@ class RunOptions:
         """Whether the founder chose the model and all sizes of its training, which else follow the peers' speed."""
         has_model = bool(self.config_json or self.adopt)
         return has_model and all((self.rounds, self.inner_steps, self.batch_size, self.sequence_length))
+
+    @property
+    def has_outer_plugin(self) -> bool:
+        """Whether the founder chose a plug-in as the outer optimizer, which no preset replaces."""
+        return self.outer not in ("nesterov", "adamw")
 
     @property
     def sets_outer(self) -> bool:

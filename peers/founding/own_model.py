@@ -54,7 +54,7 @@ def _complete(draft: Charter, options: RunOptions) -> Charter:
         draft,
         model=read_state_dict(file).named_in(draft.model),
         lr_decay=RateDecay(tokens=options.tokens or 0),
-        outer=PRETRAINED_OUTER,  # the plain mean: an outer rate of 1, without momentum
+        outer=draft.outer if options.has_outer_plugin else PRETRAINED_OUTER,  # by default, the plain mean
         reduce=replace(draft.reduce, chunk_elements=usual_chunk_elements(draft.model.parameters), verified=True),
         aggregation=Mean(guarded=True),  # Owners limit outlying updates.
         weights=Weights(policy="tokens"),

@@ -17,6 +17,7 @@ from peers.founding.options import RunOptions
 from swarm.charter.manifest import Charter, Codec, Mean, Nesterov, Outer, Reduce
 from swarm.charter.needs import with_needs
 from swarm.charter.rules import MAX_CHUNK_ELEMENTS, MIN_CHUNKS_PER_FRAGMENT
+from swarm.vector.codec_names import is_built_in
 
 MAX_WAIT_SHARE = 0.03
 """Waiting for up to this share of the inner steps' time costs less than making steps on older weights."""
@@ -165,13 +166,16 @@ def usual_chunk_elements(parameters: int) -> int:
     return elements
 
 
-def with_codec(charter: Charter, codec: Codec, result_codec: Codec | None = None) -> Charter:
+def with_codec(charter: Charter, codec: str, result_codec: Codec | None = None) -> Charter:
     """Return the charter with this codec for updates.
 
     Without `result_codec`, results take the codec that goes with it, provided that chunks hold whole blocks of that.
+    The name of a plug-in changes nothing, because the draft has pinned it already.
     """
     from swarm.vector.codec import BLOCK_ELEMENTS, BUILT_IN_CODECS  # imports numpy
 
+    if not is_built_in(codec):
+        return charter
     matching_codec = BUILT_IN_CODECS[codec].result_codec
     if matching_codec and charter.reduce.chunk_elements % BLOCK_ELEMENTS[matching_codec]:
         matching_codec = codec

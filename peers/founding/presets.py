@@ -70,10 +70,11 @@ def with_home_link_settings(draft: Charter, options: RunOptions) -> Charter:
         settings = replace(settings, muon_momentum=_MUON_MOMENTUM)
     training = Training(waits=False, recipe=settings, bos=draft.training.bos, router_loss=draft.training.router_loss)
 
+    preset_outer = PRETRAINED_OUTER if is_pretrained else FROM_SCRATCH_OUTER
     is_public = draft.admits_volunteers and bool(draft.data.corpora)
     charter = replace(
         with_hyperparameters(replace(draft, training=training), options),
-        outer=PRETRAINED_OUTER if is_pretrained else FROM_SCRATCH_OUTER,
+        outer=draft.outer if options.has_outer_plugin else preset_outer,
         reduce=replace(draft.reduce, chunk_elements=usual_chunk_elements(draft.model.parameters), verified=True),
         aggregation=Mean(guarded=True),
         # In an open run with shared text and one region, updates get spot checks.

@@ -32,7 +32,7 @@ from peers.machine.trainer_memory import TrainerSetup
 from peers.terminal.figures import format_count, format_duration, format_size
 from swarm.chain.run import Run
 from swarm.chain.schedule import MAX_INNER_FACTOR
-from swarm.charter.manifest import DECAY_SHARE, Charter, Corpus, Nesterov
+from swarm.charter.manifest import DECAY_SHARE, Charter, Corpus, Nesterov, PinnedOuter
 from swarm.charter.model import Model, text_config
 
 _OPTIMIZER_NAMES = {"adamw": "AdamW", "muon": "Muon; AdamW for embeddings and vectors"}
@@ -100,7 +100,7 @@ def hyperparameters_json(charter: Charter) -> dict[str, Any]:
         "batch_size": training.batch_size,
         "inner_steps": training.inner_steps,
         "round_seconds": training.round_seconds,
-        "codec": charter.reduce.codec,
+        "codec": charter.reduce.codec_name,
         "days": _valid_days(charter),
         "corpora": [
             {"name": corpus.name, "share": corpus.share, "epochs": times}
@@ -182,6 +182,8 @@ def _round_rows(charter: Charter, options: RunOptions) -> list[_Row]:
     if isinstance(outer, Nesterov) and outer.schedule == "adaptive":
         rows.append(("DiLoCo", f"{steps}, outer rate 1 to {outer.lr:g}", "--inner-steps"))
         rows.append(("momentum", f"0 to {outer.momentum:g} by peers and length; fades in the decay", "--tokens"))
+    elif isinstance(outer, PinnedOuter):
+        rows.append(("DiLoCo", f"{steps}, outer {outer.name} at rate {outer.lr:g}", "--inner-steps"))
     else:
         rows.append(("DiLoCo", f"{steps}, outer rate {outer.lr:g}", "--inner-steps"))
     rows.append(round_row)
@@ -191,7 +193,7 @@ def _round_rows(charter: Charter, options: RunOptions) -> list[_Row]:
         other_choice = "--no-wait" if training.waits else "--wait"
         rows.append(("updates", f"masked, in one byte; trainers {overlap} rounds", other_choice))
     else:
-        rows.append(("updates", f"{charter.reduce.codec}; trainers {overlap} rounds", "--codec"))
+        rows.append(("updates", f"{charter.reduce.codec_name}; trainers {overlap} rounds", "--codec"))
 
     link_s = throughput.link_seconds(charter, options) / training.fragments
     rows.append(("link", f"{options.link_mbit:g} Mbit/s, busy for up to {link_s:,.1f} s a round", "--link-mbit"))

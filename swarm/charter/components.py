@@ -3,7 +3,8 @@
 This module imports numpy, so code that `tapestry --help` loads must import it inside a function.
 """
 
-from swarm.charter.manifest import Nesterov, Outer, Reduce
+from swarm.charter.manifest import Nesterov, Outer, PinnedOuter, Reduce
+from swarm.charter.plugins import LazyCodec, LazyOuter
 from swarm.vector.codec import BLOCK_ELEMENTS, make_codec
 from swarm.vector.codec_base import Codec
 from swarm.vector.outer import AdamWRule, NesterovRule, OuterRule
@@ -11,6 +12,8 @@ from swarm.vector.outer import AdamWRule, NesterovRule, OuterRule
 
 def update_codec(reduce: Reduce) -> Codec:
     """Return the codec of updates and of regions' sums."""
+    if reduce.codec == "plugin":
+        return LazyCodec(reduce.plugin)
     return make_codec(reduce.codec, reduce.block_elements)
 
 
@@ -23,6 +26,8 @@ def result_codec(reduce: Reduce) -> Codec:
 
 def outer_rule(outer: Outer) -> OuterRule:
     """Return the outer optimizer that a charter names. Raises `ValueError` if its settings make no sense."""
+    if isinstance(outer, PinnedOuter):
+        return LazyOuter(outer)
     if isinstance(outer, Nesterov):
         return NesterovRule(
             lr=outer.lr, momentum=outer.momentum, full_lr_peers=outer.full_lr_peers, state_dtype=outer.state_dtype

@@ -200,10 +200,42 @@ class AdamW(_Part, frozen=True, kw_only=True, tag="adamw", tag_field="kind"):
     weight_decay: float = 0.1
 
 
-Outer = Nesterov | AdamW
+class PinnedOuter(_Part, frozen=True, kw_only=True, tag="plugin", tag_field="kind"):
+    """An outer optimizer that each peer's operator installs as a [plug-in](../guides/plugins.md)."""
+
+    name: str
+    """Its entry point in the group `tapestry.outer_optimizers`."""
+    version: str
+    digest: str
+    """The hex digest of its self-test, which every peer must reproduce."""
+    vectors: int
+    """The number of its float32 state vectors."""
+    lr: float
+
+
+Outer = Nesterov | AdamW | PinnedOuter
 
 
 Codec = CodecName
+
+
+class PinnedCodec(_Part, frozen=True, kw_only=True):
+    """A codec that each peer's operator installs as a [plug-in](../guides/plugins.md), with what its class declares."""
+
+    name: str = ""
+    """Its entry point in the group `tapestry.codecs`. It is empty unless `reduce.codec` is `plugin`."""
+    version: str = ""
+    digest: str = ""
+    """The hex digest of its self-test, which every peer must reproduce."""
+    block_elements: int = 0
+    block_bytes: int = 0
+    """The size of an encoded block."""
+    max_norm_growth: float = 0.0
+    """The factor by which encoding may lengthen a vector."""
+    max_error_share: float = 0.0
+    """The largest error of encoding a Gaussian vector, as a share of its length."""
+
+
 CROSSING_MEMBERS = 3
 """The minimum number of members in a sum that crosses a border, unless it is masked or single updates may cross.
 
@@ -212,7 +244,7 @@ In a sum of two, each member can compute the other's update.
 
 
 class Reduce(_Part, frozen=True, kw_only=True):
-    codec: Codec = "int8"
+    codec: Literal[Codec, "plugin"] = "int8"
     """The format in which peers send their updates, and regions their sums. Masked updates have their own format."""
     block_elements: int = 128
     """Elements per quantisation scale. `found` uses 128 for `int8` and `int2`, 64 for `int4` and 256 for `int3`."""
@@ -232,6 +264,12 @@ class Reduce(_Part, frozen=True, kw_only=True):
     verified: bool = False
     """Whether senders sign their chunks, and voters recompute a random fifth of the means from them. A mean then needs
     more than half of the round's weight. This replaces `aggregation.checked`."""
+    plugin: PinnedCodec = PinnedCodec()
+
+    @property
+    def codec_name(self) -> str:
+        """The name of the codec of updates, whether it is built in or a plug-in."""
+        return self.plugin.name or self.codec
 
     @property
     def min_members(self) -> int:

@@ -28,6 +28,7 @@ it. Signatures and expiry are checked in `signing.py`. The rules are:
     one member, and no witnesses.
 16. Tolerating faulty members requires the quorum `majority` and verified means.
 17. A public run, in which volunteers only train, has a member that can admit voters, and no volunteer votes on round 1.
+18. A plug-in's sizes and limits fit the run's sums and guards (`plugin_rules.py`).
 """
 
 import re
@@ -55,6 +56,7 @@ from swarm.charter.cosigning import is_canonical_hex
 from swarm.charter.data_rules import check_corpora, check_licences
 from swarm.charter.model import Model, check_vector
 from swarm.charter.needs import EARLIER_MAX_PARAMETERS, check_needs
+from swarm.charter.plugin_rules import check_pinned_codec, check_pinned_outer
 from swarm.errors import CharterError
 from swarm.identity.peer_id import PeerId
 
@@ -163,6 +165,7 @@ def check_charter(charter: manifest.Charter) -> None:
     _check_public_run(charter)
     _check_privacy(charter.privacy)
     _check_aggregation(charter)
+    check_pinned_codec(charter)
     _check_frame_limits(charter)
     check_licences("data.licences", charter.data.licences)
     check_corpora(charter)
@@ -223,7 +226,7 @@ def _check_reduce(reduce: manifest.Reduce) -> None:
             f"reduce.chunk_elements ({reduce.chunk_elements}) is not a multiple of "
             f"reduce.block_elements ({reduce.block_elements})"
         )
-    block_sizes = BUILT_IN_CODECS[reduce.codec].block_sizes
+    block_sizes = () if reduce.codec == "plugin" else BUILT_IN_CODECS[reduce.codec].block_sizes
     if block_sizes and reduce.block_elements not in block_sizes:
         choices = f"{', '.join(map(str, block_sizes[:-1]))} or {block_sizes[-1]}"
         raise CharterError(f"reduce.block_elements ({reduce.block_elements}) of {reduce.codec} must be {choices}")
@@ -318,6 +321,9 @@ def _check_fragments(charter: manifest.Charter) -> None:
 def _check_outer_optimizer(charter: manifest.Charter) -> None:
     outer = charter.outer
     check_positive("outer.lr", outer.lr, MAX_RATE)
+    if isinstance(outer, manifest.PinnedOuter):
+        check_pinned_outer(outer)
+        return
     if isinstance(outer, manifest.AdamW):
         check_fraction("outer.beta1", outer.beta1)
         check_fraction("outer.beta2", outer.beta2)

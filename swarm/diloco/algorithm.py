@@ -23,6 +23,7 @@ Shapes: N elements of the model, F of a fragment, n of a chunk; M peers, V state
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from fractions import Fraction
+from functools import partial
 
 import numpy as np
 import torch
@@ -30,13 +31,16 @@ import torch
 from swarm.chain.run import Run
 from swarm.chain.schedule import next_step
 from swarm.charter.manifest import Training
+from swarm.diloco.trial import flatten_models, trial_run
 from swarm.identity.peer_id import PeerId
 from swarm.reduce.delivery import scale_error
 from swarm.reduce.guarded_sum import GuardedSum
 from swarm.reduce.judge import Judge
 from swarm.vector.codec_base import Codec
+from swarm.vector.codec_names import CodecName
 from swarm.vector.grid import Buffer, Grid, Vector
-from swarm.vector.outer import OuterStep
+from swarm.vector.outer import OuterRule, OuterStep
+from swarm.vector.plugins import CodecPlugin, OuterPlugin
 from swarm.vector.weights import effective_peers
 
 
@@ -85,7 +89,7 @@ class _MeanInFlight:
 
 @dataclass(kw_only=True)
 class DiLoCo:
-    """A whole run. Call `round` for every round, and `outer_step` at the end to apply a mean still in flight."""
+    """A whole run in one process, for quick trials. Create it with `for_models`, and call `round` for every round."""
 
     run: Run
     """The charter, with its fragments, weights, codecs, guards and outer rule. The papers' H is its `inner_steps`."""
@@ -96,16 +100,53 @@ class DiLoCo:
     """Given the round and some peers, makes one optimizer step for each on its own data. Moments are never reset."""
     delay_steps: int = 0
     """The inner steps that are made while a mean is in flight: 0 if trainers wait, and at most `round_steps`."""
+    codec: Codec | None = None
+    """A codec of updates to use instead of the charter's."""
+    outer_optimizer: OuterRule | None = None
+    """An outer optimizer to use instead of the charter's."""
+
+    @classmethod
+    def for_models(
+        cls,
+        models: Sequence[torch.nn.Module],
+        train_step: Callable[[int], object],
+        *,
+        inner_steps: int = 10,
+        codec: CodecName | CodecPlugin = "int8",
+        outer_optimizer: OuterPlugin | None = None,
+    ) -> "DiLoCo":
+        """Return a run with one peer for each model. After every round, all models hold the Shared Base.
+
+        Args:
+            models: Separate float32 models of one shape. All begin with the parameters of the first.
+            train_step: Given the index of a model, makes one step of its optimizer on its own data.
+            inner_steps: The steps of each model in a round.
+            codec: The name of a built-in codec, or an instance of your own, which need not be installed.
+            outer_optimizer: An instance of your own. The default is Nesterov with a rate of 0.7 and momentum 0.9.
+        """
+        replicas = [Replica(str(index), weights_N) for index, weights_N in enumerate(flatten_models(models))]
+        base_N = replicas[0].weights()
+        return cls(
+            run=trial_run(base_N.size, inner_steps, codec),
+            base_N=base_N,
+            replicas=replicas,
+            inner_step=partial(_step_each, train_step),
+            codec=None if isinstance(codec, str) else codec,
+            outer_optimizer=outer_optimizer,
+        )
 
     def __post_init__(self) -> None:
-        self._momentum_VN = self.run.outer_optimizer.zero_state(self.base_N.size)
+        self._outer = self.outer_optimizer or self.run.outer_optimizer
+        self._momentum_VN = self._outer.zero_state(self.base_N.size)
         self._in_flight: _MeanInFlight | None = None
         self.step: OuterStep | None = None
         """The latest settings of an adaptive schedule, which inner optimizers follow (diloco/hyperparameters.py)."""
 
-    def round(self, number: int, present: Sequence[Replica]) -> None:
-        """Play one round with the peers that are present. Rounds count from 1."""
+    def round(self, number: int, present: Sequence[Replica] | None = None) -> None:
+        """Play one round with the `replicas` that are present, which by default are all. Rounds count from 1."""
         run = self.run
+        if present is None:
+            present = self.replicas
         # An absent peer loses the steps that it has not offered yet, and comes back on the current base.
         for replica in self.replicas:
             if replica not in present:
@@ -175,18 +216,19 @@ class DiLoCo:
         judges = {replica.name: replica.judge for replica in contributors} if run.is_guarded else None
         return all_reduce(
             run.of_round(number).grid,
-            run.codec,
+            self.codec or run.codec,
             x_MF,
             round_number=number,
             judges=judges,
-            result_codec=run.result_codec,
+            result_codec=run.result_codec if run.charter.reduce.result_codec else None,
             weights=weights,
             sweep_rounds=run.fragments.sweep_rounds,
             bounds_claims=run.bounds_claims,
         )
 
     def outer_step(self) -> None:
-        """Apply the mean in flight as a gradient g of the Shared Base (storage/head.py), and rebase every peer."""
+        """Apply a mean that is still in flight to the Shared Base. A run with `delay_steps` needs this at its end."""
+        # The mean serves as a gradient g (storage/head.py). Afterwards, every peer is rebased.
         if self._in_flight is None:
             return
         number = self._in_flight.round
@@ -204,7 +246,7 @@ class DiLoCo:
             base_n = self.base_N[in_model]
             momentum_Vn = tuple(m_N[in_model] for m_N in self._momentum_VN)
             mean_n = reduced.mean_F[in_fragment]
-            self.run.outer_optimizer.step(base_n, momentum_Vn, mean_n, step_count, peers=peers, scheduled=self.step)
+            self._outer.step(base_n, momentum_Vn, mean_n, step_count, peers=peers, scheduled=self.step)
 
         # Each peer's steps since its offer stay on top of the new base. There are none if it has waited.
         indices_F = self._fragment_indices(number)
@@ -219,6 +261,11 @@ class DiLoCo:
         """Return the indices of the model's elements that a round averages."""
         chunk_slices = self.run.fragments.chunk_slices(self.run.fragments.of_round(number))
         return np.concatenate([np.arange(in_model.start, in_model.stop) for in_model, _ in chunk_slices])
+
+
+def _step_each(train_step: Callable[[int], object], _round: int, replicas: Sequence[Replica]) -> None:
+    for replica in replicas:
+        train_step(int(replica.name))
 
 
 @dataclass(frozen=True)

@@ -26,7 +26,7 @@ from swarm.charter.manifest import Charter
 from swarm.charter.passport import Passport, SignedPassport
 from swarm.charter.rules import OPEN_MEMBER
 from swarm.clock import WallClock, monotonic_s
-from swarm.errors import PassportError, ProtocolError
+from swarm.errors import PassportError, PluginError, ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream, AuditedTransport
@@ -170,6 +170,9 @@ class Server:
         except ProtocolError as error:
             self.refused += 1
             self.sink(events.FrameRefused(peer=raw.remote, reason=str(error)))
+        except PluginError as error:
+            # This machine is at fault. Closing the stream lets the sender continue without it.
+            self.sink(events.Note(text=str(error), is_warning=True))
         except (StreamLostError, TimeoutError):
             return  # The other end has left. Code that depends on that peer notices this by itself.
         finally:

@@ -4,7 +4,7 @@ The codecs are in `floats.py` (`float32`, `bfloat16`), `blocks.py` (`int8`, `int
 `int2`). Their block sizes are a compromise (`tapestry bench blocks`), because short blocks spend bytes on scales,
 whereas long ones let an outlier spoil more values.
 
-To add a codec:
+Try a new codec as a plug-in first (`plugins.py`), which needs no change here. To build one in:
 
 1. Subclass `Codec`, declare its block size and its limits there, and add it to `_FLOATS` or `_BLOCKS`.
 2. Add its name to codec_names.py. The option `--codec` and a charter's `needs` follow from that.

@@ -32,6 +32,7 @@ _OPTIMIZER_HOOKS = (
     "stored_base_N",
 )
 """The members of `SwarmOptimizer` through which Tapestry's own trainers attach to it."""
+_HIDDEN_MEMBERS = {"SwarmOptimizer": _OPTIMIZER_HOOKS, "DiLoCo": ("offer", "average")}
 _SIGNATURE_WIDTH = 80
 """A longer signature gets one line for each parameter."""
 
@@ -50,7 +51,9 @@ def _format_parameter(parameter: ast.arg, default: ast.expr | None = None) -> st
 
 def _format_parameters(arguments: ast.arguments) -> list[str]:
     """Return each entry between the parentheses of a signature, except `self`."""
-    positional = [parameter for parameter in (*arguments.posonlyargs, *arguments.args) if parameter.arg != "self"]
+    positional = [
+        parameter for parameter in (*arguments.posonlyargs, *arguments.args) if parameter.arg not in ("self", "cls")
+    ]
     # `ast` lists defaults only for the last positional parameters.
     required_count = len(positional) - len(arguments.defaults)
     defaults = [None] * required_count + arguments.defaults
@@ -100,7 +103,7 @@ def _document_class(cls: ast.ClassDef) -> Blocks:
     """Yield a class's documentation. Methods without a docstring are left out, such as those that override torch's."""
     yield from format_docstring(ast.get_docstring(cls))
 
-    hidden_names = _OPTIMIZER_HOOKS if cls.name == "SwarmOptimizer" else ()
+    hidden_names = _HIDDEN_MEMBERS.get(cls.name, ())
     methods = [node for node in cls.body if isinstance(node, ast.FunctionDef)]
     for method in methods:
         is_internal = method.name.startswith(_INTERNAL_PREFIXES) or method.name in hidden_names

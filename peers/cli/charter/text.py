@@ -8,7 +8,18 @@ from swarm.chain.token_limit import max_round_tokens
 from swarm.charter import countries
 from swarm.charter.epochs import Rules
 from swarm.charter.faults import describe_faults, fault_tolerance
-from swarm.charter.manifest import Aggregation, Charter, Corpus, Mean, Nesterov, NoFloor, Quality, RateDecay, Recipe
+from swarm.charter.manifest import (
+    Aggregation,
+    Charter,
+    Corpus,
+    Mean,
+    Nesterov,
+    NoFloor,
+    PinnedOuter,
+    Quality,
+    RateDecay,
+    Recipe,
+)
 from swarm.charter.model import Model
 from swarm.charter.revocation import NO_RETRACTIONS, Retractions
 from swarm.charter.signing import SignedCharter, run_id, valid_signers
@@ -187,7 +198,9 @@ def _training_rows(charter: Charter) -> list[_Row]:
 
 def _reduction_rows(charter: Charter) -> list[_Row]:
     reduce = charter.reduce
-    encoding = f"{reduce.codec}, blocks of {reduce.block_elements:,}, chunks of {reduce.chunk_elements:,}"
+    encoding = f"{reduce.codec_name}, blocks of {reduce.block_elements:,}, chunks of {reduce.chunk_elements:,}"
+    if reduce.codec == "plugin":
+        encoding = f"plug-in {encoding}; version {reduce.plugin.version}"
     if reduce.result_codec:
         encoding += f"; results as {reduce.result_codec}"
     crossing = (
@@ -301,6 +314,8 @@ def _describe_round(charter: Charter) -> str:
 
 def _describe_outer_optimizer(charter: Charter) -> str:
     outer = charter.outer
+    if isinstance(outer, PinnedOuter):
+        return f"plug-in {outer.name}, lr {outer.lr:g}; version {outer.version}"
     if not isinstance(outer, Nesterov):
         return f"AdamW, lr {outer.lr:g}, betas {outer.beta1:g} {outer.beta2:g}, decay {outer.weight_decay:g}"
 

@@ -24,6 +24,7 @@ from swarm.charter.admission import Admitted, Reason, Refused
 from swarm.charter.countries import code_of, format_country
 from swarm.charter.documents import write_document
 from swarm.charter.manifest import MEASURED_DEADLINES
+from swarm.charter.plugins import check_plugins
 from swarm.clock import unix_s
 from swarm.errors import CharterError, NetworkError, PassportError, ProtocolError
 from swarm.identity.key import Identity
@@ -135,6 +136,7 @@ class Preflight:
             _, charter = await credentials.charter(transport, addresses)
             run = await apply_documents(Run(charter), await ask_documents(caller, addresses), DiskStore(self._state))
             check_not_ended(run)
+        check_plugins(charter)
 
         dht = await network.join_dht(lambda: run, peers, is_dialable=False)
         sample, total = await dht.sample()

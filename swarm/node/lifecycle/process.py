@@ -29,6 +29,7 @@ from swarm.chain.run import Run
 from swarm.charter import restart as restarts
 from swarm.charter.documents import read_document
 from swarm.charter.passport import Passport, SignedPassport
+from swarm.charter.plugins import check_plugins
 from swarm.charter.rules import OPEN_MEMBER
 from swarm.clock import process_began_s, process_s, unix_s
 from swarm.compat.charters import min_release
@@ -206,6 +207,7 @@ class Node:
         await self._clock_check.check(Caller(transport), self._seeds)
         charter_bytes, charter = await credentials.charter(transport, self._entry_addresses)
         require_label(self._config.policy, charter)
+        check_plugins(charter)
         run = Run(charter)
         documents = await ask_documents(Caller(transport), self._entry_addresses, self._note)
         self._run_at_start = await apply_documents(run, documents, DiskStore(self._state))

@@ -82,12 +82,18 @@ def adamw(mean_N: Mean, before: Vectors, after: Vectors, constants: Vector) -> l
     return [checksum(vector_N) for vector_N in after]
 
 
+def dequantised(mean_N: Mean) -> Vector:
+    """Return the values of a mean, which are a new array only if it is quantised."""
+    if not isinstance(mean_N, Quantised):
+        return mean_N
+    values_N = np.empty(mean_N.codes_N.size, np.float32)
+    kernels.dequantise(mean_N.codes_N, mean_N.block, mean_N.bits_K, 1.0, values_N)
+    return values_N
+
+
 def _tiles(mean_N: Mean, *vectors: StateVector) -> Iterator[Vectors]:
     """Yield for each tile its slice of the mean, two scratch buffers, and its slice of each of `vectors`."""
-    if isinstance(mean_N, Quantised):
-        quantised = mean_N
-        mean_N = np.empty(quantised.codes_N.size, np.float32)
-        kernels.dequantise(quantised.codes_N, quantised.block, quantised.bits_K, 1.0, mean_N)
+    mean_N = dequantised(mean_N)
     assert (mean_N.dtype, mean_N.shape) == (np.float32, vectors[0].shape), (mean_N.dtype, mean_N.shape)
 
     scratch_2n = np.empty((2, min(mean_N.size, _TILE_ELEMENTS)), np.float32)

@@ -36,6 +36,9 @@ PUBLIC = {
     "TapestryCallback",
     "lora_config",
     "frozen_folder",
+    "DiLoCo",
+    "CodecPlugin",
+    "OuterPlugin",
     "TapestryError",
     "UsageError",
     "IdentityError",
@@ -46,6 +49,7 @@ PUBLIC = {
     "DataError",
     "StateError",
     "ModelError",
+    "PluginError",
     "NetworkError",
     "ProtocolError",
 }
