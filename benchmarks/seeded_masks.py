@@ -16,5 +16,5 @@ def seeded_masks(seed: int | str) -> Generator[None]:
     They decide the rounding, and through the means' digests also who leads.
     """
     secret_bytes = random.Random(seed).randbytes
-    with patch("swarm.round.aggregation.SecurePeerState", partial(SecurePeerState, random=secret_bytes)):
+    with patch("swarm.round.schemes.aggregation.SecurePeerState", partial(SecurePeerState, random=secret_bytes)):
         yield

@@ -27,7 +27,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.wire import codec
 from swarm.reduce.plan import ReducePlan
-from swarm.round import deadlines
+from swarm.round.timing import deadlines
 from swarm.vector.few_bit_codecs import FewBitCodec
 from swarm.vector.grid import Buffer
 from swarm.versioning import serialization
@@ -121,12 +121,12 @@ def shared_work(run: Run) -> Generator[None]:
         patch("swarm.net.wire.encode", encode_once),
         patch("swarm.net.wire.decode", decode_once),
         patch("swarm.round.schemes.scheme.ReducePlan", lru_cache(8)(ReducePlan)),
-        patch("swarm.round.shared_steps.reduce_limit_s", lru_cache(8)(deadlines.reduce_limit_s)),
+        patch("swarm.round.attempts.shared_steps.reduce_limit_s", lru_cache(8)(deadlines.reduce_limit_s)),
         patch("swarm.round.schemes.plain.unproven_volunteers", lru_cache(8)(committee.unproven_volunteers)),
         patch("swarm.round.schemes.plain.refused_owners", lru_cache(8)(committee.refused_owners)),
-        patch("swarm.round.checks.MeanLimits", shared_limits),
+        patch("swarm.round.checking.checks.MeanLimits", shared_limits),
         patch("swarm.round.schemes.plain.MeanLimits", shared_limits),
-        patch("swarm.round.checks.useful_contributors", lru_cache(8)(useful_contributors)),
+        patch("swarm.round.checking.checks.useful_contributors", lru_cache(8)(useful_contributors)),
         patch("swarm.chain.voter_set.VoterSet.after", lru_cache(256)(VoterSet.after)),
         patch("swarm.charter.passport.run_id", run_id),
     ):

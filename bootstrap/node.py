@@ -3,8 +3,9 @@
 "Plain" means that the node is not a peer, and takes no part in the all-reduce. Nor is it a coordinator. It sees no
 update and decides nothing alone, and once two peers know each other, the run continues without it. It also relays
 streams, serves corpora and records, and keeps signed hashes of the peers' ledgers as their notary. If the charter names
-it as a witness, it votes too, without holding the model (`swarm.round.witness`). After a restart it dials the peers
-that it knew (`reconnecting.py`), and after the run's finish it tells late peers of that (`swarm.node.finish_notices`).
+it as a witness, it votes too, without holding the model (`swarm.round.votes.witness`). After a restart it dials the
+peers that it knew (`reconnecting.py`), and after the run's finish it tells late peers of that
+(`swarm.node.finish_notices`).
 
 The node keeps a copy of the *chain*, the sequence of the rounds' commit records, and of the run's *documents*, which
 are the amendments and revocations that change its rules. A *restart* is the founders' appointment of new voters, and
@@ -61,10 +62,10 @@ from swarm.node.discovery.network import Network, open_network
 from swarm.node.finish_notices import FinishNotices, read_notice
 from swarm.node.lifecycle.paths import BOOTSTRAP_PASSPORT_NAME
 from swarm.node.lifecycle.signals import stop_in_loop
-from swarm.node.reporting.evidence import EvidenceExchange
+from swarm.node.reporting.ledger_exchange import EvidenceExchange
 from swarm.node.reporting.observer_service import ObserverService
-from swarm.round.acceptor import Acceptor
-from swarm.round.witness import Witness
+from swarm.round.votes.acceptor import Acceptor
+from swarm.round.votes.witness import Witness
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import LEDGER_NAME, Ledger

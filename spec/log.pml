@@ -198,7 +198,7 @@ inline open_round() {
     decided = UNDECIDED
 }
 
-/* ---- The voter's rules: swarm/round/acceptor.py. They are those of voting.pml. ---- */
+/* ---- The voter's rules: swarm/round/votes/acceptor.py. They are those of voting.pml. ---- */
 
 #define is_certified(ballot, value) is_quorum(endorsements[at(ballot, value)], value)
 

@@ -25,7 +25,7 @@ import sys
 
 class InstallFaultWhenRoundsLoad:
     def find_spec(self, name, path=None, target=None):
-        if name == "swarm.round.aggregation":
+        if name == "swarm.round.schemes.aggregation":
             import faulty_owner
             self.fault = faulty_owner.faulty_owners(faulty_owner.FaultByFile())
             self.fault.__enter__()

@@ -42,8 +42,8 @@ from swarm.net.transport import DHT, Transport
 from swarm.node.discovery.charters import apply_documents
 from swarm.node.engine import Engine
 from swarm.node.training.interface import Update
-from swarm.round.acceptor import Acceptor
-from swarm.round.witness import Witness
+from swarm.round.votes.acceptor import Acceptor
+from swarm.round.votes.witness import Witness
 from swarm.sovereignty.gate import ActivePolicy, Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import Ledger

@@ -26,7 +26,7 @@ from swarm.node.discovery import announcements
 from swarm.node.spot_checks import coordinator
 from swarm.reduce import cohorts, sampling
 from swarm.reduce.silence import SilenceDetector
-from swarm.round import broadcast
+from swarm.round.attempts import broadcast
 from swarm.storage import head, write_budget
 from swarm.storage.head import Head, Successor
 from swarm.sync import catchup, download, upload

@@ -27,7 +27,7 @@ from swarm.charter.manifest import Charter
 from swarm.clock import monotonic_s
 from swarm.identity.peer_id import PeerId
 from swarm.node.discovery.clocks import CHECK_EVERY_S, MAX_ASKED
-from swarm.node.reporting.evidence import MAX_NOTARIES_PER_ROUND
+from swarm.node.reporting.ledger_exchange import MAX_NOTARIES_PER_ROUND
 
 
 class CostComparison(msgspec.Struct, frozen=True):

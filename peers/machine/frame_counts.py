@@ -17,10 +17,10 @@ from dataclasses import dataclass
 from peers.machine.peer_role import PeerRole
 from swarm.node.discovery.announcements import idle_period_s
 from swarm.node.discovery.clocks import CHECK_EVERY_S, MAX_ASKED
-from swarm.node.reporting.evidence import MAX_NOTARIES_PER_ROUND
+from swarm.node.reporting.ledger_exchange import MAX_NOTARIES_PER_ROUND
 from swarm.reduce.group_tree import MAX_GROUP_PEERS
-from swarm.round.due import usual_pause_s
-from swarm.round.followers import HEARTBEAT_S
+from swarm.round.attempts.followers import HEARTBEAT_S
+from swarm.round.timing.due import usual_pause_s
 
 _FRAMES_PER_REQUEST = 2
 """A poll, the opening of a lane and a request to join each take a hello and one more frame."""

@@ -29,8 +29,8 @@ from swarm.reduce.inspector import PRODUCT_BYTES, Inspector, Mean
 from swarm.reduce.mean_limiting import MeanLimiter, rms_of
 from swarm.reduce.open_sums import ClosedSum
 from swarm.reduce.plan import ReducePlan
+from swarm.round.checking.suspects import Suspects
 from swarm.round.schemes.plain import PlainMeans
-from swarm.round.suspects import Suspects
 from swarm.vector.codec_base import Codec
 from swarm.vector.grid import Vector, sum_of_squares
 from swarm.vector.threads import on_loop, scratch

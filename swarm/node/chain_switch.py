@@ -3,7 +3,7 @@
 A chain is the sequence of commit records, and its *head* is the state after the last one. A *restart* names an existing
 record and new voters to continue from it. Each restart begins a higher *term*, and the highest term wins. A restart
 that undoes rounds is a rollback. Any other fork is a participant's fault, and halts the peer instead
-(`swarm.round.fork_watch`).
+(`swarm.round.monitoring.fork_watch`).
 
 `keep_comparing` runs in the background and notes restarts in the inbox. `ChainSync` then calls `switch_chain`, with the
 peers to download from (`sources`).

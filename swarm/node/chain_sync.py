@@ -25,7 +25,7 @@ from swarm.net.calls import Caller
 from swarm.node.chain_switch import ChainSwitch
 from swarm.node.discovery.presence import Presence
 from swarm.round.context import Context
-from swarm.round.halting import find_halt
+from swarm.round.monitoring.halting import find_halt
 from swarm.storage.head import Head
 from swarm.storage.resume import resume
 from swarm.storage.store import Store

@@ -38,7 +38,7 @@ from swarm.node.discovery.naming import Naming
 from swarm.node.discovery.presence import LookupTransport, Presence
 from swarm.node.discovery.reachability import Reach
 from swarm.node.membership import Membership
-from swarm.node.reporting.evidence import EvidenceExchange
+from swarm.node.reporting.ledger_exchange import EvidenceExchange
 from swarm.node.reporting.observer_service import ObserverService
 from swarm.node.reporting.score_sharing import ScoreSharing
 from swarm.node.reporting.traffic import TrafficReporter
@@ -49,14 +49,14 @@ from swarm.node.spot_checks.trainer_side import CheckedTrainer, serve_spot_check
 from swarm.node.switch_factory import choose_chain_switch
 from swarm.node.trainer_rounds import TrainerRounds
 from swarm.node.training.interface import Trainer
-from swarm.round import handover
-from swarm.round.acceptor import Acceptor
 from swarm.round.context import Context
-from swarm.round.halting import Halting
 from swarm.round.local_peer import LocalPeer, OwnPassport
-from swarm.round.polling import keep_polling
+from swarm.round.monitoring.halting import Halting
+from swarm.round.monitoring.polling import keep_polling
 from swarm.round.replica import Replica
 from swarm.round.service import serve_round
+from swarm.round.timing import handover
+from swarm.round.votes.acceptor import Acceptor
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.ledger import Ledger
 from swarm.storage.best_base import BestBase

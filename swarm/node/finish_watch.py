@@ -22,10 +22,10 @@ from swarm.net import wire
 from swarm.net.transport import StreamLostError
 from swarm.node.discovery.announcements import idle_period_s
 from swarm.node.finish_notices import Finish, FinishNotices, ask_notices
-from swarm.round import handover
 from swarm.round.context import Context
 from swarm.round.local_peer import SHORT_CALL_S
-from swarm.round.polling import ask_documents
+from swarm.round.monitoring.polling import ask_documents
+from swarm.round.timing import handover
 from swarm.sync.survey import survey
 from swarm.text.names import format_names
 

@@ -11,9 +11,9 @@ next restart.
 
 from swarm import events
 from swarm.compat.charters import auxiliary_server_ids
-from swarm.round.acceptor import Acceptor
 from swarm.round.local_peer import LocalPeer
 from swarm.round.replica import Replica
+from swarm.round.votes.acceptor import Acceptor
 from swarm.storage.store import Store
 
 _INITIAL_SUSPENSION_TERM = 1

@@ -18,7 +18,7 @@ from swarm.errors import CharterError, PassportError
 from swarm.identity.peer_id import PeerId
 from swarm.node.discovery.announcements import idle_period_s
 from swarm.round.context import Context
-from swarm.round.polling import ask_documents
+from swarm.round.monitoring.polling import ask_documents
 from swarm.storage.rulebook import Rulebook
 
 _CHECK_INTERVAL_S = 1.0

@@ -19,9 +19,9 @@ from swarm.governance.board import Board
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.node.engine import Engine
-from swarm.round import handover
 from swarm.round.context import Context
 from swarm.round.local_peer import SHORT_CALL_S
+from swarm.round.timing import handover
 
 _MIN_PAUSE_S = 5.0
 

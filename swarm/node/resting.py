@@ -11,9 +11,9 @@ import asyncio
 
 from swarm import events
 from swarm.clock import monotonic_s
-from swarm.round import handover
 from swarm.round.context import Context
-from swarm.round.shortages import lacks_trainers
+from swarm.round.timing import handover
+from swarm.round.timing.shortages import lacks_trainers
 from swarm.storage.store import DiskStore
 from swarm.storage.tokens import TOKENS_NAME, TokensOnRecord
 from swarm.telemetry.warnings import HOW_TO_END_REST, RUN_RESTS, TRAINS_PAST_PLAN

@@ -31,13 +31,13 @@ from swarm.charter.rules import OPEN_MEMBER
 from swarm.errors import ProtocolError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.node.reporting.evidence import MAX_NOTARIES_PER_ROUND, EvidenceExchange
+from swarm.node.reporting.ledger_exchange import MAX_NOTARIES_PER_ROUND, EvidenceExchange
 from swarm.node.training.messages import Restore
 from swarm.node.training.spending import WATERMARK_FILE, find_lost_privacy
-from swarm.round import handover
 from swarm.round.context import Context
-from swarm.round.polling import ask_status
+from swarm.round.monitoring.polling import ask_status
 from swarm.round.replica import MAX_ATTEMPT
+from swarm.round.timing import handover
 from swarm.storage.restores import read_restores, save_restores
 from swarm.storage.store import Store
 

@@ -18,10 +18,10 @@ from swarm.governance.wording import SHORT_ID
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.tasks import first_of
-from swarm.round import handover
 from swarm.round.context import Context
 from swarm.round.local_peer import SHORT_CALL_S
-from swarm.round.polling import ask_documents
+from swarm.round.monitoring.polling import ask_documents
+from swarm.round.timing import handover
 
 _MAX_ASKED = 8
 _ASK_EVERY_S = 15.0

@@ -23,12 +23,12 @@ from swarm.node.reporting.token_alarm import TokenAlarm
 from swarm.node.resting import RestWatch
 from swarm.node.trainer_rounds import TrainerRounds
 from swarm.node.training.interface import Trainer
-from swarm.round import handover
 from swarm.round.context import Context
-from swarm.round.halting import HALTED, REVIEW_EVERY_S
+from swarm.round.monitoring.halting import HALTED, REVIEW_EVERY_S
+from swarm.round.monitoring.polling import read_documents
 from swarm.round.outcome import NoTrainer, Offer, TrainerLink
-from swarm.round.polling import read_documents
 from swarm.round.round import Behind, run_round
+from swarm.round.timing import handover
 from swarm.storage.best_base import BestBase
 from swarm.storage.checkpoints import Checkpoints
 from swarm.storage.history import History

@@ -21,11 +21,11 @@ from swarm.node.training.messages import Account
 from swarm.node.training.round_length import is_round_over
 from swarm.node.training.update_states import SPENT, TOO_OLD, max_missed_rounds
 from swarm.node.training.updates import UpdateTracker
-from swarm.round import handover
 from swarm.round.context import Context
+from swarm.round.monitoring.polling import watch_leader
 from swarm.round.outcome import HeldOutScore, Offer
-from swarm.round.polling import watch_leader
-from swarm.round.scorer import Scorer
+from swarm.round.timing import handover
+from swarm.round.votes.scorer import Scorer
 from swarm.storage.checkpoints import Checkpoints
 from swarm.storage.head import Head
 from swarm.storage.residual import Residual, SavedResidual

@@ -13,8 +13,8 @@ from swarm import events
 from swarm.compat.charters import ORDERED_LOG_RELEASE, check_needs_change, with_ordered_log, with_raised_needs
 from swarm.errors import CharterError
 from swarm.identity.peer_id import PeerId
-from swarm.round import handover
 from swarm.round.context import Context
+from swarm.round.timing import handover
 from swarm.versioning import serialization
 
 ADOPT_LOG = (

@@ -29,7 +29,7 @@ from swarm.net.transport import StreamLostError
 from swarm.observer.entrance import ASK_LIMIT_S, Entrance
 from swarm.observer.restart_documents import listed_by_recovery
 from swarm.observer.visitor_chain import BOOTSTRAP, VisitorChain
-from swarm.round.halting import HALTED
+from swarm.round.monitoring.halting import HALTED
 from swarm.storage.documents import DocumentStore
 from swarm.sync.download_slots import BUSY
 from swarm.vector.digest import merkle_root_async

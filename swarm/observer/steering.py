@@ -37,9 +37,9 @@ from swarm.observer.entrance import Entrance
 from swarm.observer.older_nodes import check_older_nodes
 from swarm.observer.recovery import Recovery, RecoveryPlan
 from swarm.observer.visitor_chain import BOOTSTRAP, VisitorChain
-from swarm.round.due import poll_interval_s
-from swarm.round.halting import HALTED
-from swarm.round.handover import handover_limit_s
+from swarm.round.monitoring.halting import HALTED
+from swarm.round.timing.due import poll_interval_s
+from swarm.round.timing.handover import handover_limit_s
 from swarm.storage.documents import DocumentStore
 from swarm.storage.name_registry import NameVerifier
 from swarm.storage.stored_chain import Archive

@@ -42,7 +42,7 @@ from swarm.node.reporting.rate_limit import MIN_INTERVAL_S, TOO_OFTEN
 from swarm.observer.observed_chain import ObservedChain
 from swarm.observer.peer_claims import announcement_to_seen, safe_text, summary_to_seen
 from swarm.observer.reporting import make_remarker, run_seen
-from swarm.round.halting import HALTED
+from swarm.round.monitoring.halting import HALTED
 from swarm.storage.documents import DocumentStore
 from swarm.sync.client import ChainClient
 from swarm.telemetry import seen, waiting, warnings

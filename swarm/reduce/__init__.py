@@ -16,7 +16,7 @@ way to a higher owner, and a *result* is the final mean of a chunk. Read the mod
     delivery.py        quantisation and error feedback
     guarded_sum.py     robust aggregation of `mean_inputs.py`, which has two guards:
       length_guard.py    scales down overlong updates, with the help of `peaks.py`
-      judge.py           leaves out contradicting peers, by what `evidence.py` and `magnitudes.py` measure
+      judge.py           leaves out contradicting peers, by what `update_agreement.py` and `magnitudes.py` measure
     inspector.py       signatures and checks on the owners' means, which `mean_limiting.py` prepares for them
     exact_mean.py      means that voters can recompute (`reduce.verified`), which involves:
       input_lists.py     the signatures on a mean's inputs, and who may read them

@@ -4,7 +4,8 @@ Two *guards* change the plain weighted mean:
 
 - An update that is much longer than the median one is scaled down (`length_guard.py`). What is cut off is lost.
 - The updates of a peer that keeps contradicting all others are left out. They stay in that peer's residual, as if they
-  were late. The `Judge` decides this over many chunks, from the evidence that each of them yields (`evidence.py`).
+  were late. The `Judge` decides this over many chunks, from the evidence that each of them yields
+  (`update_agreement.py`).
 
 The *length* of an update is its Euclidean norm. Besides single updates, the inputs may be the means of whole groups of
 peers (`mean_inputs.py`).
@@ -19,11 +20,11 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 from swarm.identity.peer_id import PeerId
-from swarm.reduce.evidence import SummedChunk, measure_evidence
 from swarm.reduce.judge import Judge
 from swarm.reduce.length_guard import LengthGuard
 from swarm.reduce.magnitudes import magnitude_pattern
 from swarm.reduce.mean_inputs import InputKey, MeanInput, decode_values
+from swarm.reduce.update_agreement import SummedChunk, measure_evidence
 from swarm.vector.codec_base import Codec
 from swarm.vector.grid import Buffer, Vector, add_weighted, sum_of_squares
 

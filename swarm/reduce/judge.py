@@ -6,8 +6,8 @@ an honest update agrees with them too, whereas a negated one does not. Noise is 
 the magnitudes of the values instead of their direction. An owner therefore collects evidence only while the others
 agree, and keeps its verdicts in between, until its process ends.
 
-`evidence.py` measures both agreements in each chunk that this peer owns, and the `Judge` adds them up. Peers do not
-vote on verdicts: an owner may leave out any update, which shows in the result's list of contributors.
+`update_agreement.py` measures both agreements in each chunk that this peer owns, and the `Judge` adds them up. Peers do
+not vote on verdicts: an owner may leave out any update, which shows in the result's list of contributors.
 """
 
 import threading

@@ -1,8 +1,8 @@
 """Tells real updates from random noise, by the places in which their values are large.
 
 Peers with different data produce updates that point in different directions, but that are large and small in related
-places. The magnitudes of noise are unrelated to those of any other update. `evidence.py` uses this to find peers that
-send noise, and allows for two kinds of honest update whose magnitudes are unrelated too:
+places. The magnitudes of noise are unrelated to those of any other update. `update_agreement.py` uses this to find
+peers that send noise, and allows for two kinds of honest update whose magnitudes are unrelated too:
 
 - *Sparse* updates leave most elements untouched. Peers of different languages touch unrelated rows of an embedding.
 - When training from scratch, especially with Muon, even the dense updates of two languages can be unrelated. Such an

@@ -14,7 +14,7 @@ When an owner fails, or one of its results is refused (`inspector.py`), its unfi
 owner in the group's order. The heir first asks its group for results that the failed owner may already have sent, and
 recomputes only the remainder. Two peers can nevertheless end up with different results for a chunk. This is safe,
 because no peer acts on a result before the round's proposal has named its digest, and a peer that holds another result
-then fetches the right one (`swarm.round.shared_steps`).
+then fetches the right one (`swarm.round.attempts.shared_steps`).
 """
 
 import asyncio

@@ -1,7 +1,7 @@
 """Connects the components that run a peer's rounds, and keeps them in step when an attempt or a round begins.
 
 Each component receives only the others that it needs, and none of them knows `Context`. The code that drives a round
-(`round.py`, `lead.py`, `follow.py`) reaches all of them through it, and changes their state only through their methods.
+(`round.py` and `attempts/`) reaches all of them through it, and changes their state only through their methods.
 
 The *head* is the state after the last committed round, and the *open round* is the one after it. The *rules* are the
 charter with its amendments and revocations, and their *epoch* is the number of the last amendment. A *restart* is a
@@ -26,25 +26,25 @@ from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.transport import StreamLostError
-from swarm.round.aggregation import Aggregator
-from swarm.round.attempt_rules import AttemptRules
-from swarm.round.attendance import Attendance
-from swarm.round.broadcast import Broadcast
-from swarm.round.checks import MeanChecks
-from swarm.round.deadlines import AdaptiveDeadlines, Phase, scaled_deadlines
-from swarm.round.due import due_rule
-from swarm.round.evidence_exchange import EvidenceExchange
-from swarm.round.followers import Followers
-from swarm.round.fork_watch import ForkWatch
-from swarm.round.halting import HALTED
-from swarm.round.hardware import HardwareCheck
+from swarm.round.attempts.attempt_rules import AttemptRules
+from swarm.round.attempts.broadcast import Broadcast
+from swarm.round.attempts.followers import Followers
+from swarm.round.checking.checks import MeanChecks
+from swarm.round.checking.evidence_exchange import EvidenceExchange
+from swarm.round.checking.verification import Verifier
 from swarm.round.local_peer import SHORT_CALL_S, LocalPeer
-from swarm.round.log_sharing import sign_log_head
+from swarm.round.monitoring.fork_watch import ForkWatch
+from swarm.round.monitoring.halting import HALTED
+from swarm.round.monitoring.hardware import HardwareCheck
+from swarm.round.monitoring.log_sharing import sign_log_head
 from swarm.round.open_round import Call, OpenRound, RoundPhase
 from swarm.round.outcome import AttemptError
-from swarm.round.quality import QualityFloor
 from swarm.round.replica import MAX_ATTEMPT, MAX_ATTEMPT_SKIP, Inbox, Replica
-from swarm.round.verification import Verifier
+from swarm.round.schemes.aggregation import Aggregator
+from swarm.round.timing.attendance import Attendance
+from swarm.round.timing.deadlines import AdaptiveDeadlines, Phase, scaled_deadlines
+from swarm.round.timing.due import due_rule
+from swarm.round.votes.quality import QualityFloor
 from swarm.storage.head import Head
 from swarm.storage.rulebook import RoundRules
 

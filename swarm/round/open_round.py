@@ -18,7 +18,7 @@ from swarm.chain.voter_set import VoterSet
 from swarm.clock import monotonic_s
 from swarm.identity.peer_id import PeerId
 from swarm.net.wire import Ballot
-from swarm.round.claims import Claims
+from swarm.round.timing.claims import Claims
 
 _MAX_SAVED_VALUES = 8
 _ATTEMPTS_SAT_OUT = 3

@@ -8,7 +8,7 @@ from typing import Protocol
 from swarm.chain.records import Decided
 from swarm.net import wire
 from swarm.net.transport import Buffer
-from swarm.round.scorer import Scorer
+from swarm.round.votes.scorer import Scorer
 from swarm.sovereignty.privacy import Receipt
 from swarm.storage.head import Successor
 from swarm.vector.grid import Writable

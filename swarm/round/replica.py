@@ -24,10 +24,10 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.tasks import Signal
 from swarm.net.transport import Buffer
-from swarm.round.acceptor import Acceptor
-from swarm.round.attempt_rules import AttemptRules
-from swarm.round.claims import Claims
-from swarm.round.halting import Halting, HaltMarker
+from swarm.round.attempts.attempt_rules import AttemptRules
+from swarm.round.monitoring.halting import Halting, HaltMarker
+from swarm.round.timing.claims import Claims
+from swarm.round.votes.acceptor import Acceptor
 from swarm.storage.checkpoints import Checkpoints
 from swarm.storage.head import Head, Successor, compute_successor, head_after
 from swarm.storage.residual import residual_store
@@ -256,7 +256,7 @@ class Replica:
         self.halting.enter_term(voter_set.term)
 
     async def halt(self, evidence_name: str, evidence: bytes, reason: str, *, round_number: int | None = None) -> None:
-        """Stop taking part in rounds at once, and save the evidence for why (`halting.py`). Any task may call this.
+        """Stop taking part in rounds at once, and save the evidence for why. Any task may call this.
 
         If this peer is halted already, the evidence is only saved. If its operator has ended a halt by moving evidence
         of this name away, nothing happens, so the name should include the term and the round.

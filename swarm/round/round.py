@@ -16,8 +16,8 @@ has no certificate. After a doubt the peer keeps its inputs, polls the other vot
 its vote into the next attempt. A record from another peer, or a later attempt that others have entered, interrupts the
 current work.
 
-If the run tolerates faulty members, voters also endorse a value before they vote for it (`acceptor.py`), and change
-attempts only together (`Context.may_leave`).
+If the run tolerates faulty members, voters also endorse a value before they vote for it (`swarm.round.votes.acceptor`),
+and change attempts only together (`Context.may_leave`).
 """
 
 import asyncio
@@ -34,15 +34,15 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.tasks import cancel_all, first_of, run_uninterrupted, wait_until_done
 from swarm.net.transport import StreamLostError
+from swarm.round.attempts.follow import Follower
+from swarm.round.attempts.lead import Leader
+from swarm.round.attempts.shared_steps import commit
 from swarm.round.context import Context
-from swarm.round.follow import Follower
-from swarm.round.lead import Leader
+from swarm.round.monitoring.polling import poll_voters
 from swarm.round.outcome import Aborted, AttemptError, Committed, InDoubt, Offer, Outcome, TrainerLink
-from swarm.round.polling import poll_voters
 from swarm.round.reports import report_round
-from swarm.round.shared_steps import commit
-from swarm.round.shortages import lacks_quorum
-from swarm.round.waiting import takes_updates, until_due
+from swarm.round.timing.shortages import lacks_quorum
+from swarm.round.timing.waiting import takes_updates, until_due
 from swarm.storage.stored_chain import encode_restarts
 
 _FIRST_BACKOFF_S = 0.1
@@ -64,7 +64,7 @@ class Finished:
 class Behind:
     """Other peers are at least one round ahead, so this peer must catch up first (`swarm.sync.catchup`).
 
-    A round also ends like this if this peer halts in it (`halting.py`).
+    A round also ends like this if this peer halts in it (`swarm.round.monitoring.halting`).
     """
 
     offer: Offer | None

@@ -24,12 +24,12 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.reduce.reduction import Reduction
+from swarm.round.attempts.followers import FollowerConnection
+from swarm.round.attempts.joining import check_accepted, fetch_voted_value
+from swarm.round.checking.input_service import serve_inputs, serve_owner_statements
 from swarm.round.context import Context
-from swarm.round.followers import FollowerConnection
-from swarm.round.halting import HALTED
-from swarm.round.input_service import serve_inputs, serve_owner_statements
-from swarm.round.joining import check_accepted, fetch_voted_value
-from swarm.round.polling import ask_documents, receive_documents
+from swarm.round.monitoring.halting import HALTED
+from swarm.round.monitoring.polling import ask_documents, receive_documents
 from swarm.round.replica import MAX_ATTEMPT
 from swarm.sovereignty.permit import Denied
 from swarm.storage.stored_chain import load_restarts

@@ -1,10 +1,10 @@
 """Writes snapshots of the state, and the residual, in the background while the next rounds train.
 
 A committed round is safe without a checkpoint. Its record and results are on disk before the peer acts on it
-(`swarm.round.shared_steps.commit`), and a restart replays them on the newest checkpoint. A checkpoint is therefore
-written only when the peer leaves, and shortly before the rounds since the last one exceed `Run.kept_rounds`, for which
-peers keep results. A peer that trains also stays within the budget of `write_budget.py`. If the disk cannot keep up,
-the rounds wait for it.
+(`swarm.round.attempts.shared_steps.commit`), and a restart replays them on the newest checkpoint. A checkpoint is
+therefore written only when the peer leaves, and shortly before the rounds since the last one exceed `Run.kept_rounds`,
+for which peers keep results. A peer that trains also stays within the budget of `write_budget.py`. If the disk cannot
+keep up, the rounds wait for it.
 
 A peer that does not vote may instead *defer* its writes (`deferred_writes.py`). It then saves no results, and
 checkpoints only rarely, so it has to write one before its first vote.

@@ -1,7 +1,7 @@
 """Keeps the files that prove other participants' faults in STATE/evidence, within a limit on their number and size.
 
-    STATE/evidence/NAME         one piece of evidence (swarm.chain.evidence)
-    STATE/evidence/NAME.halt    the marker that this evidence has halted the peer (swarm.round.halting)
+    STATE/evidence/NAME         one piece of evidence (swarm.chain.fault_proofs)
+    STATE/evidence/NAME.halt    the marker that this evidence has halted the peer (swarm.round.monitoring.halting)
 
 A faulty peer could produce evidence against itself without end, so the oldest files make room for new ones. Evidence
 with a marker is never removed or replaced. It needs no limit, because a peer halts again only after the founders or its

@@ -10,7 +10,7 @@
     STATE/snapshots/000007      the base and the outer optimizer's state after round 7, as safetensors
     STATE/residual              what no round has taken of this peer's updates yet (swarm.storage.checkpoints)
     STATE/spent                 the last round in which this peer's update entered a readable secure sum
-    STATE/convictions           the owners whose means were provably wrong (swarm.round.suspects)
+    STATE/convictions           the owners whose means were provably wrong (swarm.round.checking.suspects)
     STATE/evidence/*            proofs of other participants' faults (swarm.storage.evidence_folder)
 
 Results are kept for the last `kept_rounds` rounds and for all rounds since the newest snapshot, or for ever with
@@ -270,7 +270,7 @@ class Store(Protocol):
         ...
 
     async def save_halt(self, name: str, evidence: bytes, marker: bytes) -> None:
-        """Save evidence for good, and then the marker that it has halted this peer (swarm.round.halting)."""
+        """Save evidence for good, and then the marker that it has halted this peer (swarm.round.monitoring.halting)."""
         ...
 
     def load_halt_markers(self) -> Mapping[str, bytes]:

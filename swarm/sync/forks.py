@@ -1,8 +1,8 @@
 """Finds the round at which another peer's chain diverges from this peer's, and decides which chain is better.
 
 Chains fork when the founders restart a run from an earlier round, or under the `available` quorum, where both sides of
-a partition continue. A faulty voter can also fork one, which halts peers (`swarm.round.fork_watch`), while newcomers
-and observers still have to choose. The better chain is, in this order:
+a partition continue. A faulty voter can also fork one, which halts peers (`swarm.round.monitoring.fork_watch`), while
+newcomers and observers still have to choose. The better chain is, in this order:
 
 1. the one with the higher term, meaning the later restart;
 2. the one with more weight since the fork;

@@ -25,7 +25,7 @@ from benchmarks.shared_work import memoised
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.reduce import sampling
-from swarm.round.verification import Verifier
+from swarm.round.checking.verification import Verifier
 from tests.lab.verification.large_runs import VOLUNTEERS, measure_large_run
 from tests.simulated.faulty.forgeries import forge_subtly, hide_inputs
 from tests.simulated.faulty.scenario import WITHHOLDING_WARNING, Layout, Outcome, Scenario, running_scenario

@@ -198,8 +198,8 @@ def limit_cohorts(monkeypatch: pytest.MonkeyPatch, peers: int) -> None:
 def narrow_broadcast_tree(fan_out: int, few: int = 1) -> Generator[None]:
     """Make leaders with more than `few` followers send all their frames along a forwarding tree."""
     with (
-        patch("swarm.round.broadcast.MAX_DIRECT_COPIES", few),
-        patch("swarm.round.broadcast.SHORT_BYTES", 0),
-        patch("swarm.round.broadcast.FAN_OUT", fan_out),
+        patch("swarm.round.attempts.broadcast.MAX_DIRECT_COPIES", few),
+        patch("swarm.round.attempts.broadcast.SHORT_BYTES", 0),
+        patch("swarm.round.attempts.broadcast.FAN_OUT", fan_out),
     ):
         yield

@@ -23,11 +23,11 @@ from peers.tools.build.manifest import Base, BuildManifest, Stage, format_traine
 from peers.tools.build.sources import LabelledFolder, require_allowed
 from peers.tools.build.withdrawals import find_state_folder
 from peers.tools.lineage.affected import assess_model
-from peers.tools.lineage.evidence import collect_evidence
 from peers.tools.lineage.history import base_at, check_parents, find_round, read_run, spans_of
 from peers.tools.lineage.replay import replay
 from peers.tools.lineage.sign import SignedStatement, add_withdrawals, refuse_rolled_back, write_statement
 from peers.tools.lineage.weights import frozen_relation, holds_base
+from peers.tools.lineage.withdrawal_evidence import collect_evidence
 from swarm.chain.run import Run
 from swarm.errors import LineageError, ModelError, StateError, UsageError
 from swarm.identity.key import Identity

@@ -16,9 +16,9 @@ import msgspec
 from peers.provenance.withdrawn import is_affected
 from peers.tools.build.manifest import BuildManifest, Stage
 from peers.tools.lineage.affected import reassess
-from peers.tools.lineage.evidence import collect_evidence
 from peers.tools.lineage.history import read_run
 from peers.tools.lineage.notices import unstated_notice, withdrawal_lines
+from peers.tools.lineage.withdrawal_evidence import collect_evidence
 from swarm.errors import TapestryError
 from swarm.node.lifecycle.export_log import log_export
 from swarm.node.lifecycle.paths import CHARTER_NAME

@@ -49,8 +49,8 @@ def acknowledge(
 
 def _read_unanswered(state: Path) -> list[Withdrawal]:
     """Return the statements of the folder's member to acknowledge, one for each withdrawal, if its peer waits."""
-    from peers.tools.lineage.evidence import collect_evidence
     from peers.tools.lineage.history import read_run
+    from peers.tools.lineage.withdrawal_evidence import collect_evidence
     from swarm.sovereignty.auditing.stored_heads import owner_of
     from swarm.sovereignty.ledger import LEDGER_NAME
     from swarm.sovereignty.sessions import read_sessions

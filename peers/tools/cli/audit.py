@@ -19,7 +19,7 @@ from peers.cli.output import JsonFlag, print_result
 from peers.privacy import extraction as canary_test
 from peers.privacy.extraction import REFERENCES, THRESHOLD_BITS
 from peers.tools.cli.acknowledge import acknowledge
-from peers.tools.cli.evidence import evidence
+from peers.tools.cli.audit_evidence import evidence
 from peers.tools.cli.withdraw import withdraw
 from swarm.clock import unix_s
 from swarm.errors import ModelError, StateError, UsageError

@@ -307,10 +307,10 @@ def final_model(state: Path, ended: events.RunEnded) -> tuple[Path, str]:
     from peers.tools.export.best_round import better_round_hint
     from peers.tools.export.write import export_final
     from peers.tools.lineage.affected import assess_model
-    from peers.tools.lineage.evidence import collect_evidence
     from peers.tools.lineage.final_model import finish_retraining
     from peers.tools.lineage.history import read_run
     from peers.tools.lineage.notices import records_notice, withdrawal_lines
+    from peers.tools.lineage.withdrawal_evidence import collect_evidence
 
     signal.signal(signal.SIGINT, signal.default_int_handler)  # the peer, which handled Ctrl+C until now, has ended
     with interrupt_on_signals(), ProgressReporter() as progress:

@@ -41,10 +41,10 @@ from peers.tools.exit import tarball
 from peers.tools.exit.manifest import Key, Manifest
 from peers.tools.lineage import verify
 from peers.tools.lineage.affected import assess_model
-from peers.tools.lineage.evidence import collect_evidence
 from peers.tools.lineage.history import base_at, read_run
 from peers.tools.lineage.notices import withdrawal_lines
 from peers.tools.lineage.replay import replay
+from peers.tools.lineage.withdrawal_evidence import collect_evidence
 from swarm.chain.run import Run
 from swarm.charter import passport as passports
 from swarm.charter.admission import Admitted, Refused, admit

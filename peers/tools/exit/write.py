@@ -25,11 +25,11 @@ from peers.tools.exit.check import BundleReport, check_bundle, keys_of, may_lack
 from peers.tools.exit.guide import format_guide
 from peers.tools.exit.manifest import Leaving, Manifest
 from peers.tools.lineage.affected import assess_model
-from peers.tools.lineage.evidence import collect_evidence
 from peers.tools.lineage.history import base_at, read_run
 from peers.tools.lineage.newest_round import save_newest_round
 from peers.tools.lineage.sign import sign_state
 from peers.tools.lineage.verify import verify
+from peers.tools.lineage.withdrawal_evidence import collect_evidence
 from swarm.chain.run import Run
 from swarm.charter.documents import read_document
 from swarm.charter.passport import MAX_PASSPORT_BYTES

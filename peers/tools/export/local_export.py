@@ -30,7 +30,7 @@ from peers.tools.export.loading import find_frozen_weights, read_run_adapter
 from peers.tools.export.local_card import local_model_card
 from peers.tools.export.local_model import LocalModel
 from peers.tools.export.write import Export, convert_to_gguf
-from peers.tools.lineage.evidence import EVIDENCE_NAME
+from peers.tools.lineage.withdrawal_evidence import EVIDENCE_NAME
 from swarm.errors import ModelError, StateError, UsageError, first_line
 from swarm.sovereignty.ledger import LEDGER_NAME
 

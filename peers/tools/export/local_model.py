@@ -28,9 +28,9 @@ from peers.tools.build.withdrawals import (
     with_withdrawals_of,
 )
 from peers.tools.lineage.affected import assess_model, reassess
-from peers.tools.lineage.evidence import collect_evidence, read_evidence
 from peers.tools.lineage.history import read_run, read_run_from_charter
 from peers.tools.lineage.notices import unstated_notice, withdrawal_lines
+from peers.tools.lineage.withdrawal_evidence import collect_evidence, read_evidence
 from swarm.chain.run import Run
 from swarm.errors import ModelError, TapestryError, UsageError
 from swarm.node.lifecycle.paths import CHARTER_NAME

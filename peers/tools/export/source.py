@@ -24,9 +24,9 @@ from peers.running.ending import read_ending
 from peers.running.invites import invite_to_dial
 from peers.running.visiting import run_until_signal, visitor_passport
 from peers.tools.lineage.base import VerifiedBase, verify_base
-from peers.tools.lineage.evidence import collect_evidence
 from peers.tools.lineage.history import read_run
 from peers.tools.lineage.notices import unstated_notice
+from peers.tools.lineage.withdrawal_evidence import collect_evidence
 from swarm.chain.run import Run
 from swarm.charter import passport as passports
 from swarm.charter.admission import Refused

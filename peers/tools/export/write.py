@@ -22,9 +22,9 @@ from peers.models.card import CHARTER_COPY, model_card
 from peers.models.files import CARD_NAME, put_licences
 from peers.terminal.figures import format_size
 from peers.tools.lineage.base import VerifiedBase, put_byte_tokenizer, verify_base, write_loadable
-from peers.tools.lineage.evidence import write_evidence
 from peers.tools.lineage.notices import markdown_section, with_withdrawals
 from peers.tools.lineage.weights import holds_base, write_model
+from peers.tools.lineage.withdrawal_evidence import write_evidence
 from swarm.chain.run import Run
 from swarm.charter.model import Dtype
 from swarm.errors import ModelError, StateError, TapestryError

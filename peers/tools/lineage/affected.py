@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 from peers.provenance.statement import Lineage
 from peers.provenance.withdrawn import AssessedWithdrawal, Effect
-from peers.tools.lineage.evidence import Evidence
+from peers.tools.lineage.withdrawal_evidence import Evidence
 from swarm.chain.withdrawals import TracedWithdrawal
 
 

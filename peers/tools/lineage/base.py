@@ -17,11 +17,11 @@ from peers.models.files import files_of, put_stop_tokens
 from peers.models.lora.frozen_sources import frozen_of
 from peers.provenance.withdrawn import AssessedWithdrawal
 from peers.tools.lineage.affected import assess_model
-from peers.tools.lineage.evidence import Evidence, collect_evidence
 from peers.tools.lineage.history import read_run
 from peers.tools.lineage.newest_round import save_newest_round
 from peers.tools.lineage.replay import restore
 from peers.tools.lineage.weights import holds_base, write_model
+from peers.tools.lineage.withdrawal_evidence import Evidence, collect_evidence
 from swarm.chain.position import ChainPosition
 from swarm.chain.run import Run
 from swarm.charter.model import Dtype, context_of

@@ -7,7 +7,7 @@ from peers.models.card import CHARTER_COPY, CardPosition, read_card_position
 from peers.provenance.subjects import STATEMENT_NAME
 from peers.provenance.withdrawn import is_affected
 from peers.tools.lineage.affected import assess_model, combine
-from peers.tools.lineage.evidence import EVIDENCE_NAME, Evidence, read_evidence
+from peers.tools.lineage.withdrawal_evidence import EVIDENCE_NAME, Evidence, read_evidence
 from swarm.errors import TapestryError
 from swarm.platform.files import remove_tree, rename_path
 from swarm.storage.shared_base import FINAL, final_models

@@ -7,7 +7,7 @@ from pathlib import Path
 from peers.models.card import as_code
 from peers.models.files import CARD_NAME
 from peers.provenance.withdrawn import AFFECTED_NOTICE, AssessedWithdrawal, is_affected
-from peers.tools.lineage.evidence import EVIDENCE_NAME
+from peers.tools.lineage.withdrawal_evidence import EVIDENCE_NAME
 from swarm.charter.withdrawal import describe_withdrawal
 from swarm.sovereignty.auditing.stored_heads import owner_of
 from swarm.sovereignty.ledger import LEDGER_NAME

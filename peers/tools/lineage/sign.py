@@ -32,13 +32,19 @@ from peers.provenance.subjects import STATEMENT_NAME, subjects_of
 from peers.provenance.withdrawn import AssessedWithdrawal
 from peers.tools.lineage.affected import assess_lineage, assess_model
 from peers.tools.lineage.base import prove_base, put_byte_tokenizer
-from peers.tools.lineage.evidence import EVIDENCE_NAME, Evidence, collect_evidence, read_evidence, write_evidence
 from peers.tools.lineage.history import base_at, read_run, spans_of
 from peers.tools.lineage.measures import vote_measures
 from peers.tools.lineage.newest_round import save_newest_round
 from peers.tools.lineage.notices import describe_withdrawn, update_card
 from peers.tools.lineage.replay import replay
 from peers.tools.lineage.weights import frozen_relation, has_buffers, holds_base, write_model
+from peers.tools.lineage.withdrawal_evidence import (
+    EVIDENCE_NAME,
+    Evidence,
+    collect_evidence,
+    read_evidence,
+    write_evidence,
+)
 from swarm.chain.run import Run
 from swarm.errors import LineageError, StateError, UsageError
 from swarm.identity.key import Identity
@@ -82,7 +88,7 @@ def sign_state(
         at: the time of the signature, in Unix seconds.
         folder: the model folder; by default the one inside the state folder.
         measure: adds held-out scores to the statement.
-        with_records: whether the model gets the run's records if data was withdrawn (`evidence.py`).
+        with_records: whether the model gets the run's records if data was withdrawn (`withdrawal_evidence.py`).
 
     Raises:
         UsageError: this is no state folder.

@@ -1,8 +1,8 @@
 """Implements `tapestry lineage verify` for an export that nobody has signed.
 
 Its card names a run, a round and a state digest. These are checked against the records beside the model
-(`evidence.py`), or against a state folder, which may also know of later withdrawals. Nothing vouches for the other
-files, and weights that cannot be compared with the base may be any.
+(`withdrawal_evidence.py`), or against a state folder, which may also know of later withdrawals. Nothing vouches for the
+other files, and weights that cannot be compared with the base may be any.
 """
 
 from dataclasses import dataclass
@@ -11,11 +11,11 @@ from pathlib import Path
 from peers.models.card import CardPosition
 from peers.provenance.withdrawn import AssessedWithdrawal, is_affected
 from peers.tools.lineage.affected import assess_model, reassess
-from peers.tools.lineage.evidence import collect_evidence, read_evidence
 from peers.tools.lineage.exact_weights import compare_with_digest
 from peers.tools.lineage.history import read_run
 from peers.tools.lineage.replay import replay
 from peers.tools.lineage.verify import Coverage, compare_weights, describe_withdrawals, rounds_up_to
+from peers.tools.lineage.withdrawal_evidence import collect_evidence, read_evidence
 from swarm.chain.run import Run
 from swarm.errors import LineageError, UsageError
 from swarm.sync.folder import VerifiedRound, end_of

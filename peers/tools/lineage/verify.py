@@ -9,8 +9,8 @@ These checks need only the model folder:
     rules          a shared model has no private parent, no parent is missing, and no data is unlabelled
     files          the folder contains exactly the files that were signed
 
-If data was withdrawn from the run, the model folder has the run's records too (`evidence.py`). They are enough for the
-checks `records`, `votes` and `parents` below, for `weights` if these are float32, and for this one:
+If data was withdrawn from the run, the model folder has the run's records too (`withdrawal_evidence.py`). They are
+enough for the checks `records`, `votes` and `parents` below, for `weights` if these are float32, and for this one:
 
     withdrawals    the statement lists every withdrawal in the records, with the effect that follows from them
 
@@ -40,13 +40,13 @@ from peers.provenance.subjects import STATEMENT_NAME, check_folder
 from peers.provenance.withdrawn import AssessedWithdrawal, is_affected
 from peers.tools.lineage import describe
 from peers.tools.lineage.affected import assess_lineage, combine
-from peers.tools.lineage.evidence import EVIDENCE_NAME, Evidence, collect_evidence, read_evidence
 from peers.tools.lineage.exact_weights import compare_with_digest
 from peers.tools.lineage.history import base_at, check_parents, read_run, spans_of
 from peers.tools.lineage.measures import check_vote_measures
 from peers.tools.lineage.notices import withdrawal_lines
 from peers.tools.lineage.replay import Replayed, replay
 from peers.tools.lineage.weights import frozen_relation, has_buffers, holds_base
+from peers.tools.lineage.withdrawal_evidence import EVIDENCE_NAME, Evidence, collect_evidence, read_evidence
 from swarm.chain.run import Run
 from swarm.charter.needs import carries_withdrawals
 from swarm.errors import LineageError, ModelError, UsageError

@@ -77,7 +77,7 @@ class Accepted(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     ballot: Ballot
     value: bytes
-    """The encoded value. In runs with many voters, a join carries only its digest here (`swarm.round.joining`)."""
+    """The encoded value. With many voters, a join carries only its digest here (`swarm.round.attempts.joining`)."""
     endorsements: tuple[Sealed, ...] = ()
     """In a run that tolerates faults, the quorum's endorsements on which the vote was cast."""
 
@@ -129,7 +129,7 @@ class Join(Frame, frozen=True):
     verdicts: bytes | None = None
     """The packed verdicts of spot checks, if the peer is a server that runs them (`swarm.chain.verdicts`)."""
     leave_out: str = ""
-    """The member that secure sums should do without, because earlier ones have failed (`swarm.round.leave_one_out`)."""
+    """The member that secure sums should do without, because earlier ones have failed (`LeaveOneOut`)."""
 
 
 class Name(Frame, frozen=True):

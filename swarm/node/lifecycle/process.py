@@ -78,7 +78,7 @@ from swarm.node.lifecycle.stopping import Stopping, leave
 from swarm.node.lifecycle.withdrawals import WithdrawalGuard
 from swarm.node.model_downloads import reset_model_offers
 from swarm.node.reporting.event_log import EventLog, print_event
-from swarm.node.reporting.evidence import EvidenceExchange
+from swarm.node.reporting.ledger_exchange import EvidenceExchange
 from swarm.node.reporting.observer_service import ObserverService, PeerStatus
 from swarm.node.reporting.progress import ProgressReporter
 from swarm.node.reporting.score_release import ScoreRelease
@@ -93,7 +93,7 @@ from swarm.node.training.reports import Reports
 from swarm.node.training.shared_vectors import SharedVectors
 from swarm.node.training.spending import PrivateTraining
 from swarm.platform.loop import run_loop
-from swarm.round import handover
+from swarm.round.timing import handover
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.ledger import LEDGER_NAME, Ledger
 from swarm.sovereignty.withdrawn import count_withdrawals

@@ -23,7 +23,7 @@ from swarm.node.lifecycle.spawn import CUT_OFF
 from swarm.node.membership import RunExpiredError
 from swarm.node.training.link import NodeEnd
 from swarm.node.training.messages import LAST_ROUND
-from swarm.round import handover
+from swarm.round.timing import handover
 
 _SLOW_TRAINER_S = 1.5
 """The user is told if the trainer needs longer than this to finish its step."""

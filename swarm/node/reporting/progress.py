@@ -20,8 +20,8 @@ from swarm.charter.rules import SECURE_MEMBERS
 from swarm.clock import monotonic_s
 from swarm.identity.peer_id import PeerId
 from swarm.node.engine import Engine
-from swarm.round.attendance import TRAINING_PHASES
-from swarm.round.handover import keeps_vote
+from swarm.round.timing.attendance import TRAINING_PHASES
+from swarm.round.timing.handover import keeps_vote
 from swarm.storage.tokens import TokensOnRecord
 
 _CHECK_EVERY_S = 1.0

@@ -4,7 +4,7 @@ import asyncio
 from dataclasses import dataclass
 from typing import Protocol
 
-from swarm.round.scorer import Losses
+from swarm.round.votes.scorer import Losses
 from swarm.sovereignty.privacy import Receipt
 from swarm.storage.head import Head
 from swarm.vector.grid import Readable, Writable

@@ -30,7 +30,7 @@ from swarm.node.training.interface import Update
 from swarm.node.training.shared_vectors import SharedVectors
 from swarm.node.training.spending import PrivacySettings
 from swarm.platform.processes import inherited_socket
-from swarm.round.scorer import Losses
+from swarm.round.votes.scorer import Losses
 from swarm.storage.head import Head
 from swarm.vector import passes
 from swarm.vector.grid import Readable

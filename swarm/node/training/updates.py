@@ -36,7 +36,7 @@ from swarm.node.training.short_updates import min_update_steps
 from swarm.node.training.update_states import Activity, OfferSummary, RoundResult, StepsFate, max_missed_rounds
 from swarm.reduce.reduction import Reduction
 from swarm.round.outcome import Offer
-from swarm.round.residual import settle_residual
+from swarm.round.schemes.residual import settle_residual
 from swarm.storage.head import Head
 from swarm.storage.residual import Residual
 from swarm.storage.rulebook import Rulebook

@@ -5,8 +5,8 @@ from swarm.chain.run import Run
 from swarm.reduce.grouping import divide_roster
 from swarm.reduce.reduction import Reduction
 from swarm.reduce.secure.sums import MaskedSums
-from swarm.round.leave_one_out import LeaveOneOut
 from swarm.round.replica import Replica
+from swarm.round.schemes.leave_one_out import LeaveOneOut
 
 
 class FailedSums:

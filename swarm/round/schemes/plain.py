@@ -13,10 +13,10 @@ from swarm.reduce.plan import ReducePlan
 from swarm.reduce.recomputation import Recomputation
 from swarm.reduce.reduction import PlainSums
 from swarm.reduce.shares import OwnerLimits
+from swarm.round.checking.suspects import Suspects
 from swarm.round.outcome import Offer
 from swarm.round.schemes.scheme import SummingScheme
 from swarm.round.schemes.summing_peer import SummingPeer
-from swarm.round.suspects import Suspects
 
 
 class PlainMeans(SummingScheme):

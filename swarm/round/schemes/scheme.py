@@ -27,9 +27,9 @@ from swarm.reduce.plan import ReducePlan
 from swarm.reduce.recomputation import Recomputation
 from swarm.reduce.reduction import PlainSums
 from swarm.reduce.shares import OwnerLimits
+from swarm.round.checking.suspects import Suspects
 from swarm.round.outcome import Offer
 from swarm.round.schemes.summing_peer import SummingPeer
-from swarm.round.suspects import Suspects
 
 UNKNOWN_RANGES = "this peer does not know the ranges that follow from the last round"
 

@@ -27,12 +27,12 @@ from swarm.reduce.recomputation import Recomputation
 from swarm.reduce.reduction import PlainSums
 from swarm.reduce.secure.protocol import IN_GROUPS, MaskingProtocol
 from swarm.reduce.secure.recomputation import check_sums_of_groups
-from swarm.round.length_bound import check_mean_length
-from swarm.round.masking import Masking
+from swarm.round.checking.suspects import Suspects
 from swarm.round.outcome import Offer
+from swarm.round.schemes.length_bound import check_mean_length
+from swarm.round.schemes.masking import Masking
 from swarm.round.schemes.scheme import UNKNOWN_RANGES, SummingScheme
 from swarm.round.schemes.summing_peer import SummingPeer
-from swarm.round.suspects import Suspects
 from swarm.vector.grid import Vector
 from swarm.vector.secure_codes import pack_ranges, unpack_ranges
 

@@ -16,7 +16,7 @@ PACKAGES = (
     "swarm.chain",
     "swarm.storage",
     "swarm.sync",
-    "swarm.round.acceptor",
+    "swarm.round.votes.acceptor",
     "swarm.node.discovery.address_book",
     "swarm.node.training.spending",
     "peers.tools.build.manifest",

@@ -15,7 +15,7 @@ import msgspec
 
 from swarm import events
 from swarm.chain.run import KEPT_ROUNDS
-from swarm.round.acceptor import Acceptor
+from swarm.round.votes.acceptor import Acceptor
 from swarm.storage.store import DiskStore
 from tests.compat.released.stored import RELEASES, SUFFIX, WITNESS, StoredRelease
 from tests.compat.released.writing import MODEL, commit_at_work, pack

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from peers.running.member_news import read_member_news
-from peers.tools.lineage.evidence import collect_evidence, read_evidence, write_evidence
+from peers.tools.lineage.withdrawal_evidence import collect_evidence, read_evidence, write_evidence
 from swarm import events
 from swarm.chain.position import stored_documents, walk_stored_chain
 from swarm.chain.run import Run

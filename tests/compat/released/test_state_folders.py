@@ -25,7 +25,7 @@ from swarm.identity.key import Identity
 from swarm.net import invite, wire
 from swarm.node.discovery.address_book import AddressBook
 from swarm.node.lifecycle.credentials import read_stored_run
-from swarm.round.acceptor import Acceptor
+from swarm.round.votes.acceptor import Acceptor
 from swarm.sovereignty import statements
 from swarm.sovereignty.artefacts import DataUsed
 from swarm.sovereignty.auditing.reconcile import reconcile

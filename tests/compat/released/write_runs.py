@@ -14,7 +14,7 @@ import time
 from pathlib import Path
 
 from swarm import events
-from swarm.round.acceptor import Acceptor
+from swarm.round.votes.acceptor import Acceptor
 from swarm.storage.store import DiskStore
 from tests.command_line import tapestry
 from tests.compat.released.stored_runs import CHARTER, INVITE, JOB, RUNS, SERVER, SUFFIX, StoredRun, relink

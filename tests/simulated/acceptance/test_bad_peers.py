@@ -19,7 +19,7 @@ from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.reduce.secure.parts import MaskedParts
-from swarm.round.followers import FollowerConnection
+from swarm.round.attempts.followers import FollowerConnection
 from tests.charters import consortium_charter
 from tests.governing import change_charter, make_amendment, make_revocation
 from tests.simulated.chaos.rogue import omit_one_join

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 
 import msgspec
 
-from swarm.round.acceptor import AcceptorState
+from swarm.round.votes.acceptor import AcceptorState
 from swarm.storage.deferred_writes import DeferredWrites
 from swarm.storage.memory_store import MemoryStore
 from swarm.vector.grid import Readable

@@ -13,7 +13,7 @@ from swarm import events
 from swarm.chain.position import ChainPosition
 from swarm.chain.records import NO_RECORD, Decided, VoterSet, value_digest, verify_record
 from swarm.net import wire
-from swarm.round.acceptor import AcceptorState
+from swarm.round.votes.acceptor import AcceptorState
 from swarm.sync.pinned_states import MAX_PINNED_STATES
 from swarm.vector.digest import state_digest
 

@@ -16,8 +16,8 @@ from swarm.reduce.secure.driver import SecureSumDriver
 from swarm.reduce.secure.parts import MaskedParts
 from swarm.reduce.secure.peer_state import SecurePeerState
 from swarm.reduce.secure.sums import MaskedSums
-from swarm.round.masking import Masking
 from swarm.round.outcome import Offer
+from swarm.round.schemes.masking import Masking
 from swarm.vector.secure_codes import Codes
 from tests.simulated.swarm_helpers import frame_kind, number_of, round_context
 from tests.simulation import Simulation

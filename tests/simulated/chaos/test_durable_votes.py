@@ -12,8 +12,8 @@ import pytest
 from swarm import events
 from swarm.chain.records import value_digest
 from swarm.net import wire
-from swarm.round.acceptor import Acceptor
-from swarm.round.lead import Leader
+from swarm.round.attempts.lead import Leader
+from swarm.round.votes.acceptor import Acceptor
 from tests.charters import consortium_charter
 from tests.simulated.swarm_helpers import in_virtual_time, round_context, start_peers, start_swarm
 

@@ -19,7 +19,7 @@ from swarm import events
 from swarm.identity.peer_id import PeerId
 from swarm.reduce.plan import ReducePlan
 from swarm.round.context import Context
-from swarm.round.deadlines import Phase
+from swarm.round.timing.deadlines import Phase
 from tests.charters import consortium_charter
 from tests.governing import change_charter
 from tests.long import LAB

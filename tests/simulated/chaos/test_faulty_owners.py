@@ -21,7 +21,7 @@ from swarm.chain.owner_statements import BARRED_ROUNDS
 from swarm.net import wire
 from swarm.reduce.guarded_sum import GuardedSum, Merged
 from swarm.reduce.inspector import Inspector, Mean
-from swarm.round.checks import MeanChecks
+from swarm.round.checking.checks import MeanChecks
 from tests.charters import consortium_charter, open_charter
 from tests.faulty_owner import OwnerFault
 from tests.long import LAB, lab_after

@@ -15,7 +15,7 @@ from swarm.charter.epochs import Rules
 from swarm.charter.revocation import SignedRevocation
 from swarm.errors import PassportError
 from swarm.identity.peer_id import PeerId
-from swarm.round.polling import receive_documents
+from swarm.round.monitoring.polling import receive_documents
 from tests.charters import consortium_charter
 from tests.governing import make_amendment
 from tests.simulated.chaos.slow_trainers import sleep_with_slow_trainers

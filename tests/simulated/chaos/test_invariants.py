@@ -20,8 +20,8 @@ from swarm.net.audited import AuditedStream
 from swarm.reduce import attempt as attempts
 from swarm.reduce.attempt import ChunkResults
 from swarm.reduce.reduction import Reduction
-from swarm.round import shared_steps
-from swarm.round.acceptor import AcceptorState
+from swarm.round.attempts import shared_steps
+from swarm.round.votes.acceptor import AcceptorState
 from tests.charters import consortium_charter
 from tests.governing import change_charter
 from tests.long import LONG

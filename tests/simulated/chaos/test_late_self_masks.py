@@ -12,7 +12,7 @@ from swarm.node.trainer_rounds import TrainerRounds
 from swarm.reduce.reduction import Reduction
 from swarm.reduce.secure.driver import SecureSumDriver
 from swarm.reduce.secure.parts import MaskedParts
-from swarm.round import lead
+from swarm.round.attempts import lead
 from swarm.round.context import Context
 from swarm.round.outcome import AttemptError
 from swarm.vector.codec_base import Encoded

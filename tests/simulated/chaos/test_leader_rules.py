@@ -14,11 +14,12 @@ from msgspec.structs import replace
 from swarm.chain.records import Record
 from swarm.chain.voter_set import VoterSet
 from swarm.net import wire
-from swarm.round import follow, vote_collection
-from swarm.round.acceptor import Acceptor
+from swarm.round.attempts import follow
+from swarm.round.attempts.lead import Leader
+from swarm.round.attempts.shared_steps import Candidate
 from swarm.round.context import Context
-from swarm.round.lead import Leader
-from swarm.round.shared_steps import Candidate
+from swarm.round.votes import vote_collection
+from swarm.round.votes.acceptor import Acceptor
 from tests.charters import consortium_charter
 from tests.simulated.swarm_helpers import in_virtual_time
 from tests.simulation import Simulation, peer_identity

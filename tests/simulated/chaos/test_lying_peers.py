@@ -16,9 +16,9 @@ from swarm.chain.records import Value
 from swarm.errors import ProtocolError
 from swarm.net import wire
 from swarm.reduce.reduction import Reduction
-from swarm.round import lead
+from swarm.round.attempts import lead
+from swarm.round.attempts.joining import check_accepted
 from swarm.round.context import Context
-from swarm.round.joining import check_accepted
 from swarm.round.replica import DOUBT_S, MAX_ATTEMPT, MAX_ATTEMPT_SKIP
 from swarm.sovereignty.labels import Label
 from tests.charters import consortium_charter
@@ -227,7 +227,7 @@ async def test_a_mean_of_too_few_members_is_not_committed_where_states_cross_bor
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     sim = Simulation(consortium_charter(3, regions=REGIONS, ceiling_s=30.0), seed=1)
-    monkeypatch.setattr("swarm.round.shortages._min_members", lambda run: 1)  # Honest peers would not even try.
+    monkeypatch.setattr("swarm.round.timing.shortages._min_members", lambda run: 1)  # Honest peers would not even try.
 
     # Owners make no mean of only two members' updates.
     await start_peers(sim, (0, 1))

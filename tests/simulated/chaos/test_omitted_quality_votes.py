@@ -16,12 +16,12 @@ from swarm.chain.roster import Roster
 from swarm.chain.voter_set import VoterSet
 from swarm.charter.manifest import Charter
 from swarm.net import wire
-from swarm.round import joining
-from swarm.round.followers import FollowerConnection
+from swarm.round.attempts import joining
+from swarm.round.attempts.followers import FollowerConnection
 from swarm.round.outcome import ComputedState
-from swarm.round.quality import QualityFloor, QualityOutcome
 from swarm.round.replica import Replica
-from swarm.round.scorer import Scorer
+from swarm.round.votes.quality import QualityFloor, QualityOutcome
+from swarm.round.votes.scorer import Scorer
 from tests.governing import change_charter
 from tests.simulated.chaos.quality_votes import falling_loss, quality_charter, rising_loss
 from tests.simulated.swarm_helpers import finish_and_check, id_of, in_virtual_time, refusal_reasons, start_peers

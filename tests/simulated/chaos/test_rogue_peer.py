@@ -17,8 +17,8 @@ from swarm.chain.run import Run
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.transport import StreamLostError
-from swarm.round.acceptor import AcceptorState
 from swarm.round.context import Context
+from swarm.round.votes.acceptor import AcceptorState
 from tests.simulated.swarm_helpers import id_of, in_virtual_time, round_context, start_peers
 from tests.simulation import FakeTrainer, Simulation, peer_identity
 from tests.unit.chain.samples import initial_head, issue_passport, make_chain, make_join, small_charter

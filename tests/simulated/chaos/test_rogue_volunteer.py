@@ -11,9 +11,9 @@ from msgspec.structs import replace
 
 from swarm.charter import passport as passports
 from swarm.net import wire
-from swarm.round import follow, joining, shared_steps
+from swarm.round.attempts import follow, joining, shared_steps
+from swarm.round.attempts.lead import Leader
 from swarm.round.context import Context
-from swarm.round.lead import Leader
 from swarm.round.outcome import AttemptError
 from swarm.sovereignty.privacy import Spent
 from tests.long import LONG

@@ -23,8 +23,8 @@ from swarm.charter.manifest import QualityVotes
 from swarm.diloco.inner_steps import InnerSteps
 from swarm.node.training.interface import Update
 from swarm.reduce.secure.driver import SecureSumDriver
-from swarm.round.masking import Masking
 from swarm.round.outcome import Offer
+from swarm.round.schemes.masking import Masking
 from swarm.storage.head import Head
 from swarm.vector.flatten import tensor_spans
 from tests.charters import consortium_charter

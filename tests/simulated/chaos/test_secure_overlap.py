@@ -22,8 +22,8 @@ from swarm.node.training.interface import Update
 from swarm.node.training.short_updates import UnsentSteps, min_update_steps
 from swarm.node.training.update_states import LEFT_OUT, SPENT, TOO_FEW_STEPS
 from swarm.reduce.secure.peer_state import SecurePeerState
-from swarm.round.aggregation import Aggregator
 from swarm.round.outcome import Offer
+from swarm.round.schemes.aggregation import Aggregator
 from swarm.storage.head import Head
 from swarm.vector.flatten import tensor_spans
 from swarm.vector.grid import Readable

@@ -17,7 +17,7 @@ from swarm import events
 from swarm.charter.manifest import Charter, SecureSum
 from swarm.net import wire
 from swarm.reduce.secure.parts import MaskedParts
-from swarm.round.followers import FollowerConnection
+from swarm.round.attempts.followers import FollowerConnection
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.permit import Denied
 from swarm.sovereignty.privacy import Receipt

@@ -18,7 +18,7 @@ from swarm.net.audited import AuditedStream
 from swarm.reduce import exchange
 from swarm.reduce.attempt import Attempt
 from swarm.reduce.reduction import Reduction
-from swarm.round.deadlines import AdaptiveDeadlines, Phase
+from swarm.round.timing.deadlines import AdaptiveDeadlines, Phase
 from tests.charters import consortium_charter
 from tests.governing import change_charter
 from tests.long import LAB, LONG, lab_after

@@ -20,7 +20,7 @@ from swarm.charter.manifest import Charter, Training
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.node.training.interface import Update
-from swarm.round import shared_steps
+from swarm.round.attempts import shared_steps
 from swarm.storage import write_budget
 from swarm.storage.head import Head
 from tests.charters import consortium_charter
@@ -139,8 +139,8 @@ class CountingSimulation(Simulation):
         monkeypatch.setattr(
             "tests.simulation.FakeTrainer", lambda number, step_s: CountingTrainer(self, number, step_s)
         )
-        monkeypatch.setattr("swarm.round.lead.begin_reduction", self._note_offer_and_begin)
-        monkeypatch.setattr("swarm.round.follow.begin_reduction", self._note_offer_and_begin)
+        monkeypatch.setattr("swarm.round.attempts.lead.begin_reduction", self._note_offer_and_begin)
+        monkeypatch.setattr("swarm.round.attempts.follow.begin_reduction", self._note_offer_and_begin)
 
     async def _note_offer_and_begin(self, ctx: Any, roster: Any, offer: Any, form_s: float) -> Any:
         if offer is not None:

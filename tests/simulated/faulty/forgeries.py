@@ -13,10 +13,10 @@ from swarm.reduce.owner import Owner
 from swarm.reduce.sampling import Sampling
 from swarm.reduce.secure.parts import MaskedParts
 from swarm.round import service
+from swarm.round.checking.convictions import Convictions
+from swarm.round.checking.sample_check import RosterMeans
+from swarm.round.checking.verification import Verifier
 from swarm.round.context import Context
-from swarm.round.convictions import Convictions
-from swarm.round.sample_check import RosterMeans
-from swarm.round.verification import Verifier
 from tests.charters import CHUNK_ELEMENTS
 from tests.simulated.faulty.scenario import Scenario
 from tests.simulated.swarm_helpers import id_of, ids_of

@@ -23,14 +23,14 @@ import pytest
 from benchmarks.memory_network import Link
 from peers.founding.faults import with_faults
 from swarm import events
-from swarm.chain.evidence import Examined
+from swarm.chain.fault_proofs import Examined
 from swarm.chain.records import Decided
 from swarm.charter.manifest import Charter
 from swarm.net import wire
 from swarm.node.training.interface import Update
+from swarm.round.attempts.lead import Leader
+from swarm.round.checking.examination import examine_evidence
 from swarm.round.context import Context
-from swarm.round.examination import examine_evidence
-from swarm.round.lead import Leader
 from swarm.storage.head import Head
 from tests.charters import (
     CHUNK_ELEMENTS,

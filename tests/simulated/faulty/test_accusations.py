@@ -18,8 +18,8 @@ from swarm.net.transport import StreamLostError
 from swarm.reduce import sampling
 from swarm.reduce.kept_inputs import MeanInputs
 from swarm.round import service
+from swarm.round.checking.convictions import _MAX_ACCUSATIONS
 from swarm.round.context import Context
-from swarm.round.convictions import _MAX_ACCUSATIONS
 from tests.simulated.faulty.scenario import (
     MIN_ROUNDS,
     PLAIN,

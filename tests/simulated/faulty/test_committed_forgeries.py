@@ -8,11 +8,11 @@ import msgspec
 import pytest
 
 from swarm import events
-from swarm.chain.evidence import ForgedMeanProof, decode_evidence, encode_evidence
+from swarm.chain.fault_proofs import ForgedMeanProof, decode_evidence, encode_evidence
 from swarm.net import wire
-from swarm.round.convictions import Convictions
-from swarm.round.evidence_exchange import EvidenceExchange
-from swarm.round.examination import prove_forgery
+from swarm.round.checking.convictions import Convictions
+from swarm.round.checking.evidence_exchange import EvidenceExchange
+from swarm.round.checking.examination import prove_forgery
 from swarm.vector.digest import chunk_digest
 from swarm.versioning import serialization
 from tests.simulated.faulty.forgeries import check_slowly, forge_subtly, hide_inputs, sample_nothing

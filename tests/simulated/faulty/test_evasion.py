@@ -16,11 +16,12 @@ from swarm.chain.roster import Roster
 from swarm.chain.voting import lies
 from swarm.net import wire
 from swarm.reduce.reduction import Reduction
-from swarm.round import lead, service
+from swarm.round import service
+from swarm.round.attempts import lead
+from swarm.round.attempts.followers import FollowerConnection
+from swarm.round.attempts.lead import Leader
+from swarm.round.checking.verification import Verifier
 from swarm.round.context import Context
-from swarm.round.followers import FollowerConnection
-from swarm.round.lead import Leader
-from swarm.round.verification import Verifier
 from tests.charters import CHUNK_ELEMENTS, founded_charter, shrink_charter
 from tests.governing import change_charter
 from tests.simulated.chaos.interrupt import say_goodbye

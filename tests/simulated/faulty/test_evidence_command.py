@@ -11,15 +11,15 @@ from msgspec.structs import replace
 
 from benchmarks.memory_network import run_virtual
 from swarm.chain import position
-from swarm.chain.evidence import MAX_FILE_BYTES, ForkProof, decode_evidence
+from swarm.chain.fault_proofs import MAX_FILE_BYTES, ForkProof, decode_evidence
 from swarm.chain.run import Run
 from swarm.charter import files
 from swarm.charter.manifest import Charter
 from swarm.charter.signing import SignedCharter, sign_charter
 from swarm.errors import ProtocolError
 from swarm.net import wire
-from swarm.round.examination import examine_evidence
-from swarm.round.polling import receive_documents
+from swarm.round.checking.examination import examine_evidence
+from swarm.round.monitoring.polling import receive_documents
 from swarm.storage.store import DiskStore
 from swarm.versioning import serialization
 from tests.charters import consortium_charter

@@ -13,13 +13,14 @@ import pytest
 from msgspec.structs import replace
 
 from swarm import events
-from swarm.chain.evidence import Finding
+from swarm.chain.fault_proofs import Finding
 from swarm.chain.records import Record
 from swarm.charter.manifest import Admission, Quorum
 from swarm.net import wire
-from swarm.round import fork_watch, lead
-from swarm.round.examination import examine_evidence
-from swarm.round.lead import Leader
+from swarm.round.attempts import lead
+from swarm.round.attempts.lead import Leader
+from swarm.round.checking.examination import examine_evidence
+from swarm.round.monitoring import fork_watch
 from swarm.round.outcome import AttemptError
 from swarm.sync.state_server import StateServer
 from tests.charters import consortium_charter

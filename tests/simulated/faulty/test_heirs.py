@@ -7,7 +7,7 @@ import pytest
 from swarm import events
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.round.sample_check import RosterMeans
+from swarm.round.checking.sample_check import RosterMeans
 from tests.charters import FOUR_MEMBERS
 from tests.long import lab_after
 from tests.simulated.faulty.scenario import TWO_REGIONS, Layout, running_scenario

@@ -9,7 +9,7 @@ import pytest
 from benchmarks.memory_network import run_virtual
 from swarm import events
 from swarm.errors import StateError
-from swarm.round.deadlines import Phase, scaled_deadlines
+from swarm.round.timing.deadlines import Phase, scaled_deadlines
 from swarm.storage import input_space
 from swarm.storage.chunk_stores import ChunkStores, Kind
 from swarm.storage.placement import IN_FILES

@@ -8,7 +8,7 @@ import pytest
 
 from swarm import events
 from swarm.chain.committee import barred_owners
-from swarm.round.convictions import Convictions
+from swarm.round.checking.convictions import Convictions
 from tests.faulty_owner import faulty_owners
 from tests.simulated.faulty.forgeries import check_slowly, forge_subtly, sample_nothing
 from tests.simulated.faulty.scenario import OPEN, PLAIN, THREE_MEMBERS, Scenario, running_scenario

@@ -23,13 +23,14 @@ from swarm.chain.records import Record, pack_value, value_digest
 from swarm.chain.roster import result_digest
 from swarm.net import wire
 from swarm.reduce.reduction import Reduction
-from swarm.round import follow, joining, lead, service
-from swarm.round.acceptor import Acceptor
+from swarm.round import service
+from swarm.round.attempts import follow, joining, lead
+from swarm.round.attempts.lead import Leader
+from swarm.round.attempts.shared_steps import Candidate
+from swarm.round.checking.verification import Verifier
 from swarm.round.context import Context
-from swarm.round.lead import Leader
 from swarm.round.outcome import AttemptError
-from swarm.round.shared_steps import Candidate
-from swarm.round.verification import Verifier
+from swarm.round.votes.acceptor import Acceptor
 from swarm.storage.tokens import count_tokens, limit_claims
 from tests.charters import CHUNK_ELEMENTS, ROUND_S, founded_charter
 from tests.long import LAB, lab_after

@@ -8,7 +8,7 @@ import pytest
 from swarm.chain.voting import lies
 from swarm.node.training.interface import Update
 from swarm.reduce.secure import group_codes
-from swarm.round.aggregation import Aggregator
+from swarm.round.schemes.aggregation import Aggregator
 from swarm.storage.head import Head
 from tests.long import LONG
 from tests.simulated.faulty.forgeries import shift_masked_codes

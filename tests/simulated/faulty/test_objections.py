@@ -11,8 +11,8 @@ from swarm.reduce.mean_limiting import MAX_QUANTISATION_GROWTH, rms_of
 from swarm.reduce.open_sums import ClosedSum
 from swarm.reduce.owner import Owner
 from swarm.reduce.reduction import Reduction
-from swarm.round.verification import Verifier
-from swarm.round.vote_collection import VoteCollection
+from swarm.round.checking.verification import Verifier
+from swarm.round.votes.vote_collection import VoteCollection
 from tests.charters import CHUNK_ELEMENTS
 from tests.simulated.faulty.forgeries import is_faulty_owner, skip_own_checks
 from tests.simulated.faulty.scenario import PLAIN, Scenario, running_scenario

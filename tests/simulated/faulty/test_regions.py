@@ -18,7 +18,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.legacy.ungrouped_sums.sums import UngroupedOpenSums
 from swarm.net import wire
 from swarm.reduce.open_sums import OpenSums
-from swarm.round.convictions import Convictions
+from swarm.round.checking.convictions import Convictions
 from tests.long import LAB
 from tests.simulated.faulty.forgeries import forge_subtly, sample_nothing, skip_own_checks
 from tests.simulated.faulty.scenario import TWO_REGIONS, Layout, Scenario, running_scenario

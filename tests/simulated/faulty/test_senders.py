@@ -14,7 +14,7 @@ from swarm.chain.roster import Roster
 from swarm.reduce import exchange
 from swarm.reduce.owner import Owner
 from swarm.reduce.secure.driver import SecureSumDriver
-from swarm.round import follow
+from swarm.round.attempts import follow
 from swarm.round.context import Context
 from tests.long import LAB
 from tests.simulated.faulty.forgeries import is_faulty_owner, shift_masked_codes

@@ -10,7 +10,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.reduce import owner
 from swarm.reduce.owner import Owner
-from swarm.round import lead
+from swarm.round.attempts import lead
 from tests.simulated.faulty.forgeries import is_faulty_owner
 from tests.simulated.faulty.scenario import PLAIN, THREE_MEMBERS, Scenario, running_scenario
 from tests.simulated.swarm_helpers import id_of, in_virtual_time, round_context

@@ -7,8 +7,8 @@ import pytest
 
 from swarm import events
 from swarm.net import wire
-from swarm.round.followers import FollowerConnection
-from swarm.round.leader_connection import LeaderConnection
+from swarm.round.attempts.followers import FollowerConnection
+from swarm.round.attempts.leader_connection import LeaderConnection
 from tests.charters import ROUND_S
 from tests.governing import make_revocation
 from tests.simulated.chaos.interrupt import say_goodbye

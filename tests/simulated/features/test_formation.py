@@ -15,8 +15,8 @@ from swarm import events
 from swarm.compat.charters import ONE_PROTOCOL
 from swarm.net import wire
 from swarm.node.discovery.announcements import ANNOUNCEMENT_LIFETIME_S, MAX_CLOCK_SKEW_S
-from swarm.round.deadlines import Phase
-from swarm.round.joining import make_signed_join
+from swarm.round.attempts.joining import make_signed_join
+from swarm.round.timing.deadlines import Phase
 from tests.charters import consortium_charter
 from tests.long import LONG, lab_after
 from tests.simulated.swarm_helpers import (

@@ -18,7 +18,7 @@ from swarm.chain.run import Run
 from swarm.charter.manifest import Charter, Quorum
 from swarm.charter.needs import with_needs
 from swarm.errors import ProtocolError
-from swarm.round.followers import group_by_address
+from swarm.round.attempts.followers import group_by_address
 from tests.simulated.features.helpers import small_public_charter
 from tests.simulated.swarm_helpers import ROUND_S, finish_and_check, run_more_rounds, start_timed_run, voting_peers
 from tests.unit.chain.committee_rosters import roster_with_traits

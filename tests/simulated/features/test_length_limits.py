@@ -116,7 +116,7 @@ def test_only_consecutive_rounds_of_useless_updates_cause_a_warning(monkeypatch:
     def useful_contributors(roster: Roster, _: object) -> set[PeerId]:
         return set() if roster.round in useless_rounds else set(roster.peers)
 
-    monkeypatch.setattr("swarm.round.checks.useful_contributors", useful_contributors)
+    monkeypatch.setattr("swarm.round.checking.checks.useful_contributors", useful_contributors)
 
     async def main() -> None:
         fleet = Fleet(ModelFreeLearner(ELEMENTS), 2 * CHUNK_ELEMENTS, warmup_steps=0, servers=1, round_s=SHORT_ROUND_S)

@@ -17,8 +17,8 @@ from swarm.node.discovery.server_book import ServerBook
 from swarm.node.discovery.server_watch import ADVISE_AFTER_S, ServerWatch
 from swarm.node.finish_notices import FinishNotices
 from swarm.node.finish_watch import FinishWatch
-from swarm.round import handover
-from swarm.round.polling import receive_documents
+from swarm.round.monitoring.polling import receive_documents
+from swarm.round.timing import handover
 from swarm.versioning.serialization import CURRENT_RELEASE
 from tests.simulated.features.commands import run_finish
 from tests.simulated.features.helpers import (

@@ -15,7 +15,7 @@ from swarm.errors import CharterError, PassportError
 from swarm.node.discovery.presence import ANNOUNCE_EVERY_S
 from swarm.node.membership import OVERTIME_S
 from swarm.round.local_peer import VOLUNTEER_S
-from swarm.round.polling import receive_documents
+from swarm.round.monitoring.polling import receive_documents
 from tests.governing import change_charter, make_amendment, make_revocation
 from tests.simulated.features.helpers import SHORT_ROUND_S, small_public_charter
 from tests.simulated.swarm_helpers import (

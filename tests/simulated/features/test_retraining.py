@@ -30,7 +30,7 @@ from swarm.node.finish_notices import FinishNotices
 from swarm.node.finish_watch import FinishWatch
 from swarm.node.retraining import wait_for_retraining
 from swarm.observer.steering import Steering
-from swarm.round import handover
+from swarm.round.timing import handover
 from tests.charters import consortium_charter
 from tests.governing import change_charter
 from tests.legacy_charters import charter_of_0_10

@@ -23,8 +23,8 @@ from swarm.node.training.interface import Update
 from swarm.node.training.update_states import TAKEN_BACK
 from swarm.observer.model_download import ModelDownload
 from swarm.observer.rollback import GoneError
-from swarm.round.acceptor import Acceptor
-from swarm.round.polling import receive_documents
+from swarm.round.monitoring.polling import receive_documents
+from swarm.round.votes.acceptor import Acceptor
 from swarm.storage.head import Head
 from swarm.storage.history import bytes_needed_to_vote
 from swarm.storage.restorer import Restorer
@@ -475,7 +475,7 @@ def test_small_budget_keeps_hourly_checkpoints_and_the_last_before_damage(monkey
 
     score_age = 0
     monkeypatch.setattr("swarm.storage.checkpoint_ranking.HOUR_S", 2 * SHORT_ROUND_S)
-    monkeypatch.setattr("swarm.round.joining._held_out", lambda ctx, _: (loss_at(ctx.head.round), score_age))
+    monkeypatch.setattr("swarm.round.attempts.joining._held_out", lambda ctx, _: (loss_at(ctx.head.round), score_age))
 
     async def main() -> None:
         sim = Simulation(small_public_charter())

@@ -18,8 +18,8 @@ from swarm.charter import epochs
 from swarm.clock import monotonic_s
 from swarm.errors import CharterError, PassportError, StateError, UsageError
 from swarm.observer.steering import ConflictError
-from swarm.round import handover
-from swarm.round.polling import receive_documents
+from swarm.round.monitoring.polling import receive_documents
+from swarm.round.timing import handover
 from tests.charters import consortium_charter
 from tests.governing import change_charter, make_amendment
 from tests.long import LAB, LONG

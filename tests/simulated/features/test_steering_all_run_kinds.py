@@ -24,7 +24,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.node.training.interface import Update
 from swarm.observer.rollback import GoneError
-from swarm.round.joining import make_signed_join
+from swarm.round.attempts.joining import make_signed_join
 from swarm.storage.head import Head
 from swarm.storage.store import Store
 from swarm.storage.stored_chain import load_restarts
@@ -451,7 +451,7 @@ def test_a_join_of_an_earlier_release_is_told_to_upgrade() -> None:
         sim = await start_members(legacy_charter(genesis=3, elements=ONE_CHUNK))
         await sim.until_round(1)
         ctx = round_context(sim, 0)
-        with patch("swarm.round.joining.stated_release", lambda charter: ""):
+        with patch("swarm.round.attempts.joining.stated_release", lambda charter: ""):
             old_join = wire.JoinRound(make_signed_join(ctx, ctx.ballot(1), offer=None))
 
         with pytest.raises(ProtocolError, match="upgrade this machine"):

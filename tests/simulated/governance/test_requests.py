@@ -19,7 +19,7 @@ from swarm.charter import epochs, proposal
 from swarm.charter import restart as restarts
 from swarm.errors import ProtocolError
 from swarm.net import wire
-from swarm.round.polling import receive_documents
+from swarm.round.monitoring.polling import receive_documents
 from tests.charters import founded_charter, shrink_charter
 from tests.governing import change_charter, make_amendment
 from tests.simulated.consortium import Consortium, Decisions, start_consortium

@@ -14,11 +14,11 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from benchmarks.memory_network import run_virtual
-from swarm.chain.evidence import ForgedMeanProof, Proof, UnsignedResultProof, encode_evidence
+from swarm.chain.fault_proofs import ForgedMeanProof, Proof, UnsignedResultProof, encode_evidence
 from swarm.chain.records import Value, value_digest
 from swarm.errors import ProtocolError
 from swarm.net import wire
-from swarm.round.examination import examine_evidence
+from swarm.round.checking.examination import examine_evidence
 from swarm.vector.digest import chunk_digest
 from swarm.versioning import serialization
 from tests.long import example_count

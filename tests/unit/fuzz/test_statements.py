@@ -20,8 +20,8 @@ from swarm.chain.run import Run
 from swarm.errors import ProtocolError
 from swarm.net import wire
 from swarm.node.discovery.announcements import MAX_CLOCK_SKEW_S, read_announcement
-from swarm.round.acceptor import Acceptor, AcceptorState
-from swarm.round.witness import Witness
+from swarm.round.votes.acceptor import Acceptor, AcceptorState
+from swarm.round.votes.witness import Witness
 from swarm.storage.memory_store import MemoryStore
 from swarm.storage.stored_chain import StoredChain
 from tests.long import example_count

@@ -15,7 +15,7 @@ from swarm import events
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.node import restore_recovery
-from swarm.node.reporting.evidence import EvidenceExchange
+from swarm.node.reporting.ledger_exchange import EvidenceExchange
 from swarm.node.restore_recovery import RestoreRecovery
 from swarm.round.context import Context
 from swarm.sovereignty.gaps import Gap

@@ -8,8 +8,8 @@ from swarm.chain.run import Run
 from swarm.net import wire
 from swarm.reduce.inspector import Inspector
 from swarm.reduce.plan import ReducePlan
+from swarm.round.checking.suspects import Suspects
 from swarm.round.schemes.factory import summing_scheme
-from swarm.round.suspects import Suspects
 from tests.legacy_charters import legacy_charter, with_timed_rounds
 from tests.simulation import peer_identity
 

@@ -23,7 +23,7 @@ from swarm.reduce.inspector import WrongMeanError, stated_length
 from swarm.reduce.open_sums import ClosedSum
 from swarm.reduce.plan import ReducePlan
 from swarm.reduce.shares import OwnerLimits
-from swarm.round.suspects import Suspects
+from swarm.round.checking.suspects import Suspects
 from tests.legacy_charters import legacy_charter
 from tests.unit.reduce.inspectors import (
     ALL_CONTRIBUTORS,

@@ -17,7 +17,7 @@ from swarm.net import wire
 from swarm.reduce.link_claims import LinkClaimLimits
 from swarm.reduce.plan import ReducePlan
 from swarm.reduce.shares import OwnerLimits
-from swarm.round.deadlines import reduce_limit_s
+from swarm.round.timing.deadlines import reduce_limit_s
 from tests.charters import founded_charter
 from tests.long import example_count
 

@@ -37,8 +37,8 @@ from swarm.reduce.recomputation import Recomputation, UnverifiableError
 from swarm.reduce.reduction import PlainSums
 from swarm.reduce.secure.driver import Secrets, SecureSumDriver
 from swarm.round.outcome import Offer
-from swarm.round.residual import settle_residual
 from swarm.round.schemes.factory import summing_scheme
+from swarm.round.schemes.residual import settle_residual
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
 from swarm.vector.chunk_store import ChunkStore

@@ -16,7 +16,7 @@ from benchmarks.memory_network import run_virtual
 from swarm.errors import StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net.wire import Accepted, Ballot
-from swarm.round.acceptor import Acceptor
+from swarm.round.votes.acceptor import Acceptor
 from swarm.storage.memory_store import MemoryStore
 from tests.long import example_count
 

@@ -13,7 +13,7 @@ import pytest
 from benchmarks.memory_network import run_virtual
 from swarm.identity.peer_id import PeerId
 from swarm.net.wire import Ballot, Sealed
-from swarm.round.acceptor import Acceptor, AcceptorState, accept, endorse, promise
+from swarm.round.votes.acceptor import Acceptor, AcceptorState, accept, endorse, promise
 from swarm.storage.memory_store import MemoryStore
 
 ROUND = 1

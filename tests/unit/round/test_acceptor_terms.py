@@ -7,7 +7,7 @@ newest round and the one before. `promise` and `accept` return its new state, or
 from benchmarks.memory_network import run_virtual
 from swarm.identity.peer_id import PeerId
 from swarm.net.wire import Accepted, Ballot
-from swarm.round.acceptor import Acceptor, AcceptorState, accept, promise
+from swarm.round.votes.acceptor import Acceptor, AcceptorState, accept, promise
 from swarm.storage.memory_store import MemoryStore
 
 LEADER = PeerId("leader")

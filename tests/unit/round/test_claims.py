@@ -4,7 +4,7 @@ import random
 
 from swarm.chain.voter_set import VoterSet
 from swarm.identity.peer_id import PeerId
-from swarm.round.claims import Claims
+from swarm.round.timing.claims import Claims
 
 PEERS = tuple(PeerId(f"p{number}") for number in range(7))
 FOUR_VOTERS = VoterSet(frozenset(PEERS[:4]), frozenset(), max_faults=1)

@@ -14,7 +14,7 @@ from swarm.chain.roster import Roster
 from swarm.chain.run import Run
 from swarm.charter.manifest import MEASURED_DEADLINES, Deadlines
 from swarm.reduce.plan import ReducePlan
-from swarm.round.deadlines import HEADROOM, Phase, reduce_limit_s, scaled_deadlines
+from swarm.round.timing.deadlines import HEADROOM, Phase, reduce_limit_s, scaled_deadlines
 from tests.legacy_charters import legacy_charter
 from tests.unit.reduce.rosters import MBIT, roster_in_regions
 

@@ -4,7 +4,7 @@ import pytest
 
 from swarm.chain.voter_set import VoterSet
 from swarm.identity.peer_id import PeerId
-from swarm.round.waiting import omits_updates
+from swarm.round.timing.waiting import omits_updates
 
 RUN_ID = "run"
 ROUND = 3

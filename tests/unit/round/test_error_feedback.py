@@ -20,7 +20,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.reduce.plan import ReducePlan
 from swarm.round.outcome import Offer
-from swarm.round.residual import settle_residual
+from swarm.round.schemes.residual import settle_residual
 from swarm.vector.stored import Int8Chunks
 from tests.long import example_count
 from tests.unit.round.hand_reduction import (

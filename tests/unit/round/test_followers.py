@@ -7,7 +7,7 @@ long to wait for late peers, and starts that wait once enough voting peers have 
 from swarm.chain.participant import Participant
 from swarm.chain.run import Run
 from swarm.net import wire
-from swarm.round.followers import FollowerConnection, Followers
+from swarm.round.attempts.followers import FollowerConnection, Followers
 from tests.simulation import peer_identity
 from tests.unit.chain.samples import initial_head, make_join, small_charter
 

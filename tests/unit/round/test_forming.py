@@ -15,8 +15,8 @@ from hypothesis import strategies as st
 from swarm.chain.voter_set import VoterSet
 from swarm.charter.manifest import Deadlines
 from swarm.identity.peer_id import PeerId
-from swarm.round.deadlines import AdaptiveDeadlines, Phase, deadline_s
-from swarm.round.forming import may_close
+from swarm.round.attempts.forming import may_close
+from swarm.round.timing.deadlines import AdaptiveDeadlines, Phase, deadline_s
 
 RULE = Deadlines(floor_s=2.0, ceiling_s=60.0, mad_factor=6.0)
 PEERS = [PeerId(name) for name in "abcdefg"]

@@ -9,7 +9,7 @@ from collections import Counter
 import pytest
 
 from swarm.identity.peer_id import PeerId
-from swarm.round.broadcast import FAN_OUT, MAX_HOLDERS, holders_for
+from swarm.round.attempts.broadcast import FAN_OUT, MAX_HOLDERS, holders_for
 
 LEADER = PeerId("leader")
 

@@ -5,7 +5,7 @@ from unittest.mock import Mock
 
 from benchmarks.memory_network import run_virtual
 from swarm.identity.peer_id import PeerId
-from swarm.round.frame_cache import FrameCache
+from swarm.round.attempts.frame_cache import FrameCache
 
 
 def test_fetch_with_a_tiny_wait_lets_time_pass_and_ends() -> None:

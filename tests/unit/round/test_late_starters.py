@@ -8,9 +8,9 @@ from swarm.chain.run import Run
 from swarm.chain.voter_set import VoterSet
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.round.deadlines import HEADROOM
-from swarm.round.due import AfterSteps
-from swarm.round.followers import Followers
+from swarm.round.attempts.followers import Followers
+from swarm.round.timing.deadlines import HEADROOM
+from swarm.round.timing.due import AfterSteps
 from tests.charters import consortium_charter
 from tests.governing import change_charter
 from tests.simulated.swarm_helpers import in_virtual_time

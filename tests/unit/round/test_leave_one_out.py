@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from swarm.reduce.grouping import Grouping, divide_roster
-from swarm.round.leave_one_out import LeaveOneOut
+from swarm.round.schemes.leave_one_out import LeaveOneOut
 from tests.unit.reduce.secure.rosters import grouped_run, numbered_members, roster_of
 
 RUN = grouped_run()

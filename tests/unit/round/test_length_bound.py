@@ -6,8 +6,8 @@ from collections.abc import Sequence
 import numpy as np
 import pytest
 
-from swarm.round.length_bound import check_mean_length
 from swarm.round.outcome import AttemptError, Offer
+from swarm.round.schemes.length_bound import check_mean_length
 from tests.unit.reduce.secure.rosters import grouped_run, numbered_members, roster_of, with_entry
 
 RUN = grouped_run(4)

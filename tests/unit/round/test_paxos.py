@@ -29,7 +29,7 @@ from swarm.chain.voting.crashes import ToleratesCrashes
 from swarm.chain.voting.rule import highest
 from swarm.identity.peer_id import PeerId
 from swarm.net.wire import Accepted, Ballot
-from swarm.round.acceptor import AcceptorState, accept, promise
+from swarm.round.votes.acceptor import AcceptorState, accept, promise
 from tests.long import example_count
 
 ROUND = 1

@@ -5,7 +5,7 @@ import math
 import numpy as np
 import pytest
 
-from swarm.round.scorer import judge
+from swarm.round.votes.scorer import judge
 
 TOLERANCE_PERCENT = 1.0
 TEXTS = 16

@@ -6,7 +6,7 @@ Peers publish announcements of their round and phase in the DHT, and renew them 
 from msgspec.structs import replace
 
 from swarm.net import wire
-from swarm.round.due import RENEWED_WITHIN_S, StillTraining
+from swarm.round.timing.due import RENEWED_WITHIN_S, StillTraining
 
 PEERS = {"a", "b", "c"}
 ROUND = 3

@@ -6,8 +6,8 @@ from swarm.chain.participant import Participant
 from swarm.chain.roster import Roster
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
+from swarm.round.checking.undelivered import Backoff, find_undelivered
 from swarm.round.open_round import OpenRound
-from swarm.round.undelivered import Backoff, find_undelivered
 
 PEERS = [PeerId(f"p{index}") for index in range(6)]
 PARTICIPANTS = tuple(Participant(peer, peer, "", contributes=True, dialable=True, tokens=1) for peer in PEERS)

@@ -13,9 +13,9 @@ import pytest
 from swarm.chain.run import Run
 from swarm.errors import ProtocolError
 from swarm.net import wire
-from swarm.round import witness_client
-from swarm.round.acceptor import Acceptor, AcceptorState
-from swarm.round.witness import Elsewhere, Witness
+from swarm.round.votes import witness_client
+from swarm.round.votes.acceptor import Acceptor, AcceptorState
+from swarm.round.votes.witness import Elsewhere, Witness
 from swarm.storage.memory_store import MemoryStore
 from swarm.storage.stored_chain import StoredChain
 from tests.simulation import peer_identity

@@ -9,7 +9,7 @@ import pytest
 
 from swarm import events
 from swarm.errors import StateError
-from swarm.round.halting import Halting, HaltMarker
+from swarm.round.monitoring.halting import Halting, HaltMarker
 from swarm.storage import evidence_folder
 from swarm.storage.memory_store import MemoryStore
 from swarm.storage.store import DiskStore, Store

@@ -13,7 +13,7 @@ from swarm.chain.run import Run
 from swarm.clock import monotonic_s
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
-from swarm.round.shared_steps import collect_results
+from swarm.round.attempts.shared_steps import collect_results
 from swarm.storage.chunk_stores import ChunkStores
 from swarm.storage.memory_store import MemoryStore
 from swarm.storage.placement import IN_FILES

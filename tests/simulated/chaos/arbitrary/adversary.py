@@ -24,11 +24,11 @@ from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.transport import StreamHandler, StreamLostError
-from swarm.round.acceptor import AcceptorState
+from swarm.round.attempts.lead import Leader
+from swarm.round.attempts.shared_steps import Candidate
 from swarm.round.context import Context
-from swarm.round.lead import Leader
 from swarm.round.local_peer import LocalPeer
-from swarm.round.shared_steps import Candidate
+from swarm.round.votes.acceptor import AcceptorState
 from tests.faulty_owner import OwnerFault, faulty_owners
 from tests.simulated.chaos.arbitrary.documents import DocumentForger
 from tests.simulated.chaos.arbitrary.moods import Action, Lie, Mood

@@ -17,8 +17,8 @@ from swarm.net import wire
 from swarm.reduce.secure.driver import SecureSumDriver, Statement
 from swarm.reduce.secure.parts import MaskedParts
 from swarm.reduce.secure.sums import MaskedLane
-from swarm.round.aggregation import Aggregator
 from swarm.round.outcome import Offer
+from swarm.round.schemes.aggregation import Aggregator
 from swarm.vector.masks import KEY_BYTES, SEED_BYTES
 from swarm.vector.secure_codes import Codes
 from tests.simulated.chaos.arbitrary.moods import SumLie

@@ -17,7 +17,7 @@ from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.transport import StreamLostError
-from swarm.round.followers import HEARTBEAT_S
+from swarm.round.attempts.followers import HEARTBEAT_S
 from tests.simulated.chaos.arbitrary.moods import Action, Lie, Mood, Rule
 from tests.simulated.chaos.arbitrary.mutations import Mutator, decode_any
 from tests.simulated.swarm_helpers import frame_kind

@@ -17,7 +17,7 @@ from pathlib import Path
 import msgspec
 import numpy as np
 
-from swarm.round.acceptor import AcceptorState
+from swarm.round.votes.acceptor import AcceptorState
 from swarm.versioning import serialization
 from tests.archives import DATA_FILTER
 from tests.extensions import CAN_COMPILE, compile_into

@@ -22,9 +22,9 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.reduce.exact_mean import data_digest
 from swarm.reduce.secure.driver import SecureSumDriver
-from swarm.round.examination import examine_evidence
-from swarm.round.masking import Masking
+from swarm.round.checking.examination import examine_evidence
 from swarm.round.outcome import Offer
+from swarm.round.schemes.masking import Masking
 from tests.simulated.chaos import invariants
 from tests.simulated.chaos.arbitrary.mutations import decode_any
 from tests.simulated.chaos.invariants import Vote

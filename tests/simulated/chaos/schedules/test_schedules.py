@@ -10,7 +10,7 @@ from dataclasses import replace
 import pytest
 
 from swarm.net import wire
-from swarm.round import acceptor
+from swarm.round.votes import acceptor
 from tests.charters import FOUR_MEMBERS, founded_charter, shrink_charter
 from tests.governing import change_charter
 from tests.long import LAB, LONG

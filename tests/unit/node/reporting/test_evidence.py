@@ -26,7 +26,7 @@ from swarm.net import wire
 from swarm.net.audited import AuditedStream, AuditedTransport
 from swarm.net.calls import Caller
 from swarm.net.server import Server
-from swarm.node.reporting.evidence import EvidenceExchange
+from swarm.node.reporting.ledger_exchange import EvidenceExchange
 from swarm.sovereignty import heads, statements
 from swarm.sovereignty.auditing.audit import audit
 from swarm.sovereignty.auditing.reconcile import reconcile

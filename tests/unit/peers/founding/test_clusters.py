@@ -25,7 +25,7 @@ from swarm.charter.manifest import Charter, Region
 from swarm.charter.rules import MAX_CHUNKS, MAX_PARAMETERS, check_charter
 from swarm.errors import CharterError
 from swarm.net import wire
-from swarm.round.deadlines import Phase, scaled_deadlines
+from swarm.round.timing.deadlines import Phase, scaled_deadlines
 from swarm.vector.digest import LEAF_BYTES
 from tests.unit.peers.founding.charters import RUN_DAYS, make_home_run_charter
 

@@ -36,9 +36,9 @@ from swarm.reduce.secure.outboxes import Outbox, Statement
 from swarm.reduce.secure.peer_state import SecurePeerState
 from swarm.reduce.secure.phases import Code
 from swarm.round.local_peer import LocalPeer
-from swarm.round.masking import Masking
 from swarm.round.outcome import Offer
 from swarm.round.schemes.factory import summing_scheme
+from swarm.round.schemes.masking import Masking
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
 from swarm.storage.memory_store import MemoryStore

@@ -23,9 +23,9 @@ from swarm.reduce.secure import driver as driver_module
 from swarm.reduce.secure import phases
 from swarm.reduce.secure.driver import Secrets, SecureSumDriver
 from swarm.reduce.secure.peer_state import SecurePeerState
-from swarm.round.masking import Masking
 from swarm.round.outcome import Offer
 from swarm.round.schemes.factory import summing_scheme
+from swarm.round.schemes.masking import Masking
 from swarm.sovereignty.permit import Permit
 from swarm.vector import masks
 from swarm.vector.chunk_store import ChunkStore

@@ -160,7 +160,9 @@ async def simulate_until_aborted(charter: Charter) -> AbortedRound:
 def test_leader_does_not_announce_a_roster_with_too_few_members(
     charter: Charter, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("swarm.round.waiting.lacks_trainers", lambda _: False)  # as if announcements were out of date
+    monkeypatch.setattr(
+        "swarm.round.timing.waiting.lacks_trainers", lambda _: False
+    )  # as if announcements were out of date
     genesis = msgspec.structs.replace(charter.genesis, members=("m0", "m1", "m0", "m1"))
     charter = msgspec.structs.replace(charter, members=charter.members[:2], genesis=genesis)
 

@@ -26,9 +26,9 @@ from peers.provenance.statement import Lineage
 from peers.provenance.subjects import STATEMENT_NAME
 from peers.tools.cli.export import final_model
 from peers.tools.cli.run_withdraw import _give_to_stopped_peers
-from peers.tools.lineage.evidence import EVIDENCE_NAME, EvidenceFile
 from peers.tools.lineage.history import read_run
 from peers.tools.lineage.sign import write_statement
+from peers.tools.lineage.withdrawal_evidence import EVIDENCE_NAME, EvidenceFile
 from swarm import events
 from swarm.chain.position import stored_end
 from swarm.charter import epochs
