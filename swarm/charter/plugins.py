@@ -42,7 +42,7 @@ def find_codec(name: str) -> CodecPlugin:
 
 def find_outer(name: str) -> OuterPlugin:
     """Return the installed outer optimizer that a founder has named, or raise `UsageError` with the choices."""
-    _require_choice("--outer", name, OUTER_GROUP, ())
+    _require_choice("--outer", name, OUTER_GROUP, ("nesterov", "adamw"))
     return _create(OUTER_GROUP, name, OuterPlugin)
 
 
@@ -50,8 +50,7 @@ def _require_choice(option: str, name: str, group: str, built_in: tuple[str, ...
     installed = sorted(entry_points(group=group).names)
     if name not in installed:
         choices = ", ".join((*built_in, *installed))
-        remedy = f"install its package, or choose one of {choices}" if choices else "install its package"
-        raise UsageError(f"{option} {name} is no installed plug-in: {remedy}")
+        raise UsageError(f"{option} {name} is no installed plug-in: install its package, or choose one of {choices}")
 
 
 def pin_codec(codec: CodecPlugin) -> PinnedCodec:
