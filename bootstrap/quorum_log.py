@@ -38,7 +38,7 @@ class QuorumLog:
             warning = _MAY_BE_LOST if self._has_seen_rounds and is_anybody_missing else ""
         else:
             online = {entry.peer for entry in announcements if entry.phase != "leaving"}
-            warning = "" if voter_set.may_close(online) else _LOST
+            warning = "" if voter_set.rule.may_close(online) else _LOST
 
         if warning and warning != self._warning:
             self._log(warning)

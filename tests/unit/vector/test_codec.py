@@ -327,7 +327,7 @@ def test_make_codec_refuses_bad_arguments() -> None:
 
 
 def test_every_codec_a_charter_can_name_can_be_made_and_is_tested_here() -> None:
-    names = set(get_args(get_type_hints(Reduce)["codec"]))
+    names = set(get_args(get_type_hints(Reduce)["codec"])) - {"plugin"}  # which stands for an installed codec
 
     assert {make_codec(name, 128).name for name in names} == names
     assert {codec.name for codec in CODECS} == names
