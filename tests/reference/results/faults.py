@@ -25,15 +25,19 @@ def schedules() -> Rows:
     A run has recovered when two new rounds have honest updates, and every honest peer has taken part. Deadlines have a
     ceiling of 3 or 10 s instead of 60 s, so real recoveries take longer.
     """
+    yield from _rows_by_family(_SCHEDULES)
+    yield Source(_SCHEDULES)
+
+
+def _rows_by_family(result_file: str) -> Rows:
     yield "kind of run", "schedules passed", "rounds", "median recovery, s", "longest, s"
-    families = read(_SCHEDULES)["families"]
+    families = read(result_file)["families"]
     for family, name in _RUN_BY_FAMILY.items():
         if family in families:
             figures = families[family]
             median_s = figures["recovery_s"]["middle"]
             longest_s = figures["recovery_s"]["most"]
             yield name, f"{figures['passed']:,}", f"{figures['rounds']:,}", f"{median_s:.1f}", f"{longest_s:.0f}"
-    yield Source(_SCHEDULES)
 
 
 @table("Outcomes of the random faults", "Simulated")
@@ -50,6 +54,18 @@ def schedule_outcomes() -> Rows:
         yield f"commands completed: {command}", f"{count:,}"
     yield "commands that failed or timed out", f"{sum(run.get('failed_commands', {}).values()):,}"
     yield Source(_SCHEDULES)
+
+
+@table("Arbitrary governance documents", "Simulated")
+def arbitrary_documents() -> Rows:
+    """These schedules have the same faults and checks in consortia of four or more. In each, one member also sends
+    arbitrary amendments, revocations and key changes to arbitrary peers.
+    """
+    name = "faults/governance.json"
+    yield from _rows_by_family(name)
+    run = read(name)
+    yield f"{len(run['failed'])} of {run['seeds']:,} schedules failed."
+    yield Source(name)
 
 
 @table("Model checking", "Measured")
