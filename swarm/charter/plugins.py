@@ -166,7 +166,7 @@ def _create(group: str, name: str, base: type[_Plugin]) -> _Plugin:
         except (ImportError, PermissionError) as error:
             raise PluginError(
                 f"the plug-in {name} cannot be imported ({first_line(error)}): install it and its dependencies into "
-                "Tapestry's environment, without --editable, because a peer's node may read no other folders"
+                "Tapestry's environment, and not as editable packages, because a peer's node may read no other folders"
             ) from error
         if not issubclass(plugin_class, base):
             raise TypeError(f"{entry_point.value} is no subclass of swarm.{base.__name__}")
