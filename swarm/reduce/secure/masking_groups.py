@@ -67,7 +67,7 @@ def form_masking_groups(run: Run, roster: Roster, plan: ReducePlan, ranges_K: Ve
 def usable_groups(
     run: Run, roster: Roster, groups: list[frozenset[int]], min_members: int, codes_type: type[GroupCodes]
 ) -> tuple[frozenset[int], ...]:
-    """Of some groups with at least `min_members` members, return in order those whose sums may leave their regions.
+    """Return in order those groups whose sums may leave their regions. Each must have `min_members` members.
 
     Raises:
         ProtocolError: None is left, or the weighted sum of a group could overflow.
