@@ -13,10 +13,11 @@ from functools import cached_property
 from statistics import median_low
 from typing import NamedTuple
 
-from swarm.chain.roster import Roster, reference_tokens_of
+from swarm.chain.roster import Roster, median_votes_of, reference_tokens_of
 from swarm.chain.run import Run
 from swarm.chain.token_limit import limit_round_tokens
 from swarm.charter.manifest import WARM_UP_SHARE
+from swarm.compat.charters import breaks_tied_claims
 
 _MAX_TIMES_MEDIAN_CLAIM = 64
 """Peers merely claim their tokens, so a claim counts for at most this many times the median claim."""
@@ -100,10 +101,30 @@ class RoundEffort:
 
     @cached_property
     def _max_credible_claim(self) -> int:
-        """The most tokens that count towards a reach. With bounded claims, no peer can widen a limit by its own."""
+        """The most tokens that count towards a reach. With bounded claims, that is the median claim."""
         if not self._run.bounds_claims:
             return self._max_claim
-        return reference_tokens_of(self._run, self._roster.participants)
+        low_median = reference_tokens_of(self._run, self._roster.participants)
+        if not breaks_tied_claims(self._run.charter):
+            return low_median
+        return max(low_median, min(self._break_tie(low_median), self._max_claim))
+
+    def _break_tie(self, low_median: int) -> int:
+        """Return the next claim above the low median if the faster trainers have half the votes and most of the weight.
+
+        Otherwise return the low median. The guards break a tie in the same way (`median_by_votes`), so they pass the
+        long updates of a GPU beside a laptop, and the limit on the mean must allow for those. Votes and weights have
+        the same caps, so a party that can win this tie alone could also set the median with one more peer.
+        """
+        roster = self._roster
+        claims = {index: entry.tokens for index, entry in enumerate(roster.participants) if entry.contributes}
+        trainers = [index for index, claim in claims.items() if claim]
+        votes = dict(zip(trainers, median_votes_of(self._run, roster.participants, trainers), strict=True))
+        faster = [index for index in trainers if claims[index] > low_median]
+
+        is_tied = 2 * sum(votes[index] for index in faster) == sum(votes.values())
+        is_heavier = 2 * sum(roster.weights[index] for index in faster) > sum(roster.weights)
+        return min(claims[index] for index in faster) if is_tied and is_heavier else low_median
 
     @cached_property
     def _max_claim(self) -> int:

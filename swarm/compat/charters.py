@@ -145,6 +145,14 @@ def expert_dimensions(training: Training) -> int:
     return 3 if training.round_seconds else 2
 
 
+def breaks_tied_claims(charter: Charter) -> bool:
+    """Return whether weight breaks a tie for the median claim, which changes a record's summary of lengths.
+
+    Release 0.11 always takes the lower claim, and would refuse such a record.
+    """
+    return not _admits_releases_before(charter, ORDERED_LOG_RELEASE)
+
+
 def max_inner_lr(training: Training) -> float:
     """Return an honest peer's highest learning rate. Without `round_seconds`, users' own loops may have any rate."""
     return training.inner_lr if training.round_seconds else math.inf

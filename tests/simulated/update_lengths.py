@@ -50,9 +50,6 @@ SERVERS = 3
 FRAGMENTS = 4
 STEP_TOKENS = 32
 INNER_LR = 1e-3
-UNEQUAL_PAIR = "the GPU beside the laptop"
-AFTER_UNEQUAL_PAIR = "the laptop is left alone"
-"""The names of the two phases whose means hold the steps of two very unequal peers."""
 # The trainers' peer numbers.
 LAPTOP = 3
 GPU = 4
@@ -315,8 +312,8 @@ class EventfulRun:
         await self._phase("a laptop warms up, 1 step a round", 2 * FRAGMENTS, steps={LAPTOP: 1})
         await self._phase("a GPU follows in the warm-up, 100 steps", FRAGMENTS, steps={GPU: 100})
         await self._phase("the laptop again", 4 * FRAGMENTS, steps={LAPTOP: 1})
-        await self._phase(UNEQUAL_PAIR, FRAGMENTS + 1, steps={LAPTOP: 1, GPU: 100})
-        await self._phase(AFTER_UNEQUAL_PAIR, FRAGMENTS, steps={LAPTOP: 1})
+        await self._phase("the GPU beside the laptop", FRAGMENTS + 1, steps={LAPTOP: 1, GPU: 100})
+        await self._phase("the laptop is left alone", FRAGMENTS, steps={LAPTOP: 1})
 
         crowd = _crowd_of(self.crowd, steps=2)
         behind_nat = [number for number in crowd if number % 5 > 1]

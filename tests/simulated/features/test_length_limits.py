@@ -37,10 +37,8 @@ from tests.simulated.features.helpers import (
 )
 from tests.simulated.swarm_helpers import counted_peers, finish_and_check, round_context
 from tests.simulated.update_lengths import (
-    AFTER_UNEQUAL_PAIR,
     FRAGMENTS,
     INNER_LR,
-    UNEQUAL_PAIR,
     EventfulRun,
     Fleet,
     ModelFreeLearner,
@@ -52,7 +50,6 @@ ELEMENTS = 4096
 CHUNK_ELEMENTS = 256
 STEPS = 8
 """The inner steps of each trainer in a round."""
-UNEQUAL_PHASES = (UNEQUAL_PAIR, AFTER_UNEQUAL_PAIR)
 HONEST = range(10, 15)
 BROKEN = range(20, 26)
 FAULTS: dict[str, Callable[[Vector], Vector]] = {
@@ -65,12 +62,11 @@ FAULTS: dict[str, Callable[[Vector], Vector]] = {
 
 
 def assert_never_hindered(phases: Sequence[Phase]) -> None:
-    """Assert that no attempt has failed, and that no mean was refused or, among peers of similar speed, scaled down."""
+    """Assert that no attempt has failed, and that no mean was refused or scaled down."""
     for phase in phases:
         assert not phase.failed_attempts, phase
         assert not phase.refused, phase
-        if phase.name not in UNEQUAL_PHASES:
-            assert not phase.scaled, phase
+        assert not phase.scaled, phase
 
 
 @pytest.fixture(
@@ -90,11 +86,6 @@ def test_an_honest_run_stays_within_the_limits(phases: list[Phase]) -> None:
     assert max(phase.most_counted for phase in phases) == 6
     # The limits are still tight enough to refuse a typical mean that is multiplied by a thousand.
     assert max(phase.refused_from for phase in phases) < 1000
-
-
-@pytest.mark.xfail(reason="bounded claims believe only the slower of two peers", raises=AssertionError)
-def test_means_of_a_gpu_beside_a_laptop_are_not_scaled_down(phases: list[Phase]) -> None:
-    assert not any(phase.scaled for phase in phases if phase.name in UNEQUAL_PHASES)
 
 
 @LAB

@@ -12,12 +12,14 @@ from peers.cli.run.set_ import SetOptions, amend_charter
 from peers.founding.claims import member_cap_percent
 from peers.founding.hyperparameters import DAY_S
 from peers.founding.options import RunOptions
+from swarm.chain.effort import RoundEffort
 from swarm.chain.lengths import Lengths, MeanLimits
 from swarm.chain.participant import Participant
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
 from swarm.chain.token_limit import max_round_tokens
-from swarm.charter.rules import check_charter
+from swarm.charter.manifest import Charter
+from swarm.charter.rules import OPEN_MEMBER, check_charter
 from swarm.errors import CharterError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -121,6 +123,48 @@ def test_a_claim_does_not_widen_the_limits_on_updates_and_means() -> None:
     unbounded = Run(UNBOUNDED_CHARTER)
     assert limits(unbounded, HUGE) > limits(unbounded, 100 * STEP_TOKENS)
     assert limits(RUN, HUGE) == limits(RUN, 100 * STEP_TOKENS)
+
+
+def credible_steps(charter: Charter, claims: Sequence[tuple[str, int]]) -> int:
+    """Return how many steps the limits allow for the first peer's update, given each peer's member and steps."""
+    run = Run(charter).of_round(1)
+    participants = tuple(
+        Participant(PeerId(f"p{index}"), member, "", contributes=True, dialable=True, tokens=steps * STEP_TOKENS)
+        for index, (member, steps) in enumerate(claims)
+    )
+    weights = run.weights([entry.tokens for entry in participants], [entry.member for entry in participants])
+    roster = Roster(1, wire.Ballot(1, PeerId("p0")), participants, weights=weights)
+    effort = RoundEffort(run, roster, min_reach=0.0, earlier_tokens=0)
+    return round(effort.reach_of_update(0) / effort.reach_of(STEP_TOKENS))
+
+
+@pytest.mark.parametrize(
+    ("steps", "credible"),
+    [
+        pytest.param([40, 1], 40, id="a GPU beside a laptop"),
+        pytest.param([HUGE, 1], 64, id="an absurd claim"),
+        pytest.param([HUGE, 40, 1, 1], 40, id="an absurd claim beside a GPU and two laptops"),
+        pytest.param([HUGE, 1, 1], 1, id="no tie"),
+        pytest.param([HUGE, HUGE, 1], HUGE, id="a majority of keys needs no tie"),
+    ],
+)
+def test_weight_breaks_a_tie_for_the_median_claim(steps: list[int], credible: int) -> None:
+    assert credible_steps(OPEN_CHARTER, [(OPEN_MEMBER, count) for count in steps]) == credible
+
+
+@pytest.mark.parametrize("cap_percent", [34, 50])
+@pytest.mark.parametrize("peers", [1, 2, 5])
+@pytest.mark.parametrize("others", [[3], [3, 0], [3, 3], [3, 3, 0], [3, 3, 3]], ids=str)
+def test_a_member_with_a_cap_never_wins_a_tie(cap_percent: int, peers: int, others: list[int]) -> None:
+    charter = change_charter(CHARTER, weights={"cap_percent": cap_percent})
+
+    assert credible_steps(charter, [("a", HUGE)] * peers + list(zip("bcd", others, strict=False))) == 3
+
+
+def test_a_run_that_admits_peers_of_0_11_keeps_the_lower_claim_of_a_tie() -> None:
+    charter = change_charter(OPEN_CHARTER, governance={"ordered_log": False}, needs="0.11")
+
+    assert credible_steps(charter, [(OPEN_MEMBER, 40), (OPEN_MEMBER, 1)]) == 1
 
 
 # --- the other peers' training ----------------------------------------------------------------------------------------
