@@ -90,6 +90,13 @@ def lone_founders_charter(options: RunOptions, parameters: int = PARAMETERS, cor
     return _found(options, parameters, corpora)
 
 
+def masking_groups_of(group_size: int) -> dict[str, int]:
+    """Return the changes to a founded charter's `aggregation` that give its groups this size, or with 0 remove them."""
+    if group_size == 0:
+        return {"group_size": 0, "peers_per_member": 0}
+    return {"group_size": group_size}
+
+
 def needs_without_governance(charter: Charter) -> str:
     """Return the release that a new charter needs for all but its ordered log and opening key, which need 0.12."""
     return with_needs(change_charter(charter, founders={"opening_key": ""}, governance={"ordered_log": False})).needs

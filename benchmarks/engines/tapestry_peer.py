@@ -23,6 +23,7 @@ from benchmarks.allreduce.run import SECURE_CODECS, SECURE_IN_GROUPS
 from benchmarks.workers.interface import WorkerContext
 from peers.founding.claims import with_member_cap
 from peers.founding.faults import USUAL_FAULTS, with_faults
+from peers.founding.masking_groups import with_counted_members
 from swarm import events
 from swarm.chain.run import Run
 from swarm.charter import files, manifest
@@ -260,7 +261,7 @@ def bench_charter(context: WorkerContext, introductions: list[Introduction]) -> 
     )
     if context.plan.codec == SECURE_IN_GROUPS:
         in_groups = replace(charter.aggregation, group_size=MAX_GROUP_SIZE)
-        charter = replace(with_verified_means(charter), aggregation=in_groups)
+        charter = with_counted_members(replace(with_verified_means(charter), aggregation=in_groups))
     return with_needs(charter)
 
 

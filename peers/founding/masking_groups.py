@@ -11,6 +11,24 @@ from swarm.errors import CharterError
 _MIN_RANGE_IN_UPDATES = 2
 """The range covers at least this many times the root mean square of one update. A wider one would clip less, but round
 more coarsely, and a full group has only seven steps on each side of zero."""
+_PEERS_PER_MEMBER = 8
+"""Eight peers leave an eighth of the noise in their member's update, so further ones would gain little. Each of them
+costs everybody in its group another mask."""
+
+
+def with_counted_members(charter: Charter) -> Charter:
+    """Return the charter with secure sums in which every member counts once, however many peers it runs.
+
+    Raises:
+        CharterError: The run has no secure sums in groups.
+    """
+    secure_sum = charter.aggregation
+    if not isinstance(secure_sum, SecureSum):
+        raise CharterError("only secure sums count members, and this run has none: it needs no change")
+    if not secure_sum.group_size:
+        raise CharterError("only secure sums in groups can count members: add --mask-in-groups")
+    peers_per_member = secure_sum.peers_per_member or _PEERS_PER_MEMBER
+    return replace(charter, aggregation=replace(secure_sum, peers_per_member=peers_per_member))
 
 
 def with_masking_groups(charter: Charter, peers: int = 0) -> Charter:

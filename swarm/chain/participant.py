@@ -61,3 +61,5 @@ class Participant:
     """The packed verdicts of the peer's spot checks (`verdicts.py`)."""
     leave_out: str = ""
     """The member that the peer asks secure sums to do without."""
+    is_surplus: bool = False
+    """Whether the join has announced an update, but it is the turn of its member's other peers (`member_turns.py`)."""

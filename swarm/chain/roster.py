@@ -4,9 +4,13 @@ A roster consists of *joins*, the peers' signed requests to take part (`joins.py
 unsigned summaries of joins (`compact_entries.py`). Every peer sorts them by peer id and derives the same weights, so
 that an *index* into the roster means the same peer everywhere. A set of participants, such as the contributors to one
 chunk, travels as a *bitmap* over those indices.
+
+A *party* is what a mean counts as one. That is a member with all its peers if the charter has
+`aggregation.peers_per_member`, and otherwise a single peer.
 """
 
 import hashlib
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -17,6 +21,7 @@ import blake3
 
 from swarm.chain.compact_entries import COMPACT_ENTRY_BYTES, unpack_entries
 from swarm.chain.joins import read_join
+from swarm.chain.member_turns import take_turns
 from swarm.chain.owner_statements import read_statements
 from swarm.chain.participant import Participant
 from swarm.chain.run import Run
@@ -65,6 +70,8 @@ class Roster:
     """The tokens from which the weights follow: those that each peer claims, unless spot checks limit them."""
     envelope: wire.Sealed | None = field(default=None, repr=False)
     """The roster as its leader signed it."""
+    counts_members: bool = False
+    """Whether the parties are members instead of single peers."""
 
     @cached_property
     def index(self) -> dict[PeerId, int]:
@@ -75,6 +82,36 @@ class Roster:
     def peers(self) -> tuple[PeerId, ...]:
         """The peer at each index."""
         return tuple(participant.peer for participant in self.participants)
+
+    @cached_property
+    def parties(self) -> tuple[str, ...]:
+        """The party at each index."""
+        if self.counts_members:
+            return tuple(participant.member for participant in self.participants)
+        return self.peers
+
+    def by_party(self, indices: Iterable[int]) -> list[list[int]]:
+        """Divide these indices into one list for each party among them."""
+        indices_by_party: dict[str, list[int]] = {}
+        for index in indices:
+            indices_by_party.setdefault(self.parties[index], []).append(index)
+        return list(indices_by_party.values())
+
+    def weights_by_party(self, indices: Iterable[int]) -> Counter[str]:
+        """Return the weight that each party has among these indices."""
+        weights = Counter[str]()
+        for index in indices:
+            weights[self.parties[index]] += self.weights[index]
+        return weights
+
+    def parties_with_half_weight(self, indices: Iterable[int]) -> set[str]:
+        """Return the parties that have at least half of their weight among these contributors."""
+        present = self.weights_by_party(indices)
+        return {party for party, weight in present.items() if 2 * weight >= self._party_weights[party]}
+
+    @cached_property
+    def _party_weights(self) -> Counter[str]:
+        return self.weights_by_party(self.contributors(self.update_bitmap))
 
     @cached_property
     def signed(self) -> "Roster":
@@ -107,11 +144,12 @@ class Roster:
 
     @cached_property
     def reduce_s(self) -> float:
-        """The deadline of the all-reduce, which is the median of the deadlines in the joins.
+        """The deadline of the all-reduce, which is the median of the parties' deadlines in their joins.
 
         All peers must use the same one. A peer with a shorter deadline would drop honest peers that wait for others.
         """
-        return median_high(participant.reduce_s for participant in self.participants)
+        parties = self.by_party(range(len(self.participants)))
+        return median_high(max(self.participants[index].reduce_s for index in party) for party in parties)
 
     @cached_property
     def vote_weights(self) -> VoteWeights:
@@ -122,6 +160,10 @@ class Roster:
     def is_contributor(self, peer: PeerId) -> bool:
         """Return whether a peer is in this roster with an update."""
         return peer in self.index and self.participants[self.index[peer]].contributes
+
+    def is_surplus(self, peer: PeerId) -> bool:
+        """Return whether a peer has announced an update that this roster leaves out, as it is not that peer's turn."""
+        return peer in self.index and self.participants[self.index[peer]].is_surplus
 
     def claimed_tokens(self) -> list[int]:
         """Return the tokens that the contributors claim, leaving out those that claim none."""
@@ -166,11 +208,16 @@ class Roster:
 
     def effective_peers(self, bitmaps: Sequence[bytes]) -> tuple[float, ...]:
         """Return how many equally weighted peers each of these means is worth. The outer rate may depend on that."""
-        by_bitmap: dict[bytes, float] = {}
-        for bitmap in set(bitmaps):
-            weights = [self.weights[index] for index in self.contributors(bitmap)]
-            by_bitmap[bitmap] = effective_peers(weights)
+        by_bitmap = {bitmap: self._effective_peers_among(self.contributors(bitmap)) for bitmap in set(bitmaps)}
         return tuple(by_bitmap[bitmap] for bitmap in bitmaps)
+
+    def _effective_peers_among(self, indices: Sequence[int]) -> float:
+        party_weights = list(self.weights_by_party(indices).values())
+        # A member's further peers count only as far as they lower the mean's variance. So if one of n members adds any
+        # number of them, the factor stays below n / (n - 1). It is exactly 1 if every party is a single peer.
+        variance_of_parties = sum(weight**2 for weight in party_weights)
+        variance_of_peers = sum(self.weights[index] ** 2 for index in indices)
+        return effective_peers(party_weights) * (variance_of_parties / max(1, variance_of_peers))
 
     def may_cross(self, indices: Iterable[int], min_members: int) -> bool:
         """Return whether a mean over these participants may go to every region.
@@ -267,6 +314,9 @@ def _read_roster(sealed: wire.Sealed, run: Run, base_digest: bytes) -> Roster:
     if latest_start_s >= earliest_expiry_s:
         raise ProtocolError("a roster with a passport that had expired before another one in it began")
 
+    counts_members = run.charter.peers_per_member > 0
+    if counts_members:
+        participants = take_turns(run, roster.round, participants)
     weighted = [entry for entry in participants if record_format.has_weight(contributes=entry.contributes)]
     if run.charter.weights.audited:
         tokens = credited_tokens(participants)
@@ -290,6 +340,7 @@ def _read_roster(sealed: wire.Sealed, run: Run, base_digest: bytes) -> Roster:
         sites=sites,
         credited_tokens=tokens,
         envelope=sealed,
+        counts_members=counts_members,
     )
 
 

@@ -305,12 +305,12 @@ class Run:
         Raises:
             ValueError: No weights can keep the charter's cap on one member's share.
         """
-        uncapped = uncapped_weights(self.charter, tokens, is_guarded=self.is_guarded)
+        uncapped = uncapped_weights(self.charter, tokens, members, is_guarded=self.is_guarded)
         return capped_weights(uncapped, members, member_cap(self.charter, tokens, members))
 
     def capped(self, tokens: Sequence[int], members: Sequence[str]) -> tuple[str, ...]:
         """Return the sorted members whose weights the cap lowers. `weights` must have accepted the same arguments."""
-        uncapped = uncapped_weights(self.charter, tokens, is_guarded=self.is_guarded)
+        uncapped = uncapped_weights(self.charter, tokens, members, is_guarded=self.is_guarded)
         return capped_members(uncapped, members, member_cap(self.charter, tokens, members))
 
     def median_votes(self, members: Sequence[str]) -> tuple[int, ...]:

@@ -1,6 +1,7 @@
 """Turns the tokens that peers have trained on into their influence on a mean. `Run` offers this as methods."""
 
 import math
+from collections import Counter
 from collections.abc import Sequence
 from fractions import Fraction
 from statistics import median_low
@@ -16,8 +17,12 @@ _MAX_TIMES_SLOWER = 10.0
 """No peer is treated as more than this many times slower than the others, lest a large model diverge."""
 
 
-def uncapped_weights(charter: Charter, tokens: Sequence[int], *, is_guarded: bool) -> list[int]:
-    """Return each peer's weight before the charter's cap on one member's share, given the tokens that it claims."""
+def uncapped_weights(charter: Charter, tokens: Sequence[int], members: Sequence[str], *, is_guarded: bool) -> list[int]:
+    """Return each peer's weight before the charter's cap on one member's share, given its claim and its member."""
+    if charter.peers_per_member:
+        peer_counts = Counter(members)
+        member_weight = math.lcm(*peer_counts.values())
+        return [member_weight // peer_counts[member] for member in members]
     if charter.weights.policy == "uniform":
         return [1] * len(tokens)
     claims = [max(1, count) for count in tokens]

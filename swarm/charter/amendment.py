@@ -44,7 +44,7 @@ MAY_CHANGE: dict[str, tuple[str, ...]] = {
     "training": ("round_seconds", "min_round_tokens", "inner_lr", "waits"),
     "lr_decay": (),
     "reduce": ("min_contributors", "single_update_may_cross", "max_rms", "verified"),
-    "aggregation": ("checked", "group_size", "kappa"),
+    "aggregation": ("checked", "group_size", "kappa", "peers_per_member"),
     "weights": ("policy", "cap_percent", "audited", "bounded_claims", "round_tokens"),
     "deadlines": ("floor_s", "ceiling_s", "mad_factor", "slowest_bps", "fastest_bps"),
     "quorum": ("island", "faults"),
@@ -144,6 +144,8 @@ def _check_changes(old: Charter, new: Charter) -> None:
         raise CharterError("an amendment can change aggregation.checked only to replace it: set reduce.verified = true")
     if isinstance(new.aggregation, SecureSum) and new.aggregation.group_size < _group_size(old):
         raise CharterError(f"an amendment can only raise aggregation.group_size: keep it at {_group_size(old)}")
+    if old.peers_per_member and not new.peers_per_member:
+        raise CharterError("an amendment cannot set aggregation.peers_per_member back to 0: keep it at 1 or more")
 
     forbidden: list[str] = []
     for change in changes(old, new):

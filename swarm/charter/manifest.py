@@ -308,6 +308,10 @@ class SecureSum(_Part, frozen=True, kw_only=True, tag="secure_sum", tag_field="k
     """If above 0, peers mask in groups of at most this many (3 to 16), and send one byte per element. A group's sum
     then survives dropouts, and attempts leave out a member that spoils the sums. This requires `reduce.verified`.
     With 0, elements take two bytes, and the loss of any peer ends the attempt."""
+    peers_per_member: int = 0
+    """If above 0, every member has the same weight and belongs to one group, however many peers it runs. At most this
+    many of them (up to 16) share that weight in a round, and further ones take turns. This requires `group_size`.
+    With 0, each peer counts by itself, so a member with many peers can inflate or stop the sums."""
 
 
 Aggregation = Mean | SecureSum
@@ -533,6 +537,11 @@ class Charter(_Part, frozen=True, kw_only=True):
     def masks_in_groups(self) -> bool:
         """Whether sums are secure, and made in groups that survive dropouts (`aggregation.group_size`)."""
         return isinstance(self.aggregation, SecureSum) and self.aggregation.group_size > 0
+
+    @property
+    def peers_per_member(self) -> int:
+        """How many peers may share a member's weight in a secure sum, or 0 if means count every peer by itself."""
+        return self.aggregation.peers_per_member if isinstance(self.aggregation, SecureSum) else 0
 
     @property
     def refuses_short_updates(self) -> bool:

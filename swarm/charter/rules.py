@@ -497,6 +497,9 @@ def _check_secure_sum(charter: manifest.Charter, secure: manifest.SecureSum) -> 
             raise CharterError("aggregation.group_size needs reduce.verified = true: set both, or neither")
         if len(charter.members) < SECURE_MEMBERS:
             raise CharterError(f"aggregation.group_size needs {SECURE_MEMBERS} members, not counting volunteers")
+    check_number("aggregation.peers_per_member", secure.peers_per_member, 0, MAX_GROUP_SIZE)
+    if secure.peers_per_member and not secure.group_size:
+        raise CharterError("aggregation.peers_per_member needs aggregation.group_size: set both")
 
     members = _count_members(charter)
     if members < SECURE_MEMBERS:

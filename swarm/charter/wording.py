@@ -63,6 +63,7 @@ _QUANTITIES: dict[str, tuple[str, Callable[[Any], str]]] = {
     "reduce.min_contributors": ("the number of members that a sum needs before it leaves its region", _number),
     "reduce.max_rms": ("the limit on the size of an update's numbers", _number),
     "aggregation.group_size": ("the number of peers that mask their updates together", _unless_zero("all")),
+    "aggregation.peers_per_member": ("the number of peers that share one member's weight", _unless_zero("none")),
     "aggregation.kappa": ("the multiple of their usual size at which secure sums clip numbers", _number),
     "weights.cap_percent": ("the largest share of one member in a round", _percent),
     "weights.round_tokens": ("the number of tokens planned for one round", _unless_zero("none")),

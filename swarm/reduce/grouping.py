@@ -3,6 +3,9 @@
 Each group becomes a leaf of the all-reduce's plan, so its own peers add up its masked parts and open their sum. Peers
 that bring no update belong to a group too, in which they receive the results and may own chunks.
 
+The peers of one *party* (`swarm.chain.roster`) stay together. Any peer can make its own group fail, so a member whose
+peers were spread over all groups could do more harm than a member with one.
+
 All pairs in a group mask with each other. With a sparse graph, whoever decides on dropouts could report all of a peer's
 neighbours as missing, and so unmask it.
 
@@ -14,6 +17,7 @@ from collections import Counter
 from collections.abc import Iterable, Sequence, Set
 from dataclasses import dataclass
 from functools import lru_cache
+from itertools import chain
 
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
@@ -45,8 +49,10 @@ class Grouping:
 
     def may_open(self, group: Set[int], survivors: Set[int]) -> bool:
         """Return whether the sum of some of a group's contributors may be opened, the others having dropped out."""
+        if not survivors <= group:
+            return False
         keeps_most = 2 * count_members(self.roster, survivors) > count_members(self.roster, group)
-        return survivors <= group and keeps_most and _count_named_members(self.roster, survivors) >= self.min_members
+        return keeps_most and _count_hiding_members(self.roster, survivors) >= self.min_members
 
     def may_count(self, indices: Set[int]) -> bool:
         """Return whether these peers can be the contributors of a mean, which consists of opened sums of groups."""
@@ -59,9 +65,16 @@ def count_members(roster: Roster, indices: Iterable[int]) -> int:
     return len({roster.participants[index].member for index in indices})
 
 
-def _count_named_members(roster: Roster, indices: Iterable[int]) -> int:
-    """Count members without the volunteers, because a member could run one itself and so be two of a sum's three."""
-    return len({roster.participants[index].member for index in indices} - {OPEN_MEMBER})
+def _count_hiding_members(roster: Roster, indices: Set[int]) -> int:
+    """Return how many members hide each other's updates in the sum of these contributors.
+
+    Volunteers do not count, because a member could run one itself and so be two of a sum's three. Nor does a member
+    with less than half of its weight in the sum. Whoever decides on dropouts could otherwise keep just one of its many
+    peers, whose small share would hardly disguise another member's update.
+    """
+    hiding_parties = roster.parties_with_half_weight(indices)
+    members = {roster.participants[index].member for index in indices if roster.parties[index] in hiding_parties}
+    return len(members - {OPEN_MEMBER})
 
 
 @lru_cache(_CACHED_ROSTERS)
@@ -79,7 +92,7 @@ def divide_roster(run: Run, roster: Roster) -> Grouping:
 
     left_out = _requested_member(roster)
     contributors = _contributors_without(roster, left_out)
-    if all(_count_named_members(roster, contributors.intersection(region)) < min_members for region in regions):
+    if all(_count_hiding_members(roster, contributors.intersection(region)) < min_members for region in regions):
         left_out = ""  # no sum would remain
         contributors = _contributors_without(roster, left_out)
 
@@ -106,25 +119,27 @@ def _contributors_without(roster: Roster, left_out: str) -> frozenset[int]:
 def _divide_region(
     roster: Roster, region: Sequence[int], contributors: frozenset[int], group_size: int, min_members: int
 ) -> list[frozenset[int]]:
-    """Deal a region's peers into the fewest groups of up to `group_size` contributors.
+    """Deal a region's parties into the fewest groups that have up to `group_size` contributors on average.
 
     The groups become larger if one of them would otherwise have too few members, or nobody who could own its chunks.
     """
 
-    def dealing_order(index: int) -> tuple[bool, bool, bytes, int]:
-        # Members are shuffled anew in each round. A member's peers follow each other, which spreads them evenly.
-        entry = roster.participants[index]
-        rank = hashlib.sha256(f"{roster.round}/{entry.member}".encode()).digest()
-        return index not in contributors, not entry.dialable, rank, index
+    def dealing_order(party: list[int]) -> tuple[bool, bool, int, bytes, int]:
+        # Members are shuffled anew in each round. Dealing the large ones first keeps the groups about equal.
+        size = len(contributors.intersection(party))
+        is_dialable = any(roster.participants[index].dialable for index in party)
+        member = roster.participants[party[0]].member
+        rank = hashlib.sha256(f"{roster.round}/{member}".encode()).digest()
+        return size == 0, not is_dialable, -size, rank, party[0]
 
     def can_sum(leaf: frozenset[int]) -> bool:
         has_owner = any(roster.participants[index].dialable for index in leaf)
-        return has_owner and _count_named_members(roster, leaf & contributors) >= min_members
+        return has_owner and _count_hiding_members(roster, leaf & contributors) >= min_members
 
-    shuffled = sorted(region, key=dealing_order)
+    shuffled = sorted(roster.by_party(region), key=dealing_order)
     wanted_count = -(-len(contributors.intersection(region)) // group_size)
     for count in range(wanted_count, 1, -1):
-        leaves = [frozenset(shuffled[start::count]) for start in range(count)]
+        leaves = [frozenset(chain.from_iterable(shuffled[start::count])) for start in range(count)]
         if all(can_sum(leaf) for leaf in leaves):
             return leaves
     return [frozenset(region)]

@@ -17,7 +17,7 @@ the error from clipping and rounding in its residual, and so adds it to a later 
 Shape letters: N elements of a slice, K blocks, B elements of a block.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
@@ -34,7 +34,8 @@ Codes = npt.NDArray[np.unsignedinteger[Any]]
 
 UINT8 = np.dtype("u1")
 UINT16 = np.dtype("<u2")
-_MAX_BYTE = 255
+MAX_BYTE_STEPS = 127
+"""The steps on each side of zero in a sum of one byte."""
 _RANGE_CODEC = Bfloat16Codec()
 
 
@@ -46,6 +47,8 @@ class SecureCodes:
     block_elements: int
     group_peers: int = 0
     """The number of peers whose codes must add up to one byte, or 0 for sums of 16 bits."""
+    given_steps: int = 0
+    """L, if it is not an equal share of that byte."""
 
     @property
     def dtype(self) -> np.dtype[Any]:
@@ -55,10 +58,16 @@ class SecureCodes:
     @property
     def zero(self) -> int:
         """The code of the value 0, which is L. It is also the number of steps from 0 to either end of the range."""
+        if self.given_steps:
+            return self.given_steps
         steps = 2 ** (self.bits - 1) - 1
         if self.group_peers:
-            return min(steps, _MAX_BYTE // (2 * self.group_peers))
+            return min(steps, MAX_BYTE_STEPS // self.group_peers)
         return steps
+
+    def with_steps(self, steps: int) -> "SecureCodes":
+        """Return these codes with another L."""
+        return replace(self, given_steps=steps)
 
     @property
     def largest(self) -> int:

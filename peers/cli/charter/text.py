@@ -338,6 +338,8 @@ def _describe_aggregation(rule: Aggregation) -> str:
 
     who = "all members of a round" if rule.across_regions else "the members of each region"
     codes = f"one-byte codes in groups of up to {rule.group_size}" if rule.group_size else f"{rule.bits}-bit codes"
+    if rule.peers_per_member:
+        codes += f" (up to {rule.peers_per_member} peers share a member's weight)"
     return (
         f"secure sums: {who} mask {codes}, blocks of {rule.block_elements:,}, clipped at {rule.kappa:g} "
         f"times the root mean square of the round before (first {rule.initial_rms:g}, at least {rule.floor_rms:g})"

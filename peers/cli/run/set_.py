@@ -17,7 +17,7 @@ from peers.cli.run.visit import Outcome, Visit, check_member, visit_run
 from peers.founding.claims import with_member_cap
 from peers.founding.corpora import parse_corpus_option
 from peers.founding.faults import with_faults
-from peers.founding.masking_groups import with_masking_groups
+from peers.founding.masking_groups import with_counted_members, with_masking_groups
 from peers.terminal.figures import format_count, format_size
 from swarm.charter import proposal, rules
 from swarm.charter.amendment import SignedAmendment, changes
@@ -180,6 +180,7 @@ class SetOptions:
     text: NewCorpus | None = None
     faults: int | None = None
     masks_in_groups: bool = False
+    counts_members: bool = False
     stops_waiting: bool = False
     votes: bool | None = None
     """Whether the members vote on the held-out loss."""
@@ -228,6 +229,10 @@ def set_(
         bool,
         typer.Option("--mask-in-groups", help="Secure sums take one byte, and survive dropouts. Verifies the means."),
     ] = False,
+    count_members: Annotated[
+        bool,
+        typer.Option("--count-members", help="In secure sums, a member counts once, however many peers it runs."),
+    ] = False,
     no_wait: Annotated[
         bool, typer.Option("--no-wait", help="Trainers continue during secure sums. This cannot be undone.")
     ] = False,
@@ -260,6 +265,7 @@ def set_(
         text=read_corpus(corpus[0]) if corpus else None,
         faults=faults,
         masks_in_groups=mask_in_groups,
+        counts_members=count_members,
         stops_waiting=no_wait,
         votes=votes,
         page=page,
@@ -268,7 +274,8 @@ def set_(
     if wanted == SetOptions():
         raise UsageError(
             "say what to change: --inner-lr, --round-seconds, --corpus, --tokens, --round-tokens, --days, "
-            "--faults, --mask-in-groups, --no-wait, --votes, --page, --ordered-log, --public or --closed"
+            "--faults, --mask-in-groups, --count-members, --no-wait, --votes, --page, --ordered-log, --public or "
+            "--closed"
         )
     invite, identity = find_access(invite, identity, check_member)
     visit_run(invite, identity, check_member, partial(set_values, wanted)).show(as_json=as_json)
@@ -380,6 +387,8 @@ def amend_charter(charter: Charter, wanted: SetOptions, revoked: Retractions = N
         charter = with_member_cap(charter)
     if wanted.masks_in_groups:
         charter = with_masking_groups(charter)
+    if wanted.counts_members:
+        charter = with_counted_members(charter)
     if wanted.votes is not None:
         charter = _with_votes(charter, has_votes=wanted.votes)
     if wanted.round_tokens is not None:

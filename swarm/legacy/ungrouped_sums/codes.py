@@ -3,41 +3,43 @@
 Shape letters: n elements of a chunk, k blocks of it.
 """
 
-from collections.abc import Collection, Set
+from collections.abc import Set
 from contextlib import suppress
 
-from swarm.chain.roster import Roster
-from swarm.chain.run import Run
 from swarm.errors import ProtocolError, StateError
 from swarm.reduce.secure.group_codes import GroupCodes
 from swarm.reduce.secure.parts import MaskedParts
 from swarm.vector.grid import Vector
 from swarm.vector.masked_bytes import PartKeys
 from swarm.vector.masks import mask, stream
-from swarm.vector.secure_codes import Codes
+from swarm.vector.secure_codes import Codes, SecureCodes
 from swarm.vector.threads import scratch
 
 
 class WeightedCodes(GroupCodes):
     """The codes of peers that all clip to the public ranges."""
 
-    def __init__(self, run: Run, roster: Roster, group: Set[int]) -> None:
-        super().__init__(run, roster, group)
-        self.codes = run.secure_codes
-        self._unit_weight = 1
-
     def check_fit(self) -> None:
-        weight = self._count_codes(self._group)
-        if not self.codes.fits(weight):
+        codes = self._run.secure_codes
+        weight = sum(self._weights[index] for index in self._group)
+        if not codes.fits(weight):
             raise ProtocolError(
-                f"weights of {weight} together at {self.codes.bits} bits do not fit into the 16 bits of a secure sum"
+                f"weights of {weight} together at {codes.bits} bits do not fit into the 16 bits of a secure sum"
             )
 
-    def _count_codes(self, indices: Collection[int]) -> int:
-        return sum(self._weights[index] for index in indices)
+    def codes_of_peer(self, index: int) -> SecureCodes:
+        return self._run.secure_codes
 
     def ranges_of_peer(self, index: int, ranges_k: Vector) -> Vector:
         return ranges_k
+
+    def _decode(self, sum_n: Codes, indices: Set[int], ranges_k: Vector, out_n: Vector) -> bool:
+        codes = self._run.secure_codes
+        weight = sum(self._weights[index] for index in indices)
+        if not codes.is_sum(sum_n, weight):
+            return False
+        codes.decode_sum(sum_n, ranges_k, weight, out_n)
+        return True
 
 
 class WeightedParts(MaskedParts):
@@ -59,5 +61,5 @@ class WeightedParts(MaskedParts):
         x_n = self._own_part(chunk)
         noise_n = stream(self._rounding_key(chunk), x_n.size)
         error_n = scratch(x_n.size)
-        codes_n = self.driver.group_codes.codes.encode(x_n, self._own_ranges(chunk), noise_n, error_n)
+        codes_n = self._own_codes.encode(x_n, self._own_ranges(chunk), noise_n, error_n)
         return codes_n, error_n

@@ -14,9 +14,9 @@ Two terms recur. A *whole update* is an entire offer that no round took and that
 otherwise holds only what quantisation has lost. An update is *spent* once this peer has revealed its *self-mask*, the
 random mask that kept a secure sum unreadable. A spent update must not enter a second sum, so it is never carried.
 
-Secure sums add two cases. A trainer *holds back* an update that is too short for one (`short_updates.py`). Such steps
-are not late, so they are kept however many rounds go by. And a sum in groups may commit without a contributor of its
-roster, whose offer is then carried unless it is spent.
+Secure sums add three cases. A trainer *holds back* an update that is too short for one (`short_updates.py`). Such steps
+are not late, so they are kept however many rounds go by. A sum in groups may commit without a contributor of its
+roster, whose offer is then carried unless it is spent. And a member's peers may have to take turns.
 
 Some actions are *requests*, which take time and are answered by another event. A request is always the last action.
 
@@ -46,6 +46,7 @@ TOO_LARGE = "it is above the charter's norm bound"
 SPENT = "its self-mask had gone out when its secure sum failed"
 GROUP_FAILED = "its self-mask had gone out, and the round's mean lacks its group's sum"
 LEFT_OUT = "the round's secure sum was made without it"
+OTHERS_TURN = "it was the turn of its member's other peers, who are more than aggregation.peers_per_member"
 TOO_FEW_STEPS = "it has too few steps to hide the other updates in a secure sum"
 DAMAGED = "a bit of its base had flipped"
 RESTARTED = "the round counted one from before this peer's restart"
@@ -159,6 +160,8 @@ class RoundResult(Enum):
     """The record has no updates at all."""
     ABSENT = auto()
     """Its roster has no update of this peer."""
+    SURPLUS = auto()
+    """This peer has offered an update, but it was the turn of its member's other peers."""
     LISTED = auto()
     """Its roster has an update of this peer, which may or may not have been averaged."""
     AVERAGED_ANOTHER = auto()
@@ -540,6 +543,9 @@ def _on_round_ended(state: TrackerState, event: RoundEnded, run: Run) -> Transit
     if offer is None:
         return _on_steps_missed(state, event, run)
 
+    if event.result is RoundResult.SURPLUS:
+        # Carrying the offer would give a member the weight of all its peers after all, only with older steps.
+        return _drop(replace(state, missed_rounds=0), run, event.round, offer.tokens, OTHERS_TURN)
     if event.result in (RoundResult.LISTED, RoundResult.AVERAGED_ANOTHER):
         counted_round = event.round if event.is_counted else state.counted_round
         state = _with_carried(state, run, event.round, 0)

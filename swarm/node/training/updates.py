@@ -333,6 +333,8 @@ class UpdateTracker:
             return RoundResult.UNKNOWN
         if decided.value.is_empty:
             return RoundResult.EMPTY
+        if decided.roster.is_surplus(self._me):
+            return RoundResult.SURPLUS
         if not decided.roster.is_contributor(self._me):
             return RoundResult.ABSENT
         # An offer can be in the mean only if it entered the attempt that made this roster. Otherwise the mean holds an

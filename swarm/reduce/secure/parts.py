@@ -14,7 +14,7 @@ from swarm.vector.codec_base import Encoded
 from swarm.vector.grid import Vector
 from swarm.vector.masked_bytes import PartKeys, encode_masked, rounding_error
 from swarm.vector.masks import chunk_key
-from swarm.vector.secure_codes import Codes
+from swarm.vector.secure_codes import Codes, SecureCodes
 
 
 class MaskedParts(Delivery):
@@ -52,11 +52,11 @@ class MaskedParts(Delivery):
         return True
 
     def _recompute_part_error(self, chunk: int) -> Vector:
-        codes = self.driver.group_codes.codes
-        return rounding_error(codes, self._own_part(chunk), self._own_ranges(chunk), self._rounding_key(chunk))
+        x_n = self._own_part(chunk)
+        return rounding_error(self._own_codes, x_n, self._own_ranges(chunk), self._rounding_key(chunk))
 
     def _mask(self, chunk: int, keys: PartKeys) -> Codes:
-        codes = self.driver.group_codes.codes
+        codes = self._own_codes
         x_n = self._own_part(chunk)
         ranges_k = self._own_ranges(chunk)
         try:
@@ -67,6 +67,10 @@ class MaskedParts(Delivery):
 
     def _rounding_key(self, chunk: int) -> bytes:
         return chunk_key(self.driver.rounding, self.driver.masking_groups.sum_id, "rounding", chunk)
+
+    @property
+    def _own_codes(self) -> SecureCodes:
+        return self.driver.group_codes.codes_of_peer(self.driver.index)
 
     def _own_ranges(self, chunk: int) -> Vector:
         return self.driver.group_codes.ranges_of_peer(self.driver.index, self.driver.ranges(chunk))

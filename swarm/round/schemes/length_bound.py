@@ -22,7 +22,7 @@ from swarm.vector.threads import Yielder, compute, map_chunks
 MAX_TIMES_LONGER = 2.0
 """How much longer than this peer's update a mean may be, if all members have made equally many steps."""
 _FULL_SHARE = 0.5
-"""An update is a measure of the others only if it has at least this share of the median tokens."""
+"""An update is a measure of the others only if it has at least this share of the median member's tokens."""
 _MAX_CLAIM_MEDIANS = 8
 """Tokens are self-reported, so a claim counts as at most this many medians."""
 _FLOAT_BYTES = 4
@@ -36,7 +36,7 @@ async def check_mean_length(
     Raises:
         AttemptError: The mean is too long.
     """
-    claims = roster.claimed_tokens()
+    claims = _claims_of_members(roster)
     if not claims or offer.is_short or offer.tokens < _FULL_SHARE * median_low(claims):
         return
     max_ratio = MAX_TIMES_LONGER * _allowance_for_steps(claims, offer.tokens)
@@ -63,6 +63,15 @@ async def check_mean_length(
             f"the secure sum's mean is {times:.1f} times as long as this peer's update: a member sends wrong masks, "
             "or trains with a much higher learning rate"
         )
+
+
+def _claims_of_members(roster: Roster) -> list[int]:
+    """Return the median claim of each member that has trained, so that a member's many peers cannot set the median."""
+    claims_by_member: dict[str, list[int]] = {}
+    for participant in roster.participants:
+        if participant.contributes and participant.tokens:
+            claims_by_member.setdefault(participant.member, []).append(participant.tokens)
+    return [median_low(claims) for claims in claims_by_member.values()]
 
 
 def _allowance_for_steps(claims: Sequence[int], own_tokens: int) -> float:

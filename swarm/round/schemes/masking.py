@@ -65,10 +65,18 @@ class Masking:
             return False
         if self._index not in self.masking_groups.contributors:
             reason = f"fewer than {SECURE_MEMBERS} members near this peer take part: no sum would hide its update"
+            for member in self._members_mostly_abroad():
+                reason += f". {member} does not count here, because most of its peers train in other regions"
             denied = self._peer.gate.withhold(Reason.NOT_MASKED, reason, round_number=self._roster.round)
             self._peer.sink(denial_event(self._roster.round, denied))
             return False
         return True
+
+    def _members_mostly_abroad(self) -> list[str]:
+        """Return the members that train near this peer with too little of their weight to hide another update."""
+        roster = self._roster
+        nearby = self._plan.neighbours(self._index).intersection(roster.contributors(roster.update_bitmap))
+        return sorted(set(roster.weights_by_party(nearby)) - roster.parties_with_half_weight(nearby))
 
     def make_driver(self, offer: Offer | None) -> SecureSumDriver:
         """Return the driver of this attempt's secure sums, with `offer` as this peer's input."""

@@ -16,7 +16,7 @@ from swarm.round.attempts import lead
 from swarm.round.context import Context
 from swarm.round.outcome import AttemptError
 from swarm.vector.codec_base import Encoded
-from tests.charters import consortium_charter
+from tests.charters import consortium_charter, masking_groups_of
 from tests.governing import change_charter
 from tests.simulated.swarm_helpers import in_virtual_time, start_peers
 from tests.simulation import Simulation
@@ -30,7 +30,7 @@ async def test_peer_masks_nothing_more_once_its_trainer_replaces_the_update(
     group_size: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The leader ends the first attempt when all have signed, and reveals its self-mask when all train again."""
-    charter = change_charter(consortium_charter(PEERS, is_secure=True), aggregation={"group_size": group_size})
+    charter = change_charter(consortium_charter(PEERS, is_secure=True), aggregation=masking_groups_of(group_size))
     sim = Simulation(charter, seed=5, rounds=1)
     first_drivers: list[SecureSumDriver] = []
     all_reveal = asyncio.Event()

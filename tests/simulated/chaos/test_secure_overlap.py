@@ -27,7 +27,7 @@ from swarm.round.schemes.aggregation import Aggregator
 from swarm.storage.head import Head
 from swarm.vector.flatten import tensor_spans
 from swarm.vector.grid import Readable
-from tests.charters import consortium_charter
+from tests.charters import consortium_charter, masking_groups_of
 from tests.governing import change_charter
 from tests.long import LAB, lab_after
 from tests.simulated.steering import roll_back
@@ -155,7 +155,7 @@ class OverlapSimulation(Simulation):
     ) -> None:
         charter = change_charter(
             consortium_charter(peers, is_secure=True, elements=ELEMENTS, chunk_elements=MAX_BATCHES, ceiling_s=6.0),
-            aggregation={"initial_rms": STEP_SIZE, "floor_rms": STEP_SIZE / 2, "group_size": group_size},
+            aggregation={"initial_rms": STEP_SIZE, "floor_rms": STEP_SIZE / 2, **masking_groups_of(group_size)},
             training={
                 "inner_steps": ROUND_STEPS * fragments,
                 "fragments": fragments,

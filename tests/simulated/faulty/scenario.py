@@ -343,7 +343,7 @@ class Scenario:
         except AssertionError as error:
             raise RuntimeError("a peer has crashed") from error
 
-        means = self._committed_means()
+        means = self.committed_means()
         honest_projection = float(self.direction_N @ self.direction_N) * UPDATE_RMS * math.sqrt(UPDATE_COSINE)
         progress = [float(mean_N @ self.direction_N) / honest_projection for mean_N in means]
         growths = [float(np.sqrt(np.mean(mean_N**2))) / UPDATE_RMS for mean_N in means]
@@ -377,7 +377,8 @@ class Scenario:
                 digests.setdefault(record.value.round, set()).add(record.digest)
         return sorted(round_number for round_number, variants in digests.items() if len(variants) > 1)
 
-    def _committed_means(self) -> list[np.ndarray]:
+    def committed_means(self) -> list[np.ndarray]:
+        """Return the means of the records since the fault began."""
         results = {}
         for peer in self.sim.peers.values():
             results.update(peer.disk.results)

@@ -19,6 +19,7 @@ from swarm.legacy.ungrouped_sums.sums import UngroupedOpenSums
 from swarm.net import wire
 from swarm.reduce.open_sums import OpenSums
 from swarm.round.checking.convictions import Convictions
+from tests.charters import masking_groups_of
 from tests.long import LAB
 from tests.simulated.faulty.forgeries import forge_subtly, sample_nothing, skip_own_checks
 from tests.simulated.faulty.scenario import TWO_REGIONS, Layout, Scenario, running_scenario
@@ -26,10 +27,12 @@ from tests.simulated.swarm_helpers import frame_kind, id_of, in_virtual_time, nu
 
 PLAIN = Layout(countries=TWO_REGIONS, chunks=len(TWO_REGIONS))
 SECURE = replace(PLAIN, kind="secure")
-MASKED_ACROSS = replace(SECURE, tables={"aggregation": {"group_size": 0}})
+MASKED_ACROSS = replace(SECURE, tables={"aggregation": masking_groups_of(0)})
 """Without groups, the regions' sums stay masked."""
 MASKED_BY_REGION = replace(SECURE, tables={"aggregation": {"across_regions": False}})
-MASKED_BY_REGION_WITHOUT_GROUPS = replace(SECURE, tables={"aggregation": {"across_regions": False, "group_size": 0}})
+MASKED_BY_REGION_WITHOUT_GROUPS = replace(
+    SECURE, tables={"aggregation": {"across_regions": False, **masking_groups_of(0)}}
+)
 
 
 def count_forwarded_inputs(scenario: Scenario) -> Counter[str]:

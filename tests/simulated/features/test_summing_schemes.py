@@ -18,7 +18,7 @@ from swarm.round.schemes.plain import PlainMeans
 from swarm.round.schemes.scheme import SummingScheme
 from swarm.round.schemes.secure import SecureSumsInGroups
 from swarm.storage.head import Head
-from tests.charters import consortium_charter
+from tests.charters import consortium_charter, masking_groups_of
 from tests.governing import change_charter
 from tests.simulated.swarm_helpers import counted_peers, finish_and_check, in_virtual_time, start_swarm
 from tests.simulation import FakeTrainer, Simulation
@@ -37,7 +37,7 @@ def charter_for(scheme_type: type[SummingScheme]) -> Charter:
         PlainMeans: plain,
         CheckedMeans: change_charter(plain, aggregation=Mean(guarded=True, checked=True), reduce={"verified": False}),
         SecureSumsInGroups: secure,
-        SecureSumsWithoutGroups: change_charter(secure, aggregation={"group_size": 0}),
+        SecureSumsWithoutGroups: change_charter(secure, aggregation=masking_groups_of(0)),
     }
     return charters[scheme_type]
 

@@ -99,7 +99,7 @@ def test_codes_at_the_ends_of_their_ranges_add_up_without_wrapping(weights: tupl
     roster = replace(roster_of(numbered_members(len(weights))), weights=weights)
     group = frozenset(range(len(weights)))
     group_codes = GroupCodes(RUN, roster, group)
-    codes = group_codes.codes
+    codes = group_codes.codes_of_peer(0)
     ranges_K = np.ones(1, np.float32)
 
     # Each peer's range is so much wider that its weighted value has the same limit as the heaviest peer's.

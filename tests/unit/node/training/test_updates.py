@@ -159,6 +159,7 @@ def make_record(run: Run, round_number: int, *, counted_index: int | None, is_re
         round=round_number,
         participants=tuple(SimpleNamespace(contributes=True, region=region) for region in ("eu", "eu", "asia")),
         is_contributor=lambda peer: is_in_roster,
+        is_surplus=lambda peer: False,
         contributors=lambda bitmap: averaged,
     )
     bitmaps = (b"\x01" if is_in_roster else b"",) * run.grid.chunks

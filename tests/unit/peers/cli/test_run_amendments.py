@@ -113,6 +113,20 @@ def test_no_amendment_shrinks_the_groups(group_size: int) -> None:
         proposal.next_epoch(Rules.genesis(charter), shrunk, "smaller groups")
 
 
+def test_counting_members_needs_groups_and_the_new_release_and_cannot_be_undone() -> None:
+    charter = change_charter(secure_consortium(4), needs="0.11")
+    with pytest.raises(CharterError, match="add --mask-in-groups"):
+        amend_charter(charter, SetOptions(counts_members=True))
+
+    amended = amend_charter(charter, SetOptions(masks_in_groups=True, counts_members=True))
+    proposed = proposal.next_epoch(Rules.genesis(charter), amended, "count members").amendment.charter
+
+    assert (proposed.peers_per_member, proposed.needs) == (8, "0.12")
+    undone = change_charter(proposed, aggregation={"peers_per_member": 0})
+    with pytest.raises(CharterError, match="back to 0"):
+        proposal.next_epoch(Rules.genesis(proposed), undone, "count peers")
+
+
 def test_votes_are_turned_on_and_off_and_keep_their_settings() -> None:
     strict = change_charter(consortium(4), quality=QualityVotes(silence="reject"))
 

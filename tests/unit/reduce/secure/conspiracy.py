@@ -3,12 +3,14 @@
 The honest peers are the real `SecurePeerState`, `Masking` and `SecureSumDriver`. The conspiracy does all the rest, at
 random from a seed. It chooses each peer's roster, the keys of its own member's peers, and the lists of who is in a sum.
 It signs receipts for all owners, speaks for all coordinators, delivers statements in any order, late or never, and
-restarts peers. It sees every part and every statement, and `Knowledge` holds what follows from those.
+restarts peers. By leaving a peer out of a roster, it makes another one of the same member take its turn. It sees
+every part and every statement, and `Knowledge` holds what follows from those.
 """
 
 import asyncio
 import hashlib
 import random
+from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -48,6 +50,7 @@ from tests.governing import change_charter
 from tests.legacy_charters import legacy_charter
 from tests.simulation import peer_identity
 from tests.unit.reduce.secure.equations import CHUNK, Equation, Update, equation_of_part, without_unknowns
+from tests.unit.reduce.secure.rosters import counting_members
 
 ROUND = 1
 CHUNKS = 4
@@ -65,12 +68,13 @@ _identity = cache(peer_identity)
 
 
 @cache
-def secure_run(group_size: int) -> Run:
+def secure_run(group_size: int, peers_per_member: int = 0) -> Run:
     """Return a run that masks across regions, in groups of this size or with 0 in none."""
     rule = SecureSum(block_elements=CHUNK_ELEMENTS, initial_rms=0.1, across_regions=True, group_size=group_size)
     elements = CHUNKS * CHUNK_ELEMENTS
     charter = legacy_charter(3, elements=elements, chunk_elements=CHUNK_ELEMENTS, aggregation=rule, min_contributors=3)
-    return Run(with_needs(change_charter(charter, reduce={"verified": True})))
+    charter = change_charter(charter, reduce={"verified": True}, aggregation={"peers_per_member": peers_per_member})
+    return Run(with_needs(charter))
 
 
 def make_entry(identity: Identity, member: str, mask_key: bytes) -> Participant:
@@ -155,6 +159,8 @@ class Revelation:
     update: Update
     sum_id: bytes
     has_honest_dropout: bool
+    hiding_members: int
+    """How many honest members have at least half of their updates of this roster in the sum."""
 
 
 @dataclass
@@ -191,9 +197,9 @@ class Knowledge:
         return exposed
 
 
-def conspire(seed: int, group_size: int) -> Knowledge:
+def conspire(seed: int, group_size: int, peers_per_member: int = 0) -> Knowledge:
     """Play one round, and return what the conspiracy knows at its end."""
-    return run_virtual(Conspiracy(secure_run(group_size), seed).play())
+    return run_virtual(Conspiracy(secure_run(group_size, peers_per_member), seed).play())
 
 
 class Conspiracy:
@@ -222,11 +228,17 @@ class Conspiracy:
         self._peers = [
             HonestPeer(run, next(numbers), f"m{member}", self._random.randbytes)
             for member in range(self._random.choice(member_counts))
-            for _ in range(2 if self._chance(0.15) else 1)
+            for _ in range(self._choose_peer_count())
         ]
         identities = [*self._accomplices, *(peer.identity for peer in self._peers)]
         self._identities = {identity.peer_id: identity for identity in identities}
         """The keys of all peers. Those of the honest ones sign nothing but receipts."""
+
+    def _choose_peer_count(self) -> int:
+        places = self._run.charter.peers_per_member
+        if places:
+            return self._random.choice([1, places, places + 1])
+        return 2 if self._chance(0.15) else 1
 
     async def play(self) -> Knowledge:
         sides: list[Side] = []
@@ -294,7 +306,8 @@ class Conspiracy:
             elif self._chance(0.01):
                 mask_key = LOW_ORDER_KEY
             entries.append(make_entry(identity, CONSPIRATOR, mask_key))
-        return make_roster(ballot, entries)
+        roster = make_roster(ballot, entries)
+        return counting_members(self._run, roster) if self._run.charter.peers_per_member else roster
 
     def _show_rosters(self, rosters: Sequence[Roster]) -> list[Side]:
         sides: list[Side] = []
@@ -396,6 +409,9 @@ class Conspiracy:
         if self._chance(0.15):
             return frozenset(self._some(group, 0.5))
         honest = [index for index in group if entries[index].member != CONSPIRATOR]
+        if self._run.charter.peers_per_member and honest and self._chance(0.3):
+            kept = self._random.choice(honest)  # Its small share would hardly hide the other members.
+            return frozenset(index for index in honest if entries[index].member == entries[kept].member) - {kept}
         is_one_missing = self._chance(0.6 if len(honest) > 2 else 0.15)
         return frozenset(self._random.sample(honest, 1) if honest and is_one_missing else ())
 
@@ -468,8 +484,16 @@ class Conspiracy:
 
     def _see_self_mask(self, side: Side, self_mask: wire.SelfMask) -> None:
         self._knowledge.seeds |= {self_mask.seed, *(seed for _, seed in self_mask.pair_seeds)}
-        dropped_members = {side.driver.roster.participants[index].member for index, _ in self_mask.pair_seeds}
-        revelation = Revelation(side.update, side.sum_id, has_honest_dropout=bool(dropped_members - {CONSPIRATOR}))
+        entries = side.driver.roster.participants
+        dropped = {index for index, _ in self_mask.pair_seeds}
+        offered = Counter(entry.member for entry in entries if entry.contributes and entry.member != CONSPIRATOR)
+        summed = Counter(entries[index].member for index in side.driver.masking_group - dropped)
+        revelation = Revelation(
+            side.update,
+            side.sum_id,
+            has_honest_dropout=any(entries[index].member != CONSPIRATOR for index in dropped),
+            hiding_members=sum(2 * summed[member] >= count for member, count in offered.items()),
+        )
         self._knowledge.revelations.append(revelation)
 
 

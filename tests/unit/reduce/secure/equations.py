@@ -33,7 +33,8 @@ Equation = Mapping[Unknown, int]
 def equation_of_part(driver: SecureSumDriver, update: Update) -> Equation:
     """Return the equation of the part that a peer masks with this driver's keys."""
     equation = Counter[Unknown]()
-    equation[update] = driver.group_codes._count_codes([driver.index])
+    # Only in a sum of 16 bits does a peer multiply its codes by its weight.
+    equation[update] = 1 if driver.run.masks_in_groups else driver.roster.weights[driver.index]
     equation[driver.own_key(CHUNK)] += 1
     for other, key in driver.pair_keys(CHUNK).items():
         equation[key] += 1 if other > driver.index else -1

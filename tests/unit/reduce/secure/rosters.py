@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from dataclasses import replace
 
+from swarm.chain.member_turns import take_turns
 from swarm.chain.participant import Participant
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
@@ -12,9 +13,11 @@ from swarm.net import wire
 from tests.legacy_charters import legacy_charter
 
 
-def grouped_run(group_size: int = 16, *, across_regions: bool = True) -> Run:
+def grouped_run(group_size: int = 16, *, across_regions: bool = True, peers_per_member: int = 0) -> Run:
     """Return a run whose vector has 16 chunks."""
-    rule = SecureSum(block_elements=64, across_regions=across_regions, group_size=group_size)
+    rule = SecureSum(
+        block_elements=64, across_regions=across_regions, group_size=group_size, peers_per_member=peers_per_member
+    )
     return Run(legacy_charter(4, elements=1024, chunk_elements=64, aggregation=rule, min_contributors=3))
 
 
@@ -28,6 +31,15 @@ def roster_of(members: Sequence[str], round_number: int = 1, attempt: int = 1, l
     )
     ballot = wire.Ballot(attempt, leader=participants[0].peer)
     return Roster(round_number, ballot, participants, weights=(1,) * len(members))
+
+
+def counting_members(run: Run, roster: Roster) -> Roster:
+    """Return a roster with the turns and weights that it gets under a run's `aggregation.peers_per_member`."""
+    participants = take_turns(run, roster.round, roster.participants)
+    members = [entry.member for entry in participants if entry.contributes]
+    weights = iter(run.weights([1] * len(members), members) if members else ())
+    all_weights = tuple(next(weights) if entry.contributes else 0 for entry in participants)
+    return replace(roster, participants=participants, weights=all_weights, counts_members=True)
 
 
 def with_entry(roster: Roster, index: int, **changes: object) -> Roster:

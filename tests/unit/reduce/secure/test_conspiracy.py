@@ -15,6 +15,7 @@ import numpy as np
 import pytest
 
 from swarm import events
+from swarm.chain.roster import Roster
 from swarm.legacy.ungrouped_sums import driver as ungrouped_driver
 from swarm.net import wire
 from swarm.reduce import grouping
@@ -96,6 +97,67 @@ def test_conspiracy_opens_sums_from_which_honest_peers_have_dropped_out() -> Non
         opened_count += not after_dropouts.isdisjoint(in_readable_sums)
 
     assert opened_count >= 3
+
+
+# --- members with several peers ---------------------------------------------------------------------------------------
+
+TAKING_TURNS = 1
+SHARING_THE_WEIGHT = 3
+"""Values of `aggregation.peers_per_member`."""
+SEEDS_WITH_SEVERAL_PEERS = 20
+
+
+@cache
+def rounds_with_several_peers(peers_per_member: int) -> list[Knowledge]:
+    return [conspire(seed, ONE_GROUP, peers_per_member) for seed in range(SEEDS_WITH_SEVERAL_PEERS)]
+
+
+def is_hidden_by_two_members(knowledge: Knowledge) -> bool:
+    return all(revelation.hiding_members >= 2 for revelation in knowledge.revelations)
+
+
+@pytest.mark.parametrize("peers_per_member", [TAKING_TURNS, SHARING_THE_WEIGHT])
+def test_conspiracy_learns_nothing_more_from_a_members_several_peers(peers_per_member: int) -> None:
+    for seed, knowledge in enumerate(rounds_with_several_peers(peers_per_member)):
+        assert_nothing_is_exposed(knowledge, seed)
+        assert is_hidden_by_two_members(knowledge), f"seed {seed}"
+
+
+@LAB
+@pytest.mark.parametrize("peers_per_member", [TAKING_TURNS, SHARING_THE_WEIGHT])
+def test_conspiracy_learns_nothing_from_several_peers_with_many_more_seeds(peers_per_member: int) -> None:
+    for seed in range(SEEDS_IN_LAB):
+        knowledge = conspire(seed, ONE_GROUP, peers_per_member)
+        assert_nothing_is_exposed(knowledge, seed)
+        assert is_hidden_by_two_members(knowledge), f"seed {seed}"
+
+
+def has_failover(knowledge: Knowledge) -> bool:
+    """Return whether readable sums have the updates of two peers of one member."""
+    updates = {update for equation in knowledge.readable_sums() for update in equation if isinstance(update, Update)}
+    peers = {(update.member, update.peer) for update in updates}
+    return len(peers) > len({member for member, _ in peers})
+
+
+def test_conspiracy_opens_sums_before_and_after_a_failover_between_a_members_peers() -> None:
+    assert sum(map(has_failover, rounds_with_several_peers(TAKING_TURNS))) >= 3
+
+
+def test_conspiracy_keeps_only_a_small_share_of_a_member_if_that_counts(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Roster, "parties_with_half_weight", lambda roster, indices: {*roster.weights_by_party(indices)})
+
+    rounds = (conspire(seed, ONE_GROUP, SHARING_THE_WEIGHT) for seed in range(MAX_SEEDS_TO_EXPOSE))
+
+    assert not all(map(is_hidden_by_two_members, rounds))
+
+
+def test_failover_exposes_an_update_if_the_other_members_do_not_spend_theirs(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Two sums that differ only in which of a member's peers had its turn would give away those peers' difference."""
+    spend_nothing(monkeypatch)
+
+    rounds = (conspire(seed, ONE_GROUP, TAKING_TURNS) for seed in range(MAX_SEEDS_TO_EXPOSE))
+
+    assert any(has_failover(knowledge) and knowledge.exposed_members() for knowledge in rounds)
 
 
 # --- without one of the safeguards ------------------------------------------------------------------------------------
@@ -243,7 +305,7 @@ def test_equation_describes_the_bytes_of_the_real_part(group_size: int) -> None:
         contribution = Contribution(peer.offer.x_N, permit)
         store = ChunkStore(int8_slot_bytes(run.grid))
         parts = summing_scheme(run).protocol.sums(run, roster, contribution, driver, store, None).delivery
-        codes = driver.group_codes.codes
+        codes = driver.group_codes.codes_of_peer(driver.index)
 
         expected_n = np.zeros(CHUNK_ELEMENTS, np.int64)
         for unknown, coefficient in equation_of_part(driver, peer.update).items():
