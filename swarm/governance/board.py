@@ -42,6 +42,7 @@ from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.calls import Caller
+from swarm.net.tasks import Signal
 from swarm.storage.disk import read_file, replace_file
 from swarm.versioning import serialization
 
@@ -91,9 +92,10 @@ class Board:
         self._path = path
         self._statements: dict[bytes, tuple[wire.Sealed, Statement]] = {}
         """The statements by id, in the order of their arrival, so each comes after the one that it refers to."""
-        with suppress(ProtocolError):  # if the file is damaged, other nodes supply its statements again
-            stored = read_file(path) if path else None
-            self.merge(wire.decode(stored or b"", tuple[wire.Sealed, ...]))
+        self.changed = Signal()
+        """Fires when a statement has been added or dropped."""
+        if path is not None:
+            self.merge(_read_stored(path))
 
     @property
     def rules(self) -> Rules:
@@ -126,7 +128,10 @@ class Board:
                 if statement_filter.admits(sealed, statement):
                     self._statements[statement_id] = (sealed, statement)
 
-        if self._path is not None and self._statements.keys() != previous.keys():
+        if self._statements.keys() == previous.keys():
+            return
+        self.changed.fire()
+        if self._path is not None:
             all_sealed = tuple(sealed for sealed, _ in self._statements.values())
             with suppress(StateError):  # the rounds report a full disk
                 replace_file(self._path, [serialization.to_msgpack(all_sealed)])
@@ -285,6 +290,23 @@ class Board:
     def _statements_except(self, known_ids: Collection[bytes]) -> tuple[wire.Sealed, ...]:
         excluded = set(known_ids)
         return tuple(sealed for statement_id, (sealed, _) in self._statements.items() if statement_id not in excluded)
+
+
+def read_stored_proposals(path: Path) -> list[tuple[proposal.Document, ...]]:
+    """Return the documents of the proposals that were open when a board was last stored."""
+    proposals: list[tuple[proposal.Document, ...]] = []
+    for sealed in _read_stored(path):
+        with suppress(ProtocolError, CharterError):
+            statement = read_statement(sealed)
+            if isinstance(statement, wire.Proposed):
+                proposals.append(parse_proposal(statement.documents).documents)
+    return proposals
+
+
+def _read_stored(path: Path) -> tuple[wire.Sealed, ...]:
+    with suppress(ProtocolError):  # if the file is damaged, other nodes supply its statements again
+        return wire.decode(read_file(path) or b"", tuple[wire.Sealed, ...])
+    return ()
 
 
 def _is_obsolete(restart: Restart, rules: Rules, head: int) -> bool:

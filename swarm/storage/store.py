@@ -17,8 +17,8 @@ Results are kept for the last `kept_rounds` rounds and for all rounds since the 
 `tapestry join --archive`. The last two snapshots are kept, or as many as `--checkpoints` says, plus the initial state
 if the model came from a folder. An auxiliary peer keeps older ones as well (swarm.storage.history), and a
 peer with data of its own keeps the bases from before that data counted (swarm.storage.kept_bases). Both also keep the
-base with the best scores (swarm.storage.best_base). A peer that does not vote may write no results at all
-(swarm.storage.deferred_writes).
+base with the best scores (swarm.storage.best_base), and members' peers keep those of proposed rollbacks
+(swarm.node.proposed_states). A peer that does not vote may write no results at all (swarm.storage.deferred_writes).
 
 No file is overwritten in place. Its new content is written beside it, synced and renamed. Records and snapshots that
 are damaged, or that belong to an abandoned chain, are *set aside*: renamed to NAME.damaged and no longer loaded. All

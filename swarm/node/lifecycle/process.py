@@ -48,7 +48,7 @@ from swarm.net.offered import parse_announced
 from swarm.net.tasks import first_of
 from swarm.net.throttle import Throttle
 from swarm.net.transport import DHT
-from swarm.node import proposals, run_files, upgrade_advice
+from swarm.node import proposals, proposed_states, run_files, upgrade_advice
 from swarm.node.admissions import Admissions
 from swarm.node.discovery.address_book import ADDRESSES_NAME, AddressBook
 from swarm.node.discovery.announcements import idle_period_s
@@ -321,6 +321,8 @@ class Node:
         self._spawn(engine.naming.keep(engine.caller, lambda: engine.ctx))
 
         self._stack.push_async_callback(engine.save_download)
+        if payload.member != OPEN_MEMBER:
+            proposed_states.pin_stored(store, self._state / BOARD_NAME)
         await engine.start(seeds, contacts.reconnect)
         self._apply_restart_file(engine)
         self._stack.push_async_callback(leave, engine, self._sink)
@@ -370,9 +372,9 @@ class Node:
         coroutines: list[Coroutine[Any, Any, None]] = []
         admissions = Admissions(engine, self._state, unix_s, self._sink)
         if passport.member == OPEN_MEMBER:
-            coroutines.append(self._serve_once_admitted(engine, admissions))
+            coroutines.append(self._serve_once_admitted(engine, admissions, store))
         else:
-            coroutines += self._make_member_tasks(engine, admissions)
+            coroutines += self._make_member_tasks(engine, admissions, store)
         if session.may_defer_writes(self._config):
             coroutines.append(serve_save_requests(self._state, lambda: engine.checkpoints.ensure_saved(engine.head)))
         if self._withdrawals.is_text_unread:
@@ -385,7 +387,9 @@ class Node:
         for coroutine in coroutines:
             self._spawn(coroutine)
 
-    def _make_member_tasks(self, engine: Engine, admissions: Admissions) -> list[Coroutine[Any, Any, None]]:
+    def _make_member_tasks(
+        self, engine: Engine, admissions: Admissions, store: DiskStore
+    ) -> list[Coroutine[Any, Any, None]]:
         """Return the tasks of a peer that a member has admitted."""
         board = proposals.open_board(engine, self._state / BOARD_NAME)
         self._board = board
@@ -393,6 +397,7 @@ class Node:
         engine.score_sharing = ScoreSharing(engine.ctx, engine.load_record, self._state, self._score_release)
         coroutines: list[Coroutine[Any, Any, None]] = [
             proposals.keep_sharing(engine, board, self._state),
+            proposed_states.keep_pinned(engine.ctx, board, partial(session.free_disk_bytes, store)),
             upgrade_advice.keep_advising(engine.ctx, self._state, engine.release_of),
             admissions.keep_delivering(),
             engine.score_sharing.keep_sharing(),
@@ -401,10 +406,10 @@ class Node:
             coroutines += self._make_server_tasks(engine)
         return coroutines
 
-    async def _serve_once_admitted(self, engine: Engine, admissions: Admissions) -> None:
+    async def _serve_once_admitted(self, engine: Engine, admissions: Admissions, store: DiskStore) -> None:
         """Wait until a member admits this volunteer, and then run the tasks of an admitted peer."""
         await admissions.became_admitted.wait()
-        await first_of(*self._make_member_tasks(engine, admissions))
+        await first_of(*self._make_member_tasks(engine, admissions, store))
 
     def _make_reachability_check(self, network: Network, run: Run) -> ReachabilityCheck:
         return ReachabilityCheck(

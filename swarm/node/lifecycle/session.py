@@ -66,7 +66,7 @@ def make_history(config: NodeConfig, run: Run, store: DiskStore, sink: events.Si
     """Return the keeper of older checkpoints, which only an auxiliary peer has. Disk errors raise `StateError`."""
     if config.has_trainer:
         return None
-    return History(run, store, config.checkpoint_bytes, partial(_free_bytes, store), sink)
+    return History(run, store, config.checkpoint_bytes, partial(free_disk_bytes, store), sink)
 
 
 def make_kept_bases(config: NodeConfig, run: Run, me: PeerId, store: DiskStore, sink: events.Sink) -> KeptBases | None:
@@ -78,7 +78,7 @@ def make_kept_bases(config: NodeConfig, run: Run, me: PeerId, store: DiskStore, 
     withdrawn_versions: set[str] = set()
     for withdrawn in read_withdrawn(store.folder):
         withdrawn_versions.update(withdrawn.versions, withdrawn.unlisted_versions, [withdrawn.name])
-    free_bytes = partial(_free_bytes, store)
+    free_bytes = partial(free_disk_bytes, store)
     return KeptBases(run, me, store, store.folder, versions, free_bytes, sink, withdrawn_versions=withdrawn_versions)
 
 
@@ -86,7 +86,7 @@ def make_best_base(config: NodeConfig, run: Run, store: DiskStore, sink: events.
     """Return the keeper of the base with the best scores, or None for a peer that trains on the run's shared text."""
     if config.has_trainer and config.corpora_bytes:
         return None
-    return BestBase(run, store, partial(_free_bytes, store), sink)
+    return BestBase(run, store, partial(free_disk_bytes, store), sink)
 
 
 def may_defer_writes(config: NodeConfig) -> bool:
@@ -96,7 +96,8 @@ def may_defer_writes(config: NodeConfig) -> bool:
     return not keeps_past_bases and config.placement.state == "memory"
 
 
-def _free_bytes(store: DiskStore) -> int:
+def free_disk_bytes(store: DiskStore) -> int:
+    """Return the free space on the disk of a state folder, or raise `StateError`."""
     with disk_errors(store.folder):
         return shutil.disk_usage(store.folder).free
 

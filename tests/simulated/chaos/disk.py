@@ -43,6 +43,7 @@ class Mount:
     def __init__(self, disk: Disk, write_s: Callable[[], float], on_write: Callable[[], None]) -> None:
         self.chunks = StrictStores()
         self.deferred = DeferredWrites()
+        self.pinned = disk.files.pinned
         self._disk = disk
         self._write_s = write_s
         self._on_write = on_write
@@ -144,6 +145,11 @@ class Mount:
 
     async def fetch_snapshot(self, round_number: int) -> tuple[Readable, ...] | None:
         return self.load_snapshot(round_number)
+
+    async def remove_snapshot(self, round_number: int) -> None:
+        await self._begin_write()
+        await self._disk.files.remove_snapshot(round_number)
+        self._end_write()
 
     async def save_residual(self, parts: Iterable[bytes]) -> None:
         await self._begin_write()

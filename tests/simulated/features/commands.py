@@ -38,9 +38,9 @@ async def run_finish(sim: Simulation, *, rounds: int | None, through: int = 0) -
     return await run_as_member(sim, partial(finish_run, rounds), through=through)
 
 
-async def run_rollback(sim: Simulation, *, to_round: int, keep_rate: bool = False) -> Outcome:
+async def run_rollback(sim: Simulation, *, to_round: int, keep_rate: bool = False, member: int = 0) -> Outcome:
     return await run_as_member(
-        sim, partial(restart._go_back, to_round, or_earlier=False, keep_rate=keep_rate), check_founder
+        sim, partial(restart._go_back, to_round, or_earlier=False, keep_rate=keep_rate), check_founder, member=member
     )
 
 
