@@ -10,19 +10,19 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from swarm.chain.participant import Participant
-from swarm.chain.run import Run
+from swarm.charter.manifest import Charter
 
 
-def take_turns(run: Run, round_number: int, participants: Sequence[Participant]) -> tuple[Participant, ...]:
+def take_turns(charter: Charter, round_number: int, participants: Sequence[Participant]) -> tuple[Participant, ...]:
     """Return a roster's participants, with those whose turn it is not marked as bringing no update."""
-    places = run.charter.peers_per_member
+    places = charter.peers_per_member
     contributors = defaultdict[str, list[int]](list)
     for index, participant in enumerate(participants):
         if participant.contributes:
             contributors[participant.member].append(index)
 
     # Turns move on once for each pass over the fragments, so that every peer gets to train all of them.
-    passes = round_number // run.fragments.count
+    passes = round_number // charter.training.fragments
     entries = list(participants)
     for indices in contributors.values():
         start = passes * places % len(indices)

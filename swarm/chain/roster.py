@@ -165,9 +165,17 @@ class Roster:
         """Return whether a peer has announced an update that this roster leaves out, as it is not that peer's turn."""
         return peer in self.index and self.participants[self.index[peer]].is_surplus
 
+    @cached_property
+    def trainers(self) -> tuple[int, ...]:
+        """The indices of the contributors that claim any tokens."""
+        return tuple(index for index, entry in enumerate(self.participants) if entry.contributes and entry.tokens)
+
     def claimed_tokens(self) -> list[int]:
-        """Return the tokens that the contributors claim, leaving out those that claim none."""
-        return [entry.tokens for entry in self.participants if entry.contributes and entry.tokens]
+        """Return the tokens that each of the `trainers` claims."""
+        return [self.participants[index].tokens for index in self.trainers]
+
+    def parties_of(self, indices: Iterable[int]) -> list[str]:
+        return [self.parties[index] for index in indices]
 
     # --- bitmaps ------------------------------------------------------------------------------------------------------
 
@@ -316,7 +324,7 @@ def _read_roster(sealed: wire.Sealed, run: Run, base_digest: bytes) -> Roster:
 
     counts_members = run.charter.peers_per_member > 0
     if counts_members:
-        participants = take_turns(run, roster.round, participants)
+        participants = take_turns(run.charter, roster.round, participants)
     weighted = [entry for entry in participants if record_format.has_weight(contributes=entry.contributes)]
     if run.charter.weights.audited:
         tokens = credited_tokens(participants)

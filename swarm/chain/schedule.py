@@ -23,6 +23,7 @@ from msgspec.structs import replace
 
 from swarm.chain.run import Run
 from swarm.chain.token_limit import limit_round_tokens
+from swarm.chain.token_weights import claims_of_parties
 from swarm.charter.manifest import Nesterov
 from swarm.vector.outer import NesterovRule, OuterStep
 
@@ -49,13 +50,16 @@ the outer momentum and diverges."""
 _MAX_TOKENS = 2**62
 
 
-def next_step(run: Run, before: OuterStep | None, number: int, peers: float, tokens: Sequence[int]) -> OuterStep:
+def next_step(
+    run: Run, before: OuterStep | None, number: int, peers: float, tokens: Sequence[int], parties: Sequence[str] = ()
+) -> OuterStep:
     """Return the outer step of round `number`, under the rules of `run`.
 
     Args:
         before: The step in the previous record, or None before the first outer step.
         peers: The effective number of peers in the round's fullest mean.
         tokens: The tokens of each peer that has trained in this round.
+        parties: The party of each of those peers, unless each is one of its own (`swarm.chain.roster`).
     """
     outer = run.charter.outer
     rule = run.outer_optimizer
@@ -80,6 +84,7 @@ def next_step(run: Run, before: OuterStep | None, number: int, peers: float, tok
     # A larger batch can take a higher learning rate, but only a little higher here, because peers also drift apart.
     inner_lr_factor = min(MAX_INNER_FACTOR, math.sqrt(math.sqrt(gain)))
 
+    steps_between_syncs = _steps_between_syncs(run, claims_of_parties(tokens, parties))
     tokens_before = before.tokens if before else 0
     total_tokens = min(tokens_before + round_tokens, _MAX_TOKENS)
     return OuterStep(
@@ -89,7 +94,7 @@ def next_step(run: Run, before: OuterStep | None, number: int, peers: float, tok
         fade=run.rules.lr_decay.share(number + 1, total_tokens),  # what the decay leaves of the learning rate
         inner_lr_factor=inner_lr_factor,
         weight_decay_share=min(1.0, _WEIGHT_DECAY_GAIN / (lr * memory)) / inner_lr_factor,
-        max_inner_lag=_LAG_SHARE * _steps_between_syncs(run, tokens) / weight if weight else None,
+        max_inner_lag=_LAG_SHARE * steps_between_syncs / weight if weight else None,
         level=level,
         tokens=total_tokens,
     )
@@ -119,7 +124,7 @@ def _planned_rounds(run: Run, tokens_per_round: int) -> float:
 
 
 def _steps_between_syncs(run: Run, tokens: Sequence[int]) -> float:
-    """Return the median peer's inner steps between two averagings of a fragment. One peer cannot raise a median."""
+    """Return the median party's inner steps between two averagings of a fragment. No single one can move that."""
     training = run.charter.training
     median_tokens = median_low(tokens)
     steps = median_tokens / (training.batch_size * training.sequence_length)

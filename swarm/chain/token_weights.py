@@ -61,6 +61,17 @@ def median_claim(tokens: Sequence[int], votes: Sequence[int]) -> int:
     return 0
 
 
+def claims_of_parties(claims: Sequence[int], parties: Sequence[str] = ()) -> list[int]:
+    """Return each party's median claim, so that no party with many peers can set a median of these.
+
+    `parties` names the party of each claim (`swarm.chain.roster`). Without it, every claim is from another one.
+    """
+    claims_by_party: dict[str | int, list[int]] = {}
+    for party, claim in zip(parties or range(len(claims)), claims, strict=True):
+        claims_by_party.setdefault(party, []).append(claim)
+    return [median_low(own_claims) for own_claims in claims_by_party.values()]
+
+
 def slow_update_scale(charter: Charter, tokens: int, reference_tokens: int) -> float:
     """Return the factor for the updates of a peer that makes `tokens` per round, given `Run.reference_tokens`.
 

@@ -107,6 +107,8 @@ def record_to_seen(run: Run, decided: Decided, chain: int = 0) -> seen.RecordSee
         )
         for index, (participant, weight) in enumerate(zip(roster.participants, roster.weights, strict=True))
     )
+    claims = credited_claims(decided)
+    tokens = count_tokens(run.genesis.charter, list(claims.values()), rules.charter, roster.parties_of(claims))
     return seen.RecordSeen(
         round=value.round,
         chain=chain,
@@ -116,7 +118,7 @@ def record_to_seen(run: Run, decided: Decided, chain: int = 0) -> seen.RecordSee
         votes=tuple(sorted({sealed.author for sealed in record.votes})),
         voters=0 if decided.voters is None else len(decided.voters.voters),
         is_empty=value.is_empty,
-        counted_tokens=count_tokens(run.genesis.charter, list(credited_claims(decided).values()), rules.charter),
+        counted_tokens=tokens,
         state_digest=value.state_digest.hex(),
         accepting=None if quality is None else float(quality.accepting),
         rejecting=None if quality is None else float(quality.rejecting),

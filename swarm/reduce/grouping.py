@@ -13,6 +13,7 @@ The division follows from the roster alone, so every peer computes the same one,
 """
 
 import hashlib
+import math
 from collections import Counter
 from collections.abc import Iterable, Sequence, Set
 from dataclasses import dataclass
@@ -137,7 +138,10 @@ def _divide_region(
         return has_owner and _count_hiding_members(roster, leaf & contributors) >= min_members
 
     shuffled = sorted(roster.by_party(region), key=dealing_order)
-    wanted_count = -(-len(contributors.intersection(region)) // group_size)
+    sizes = [len(contributors.intersection(party)) for party in shuffled if not contributors.isdisjoint(party)]
+    # Further peers lead to further groups only while each of those can still afford to lose a member.
+    count_for_peers = min(math.ceil(sum(sizes) / group_size), len(sizes) // (min_members + 1))
+    wanted_count = max(math.ceil(len(sizes) / group_size), count_for_peers)
     for count in range(wanted_count, 1, -1):
         leaves = [frozenset(chain.from_iterable(shuffled[start::count])) for start in range(count)]
         if all(can_sum(leaf) for leaf in leaves):

@@ -211,8 +211,10 @@ class Replica:
             return step_without_results(self.head.step_settings, is_rejected=is_rejected)
 
         # Count tokens as the trainers' learning rate decay does, so that the momentum fades at the same pace.
-        tokens = limit_claims(run.genesis.charter, roster.claimed_tokens())
-        return next_step(run, self.head.step_settings, self.round, max(roster.effective_peers(bitmaps)), tokens)
+        parties = roster.parties_of(roster.trainers)
+        tokens = limit_claims(run.genesis.charter, roster.claimed_tokens(), parties)
+        peers = max(roster.effective_peers(bitmaps))
+        return next_step(run, self.head.step_settings, self.round, peers, tokens, parties)
 
     async def compute(self, results: Sequence[Buffer], peers: Sequence[float], step: OuterStep | None) -> Successor:
         """Compute the state that these results lead to. Its vectors last until the next call, or until the head moves.

@@ -15,10 +15,13 @@ from typing import NamedTuple
 import msgspec
 
 from swarm.chain.compact_entries import claims_in
+from swarm.chain.joins import participant_of
+from swarm.chain.member_turns import take_turns
 from swarm.chain.position import stored_rules
 from swarm.chain.records import Decided, LoadRecord, Record, Value, value_digest
 from swarm.chain.run import Run
 from swarm.chain.token_limit import limit_round_tokens
+from swarm.chain.token_weights import claims_of_parties
 from swarm.chain.verdicts import Standing, standings
 from swarm.charter.epochs import Rules
 from swarm.charter.manifest import Charter
@@ -68,6 +71,7 @@ class _StoredRound(NamedTuple):
     value: Value
     amendment: bytes
     """The digest of the amendment in force, which is empty if there is none."""
+    joins: dict[PeerId, wire.Join]
 
 
 def _read_round(charter: Charter, load_record: LoadRecord, number: int) -> _StoredRound | None:
@@ -89,7 +93,7 @@ def _read_round(charter: Charter, load_record: LoadRecord, number: int) -> _Stor
         valid = {}
     limited_tokens = limit_claims(charter, list(valid.values()))
     limited_claims = Claims(dict(zip(valid, limited_tokens, strict=True)), value_digest(encoded), value.previous)
-    return _StoredRound(limited_claims, value, roster.rules.amendment)
+    return _StoredRound(limited_claims, value, roster.rules.amendment, joins)
 
 
 def credited_claims(decided: Decided) -> dict[int, int]:
@@ -104,16 +108,21 @@ def credited_claims(decided: Decided) -> dict[int, int]:
     }
 
 
-def count_tokens(charter: Charter, claims: Sequence[int], in_force: Charter | None = None) -> int:
+def count_tokens(
+    charter: Charter, claims: Sequence[int], in_force: Charter | None = None, parties: Sequence[str] = ()
+) -> int:
     """Return the total number of tokens that the claims of one round count for.
 
     `charter` is the founding one, and `in_force` is that of the round, if an amendment has replaced it.
     """
-    return limit_round_tokens(in_force or charter, sum(limit_claims(charter, claims)))
+    return limit_round_tokens(in_force or charter, sum(limit_claims(charter, claims, parties)))
 
 
-def limit_claims(charter: Charter, claims: Sequence[int]) -> list[int]:
-    """Return the number of tokens that each claim of one round counts for, before the limit on their total."""
+def limit_claims(charter: Charter, claims: Sequence[int], parties: Sequence[str] = ()) -> list[int]:
+    """Return the number of tokens that each claim of one round counts for, before the limit on their total.
+
+    `parties` names the party of each claim, unless each is from another one (`swarm.chain.roster`).
+    """
     training = charter.training
     planned_tokens = training.target_tokens
     if not planned_tokens:
@@ -126,7 +135,7 @@ def limit_claims(charter: Charter, claims: Sequence[int]) -> list[int]:
         max_tokens = max(max_tokens, int(_MAX_FLOPS_PER_S * training.round_seconds / flops_per_token))
         max_times_median = _MAX_TIMES_MEDIAN_IF_TIMED
 
-    median = median_low(claims) if claims else 0
+    median = median_low(claims_of_parties(claims, parties)) if claims else 0
     return [min(tokens, max_tokens, max_times_median * median) for tokens in claims]
 
 
@@ -197,7 +206,7 @@ class TokensOnRecord:
                 in_force = self._charter
                 is_complete = False
             current_digest = stored.claims.previous
-            total += limit_round_tokens(in_force, sum(stored.claims.tokens.values()))
+            total += self._count(stored, in_force)
 
         self._last_total = _Total(digest, total, is_complete)
         if tokens_after and is_complete:  # an incomplete total is not cached, as a damaged record may be fetched again
@@ -209,8 +218,18 @@ class TokensOnRecord:
         stored = _read_round(self._charter, self._load_record, round_number)
         if stored is None:
             return 0
-        in_force = self._charter_of(stored) or self._charter
-        return limit_round_tokens(in_force, sum(stored.claims.tokens.values()))
+        return self._count(stored, self._charter_of(stored) or self._charter)
+
+    def _count(self, stored: _StoredRound, in_force: Charter) -> int:
+        """Return the tokens of a round under its charter. The peers whose turn it was not have dropped theirs."""
+        if not in_force.peers_per_member:
+            return limit_round_tokens(in_force, sum(stored.claims.tokens.values()))
+
+        joined = [participant_of(peer, join) for peer, join in sorted(stored.joins.items())]
+        participants = take_turns(in_force, stored.value.round, joined)
+        trainers = [entry for entry in participants if entry.contributes and entry.peer in stored.claims.tokens]
+        members = [entry.member for entry in trainers]
+        return count_tokens(self._charter, [entry.tokens for entry in trainers], in_force, members)
 
     def is_run_resting(self, rules: Rules, round_number: int, tokens: int) -> bool:
         """Return whether the run rests after a round, up to which the records count `tokens`.

@@ -149,7 +149,7 @@ class Records:
         charter = self.run.charter
         claims = credited_claims(decided)  # a claim is the number of tokens that a peer reports
         rules = decided.rules or self.run.rules
-        tokens = count_tokens(charter, list(claims.values()), rules.charter)
+        tokens = count_tokens(charter, list(claims.values()), rules.charter, roster.parties_of(claims))
         # Weights that do not follow tokens say nothing about work, so such a round is divided by the claims.
         weights = claims
         if charter.weights.policy == "tokens":

@@ -49,7 +49,7 @@ class TokenAlarm:
         if limit is None or not run.charter.lr_decay.tokens or not is_admitted:
             return
 
-        claimed = sum(limit_claims(run.genesis.charter, roster.claimed_tokens()))
+        claimed = sum(limit_claims(run.genesis.charter, roster.claimed_tokens(), roster.parties_of(roster.trainers)))
         self._were_limited.append(claimed > limit)
         is_persistent = claimed > limit and sum(self._were_limited) >= _MIN_LIMITED_ROUNDS
         if is_persistent and roster.round >= self._quiet_until_round:

@@ -13,11 +13,14 @@ Peers are identified by their indices in the roster.
 from collections import Counter, defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass
+from itertools import chain, zip_longest
+from typing import TypeVar
 
 from swarm.chain.roster import Roster
 from swarm.reduce.grouping import count_members
 from swarm.reduce.plan import ReducePlan
 
+_T = TypeVar("_T")
 _COORDINATORS = 3
 """The number of owners that may coordinate, one after the other."""
 
@@ -66,15 +69,16 @@ class Dropouts:
         self._reports: dict[int, Report] = {}
         self._decisions: dict[int, Decision] = {}
         """The latest decision of each coordinator. It may arrive before this peer has lost the previous one."""
-        self._disputed_before: set[int] = set()
+        self._disputed_before: set[str] = set()
         self.coordinators = self._order_coordinators()
 
     def _order_coordinators(self) -> tuple[int, ...]:
         """Return the owners that may coordinate. The leader is first, because its loss ends the attempt anyway."""
-        owners = sorted(self._chunks_by_owner)
-        start = self._turn % len(owners)
-        rotated = owners[start:] + owners[:start]
-        leader_first = sorted(rotated, key=lambda owner: owner != self._leader)
+        # A coordinator can leave members out, so parties take turns, however many owners they have.
+        parties = _rotated(self._roster.by_party(sorted(self._chunks_by_owner)), self._turn)
+        by_rank = zip_longest(*(_rotated(owners, self._turn) for owners in parties))
+        owners = [owner for owner in chain.from_iterable(by_rank) if owner is not None]
+        leader_first = sorted(owners, key=lambda owner: owner != self._leader)
         return tuple(leader_first[:_COORDINATORS])
 
     @property
@@ -168,7 +172,7 @@ class Dropouts:
             return Decision(missing | (unready - {self._index}), is_final=not unready)
 
         while disputes:
-            missing |= {self._choose_to_drop(disputes)}
+            missing |= self._choose_to_drop(disputes)
             disputes = self._disputes(missing)
         return Decision(missing)
 
@@ -192,19 +196,28 @@ class Dropouts:
         cut_off = {author for author, lost in disputes if lost == self._index}
         return (lost_by_two | cut_off) - {self._index}
 
-    def _choose_to_drop(self, disputes: list[tuple[int, int]]) -> int:
-        """Return the peer that is in the most disputes.
+    def _choose_to_drop(self, disputes: list[tuple[int, int]]) -> set[int]:
+        """Return the disputing peers of the party that is in the most disputes with others (`swarm.chain.roster`).
 
-        Nobody can tell which of two peers is at fault. Attempts therefore alternate between them, so that a faulty peer
-        cannot keep an honest one out for good, and no peer wins twice in one attempt.
+        Nobody can tell which of two parties is at fault. Attempts therefore alternate between them, so that a faulty
+        one cannot keep an honest one out for good, and no party wins twice in one attempt.
         """
-        counts = Counter(index for dispute in disputes for index in dispute)
-        direction = 1 if self._turn % 2 else -1
+        party_of = self._roster.parties
+        between_parties = {(party_of[author], party_of[lost]) for author, lost in disputes}
+        counts = Counter(chain.from_iterable(between_parties))
+        disputing_peers = defaultdict[str, set[int]](set)
+        for index in chain.from_iterable(disputes):
+            disputing_peers[party_of[index]].add(index)
+        dispensable = {party: peers - {self._index, self._leader} for party, peers in disputing_peers.items()}
 
-        def rank(index: int) -> tuple[bool, int, bool, int]:
-            is_dispensable = index not in (self._index, self._leader)
-            return is_dispensable, counts[index], index in self._disputed_before, direction * index
+        def rank(party: str) -> tuple[bool, int, bool]:
+            return bool(dispensable[party]), counts[party], party in self._disputed_before
 
-        dropped = max(counts, key=rank)
-        self._disputed_before.update(index for dispute in disputes if dropped in dispute for index in dispute)
-        return dropped
+        dropped = max(sorted(counts, reverse=self._turn % 2 == 1), key=rank)  # the first one wins a tie
+        self._disputed_before.update(chain.from_iterable(pair for pair in between_parties if dropped in pair))
+        return dispensable[dropped] or disputing_peers[dropped]
+
+
+def _rotated(items: list[_T], turn: int) -> list[_T]:
+    start = turn % len(items)
+    return items[start:] + items[:start]

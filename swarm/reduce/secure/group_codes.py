@@ -35,6 +35,7 @@ class GroupCodes:
         self._group = group
         self._weights = roster.weights
         self._parties = roster.by_party(sorted(group))
+        self._passes = roster.round // run.fragments.count
         self._unit_weight = max(roster.weights_by_party(group).values(), default=1)
         """The weight in the mean that a party's steps stand for."""
 
@@ -55,8 +56,9 @@ class GroupCodes:
         """Return each peer's share of its party's steps. The shares differ by at most one, and none is zero."""
         peer_steps: dict[int, int] = {}
         for party in self._parties:
-            for position, index in enumerate(party):
-                peer_steps[index] = max(1, (party_steps + position) // len(party))
+            # A smaller share means a narrower range, so a party's peers take turns at having one.
+            for position, index in enumerate(party, start=self._passes):
+                peer_steps[index] = max(1, (party_steps + position % len(party)) // len(party))
         return peer_steps
 
     def check_fit(self) -> None:

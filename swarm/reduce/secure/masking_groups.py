@@ -94,7 +94,21 @@ def _describe_shortage(run: Run, roster: Roster, min_members: int) -> str:
     assert run.secure is not None
     if run.secure.across_regions:
         return f"{need}, and too few may take part in this attempt"
-    return f"{need} in one region, and too few are here from each"
+    shortage = f"{need} in one region, and too few are here from each"
+    for region in sorted(set(roster.regions.values())):
+        in_region = [index for index, entry in enumerate(roster.participants) if entry.region == region]
+        shortage += describe_members_abroad(roster, in_region)
+    return shortage
+
+
+def describe_members_abroad(roster: Roster, in_region: Iterable[int]) -> str:
+    """Return a further sentence that names the members which train in a region but do not count there, if any do."""
+    contributors = [index for index in in_region if roster.participants[index].contributes]
+    abroad = set(roster.parties_of(contributors)) - roster.parties_with_half_weight(contributors)
+    if not abroad:
+        return ""
+    region = roster.participants[contributors[0]].region
+    return f". Region {region} cannot count {', '.join(sorted(abroad))}, most of whose trainers are in other regions"
 
 
 def _may_cross(roster: Roster, group: frozenset[int], all_groups: list[frozenset[int]], min_members: int) -> bool:

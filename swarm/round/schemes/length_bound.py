@@ -13,6 +13,7 @@ from statistics import fmean, median_low
 
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
+from swarm.chain.token_weights import claims_of_parties
 from swarm.net.transport import Buffer
 from swarm.reduce.inspector import measure_rms
 from swarm.round.outcome import AttemptError, Offer
@@ -36,7 +37,9 @@ async def check_mean_length(
     Raises:
         AttemptError: The mean is too long.
     """
-    claims = _claims_of_members(roster)
+    # This is each voter's own decision, so it can count members even if the charter does not.
+    members = [roster.participants[index].member for index in roster.trainers]
+    claims = claims_of_parties(roster.claimed_tokens(), members)
     if not claims or offer.is_short or offer.tokens < _FULL_SHARE * median_low(claims):
         return
     max_ratio = MAX_TIMES_LONGER * _allowance_for_steps(claims, offer.tokens)
@@ -63,15 +66,6 @@ async def check_mean_length(
             f"the secure sum's mean is {times:.1f} times as long as this peer's update: a member sends wrong masks, "
             "or trains with a much higher learning rate"
         )
-
-
-def _claims_of_members(roster: Roster) -> list[int]:
-    """Return the median claim of each member that has trained, so that a member's many peers cannot set the median."""
-    claims_by_member: dict[str, list[int]] = {}
-    for participant in roster.participants:
-        if participant.contributes and participant.tokens:
-            claims_by_member.setdefault(participant.member, []).append(participant.tokens)
-    return [median_low(claims) for claims in claims_by_member.values()]
 
 
 def _allowance_for_steps(claims: Sequence[int], own_tokens: int) -> float:

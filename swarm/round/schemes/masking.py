@@ -14,6 +14,7 @@ from swarm.charter.rules import SECURE_MEMBERS
 from swarm.reduce.attempt import denial_event
 from swarm.reduce.plan import ReducePlan
 from swarm.reduce.secure.driver import SecureSumDriver
+from swarm.reduce.secure.masking_groups import describe_members_abroad
 from swarm.reduce.secure.peer_state import SecurePeerState
 from swarm.reduce.secure.protocol import MaskingProtocol
 from swarm.round.local_peer import LocalPeer
@@ -65,18 +66,11 @@ class Masking:
             return False
         if self._index not in self.masking_groups.contributors:
             reason = f"fewer than {SECURE_MEMBERS} members near this peer take part: no sum would hide its update"
-            for member in self._members_mostly_abroad():
-                reason += f". {member} does not count here, because most of its peers train in other regions"
+            reason += describe_members_abroad(self._roster, self._plan.neighbours(self._index))
             denied = self._peer.gate.withhold(Reason.NOT_MASKED, reason, round_number=self._roster.round)
             self._peer.sink(denial_event(self._roster.round, denied))
             return False
         return True
-
-    def _members_mostly_abroad(self) -> list[str]:
-        """Return the members that train near this peer with too little of their weight to hide another update."""
-        roster = self._roster
-        nearby = self._plan.neighbours(self._index).intersection(roster.contributors(roster.update_bitmap))
-        return sorted(set(roster.weights_by_party(nearby)) - roster.parties_with_half_weight(nearby))
 
     def make_driver(self, offer: Offer | None) -> SecureSumDriver:
         """Return the driver of this attempt's secure sums, with `offer` as this peer's input."""

@@ -330,8 +330,6 @@ class AfterSteps:
         self._round = 0
         self._member_of: dict[PeerId, str] = {}
         """The member of each peer that is known to take part in the open round."""
-        self._party_of: dict[PeerId, str] = {}
-        """The party of each peer of the last roster (`swarm.chain.roster`)."""
         self._began_s = monotonic_s()
         self.steps_needed_until_s = 0.0
         self._round_durations_s = deque[float](maxlen=_ROUNDS_REMEMBERED)
@@ -370,7 +368,6 @@ class AfterSteps:
         self._member_of = {peer: members.get(peer, peer) for peer in voter_set.peers}
         # The voters may be only a few of the trainers, so add the last roster, unless the founders have replaced it.
         if last_roster is not None and not voter_set.restarts:
-            self._party_of = dict(zip(last_roster.peers, last_roster.parties, strict=True))
             for participant in last_roster.participants:
                 if not participant.leaves:
                     self._member_of[participant.peer] = participant.member
@@ -458,7 +455,9 @@ class AfterSteps:
         return training
 
     def _count_parties(self, peers: Set[PeerId]) -> int:
-        return len({self._party_of.get(peer, peer) for peer in peers})
+        if self._run.charter.peers_per_member:
+            return len({self._member_of[peer] for peer in peers})
+        return len(peers)
 
     def _are_too_few_for_secure_sum(self, peers: Set[PeerId]) -> bool:
         return self._run.secure is not None and len({self._member_of[peer] for peer in peers}) < SECURE_MEMBERS

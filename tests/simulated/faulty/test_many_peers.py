@@ -17,6 +17,7 @@ from swarm.node.training.update_states import OTHERS_TURN
 from swarm.reduce.secure import group_codes
 from swarm.round.schemes.aggregation import Aggregator
 from swarm.storage.head import Head
+from swarm.storage.tokens import TokensOnRecord
 from tests.long import LONG, lab_after
 from tests.simulated.faulty.forgeries import shift_masked_codes
 from tests.simulated.faulty.scenario import MEMBERS, SECURE, UPDATE_COSINE, UPDATE_RMS, Scenario, running_scenario
@@ -132,6 +133,9 @@ async def test_surplus_peers_take_turns_and_one_moves_up_when_another_fails() ->
         assert not set.intersection(*turns)
         reports = swarm_events(sim, events.UpdateLate, added)
         assert any(event.reason == OTHERS_TURN and not event.kept for event in reports)
+        last = scenario.records()[-1]
+        on_record = TokensOnRecord(sim.charter, sim.peers[0].store.load_record).of_round(last.value.round)
+        assert on_record == sum(last.roster.participants[index].tokens for index in last.counted)
 
         sim.kill(added[0])
         await sim.until_round(sim.committed(0) + 3, 0)

@@ -35,7 +35,7 @@ def roster_of(members: Sequence[str], round_number: int = 1, attempt: int = 1, l
 
 def counting_members(run: Run, roster: Roster) -> Roster:
     """Return a roster with the turns and weights that it gets under a run's `aggregation.peers_per_member`."""
-    participants = take_turns(run, roster.round, roster.participants)
+    participants = take_turns(run.charter, roster.round, roster.participants)
     members = [entry.member for entry in participants if entry.contributes]
     weights = iter(run.weights([1] * len(members), members) if members else ())
     all_weights = tuple(next(weights) if entry.contributes else 0 for entry in participants)

@@ -2,6 +2,8 @@
 
 from collections import Counter
 from collections.abc import Sequence
+from dataclasses import replace
+from itertools import product
 
 import numpy as np
 import pytest
@@ -10,14 +12,21 @@ from hypothesis import strategies as st
 
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
+from swarm.errors import ProtocolError
+from swarm.net import wire
 from swarm.reduce.grouping import divide_roster
+from swarm.reduce.plan import ReducePlan
+from swarm.reduce.secure.dropouts import Dropouts, Report
 from swarm.reduce.secure.group_codes import GroupCodes
+from swarm.reduce.secure.masking_groups import form_masking_groups
+from swarm.storage.tokens import limit_claims
 from tests.governing import change_charter
 from tests.unit.reduce.secure.rosters import counting_members, grouped_run, numbered_members, roster_of, with_entry
 
 PLACES = 8
 RUN = grouped_run(peers_per_member=PLACES)
 BLOCK_ELEMENTS = 64
+CHUNKS = 16
 
 peer_counts = st.lists(st.integers(1, 20), min_size=3, max_size=20)
 
@@ -126,6 +135,66 @@ def test_member_in_two_regions_is_one_party_or_counts_where_it_has_half_of_its_p
     by_region = divide_roster(grouped_run(across_regions=False, peers_per_member=PLACES), roster)
     assert by_region.leaves == ({0, 1, 3, 4}, {2, 5, 6})
     assert [by_region.may_open(leaf, leaf) for leaf in by_region.leaves] == [True, False]
+
+
+def test_member_that_trains_mostly_abroad_is_named_if_no_sum_is_left() -> None:
+    run = grouped_run(across_regions=False, peers_per_member=PLACES)
+    roster = roster_of("abccc")
+    for index in (3, 4):
+        roster = with_entry(roster, index, region="jp")
+    roster = counting_members(run, roster)
+    plan = ReducePlan(roster, run.grid.chunks, levels=2, leaves=divide_roster(run, roster).leaves)
+
+    with pytest.raises(ProtocolError, match="Region eu cannot count c, most of whose trainers are in other regions"):
+        form_masking_groups(run, roster, plan, np.ones(1, np.float32))
+
+
+@pytest.mark.parametrize(("members", "groups"), [(7, 1), (8, 2)])
+def test_further_peers_divide_a_group_only_if_both_halves_can_lose_a_member(members: int, groups: int) -> None:
+    assert len(divide_roster(RUN, roster_with([3] * members)).leaves) == groups
+
+
+def dropouts_in(roster: Roster, attempt: int) -> Dropouts:
+    """Return the view of the leader, which is the first peer, once it has all parts."""
+    roster = replace(roster, ballot=wire.Ballot(attempt, roster.peers[0]))
+    group = contributors_of(roster)
+    dropouts = Dropouts(roster, ReducePlan(roster, CHUNKS, levels=1), 0, group)
+    for sender, chunk in product(group, range(CHUNKS)):
+        dropouts.note_part(sender, chunk)
+    return dropouts
+
+
+def test_several_peers_that_blame_one_member_win_no_more_often_than_one() -> None:
+    roster = roster_with([1, 1, 1, 3])
+    victim = frozenset({1})
+    accusers = frozenset({3, 4, 5})
+
+    def missing_in(attempt: int) -> frozenset[int]:
+        coordinator = dropouts_in(roster, attempt)
+        for author in range(1, 6):
+            lost = victim if author in accusers else frozenset[int]()
+            coordinator.note_report(author, Report(frozenset(), lost, has_all_parts=True))
+        coordinator.review()
+        return coordinator.decision.missing
+
+    assert {missing_in(1), missing_in(2)} == {victim, accusers}
+
+
+def test_members_take_equally_many_turns_at_coordinating() -> None:
+    roster = roster_with([1, 1, 1, PLACES])
+
+    successors = [dropouts_in(roster, attempt).coordinators[1:] for attempt in range(1, 5)]
+
+    # The leader is first, so the others share its turn.
+    assert Counter(roster.parties[first] for first, _ in successors) == {"m1": 2, "m2": 1, "m3": 1}
+    assert all(roster.parties[first] != roster.parties[second] for first, second in successors)
+
+
+def test_many_peers_with_tiny_claims_do_not_limit_the_tokens_of_the_others() -> None:
+    claims = [*[1] * PLACES, 100, 100, 100]
+    parties = roster_with([PLACES, 1, 1, 1]).parties
+
+    assert limit_claims(RUN.charter, claims, parties) == claims
 
 
 def test_many_peers_do_not_set_the_deadline_of_the_all_reduce() -> None:
