@@ -88,14 +88,6 @@ def is_outdated(charter: Charter, stated: str) -> bool:
     return not stated and _is_old(charter)
 
 
-def is_outdated_witness(charter: Charter, stated_head: int, head: int) -> bool:
-    """Return whether a witness has to upgrade.
-
-    Witnesses state no release, but those of earlier releases give their head as round 0 however far the run has got.
-    """
-    return stated_head == 0 and head > 1 and _is_old(charter)
-
-
 def min_release(charter: Charter) -> str:
     """Return the newest release whose messages every peer in a round can read."""
     return ONE_PROTOCOL if _is_old(charter) else charter.needs

@@ -1,9 +1,5 @@
 """Puts libp2p's reports of failed connections into plain words, because they end up on a peer's screen."""
 
-OLD_NODE = (
-    "the node there runs a release before 0.11, which a machine without the libp2p daemon cannot dial. Ask its "
-    "operator to upgrade Tapestry, or take part from Linux, macOS or WSL2"
-)
 _MAX_CAUSE_LETTERS = 200
 _PLAIN_CAUSES = {
     "peer id mismatch": "another peer answers at its address",

@@ -7,38 +7,26 @@ the rest of the run, it is a peer behind NAT.
 import asyncio
 from collections.abc import Awaitable, Callable, Generator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
 
 import msgspec
 from multiaddr import Multiaddr
 
-from swarm.clock import monotonic_s
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.addresses import peer_of
 from swarm.net.base_transport import CONNECT_LIMIT_S, RUN_PROTOCOL, BaseTransport
-from swarm.net.dial_errors import OLD_NODE
 from swarm.net.nat.circuit import Circuit
 from swarm.net.nat.punch import Arrange
-from swarm.net.session.dialling import DIAL_ERRORS, OnlyLibP2PError, describe_failure, find_listener
-from swarm.net.session.handshake import NoGreetingError
+from swarm.net.session.dialling import DIAL_ERRORS, describe_failure, find_listener
 from swarm.net.tasks import cancel_all
 from swarm.net.tcp.lanes import Ticket
-from swarm.net.transport import OldPeerError, Stream, StreamLostError
+from swarm.net.transport import Stream, StreamLostError
 
 _MAX_SESSIONS = 96
 """Enough for an all-reduce group and the run's servers."""
 _MAX_LANE_SOCKETS = 160
 """No lane is begun beyond this. Windows' event loop takes 512 sockets, and open lanes may still add stripes."""
-_TOO_OLD_S = 60.0
-"""How long streams to a node of an old release fail without a dial."""
-
-
-@dataclass
-class _KnownNode:
-    addresses: Sequence[Multiaddr]
-    too_old_until_s: float = 0.0
 
 
 async def _find_no_addresses(peer: PeerId) -> Sequence[Multiaddr]:
@@ -52,37 +40,20 @@ class DialOutTransport(BaseTransport):
         super().__init__(identity, notify)
         self.find_addresses: Callable[[PeerId], Awaitable[Sequence[Multiaddr]]] = _find_no_addresses
         """Looks up a peer that was never passed to `connect`."""
-        self._known: dict[PeerId, _KnownNode] = {}
+        self._addresses: dict[PeerId, Sequence[Multiaddr]] = {}
         self._opening_lanes = 0
         self._dials: dict[tuple[Multiaddr, ...], asyncio.Task[str]] = {}
 
     def listening_on(self) -> list[tuple[str, int]]:
         return []
 
-    @property
-    def forwarders(self) -> Sequence[PeerId]:
-        """The peers that could pass streams on to those beyond the proxy, or to those of an old release."""
-        if self.proxy:
-            return super().forwarders
-        return [session.remote for session in self.sessions.live()]
-
-    def _is_too_old(self, peer: PeerId) -> bool:
-        return peer in self._known and monotonic_s() < self._known[peer].too_old_until_s
-
-    def obstacle(self, addresses: Sequence[Multiaddr]) -> str:
-        if any(self._is_too_old(peer_of(address)) for address in addresses):
-            return OLD_NODE
-        return super().obstacle(addresses)
-
     async def connect(self, addresses: Sequence[Multiaddr]) -> None:
         peer = peer_of(addresses[0])
-        node = self._known.pop(peer, _KnownNode(addresses))
+        known_addresses = self._addresses.pop(peer, addresses)
         # The addresses of a live session are known to work, so they are kept for dialling again.
-        if self.sessions.get(peer) is None:
-            node.addresses = addresses
-        self._known[peer] = node
-        if len(self._known) > wire.MAX_PEERS:
-            del self._known[next(iter(self._known))]
+        self._addresses[peer] = addresses if self.sessions.get(peer) is None else known_addresses
+        if len(self._addresses) > wire.MAX_PEERS:
+            del self._addresses[next(iter(self._addresses))]
         await super().connect(addresses)
 
     async def dial(self, addresses: Sequence[Multiaddr], limit_s: float = CONNECT_LIMIT_S) -> None:
@@ -100,23 +71,16 @@ class DialOutTransport(BaseTransport):
     async def _start_session(self, addresses: Sequence[Multiaddr], limit_s: float) -> str:
         """Dial a node, and return the cause of a failure, or an empty string on success."""
         peer = peer_of(addresses[0])
-        node = self._known.get(peer, _KnownNode(addresses))
-        # A tunnel takes only one connection, but `Tunnels` has already seen libp2p answer at its other end.
         is_tunnel = self.tunnels.is_entrance(addresses[0])
-        old_node_error = NoGreetingError if is_tunnel else OnlyLibP2PError
         try:
             async with asyncio.timeout(limit_s):
                 listener = await find_listener(addresses)
                 self._make_room()
                 await self.sessions.join(listener)
-        except old_node_error:
-            node.too_old_until_s = monotonic_s() + _TOO_OLD_S
-            return OLD_NODE
         except DIAL_ERRORS as error:
             return describe_failure(error)
-        node.too_old_until_s = 0.0
-        if not is_tunnel:
-            node.addresses = addresses
+        if peer in self._addresses and not is_tunnel:
+            self._addresses[peer] = addresses
         return ""
 
     def _make_room(self) -> None:
@@ -168,17 +132,10 @@ class DialOutTransport(BaseTransport):
 
     async def _connect_by_id(self, peer: PeerId) -> None:
         """Connect to a peer at its last or its announced addresses. Raises StreamLostError."""
-        addresses = self._known[peer].addresses if peer in self._known else await self.find_addresses(peer)
+        addresses = self._addresses.get(peer) or await self.find_addresses(peer)
         if not addresses:
             raise StreamLostError(f"{peer} cannot be reached: no address of it is known")
-        try:
-            if not self._is_too_old(peer):
-                await self.connect(addresses)
-                return
-        except StreamLostError:
-            if not self._is_too_old(peer):
-                raise
-        raise OldPeerError(f"{peer} cannot be reached: {OLD_NODE}")
+        await self.connect(addresses)
 
     async def _ask_ticket(self, peer: PeerId) -> Ticket:
         """Return a ticket for the address of the session, which works even if the node does not know it as its own."""

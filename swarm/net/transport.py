@@ -18,10 +18,6 @@ class StreamLostError(Exception):
     """The other end is gone or cannot be reached, or the stream was closed. Every call to a peer may raise this."""
 
 
-class OldPeerError(StreamLostError):
-    """The peer's release accepts no connection from a machine without the libp2p daemon."""
-
-
 @contextmanager
 def closed_on_error(close: Callable[[], None]) -> Generator[None]:
     """Call `close` if the block fails or is cancelled, so that a connection without an owner yet does not leak."""
@@ -124,7 +120,7 @@ class DHT(Protocol):
         """Return the announcements of up to 64 named peers, or a sample if no peer is named.
 
         The result also includes announcements found earlier that have not expired. In a small swarm, a sample contains
-        every peer. Nodes of releases before 0.9 may not answer.
+        every peer.
         """
         ...
 

@@ -74,7 +74,7 @@ async def _exchange_with_one_peer(
     if not candidates:
         candidates = member_peers.union(ctx.peer.seeds)
 
-    for peer in sample_peers(sorted(candidates - ctx.attendance.outdated()), 1, f"{ctx.me}/{turn}"):
+    for peer in sample_peers(sorted(candidates), 1, f"{ctx.me}/{turn}"):
         answer = await board.exchange(engine.caller, peer)
         documents = ctx.replica.rulebook.document_store
         if answer is None:

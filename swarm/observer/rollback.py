@@ -42,7 +42,6 @@ from swarm.charter.restart import Restart, Retraining, new_restart
 from swarm.charter.rules import OPEN_MEMBER
 from swarm.charter.withdrawal import MAX_LISTED, Withdrawal
 from swarm.clock import monotonic_s, unix_s
-from swarm.compat.charters import is_outdated, is_outdated_witness, min_release
 from swarm.errors import NetworkError, ProtocolError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -58,7 +57,6 @@ from swarm.storage.stored_chain import Archive
 from swarm.storage.tokens import TokensOnRecord
 from swarm.sync.records import fetch_records, peer_record_source
 from swarm.sync.survey import offers_initial_state
-from swarm.versioning import serialization
 
 _MAX_OFFERS = 100_000
 """The number of states that are read from one holder's list."""
@@ -70,8 +68,6 @@ _MAX_UNDIALABLE = 64
 """The number of members' peers that are asked for their states although they cannot be dialled."""
 _RELAYED_AT_ONCE = MAX_JOINED_PER_PEER // 2
 """They may all use the same relay, which refuses more streams than its limit, and counts closed ones for a moment."""
-_HOLDS_WITHOUT_VOTE = "0.11"
-"""The first release that restores the state for a rollback which names other voters."""
 _PAUSE_S = 1.0
 _RETURN_S = 15.0
 """The time that a peer which has just been restarted gets to announce itself, and to reach its relays."""
@@ -209,7 +205,7 @@ class Rollback:
             newest_until: if given, each holder is asked only for its newest state up to this round, which saves it
                 much reading.
         """
-        holders = list(filter(self._is_sure_to_serve, self._possible_holders()))
+        holders = self._possible_holders()
         if not any(map(self._is_dialable, holders)):
             await self._refuse_if_overtaken()
             peer = "admitted peer" if self._run.charter.is_public else "peer"
@@ -287,7 +283,6 @@ class Rollback:
         Raises:
             StateError: no peer can restore such a state, or another restart has come in the meantime.
         """
-        self._refuse_if_outdated()
         states = await self.states(newest_until=wanted) if wanted < self.head else []
         is_available = bool(states) and (or_earlier or states[-1].round == wanted)
         if not is_available:
@@ -358,7 +353,6 @@ class Rollback:
             NetworkError: the voters or the holder do not answer, or nothing is committed.
         """
         restart = read_restart(document, self._run)
-        self._refuse_if_outdated()
         self._other_present |= await self._find_present(set(restart.peers) - self._present)
         if not self._can_commit(restart):
             await self._refuse_if_overtaken()
@@ -465,8 +459,7 @@ class Rollback:
         if first_voter in self._participants():
             yield first_voter  # If this is the holder, the others need not check their checkpoints again.
 
-        # An older release would break off the offer. A new plan can make such a peer the voter instead.
-        others = [peer for peer in self._possible_holders() if peer != first_voter and not self._is_known_older(peer)]
+        others = [peer for peer in self._possible_holders() if peer != first_voter]
         answers = await asyncio.gather(*(self._states_of(peer, restart.round, max_offers=1) for peer in others))
         for peer, states in zip(others, answers, strict=True):
             may_ask_bootstrap_node = restart.round == 0 and peer in restart.peers  # That keeps the initial weights.
@@ -551,17 +544,6 @@ class Rollback:
             if other_restart is not None and ballot_term(self._run, other_restart) > term:
                 raise StateError(_describe_winner(other_restart))
 
-    def _refuse_if_outdated(self) -> None:
-        """Raise StateError if some voters are too old to read a rollback, since they would continue their own chain."""
-        charter = self._run.charter
-        statuses = self._chain.source_peers
-        old_peers = {peer for peer, entry in self._announced.items() if is_outdated(charter, entry.release)}
-        lagging = {peer for peer, status in statuses.items() if is_outdated_witness(charter, status.head, self.head)}
-        outdated = (old_peers & self._chain.voters.peers) | (lagging & self.witnesses)
-        if outdated:
-            remedy = "Upgrade them first. A witness with an empty folder follows after the next round"
-            raise StateError(f"these voters cannot follow a rollback: {', '.join(sorted(outdated))}. {remedy}")
-
     async def _refuse_if_overtaken(self) -> None:
         """Raise StateError if another restart has come since the visit began."""
         await self._update_chain()
@@ -607,19 +589,6 @@ class Rollback:
         dialable = [peer for peer in participants if self._is_dialable(peer)]
         undialable = [peer for peer in participants if not (self._is_dialable(peer) or self._is_volunteer(peer))]
         return [*dialable[:max_dialable], *undialable]
-
-    def _is_sure_to_serve(self, holder: PeerId) -> bool:
-        """Return whether a holder can be the voter itself, or else runs a release that need not be one."""
-        # A relay hides a peer's release. The preferred holders run that of this command, on the same machine.
-        if self._is_dialable(holder) or holder in self._first_holders:
-            return True
-        oldest_release = min_release(self._run.charter) or serialization.FIRST_RELEASE
-        return not serialization.is_newer(_HOLDS_WITHOUT_VOTE, oldest_release)
-
-    def _is_known_older(self, peer: PeerId) -> bool:
-        """Return whether a connection has shown that a peer restores a state only for a rollback that names it."""
-        release = self._entrance.release_of(peer)
-        return release is not None and serialization.is_newer(_HOLDS_WITHOUT_VOTE, release)
 
     def _may_vote(self, peer: PeerId) -> bool:
         """Return whether a peer keeps the model, is not leaving, and may vote under the newest rules."""

@@ -68,8 +68,6 @@ _NO_RECORDS = 0
 _MAX_BARRED = 8
 _MISSED_POLLS = 2
 """A peer that has answered directly counts as gone after missing this many polls in a row."""
-_WITHOUT_SCORES = serialization.RELEASES[: serialization.RELEASES.index(serialization.release_of(wire.GetScores))]
-"""The releases from before the scoreboard."""
 _WITHOUT_PASSPORT = "give --identity with a member's key, or with an observer's key and its --passport"
 NO_PASSPORT = "admission"
 """The subject of the remark that peers report little to an observer without a passport."""
@@ -253,9 +251,8 @@ class Watcher:
 
     async def _fetch_scores(self, turn: int) -> None:
         """Ask the member's peer whose turn it is for new score reports, and pass the scoreboard on if it changed."""
-        # Peers that have not answered, or whose release has no scoreboard, would only waste a turn.
-        answering = [entry for entry in self._online or () if entry.peer in self._heads]
-        holders = find_score_holders(entry for entry in answering if self._releases[entry.peer] not in _WITHOUT_SCORES)
+        # Peers that have not answered would only waste a turn.
+        holders = find_score_holders(entry for entry in self._online or () if entry.peer in self._heads)
         if holders:
             peer = holders[turn % len(holders)]
             request = wire.GetScores(self._scoreboard.serials)

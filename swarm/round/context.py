@@ -347,8 +347,6 @@ class Context:
     def receive_status(self, peer: PeerId, status: wire.Status) -> None:
         """Learn from another peer's status about forks, and about later terms, rounds and attempts."""
         self.forks.compare_status(peer, status)
-        if peer in self.voter_set.witnesses:
-            self.attendance.saw_witness(peer, status)
 
         if status.term > self.voter_set.term:
             self.peer.in_background(self._ask_restarts(peer))
@@ -360,7 +358,7 @@ class Context:
             return
 
         # Only a voter in the same round may call this peer to another attempt.
-        if status.head != self.head.round or peer in self.attendance.excluded_peers():
+        if status.head != self.head.round or peer in self.attendance.unadmitted:
             return
         is_same_term = status.term == self.voter_set.term
         if is_same_term or not self.voter_set.faults:

@@ -121,7 +121,7 @@ def _receive_statements(ctx: Context, statements: tuple[wire.Sealed, ...], sende
 def _receive_call(ctx: Context, call: wire.CallToAttempt, caller: PeerId) -> None:
     """Follow a leader's call to its attempt, unless the call is for another round or term."""
     ballot = call.ballot
-    if call.round != ctx.round or ballot.term != ctx.voter_set.term or caller in ctx.attendance.outdated():
+    if call.round != ctx.round or ballot.term != ctx.voter_set.term:
         return
     _check_ballot(ctx, ballot)
     if caller != ballot.leader:

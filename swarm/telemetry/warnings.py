@@ -171,14 +171,3 @@ def too_slow(machine: str, step_s: float, limit_s: float) -> str:
         f"{machine} is too slow to help with training: a step takes {step_s:,.1f} s, and counts only within "
         f"{limit_s:,.1f} s. It slows nobody. It needs a faster GPU, or can help by `tapestry join --no-trainer`"
     )
-
-
-def not_upgraded(peers: Sequence[str]) -> str:
-    """Warn that some peers run a release that is too old to share rounds with."""
-    names = ", ".join(peers[:_MAX_NAMED])
-    if len(peers) > _MAX_NAMED:
-        names += f" and {len(peers) - _MAX_NAMED} more"
-    return (
-        f"these peers run a release before 0.10: {names}. Upgraded peers share no round with them, and make rounds "
-        "again as soon as they are a quorum"
-    )

@@ -25,12 +25,9 @@ from tests.processes.commands import (
     descendants,
     unwrap,
     wait_for,
-    wait_for_bootstrap,
 )
-from tests.processes.conftest import LOOPBACK, Bootstrap
-from tests.processes.credentials import Credentials
+from tests.processes.conftest import LOOPBACK
 from tests.processes.founded_run import FoundedRun
-from tests.processes.old_release import RELEASE_0_8, RELEASE_0_9, RELEASE_0_10, install_release
 
 
 @pytest.fixture
@@ -111,27 +108,6 @@ def test_visiting_commands_work_and_those_that_listen_refuse(
 
     assert "WSL2" in output_of(without_hivemind, "bootstrap", "--charter", run.charter, *state, code=2)
     assert "--listen needs" in output_of(without_hivemind, "join", run.invite, "--listen", LOOPBACK, *state, code=2)
-
-
-@LAB
-@pytest.mark.parametrize("commit", [RELEASE_0_8, RELEASE_0_9, RELEASE_0_10])
-def test_a_server_of_an_old_release_is_named_as_the_cause(
-    commit: str,
-    cleanup: ExitStack,
-    credentials: Credentials,
-    tmp_path: Path,
-    without_hivemind: tuple[str, ...],
-    in_tmp_path: None,
-) -> None:
-    server = Bootstrap(credentials, tmp_path / "server")
-    cleanup.callback(server.kill)
-    server.start(install_release(commit, tmp_path / "old/site-packages"))
-    invite = wait_for_bootstrap(server.running)["invite"]
-
-    output = output_of(without_hivemind, "join", invite, "--state", tmp_path / "ada", code=1)
-
-    assert "runs a release before 0.11" in output
-    assert "Ask its operator to upgrade" in output
 
 
 class Flood:

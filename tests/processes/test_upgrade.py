@@ -1,7 +1,7 @@
-"""Tests upgrading a run that an earlier release has begun, peer by peer and with the same commands.
+"""Tests upgrading a run that an earlier release has begun, with the same commands.
 
-If the charter has `round_seconds`, peers of both releases share rounds. Otherwise they share none, and the side that
-has a quorum continues. The releases are taken from git, so these tests are skipped where the history is missing.
+If the charter has `round_seconds`, the peers upgrade one by one, and both releases share rounds meanwhile. Otherwise
+they upgrade together. The releases are taken from git, so these tests are skipped where the history is missing.
 """
 
 import shlex
@@ -17,11 +17,10 @@ from swarm import events
 from swarm.chain.records import Record
 from swarm.chain.run import KEPT_ROUNDS
 from swarm.net import wire
-from swarm.telemetry.warnings import not_upgraded
-from swarm.versioning.serialization import CURRENT_RELEASE, FIRST_RELEASE
+from swarm.versioning.serialization import CURRENT_RELEASE
 from tests.compat.released.stored import FIRST
 from tests.compat.released.stored_runs import INVITE, SERVER, StoredRun
-from tests.lab.screens.swarm import Dashboard, observer_credentials
+from tests.lab.screens.swarm import Dashboard
 from tests.long import LAB, lab_after
 from tests.processes.commands import (
     COMMAND,
@@ -29,7 +28,6 @@ from tests.processes.commands import (
     Peer,
     kill_all_processes,
     run_json,
-    unwrap,
     wait_for,
     wait_for_bootstrap,
 )
@@ -68,13 +66,6 @@ def wait_for_updates(peers: Collection[Peer], trainer_ids: Iterable[str]) -> int
     return max(peer.wait_for_updates_of(expected, after_round=latest_round).round for peer in peers)
 
 
-def wait_for_upgrade_warning(peer: Peer, old_peer_ids: list[str]) -> None:
-    """Wait until a peer has logged and printed that exactly these peers are not upgraded yet."""
-    warning = not_upgraded(sorted(old_peer_ids))
-    peer.wait_for(events.Note, lambda event: event.text == warning and event.is_warning)
-    wait_for("the warning on the screen", lambda: warning in unwrap(peer.output))
-
-
 def wait_until_leads_all_three(leader: Peer, after_round: int) -> None:
     """Wait until this peer has led a later round with all three peers in it."""
 
@@ -89,9 +80,9 @@ def wait_until_leads_all_three(leader: Peer, after_round: int) -> None:
     wait_for(f"a round that {leader.state.name} leads", has_led)
 
 
-def wait_for_dashboard(*arguments: object, command: Sequence[str] = COMMAND, remark: str = "", reporting: int) -> None:
-    """Start a release's dashboard, and wait until it shows `remark` and the figures of `reporting` peers."""
-    with closing(Dashboard(*arguments, command=command)) as dashboard:
+def wait_for_dashboard(*arguments: object, remark: str, reporting: int) -> None:
+    """Start a dashboard, and wait until it shows `remark` and the figures of `reporting` peers."""
+    with closing(Dashboard(*arguments)) as dashboard:
 
         def is_shown() -> bool:
             with suppress(TimeoutError):  # it is still starting on a busy machine
@@ -166,47 +157,28 @@ class UntimedRun:
 
 
 @pytest.mark.timeout(900)
-def test_a_run_without_round_seconds_keeps_one_chain_while_it_is_upgraded(
+def test_a_run_without_round_seconds_keeps_one_chain_across_an_upgrade(
     credentials: Credentials, old_packages: Path, tmp_path: Path, cleanup: ExitStack
 ) -> None:
     first_release = install_release(FIRST, old_packages, c_flags=QUICK_BUILD)
     old_stand_in = shutil.copy(FIRST_STAND_IN, old_packages / "stand_in.py")
     run = UntimedRun(credentials, tmp_path, cleanup, first_release)
-    ada, bo, cy = (run.start_old(name, *script_as_trainer(old_stand_in)) for name in NAMES)
+    old_peers = [run.start_old(name, *script_as_trainer(old_stand_in)) for name in NAMES]
     run.wait_for_updates_of_all()
 
-    # The witness and cy upgrade. The witness votes for either side, so the old peers still have a quorum.
+    # The peers are killed, so they may leave promises and votes for a round that has no record yet.
+    for peer in old_peers:
+        kill_all_processes(peer)
     run.witness.kill()
-    assert cy.end(signal.SIGINT) == 0, cy.stderr
-    cy = run.start_upgraded("cy")
-    wait_for_upgrade_warning(cy, [run.ids["ada"], run.ids["bo"]])
-    round_of_old_peers = wait_for_updates([ada, bo], [run.ids["ada"], run.ids["bo"]])
-    wait_for("the old peers' round at the upgraded one", lambda: cy.round >= round_of_old_peers)
-    assert run.ids["cy"] not in ada.events_of(events.RoundCommitted)[-1].peers
 
-    # Both releases' dashboards work, although the first release cannot read the upgraded peer's announcement.
-    observer = (run.witness.start(), *observer_credentials(credentials, tmp_path / "observer").options())
-    wait_for_dashboard(*observer, remark=f"2 on {FIRST_RELEASE}, 2 on {CURRENT_RELEASE}", reporting=3)
-    wait_for_dashboard(*observer, command=first_release, reporting=2)
-
-    # Ada upgrades. The witness now makes a quorum with either side, and only one may get its vote in a round.
-    kill_all_processes(ada)
-    ada = run.start_upgraded("ada")
-    wait_for_upgrade_warning(ada, [run.ids["bo"]])
-    latest_round = max(ada.round, bo.round, cy.round)
-    # Upgraded peers take the records of either side. Bo cannot read theirs, so he may stay behind.
-    wait_for("two more rounds", lambda: min(ada.round, cy.round) >= latest_round + 2)
-
-    # Bo upgrades, and all three train together again.
-    kill_all_processes(bo)
-    bo = run.start_upgraded("bo")
+    upgraded_peers = [run.start_upgraded(name) for name in NAMES]
     run.wait_for_updates_of_all()
-    stop_and_check_one_chain([ada, bo, cy])
+    stop_and_check_one_chain(upgraded_peers)
 
 
 @LAB
 @pytest.mark.timeout(900)
-def test_returning_peer_of_release_0_8_is_reported_and_forks_nothing(
+def test_returning_peer_of_release_0_8_forks_nothing(
     credentials: Credentials, old_packages: Path, tmp_path: Path, cleanup: ExitStack
 ) -> None:
     run = UntimedRun(credentials, tmp_path, cleanup, install_release(RELEASE_0_8, old_packages))
@@ -222,10 +194,9 @@ def test_returning_peer_of_release_0_8_is_reported_and_forks_nothing(
     bo = run.start_upgraded("bo")
     wait_for("many rounds without cy", lambda: ada.round > last_old_round + 2 * KEPT_ROUNDS)
 
-    # Cy returns with the old release. It is reported, and commits no rounds of its own.
+    # Cy returns with the old release. It commits no rounds of its own.
     old_cy = run.start_old("cy")
-    warning = not_upgraded([run.ids["cy"]])
-    ada.wait_for(events.Note, lambda event: event.text == warning and event.is_warning)
+    old_cy.wait_for(events.NodeStarted)
     wait_for_updates([ada, bo], [run.ids["ada"], run.ids["bo"]])
     assert old_cy.round <= last_old_round + 1
 

@@ -31,7 +31,7 @@ from swarm.net.nat.punch import Arrange
 from swarm.net.nat.relay import FORWARDED_PATIENCE_S
 from swarm.net.proxy import ASK_FOR_443
 from swarm.net.tasks import cancel_all, spawn
-from swarm.net.transport import OldPeerError, Stream, StreamHandler, StreamLostError, Transport
+from swarm.net.transport import Stream, StreamHandler, StreamLostError, Transport
 
 PARK_LIMIT_S = 5.0
 RETRY_S = 2.0
@@ -137,10 +137,6 @@ class RelayedTransport:
         open_stream = self._direct_transport.open_bulk if is_bulk else self._direct_transport.open
         try:
             return await open_stream(peer)
-        except OldPeerError:
-            with suppress(StreamLostError):  # The first error names the remedy.
-                return await self._open_forwarded(peer, is_bulk=is_bulk)
-            raise
         except StreamLostError:
             if not await self.dial(peer):
                 raise

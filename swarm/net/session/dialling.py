@@ -11,16 +11,13 @@ from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net.addresses import peer_of, port_of
 from swarm.net.dial_errors import describe_dial_error
-from swarm.net.nat.dialback import answers_libp2p
-from swarm.net.session.handshake import Authenticated, NoGreetingError, verify_listener
+from swarm.net.session.handshake import Authenticated, verify_listener
 from swarm.net.tcp.lane import GONE
 from swarm.net.transport import closed_on_error
 
 _MAX_ENDPOINTS = 16
 _IPV4_HEAD_START_S = 0.25
 """IPv4 is preferred, because hole punching uses the address at which nodes see this peer, and many peers lack IPv6."""
-_AFTER_OLD_NODE_S = 2.0
-"""How long the other addresses get once an old node has answered at one, which may be somebody else's."""
 _FAMILIES = {
     "ip4": (socket.AF_INET,),
     "dns4": (socket.AF_INET,),
@@ -30,10 +27,6 @@ _FAMILIES = {
 }
 DIAL_ERRORS = (ProtocolError, ValueError, *GONE)
 """What a dial may raise. ValueError is for a host name that cannot be encoded."""
-
-
-class OnlyLibP2PError(NoGreetingError):
-    """The other end speaks libp2p, but does not know the handshake."""
 
 
 class _Endpoint(NamedTuple):
@@ -80,34 +73,21 @@ def describe_failure(error: BaseException) -> str:
 
 async def _first_success(dials: Sequence[asyncio.Task[Authenticated]]) -> Authenticated:
     errors: list[Exception] = []
-    pending = set(dials)
-    limit_s = None
-    while pending:
-        done, pending = await asyncio.wait(pending, timeout=limit_s, return_when=asyncio.FIRST_COMPLETED)
-        if not done:
-            break
-        for dial in done:
-            try:
-                return dial.result()
-            except DIAL_ERRORS as error:
-                errors.append(error)
-                if isinstance(error, OnlyLibP2PError):
-                    limit_s = _AFTER_OLD_NODE_S
+    for dial in asyncio.as_completed(dials):
+        try:
+            return await dial
+        except DIAL_ERRORS as error:
+            errors.append(error)
     # An address at which something answered says more than one that is dead.
-    raise max(errors, key=lambda error: (isinstance(error, OnlyLibP2PError), isinstance(error, ProtocolError)))
+    raise max(errors, key=lambda error: isinstance(error, ProtocolError))
 
 
 async def _dial(peer: PeerId, endpoint: _Endpoint) -> Authenticated:
     if endpoint.family == socket.AF_INET6:
         await asyncio.sleep(_IPV4_HEAD_START_S)
     reader, writer = await asyncio.open_connection(endpoint.host, endpoint.port, family=endpoint.family)
-    try:
-        with closed_on_error(writer.close):
-            return await verify_listener(reader, writer, peer)
-    except NoGreetingError:
-        if await answers_libp2p(endpoint.host, endpoint.port):
-            raise OnlyLibP2PError("it speaks only libp2p") from None
-        raise
+    with closed_on_error(writer.close):
+        return await verify_listener(reader, writer, peer)
 
 
 def _endpoints_of(addresses: Sequence[Multiaddr]) -> list[_Endpoint]:

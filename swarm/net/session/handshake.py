@@ -36,10 +36,6 @@ MAX_PROOF_BYTES = 2 * wire.KIB
 _KEY_DOMAIN = b"tapestry session 1"
 
 
-class NoGreetingError(ProtocolError):
-    """The other end accepts the connection, but does not know this handshake."""
-
-
 @dataclass(frozen=True)
 class Authenticated:
     """An encrypted connection whose other end has proved its key."""
@@ -73,9 +69,9 @@ async def identify_listener(reader: asyncio.StreamReader, writer: asyncio.Stream
         writer.write(GREETING + own_key)
         greeting = await reader.readexactly(len(GREETING))
     except GONE:
-        raise NoGreetingError("it has closed the connection") from None
+        raise ProtocolError("it has closed the connection") from None
     if greeting != GREETING:
-        raise NoGreetingError("another program answers at its address")
+        raise ProtocolError("another program answers at its address")
 
     their_key = await reader.readexactly(KEY_BYTES)
     host, port = _remote_address(writer)

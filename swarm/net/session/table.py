@@ -61,7 +61,7 @@ class Sessions:
 
     def accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Serve an incoming connection whose greeting has been read."""
-        # The greeting is answered before any eviction, or a busy node would look like one of an older release.
+        # The greeting is answered before any eviction, or a busy node would look like another program.
         writer.write(handshake.GREETING)
         evicted = self._pending.take(writer, remote_host(writer))
         if evicted is not None:

@@ -13,7 +13,6 @@ from multiaddr import Multiaddr
 from swarm.errors import NetworkError
 from swarm.identity.peer_id import PeerId
 from swarm.net.addresses import parse_join_address, peer_of
-from swarm.net.dial_errors import OLD_NODE
 from swarm.net.tasks import cancel_all
 from swarm.net.transport import StreamLostError
 
@@ -30,7 +29,7 @@ class Dialler(Protocol):
     """The part of a transport that dials."""
 
     def obstacle(self, addresses: Sequence[Multiaddr]) -> str:
-        """Explain how a proxy or an old release bars these addresses and what to do, or return "" if neither does."""
+        """Explain how a proxy bars these addresses and what to do, or return "" if none does."""
         ...
 
     async def connect(self, addresses: Sequence[Multiaddr]) -> None:
@@ -123,8 +122,6 @@ async def enter(
 def unreachable_error(dialler: Dialler, addresses: Sequence[Multiaddr], cause: str, remedy: str) -> NetworkError:
     """Return the error for addresses that do not answer. The advice for a known obstacle replaces `remedy`."""
     obstacle = dialler.obstacle(addresses)
-    if obstacle == OLD_NODE:
-        return NetworkError(f"{cause}: {obstacle}")
     if obstacle:
         return NetworkError(f"{cause} directly, and {obstacle}")
     return NetworkError(f"{cause}: {remedy}")

@@ -97,10 +97,7 @@ class Naming:
             with suppress(StateError):  # The rounds report a full disk, and the next turn tries again.
                 await self._registry.save()
 
-            # Peers on an outdated release keep no names, and may refuse the frame.
-            outdated = () if ctx is None else ctx.attendance.outdated()
-            keepers = [keeper for keeper in keepers_of(self._run, self._roster) if keeper not in outdated]
-            due = [keeper for keeper in keepers if self._is_due(keeper, has_counted)]
+            due = [keeper for keeper in keepers_of(self._run, self._roster) if self._is_due(keeper, has_counted)]
             await asyncio.gather(*(self._send_name(caller, keeper) for keeper in due))
             await asyncio.sleep(max(_MIN_PAUSE_S, idle_period_s(self._run)))
 

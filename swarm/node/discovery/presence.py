@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from swarm.clock import WallClock, monotonic_s
-from swarm.compat.charters import min_release, stated_release
+from swarm.compat.charters import stated_release
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -144,8 +144,7 @@ class Presence:
             addresses=mine.addresses,
             dialable=mine.is_dialable,
             relays=mine.relays,
-            # Peers on the first release would ignore an entry with this field, so it is set only if they cannot join.
-            is_proxied=mine.is_proxied and bool(min_release(charter)),
+            is_proxied=mine.is_proxied,
             release=stated_release(charter),
             round=self.open_round(),
             tokens=mine.tokens,

@@ -26,7 +26,7 @@ from swarm.charter.documents import write_document
 from swarm.charter.manifest import MEASURED_DEADLINES
 from swarm.charter.plugins import check_plugins
 from swarm.clock import unix_s
-from swarm.errors import CharterError, NetworkError, PassportError, ProtocolError
+from swarm.errors import CharterError, PassportError, ProtocolError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -53,7 +53,6 @@ from swarm.node.lifecycle.preflight_process import PASSPORT_NAME, Findings
 from swarm.node.reporting.observer_service import MAX_SUMMARY_BYTES
 from swarm.sovereignty.ledger import LEDGER_NAME, Ledger
 from swarm.storage.store import DiskStore
-from swarm.versioning import serialization
 
 _ASK_LIMIT_S = 5.0
 _MAX_PROOF_ATTEMPTS = 8
@@ -193,12 +192,6 @@ class Preflight:
         # The inspection has already reported the clock. This check also reveals which release each peer can read.
         clock_check = ClockCheck(unix_s, lambda event: None)
         await clock_check.check(caller, peers)
-        needed_release = serialization.release_of(wire.AskPassport)
-        if all(serialization.is_newer(needed_release, transport.reads(peer)) for peer in peers):
-            raise NetworkError(
-                f"{' and '.join(self._config.join)} run a release that hands no passports over: ask a member for a "
-                "passport file, and start `tapestry join` with it"
-            )
 
         servers = group_by_peer(self._join_addresses)
         request = wire.AskPassport(proof, self._stated_jurisdiction(run) if proof else "")

@@ -22,7 +22,7 @@ import msgspec
 from swarm import events
 from swarm.chain.records import LoadRecord, value_in
 from swarm.charter.manifest import Charter
-from swarm.errors import PolicyError, ProtocolError, StateError
+from swarm.errors import ProtocolError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.node.training.messages import UpdateMade
@@ -34,8 +34,6 @@ from swarm.versioning import serialization
 
 WATERMARK_FILE = "privacy-spent.json"
 """The watermark's file in the state folder, which the trainer cannot write."""
-_READS_CONVERSATION = "0.9"
-"""The first release that can read the privacy unit `conversation` in a join."""
 
 
 class SpentMark(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -140,14 +138,7 @@ class PrivateTraining:
 
         Raises:
             StateError: The watermark cannot be read.
-            PolicyError: Other peers of this run may be too old to read the policy's privacy unit in a join.
         """
-        oldest_release = charter.needs or serialization.FIRST_RELEASE
-        if self._rules.unit == "conversation" and serialization.is_newer(_READS_CONVERSATION, oldest_release):
-            raise PolicyError(
-                'this run admits releases that do not know unit = "conversation": write unit = "document" in '
-                "the policy's [dp] table, which protects each row in the same way"
-            )
         step_tokens = charter.training.batch_size * charter.training.sequence_length
         self._spending = Spending(self._state, lambda text: self._sink(events.Note(text=text)))
         return PrivacySettings(self._spending, step_tokens)

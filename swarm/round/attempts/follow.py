@@ -77,8 +77,6 @@ class Follower:
         leader = self._ballot.leader
         if leader in ctx.attendance.unadmitted:
             raise AttemptError("the leader's passport has expired, is revoked, or of no member in force")
-        if leader in ctx.attendance.outdated():
-            raise AttemptError("the leader has yet to upgrade")
 
         # A voter's join is its Paxos promise, so the promise must be on disk before the join is signed.
         if ctx.is_voter and not await ctx.replica.acceptor.promise(ctx.round, self._ballot):

@@ -158,7 +158,7 @@ class Forming:
         has_updates = self._has_update or any(follower.participant.contributes for follower in self.followers)
         # A leader that sits out has come without its update, which is no reason to cut the others' steps short.
         if has_updates or ctx.me in ctx.open_round.sitting_out:
-            absent = (self._dead() | ctx.attendance.excluded_peers()) - joined
+            absent = (self._dead() | ctx.attendance.unadmitted) - joined
             steps_wait = ctx.due.wait_for_steps(self._ballot, joined, absent)
         if steps_wait is None:  # there are no inner steps to wait for
             self._call_peers(Call.EVERYBODY)
@@ -230,7 +230,7 @@ class Forming:
         # The very first attempt of a run waits for all its genesis peers, even those that do not answer yet.
         if ctx.round > 1 or self._ballot.attempt > 1:
             expected -= self._dead()
-        return (expected - attendance.excluded_peers() - self._stragglers) | {ctx.me}
+        return (expected - attendance.unadmitted - self._stragglers) | {ctx.me}
 
     def _missing(self) -> set[PeerId]:
         """Return the expected peers that have not joined."""

@@ -177,7 +177,7 @@ class LeaderConnection:
             self.join_times.last_join_s = monotonic_s()
 
         # While the round needs peers that are still training, any other leader would have to wait too.
-        absent = (ctx.attendance.unannounced_voters() | ctx.attendance.excluded_peers()) - {self._leader}
+        absent = (ctx.attendance.unannounced_voters() | ctx.attendance.unadmitted) - {self._leader}
         if ctx.open_round.is_forming and ctx.due.needs_training(absent):
             self._deadline_s = monotonic_s() + self._roster_wait_s
             # Once most voters have joined, this peer is no longer early, whatever they still announce.

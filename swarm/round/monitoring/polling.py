@@ -9,7 +9,6 @@ import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
 
-from swarm import events
 from swarm.chain.voter_set import sample_peers
 from swarm.charter.admission import Reason
 from swarm.clock import monotonic_s
@@ -24,7 +23,6 @@ from swarm.round.outcome import AttemptError
 from swarm.round.timing.deadlines import Phase
 from swarm.round.timing.due import poll_interval_s, update_grace_s
 from swarm.round.timing.shortages import lacks_quorum, lacks_trainers
-from swarm.telemetry import warnings
 
 _MAX_POLLED = 32
 """How many peers are polled after a failed attempt, in a new sample each time. Polling all of them could take so long
@@ -55,7 +53,7 @@ async def poll_voters(ctx: Context) -> None:
     # Undialable voters cannot be asked, so their announcements count as their answers.
     undialable_voters = (ctx.voter_set.voters & undialable) - {ctx.me}
     present = answered | (undialable_voters & announced)
-    ctx.open_round.partition.note_answers(undialable_voters | frozenset(polled), present - ctx.attendance.outdated())
+    ctx.open_round.partition.note_answers(undialable_voters | frozenset(polled), present)
 
 
 async def keep_polling(ctx: Context) -> None:
@@ -68,12 +66,7 @@ async def keep_polling(ctx: Context) -> None:
     """
     last_heard_s = monotonic_s()
     last_punctual_s = monotonic_s()
-    known_outdated = frozenset[PeerId]()
     while True:
-        outdated = ctx.attendance.outdated()
-        if outdated and outdated != known_outdated:
-            ctx.sink(events.Note(text=warnings.not_upgraded(sorted(outdated)), is_warning=True))
-        known_outdated = outdated
         if not ctx.attendance.have_trainer():
             read_documents(ctx)  # without trainers, no round begins that would read them
         ctx.evidence_exchange.ask_halted_peers()
@@ -109,7 +102,7 @@ def _is_call_due(ctx: Context) -> bool:
     attendance = ctx.attendance
     if not attendance.have_update() or lacks_trainers(ctx) or lacks_quorum(ctx):
         return False
-    return not ctx.due.needs_training(attendance.excluded_peers())
+    return not ctx.due.needs_training(attendance.unadmitted)
 
 
 async def _leave_silent_leader(ctx: Context) -> None:
@@ -148,7 +141,7 @@ def time_to_next_poll_s(ctx: Context) -> float:
 async def _poll_leader(ctx: Context, leader: PeerId) -> bool:
     """Poll the leader and a few other peers. Return whether the leader has reached the open round."""
     is_leader_present = leader == ctx.me
-    if not is_leader_present and leader not in ctx.attendance.outdated():
+    if not is_leader_present:
         status = await ask_status(ctx, leader)
         is_leader_present = status is not None and status.head >= ctx.head.round
 
@@ -193,8 +186,7 @@ async def ask_status(ctx: Context, peer: PeerId) -> wire.Status | None:
 
 async def _ask_record(ctx: Context, peer: PeerId) -> None:
     """Fetch the record of the open round from a peer, or from the peers that it refers to."""
-    # Early releases refuse a request that has the field `may_refer`.
-    request = wire.GetRecords(ctx.round, may_refer=peer not in ctx.attendance.outdated())
+    request = wire.GetRecords(ctx.round, may_refer=True)
     expected = wire.RecordIs | wire.FetchFrom | wire.Missing
     answer = await ctx.peer.caller.ask(peer, request, expected, wire.MAX_CONTROL_BYTES, SHORT_CALL_S)
     if isinstance(answer, wire.RecordIs):

@@ -10,9 +10,7 @@ from swarm.chain.roster import Roster
 from swarm.charter import passport as passports
 from swarm.charter.admission import may_vote
 from swarm.charter.rules import SECURE_MEMBERS
-from swarm.compat.charters import is_outdated, is_outdated_witness
 from swarm.identity.peer_id import PeerId
-from swarm.net import wire
 from swarm.round.local_peer import LocalPeer
 from swarm.round.replica import Replica
 
@@ -58,9 +56,8 @@ class Attendance:
         self._peer = peer
         self._replica = replica
         self.unadmitted: frozenset[PeerId] = frozenset()
-        """The peers whose passport in the last record is no longer valid."""
+        """The peers whose passport in the last record is no longer valid. No attempt waits for them or follows them."""
         self.absences = Absences()
-        self._outdated_witnesses: set[PeerId] = set()
         self.last_participants: frozenset[PeerId] = frozenset()
         """The peers of the last roster that are not leaving. In short rounds, announcements lag behind this."""
         self.without_trainer: set[PeerId] = set()
@@ -76,23 +73,6 @@ class Attendance:
         self.last_participants = frozenset(participant.peer for participant in participants if not participant.leaves)
         self.without_trainer = {participant.peer for participant in participants if participant.is_auxiliary}
         self.absences.saw(roster.round, roster.index.keys(), self.expected_in_round() - roster.index.keys())
-
-    def saw_witness(self, witness: PeerId, status: wire.Status) -> None:
-        """Learn from a witness's status whether it has to upgrade. Witnesses make no announcements."""
-        if is_outdated_witness(self._replica.run.charter, status.head, self._replica.head.round):
-            self._outdated_witnesses.add(witness)
-        else:
-            self._outdated_witnesses.discard(witness)
-
-    def outdated(self) -> frozenset[PeerId]:
-        """Return the peers that have to upgrade before they can share a round with this one."""
-        charter = self._replica.run.charter
-        peers = (peer for peer, entry in self._peer.announced().items() if is_outdated(charter, entry.release))
-        return frozenset((*peers, *self._outdated_witnesses))
-
-    def excluded_peers(self) -> frozenset[PeerId]:
-        """Return the peers that no attempt waits for or follows, because their passport or release is out of date."""
-        return self.unadmitted | self.outdated()
 
     def unannounced_voters(self) -> frozenset[PeerId]:
         """Return the other voters that have no current announcement, apart from witnesses, which never make one."""

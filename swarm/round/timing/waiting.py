@@ -237,7 +237,7 @@ def _are_followers_updates_due(ctx: Context, ballot: wire.Ballot, followers: Seq
         return True
 
     joined = {follower.peer for follower in followers}
-    absent = (ctx.attendance.unannounced_voters() | ctx.attendance.excluded_peers()) - joined
+    absent = (ctx.attendance.unannounced_voters() | ctx.attendance.unadmitted) - joined
     wait = ctx.due.wait_for_steps(ballot, joined, absent)
     if wait is None:
         return True  # rounds are due by the clock, and never wait for inner steps

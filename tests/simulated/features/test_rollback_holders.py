@@ -146,13 +146,15 @@ async def test_run_waits_for_a_holder_that_dies_half_way_or_goes_further_back(re
 
 
 @in_virtual_time
-async def test_peer_behind_nat_is_no_holder_if_it_may_run_an_older_release() -> None:
+async def test_peer_behind_nat_is_a_holder_in_a_run_that_release_0_10_has_founded() -> None:
     sim = await start_run(charter_of_0_10(3, elements=512))
+    rollback = await begin_rollback(sim, through=1)
+    restart = await rollback.plan(OLD_ROUND)
 
-    restart = await (await begin_rollback(sim, through=1)).plan(OLD_ROUND, or_earlier=True)
+    await rollback.deliver(sign_as_founder(sim, restart))
 
-    assert restart.round == 0
-    await sim.finish()
+    assert restart.round == OLD_ROUND
+    await assert_run_continues(sim, restart)
 
 
 @pytest.mark.parametrize("is_admitted", [True, False], ids=["admitted", "volunteer"])

@@ -19,7 +19,7 @@ from peers.cli.run.set_ import SetOptions, upload_corpus
 from peers.cli.run.visit import Outcome, Visit
 from swarm import events
 from swarm.charter.manifest import Charter, QualityVotes
-from swarm.errors import NetworkError, ProtocolError, StateError
+from swarm.errors import NetworkError, ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.node.training.interface import Update
@@ -28,7 +28,6 @@ from swarm.round.attempts.joining import make_signed_join
 from swarm.storage.head import Head
 from swarm.storage.store import Store
 from swarm.storage.stored_chain import load_restarts
-from swarm.telemetry.warnings import not_upgraded
 from tests.charters import consortium_charter, open_charter
 from tests.legacy_charters import legacy_charter
 from tests.long import LONG
@@ -44,7 +43,7 @@ from tests.simulated.features.helpers import (
 )
 from tests.simulated.steering import begin_rollback, roll_back, run_as_member, sign_as_founder
 from tests.simulated.swarm_helpers import counted_peers, finish_and_check, round_context, voting_peers, wait_until
-from tests.simulation import ELEMENTS, FakeTrainer, Simulation, peer_identity
+from tests.simulation import ELEMENTS, FakeTrainer, Simulation
 
 pytestmark = pytest.mark.usefixtures("simulated_date", "in_temporary_folder")
 
@@ -404,46 +403,6 @@ def test_corpus_upload_without_an_auxiliary_peer_is_manual_or_refused() -> None:
 
 
 # --- peers of earlier releases, which do not state their release ------------------------------------------------------
-
-
-def test_a_rollback_waits_until_the_voters_of_an_old_run_are_upgraded() -> None:
-    async def main() -> None:
-        sim = await start_members(legacy_charter(genesis=3, elements=ONE_CHUNK))
-        await sim.until_round(3)
-        client = await begin_rollback(sim)
-        old_peer = sim.peers[1].id
-
-        client._announced = {**client._announced, old_peer: replace(client._announced[old_peer], release="")}
-
-        with pytest.raises(StateError, match=f"cannot follow a rollback: {old_peer}"):
-            await client.plan(1, or_earlier=True)
-        await finish_and_check(sim)
-
-    run_virtual(main())
-
-
-def test_a_witness_of_an_earlier_release_is_named_and_holds_a_rollback_back() -> None:
-    """A witness is a voter without a model."""
-
-    async def main() -> None:
-        witness = peer_identity(9).peer_id
-        sim = await start_members(legacy_charter(genesis=3, witnesses=(witness,), elements=ONE_CHUNK))
-        await sim.start_witness(9)
-        await sim.until_round(3)
-        client = await begin_rollback(sim)
-        assert (await client.plan(1, or_earlier=True)).witnesses == (witness,)
-        status_of_old_release = wire.Status(head=0, head_digest=b"", attempt=0, phase="bootstrap")
-
-        client._chain.source_peers[witness] = status_of_old_release
-        with pytest.raises(StateError, match=f"cannot follow a rollback: {witness}"):
-            await client.plan(1, or_earlier=True)
-
-        round_context(sim, 0).receive_status(witness, status_of_old_release)
-        warning = not_upgraded([witness])
-        await wait_until(lambda: any(note.text == warning for note in sim.peers[0].events_of(events.Note)))
-        await finish_and_check(sim)
-
-    run_virtual(main())
 
 
 def test_a_join_of_an_earlier_release_is_told_to_upgrade() -> None:

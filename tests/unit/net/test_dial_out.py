@@ -102,21 +102,6 @@ async def test_undialable_peers_with_and_without_a_daemon_meet_at_a_relay(tmp_pa
 
 
 @in_real_time
-async def test_a_dialable_peer_without_the_handshake_is_reached_through_another(tmp_path: Path) -> None:
-    async with start_machines(tmp_path) as machines:
-        node = await machines.start_node(HUB)
-        await machines.start_echo(node.transport, HUB)
-        old_identity = peer_identity(3)
-        old = await machines.start_echo((await machines.start_node(old_identity)).transport, old_identity)
-        old.direct.sessions.accept = lambda reader, writer: writer.close()
-        await old.direct.connect(await node.transport.addresses())
-        bo = await machines.start_echo(await machines.start_peer(BO, node), BO)
-        bo.direct.find_addresses = lambda peer: old.direct.addresses()
-
-        assert await reaches(bo, old_identity)
-
-
-@in_real_time
 async def test_streams_and_lanes_work_again_after_the_node_has_restarted(tmp_path: Path) -> None:
     async with start_machines(tmp_path) as machines:
         node = await machines.start_node(HUB)

@@ -18,7 +18,7 @@ from swarm.net.session.stream import INITIAL_WINDOW_BYTES, MAX_PAYLOAD_BYTES, Pa
 from swarm.net.slots import Priority, Slots
 from swarm.net.tcp import lanes, port
 from swarm.net.tcp.lane import GONE, Lane
-from swarm.net.transport import OldPeerError, Stream, StreamLostError
+from swarm.net.transport import Stream, StreamLostError
 from swarm.node.discovery.entry import enter
 from swarm.node.discovery.reachability import ReachabilityCheck
 from swarm.versioning import serialization
@@ -319,20 +319,18 @@ def test_the_busiest_site_loses_its_oldest_slot() -> None:
     assert slots.take("newcomer", "192.0.2.2") == "second"
 
 
-@pytest.mark.parametrize("speaks_libp2p", [True, False])
 @in_real_time
-async def test_only_a_node_that_speaks_libp2p_is_called_too_old(speaks_libp2p: bool) -> None:
+async def test_another_program_at_a_nodes_address_is_named_as_the_cause() -> None:
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        if await reader.read(100) == port.LIBP2P_GREETING and speaks_libp2p:
-            writer.write(port.LIBP2P_GREETING)
+        await reader.read(100)
+        writer.write(b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\n")
         writer.close()
 
-    async with start_session_server() as server, await asyncio.start_server(answer, LOOPBACK, 0) as old_node:
-        address = Multiaddr(f"/ip4/{LOOPBACK}/tcp/{old_node.sockets[0].getsockname()[1]}/p2p/{server.peer_id}")
+    async with start_session_server() as server, await asyncio.start_server(answer, LOOPBACK, 0) as program:
+        address = Multiaddr(f"/ip4/{LOOPBACK}/tcp/{program.sockets[0].getsockname()[1]}/p2p/{server.peer_id}")
         peer = server.make_peer()
 
-        with pytest.raises(NetworkError, match=r"before 0\.11.*upgrade.*WSL2" if speaks_libp2p else "is it running"):
+        with pytest.raises(NetworkError, match="is it running"):
             await enter(peer, [address], {})
-        with pytest.raises(StreamLostError) as raised:
+        with pytest.raises(StreamLostError, match="another program answers"):
             await peer.open(server.peer_id)
-        assert isinstance(raised.value, OldPeerError) == speaks_libp2p

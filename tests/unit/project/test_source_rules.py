@@ -163,11 +163,11 @@ def test_only_compat_asks_which_release_wrote_a_charter_or_a_record() -> None:
     for path in set(SHIPPED) - set(compat_files):
         assert not re.search(rb"is_clocked|is_legacy|_is_old\(|_OldFormat", path.read_bytes()), name_of(path)
 
-    # Its only public predicates are about single peers, whose operators must be told to upgrade.
+    # Its only public predicate is about single peers, whose operators must be told to upgrade.
     predicates: set[str] = set()
     for path in compat_files:
         predicates.update(re.findall(r"(?m)^def ([a-z]\w+)\(.*-> bool:", path.read_text()))
-    assert predicates == {"is_outdated", "is_outdated_witness"}
+    assert predicates == {"is_outdated"}
 
 
 def test_no_file_imports_a_test_module() -> None:

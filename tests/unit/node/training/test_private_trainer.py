@@ -16,7 +16,7 @@ from swarm import events
 from swarm.chain.joins import read_join
 from swarm.chain.records import Record
 from swarm.chain.run import Run
-from swarm.errors import PolicyError, ProtocolError, StateError
+from swarm.errors import ProtocolError, StateError
 from swarm.identity.key import Identity
 from swarm.net import wire
 from swarm.node.training.interface import Update
@@ -214,15 +214,6 @@ async def test_an_update_without_a_good_receipt_reaches_nobody(tmp_path: Path) -
             assert report.loss is None
 
     assert link.reports.empty()
-
-
-def test_a_unit_that_released_peers_cannot_read_is_refused_under_their_charters(tmp_path: Path) -> None:
-    """A charter's `needs` names the oldest release that may take part, and 0.8 does not know this privacy unit."""
-    training = PrivateTraining(make_rules(epsilon=1.0, unit="conversation"), tmp_path, print)
-
-    assert training.link_settings(replace(small_charter(), needs="0.9"))
-    with pytest.raises(PolicyError, match='write unit = "document"'):
-        training.link_settings(replace(small_charter(), needs="0.8"))
 
 
 def test_privacy_spent_is_published_and_exhaustion_is_reported_once(tmp_path: Path) -> None:
