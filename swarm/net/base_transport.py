@@ -23,7 +23,7 @@ from swarm.net.addresses import peer_of, port_of, tcp_address
 from swarm.net.dial_errors import describe_dial_error
 from swarm.net.interfaces import all_own_hosts
 from swarm.net.nat.circuit import Circuit
-from swarm.net.nat.dialback import DIAL_LIMIT_S, MAX_PORTS, MAX_QUESTION_BYTES, AskDialBack, DialledBack, answers_libp2p
+from swarm.net.nat.dialback import MAX_PORTS, MAX_QUESTION_BYTES, AskDialBack, DialledBack
 from swarm.net.nat.punch import Arrange, give_lane, open_lane
 from swarm.net.session.handshake import GREETING
 from swarm.net.session.table import Sessions
@@ -41,7 +41,8 @@ TICKET_PROTOCOL = "/tapestry/lane/1"
 DIAL_BACK_PROTOCOL = "/tapestry/dial-back/1"
 CONNECT_LIMIT_S = 10.0
 _TICKET_LIMIT_S = 5.0
-_DIAL_BACK_LIMIT_S = 2 * DIAL_LIMIT_S + 2.0
+_DIAL_BACK_LIMIT_S = 6.0
+"""Enough to dial a lane and to test it, which may take two seconds each."""
 _MAX_DIAL_BACKS = 16
 """The most dial-back questions that are answered at once; more are refused."""
 _MAX_TICKETS = 1024
@@ -277,10 +278,8 @@ class BaseTransport(ABC):
                 async with asyncio.timeout(_DIAL_BACK_LIMIT_S):
                     question = wire.decode(await stream.receive(MAX_QUESTION_BYTES), AskDialBack)
                     question.check()
-                    has_lane, *has_libp2p = await asyncio.gather(
-                        self.lanes.is_dialable_at(stream.remote, question.lane, host),
-                        *(answers_libp2p(host, port) for port in question.ports),
-                    )
-                    await stream.send(serialization.to_msgpack(DialledBack(host, any(has_libp2p), has_lane)))
+                    has_lane = await self.lanes.is_dialable_at(stream.remote, question.lane, host)
+                    answer = DialledBack(host, has_libp2p=has_lane, has_lane=has_lane)
+                    await stream.send(serialization.to_msgpack(answer))
             finally:
                 self._active_dial_backs -= 1

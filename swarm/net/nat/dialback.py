@@ -9,7 +9,6 @@ A peer that is asked dials only the host from which the question came, so it can
 libp2p's AutoNAT is no substitute: it calls no private address reachable, and p2pd does not report its verdict.
 """
 
-import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass
 from ipaddress import ip_address
@@ -19,18 +18,16 @@ import msgspec
 from swarm.errors import ProtocolError
 from swarm.net.addresses import tcp_address
 from swarm.net.tcp.lanes import Ticket
-from swarm.net.tcp.port import is_libp2p_node
 
 MAX_PORTS = 4
 MAX_QUESTION_BYTES = 8192
-DIAL_LIMIT_S = 2.0
 
 
 class AskDialBack(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Asks a peer to dial back; sent over an authenticated stream."""
 
     ports: tuple[int, ...]
-    """The ports on which the asker's libp2p listens."""
+    """The ports on which the asker listens. Release 0.11 also tries libp2p on them."""
     lane: Ticket
     """The secret and ports for a lane, which is a direct encrypted connection to the asker.
 
@@ -50,7 +47,7 @@ class DialledBack(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     host: str
     """The host from which the question came: the asker itself, or its NAT."""
     has_libp2p: bool
-    """Whether a libp2p node answers at this host, on one of the ports."""
+    """Nobody reads this, but release 0.11 requires the field."""
     has_lane: bool
     """Whether the asker itself, proven by its ticket, answers at this host on one of the ports."""
 
@@ -103,12 +100,3 @@ def judge_reachability(answers: Sequence[DialledBack], missing: int = 0) -> Dial
     hosts = [answer.host for answer in answers]
     commonest_host = max(sorted(set(hosts)), key=hosts.count, default="")
     return DialBackVerdict(is_dialable=2 * successes > asked, host=commonest_host, asked=asked)
-
-
-async def answers_libp2p(host: str, port: int) -> bool:
-    """Return whether any libp2p node answers at this host and port."""
-    try:
-        async with asyncio.timeout(DIAL_LIMIT_S):
-            return await is_libp2p_node(*await asyncio.open_connection(host, port))
-    except (TimeoutError, OSError):
-        return False

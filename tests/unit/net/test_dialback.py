@@ -1,8 +1,8 @@
 """How a peer finds out whether others can dial it.
 
-It asks several helpers to *dial back* the host from which its request came. Each reports that host, whether any libp2p
-node answers there, and whether a *lane* (a direct connection for bulk data) opens with the peer's *ticket*. Only the
-lane proves that it is the same peer, because the ticket holds a secret. The majority of the answers decides.
+It asks several helpers to *dial back* the host from which its request came. Each reports that host, and whether a
+*lane* (a direct connection for bulk data) opens with the peer's *ticket*. That proves that it is the same peer, because
+the ticket holds a secret. The majority of the answers decides.
 """
 
 import asyncio
@@ -23,11 +23,10 @@ from swarm.net.nat.dialback import (
     AskDialBack,
     DialBackVerdict,
     DialledBack,
-    answers_libp2p,
     judge_reachability,
 )
 from swarm.net.tcp.lanes import Lanes, Ticket
-from swarm.net.tcp.port import LIBP2P_GREETING, Port
+from swarm.net.tcp.port import LIBP2P_GREETING, Port, is_libp2p_node
 from tests.async_tests import in_real_time
 
 LOOPBACK = "127.0.0.1"
@@ -153,16 +152,7 @@ async def test_only_a_libp2p_greeting_counts_as_a_libp2p_node(greeting: bytes, i
     async with await asyncio.start_server(greet, LOOPBACK, 0) as server:
         _, port = server.sockets[0].getsockname()
 
-        assert await answers_libp2p(LOOPBACK, port) is is_libp2p
-
-
-@in_real_time
-async def test_port_where_nobody_listens_is_no_libp2p_node() -> None:
-    with socket.socket() as not_listening:
-        not_listening.bind((LOOPBACK, 0))
-        _, port = not_listening.getsockname()
-
-        assert not await answers_libp2p(LOOPBACK, port)
+        assert await is_libp2p_node(*await asyncio.open_connection(LOOPBACK, port)) is is_libp2p
 
 
 @in_real_time
