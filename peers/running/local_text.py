@@ -37,11 +37,9 @@ from peers.running.options import PeerOptions
 from peers.running.screen import Screen
 from peers.running.sinks import parse_sink
 from peers.running.trainer_launch import TrainerLaunch
-from swarm.clock import unix_s
 from swarm.errors import PolicyError
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.sovereignty.artefacts import DataUsed
-from swarm.sovereignty.attestation import Refused, attest
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import Restrictions, join_all, restrictions_of
 from swarm.sovereignty.policy import Policy
@@ -67,9 +65,7 @@ def read_local_text(options: PeerOptions) -> "OwnText | JobText | None":
 def _allowed_sandboxes(policy: Policy, restrictions: Restrictions) -> AllowedLevels:
     """Return which sandbox levels the text allows, or raise a `PolicyError` if it demands an enclave."""
     if Privacy.ENCLAVE in restrictions.privacy:
-        answer = attest(None, None, unix_s())
-        if isinstance(answer, Refused):
-            raise PolicyError(answer.reason, Reason.PRIVACY_MISSING)
+        raise PolicyError(f"no run can give the protection {Privacy.ENCLAVE} yet", Reason.PRIVACY_MISSING)
 
     # Every data set counts, whatever its use, because the trainer can read the whole folder.
     is_open = all(dataset.label is Label.OPEN for dataset in policy.datasets) and not restrictions.privacy

@@ -1,4 +1,4 @@
-"""How the data-policy gate checks differential privacy, and that enclave attestation fails without a verifier.
+"""How the data-policy gate checks differential privacy.
 
 A policy sets a privacy *budget*. With every update, the trainer hands in a *receipt* for the privacy that it has spent.
 """
@@ -8,7 +8,6 @@ import pytest
 from msgspec.structs import replace
 
 from swarm.identity.peer_id import PeerId
-from swarm.sovereignty.attestation import NONCE_BYTES, Attested, Quote, Refused, attest
 from swarm.sovereignty.gate import ActivePolicy, Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import Restrictions
@@ -95,31 +94,3 @@ def test_receipt_with_other_privacy_parameters_is_denied(changes: dict[str, obje
 def test_implausible_privacy_statements_are_detected(changes: dict[str, object]) -> None:
     assert find_fault(SPENT) is None
     assert find_fault(replace(SPENT, **changes)) is not None
-
-
-class TrustingVerifier:
-    """A verifier that accepts every *quote*, an enclave's evidence about itself, until the time 60 s."""
-
-    def verify(self, quote: Quote, now_s: float) -> Attested | Refused:
-        return Attested("00" * 32, 60)
-
-
-QUOTE = Quote("made-up", b"evidence", bytes(NONCE_BYTES))
-
-
-@pytest.mark.parametrize("quote", [None, QUOTE])
-def test_without_a_verifier_every_enclave_is_refused(quote: Quote | None) -> None:
-    answer = attest(quote, verifier=None, now_s=0.0)
-
-    assert isinstance(answer, Refused)
-    assert "none is configured" in answer.reason
-
-
-def test_an_attestation_expires() -> None:
-    assert isinstance(attest(QUOTE, TrustingVerifier(), now_s=59.0), Attested)
-    assert isinstance(attest(QUOTE, TrustingVerifier(), now_s=60.0), Refused)
-
-
-@pytest.mark.parametrize("quote", [None, Quote("made-up", b"", b"short")], ids=["no quote", "short nonce"])
-def test_missing_or_malformed_quote_is_refused_whatever_the_verifier_says(quote: Quote | None) -> None:
-    assert isinstance(attest(quote, TrustingVerifier(), now_s=0.0), Refused)
