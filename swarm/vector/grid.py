@@ -186,11 +186,6 @@ class Fragments:
             yield in_whole, slice(start, stop)
             start = stop
 
-    def part(self, vector_N: Vector, fragment: int) -> Vector:
-        """Return a view of one fragment in a vector that holds all fragments one after the other."""
-        start = sum(self.grid(earlier).elements for earlier in range(fragment))
-        return vector_N[start : start + self.grid(fragment).elements]
-
 
 class Quantised(NamedTuple):
     """Values in the form of `swarm.vector.blocks`, where each equals its code times the scale of its block."""

@@ -48,9 +48,9 @@ RELEASES = tuple(dict.fromkeys((*_RELEASES, CURRENT_RELEASE)))
 """All releases that this code knows, oldest first."""
 
 
-def to_builtins(value: object, reader: str = CURRENT_RELEASE) -> Any:
-    """Convert a value to dicts, lists and scalars that a peer of release `reader` understands."""
-    return msgspec.to_builtins(_prune(value, reader))
+def to_builtins(value: object) -> Any:
+    """Convert a value to dicts, lists and scalars."""
+    return msgspec.to_builtins(_prune(value, CURRENT_RELEASE))
 
 
 def to_json(value: object) -> bytes:
