@@ -20,7 +20,7 @@ from swarm.node.discovery.clocks import CHECK_EVERY_S, MAX_ASKED
 from swarm.node.reporting.ledger_exchange import MAX_NOTARIES_PER_ROUND
 from swarm.reduce.group_tree import MAX_GROUP_PEERS
 from swarm.round.attempts.followers import HEARTBEAT_S
-from swarm.round.timing.due import usual_pause_s
+from swarm.round.timing.due import poll_interval_s, untimed_pause_s
 
 _FRAMES_PER_REQUEST = 2
 """A poll, the opening of a lane and a request to join each take a hello and one more frame."""
@@ -99,7 +99,8 @@ def _frames_when_leading(peer: PeerRole, round_s: float) -> float:
 
 
 def _polls(peer: PeerRole, round_s: float) -> float:
-    return round_s / usual_pause_s(peer.run, round_s) * _POLLING_SHARE
+    pause_s = poll_interval_s(peer.run) if peer.run.charter.training.round_seconds else untimed_pause_s(round_s)
+    return round_s / pause_s * _POLLING_SHARE
 
 
 def _lanes(peer: PeerRole) -> int:

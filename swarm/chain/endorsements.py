@@ -76,14 +76,16 @@ def read_justification(
     Raises:
         ProtocolError: The justification is invalid, or is missing although the value is from an earlier ballot.
     """
-    if not justification:
-        _, roster = position.read(run, value)
-        # Voters can recompute the means of a value only in the attempt that made it.
-        if position.voter_set.faults and roster.ballot != ballot:
-            raise ProtocolError("a value of another attempt that no quorum has endorsed")
+    _, roster = position.read(run, value)
+    if not justification and roster.ballot == ballot:
         return None
 
-    endorsed_in, authors = read_endorsements(justification, run, position, value)
-    if not position.voter_set.faults or not endorsed_in < ballot or not position.voter_set.has_quorum(authors):
-        raise ProtocolError("a justification that is no quorum of endorsements from an earlier attempt")
-    return endorsed_in
+    def verify() -> wire.Ballot:
+        if not justification:  # Voters can recompute the means of a value only in the attempt that made it.
+            raise ProtocolError("a value of another attempt that no quorum has endorsed")
+        endorsed_in, authors = read_endorsements(justification, run, position, value)
+        if not endorsed_in < ballot or not position.voter_set.has_quorum(authors):
+            raise ProtocolError("a justification that is no quorum of endorsements from an earlier attempt")
+        return endorsed_in
+
+    return position.voter_set.rule.check_endorsements(justification, verify)

@@ -113,6 +113,11 @@ class Value(wire.Frame, frozen=True):
         return not self.chunk_digests
 
     @property
+    def is_scored(self) -> bool:
+        """Whether the members were asked for quality votes on this value's candidate."""
+        return bool(self.candidate) or self.is_rejected
+
+    @property
     def keeps_base(self) -> bool:
         """Whether the round has no outer step, and therefore no results."""
         return self.is_rejected or self.is_empty

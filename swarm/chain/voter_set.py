@@ -91,9 +91,7 @@ class VoterSet:
     @cached_property
     def faults(self) -> int:
         """How many faulty members these voters tolerate. With more than (N - 1) / 3, the others would be no quorum."""
-        if not self.max_faults:
-            return 0
-        return min(self.max_faults, (self.vote_weights.total - 1) // 3)
+        return min(self.max_faults, faults.max_faults(self.vote_weights.total))
 
     @cached_property
     def rule(self) -> VotingRule:
@@ -295,17 +293,14 @@ class VoterSet:
             )
 
         roster = possible_voters(run, roster)
-        is_committee = run.charter.quorum.kind == "committee"
-        if is_committee:
-            chosen = choose_committee(roster.signed, service)
+        if run.charter.quorum.kind == "committee":
+            chosen = _with_a_leader(choose_committee(roster.signed, service), roster)
+            members = []  # every peer has a vote of its own, whatever its member
         else:
-            chosen = [participant for participant in roster.participants if not participant.leaves]
-        if not any(participant.dialable for participant in chosen):
-            chosen = roster.participants  # none of the peers that stay could lead
+            chosen = _with_a_leader([entry for entry in roster.participants if not entry.leaves], roster)
+            members = [(entry.peer, entry.member) for entry in (*chosen, *absent)]
 
         entries = (*chosen, *absent)
-        # In a committee, every peer has a vote of its own, whatever its member.
-        members = () if is_committee else [(entry.peer, entry.member) for entry in entries]
         known_passports = [participant.passport for participant in chosen]
         known_passports += [voter.signed_passport() for voter in absent]
         return cls(
@@ -321,6 +316,11 @@ class VoterSet:
             absent=frozenset(voter.peer for voter in absent),
             stopped=frozenset(voter.peer for voter in absent if voter.has_stopped),
         )
+
+
+def _with_a_leader(chosen: Sequence[Participant], roster: Roster) -> Sequence[Participant]:
+    """Return the chosen voters, or the whole roster if none of them could lead."""
+    return chosen if any(participant.dialable for participant in chosen) else roster.participants
 
 
 def named_members(peers: Sequence[PeerId], members: Sequence[str]) -> frozenset[tuple[PeerId, str]]:

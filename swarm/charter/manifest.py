@@ -549,6 +549,11 @@ class Charter(_Part, frozen=True, kw_only=True):
         return isinstance(self.aggregation, SecureSum) and (self.masks_in_groups or not self.training.waits)
 
     @property
+    def leaves_out_slow_members(self) -> bool:
+        """Whether a round may fall due before a slow member has made the steps that a secure sum demands."""
+        return self.refuses_short_updates and self.training.due == "seconds"
+
+    @property
     def bounds_claims(self) -> bool:
         """Whether `weights.bounded_claims` is set, and there are several parties to protect from each other."""
         return self.weights.bounded_claims and (self.admits_volunteers or len(self.members) > 1)

@@ -182,12 +182,9 @@ class RoundLoop:
     def _report_limited_tokens(self) -> None:
         """Warn if rounds keep claiming more tokens than the learning rate's schedule counts."""
         ctx = self.ctx
-        run = ctx.run.under(ctx.head.rules)
-        if not run.bounds_claims:
-            return
         last = ctx.replica.archive.committed(ctx.head.round)
         if last is not None:
-            self._token_alarm.observe(run, last)
+            self._token_alarm.observe(ctx.run.under(ctx.head.rules), last)
 
     def _report_standings(self) -> None:
         """Report changes of a peer's standing, which is whether it has passed or failed its spot checks.

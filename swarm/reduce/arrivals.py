@@ -5,6 +5,7 @@ rounds are due by the clock, it also asks regularly whether a sender, or this pe
 Afterwards, the round's deadlines learn from `deadline_sample_s`.
 """
 
+import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Generator, Set
 from contextlib import contextmanager
@@ -26,9 +27,11 @@ class Arrivals:
         self._began_s = monotonic_s()
         self._held_back_s: defaultdict[int, float] = defaultdict(float)
         """For each sender, how long this peer stopped reading from it because other chunks had to be closed first."""
-        self._stragglers = StragglerDetector(self._allowed_part_s)
-        self._waits_for_all = attempt.run.charter.training.due != "seconds" or attempt.run.secure is not None
-        """Whether slow peers are never left behind: rounds are due after a fixed amount of work, or sums are secure."""
+        if attempt.run.charter.training.due == "seconds" and attempt.run.secure is None:
+            straggler_grace_s, self._own_limit_s = _STRAGGLER_GRACE_S, attempt.limit_s
+        else:  # Rounds of fixed work and secure sums never leave a slow peer behind.
+            straggler_grace_s, self._own_limit_s = math.inf, math.inf
+        self._stragglers = StragglerDetector(self._allowed_part_s, straggler_grace_s)
         self._slowest_s: float | None = None
         """The longest time that a part or sum has taken to arrive."""
         self.took_s: float | None = None
@@ -80,7 +83,7 @@ class Arrivals:
         attempt = self._attempt
         roster = attempt.roster
         # After an owner has failed, the parts for its substitute are late through no fault of their senders.
-        if self._waits_for_all or attempt.failed:
+        if attempt.failed:
             return []
 
         stragglers = self._stragglers.find(awaited & attempt.plan.neighbours(attempt.index))
@@ -108,7 +111,7 @@ class Arrivals:
         """
         attempt = self._attempt
         roster = attempt.roster
-        if self._waits_for_all or attempt.results.are_complete or monotonic_s() - self._began_s < attempt.limit_s:
+        if attempt.results.are_complete or monotonic_s() - self._began_s < self._own_limit_s:
             return False
 
         is_owner = attempt.plan.vectors_through(attempt.index) > 1  # it transfers more than just its own update
@@ -165,7 +168,8 @@ class StragglerDetector:
     prolonged. `allowed_part_s` returns the time that each part of a given sender may take.
     """
 
-    def __init__(self, allowed_part_s: Callable[[int], float]) -> None:
+    def __init__(self, allowed_part_s: Callable[[int], float], grace_s: float) -> None:
+        self._grace_s = grace_s
         self._allowed_part_s = allowed_part_s
         self.parts_received: Counter[int] = Counter()
         """For each sender from which any frame has arrived, the number of parts among them."""
@@ -188,9 +192,9 @@ class StragglerDetector:
         for sender in sorted(awaited):
             delay_s = self._delay_s.get(sender, 0.0) + self._checked_s - previous_s
             self._delay_s[sender] = delay_s
-            if delay_s <= _STRAGGLER_GRACE_S:
+            if delay_s <= self._grace_s:
                 continue
             allowed_s = (self.parts_received[sender] + 1) * self._allowed_part_s(sender)
-            if delay_s - _STRAGGLER_GRACE_S > allowed_s:
+            if delay_s - self._grace_s > allowed_s:
                 stragglers.append(sender)
         return stragglers

@@ -361,7 +361,7 @@ class Context:
         if status.head != self.head.round or peer in self.attendance.unadmitted:
             return
         is_same_term = status.term == self.voter_set.term
-        if is_same_term or not self.voter_set.faults:
+        if is_same_term or self.voter_set.rule.believes({peer}):
             self.note_claimed_attempt(peer, status.attempt)
         if is_same_term and peer in self.voter_set.peers:
             self._follow_schedule(peer, status)
@@ -373,7 +373,7 @@ class Context:
 
         calls_non_trainers = status.phase == Call.NON_TRAINERS.value
         is_called = status.phase == Call.EVERYBODY.value or (calls_non_trainers and not self.peer.makes_steps)
-        may_call = not self.voter_set.faults or voter == self.ballot(self.latest_attempt).leader
+        may_call = self.voter_set.rule.believes({voter}) or voter == self.ballot(self.latest_attempt).leader
         if is_called and may_call:
             self.open_round.want_attempt()
 

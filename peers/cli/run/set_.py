@@ -334,7 +334,7 @@ async def set_values(wanted: SetOptions, visit: Visit) -> Outcome:
         outcome.add("built-in trainers take the new rate with the base of that round; warm-up and decay still apply")
     if new.training.inner_lr > _STEEP_RISE_FACTOR * old.training.inner_lr:
         outcome.add("so steep a rise can ruin the model: watch the held-out loss; `tapestry run rollback` goes back")
-    if new.refuses_short_updates and not old.refuses_short_updates and new.training.due == "seconds":
+    if new.leaves_out_slow_members and not old.leaves_out_slow_members:
         min_steps = min_update_steps(new, round_number=new.training.fragments)  # earlier rounds need fewer
         outcome.add(
             f"a secure sum now takes only updates of at least {min_steps:,} steps. If members make fewer in a pass, "

@@ -42,9 +42,9 @@ class ToleratesCrashes(VotingRule):
         against = {peer for peer in promised if peer not in votes or votes[peer].value != value}
         return self.has_quorum((self.peers | self.witnesses) - against)
 
-    def check_endorsements(self, endorsements: Sequence[wire.Sealed], verify: Callable[[], None]) -> None:
+    def check_endorsements(self, endorsements: Sequence[wire.Sealed], verify: Callable[[], object]) -> None:
         if endorsements:
-            raise ProtocolError("a vote with endorsements, in a round that has none")
+            raise ProtocolError("endorsements, in a round that has none")
 
     def check_value_size(self, size_bytes: int) -> None:
         """Accept any value that has fitted into a message."""

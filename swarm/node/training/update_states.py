@@ -593,12 +593,13 @@ def _on_steps_missed(state: TrackerState, event: RoundEnded, run: Run) -> Transi
         report = Report(event.round, event.step_tokens, TOO_FEW_STEPS, kept=True)
         return replace(state, missed_rounds=0), [*actions, report]
 
-    # One step may outlast many rounds, so steps that were too old stay so until the trainer has been told.
-    was_dropped_before = state.steps_fate is StepsFate.DROPPED
-    is_too_old = _carries_late_work(run) and (_is_too_old(state, run) or was_dropped_before)
-    repeats_spent_batches = event.round == state.spent_round
+    is_too_old = keeps_steps = False
+    if _carries_late_work(run):
+        # One step may outlast many rounds, so steps that were too old stay so until the trainer has been told.
+        is_too_old = _is_too_old(state, run) or state.steps_fate is StepsFate.DROPPED
+        repeats_spent_batches = event.round == state.spent_round
+        keeps_steps = not is_too_old and not repeats_spent_batches
     if state.steps_fate is not StepsFate.DIVERGED:
-        keeps_steps = _carries_late_work(run) and not is_too_old and not repeats_spent_batches
         state = replace(state, steps_fate=StepsFate.KEPT if keeps_steps else StepsFate.DROPPED)
 
     tokens = event.step_tokens

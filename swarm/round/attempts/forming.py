@@ -27,7 +27,7 @@ from swarm.round.local_peer import SHORT_CALL_S
 from swarm.round.open_round import Call
 from swarm.round.outcome import AttemptError
 from swarm.round.timing.deadlines import Phase
-from swarm.round.timing.due import RENEWED_WITHIN_S, returning_voter_wait_s, update_grace_s
+from swarm.round.timing.due import RENEWED_WITHIN_S, update_grace_s
 from swarm.round.timing.waiting import is_about_due
 from swarm.round.votes.witness_client import ask_promise
 
@@ -172,7 +172,7 @@ class Forming:
         self._call_peers(Call.EVERYBODY if is_stuck else Call.NON_TRAINERS)
 
         # A voter whose trainer was idle may be about to deliver its first steps, so do not start the deadline yet.
-        if self._trying_s < returning_voter_wait_s(ctx.run) and self._missing() & ctx.attendance.idle_voters():
+        if self._trying_s < ctx.due.returning_voter_wait_s(ctx.run) and self._missing() & ctx.attendance.idle_voters():
             return _Wait(0.0, limit_s)
         if steps_wait.since_s is None:  # fewer than half of the trainers have joined
             return _Wait(self._trying_s, limit_s)

@@ -127,7 +127,7 @@ class Leader:
                 return
 
             reporters = {peer for peer, reported in votes.items() if reported.value == earlier_vote.value}
-            candidate = await self._adopt_if_available(earlier_vote.value, reporters, follower_peers)
+            candidate = await self._adopt_if_available(earlier_vote, reporters, follower_peers)
             if candidate is not None:
                 self._candidate = candidate
                 self._earlier_vote = earlier_vote
@@ -215,7 +215,7 @@ class Leader:
         return {peer: accepted for peer, accepted in votes.items() if accepted is not None}
 
     async def _adopt_if_available(
-        self, encoded_value: bytes, reporters: Set[PeerId], follower_peers: list[PeerId]
+        self, earlier_vote: wire.Accepted, reporters: Set[PeerId], follower_peers: list[PeerId]
     ) -> Candidate | None:
         """Adopt a value that these voters have voted for, or return None if they may all be faulty and withhold it.
 
@@ -223,14 +223,14 @@ class Leader:
         """
         ctx = self._ctx
         if ctx.me in reporters or ctx.voter_set.includes_honest(reporters):
-            return await self._adopt_value(encoded_value, follower_peers)
+            return await self._adopt_value(earlier_vote, follower_peers)
         try:
             async with asyncio.timeout(ctx.ceiling_s(Phase.JOIN)):
-                return await self._adopt_value(encoded_value, follower_peers)
+                return await self._adopt_value(earlier_vote, follower_peers)
         except (StreamLostError, TimeoutError):
             return None
 
-    async def _adopt_value(self, encoded_value: bytes, follower_peers: list[PeerId]) -> Candidate:
+    async def _adopt_value(self, earlier_vote: wire.Accepted, follower_peers: list[PeerId]) -> Candidate:
         """Verify a value from an earlier ballot, so that this leader can propose it again.
 
         Raises:
@@ -238,11 +238,11 @@ class Leader:
         """
         # `vote_to_propose_again` has already discarded such a value if the promises prove that it was not decided. So
         # this one may be decided, and a leader that objects can only give up. It must not propose another.
-        # Where values are endorsed, a quorum has already had its chance to object.
-        objection = self._ctx.quality.objection(self._ballot, encoded_value)
-        if objection is not None and not self._ctx.voter_set.faults:
+        # If the value is endorsed, a quorum has already had its chance to object.
+        objection = self._ctx.quality.objection(self._ballot, earlier_vote.value)
+        if objection is not None and not earlier_vote.endorsements:
             raise AttemptError(f"{objection}, and too few voters are present to show that it was not decided")
-        return await verify_candidate(self._ctx, encoded_value, follower_peers)
+        return await verify_candidate(self._ctx, earlier_vote.value, follower_peers)
 
     async def _make_value(self) -> Candidate:
         """Close the roster and make a new value, by an all-reduce if the roster has any update."""

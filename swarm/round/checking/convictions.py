@@ -24,7 +24,6 @@ from swarm.chain.records import Decided, value_digest
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
 from swarm.chain.voter_set import VoterSet
-from swarm.charter.rules import OPEN_MEMBER
 from swarm.errors import ProtocolError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -55,7 +54,7 @@ class _Conviction:
     evidence_name: str
     evidence: bytes
     reason: str
-    is_by_admitted_voter: bool
+    is_by_trusted_voter: bool
 
     def spoils(self, decided: Decided) -> bool:
         """Return whether a record has committed this fault."""
@@ -69,9 +68,8 @@ class _KnownRoster:
     """A recent roster, with the accusations about it."""
 
     means: RosterMeans
-    voters: frozenset[PeerId]
+    voter_set: VoterSet
     checkers: frozenset[PeerId]
-    tolerates_faults: bool
     judged: Counter[PeerId] = field(default_factory=Counter[PeerId])
     """How many accusations from each checker this peer has looked at."""
     proofs: dict[PeerId, Forged] = field(default_factory=dict[PeerId, Forged])
@@ -94,13 +92,12 @@ class Convictions:
 
     def remember(self, means: RosterMeans, checker_indices: Set[int]) -> None:
         """Remember the roster of an attempt that begins, in order to judge accusations about it."""
-        voter_set = self._replica.voter_set
         checkers = frozenset(means.roster.peers[index] for index in checker_indices)
-        self._rosters.append(_KnownRoster(means, voter_set.peers, checkers, voter_set.faults > 0))
+        self._rosters.append(_KnownRoster(means, self._replica.voter_set, checkers))
 
     def has_checked(self, peer: PeerId) -> bool:
         """Return whether a peer was a checker in a recent attempt that tolerated no fault."""
-        return any(peer in known.checkers and not known.tolerates_faults for known in self._rosters)
+        return any(peer in known.checkers and not known.voter_set.faults for known in self._rosters)
 
     def _known(self, roster_digest: bytes) -> _KnownRoster | None:
         for known in self._rosters:
@@ -132,7 +129,7 @@ class Convictions:
             ranges=means.recomputation.packed_ranges,
         )
         fault = f"for chunk {chunk} {forged.fault}"
-        name = self._keep(means.run, roster, owner, result_digest, proof, f"its mean {fault}", known.voters)
+        name = self._keep(means.run, roster, owner, result_digest, proof, f"its mean {fault}")
         if is_first:
             self._suspects.convict(forged.statement, f"{fault}. The proof is evidence/{name} in the state folder")
             others = sorted(known.checkers - {self._peer.me})
@@ -143,18 +140,18 @@ class Convictions:
         leader = roster.ballot.leader
         proof = UnsignedResultProof(encoded, answer)
         reason = f"it has led the round, and its proposed {fault}"
-        name = self._keep(run, roster, leader, value_digest(encoded), proof, reason, self._replica.voter_set.peers)
+        name = self._keep(run, roster, leader, value_digest(encoded), proof, reason)
         reason += f". The proof is evidence/{name} in the state folder"
         self._peer.sink(events.OwnerRefused(round=roster.round, peer=leader, reason=reason))
 
-    def _keep(
-        self, run: Run, roster: Roster, culprit: PeerId, subject: bytes, proof: Proof, reason: str, voters: Set[PeerId]
-    ) -> str:
+    def _keep(self, run: Run, roster: Roster, culprit: PeerId, subject: bytes, proof: Proof, reason: str) -> str:
         """Keep a proof in memory and on disk, and return the name of its file."""
         name = _evidence_name(roster, culprit)
         evidence = encode_evidence(run, self._replica.store.load_record, roster.round, proof)
-        is_by_admitted_voter = _is_admitted_voter(culprit, roster, voters)
-        conviction = _Conviction(culprit, roster, subject, name, evidence, reason, is_by_admitted_voter)
+        known = self._known(roster.digest)
+        voters = self._replica.voter_set if known is None else known.voter_set
+        is_by_trusted_voter = _is_trusted_voter(culprit, roster, voters)
+        conviction = _Conviction(culprit, roster, subject, name, evidence, reason, is_by_trusted_voter)
         self._convictions.append(conviction)
         self._peer.in_background(self._save(conviction))
         return name
@@ -166,8 +163,7 @@ class Convictions:
             self._peer.warn(f"the evidence against …{conviction.culprit[-8:]} cannot be saved: {error}")
 
         # A check may end, or an accusation arrive, only after the round is committed.
-        known = self._known(conviction.roster.digest)
-        if known is not None and not known.tolerates_faults:
+        if self._known(conviction.roster.digest) is not None:
             await self._halt_if_committed(conviction)
 
     async def _halt_if_committed(self, conviction: _Conviction) -> None:
@@ -176,12 +172,12 @@ class Convictions:
             await self.halt_if_forged(decided)
 
     async def halt_if_forged(self, decided: Decided) -> None:
-        """Halt if a record commits a voter's forgery. Call this only for a round that tolerates no fault.
+        """Halt if a record commits the forgery of a voter that its round had to trust.
 
         A volunteer's forgery halts nothing, because any stranger could then stop the run.
         """
         for conviction in list(self._convictions):
-            if conviction.is_by_admitted_voter and conviction.spoils(decided):
+            if conviction.is_by_trusted_voter and conviction.spoils(decided):
                 round_number = decided.value.round
                 short_id = conviction.culprit[-8:]
                 reason = f"round {round_number} was decided with a forgery by …{short_id}: {conviction.reason}"
@@ -236,7 +232,7 @@ class Convictions:
         roster = forgery.roster
         culprit = forgery.culprit
         name = _evidence_name(roster, culprit)
-        conviction = _Conviction(culprit, roster, forgery.subject, name, evidence, reason, is_by_admitted_voter=True)
+        conviction = _Conviction(culprit, roster, forgery.subject, name, evidence, reason, is_by_trusted_voter=True)
         if conviction not in self._convictions:
             self._convictions.append(conviction)
         await self._halt_if_committed(conviction)
@@ -312,14 +308,12 @@ def _evidence_name(roster: Roster, culprit: PeerId) -> str:
 
 def _is_reason_to_halt(forgery: ProvenForgery, voter_set: VoterSet) -> bool:
     """Return whether a voter that these voters have to trust has forged in their term."""
-    roster = forgery.roster
-    if roster.ballot.term != voter_set.term or not _is_admitted_voter(forgery.culprit, roster, voter_set.peers):
-        return False
-    return voter_set.rule.trusts(roster.participants[roster.index[forgery.culprit]].member)
+    is_of_term = forgery.roster.ballot.term == voter_set.term
+    return is_of_term and _is_trusted_voter(forgery.culprit, forgery.roster, voter_set)
 
 
-def _is_admitted_voter(peer: PeerId, roster: Roster, voters: Set[PeerId]) -> bool:
-    """Return whether a peer is one of these voters, and is in a roster with a member's passport."""
-    if peer not in voters or peer not in roster.index:
+def _is_trusted_voter(peer: PeerId, roster: Roster, voter_set: VoterSet) -> bool:
+    """Return whether a peer is one of these voters, and is in a roster for a member that they trust."""
+    if peer not in voter_set.peers or peer not in roster.index:
         return False
-    return roster.participants[roster.index[peer]].member != OPEN_MEMBER
+    return voter_set.rule.trusts(roster.participants[roster.index[peer]].member)

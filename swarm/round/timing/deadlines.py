@@ -73,12 +73,7 @@ def deadline_s(observed_s: list[float], rule: Deadlines, first_guess_s: float | 
     median_s = median(observed_s)
     mad_s = median(abs(duration_s - median_s) for duration_s in observed_s)
     spread_s = max(mad_s, _MIN_SPREAD * median_s)
-    return clamp_deadline_s(median_s + rule.mad_factor * spread_s, rule)
-
-
-def clamp_deadline_s(seconds: float, rule: Deadlines) -> float:
-    """Return the nearest deadline between the charter's floor and ceiling."""
-    return min(max(seconds, rule.floor_s), rule.ceiling_s)
+    return min(max(median_s + rule.mad_factor * spread_s, rule.floor_s), rule.ceiling_s)
 
 
 def reduce_limit_s(run: Run, roster: Roster, plan: ReducePlan) -> float:
@@ -87,15 +82,12 @@ def reduce_limit_s(run: Run, roster: Roster, plan: ReducePlan) -> float:
     It is the median of the deadlines in the joins, unless the plan's bytes need longer at the rates in the joins.
     """
     rule = run.charter.deadlines
-    if not rule.are_scaled:
-        return clamp_deadline_s(roster.reduce_s, rule)
-
     # Loads are measured in vectors, and `run.vector_transfer_s` is the time of one vector on the slowest link.
     loads = [plan.vectors_through(index) for index in range(len(roster.participants))]
     loads_at_own_rate: list[float] = []
     for load, participant in zip(loads, roster.participants, strict=True):
         rate_bps = min(participant.up_bps, participant.down_bps, rule.fastest_bps)
-        time_share = rule.slowest_bps / max(rate_bps, rule.slowest_bps)  # 0.1 on a link that is ten times as fast
+        time_share = rule.slowest_bps / max(rate_bps, rule.slowest_bps, 1)  # 0.1 on a link ten times as fast
         loads_at_own_rate.append(load * time_share)
 
     needed_s = HEADROOM * run.vector_transfer_s * max(loads_at_own_rate)

@@ -53,26 +53,14 @@ def poll_interval_s(run: Run) -> float:
     return min(max(run.charter.training.round_seconds / _POLLS_PER_ROUND, _SHORTEST_POLL_S), _LONGEST_POLL_S)
 
 
-def usual_pause_s(run: Run, round_s: float) -> float:
-    """Return the usual pause between two polls of the leader, in rounds that take about `round_s`."""
-    if run.charter.training.due == "seconds":
-        return poll_interval_s(run)
+def untimed_pause_s(round_s: float) -> float:
+    """Return the usual pause between two polls of the leader, in untimed rounds that take about `round_s`."""
     return min(max(round_s / _POLLS_PER_ROUND, _UNTIMED_POLL_S), _LONGEST_POLL_S)
 
 
 def update_grace_s(run: Run) -> float:
     """Return how long a round waits for an update that is due. A slower machine contributes to a later round."""
     return max(poll_interval_s(run), run.charter.deadlines.floor_s + run.state_pass_s)
-
-
-def returning_voter_wait_s(run: Run) -> float:
-    """Return how long a round waits for a voter whose trainer was idle, and may be about to return.
-
-    Untimed rounds wait longer, because the first step of a new job may outlast a short round.
-    """
-    if run.charter.training.due == "seconds":
-        return update_grace_s(run)
-    return update_grace_s(run) + run.charter.deadlines.ceiling_s / 2
 
 
 @dataclass(frozen=True)
@@ -127,6 +115,10 @@ class DueRule(Protocol):
             last_roster: The roster of the previous record.
             roster_s: When this peer received that roster, or None if it was not in it.
         """
+        ...
+
+    def returning_voter_wait_s(self, run: Run) -> float:
+        """Return how long a round waits for a voter whose trainer was idle, and may be about to return."""
         ...
 
     def receive_time_left(self, left_s: float) -> None:
@@ -189,6 +181,9 @@ class AfterSeconds:
     @property
     def ends_steps(self) -> bool:
         return self.left_s == 0
+
+    def returning_voter_wait_s(self, run: Run) -> float:
+        return update_grace_s(run)
 
     def begin(
         self, run: Run, voter_set: VoterSet, round_number: int, last_roster: Roster | None, roster_s: float | None
@@ -340,7 +335,7 @@ class AfterSteps:
 
     @property
     def pause_s(self) -> float:
-        return usual_pause_s(self._run, max(self._median_round_s, monotonic_s() - self._began_s))
+        return untimed_pause_s(max(self._median_round_s, monotonic_s() - self._began_s))
 
     @property
     def is_busy(self) -> bool:
@@ -371,6 +366,9 @@ class AfterSteps:
             for participant in last_roster.participants:
                 if not participant.leaves:
                     self._member_of[participant.peer] = participant.member
+
+    def returning_voter_wait_s(self, run: Run) -> float:
+        return update_grace_s(run) + run.charter.deadlines.ceiling_s / 2  # a new job's first step may outlast a round
 
     def receive_time_left(self, left_s: float) -> None:
         return None

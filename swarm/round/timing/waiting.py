@@ -26,7 +26,7 @@ from swarm.round.context import Context
 from swarm.round.monitoring.polling import time_to_next_poll_s
 from swarm.round.outcome import TrainerLink
 from swarm.round.timing.deadlines import Phase
-from swarm.round.timing.due import poll_interval_s, returning_voter_wait_s, update_grace_s
+from swarm.round.timing.due import poll_interval_s, update_grace_s
 from swarm.round.timing.empty_records import is_training_under_way, wants_record
 from swarm.round.timing.handover import is_scoring
 from swarm.round.timing.shortages import describe_lack_of_trainers, lacks_trainers
@@ -128,11 +128,9 @@ def _time_to_wait_s(ctx: Context, *, has_update: bool) -> float:
 
 def _awaits_slow_members(ctx: Context) -> bool:
     """Return whether another attempt at a timed round would fail for lack of a slow member's update."""
-    charter = ctx.run.charter
     # Announcements are a few seconds old, so a round's first attempt does not wait for them.
     is_retry = ctx.open_round.attempt > 1
-    is_timed = charter.training.due == "seconds"
-    return is_retry and is_timed and charter.refuses_short_updates and ctx.attendance.lack_updates()
+    return is_retry and ctx.run.charter.leaves_out_slow_members and ctx.attendance.lack_updates()
 
 
 def _wait_before_wanted_attempt_s(ctx: Context, wanted_since_s: float, *, has_update: bool) -> float:
@@ -140,9 +138,7 @@ def _wait_before_wanted_attempt_s(ctx: Context, wanted_since_s: float, *, has_up
     if ctx.open_round.is_update_held_back and not has_update:
         return 0.0
     returned_s = ctx.peer.trainer_returned_s
-    charter = ctx.run.charter
-    is_timed = charter.training.due == "seconds"
-    if returned_s is not None and not has_update and is_timed and charter.refuses_short_updates:
+    if returned_s is not None and not has_update and ctx.run.charter.leaves_out_slow_members:
         return 0.0  # its first steps are too few for a secure sum
     if returned_s is not None and takes_updates(ctx):
         return _first_steps_deadline_s(ctx, returned_s, wanted_since_s) - monotonic_s()
@@ -164,7 +160,8 @@ def _first_steps_deadline_s(ctx: Context, returned_s: float, wanted_since_s: flo
     if not ctx.is_voter:
         return deadline_s
     # Leaders wait longer for a voter than for other peers.
-    voter_deadline_s = min(returned_s, wanted_since_s) + _SHARE_OF_LEADERS_WAIT * returning_voter_wait_s(ctx.run)
+    leaders_wait_s = ctx.due.returning_voter_wait_s(ctx.run)
+    voter_deadline_s = min(returned_s, wanted_since_s) + _SHARE_OF_LEADERS_WAIT * leaders_wait_s
     return max(voter_deadline_s, deadline_s)
 
 

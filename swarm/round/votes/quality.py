@@ -217,10 +217,8 @@ class QualityFloor:
             ProtocolError: This peer objects to the value.
         """
         value, roster = self._replica.head.position.read(self._replica.run, encoded)
-        charter = self._replica.run_of(value).charter
-        is_scored = not isinstance(charter.quality, NoFloor) and not value.is_empty
-        if roster.ballot == ballot and is_scored:
-            floor_s = charter.deadlines.floor_s
+        if roster.ballot == ballot and value.is_scored:
+            floor_s = self._replica.run_of(value).charter.deadlines.floor_s
             until_s = max(asked_s + floor_s, monotonic_s() + _IN_TRANSIT_SHARE * floor_s)
             while self.direct_votes.awaited_peers(roster, value):
                 left_s = until_s - monotonic_s()
@@ -236,8 +234,7 @@ class QualityFloor:
     def objection(self, ballot: wire.Ballot, encoded: bytes) -> str | None:
         """Return this peer's objection to a value that is proposed in `ballot`, or None if it has none."""
         value, roster = self._replica.head.position.read(self._replica.run, encoded)
-        run = self._replica.run_of(value)
-        if isinstance(run.charter.quality, NoFloor) or value.is_empty:
+        if not value.is_scored:
             return None
 
         # A value that may be decided must be able to commit, or the round could never end.
@@ -249,7 +246,7 @@ class QualityFloor:
         is_leaders_own = roster.ballot.leader == ballot.leader
         if is_leaders_own and self._peer.me in roster.index and not self.direct_votes.was_requested(value):
             return "a proposal of a base that its leader has not put to the members"
-        omitted = self.direct_votes.left_out(run, roster, value)
+        omitted = self.direct_votes.left_out(self._replica.run_of(value), roster, value)
         if omitted:
             return f"a proposal whose outcome would be the other one with the votes of {', '.join(omitted)}"
         if value_digest(encoded) in self.direct_votes.objected:
