@@ -22,6 +22,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Coroutine, Generator, Iterable
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
+from functools import partial
 
 from swarm import events
 from swarm.chain.roster import Roster
@@ -36,6 +37,7 @@ from swarm.net.tasks import Signal, spawn
 from swarm.net.transport import StreamLostError
 from swarm.reduce.arrivals import Arrivals
 from swarm.reduce.attempt import Attempt, ChunkResults, UpwardFrame, check_requested
+from swarm.reduce.deadline_factory import deadline_rule
 from swarm.reduce.delivery import Delivery
 from swarm.reduce.exchange import exchange
 from swarm.reduce.inspector import Inspector
@@ -53,8 +55,6 @@ from swarm.vector.threads import JobGroup, Yielder
 
 _CONNECT_LIMIT_S = 5.0
 _PROBE_LIMIT_S = 2.0
-_PACE_LIMIT_S = 5.0
-"""How long a lane may wait for another lane that is not moving, in runs that detect silent peers."""
 _SILENT_REASON = "it has fallen silent"
 _MISSING_REASON = "it has dropped out of the secure sum"
 
@@ -143,6 +143,8 @@ class Reduction:
         self._caller = caller
         self._chunks = run.grid.chunks
         self._changed = Signal()
+        self._deadline_rule = deadline_rule(run)
+        self._silence = SilenceDetector(caller, roster.undialable, self._on_silent)
         self._attempt = Attempt(
             run=run,
             roster=roster,
@@ -158,15 +160,11 @@ class Reduction:
             inspector=inspector,
             kept=kept,
             opposed_results=opposed_results,
+            parts_pacer=LanePacer(self._deadline_rule.max_stall_s),
+            on_heard=self._silence.heard,
         )
         self._attempt.recovery_s = sums.recovery_s(self._attempt)
 
-        # Deadlines that scale with the model can be long, so such runs do not rely on them to notice a dead peer.
-        self._detects_silence = run.charter.deadlines.are_scaled
-        self._silence = SilenceDetector(caller, roster.undialable, self._on_silent)
-        if self._detects_silence:
-            self._attempt.on_heard = self._silence.heard
-            self._attempt.parts_pacer = LanePacer(_PACE_LIMIT_S)
         self._lane_timeouts: dict[int, set[asyncio.Timeout]] = {}
         """The timeouts of this peer's open lanes, by the owner at their other end."""
         self._silent: set[int] = set()
@@ -208,8 +206,7 @@ class Reduction:
         self.sums.begin(self._abandon, self._drop_peer)
         if self._is_abandoned:
             raise self._errors[0]
-        if self._detects_silence:
-            self._spawn(self._silence.watch(self._review_awaited, self._attempt.run.min_heartbeat_s))
+        self._spawn(self._deadline_rule.watch(self._silence, self._review_awaited))
         self._route_all_chunks()
 
         while not self.results.are_complete:
@@ -345,8 +342,7 @@ class Reduction:
         try:
             connect_s = min(_CONNECT_LIMIT_S, self._attempt.limit_s)
             stream = await self._caller.open_bulk(self.roster.peers[owner], opening, connect_s)
-            if self._detects_silence:
-                stream.send_timeout_s = None  # a live owner may hold this peer back while it waits for a slow peer
+            stream.send_timeout_s = self._deadline_rule.send_timeout_s
 
             async with asyncio.timeout(limit_s) as timeout:
                 with self._watching_lane(owner, timeout), self.sums.lane(stream, owner) as lane:
@@ -412,8 +408,7 @@ class Reduction:
             raise ProtocolError("a lane from a peer that is not in the roster")
         if self._is_abandoned:
             return  # the end of the stream tells the sender at once that no results will come
-        if self._detects_silence:
-            stream.send_timeout_s = None
+        stream.send_timeout_s = self._deadline_rule.send_timeout_s
         with self.sums.lane(stream, sender) as lane:
             await self._serve_lane(lane, sender)
 
@@ -447,10 +442,10 @@ class Reduction:
                     await yielder.after(self._attempt.run.grid.length(chunk))
         except StreamLostError:
             # A sender that has finished this lane may still owe parts on another, for the chunks of an owner that has
-            # failed since. Only runs that detect silent peers keep waiting for those.
-            still_owes = not self._detects_silence and self._owner.expects_more_from(sender, on_this_lane)
+            # failed since.
+            owes_parts = partial(self._owner.expects_more_from, sender, on_this_lane)
             left_early = any(chunk not in self.results for chunk in on_this_lane)
-            if left_early or still_owes:
+            if left_early or self._deadline_rule.gives_up_on_sender(owes_parts):
                 self._lose_sender(sender)
         except ProtocolError:
             self._lose_sender(sender)

@@ -1,8 +1,7 @@
 """Detects silent peers, which owe this peer something but neither send it nor answer probes.
 
 A probe is a request for the peer's status. It tells a dead, hanging or disconnected peer from a slow or busy one within
-seconds, whatever the size of the model. The all-reduce and a round's leader use this in runs whose deadlines scale with
-the model's size (`Deadlines.are_scaled`), because those deadlines can be long.
+seconds, whatever the size of the model. The all-reduce and a round's leader use this (`deadline_rule.py`).
 """
 
 import asyncio
@@ -25,6 +24,9 @@ _MAX_MISSED_PROBES = 3
 """A peer counts as dead after this many consecutive probes without an answer or any other frame from it."""
 _MAX_PROBES_PER_CHECK = 16
 """Further quiet peers wait for a later check, so that busy peers are not probed often."""
+
+Awaited = Callable[[], Mapping[PeerId, float]]
+"""Returns the peers that owe something now, each with how long it may do nothing but answer probes."""
 
 
 class SilenceDetector:
@@ -51,13 +53,8 @@ class SilenceDetector:
         self._last_delivery_s[peer] = monotonic_s()
         self._mark_alive(peer)
 
-    async def watch(self, awaited: Callable[[], Mapping[PeerId, float]], beat_s: float = 0.0) -> None:
-        """Check the awaited peers regularly, until cancelled.
-
-        Args:
-            awaited: Returns the peers that owe something now, each with how long it may do nothing but answer probes.
-            beat_s: The run's interval between heartbeats. A long one spares busy owners from frequent probes.
-        """
+    async def watch(self, awaited: Awaited, beat_s: float = 0.0) -> None:
+        """Check the awaited peers regularly, until cancelled. A long heartbeat, `beat_s`, makes probes rarer."""
         quiet_s = max(QUIET_S, _QUIET_BEATS * beat_s)
         limits_s: Mapping[PeerId, float] = {}
         while True:

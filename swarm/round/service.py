@@ -23,6 +23,7 @@ from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
+from swarm.reduce.deadline_factory import deadline_rule
 from swarm.reduce.reduction import Reduction
 from swarm.round.attempts.followers import FollowerConnection
 from swarm.round.attempts.joining import check_accepted, fetch_voted_value
@@ -181,8 +182,7 @@ async def _serve_join(ctx: Context, stream: AuditedStream, signed_join: wire.Sea
         ctx.note_claimed_attempt(stream.remote, join.ballot.attempt)
     if join.ballot.attempt > ctx.voter_set.rule.credible(join.ballot.attempt, ctx.latest_attempt + _MAX_ATTEMPTS_AHEAD):
         return wire.Refusal("early", f"this peer is still in attempt {ctx.latest_attempt}")
-    if ctx.run.charter.deadlines.are_scaled:
-        stream.send_timeout_s = None  # a busy voter may read nothing for minutes, so the leader probes it instead
+    stream.send_timeout_s = deadline_rule(ctx.run).send_timeout_s
     await _serve_follower(ctx, FollowerConnection(stream, signed_join, join, participant))
     return None
 

@@ -27,6 +27,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.net.tasks import all_of
+from swarm.reduce.deadline_factory import deadline_rule
 from swarm.round.attempts.followers import FollowerConnection
 from swarm.round.attempts.frame_cache import CachedFrame, FrameCache
 from swarm.round.local_peer import LocalPeer
@@ -43,8 +44,6 @@ MAX_DIRECT_COPIES = 16
 """Up to this many peers each get a copy from the leader. It also serves this many whose forwarders have all failed."""
 SHORT_BYTES = 2048
 """A message up to this size costs little more than its notice."""
-_SLOWEST_BPS = 10_000_000
-"""The link rate to assume if the charter names no slowest link."""
 _LONGEST_WAIT_S = 60.0
 _FORWARDED_FRAMES = wire.RosterClosed | wire.AskQuality | wire.Propose | wire.Committed
 
@@ -104,9 +103,7 @@ def _notice(round_number: int, cached: CachedFrame, holders: Sequence[PeerId], w
 
 def _holder_wait_s(run: Run, sent_bytes: int) -> float:
     """Return how long a holder on the slowest link needs to send these bytes. One such wait misses no deadline."""
-    deadlines = run.charter.deadlines
-    slowest_bps = deadlines.slowest_bps if deadlines.are_scaled else _SLOWEST_BPS
-    return deadlines.floor_s / 2 + 8 * sent_bytes / slowest_bps
+    return run.charter.deadlines.floor_s / 2 + 8 * sent_bytes / deadline_rule(run).slowest_bps
 
 
 class Broadcast:

@@ -18,6 +18,7 @@ from swarm.errors import ProtocolError
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.net.transport import StreamLostError
+from swarm.reduce.deadline_factory import deadline_rule
 from swarm.round.attempts.followers import HEARTBEAT_S
 from swarm.round.context import Context
 from swarm.round.local_peer import SHORT_CALL_S
@@ -30,10 +31,7 @@ from swarm.sovereignty.permit import Permit
 
 F = TypeVar("F", bound=wire.Frame)
 _HEARTBEATS_MISSED = 8
-"""A leader counts as silent after this many missed heartbeats."""
-_HEARTBEATS_MISSED_SCALED = 30
-"""The same limit if deadlines scale with the model's size, so that rounds may be long. Heartbeats share a link with the
-updates there, and a new attempt would have to send all updates again."""
+"""Where heartbeats are rare, a leader counts as silent after this many are missed."""
 
 
 @dataclass
@@ -69,11 +67,9 @@ class LeaderConnection:
         """A message from the leader that no phase has taken yet."""
         self.join_times = JoinTimes()
 
-        deadlines = ctx.run.charter.deadlines
-        heartbeats = _HEARTBEATS_MISSED_SCALED if deadlines.are_scaled else _HEARTBEATS_MISSED
-        self._max_silence_s = max(
-            deadlines.floor_s, heartbeats * HEARTBEAT_S, _HEARTBEATS_MISSED * ctx.run.min_heartbeat_s
-        )
+        heartbeats_s = deadline_rule(ctx.run).missed_heartbeats * HEARTBEAT_S
+        rare_heartbeats_s = _HEARTBEATS_MISSED * ctx.run.min_heartbeat_s
+        self._max_silence_s = max(ctx.run.charter.deadlines.floor_s, heartbeats_s, rare_heartbeats_s)
         # A leader takes at most the longest join deadline before it begins, and as long again for its quorum. A
         # follower that left sooner would also be too early for the next leader.
         self._roster_wait_s = 2 * ctx.ceiling_s(Phase.JOIN) + self._max_silence_s + 3 * update_grace_s(ctx.run)

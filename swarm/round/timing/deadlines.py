@@ -5,25 +5,21 @@
 MAD is the median absolute deviation, and counts as at least a quarter of the median. Without any observations, the
 deadline is a first guess or the ceiling.
 
-If the charter names the slowest link that rounds wait for, its deadlines are *scaled* (`Deadlines.are_scaled`). Each
-phase's ceiling then grows by the time that this model's bytes may need, and the all-reduce gets at least the time that
-its plan needs.
+Each phase's ceiling grows by the time that this model's bytes may need on the charter's slowest link, and the
+all-reduce gets at least the time that its plan needs.
 """
 
 from collections import deque
 from enum import StrEnum
 from statistics import median
 
-import msgspec
-
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
 from swarm.charter.manifest import Deadlines
+from swarm.reduce.deadline_factory import deadline_rule
 from swarm.reduce.plan import ReducePlan
 
 _OBSERVATIONS_KEPT = 32
-_SLOWEST_BYTES_PER_S = 500_000.0
-"""The slowest link that a peer waits for in its very first round, unless the charter names one."""
 _FIRST_GUESS_FLOORS = 5
 """The first guess for an all-reduce is this many times the charter's floor, plus the time for its transfers."""
 _MIN_SPREAD = 0.25
@@ -55,15 +51,8 @@ _PASSES = {Phase.JOIN: 4, Phase.REDUCE: 1, Phase.SCORE: 6, Phase.VOTE: 6}
 
 
 def scaled_deadlines(run: Run, phase: Phase) -> Deadlines:
-    """Return the charter's deadlines for a phase, scaled to the size of the model if the charter asks for that.
-
-    The floor grows too, because one slow machine may finish a whole pass over the state later than the others.
-    """
-    rule = run.charter.deadlines
-    if not rule.are_scaled:
-        return rule
-    extra_s = _VECTORS[phase] * run.vector_transfer_s + _PASSES[phase] * run.state_pass_s
-    return msgspec.structs.replace(rule, floor_s=rule.floor_s + run.state_pass_s, ceiling_s=rule.ceiling_s + extra_s)
+    """Return the charter's deadlines for a phase, scaled to the size of the model."""
+    return deadline_rule(run).deadlines(_VECTORS[phase], _PASSES[phase])
 
 
 def deadline_s(observed_s: list[float], rule: Deadlines, first_guess_s: float | None = None) -> float:
@@ -117,12 +106,8 @@ class AdaptiveDeadlines:
         if phase is not Phase.REDUCE:
             return self.limit_s(phase, attempt, scaled)  # the time to train or to score a model cannot be guessed
 
-        rule = run.charter.deadlines
-        if rule.are_scaled:
-            transfer_s = scaled.ceiling_s - rule.ceiling_s
-        else:
-            transfer_s = 2 * run.encoded_bytes_total / _SLOWEST_BYTES_PER_S
-        return self.limit_s(phase, attempt, scaled, _FIRST_GUESS_FLOORS * rule.floor_s + transfer_s)
+        transfer_s = deadline_rule(run).first_transfer_s(scaled)
+        return self.limit_s(phase, attempt, scaled, _FIRST_GUESS_FLOORS * run.charter.deadlines.floor_s + transfer_s)
 
     def limit_s(self, phase: Phase, attempt: int, rule: Deadlines, first_guess_s: float | None = None) -> float:
         """Return the deadline of a phase, which grows by half with every failed attempt, up to the ceiling.
