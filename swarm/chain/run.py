@@ -174,11 +174,6 @@ class Run:
         return isinstance(self.charter.aggregation, Mean) and self.charter.aggregation.guarded
 
     @property
-    def checks_means(self) -> bool:
-        """Whether means come with their inner products with the updates (`aggregation.checked`)."""
-        return isinstance(self.charter.aggregation, Mean) and self.charter.aggregation.checked
-
-    @property
     def verifies_means(self) -> bool:
         """Whether inputs are signed and means are exact, so that voters can recompute them (`reduce.verified`)."""
         return self.charter.reduce.verified

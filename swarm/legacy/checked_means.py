@@ -12,7 +12,7 @@ Shape letters: n elements of a chunk, C contributors.
 """
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Set
 from dataclasses import dataclass
 
 import msgspec
@@ -22,15 +22,16 @@ from swarm.chain.lengths import ZERO_RMS, Lengths, MeanLimits
 from swarm.chain.roster import Roster
 from swarm.errors import ProtocolError
 from swarm.identity.key import Identity
+from swarm.identity.peer_id import PeerId
+from swarm.legacy.unverified_means import UnverifiedInspector, UnverifiedLimiter, UnverifiedMeans
 from swarm.net import wire
 from swarm.reduce.delivery import Delivery
 from swarm.reduce.guarded_sum import GuardedSum, InnerProduct
 from swarm.reduce.inspector import PRODUCT_BYTES, Inspector, Mean
-from swarm.reduce.mean_limiting import MeanLimiter, rms_of
+from swarm.reduce.mean_limiting import rms_of
 from swarm.reduce.open_sums import ClosedSum
 from swarm.reduce.plan import ReducePlan
 from swarm.round.checking.suspects import Suspects
-from swarm.round.schemes.plain import PlainMeans
 from swarm.vector.codec_base import Codec
 from swarm.vector.grid import Vector, sum_of_squares
 from swarm.vector.threads import on_loop, scratch
@@ -42,7 +43,7 @@ _CANCELLED_SHARE = 1e-4
 """A mean below this share of its updates' length is mostly rounding error, and would agree with none of them."""
 
 
-class CheckedMeans(PlainMeans):
+class CheckedMeans(UnverifiedMeans):
     """Plain means that come with their inner products."""
 
     def create_inspector(
@@ -51,8 +52,14 @@ class CheckedMeans(PlainMeans):
         limits = MeanLimits(self.run, roster, lengths)
         return ProductInspector(self.run, roster, plan, limits, identity, suspects.refuse, suspects.dispute)
 
+    def receive_statements(
+        self, suspects: Suspects, statements: tuple[wire.Sealed, ...], sender: PeerId, known: Set[PeerId]
+    ) -> None:
+        super().receive_statements(suspects, statements, sender, known)
+        suspects.count_disputes(statements, sender, known)
 
-class _AgreementLimiter(MeanLimiter):
+
+class _AgreementLimiter(UnverifiedLimiter):
     def _adjust(
         self, closed: ClosedSum, error_n: Vector | None, codec: Codec, *, rms: float, max_rms: float
     ) -> tuple[ClosedSum, float]:
@@ -70,7 +77,7 @@ class _AgreementLimiter(MeanLimiter):
 
 
 @dataclass(eq=False)
-class ProductInspector(Inspector):
+class ProductInspector(UnverifiedInspector):
     """An inspector that also signs and checks inner products."""
 
     on_disputed: Callable[[wire.Sealed], None] = lambda sealed: None
@@ -126,6 +133,10 @@ class ProductInspector(Inspector):
         tolerance = _PRODUCT_TOLERANCE * (1 + rms_of(x_n) / rms)
         if not abs(product - stated_product) <= tolerance:  # NaN fails as well
             on_loop(self.on_disputed, result.made)
+
+    def _statement(self, mean: Mean) -> wire.MeanMade:
+        statement = super()._statement(mean)
+        return msgspec.structs.replace(statement, agreement=self._agreement(mean, statement.rms))
 
     def _agreement(self, mean: Mean, rms: float) -> float:
         """Return the weighted average of a mean's products, or NaN if they are missing or invalid.

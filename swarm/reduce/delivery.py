@@ -116,7 +116,8 @@ class Delivery:
     def settle_chunk(self, chunk: int, residual: Int8Chunks, *, digest: bytes, group_bitmap: bytes) -> None:
         """Write the error of a chunk that the committed round has counted into the next residual.
 
-        That is the error of this peer's last mean if that mean was committed, and that of its part if it quantised one.
+        That is the error of this peer's last mean if that mean was committed, and that of its part. An owner
+        quantises even its own part, so that others can recompute the mean.
 
         Args:
             chunk: The chunk's number.
@@ -128,9 +129,6 @@ class Delivery:
             StateError: The residual cannot be written.
         """
         is_own_mean = self._mean_ids.get(chunk) in (digest, group_bitmap)
-        if is_own_mean and not self.quantises_own_part:
-            residual.take(chunk, self._mean_errors)
-            return
         if chunk in self._part_errors and not is_own_mean:
             residual.take(chunk, self._part_errors)
             return
@@ -139,11 +137,6 @@ class Delivery:
         if is_own_mean:
             self._mean_errors.add_to(chunk, error_n)
         residual.put(chunk, error_n)
-
-    @property
-    def quantises_own_part(self) -> bool:
-        """Whether this peer quantises its part even for a chunk that it owns, so that others can recompute the mean."""
-        return self._run.verifies_means
 
     def _recompute_part_error(self, chunk: int) -> Vector:
         return quantisation_error(self._run, self._own_part(chunk))

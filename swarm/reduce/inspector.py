@@ -8,8 +8,8 @@ encoding, and signs a *statement* (`wire.MeanMade`) with these figures. A receiv
 same bytes, and refuses a mean of more than twice the limit. Quantising never doubles a vector's length, so no updates,
 however wrong, can make an honest owner fail this check. Secure sums have no such limits.
 
-A length says nothing about the direction. Under `reduce.verified`, the statement therefore also names the mean's inputs
-(`input_lists.py`). Older charters may check inner products instead (`swarm.legacy.checked_means`).
+A length says nothing about the direction. The statement therefore also names the mean's inputs (`input_lists.py`), from
+which voters recompute it.
 
 Shape letter: n elements of a chunk.
 """
@@ -194,7 +194,7 @@ class Inspector:
 
         # The verdict rests on this peer's own measurements, never on the figures that the author claims.
         fault = describe_proven_fault(observed)
-        if not fault and self.run.verifies_means and not observed.is_sum:
+        if not fault and not observed.is_sum:
             fault = self._describe_wrong_contributors(mean)
             if fault:
                 self.miscounted.setdefault(author, (mean.chunk, mean.made, mean.contributors))
@@ -257,12 +257,8 @@ class Inspector:
             min_rms=self.limits.min_rms(mean.chunk, mean.contributors),
             max_rms=MAX_QUANTISATION_GROWTH * self.limits.max_rms(mean.chunk, mean.contributors),
             products=chunk_digest(mean.products) if mean.products else b"",
-            agreement=self._agreement(mean, rms),
+            agreement=1.0,
         )
-
-    def _agreement(self, mean: Mean, rms: float) -> float:
-        """Return the agreement of a true mean. Only the check by inner products measures it."""
-        return 1.0
 
     def _codec_of(self, mean: wire.ChunkResult | wire.Sum) -> Codec:
         return self.run.codec if isinstance(mean, wire.Sum) else self.run.result_codec

@@ -84,10 +84,7 @@ class MeanLimiter:
         mean_n = closed.values_n
         carried_error: Buffer = b""
         if error_n is not None:
-            if self.run.verifies_means:
-                carried_error = _add_verifiable_error(self.run, mean_n, error_n, codec.max_error_share * rms)
-            else:
-                mean_n += error_n
+            carried_error = _add_verifiable_error(self.run, mean_n, error_n, codec.max_error_share * rms)
             rms = rms_of(mean_n)
 
         scale = max_rms / rms if rms > max_rms else 1.0

@@ -374,8 +374,7 @@ class Owner:
         arrived = b""
         # The result goes to every region, so a mean of too few members is replaced by an empty one too.
         if has_little_weight or not attempt.roster.may_cross(closed.counted, attempt.run.min_members):
-            if attempt.run.verifies_means:
-                arrived = attempt.roster.bitmap(closed.counted)
+            arrived = attempt.roster.bitmap(closed.counted)
             closed = ClosedSum(frozenset(), np.zeros_like(closed.values_n))
 
         residual = attempt.delivery.auxiliary_residual

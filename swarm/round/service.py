@@ -32,6 +32,7 @@ from swarm.round.context import Context
 from swarm.round.monitoring.halting import HALTED
 from swarm.round.monitoring.polling import ask_documents, receive_documents
 from swarm.round.replica import MAX_ATTEMPT
+from swarm.round.schemes.factory import summing_scheme
 from swarm.sovereignty.permit import Denied
 from swarm.storage.stored_chain import load_restarts
 from swarm.vector.threads import Yielder
@@ -107,9 +108,7 @@ async def serve_round(ctx: Context, stream: AuditedStream, request: wire.Request
 def _receive_statements(ctx: Context, statements: tuple[wire.Sealed, ...], sender: PeerId) -> None:
     """Take note of the owners' statements that a joining peer has refused or disputes."""
     known_peers = ctx.peer.announced().keys() | dict(ctx.voter_set.origin.service).keys()
-    ctx.means.suspects.receive_proofs(statements, known_peers)
-    if ctx.run.checks_means:
-        ctx.means.suspects.count_disputes(statements, sender, known_peers)
+    summing_scheme(ctx.run).receive_statements(ctx.means.suspects, statements, sender, known_peers)
     is_voter = sender in ctx.voter_set.peers
     is_other_checker = not ctx.voter_set.faults and ctx.verifier.convictions.has_checked(sender)
     if ctx.run.verifies_means and (is_voter or is_other_checker):

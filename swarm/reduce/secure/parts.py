@@ -47,10 +47,6 @@ class MaskedParts(Delivery):
         keys = PartKeys(index=self.driver.index, rounding=self._rounding_key(chunk), own=own_key, pairs=pair_keys)
         return self._mask(chunk, keys)
 
-    @property
-    def quantises_own_part(self) -> bool:
-        return True
-
     def _recompute_part_error(self, chunk: int) -> Vector:
         x_n = self._own_part(chunk)
         return rounding_error(self._own_codes, x_n, self._own_ranges(chunk), self._rounding_key(chunk))

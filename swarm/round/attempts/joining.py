@@ -13,7 +13,6 @@ from swarm.chain.endorsements import check_vote_endorsements
 from swarm.chain.participant import MAX_HELD_OUT, MAX_HELD_OUT_AGE
 from swarm.chain.records import DIGEST_BYTES, Value
 from swarm.chain.voting.rule import VotedValue
-from swarm.charter.manifest import NoFloor
 from swarm.compat.charters import stated_release
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
@@ -24,11 +23,9 @@ from swarm.round.context import Context
 from swarm.round.local_peer import SHORT_CALL_S
 from swarm.round.outcome import HeldOutScore, Offer
 from swarm.round.replica import Replica
+from swarm.round.schemes.factory import summing_scheme
 from swarm.round.timing.deadlines import Phase
 from swarm.round.timing.handover import is_scoring
-
-_PATIENT_ATTEMPTS = 3
-"""For this many attempts, leaders propose an earlier value again even if they can tell that it was not decided."""
 
 
 def make_signed_join(
@@ -156,15 +153,5 @@ def vote_to_propose_again(
 
 
 def _is_unwanted(replica: Replica, attempt: int, value: Value) -> bool:
-    """Return whether a value should be abandoned if it cannot have been decided.
-
-    An undecided value is normally still worth proposing again. There are three reasons not to:
-
-    - The run has quality votes. Voters refuse a value whose leader has omitted some (`swarm.round.votes.quality`), so
-      only that leader has voted for it. If it were proposed again, members that missed the omission could pass it.
-    - The run verifies its means. That is possible only in the value's own attempt, so a voter could report a forgery.
-    - Several attempts have failed. A voter may be reporting a value whose results nobody has.
-    """
-    run = replica.run_of(value)
-    has_quality_votes = not isinstance(run.charter.quality, NoFloor)
-    return has_quality_votes or run.verifies_means or attempt > _PATIENT_ATTEMPTS
+    """Return whether a value should be abandoned if it cannot have been decided."""
+    return summing_scheme(replica.run_of(value)).abandons_undecided_value(attempt)

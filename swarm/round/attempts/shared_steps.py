@@ -24,10 +24,10 @@ from swarm.net.calls import Caller
 from swarm.net.transport import Buffer, StreamLostError
 from swarm.reduce.reduction import Reduction
 from swarm.round.attempts.broadcast import are_many
-from swarm.round.checking.undelivered import find_undelivered
 from swarm.round.context import Context
 from swarm.round.outcome import Committed, ComputedState, Offer
 from swarm.round.replica import Replica
+from swarm.round.schemes.factory import summing_scheme
 from swarm.round.timing.deadlines import reduce_limit_s
 from swarm.storage.head import Successor, unchanged_successor
 from swarm.storage.stored_chain import Archive, keep_results, save_decided
@@ -160,7 +160,7 @@ async def reduce(ctx: Context, reduction: Reduction) -> None:
         measuring.cancel()
         open_round.note_failed_owners(reduction.failed_owners)
         # A leader gives up on empty results at once, which cancels its slower followers. One of those leads next.
-        if ctx.run.verifies_means and roster.round == ctx.round:
+        if roster.round == ctx.round:
             _note_undelivered(ctx, reduction)
         if reduction.arrivals.is_holding_up():
             ctx.aggregator.note_slow_link(roster.round)
@@ -177,7 +177,7 @@ def _note_undelivered(ctx: Context, reduction: Reduction) -> None:
     roster = reduction.roster
     chunks = ctx.run.grid.chunks
     results = [reduction.results[chunk] for chunk in range(chunks) if chunk in reduction.results]
-    undelivered = find_undelivered(roster, results, awaited=chunks - len(results))
+    undelivered = summing_scheme(ctx.run).find_undelivered(roster, results)
     ctx.open_round.note_undelivered(roster.ballot.attempt, undelivered)
     if (
         ctx.run.secure is None

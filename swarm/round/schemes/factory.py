@@ -3,8 +3,10 @@
 from functools import lru_cache
 
 from swarm.chain.run import Run
+from swarm.charter.manifest import SecureSum
 from swarm.legacy.checked_means import CheckedMeans
 from swarm.legacy.ungrouped_sums.scheme import SecureSumsWithoutGroups
+from swarm.legacy.unverified_means import UnverifiedMeans, UnverifiedSecureSums
 from swarm.round.schemes.plain import PlainMeans
 from swarm.round.schemes.scheme import SummingScheme
 from swarm.round.schemes.secure import SecureSumsInGroups
@@ -17,8 +19,9 @@ def summing_scheme(run: Run) -> SummingScheme:
     """Return the scheme of the rules in force. An amendment leads to another `Run`, and so to a new choice."""
     if run.masks_in_groups:
         return SecureSumsInGroups(run)
-    if run.secure is not None:
-        return SecureSumsWithoutGroups(run)
-    if run.checks_means:
+    aggregation = run.charter.aggregation
+    if isinstance(aggregation, SecureSum):
+        return SecureSumsWithoutGroups(run) if run.verifies_means else UnverifiedSecureSums(run)
+    if aggregation.checked:
         return CheckedMeans(run)
-    return PlainMeans(run)
+    return PlainMeans(run) if run.verifies_means else UnverifiedMeans(run)

@@ -22,6 +22,9 @@ from swarm.round.schemes.summing_peer import SummingPeer
 class PlainMeans(SummingScheme):
     """Means of quantised updates. `SummingScheme` describes the methods."""
 
+    _delivery_type: type[Delivery] = Delivery
+    _inspector_type: type[Inspector] = Inspector
+
     def _owner_limits(self, roster: Roster, voter_set: VoterSet) -> OwnerLimits | None:
         service = voter_set.origin.service  # for each peer, the rounds in which it has helped
         return OwnerLimits.for_run(self.run, unproven_volunteers(roster, service), refused_owners(roster, service))
@@ -42,12 +45,13 @@ class PlainMeans(SummingScheme):
             open_sums = GuardedOpenSums(run, roster, peer.judge, limits, keep_part, kept)
         else:
             open_sums = OpenSums(run, roster, kept)
-        return PlainSums(Delivery(run, contribution, peer.replica.residuals), open_sums)
+        return PlainSums(self._delivery_type(run, contribution, peer.replica.residuals), open_sums)
 
     def create_inspector(
         self, roster: Roster, plan: ReducePlan, lengths: Lengths, identity: Identity, suspects: Suspects
     ) -> Inspector:
-        return Inspector(self.run, roster, plan, MeanLimits(self.run, roster, lengths), identity, suspects.refuse)
+        limits = MeanLimits(self.run, roster, lengths)
+        return self._inspector_type(self.run, roster, plan, limits, identity, suspects.refuse)
 
     def create_recomputation(self, roster: Roster, ranges: bytes | None) -> Recomputation:
         return Recomputation(self.run, roster)

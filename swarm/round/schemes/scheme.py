@@ -7,7 +7,7 @@ peer's update plus its residual.
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Sequence, Set
 
 from swarm.chain.avoided_owners import avoided_owners
 from swarm.chain.lengths import Lengths, MeanLimits
@@ -28,6 +28,7 @@ from swarm.reduce.recomputation import Recomputation
 from swarm.reduce.reduction import PlainSums
 from swarm.reduce.shares import OwnerLimits
 from swarm.round.checking.suspects import Suspects
+from swarm.round.checking.undelivered import find_undelivered
 from swarm.round.outcome import Offer
 from swarm.round.schemes.summing_peer import SummingPeer
 
@@ -61,6 +62,12 @@ class SummingScheme(ABC):
         """Note the outcome of the last round, for `member_to_leave_out`."""
         return
 
+    def receive_statements(
+        self, suspects: Suspects, statements: tuple[wire.Sealed, ...], sender: PeerId, known: Set[PeerId]
+    ) -> None:
+        """Act on the owners' statements in another peer's join. Raises ProtocolError if one is forged."""
+        suspects.receive_proofs(statements, known)
+
     # --- the all-reduce -----------------------------------------------------------------------------------------------
 
     def leaves(self, roster: Roster) -> tuple[frozenset[int], ...]:
@@ -86,7 +93,7 @@ class SummingScheme(ABC):
     def _owner_limits(self, roster: Roster, voter_set: VoterSet) -> OwnerLimits | None: ...
 
     def _avoided_owners(self, roster: Roster, voter_set: VoterSet) -> frozenset[PeerId]:
-        return avoided_owners(roster, voter_set) if self.run.verifies_means else frozenset()
+        return avoided_owners(roster, voter_set)
 
     @abstractmethod
     async def create_sums(
@@ -110,7 +117,11 @@ class SummingScheme(ABC):
     ) -> Inspector | None:
         """Return what signs and checks a roster's means, if anything does. `lengths` is from the last record."""
 
-    # --- recomputation (`reduce.verified`) ----------------------------------------------------------------------------
+    def find_undelivered(self, roster: Roster, results: Sequence[wire.ChunkResult]) -> frozenset[PeerId]:
+        """Return the peers whose missing updates have emptied the results that this peer has received."""
+        return find_undelivered(roster, results, awaited=self.run.grid.chunks - len(results))
+
+    # --- recomputation ------------------------------------------------------------------------------------------------
 
     def verify_list(self, data: bytes, roster: Roster, chunk: int, owner: int) -> VerifiedList:
         """Decode an owner's list of inputs for a chunk. Raises ProtocolError if no honest owner makes such a list."""
@@ -121,6 +132,10 @@ class SummingScheme(ABC):
         """Return what recomputes a roster's means. Raises ProtocolError if the round's `ranges` are malformed."""
 
     # --- values -------------------------------------------------------------------------------------------------------
+
+    def abandons_undecided_value(self, attempt: int) -> bool:
+        """Return whether a leader makes a new value, if an earlier one cannot have been decided."""
+        return True  # A value's means can be verified only in its own attempt, so a voter could report a forgery.
 
     def ranges(self, peer: SummingPeer, round_number: int) -> bytes | None:
         """Return the encoded ranges to which a round clips its updates, or None if this peer does not know them."""

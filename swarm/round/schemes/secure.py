@@ -80,9 +80,7 @@ class SecureSums(SummingScheme):
     def create_inspector(
         self, roster: Roster, plan: ReducePlan, lengths: Lengths, identity: Identity, suspects: Suspects
     ) -> Inspector | None:
-        # Masked sums have no meaningful norm, so they need an inspector only if they are signed.
-        if not self.run.verifies_means:
-            return None
+        # Masked sums have no meaningful norm, so they get no limits.
         return Inspector(self.run, roster, plan, None, identity, suspects.refuse)
 
     def create_recomputation(self, roster: Roster, ranges: bytes | None) -> Recomputation:

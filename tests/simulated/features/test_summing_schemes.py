@@ -12,6 +12,7 @@ from swarm.chain.run import Run
 from swarm.charter.manifest import Charter, Mean
 from swarm.legacy.checked_means import CheckedMeans
 from swarm.legacy.ungrouped_sums.scheme import SecureSumsWithoutGroups
+from swarm.legacy.unverified_means import UnverifiedMeans, UnverifiedSecureSums
 from swarm.node.training.interface import Update
 from swarm.round.schemes.factory import summing_scheme
 from swarm.round.schemes.plain import PlainMeans
@@ -25,7 +26,7 @@ from tests.simulation import FakeTrainer, Simulation
 
 PEERS = 4
 ROUNDS = 3
-SCHEMES = (PlainMeans, CheckedMeans, SecureSumsInGroups, SecureSumsWithoutGroups)
+SCHEMES = (PlainMeans, UnverifiedMeans, CheckedMeans, SecureSumsInGroups, SecureSumsWithoutGroups, UnverifiedSecureSums)
 
 every_scheme = pytest.mark.parametrize("scheme_type", SCHEMES)
 
@@ -35,9 +36,13 @@ def charter_for(scheme_type: type[SummingScheme]) -> Charter:
     secure = change_charter(consortium_charter(PEERS, is_secure=True), aggregation={"initial_rms": 0.1})
     charters = {
         PlainMeans: plain,
+        UnverifiedMeans: change_charter(plain, reduce={"verified": False}),
         CheckedMeans: change_charter(plain, aggregation=Mean(guarded=True, checked=True), reduce={"verified": False}),
         SecureSumsInGroups: secure,
         SecureSumsWithoutGroups: change_charter(secure, aggregation=masking_groups_of(0)),
+        UnverifiedSecureSums: change_charter(
+            secure, aggregation=masking_groups_of(0), reduce={"verified": False}, quorum={"faults": 0}
+        ),
     }
     return charters[scheme_type]
 

@@ -13,6 +13,7 @@ from swarm.chain.records import Decided, Value
 from swarm.chain.roster import Roster, result_digest
 from swarm.chain.run import Run
 from swarm.identity.peer_id import PeerId
+from swarm.legacy.unverified_means import UnverifiedDelivery
 from swarm.net import wire
 from swarm.reduce.delivery import Contribution, Delivery
 from swarm.reduce.group_tree import Group
@@ -72,7 +73,7 @@ def begin_reductions(roster: Roster, offers: Sequence[Offer], levels: int = 2) -
     plan = ReducePlan(roster, RUN.grid.chunks, levels)
     permit = make_permit()
     return [
-        HandReduction(roster, plan, index, Delivery(RUN, Contribution(offer.x_N, permit)))
+        HandReduction(roster, plan, index, UnverifiedDelivery(RUN, Contribution(offer.x_N, permit)))
         for index, offer in enumerate(offers)
     ]
 
