@@ -51,8 +51,8 @@ class VoterSet:
     """The restarts that have led to these voters, in order of term. The next record carries them, and empties this."""
     replaced: "VoterSet | None" = None
     """The voter set that the last of those restarts replaced."""
-    allows_minority: bool = False
-    """Whether the quorum kind is `available`. It serves only to choose `rule`."""
+    quorum_kind: str = "majority"
+    """The charter's `quorum.kind`, if a record has chosen these voters. It serves only to choose `rule`."""
     members: frozenset[tuple[PeerId, str]] = frozenset()
     """Pairs of a peer and its member. A peer that is not listed has a vote of its own."""
     passports: frozenset[SignedPassport] = field(default=frozenset(), compare=False, repr=False)
@@ -96,7 +96,7 @@ class VoterSet:
     @cached_property
     def rule(self) -> VotingRule:
         """The voting rule of these voters."""
-        rule_class = choose_voting_rule(self.faults, allows_minority=self.allows_minority)
+        rule_class = choose_voting_rule(self.quorum_kind, self.faults)
         return rule_class(self.peers, self.witnesses, self.members, self.vote_weights, self.faults)
 
     @property
@@ -308,7 +308,7 @@ class VoterSet:
             witnesses=frozenset(run.charter.genesis.witnesses) if voters is None else voters.witnesses,
             undialable=frozenset(entry.peer for entry in entries if not entry.dialable),
             term=0 if voters is None else voters.term,
-            allows_minority=run.charter.quorum.kind == "available",
+            quorum_kind=run.charter.quorum.kind,
             members=frozenset(members),
             passports=frozenset(passport for passport in known_passports if passport is not None),
             service=service,

@@ -316,7 +316,7 @@ class Replica:
         """
         self.inbox.head_claims.note(self.voter_set, peer, min(head, wire.MAX_ROUND))
         vouched_head = int(self.inbox.head_claims.credible(self.voter_set) or 0)
-        credible_head = self.voter_set.rule.credible(head, vouched_head)
+        credible_head = head if self.voter_set.rule.believes({peer}) else vouched_head
         if credible_head:
             self.inbox.note_peer_ahead(credible_head)
 
@@ -333,7 +333,7 @@ class Replica:
             if restarts:  # the record's value can be read only in their term
                 self.receive_restarts(restarts)
             self.inbox.put_record(record)
-        elif self.voter_set.rule.credible(round_number, vouched=self.round) > self.round:
+        elif round_number > self.round and self.voter_set.rule.believes(()):  # no voter is known to claim it
             self.inbox.note_peer_ahead(round_number)
 
     def receive_restarts(self, documents: tuple[bytes, ...]) -> None:

@@ -179,7 +179,8 @@ async def _serve_join(ctx: Context, stream: AuditedStream, signed_join: wire.Sea
 
     if stream.remote in ctx.voter_set.peers:
         ctx.note_claimed_attempt(stream.remote, join.ballot.attempt)
-    if join.ballot.attempt > ctx.voter_set.rule.credible(join.ballot.attempt, ctx.latest_attempt + _MAX_ATTEMPTS_AHEAD):
+    is_far_ahead = join.ballot.attempt > ctx.latest_attempt + _MAX_ATTEMPTS_AHEAD
+    if is_far_ahead and not ctx.voter_set.rule.believes({stream.remote}):
         return wire.Refusal("early", f"this peer is still in attempt {ctx.latest_attempt}")
     stream.send_timeout_s = deadline_rule(ctx.run).send_timeout_s
     await _serve_follower(ctx, FollowerConnection(stream, signed_join, join, participant))

@@ -67,9 +67,6 @@ class ToleratesCrashes(VotingRule):
     def believes(self, claimants: Iterable[PeerId]) -> bool:
         return True
 
-    def credible(self, claimed: int, vouched: int) -> int:
-        return claimed
-
     def may_leave(self, attempt: int, arrived: Iterable[PeerId]) -> bool:
         return True
 

@@ -6,11 +6,11 @@ from swarm.chain.voting.rule import VotingRule
 from swarm.legacy.available_quorum import AvailableQuorum
 
 
-def choose_voting_rule(faults: int, *, allows_minority: bool) -> type[VotingRule]:
+def choose_voting_rule(quorum_kind: str, faults: int) -> type[VotingRule]:
     """Return the rule of voters that tolerate this many faulty members.
 
     The charter alone cannot decide that, because fewer than four votes tolerate no lie, whatever it asks for.
     """
-    if allows_minority:
+    if quorum_kind == "available":
         return AvailableQuorum
     return ToleratesLies if faults else ToleratesCrashes

@@ -56,9 +56,6 @@ class ToleratesLies(VotingRule):
     def believes(self, claimants: Iterable[PeerId]) -> bool:
         return self.vote_weights.count(claimants) > self.faults
 
-    def credible(self, claimed: int, vouched: int) -> int:
-        return vouched
-
     def may_leave(self, attempt: int, arrived: Iterable[PeerId]) -> bool:
         # Nobody would follow a lone voter, and its promise would keep it from returning. So it moves on only once a
         # quorum has reached its attempt, which is enough for all honest voters to follow there.

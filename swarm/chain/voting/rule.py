@@ -117,11 +117,7 @@ class VotingRule(ABC):
 
     @abstractmethod
     def believes(self, claimants: Iterable[PeerId]) -> bool:
-        """Return whether to act on a claim that these peers have made."""
-
-    @abstractmethod
-    def credible(self, claimed: int, vouched: int) -> int:
-        """Return the round or attempt to believe in, given one peer's claim and what honest voters vouch for."""
+        """Return whether to act on a claim that these voters have made, and possibly other peers too."""
 
     @abstractmethod
     def may_leave(self, attempt: int, arrived: Iterable[PeerId]) -> bool:

@@ -208,15 +208,11 @@ class ProgressReporter:
         others = trainers - {ctx.me}
         if ctx.attendance.last_participants:
             others &= ctx.attendance.last_participants
-        min_members = min_training_members(ctx.run.charter)
-        if ctx.run.secure is None and min_members == 1:
-            return "" if others else "training"
-
         announced = ctx.peer.announced()
         members = {passports.decode(announced[peer].passport).payload.member for peer in others}
         if ctx.run.secure is not None and len(members) < SECURE_MEMBERS:
             return "secure sums"
-        return "training" if len(members) < min_members else ""
+        return "training" if len(members) < min_training_members(ctx.run.charter) else ""
 
     def _can_give_up_vote(self) -> bool:
         """Return whether the others are a quorum without this peer, or one of them could take its vote over."""

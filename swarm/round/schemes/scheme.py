@@ -9,7 +9,7 @@ peer's update plus its residual.
 from abc import ABC, abstractmethod
 from collections.abc import Sequence, Set
 
-from swarm.chain.avoided_owners import avoided_owners
+from swarm.chain.committee import refused_owners
 from swarm.chain.lengths import Lengths, MeanLimits
 from swarm.chain.records import Value
 from swarm.chain.roster import Roster
@@ -93,7 +93,8 @@ class SummingScheme(ABC):
     def _owner_limits(self, roster: Roster, voter_set: VoterSet) -> OwnerLimits | None: ...
 
     def _avoided_owners(self, roster: Roster, voter_set: VoterSet) -> frozenset[PeerId]:
-        return avoided_owners(roster, voter_set)
+        """Return the last choice of owners. A round must be able to end without one that does not show its inputs."""
+        return voter_set.rule.avoided_owners(roster, refused_owners(roster, voter_set.origin.service))
 
     @abstractmethod
     async def create_sums(

@@ -105,8 +105,7 @@ class Witness:
         # A faulty leader could ask for a promise that nobody can outbid. Locks keep the run safe without promises, so
         # the witness then makes one only for an attempt that an honest voter has reached.
         voter_set = self.chain.position.voter_set
-        attempt = request.ballot.attempt
-        is_credible = attempt <= voter_set.rule.credible(attempt, vouched=max(1, self._credible_attempt()))
+        is_credible = voter_set.rule.believes({remote}) or request.ballot.attempt <= max(1, self._credible_attempt())
         if is_credible and not await self.acceptor.promise(request.round, request.ballot):
             return _PROMISED
         accepted = self.acceptor.vote_to_report(request.round, voter_set)

@@ -183,7 +183,7 @@ def test_stored_chain_follows_a_rollback_and_persists_it() -> None:
 FIVE_VOTERS = frozenset(peer_identity(number).peer_id for number in range(5))
 A, B, C, D, E = sorted(FIVE_VOTERS)
 NEWCOMER = peer_identity(9).peer_id
-AVAILABLE = VoterSet(FIVE_VOTERS, witnesses=frozenset(), allows_minority=True)
+AVAILABLE = VoterSet(FIVE_VOTERS, witnesses=frozenset(), quorum_kind="available")
 STRICT = VoterSet(FIVE_VOTERS, witnesses=frozenset())
 
 
@@ -192,7 +192,7 @@ def test_first_round_needs_a_majority_even_with_the_available_quorum() -> None:
         small_charter(), quorum=Quorum(kind="available"), admission=Admission(kind="open")
     )
 
-    assert not VoterSet.genesis(Run(charter)).allows_minority
+    assert VoterSet.genesis(Run(charter)).quorum_kind == "majority"
 
 
 def test_available_quorum_lets_a_roster_close_with_any_one_voter() -> None:

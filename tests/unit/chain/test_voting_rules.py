@@ -29,7 +29,7 @@ ROSTER = SAMPLE.roster
 MAJORITY = VoterSet(EVERYBODY, frozenset({WITNESS}), members=MEMBERS).rule
 COMMITTEE = VoterSet(frozenset(PEERS[:3]), frozenset()).rule
 LIES = VoterSet(EVERYBODY, frozenset(), members=MEMBERS, max_faults=1).rule
-AVAILABLE = VoterSet(EVERYBODY, frozenset(), allows_minority=True).rule
+AVAILABLE = VoterSet(EVERYBODY, frozenset(), quorum_kind="available").rule
 WITHOUT_FORKS = {"majority": MAJORITY, "committee": COMMITTEE, "lies": LIES}
 RULES = WITHOUT_FORKS | {"available": AVAILABLE}
 
@@ -142,7 +142,6 @@ def test_a_quorum_moves_everybody_on(rule: VotingRule) -> None:
         assert rule.believes(quorum)
         assert rule.may_leave(7, quorum)
     assert rule.may_leave(1, {PEERS[0]})
-    assert rule.credible(7, vouched=7) == 7
 
 
 @every_rule
@@ -193,10 +192,14 @@ def test_one_member_is_believed_only_if_no_lie_is_tolerated() -> None:
     one_member = set(PEERS[:2])
 
     assert MAJORITY.believes(one_member)
-    assert MAJORITY.credible(9, vouched=2) == 9
+    assert MAJORITY.believes(())
     assert not LIES.believes(one_member)
-    assert LIES.credible(9, vouched=2) == 2
+    assert not LIES.believes(())
     assert not LIES.may_leave(2, one_member)
+
+
+def test_no_single_peer_is_believed_if_a_lie_is_tolerated() -> None:
+    assert not any(LIES.believes({peer}) for peer in voters_of(LIES))
 
 
 def test_a_member_that_may_lie_cannot_fill_the_roster() -> None:
