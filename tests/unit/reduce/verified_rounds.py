@@ -46,7 +46,7 @@ from swarm.vector.grid import Vector
 from swarm.vector.secure_codes import pack_ranges, unpack_ranges
 from swarm.vector.stored import Int8Chunks, int8_slot_bytes
 from swarm.vector.threads import JobGroup
-from tests.charters import CHUNK_ELEMENTS, CHUNKS, FOUR_MEMBERS, founded_charter, shrink_charter
+from tests.charters import CHUNK_ELEMENTS, CHUNKS, FOUR_MEMBERS, founded_charter, masking_groups_of, shrink_charter
 from tests.governing import change_charter
 from tests.simulation import CREATED_S, MEMBER_KEYS, peer_identity
 from tests.unit.round.hand_reduction import HandReduction, make_decided, make_permit
@@ -77,7 +77,7 @@ def make_run(setup: Setup) -> Run:
     charter = founded_charter("secure" if setup.is_masked else "plain", countries=setup.countries)
     charter = change_charter(with_codec(charter, setup.codec), training={"fragments": 1})
     if setup.is_masked:
-        aggregation = {"across_regions": setup.masks_across_regions, "group_size": setup.group_size}
+        aggregation = {"across_regions": setup.masks_across_regions} | masking_groups_of(setup.group_size)
         charter = change_charter(charter, aggregation=aggregation)
     return Run(shrink_charter(charter, setup.chunks, setup.chunk_elements))
 
