@@ -36,7 +36,7 @@ class SecurePeerState:
 
     def may_contribute(self, run: Run, round_number: int) -> bool:
         """Return whether this peer knows a round's ranges, and did not spend an update on it before restarting."""
-        return round_number != self.spent_before and self.ranges(run, round_number) is not None
+        return round_number != self.spent_before and self.packed_ranges(run, round_number) is not None
 
     def mask_key(self, ballot: wire.Ballot) -> bytes:
         """Draw fresh secrets for an attempt that this peer joins as a contributor, and return their public key."""
@@ -73,21 +73,23 @@ class SecurePeerState:
         self.spent_before = 0
 
     def ranges(self, run: Run, round_number: int) -> Vector | None:
-        """Return the public clipping range of each block for a round, or None if this peer does not know them.
+        """Return the public clipping range of each block for a round, or None if this peer does not know them."""
+        packed = self.packed_ranges(run, round_number)
+        return None if packed is None else unpack_ranges(packed, run.secure_codes.blocks(run.grid.elements))
+
+    def packed_ranges(self, run: Run, round_number: int) -> bytes | None:
+        """Return a round's ranges as a record encodes them, or None if this peer does not know them.
 
         They come from the record of the last round that averaged the same fragment, or at first from the charter.
         """
         rule = run.secure
         assert rule is not None
-        blocks = run.secure_codes.blocks(run.grid.elements)
         previous_round = round_number - run.fragments.count
 
         if previous_round < run.fragments.count:
-            # There was no such round, or it had only a share of the inner steps. Packing rounds the ranges to bfloat16.
-            initial_K = np.full(blocks, rule.kappa * rule.initial_rms, np.float32)
-            return unpack_ranges(pack_ranges(initial_K), blocks)
+            # There was no such round, or it had only a share of the inner steps.
+            blocks = run.secure_codes.blocks(run.grid.elements)
+            return pack_ranges(np.full(blocks, rule.kappa * rule.initial_rms, np.float32))
 
         previous = self._archive.committed(previous_round)
-        if previous is None:
-            return None
-        return unpack_ranges(previous.value.ranges, blocks)
+        return None if previous is None else previous.value.ranges

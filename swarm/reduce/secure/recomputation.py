@@ -18,22 +18,22 @@ from swarm.reduce.recomputation import Recomputation, UnverifiableError
 from swarm.reduce.secure.group_codes import GroupCodes
 from swarm.vector import masks
 from swarm.vector.grid import Buffer, Vector, check_size
-from swarm.vector.secure_codes import Codes, pack_ranges
+from swarm.vector.secure_codes import Codes, unpack_ranges
 
 
 class MaskedRecomputation(Recomputation):
     """Recomputes the secure sums of one roster, whose parts are masked and whose groups' sums are plain means.
 
     Args:
-        ranges_K: The round's clipping ranges, or None if this peer does not know them, and so takes no part in it.
+        ranges: The round's encoded ranges, or None if this peer does not know them, and so takes no part in it.
     """
 
     _codes_type: type[GroupCodes] = GroupCodes
 
-    def __init__(self, run: Run, roster: Roster, ranges_K: Vector | None) -> None:
+    def __init__(self, run: Run, roster: Roster, ranges: bytes | None) -> None:
         super().__init__(run, roster)
-        self._ranges_K = ranges_K
-        self.packed_ranges = b"" if ranges_K is None else pack_ranges(ranges_K)
+        self._ranges_K = None if ranges is None else unpack_ranges(ranges, run.secure_codes.blocks(run.grid.elements))
+        self.packed_ranges = ranges or b""
 
     def _is_masked(self, signed_input: SignedInput) -> bool:
         return not signed_input.is_sum

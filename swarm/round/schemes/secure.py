@@ -84,13 +84,10 @@ class SecureSums(SummingScheme):
         return Inspector(self.run, roster, plan, None, identity, suspects.refuse)
 
     def create_recomputation(self, roster: Roster, ranges: bytes | None) -> Recomputation:
-        blocks = self.run.secure_codes.blocks(self.run.grid.elements)
-        ranges_K = None if ranges is None else unpack_ranges(ranges, blocks)
-        return self.protocol.recomputation(self.run, roster, ranges_K)
+        return self.protocol.recomputation(self.run, roster, ranges)
 
     def ranges(self, peer: SummingPeer, round_number: int) -> bytes | None:
-        ranges_K = peer.masks.ranges(self.run, round_number)
-        return None if ranges_K is None else pack_ranges(ranges_K)
+        return peer.masks.packed_ranges(self.run, round_number)
 
     def _require_ranges(self, peer: SummingPeer) -> Vector:
         """Return the ranges of the open round, or raise ProtocolError if this peer does not know them."""
