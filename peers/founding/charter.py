@@ -18,7 +18,7 @@ from peers.founding import default_model
 from peers.founding.corpora import with_shares
 from peers.founding.faults import with_faults
 from peers.founding.hyperparameters import DAY_S, usual_decay, usual_optimizer_settings, with_spare_days
-from peers.founding.masking_groups import with_counted_members, with_masking_groups
+from peers.founding.masking_groups import with_counted_members, with_masking_groups, with_wide_ranges
 from peers.founding.options import RunOptions
 from peers.founding.plugins import outer_plugin, with_codec_plugin
 from peers.founding.presets import Preset
@@ -207,6 +207,7 @@ def draft_charter(options: RunOptions) -> manifest.Charter:
         charter = with_faults(charter, options.faults)
     if options.is_secure and charter.reduce.verified:
         charter = with_counted_members(with_masking_groups(charter, options.peers or 0))
+        charter = with_wide_ranges(charter, charter.training.inner_steps)
     charter = with_needs(charter)
     with name_options_in_errors(OPTION_BY_KEY):
         check_charter(charter)

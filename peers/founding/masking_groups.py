@@ -1,11 +1,11 @@
-"""Makes a charter's secure sums use groups, for `tapestry found`, `tapestry charter new` and `tapestry run set`."""
+"""Chooses the groups and ranges of secure sums, for `tapestry found`, `tapestry charter new` and `tapestry run set`."""
 
 import math
 
 from msgspec.structs import replace
 
 from swarm.charter.manifest import Charter, SecureSum
-from swarm.charter.rules import MAX_GROUP_SIZE
+from swarm.charter.rules import MAX_GROUP_SIZE, MAX_INNER_STEPS
 from swarm.errors import CharterError
 
 _MIN_RANGE_IN_UPDATES = 2
@@ -53,3 +53,18 @@ def with_masking_groups(charter: Charter, peers: int = 0) -> Charter:
     kappa = max(secure_sum.kappa, float(math.ceil(_MIN_RANGE_IN_UPDATES * math.sqrt(updates))))
     secure_sum = replace(secure_sum, group_size=MAX_GROUP_SIZE, kappa=kappa)
     return replace(charter, aggregation=secure_sum, reduce=replace(charter.reduce, verified=True))
+
+
+def with_wide_ranges(charter: Charter, steps: int) -> Charter:
+    """Return the charter with ranges that leave room for weights which only one member trains.
+
+    Args:
+        steps: The inner steps in one update. AdamW moves a weight by about its rate at most in each of them.
+
+    Raises:
+        CharterError: The run has no secure sums.
+    """
+    secure_sum = charter.aggregation
+    if not isinstance(secure_sum, SecureSum):
+        raise CharterError("only secure sums clip updates to a range, and this run has none: it needs no change")
+    return replace(charter, aggregation=replace(secure_sum, floor_steps=min(steps, MAX_INNER_STEPS)))

@@ -24,6 +24,7 @@ from peers.founding.hyperparameters import (
     with_hyperparameters,
     with_safe_rate,
 )
+from peers.founding.masking_groups import with_wide_ranges
 from peers.founding.options import RunOptions
 from peers.founding.pacing import PRETRAINED_OUTER, usual_chunk_elements, usual_fragments, with_codec, with_pacing
 from peers.founding.throughput import is_for_clusters, peer_step_seconds, planned_step_seconds, step_seconds
@@ -182,4 +183,4 @@ def with_secure_sum_ranges(charter: Charter, options: RunOptions) -> Charter:
         smallest_rms = min(initial_rms, _FIRST_UPDATE_SHARE * training.inner_lr)
 
     aggregation = replace(aggregation, initial_rms=initial_rms, floor_rms=_FLOOR_SHARE * smallest_rms)
-    return replace(charter, aggregation=aggregation)
+    return with_wide_ranges(replace(charter, aggregation=aggregation), steps)

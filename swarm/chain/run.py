@@ -188,7 +188,8 @@ class Run:
     def secure_codes(self) -> SecureCodes:
         """The integer codes that secure sums add up, in a group of the full size. The run must have secure sums."""
         assert self.secure is not None
-        return SecureCodes(self.secure.bits, self.secure.block_elements, self.secure.group_size)
+        max_floor = self.secure.floor_steps * self.charter.training.inner_lr
+        return SecureCodes(self.secure.bits, self.secure.block_elements, self.secure.group_size, max_floor=max_floor)
 
     @property
     def masks_in_groups(self) -> bool:

@@ -44,7 +44,7 @@ MAY_CHANGE: dict[str, tuple[str, ...]] = {
     "training": ("round_seconds", "min_round_tokens", "inner_lr", "waits"),
     "lr_decay": (),
     "reduce": ("min_contributors", "single_update_may_cross", "max_rms", "verified"),
-    "aggregation": ("checked", "group_size", "kappa", "peers_per_member"),
+    "aggregation": ("checked", "group_size", "kappa", "floor_steps", "peers_per_member"),
     "weights": ("policy", "cap_percent", "audited", "bounded_claims", "round_tokens"),
     "deadlines": ("floor_s", "ceiling_s", "mad_factor", "slowest_bps", "fastest_bps"),
     "quorum": ("island", "faults"),

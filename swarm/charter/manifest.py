@@ -301,6 +301,9 @@ class SecureSum(_Part, frozen=True, kw_only=True, tag="secure_sum", tag_field="k
     """The smallest root mean square that is expected of a block."""
     kappa: float = 8.0
     """Elements are clipped at this multiple of the expected root mean square. The excess joins the next update."""
+    floor_steps: int = 0
+    """If above 0, all ranges have a floor that follows the size of the whole mean, so that weights which only one
+    member trains are not clipped. The floor is at most this many times `training.inner_lr`."""
     across_regions: bool = False
     """False: each region masks its own sum, which crosses borders like a mean. True: all members of a round mask
     together, so only masked data crosses a border."""

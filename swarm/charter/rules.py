@@ -491,6 +491,7 @@ def _check_secure_sum(charter: manifest.Charter, secure: manifest.SecureSum) -> 
     if not MIN_SECURE_RMS <= secure.floor_rms <= secure.initial_rms:
         raise CharterError(f"aggregation.floor_rms is below {MIN_SECURE_RMS:g} or above aggregation.initial_rms")
     check_number("aggregation.kappa", secure.kappa, 1.0, MAX_KAPPA)
+    check_number("aggregation.floor_steps", secure.floor_steps, 0, MAX_INNER_STEPS)
     if secure.group_size:
         check_number("aggregation.group_size", secure.group_size, SECURE_MEMBERS, MAX_GROUP_SIZE)
         if not charter.reduce.verified:

@@ -65,6 +65,10 @@ _QUANTITIES: dict[str, tuple[str, Callable[[Any], str]]] = {
     "aggregation.group_size": ("the number of peers that mask their updates together", _unless_zero("all")),
     "aggregation.peers_per_member": ("the number of peers that share one member's weight", _unless_zero("none")),
     "aggregation.kappa": ("the multiple of their usual size at which secure sums clip numbers", _number),
+    "aggregation.floor_steps": (
+        "the inner steps that secure sums leave room for in weights which only one member trains",
+        _unless_zero("none"),
+    ),
     "weights.cap_percent": ("the largest share of one member in a round", _percent),
     "weights.round_tokens": ("the number of tokens planned for one round", _unless_zero("none")),
     "deadlines.floor_s": ("the shortest deadline in a round", _seconds),

@@ -308,7 +308,10 @@ async def _step_in_place(
         checksums[_in_every_vector(grid, chunk)] = stepped.checksums
 
     ranges = [stepped.ranges for stepped in stepped_chunks if stepped.ranges is not None]
-    packed_ranges = pack_ranges(np.concatenate(ranges)) if ranges else b""
+    packed_ranges = b""
+    if ranges:
+        statistics = sum(min(grid.length(chunk), _count_statistics(run, chunk)) for chunk in chunks)
+        packed_ranges = pack_ranges(run.secure_codes.widen_ranges(np.concatenate(ranges), statistics))
     state_digest = await merkle_root_async(leaves)
     return Successor(
         state_digest=state_digest,

@@ -14,9 +14,14 @@ square in the last round's mean update, times the charter's factor `kappa`. The 
 mean square, and the range for the first round. Ranges are bfloat16, with the same bits on every CPU. The sender keeps
 the error from clipping and rounding in its residual, and so adds it to a later update.
 
+That alone would starve a block that only one of 16 members trains. Its mean is at most a sixteenth of its range, so the
+range would halve in every round. `widen_ranges` therefore gives all blocks of a fragment a common floor, which follows
+the size of the whole mean up to a limit from the charter.
+
 Shape letters: N elements of a slice, K blocks, B elements of a block.
 """
 
+import math
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -37,6 +42,10 @@ UINT16 = np.dtype("<u2")
 MAX_BYTE_STEPS = 127
 """The steps on each side of zero in a sum of one byte."""
 _RANGE_CODEC = Bfloat16Codec()
+_FLOOR_FACTOR = 4
+"""The common floor, as a multiple of the ranges' root mean square. That is 32 times the mean's, so it covers twice the
+update even if each block is trained by only one of 16 members. The rounding noise in their next mean then has at most
+two thirds of this mean's length, and dies down. From a factor of 6 on, it could sustain itself."""
 
 
 @dataclass(frozen=True)
@@ -49,6 +58,8 @@ class SecureCodes:
     """The number of peers whose codes must add up to one byte, or 0 for sums of 16 bits."""
     given_steps: int = 0
     """L, if it is not an equal share of that byte."""
+    max_floor: float = 0.0
+    """The limit on the floor that `widen_ranges` gives to all ranges."""
 
     @property
     def dtype(self) -> np.dtype[Any]:
@@ -132,6 +143,19 @@ class SecureCodes:
 
         packed = _RANGE_CODEC.encode(ranges_K.astype(np.float32))
         return _RANGE_CODEC.decode(packed, ranges_K.size)
+
+    def widen_ranges(self, ranges_K: Vector, statistics: int = 0) -> Vector:
+        """Raise the `next_ranges` of a whole fragment to their common floor, with the same bits on every CPU.
+
+        The first `statistics` elements are running statistics, whose changes say nothing about the size of updates.
+        """
+        trained_K = ranges_K[self.blocks(statistics) :]
+        if not trained_K.size:
+            return ranges_K
+        mean_square = np.empty(1, np.float64)
+        kernels.mean_squares(trained_K, trained_K.size, mean_square)
+        floor = min(self.max_floor, _FLOOR_FACTOR * math.sqrt(mean_square.item()))
+        return unpack_ranges(pack_ranges(np.maximum(ranges_K, np.float32(floor))), ranges_K.size)
 
     def takes_codes(self, codec_block_elements: int) -> bool:
         """Return whether `next_ranges` can measure a mean that is quantised in blocks of this size."""

@@ -343,6 +343,7 @@ def _describe_aggregation(rule: Aggregation) -> str:
     return (
         f"secure sums: {who} mask {codes}, blocks of {rule.block_elements:,}, clipped at {rule.kappa:g} "
         f"times the root mean square of the round before (first {rule.initial_rms:g}, at least {rule.floor_rms:g})"
+        + (f", with room for {rule.floor_steps:,} steps of a single member" if rule.floor_steps else "")
     )
 
 

@@ -17,7 +17,7 @@ from peers.cli.run.visit import Outcome, Visit, check_member, visit_run
 from peers.founding.claims import with_member_cap
 from peers.founding.corpora import parse_corpus_option
 from peers.founding.faults import with_faults
-from peers.founding.masking_groups import with_counted_members, with_masking_groups
+from peers.founding.masking_groups import with_counted_members, with_masking_groups, with_wide_ranges
 from peers.terminal.figures import format_count, format_size
 from swarm.charter import proposal, rules
 from swarm.charter.amendment import SignedAmendment, changes
@@ -186,6 +186,7 @@ class SetOptions:
     """Whether the members vote on the held-out loss."""
     page: str | None = None
     adopts_log: bool = False
+    widens_ranges: bool = False
 
 
 def set_(
@@ -244,6 +245,10 @@ def set_(
         bool,
         typer.Option("--ordered-log", help="An earlier run adopts the log of decisions, which needs 0.12."),
     ] = False,
+    widen_ranges: Annotated[
+        bool,
+        typer.Option("--widen-ranges", help="Secure sums leave room for weights that only one member trains."),
+    ] = False,
     as_json: JsonFlag = False,
 ) -> None:
     """Change a running run. Shows the old and new values, and waits until a record carries them."""
@@ -270,12 +275,13 @@ def set_(
         votes=votes,
         page=page,
         adopts_log=ordered_log,
+        widens_ranges=widen_ranges,
     )
     if wanted == SetOptions():
         raise UsageError(
             "say what to change: --inner-lr, --round-seconds, --corpus, --tokens, --round-tokens, --days, "
-            "--faults, --mask-in-groups, --count-members, --no-wait, --votes, --page, --ordered-log, --public or "
-            "--closed"
+            "--faults, --mask-in-groups, --count-members, --widen-ranges, --no-wait, --votes, --page, --ordered-log, "
+            "--public or --closed"
         )
     invite, identity = find_access(invite, identity, check_member)
     visit_run(invite, identity, check_member, partial(set_values, wanted)).show(as_json=as_json)
@@ -374,6 +380,8 @@ def amend_charter(charter: Charter, wanted: SetOptions, revoked: Retractions = N
         charter = replace(charter, run=replace(charter.run, page=wanted.page.strip()))
     if wanted.adopts_log:
         charter = with_ordered_log(charter)
+    if wanted.widens_ranges:
+        charter = with_wide_ranges(charter, charter.training.inner_steps)
     if wanted.days is not None:
         expires = max(charter.run.expires, int(unix_s())) + wanted.days * arguments.DAY_S
         charter = replace(charter, run=replace(charter.run, expires=expires))

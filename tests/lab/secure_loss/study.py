@@ -5,7 +5,7 @@ AdamW and the adaptive outer step. A *pass* is one round for each fragment. With
 initial weights and the same batches, so their losses can be compared in pairs.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from statistics import mean
@@ -18,7 +18,7 @@ from benchmarks.curves.setup import Setup
 from benchmarks.curves.training import Texts, write_texts
 from benchmarks.home.charters import draft
 from benchmarks.scaling.jobs import SIZES
-from benchmarks.scaling.training import Trainers, wrap_as_replicas
+from benchmarks.scaling.training import Batch, Trainers, wrap_as_replicas
 from peers.data.batches import ByteSampler, own_seed
 from peers.demo.text.store import Corpus
 from peers.founding.members import preset_for_members, with_members
@@ -105,23 +105,39 @@ def secure_charter(members: int, passes: int) -> Charter:
 
 
 def train(charter: Charter, texts: Texts, *, seed: int, passes: int, delay_steps: int) -> Outcome:
-    """Train under a charter, with secure sums if it has them. With a delay of 0, trainers wait for each round."""
-    training = replace(charter.training, waits=not delay_steps)
-    run = Run(replace(charter, training=training))
-    members = range(len(texts.train))
+    """Train the byte-level model under a charter, and score it."""
+    training = charter.training
     model: Any = build(SIZE.config_json, seed)
-    trainers = Trainers(model, training, len(members))
-    replicas = wrap_as_replicas(trainers, [1.0] * len(members))
     streams = [
         ByteSampler([path], training.batch_size, training.sequence_length, own_seed(seed, path.name)).batches(1)
         for path in texts.train
     ]
+    diloco = train_members(model, charter, streams, seed=seed, passes=passes, delay_steps=delay_steps)
+
+    window = training.sequence_length
+    bits = tuple(bits_per_byte(model, text, window, len(text), _WINDOWS_AT_ONCE) for text in texts.held_out)
+    return outcome_of(diloco, bits)
+
+
+def train_members(
+    model: Any, charter: Charter, streams: Sequence[Iterator[Batch]], *, seed: int, passes: int, delay_steps: int
+) -> DiLoCo:
+    """Train under a charter, with secure sums if it has them, and leave the last Shared Base in the model.
+
+    Each member has one of the `streams`. With a delay of 0, trainers wait for each round.
+    """
+    training = replace(charter.training, waits=not delay_steps)
+    run = Run(replace(charter, training=training))
+    members = range(len(streams))
+    trainers = Trainers(model, training, len(members))
+    replicas = wrap_as_replicas(trainers, [1.0] * len(members))
+    step_tokens = len(members) * training.batch_size * training.sequence_length
     steps = 0
 
     def inner_step(round_number: int, _replicas: Sequence[Replica]) -> None:
         nonlocal steps
         step_of_round = steps % training.round_steps
-        earlier_tokens = SIZE.tokens_in(len(members) * (steps - step_of_round))
+        earlier_tokens = step_tokens * (steps - step_of_round)
         share = share_at(training, charter.lr_decay, round_number, step_of_round, earlier_tokens)
         batches = [next(stream) for stream in streams]
         trainers.step(members, batches, share * training.inner_lr, outer=diloco.step)
@@ -136,10 +152,12 @@ def train(charter: Charter, texts: Texts, *, seed: int, passes: int, delay_steps
     for number in range(1, passes * training.fragments + 1):
         diloco.round(number, replicas)
     diloco.outer_step()
-
     load_vector(model, base_N)
-    window = training.sequence_length
-    bits = tuple(bits_per_byte(model, text, window, len(text), _WINDOWS_AT_ONCE) for text in texts.held_out)
+    return diloco
+
+
+def outcome_of(diloco: DiLoCo, bits_by_language: tuple[float, ...]) -> Outcome:
+    """Return a training's scores, together with the figures of its secure sums if it had them."""
     if not isinstance(diloco, SecureDiLoCo):
-        return Outcome(bits)
-    return Outcome(bits, diloco.clipped_elements / diloco.sent_elements, mean(diloco.errors))
+        return Outcome(bits_by_language)
+    return Outcome(bits_by_language, diloco.clipped_elements / diloco.sent_elements, mean(diloco.errors))

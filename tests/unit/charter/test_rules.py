@@ -353,6 +353,11 @@ def test_numbers_of_secure_sums_are_in_range(field: str, value: float) -> None:
     assert_refused(change(SECURE, "aggregation", **{field: value}), field)
 
 
+def test_the_floor_of_ranges_needs_0_12_and_cannot_be_negative() -> None:
+    assert_refused(change(SECURE, "aggregation", floor_steps=10), "0.12")
+    assert_refused(change(replace(SECURE, needs="0.12"), "aggregation", floor_steps=-1), "floor_steps")
+
+
 @pytest.mark.parametrize(
     ("mode", "lr", "momentum"),
     [("gradient", 1.0, 0.9), ("diloco", 0.7, 0.9), ("diloco", 1.0, 0)],

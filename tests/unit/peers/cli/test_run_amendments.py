@@ -127,6 +127,18 @@ def test_counting_members_needs_groups_and_the_new_release_and_cannot_be_undone(
         proposal.next_epoch(Rules.genesis(proposed), undone, "count peers")
 
 
+def test_wide_ranges_need_secure_sums_and_the_new_release() -> None:
+    with pytest.raises(CharterError, match="this run has none"):
+        amend_charter(consortium(4), SetOptions(widens_ranges=True))
+    charter = change_charter(secure_consortium(4), needs="0.11")
+
+    amended = amend_charter(charter, SetOptions(widens_ranges=True))
+    proposed = proposal.next_epoch(Rules.genesis(charter), amended, "wide ranges").amendment.charter
+
+    assert proposed.aggregation.floor_steps == charter.training.inner_steps
+    assert proposed.needs == "0.12"
+
+
 def test_votes_are_turned_on_and_off_and_keep_their_settings() -> None:
     strict = change_charter(consortium(4), quality=QualityVotes(silence="reject"))
 
