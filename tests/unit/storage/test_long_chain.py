@@ -52,6 +52,12 @@ def long_chain() -> list[SampleRound]:
     return make_chain(RUN, ROUNDS)
 
 
+@pytest.fixture(scope="module", autouse=True)
+def chain_built() -> None:
+    """Build the chain before any test, because that runs an event loop of its own, and verifies all joins."""
+    long_chain()
+
+
 def position_after(round_number: int) -> ChainPosition:
     return long_chain()[round_number - 1].after.position
 
@@ -121,7 +127,6 @@ class CountingStore(MemoryStore):
 @pytest.fixture
 def fully_verified_rounds(monkeypatch: pytest.MonkeyPatch) -> set[int]:
     """Collects the rounds whose signed joins are verified during the test."""
-    long_chain()  # building the chain verifies all joins, which must not count
     rounds = set[int]()
     real_read_join = roster.read_join
 
@@ -337,7 +342,7 @@ def test_one_bad_source_delays_a_newcomer_only_by_seconds(answer: Answer) -> Non
 
 
 def test_newcomer_reports_progress_and_resumes_after_an_interruption() -> None:
-    chain = long_chain()  # Its first call runs an event loop of its own.
+    chain = long_chain()
 
     async def main() -> None:
         sources = make_sources(chain)
