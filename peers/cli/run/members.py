@@ -9,7 +9,7 @@ import typer
 from peers.cli import arguments
 from peers.cli.output import JsonFlag, print_message
 from peers.cli.run.access import InviteArgument, KeyOption, find_access, split_last_argument
-from peers.cli.run.enacting import open_steering
+from peers.cli.run.enacting import fetch_steering, open_steering
 from peers.cli.run.visit import Outcome, Visit, YesFlag, check_member, fetch_board, should_ask, visit_run
 from swarm.charter import proposal
 from swarm.charter.checks import fold_name
@@ -110,13 +110,13 @@ def leave(
 
 async def cost_of_leaving(visit: Visit) -> list[str]:
     """Return what it would mean for the others if the visiting member left."""
-    steering = await open_steering(visit)
+    steering = await fetch_steering(visit)
     return _consequences_of_leaving(steering.rules, visit.key.peer_id)
 
 
 async def leave_run(visit: Visit) -> Outcome:
     """Revoke the visiting member's own key, unless the run could not continue without it."""
-    steering = await open_steering(visit)
+    steering = await fetch_steering(visit)
     key = visit.key.peer_id
     rules = steering.rules
     name = next(member.name for member in rules.charter.members if rules.key_of(member) == key)
@@ -125,7 +125,8 @@ async def leave_run(visit: Visit) -> Outcome:
 
     voter_set = steering.end.voter_set
     own_peers = {peer for peer, member in voter_set.members if member == name}
-    if not voter_set.has_quorum(voter_set.voters - own_peers):
+    # A finished run has no rounds in which to hand votes over, and a rollback would name new voters.
+    if not voter_set.has_quorum(voter_set.voters - own_peers) and not await steering.finished_round():
         raise StateError(
             "the others would have no quorum without your peers: stop them with Ctrl+C while another member's peer "
             "runs, which hands their votes over. Then type this line again"

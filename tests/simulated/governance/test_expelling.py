@@ -12,6 +12,7 @@ from peers.cli.run.ban import ban_peers
 from peers.cli.run.enacting import open_steering
 from peers.cli.run.expel import expel_member
 from peers.cli.run.finish import finish_run
+from peers.cli.run.members import cost_of_leaving
 from peers.cli.run.visit import Outcome, Visit, fetch_board
 from swarm.charter.epochs import Rules
 from swarm.charter.revocation import LEAVES, NO_REASON
@@ -145,6 +146,19 @@ async def test_last_peer_of_a_finished_run_refuses_those_who_are_banned_or_expel
     assert revoked.has_banned(of_b, id_of(1))
     assert revoked.has_expelled(of_d)
     assert "recover" not in (await expel(run, 0, "d")).lines[-1]
+
+
+@in_virtual_time
+async def test_members_leave_a_finished_run_even_if_no_quorum_remains() -> None:
+    run = await start_with_boards(4)
+    await finish_and_stay(run, range(1))
+
+    assert "tolerate fewer faults" in str(await run.command(3, cost_of_leaving))
+    for member in (3, 2):
+        await run.leave(member)
+
+    upcoming = round_context(run, 0).replica.rulebook.upcoming.rules
+    assert list(Decisions.of(upcoming).member_keys) == ["a", "b"]
 
 
 def test_mistyped_name_gets_a_suggestion_or_the_list_of_members() -> None:
