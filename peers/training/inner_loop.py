@@ -113,6 +113,10 @@ def run_inner_loop(
     while not optimizer.is_finished:
         if optimizer.round != round_number:
             round_number = optimizer.round
+            # The node deletes the file for a retraining, but a save that was under way may have put it back.
+            failure = keeper.remove_if_reset()
+            if failure:
+                step.report(failure)
             at_base()
         between_steps()
 

@@ -89,11 +89,11 @@ class Cleanup:
             self._unsaved = None
         return True
 
-    async def carry_out(self) -> None:
-        """Delete the planned files if this peer has left their chain, and tell the user what remains."""
+    async def carry_out(self) -> bool:
+        """If this peer has left a plan's chain, delete its files, tell the user what remains, and return True."""
         plan = self._due_plan()
         if plan is None:
-            return
+            return False
 
         failures: dict[str, StateError] = {}
         for name in plan.files:
@@ -110,6 +110,7 @@ class Cleanup:
                 await self.store.save_cleanup(serialization.to_json(replace(plan, files=tuple(failures))))
             else:
                 self.store.drop_cleanup()
+        return True
 
     @contextmanager
     def warning_of_errors(self) -> Generator[None]:

@@ -242,7 +242,7 @@ class Engine:
         acceptor = Acceptor(self._store)
         restarts_before = load_restarts(self._store) if self._store.snapshots() else None
         head = await self._chain_sync.arrive(seeds, reconnect)
-        await self._cleanup.carry_out()
+        has_cleaned_up = await self._cleanup.carry_out()
 
         peer = LocalPeer(
             identity=self._identity,
@@ -264,6 +264,9 @@ class Engine:
         self._chain_switch = choose_chain_switch(ctx.run)(
             ctx, self.caller, self._partials, self.checkpoints, self.restorer, self._cleanup, self._sink
         )
+        # The trainer starts beside the node, so it may have loaded its optimizer's state before that was deleted.
+        # A spent update shows that it has trained on the new chain since, and must stay out of further secure sums.
+        self._chain_switch.has_rolled_back = has_cleaned_up and not self._store.load_spent()
         self._loop = RoundLoop(
             ctx,
             self._presence,

@@ -26,10 +26,12 @@ from peers.training.state.files import (
     StateMetadata,
     UnusableError,
     age_s,
+    remove_saved_state,
 )
 from peers.training.state.forms import Source, fill
 from swarm.clock import process_s
 from swarm.diloco.ranks import ALONE, Ranks
+from swarm.errors import StateError
 from swarm.platform.files import open_removable, read_at, read_into_at
 from swarm.storage.save_schedule import SaveSchedule
 
@@ -151,6 +153,16 @@ class StateKeeper(ABC):
             for state_name, value in self._inner.state.get(parameter, {}).items():
                 states[f"{parameter_name}/{state_name}"] = value
         return states
+
+    def remove_if_reset(self) -> str:
+        """Remove the saved state if the optimizer has discarded its own. Return a sentence on a failure, or ""."""
+        if self._inner.state or not self._ranks.is_first:
+            return ""
+        try:
+            remove_saved_state(self._folder)
+        except StateError as error:
+            return f"the inner optimizer's discarded state is still on disk: {error}"
+        return ""
 
     @abstractmethod
     def _restore(self) -> str:

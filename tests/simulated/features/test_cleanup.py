@@ -12,6 +12,7 @@ from swarm.storage.memory_store import MemoryStore
 from tests.long import LONG, long_after
 from tests.simulated.consortium import Consortium, start_consortium
 from tests.simulated.swarm_helpers import has_noted, in_virtual_time, round_context, wait_until
+from tests.simulation import FakeTrainer
 
 pytestmark = pytest.mark.usefixtures("simulated_date", "in_temporary_folder")
 
@@ -69,9 +70,13 @@ async def test_cleanup_survives_a_crash(moment: str) -> None:
     await wait_until(lambda: not run.is_alive(WATCHED))
     assert not affected.isdisjoint(files.abandoned_files(0))
     await asyncio.sleep(10.0)
-    await run.join(WATCHED)
+    with patch.object(FakeTrainer, "begin", autospec=True, side_effect=FakeTrainer.begin) as begin:
+        await run.join(WATCHED)
+        await check_cleaned_up(run, affected)
 
-    await check_cleaned_up(run, affected)
+    # A real trainer may have loaded the optimizer's state of the old chain before the node deleted it.
+    requests = [call.kwargs for call in begin.call_args_list if call.args[0] is run.trainers[WATCHED]]
+    assert any(request["is_fresh"] for request in requests)
 
 
 @in_virtual_time

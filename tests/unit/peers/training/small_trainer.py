@@ -53,10 +53,11 @@ class TrainerResult(NamedTuple):
 class _SchedulingNode(FakeNode):
     """A node that sends the learning rate's schedule with each base, and collects reports of missing steps."""
 
-    def __init__(self, elements: int, lr_decay: RateDecay, *, is_adaptive: bool) -> None:
+    def __init__(self, elements: int, lr_decay: RateDecay, *, is_adaptive: bool, is_fresh: bool) -> None:
         super().__init__(elements)
         self._lr_decay = lr_decay
         self._is_adaptive = is_adaptive
+        self._is_fresh = is_fresh
         self.reports: list[str] = []
 
     def send_base(self, round_number: int, base_N: np.ndarray) -> None:
@@ -64,7 +65,7 @@ class _SchedulingNode(FakeNode):
         if self._is_adaptive:
             outer_step = OuterStep(inner_lr_factor=ADAPTIVE_LR_FACTOR, weight_decay_share=0.5**round_number)
         self.store_base(base_N)
-        self.send(Base(round_number, lr_decay=self._lr_decay, outer_step=outer_step))
+        self.send(Base(round_number, lr_decay=self._lr_decay, outer_step=outer_step, is_fresh=self._is_fresh))
 
     def receive(self) -> FromTrainer:
         while True:
@@ -88,17 +89,20 @@ def make_sampler(shard: Path) -> PackedSampler:
     return PackedSampler([shard], PLAIN_TRAINING.batch_size, PLAIN_TRAINING.sequence_length, seed=5)
 
 
-def run_trainer(training: Training, shard: Path, folder: Path, *, is_adaptive: bool = False) -> TrainerResult:
+def run_trainer(
+    training: Training, shard: Path, folder: Path, *, is_adaptive: bool = False, is_fresh: bool = False
+) -> TrainerResult:
     """Train a fresh model on the shard's tokens for `ROUNDS` rounds.
 
     Args:
         folder: Where the optimizer's state is saved, and resumed from if an earlier call has left one.
         is_adaptive: Whether the node raises the rate by `ADAPTIVE_LR_FACTOR`, and halves weight decay in each round.
+        is_fresh: Whether the node has the optimizer discard its state with each base, as after a rollback.
     """
     model = build(SMALL_MODEL_CONFIG, seed=2)
     base_N = flatten_weights(model)
     lr_decay = RateDecay() if training == PLAIN_TRAINING else LR_DECAY
-    node = _SchedulingNode(base_N.size, lr_decay, is_adaptive=is_adaptive)
+    node = _SchedulingNode(base_N.size, lr_decay, is_adaptive=is_adaptive, is_fresh=is_fresh)
     updates: list[np.ndarray] = []
 
     with BackgroundScript(lambda: updates.extend(play_rounds(node, base_N, ROUNDS, apply_half_of_update))):

@@ -19,6 +19,8 @@ from peers.training.feed import Feed
 from peers.training.inner_loop import SkippedSteps
 from swarm import events
 from swarm.node.training.messages import Busy
+from swarm.storage.optimizer_files import STATE_FILE
+from swarm.storage.save_schedule import SaveSchedule
 from swarm.vector.flatten import named_parameters, scatter
 from tests.unit.diloco.fake_node import flatten_weights
 from tests.unit.peers.training.small_trainer import (
@@ -166,6 +168,18 @@ def test_restarted_trainer_resumes_with_its_moments(shard: Path, tmp_path: Path)
     assert restarted.reports[0].startswith(f"{SET_UP_REPORT}; the inner optimizer resumes from round ")
     # Weights and batches are the same as before, so only the optimizer's moments can make this difference.
     assert not np.array_equal(first.updates[0], restarted.updates[0])
+
+
+@pytest.mark.parametrize("is_fresh", [False, True])
+def test_saved_state_is_removed_when_the_node_has_the_optimizer_discard_its_own(
+    shard: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_fresh: bool
+) -> None:
+    run_trainer(TUNED_TRAINING, shard, tmp_path)
+    monkeypatch.setattr(SaveSchedule, "is_due", lambda *_, **__: False)
+
+    run_trainer(TUNED_TRAINING, shard, tmp_path, is_fresh=is_fresh)
+
+    assert (tmp_path / STATE_FILE).exists() != is_fresh
 
 
 def test_trainer_without_text_is_idle_and_then_continues_its_update(
