@@ -188,8 +188,13 @@ class Run:
     def secure_codes(self) -> SecureCodes:
         """The integer codes that secure sums add up, in a group of the full size. The run must have secure sums."""
         assert self.secure is not None
-        max_floor = self.secure.floor_steps * self.charter.training.inner_lr
-        return SecureCodes(self.secure.bits, self.secure.block_elements, self.secure.group_size, max_floor=max_floor)
+        return SecureCodes(
+            self.secure.bits,
+            self.secure.block_elements,
+            self.secure.group_size,
+            members=len(self.charter.members),
+            max_floor=self.secure.floor_steps * self.charter.training.inner_lr,
+        )
 
     @property
     def masks_in_groups(self) -> bool:

@@ -42,10 +42,12 @@ UINT16 = np.dtype("<u2")
 MAX_BYTE_STEPS = 127
 """The steps on each side of zero in a sum of one byte."""
 _RANGE_CODEC = Bfloat16Codec()
-_FLOOR_FACTOR = 4
-"""The common floor, as a multiple of the ranges' root mean square. That is 32 times the mean's, so it covers twice the
-update even if each block is trained by only one of 16 members. The rounding noise in their next mean then has at most
-two thirds of this mean's length, and dies down. From a factor of 6 on, it could sustain itself."""
+_FLOOR_PER_MEMBER = 1 / 4
+"""The common floor for each member, as a multiple of the ranges' root mean square, which is usually eight times the
+mean's. So the floor covers twice the update even if each block is trained by only one member."""
+_MAX_FLOOR_FACTOR = 4
+"""With this floor, the rounding noise in the mean of 16 members has at most two thirds of the last mean's length, and
+so dies down. From a factor of 6 on, it could sustain itself."""
 
 
 @dataclass(frozen=True)
@@ -58,8 +60,10 @@ class SecureCodes:
     """The number of peers whose codes must add up to one byte, or 0 for sums of 16 bits."""
     given_steps: int = 0
     """L, if it is not an equal share of that byte."""
+    members: int = 0
+    """The number of the run's members, with which the floor of `widen_ranges` grows."""
     max_floor: float = 0.0
-    """The limit on the floor that `widen_ranges` gives to all ranges."""
+    """The limit on that floor."""
 
     @property
     def dtype(self) -> np.dtype[Any]:
@@ -154,7 +158,8 @@ class SecureCodes:
             return ranges_K
         mean_square = np.empty(1, np.float64)
         kernels.mean_squares(trained_K, trained_K.size, mean_square)
-        floor = min(self.max_floor, _FLOOR_FACTOR * math.sqrt(mean_square.item()))
+        factor = min(_MAX_FLOOR_FACTOR, _FLOOR_PER_MEMBER * self.members)
+        floor = min(self.max_floor, factor * math.sqrt(mean_square.item()))
         return unpack_ranges(pack_ranges(np.maximum(ranges_K, np.float32(floor))), ranges_K.size)
 
     def takes_codes(self, codec_block_elements: int) -> bool:

@@ -50,7 +50,7 @@ async def test_idle_block_gets_a_wide_range_after_the_amendment_and_a_restart(mo
     _, idle_range_before = unpack_ranges(before.value.ranges, BLOCKS)
     trained_range_after, idle_range_after = unpack_ranges(after.value.ranges, BLOCKS)
     assert idle_range_before < 1e-8
-    assert idle_range_after == trained_range_after
+    assert idle_range_after == pytest.approx(trained_range_after / BLOCKS**0.5, rel=2**-7)
     assert len(after.counted) == 4
     run.check()
     await run.finish()

@@ -79,6 +79,13 @@ def test_a_huge_mean_widens_other_blocks_only_up_to_the_limit_in_the_charter() -
     assert ranges_K.tolist() == [2.0**30, pytest.approx(limit, rel=2**-8)]
 
 
+@pytest.mark.parametrize(("members", "factor"), [(4, 1), (8, 2), (16, 4), (64, 4)])
+def test_the_floor_grows_with_the_members_up_to_a_full_group(members: int, factor: int) -> None:
+    ranges_K = np.full(2, 2.0**-20, np.float32)
+
+    assert replace(CODES, members=members).widen_ranges(ranges_K).tolist() == (factor * ranges_K).tolist()
+
+
 def test_the_floor_ignores_running_statistics() -> None:
     small = 2.0**-20
     ranges_K = np.float32([64.0, 64.0, small, small / 2])
@@ -91,7 +98,7 @@ def test_the_floor_ignores_running_statistics() -> None:
 
 
 def test_a_charter_without_the_floor_keeps_the_bits_of_its_ranges() -> None:
-    codes = SecureCodes(8, 64, group_peers=MEMBERS)
+    codes = SecureCodes(8, 64, group_peers=MEMBERS, members=MEMBERS)
     mean_N = np.geomspace(1e-9, 1, 1000, dtype=np.float32)
     ranges_K = codes.next_ranges(mean_N, kappa=8.0, floor_rms=1e-12)
 
