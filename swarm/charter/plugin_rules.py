@@ -11,7 +11,7 @@ MAX_OUTER_VECTORS = 2
 MAX_NORM_GROWTH = 2.0
 """The limits on the length of a mean allow for this much (`swarm.reduce.mean_limiting`)."""
 MAX_GUARDED_ERROR_SHARE = 0.7
-"""With a larger error, less than half of an update's squared norm reaches the guards that compare it with others."""
+"""With a larger error, the guards miss most negated updates (docs/guides/plugins.md)."""
 _MAX_BYTES_PER_ELEMENT = 4
 """The buffers for chunks are no larger than float32 needs."""
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.+-]{0,63}")

@@ -4,6 +4,7 @@ A charter never names code to import. It only selects among the entry points tha
 A pin also states the plug-in's sizes and limits, so only code that computes with a plug-in has to load it.
 """
 
+from collections.abc import Callable
 from functools import cache
 from importlib.metadata import entry_points
 from typing import TypeVar, get_args
@@ -12,13 +13,11 @@ import numpy as np
 import numpy.typing as npt
 
 from swarm.charter.manifest import Charter, Codec, PinnedCodec, PinnedOuter
+from swarm.charter.plugin_sources import CODECS_GROUP, OUTER_GROUP, install_source_finder
 from swarm.errors import PluginError, UsageError, first_line
 from swarm.vector.grid import Vector
 from swarm.vector.plugins import CodecPlugin, OuterPlugin, calling_plugin
 from swarm.vector.self_test import codec_digest, outer_digest
-
-CODECS_GROUP = "tapestry.codecs"
-OUTER_GROUP = "tapestry.outer_optimizers"
 
 _Plugin = TypeVar("_Plugin", CodecPlugin, OuterPlugin)
 
@@ -29,6 +28,19 @@ def check_plugins(charter: Charter) -> None:
         _load_codec(charter.reduce.plugin)
     if isinstance(charter.outer, PinnedOuter):
         _load_outer(charter.outer)
+
+
+def warn_of_other_bits(charter: Charter, warn: Callable[[str], None]) -> None:
+    """Name the run's plug-ins, if it has any, because two computations that must agree have given different bits."""
+    pins = [
+        pinned for pinned in (charter.reduce.plugin, charter.outer) if isinstance(pinned, PinnedCodec | PinnedOuter)
+    ]
+    names = " or ".join(f"{pinned.name} {pinned.version}" for pinned in pins if pinned.name)
+    if names:
+        warn(
+            f"the plug-in {names} may give other bits on different machines, for inputs that its self-test lacks. "
+            "If this peer disagrees with all others, use another machine, and tell the plug-in's author"
+        )
 
 
 # --- founding ---------------------------------------------------------------------------------------------------------
@@ -160,13 +172,15 @@ def _create(group: str, name: str, base: type[_Plugin]) -> _Plugin:
     if any(other.value != entry_point.value for other in others):
         raise PluginError(f"several installed packages provide the plug-in {name} ({group}): uninstall all but one")
 
+    install_source_finder()
     with calling_plugin(name):
         try:
             plugin_class = entry_point.load()
         except (ImportError, PermissionError) as error:
             raise PluginError(
                 f"the plug-in {name} cannot be imported ({first_line(error)}): install it and its dependencies into "
-                "Tapestry's environment, and not as editable packages, because a peer's node may read no other folders"
+                "Tapestry's environment. If they are editable packages, install ordinary copies, because a peer's node "
+                "may read only the plug-in's own Python files outside that environment"
             ) from error
         if not issubclass(plugin_class, base):
             raise TypeError(f"{entry_point.value} is no subclass of swarm.{base.__name__}")

@@ -17,10 +17,13 @@ import pytest
 from msgspec.structs import replace
 
 from swarm.charter import files
-from swarm.charter.signing import SignedCharter
+from swarm.charter.needs import with_needs
+from swarm.charter.plugins import pin_outer
+from swarm.charter.signing import SignedCharter, run_id
 from swarm.clock import unix_s
 from swarm.identity.key import Identity
 from tests.needs import NEEDS_USER_NAMESPACES
+from tests.plugins import OuterLion
 from tests.processes.charters import write_model_config
 from tests.processes.commands import ENVIRONMENT, STAND_IN_TRAINER, run_as_process, run_in_process, wait_for
 from tests.processes.conftest import LOOPBACK, Bootstrap
@@ -270,6 +273,21 @@ def test_state_folder_in_use_is_refused(peer_command: PeerCommand, state: Path) 
         fcntl.flock(lock, fcntl.LOCK_EX)
 
         assert "another peer is using the state folder" in immediate_error_of(peer_command())
+
+
+def test_peer_names_a_missing_plugin_and_the_server_continues(cleanup: ExitStack, tmp_path: Path, state: Path) -> None:
+    credentials = Credentials(tmp_path / "run")
+    credentials.charter = with_needs(replace(credentials.charter, outer=pin_outer(OuterLion())))
+    credentials.run_id = run_id(credentials.charter)
+    credentials.sign(credentials.charter, credentials.charter_path)
+    bootstrap = Bootstrap(credentials, tmp_path / "bootstrap")
+    cleanup.callback(bootstrap.kill)
+    options = ["--join", bootstrap.start(), "--state", state, "--listen", LOOPBACK, *STAND_IN_TRAINER]
+
+    error = error_of(["peer", *options, *credentials.of("ada").options()])
+
+    assert "needs the plug-in lion 1" in error
+    assert bootstrap.running.is_running
 
 
 def test_state_folder_of_another_run_is_refused_and_kept(

@@ -14,6 +14,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from swarm.charter.plugin_sources import plugin_source_files
 from swarm.net.private_folder import socket_directory
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.lifecycle.export_log import log_folder
@@ -68,7 +69,7 @@ def rules(settings: NodeConfig, temporary: Path) -> landlock.AccessRules:
         own_files.append(str(export_log))
     return landlock.AccessRules(
         run=places.python_paths(),
-        read=(*_SYSTEM_SETTINGS, resolver_settings(), *own_files),
+        read=(*_SYSTEM_SETTINGS, resolver_settings(), *own_files, *plugin_source_files()),
         write=(settings.state, str(temporary), _SEMAPHORES),
         use=_DEVICES,
         sockets=(_HIVEMIND_SOCKETS,),

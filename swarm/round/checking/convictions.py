@@ -24,6 +24,7 @@ from swarm.chain.records import Decided, value_digest
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
 from swarm.chain.voter_set import VoterSet
+from swarm.charter.plugins import warn_of_other_bits
 from swarm.errors import ProtocolError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -132,6 +133,7 @@ class Convictions:
         name = self._keep(means.run, roster, owner, result_digest, proof, f"its mean {fault}")
         if is_first:
             self._suspects.convict(forged.statement, f"{fault}. The proof is evidence/{name} in the state folder")
+            warn_of_other_bits(means.run.charter, self._peer.warn)
             others = sorted(known.checkers - {self._peer.me})
             self._peer.in_background(self._peer.push(others, wire.Accuse(forged.statement)))
 
@@ -282,6 +284,7 @@ class Convictions:
         if isinstance(outcome, Forged):
             self.convict_owner(means, outcome, b"" if statement.is_sum else statement.digest)
         elif means.may_read(signed, outcome.verified):
+            warn_of_other_bits(means.run.charter, self._peer.warn)
             raise ProtocolError("a false accusation: the mean follows from its inputs")
         else:
             self._count_accusation(roster.participants[roster.index[accuser]].member, signed)

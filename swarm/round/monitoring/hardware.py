@@ -13,6 +13,7 @@ from dataclasses import replace
 from swarm import events
 from swarm.chain.records import Value
 from swarm.chain.roster import result_digest
+from swarm.charter.plugins import warn_of_other_bits
 from swarm.errors import ProtocolError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net.transport import Buffer
@@ -99,8 +100,11 @@ class HardwareCheck:
 
         was_intact = await self.ensure_intact()
         second = await self._replica.compute(results, first.effective_peers, first.step_settings)
-        if was_intact and second.state_digest != first.state_digest:
+        is_unrepeatable = was_intact and second.state_digest != first.state_digest
+        if is_unrepeatable:
             self.report_fault(self._peer.me, "it computed one outer step twice, with two outcomes", is_repaired=True)
+        if is_unrepeatable or second.state_digest != value.state_digest:
+            warn_of_other_bits(self._replica.run.charter, self._peer.warn)
         return second
 
     def report_fault(self, peer: PeerId, reason: str, *, is_repaired: bool) -> None:

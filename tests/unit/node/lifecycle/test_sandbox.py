@@ -19,6 +19,7 @@ from swarm.node.lifecycle.export_log import log_folder
 from swarm.node.lifecycle.spawn import NodeProcess
 from swarm.sandbox import landlock, levels
 from tests.needs import NEEDS_LANDLOCK
+from tests.plugins import EXAMPLES
 
 # Each script defines a dict of accesses, and this ending prints the outcome of each as JSON.
 PRINT_OUTCOMES = """
@@ -71,6 +72,19 @@ accesses = {
     "memory": lambda: open(f"/proc/{pid}/mem", "rb").close(),
 }
 """
+LOAD_PLUGIN = """
+import json, os, subprocess, sys
+from swarm.charter.plugins import find_outer
+project = sys.argv[2]
+accesses = {
+    "load the plug-in": lambda: find_outer("lion"),
+    "list the project": lambda: os.listdir(project),
+    "list the package": lambda: os.listdir(project + "/research"),
+    "read the project's data": lambda: open(project + "/data.txt").close(),
+    "read the package's data": lambda: open(project + "/research/folder.py/data.txt").close(),
+    "read other code": lambda: open(project + "/train.py").close(),
+}
+"""
 
 
 class PeerFiles:
@@ -118,6 +132,39 @@ def test_node_can_open_its_own_files_but_not_the_data(files: PeerFiles) -> None:
     assert outcomes == OUTCOMES_IN_THE_SANDBOX
     assert confinement.hide_data
     assert "cannot open the data" in confinement.sentence
+
+
+@NEEDS_LANDLOCK
+def test_node_can_import_an_editable_plugin_but_open_nothing_else_in_its_project(
+    files: PeerFiles, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    project = files.root / "project"
+    metadata = files.temporary / "research-1.dist-info"
+    contents = {
+        metadata / "entry_points.txt": "[tapestry.outer_optimizers]\nlion = research.outer.lion:OuterLion",
+        metadata / "top_level.txt": "research\nouter_lion\n",
+        project / "outer_lion.py": (EXAMPLES / "outer_lion.py").read_text(encoding="utf-8"),
+        project / "research/__init__.py": "",
+        project / "research/outer/lion.py": "from outer_lion import OuterLion",
+        project / "research/folder.py/data.txt": "private",
+        project / "data.txt": "private",
+        project / "train.py": "",
+    }
+    for file, text in contents.items():
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.write_text(text, encoding="utf-8")
+    # An editable installation puts its metadata into a folder that the node can read, and the project on the path.
+    monkeypatch.syspath_prepend(files.temporary)
+    monkeypatch.syspath_prepend(project)
+    monkeypatch.delitem(sys.modules, "outer_lion", raising=False)
+    confinement = sandbox.build(files.config, files.temporary, [project / "data.txt"])
+
+    script = "import sys; sys.path += sys.argv[1:]" + LOAD_PLUGIN
+    outcomes = files.try_accesses(script, [files.temporary, project], ruleset=confinement.ruleset)
+
+    assert outcomes.pop("load the plug-in") == "done"
+    assert set(outcomes.values()) == {"PermissionError"}
+    assert confinement.hide_data
 
 
 def test_all_accesses_succeed_without_a_sandbox(files: PeerFiles) -> None:
