@@ -17,7 +17,7 @@ from swarm.chain.roster import Roster, median_votes_of, reference_tokens_of
 from swarm.chain.run import Run
 from swarm.chain.token_limit import limit_round_tokens
 from swarm.charter.manifest import WARM_UP_SHARE
-from swarm.compat.charters import breaks_tied_claims
+from swarm.compat.charters import max_tied_claim_factor
 
 _MAX_TIMES_MEDIAN_CLAIM = 64
 """Peers merely claim their tokens, so a claim counts for at most this many times the median claim."""
@@ -105,9 +105,7 @@ class RoundEffort:
         if not self._run.bounds_claims:
             return self._max_claim
         low_median = reference_tokens_of(self._run, self._roster.participants)
-        if not breaks_tied_claims(self._run.charter):
-            return low_median
-        return max(low_median, min(self._break_tie(low_median), self._max_claim))
+        return min(self._break_tie(low_median), max_tied_claim_factor(self._run.charter) * low_median)
 
     def _break_tie(self, low_median: int) -> int:
         """Return the next claim above the low median if the faster trainers have half the votes and most of the weight.

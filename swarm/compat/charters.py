@@ -137,12 +137,12 @@ def expert_dimensions(training: Training) -> int:
     return 3 if training.round_seconds else 2
 
 
-def breaks_tied_claims(charter: Charter) -> bool:
-    """Return whether weight breaks a tie for the median claim, which changes a record's summary of lengths.
+def max_tied_claim_factor(charter: Charter) -> int:
+    """Return how many times the lower claim the winner of a tie for the median counts at most (`swarm.chain.effort`).
 
-    Release 0.11 always takes the lower claim, and would refuse such a record.
+    Release 0.11 always takes the lower claim, and would refuse a record whose summary of lengths follows another.
     """
-    return not _admits_releases_before(charter, ORDERED_LOG_RELEASE)
+    return 1 if _admits_releases_before(charter, ORDERED_LOG_RELEASE) else 64
 
 
 def max_inner_lr(training: Training) -> float:
