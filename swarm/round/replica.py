@@ -216,16 +216,19 @@ class Replica:
         peers = max(roster.effective_peers(bitmaps))
         return next_step(run, self.head.step_settings, self.round, peers, tokens, parties)
 
-    async def compute(self, results: Sequence[Buffer], peers: Sequence[float], step: OuterStep | None) -> Successor:
+    async def compute(
+        self, run: Run, results: Sequence[Buffer], peers: Sequence[float], step: OuterStep | None
+    ) -> Successor:
         """Compute the state that these results lead to. Its vectors last until the next call, or until the head moves.
 
-        The arguments are those of `compute_successor`.
+        The arguments are those of `compute_successor`. `run` must have the rules that the results were made under,
+        because the next ranges of secure sums depend on them.
 
         Raises:
             StateError: The disk refuses the new state.
         """
         self.release_successor()  # first, so that the new successor can reuse its slots
-        successor = await compute_successor(self.run, self.head, results, peers, step)
+        successor = await compute_successor(run, self.head, results, peers, step)
         self.release_successor()  # another call may have finished during the await
         self._successor = successor
         return successor
@@ -237,7 +240,8 @@ class Replica:
             StateError: The disk refuses the new state.
         """
         if successor.results is not None and successor.is_released:
-            recomputed = await self.compute(successor.results, successor.effective_peers, successor.step_settings)
+            run = self.run_of(decided.value)
+            recomputed = await self.compute(run, successor.results, successor.effective_peers, successor.step_settings)
             successor = replace(successor, vectors=recomputed.vectors)
         self.move_head(head_after(self.run, self.head, successor, decided))
         self.step_cpu_s = successor.step_cpu_s

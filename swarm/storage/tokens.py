@@ -206,7 +206,9 @@ class TokensOnRecord:
                 in_force = self._charter
                 is_complete = False
             current_digest = stored.claims.previous
-            total += self._count(stored, in_force)
+            round_tokens = self._count(stored, in_force)
+            is_complete = is_complete and round_tokens is not None
+            total += round_tokens or 0
 
         self._last_total = _Total(digest, total, is_complete)
         if tokens_after and is_complete:  # an incomplete total is not cached, as a damaged record may be fetched again
@@ -218,14 +220,18 @@ class TokensOnRecord:
         stored = _read_round(self._charter, self._load_record, round_number)
         if stored is None:
             return 0
-        return self._count(stored, self._charter_of(stored) or self._charter)
+        return self._count(stored, self._charter_of(stored) or self._charter) or 0
 
-    def _count(self, stored: _StoredRound, in_force: Charter) -> int:
-        """Return the tokens of a round under its charter. The peers whose turn it was not have dropped theirs."""
+    def _count(self, stored: _StoredRound, in_force: Charter) -> int | None:
+        """Return the tokens of a round under its charter, or None if its record is damaged."""
         if not in_force.peers_per_member:
             return limit_round_tokens(in_force, sum(stored.claims.tokens.values()))
 
-        joined = [participant_of(peer, join) for peer, join in sorted(stored.joins.items())]
+        try:
+            joined = [participant_of(peer, join) for peer, join in sorted(stored.joins.items())]
+        except ProtocolError:  # a passport in the stored record is damaged
+            return None
+        # The peers whose turn it was not have dropped their steps.
         participants = take_turns(in_force, stored.value.round, joined)
         trainers = [entry for entry in participants if entry.contributes and entry.peer in stored.claims.tokens]
         members = [entry.member for entry in trainers]

@@ -107,7 +107,7 @@ def with_secure_sums_of_release_0_10(charter: Charter, setup: ConsortiumSetup) -
     return replace(
         charter,
         training=replace(charter.training, waits=True, round_seconds=0.0, inner_steps=round_steps * fragments),
-        aggregation=replace(charter.aggregation, group_size=0, peers_per_member=0, bits=8),
+        aggregation=replace(charter.aggregation, group_size=0, peers_per_member=0, floor_steps=0, bits=8),
         deadlines=replace(charter.deadlines, slowest_bps=int(round_to_two_digits(slowest_bps))),
         quality=NoFloor(),
     )

@@ -335,7 +335,7 @@ class Leader:
         await ctx.hardware.ensure_unflipped()  # checks the old state for bits that faulty memory has flipped
         run = ctx.replica.run_of(empty_value)  # the rules including the amendments that this value carries
         step_settings = ctx.replica.step_for(run, roster, contributors)
-        successor = await ctx.replica.compute(means, roster.effective_peers(contributors), step_settings)
+        successor = await ctx.replica.compute(run, means, roster.effective_peers(contributors), step_settings)
 
         # Quality votes may reject that state. The model then stays as it was, and the value states no new outer step.
         computed = ComputedState(digests, means, successor)

@@ -87,9 +87,10 @@ class EarlyStep:
         digests = own_results.digests()
         means = [own_results[chunk].data for chunk in self._chunks]
         roster = self._reduction.roster
-        step = self._replica.step_for(self._replica.run, roster, bitmaps)
+        run = self._replica.run
+        step = self._replica.step_for(run, roster, bitmaps)
         try:
-            successor = await self._replica.compute(means, roster.effective_peers(bitmaps), step)
+            successor = await self._replica.compute(run, means, roster.effective_peers(bitmaps), step)
         except StateError:  # the step for the proposal will meet the full disk again, and report it
             return None
         return ComputedState(digests, means, successor)
@@ -221,7 +222,7 @@ async def verify_candidate(
         successor = computed.successor
     else:
         results = await collect_results(
-            run=ctx.replica.run_of(value),
+            run=run,
             value=value,
             digest=digest,
             reduction=ctx.aggregator.reduction,
@@ -229,7 +230,7 @@ async def verify_candidate(
             caller=ctx.peer.caller,
             holders=_order_holders(holders, roster, ctx.me),
         )
-        successor = await ctx.replica.compute(results, effective_peers, value.step)
+        successor = await ctx.replica.compute(run, results, effective_peers, value.step)
 
     # Every peer computes the state itself, which keeps the Shared Base identical everywhere. After a mismatch it rules
     # out a fault of its own before it blames the leader.

@@ -99,7 +99,8 @@ class HardwareCheck:
             raise ProtocolError(f"a result of round {value.round} is damaged here")
 
         was_intact = await self.ensure_intact()
-        second = await self._replica.compute(results, first.effective_peers, first.step_settings)
+        run = self._replica.run_of(value)
+        second = await self._replica.compute(run, results, first.effective_peers, first.step_settings)
         is_unrepeatable = was_intact and second.state_digest != first.state_digest
         if is_unrepeatable:
             self.report_fault(self._peer.me, "it computed one outer step twice, with two outcomes", is_repaired=True)

@@ -72,6 +72,7 @@ def reduce_limit_s(run: Run, roster: Roster, plan: ReducePlan) -> float:
     """
     rule = run.charter.deadlines
     # Loads are measured in vectors, and `run.vector_transfer_s` is the time of one vector on the slowest link.
+    # If the charter names no such link, that time and `slowest_bps` are 0, which leaves only its floor and ceiling.
     loads = [plan.vectors_through(index) for index in range(len(roster.participants))]
     loads_at_own_rate: list[float] = []
     for load, participant in zip(loads, roster.participants, strict=True):

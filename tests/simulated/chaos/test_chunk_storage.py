@@ -102,7 +102,7 @@ async def test_successors_do_not_pile_up_and_a_released_one_is_computed_again(mo
             other_results = successor.results[::-1]
             slots_before = ctx.replica.store.chunks.used_slots
             for _ in range(3):
-                await ctx.replica.compute(other_results, successor.effective_peers, None)
+                await ctx.replica.compute(ctx.replica.run, other_results, successor.effective_peers, None)
             assert successor.is_released
             added_slots.append(ctx.replica.store.chunks.used_slots - slots_before)
         await real_adopt(ctx, outcome)

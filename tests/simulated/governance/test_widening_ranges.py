@@ -1,15 +1,20 @@
 """Tests that a secure run of an earlier release adopts the common floor of its ranges by amendment."""
 
+import asyncio
+
 import pytest
 
 from peers.cli.run.set_ import SetOptions
+from swarm import events
 from swarm.node.training.interface import Update
+from swarm.round.attempts.lead import Leader
+from swarm.round.outcome import AttemptError, Committed
 from swarm.storage.head import Head
 from swarm.vector.secure_codes import unpack_ranges
 from tests.charters import CHUNK_ELEMENTS, founded_charter, shrink_charter
 from tests.governing import change_charter
 from tests.simulated.consortium import Consortium
-from tests.simulated.swarm_helpers import in_virtual_time
+from tests.simulated.swarm_helpers import in_virtual_time, swarm_events
 from tests.simulation import FakeTrainer
 
 pytestmark = pytest.mark.usefixtures("simulated_date", "in_temporary_folder")
@@ -17,8 +22,7 @@ pytestmark = pytest.mark.usefixtures("simulated_date", "in_temporary_folder")
 BLOCKS = 2
 
 
-@in_virtual_time
-async def test_idle_block_gets_a_wide_range_after_the_amendment_and_a_restart(monkeypatch: pytest.MonkeyPatch) -> None:
+async def start_run_with_an_idle_block(monkeypatch: pytest.MonkeyPatch) -> Consortium:
     real_make_update = FakeTrainer.make_update
 
     def make_update(trainer: FakeTrainer, head: Head) -> Update:
@@ -34,6 +38,12 @@ async def test_idle_block_gets_a_wide_range_after_the_amendment_and_a_restart(mo
     for number in range(4):
         await run.start(number)
     await run.until_round(2)
+    return run
+
+
+@in_virtual_time
+async def test_idle_block_gets_a_wide_range_after_the_amendment_and_a_restart(monkeypatch: pytest.MonkeyPatch) -> None:
+    run = await start_run_with_an_idle_block(monkeypatch)
     before = run.decided(0, 2)
 
     # One peer replays the rounds around the amendment, and another restarts after it.
@@ -53,4 +63,29 @@ async def test_idle_block_gets_a_wide_range_after_the_amendment_and_a_restart(mo
     assert idle_range_after == pytest.approx(trained_range_after / BLOCKS**0.5, rel=2**-7)
     assert len(after.counted) == 4
     run.check()
+    await run.finish()
+
+
+@in_virtual_time
+async def test_value_that_is_proposed_again_keeps_the_ranges_of_its_own_rules(monkeypatch: pytest.MonkeyPatch) -> None:
+    """All vote for a value, and no leader commits it until the members have signed the amendment."""
+    run = await start_run_with_an_idle_block(monkeypatch)
+    real_commit = Leader.commit
+
+    async def commit(leader: Leader) -> Committed:
+        if not leader._ctx.replica.attempt_documents:
+            raise AttemptError("the certificate is lost")
+        monkeypatch.setattr(Leader, "commit", real_commit)
+        return await real_commit(leader)
+
+    monkeypatch.setattr(Leader, "commit", commit)
+    while not swarm_events(run, events.RoundInDoubt):  # noqa: ASYNC110 - polling costs nothing in virtual time
+        await asyncio.sleep(0.5)
+    round_in_doubt = run.committed(0) + 1
+    await run.amend(SetOptions(widens_ranges=True), signers=[0, 1, 2])
+    await run.until_round(round_in_doubt + 1)
+
+    assert run.decided(0, round_in_doubt).value.epoch == 0
+    assert not run.decided(0, round_in_doubt).value.keeps_base
+    assert run.rules.epoch == 1
     await run.finish()
