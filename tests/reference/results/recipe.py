@@ -13,6 +13,7 @@ from tests.reference.results.table import Rows, Source, format_percent, format_v
 _MAX_LOSS_INCREASE_PERCENT = 1.5
 _MAX_SECURE_INCREASE_PERCENT = 0.5
 _SECURE_SEEDS = 10
+_OPTIMIZERS = {"adamw": "AdamW", "muon": "Muon"}
 _T_QUANTILE = 2.262
 """The 97.5 % quantile of Student's t with nine degrees of freedom."""
 
@@ -104,9 +105,10 @@ def _format_interval(changes: list[float]) -> str:
 @table("Secure sums in one byte", "Simulated")
 def secure_losses() -> Rows:
     """One group of members trains a model of 32,000 parameters from scratch, with the codes, ranges and outer step that
-    `found` plans. No two members share any text. Four members have a language each, and among sixteen, three are alone
-    with theirs. Each row is compared with plain int8 averaging under the same overlap, initial weights and batches.
-    The loss is the mean over the languages, and positive changes are worse.
+    `found` planned in 0.11, when ranges had no common floor. No two members share any text. Four members have a
+    language each, and among sixteen, three are alone with theirs. Each row is compared with plain int8 averaging under
+    the same overlap, initial weights and batches. The loss is the mean over the languages, and positive changes are
+    worse.
 
     Single seeds differ by more than the target, in both directions. The interval is the mean's, at 95 % confidence.
 
@@ -133,6 +135,58 @@ def secure_losses() -> Rows:
             format_verdict(max(changes) <= _MAX_SECURE_INCREASE_PERCENT),
             format_percent(mean(outcome["clipped_share"] for outcome in swarm["secure"]), decimals=2),
         )
+    yield Source(name)
+
+
+def _changes_by_language(outcomes: Any, baseline: Any) -> list[list[float]]:
+    """Return for each language the change of its loss with each seed."""
+    pairs = zip(outcomes, baseline, strict=True)
+    by_seed = [changes_percent(outcome["bits_by_language"], exact["bits_by_language"]) for outcome, exact in pairs]
+    return [list(changes) for changes in zip(*by_seed, strict=True)]
+
+
+@table("Sixteen languages under secure sums", "Simulated")
+def minority_losses() -> Rows:
+    """Each of 16 members trains on its own language of Debian's installation guide, with the charter that `found`
+    plans. Secure sums are compared with exact averaging in float32, under the same initial weights and batches, both
+    with and without the [common floor of their ranges](../../explanations/protocol.md#ranges). A language's change in
+    held-out loss is its mean over the seeds, and positive is worse.
+
+    With Muon, the floor misses the target in Greek and Russian, and the mean was better without it. Single seeds then
+    differ by up to two per cent in both directions, so three of them cannot tell a cost of the floor from chance.
+
+    The new model is pythia-14m's architecture with two narrower layers and a vocabulary of 4,096. It makes 96 steps of
+    64 tokens at each member, and each of its four fragments is averaged 12 times. These runs are so short that they
+    show only the beginning of a training. Masks cancel exactly and are left out, nobody drops out, and residuals are
+    kept in float32. The lab also continues the pretrained pythia-14m, but this result ends before that part.
+    """
+    name = "minorities.json"
+    document = read(name)
+    header = ("model", "optimizer", "sums", "bits per token", "mean change", "worst language", "its seeds", "clipped")
+    yield *header, f"target of {_MAX_SECURE_INCREASE_PERCENT} %"
+    for comparison in document["comparisons"]:
+        model = "pretrained" if comparison["setting"]["is_pretrained"] else "new"
+        optimizer = _OPTIMIZERS[comparison["training"]["recipe"]["optimizer"]]
+        exact = comparison["exact"]
+        yield model, optimizer, "exact", f"{mean(_losses_by_seed(exact)):.3f}", "", "", "", "", ""
+
+        for variant in ("without_floor", "with_floor"):
+            outcomes = comparison[variant]
+            changes = dict(zip(document["languages"], _changes_by_language(outcomes, exact), strict=True))
+            mean_changes = {language: mean(by_seed) for language, by_seed in changes.items()}
+            worst = max(mean_changes, key=mean_changes.__getitem__)
+            worst_change, worst_by_seed = _format_changes(changes[worst])
+            yield (
+                model,
+                optimizer,
+                variant.replace("_", " "),
+                f"{mean(_losses_by_seed(outcomes)):.3f}",
+                f"{mean(mean_changes.values()):+z.2f} %",
+                f"{worst_change} ({worst})",
+                worst_by_seed,
+                format_percent(mean(outcome["clipped_share"] for outcome in outcomes), decimals=2),
+                format_verdict(mean_changes[worst] <= _MAX_SECURE_INCREASE_PERCENT),
+            )
     yield Source(name)
 
 
