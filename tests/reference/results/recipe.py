@@ -158,7 +158,7 @@ def minority_losses() -> Rows:
     The new model is pythia-14m's architecture with two narrower layers and a vocabulary of 4,096. It makes 96 steps of
     64 tokens at each member, and each of its four fragments is averaged 12 times. These runs are so short that they
     show only the beginning of a training. Masks cancel exactly and are left out, nobody drops out, and residuals are
-    kept in float32. The lab also continues the pretrained pythia-14m, but this result ends before that part.
+    kept in float32. The pretrained pythia-14m makes only 12 steps in four rounds, with one seed.
     """
     name = "minorities.json"
     document = read(name)
