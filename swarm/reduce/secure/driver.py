@@ -291,7 +291,9 @@ class SecureSumDriver:
         newly_missing = decision.missing - self.missing
         self.missing |= decision.missing
         survivors = self.masking_group - decision.missing
-        if self.index in decision.missing:
+        # The coordinator may lie, so this check is what keeps a sum from having too few members.
+        has_enough_members = divide_roster(self.run, self.roster).may_open(self.masking_group, survivors)
+        if self.index in decision.missing or (not has_enough_members and self._may_be_cut_off):
             self.leave(Code.DROPPED_OUT, _REASONS[Code.DROPPED_OUT])
             return
         leader = self.roster.ballot.leader
@@ -299,8 +301,7 @@ class SecureSumDriver:
             self.leave(Code.MEMBER_LOST, f"the leader {leader} has dropped out", {self.roster.index[leader]})
             return
 
-        # The coordinator may lie, so this check is what keeps a sum from having too few members.
-        if not divide_roster(self.run, self.roster).may_open(self.masking_group, survivors):
+        if not has_enough_members:
             reason = f"too few members remain without {self._names(decision.missing)}"
             self.fail(Code.TOO_FEW, reason, decision.missing)
         if not self.has_left:
@@ -310,6 +311,17 @@ class SecureSumDriver:
         if decision.is_final and not self.is_over:
             self._opening_timer = asyncio.get_running_loop().call_later(self._opening_limit_s, self._give_up_opening)
             self._apply(phases.advance(self._phases, phases.Listed(self.masking_group - survivors)))
+
+    @property
+    def _may_be_cut_off(self) -> bool:
+        """Whether the group may be completing its sum without this peer, which has lost their coordinator.
+
+        If this peer then stayed in the attempt, other groups would take its empty sums instead of those of its heirs.
+        """
+        if self._coordination is None:
+            return False
+        dropouts = self._coordination.dropouts
+        return dropouts.coordinator == self.index and dropouts.members_reporting_it_missing > 0
 
     def _give_up_opening(self) -> None:
         unsigned = self._phases.survivors - self._phases.acks.keys()

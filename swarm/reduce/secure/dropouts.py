@@ -99,10 +99,15 @@ class Dropouts:
         return Report(self.decision.missing, self.lost, has_all_parts=not self.late_senders)
 
     @property
-    def is_reported_missing(self) -> bool:
-        """Whether two members say that this peer is declared missing."""
+    def members_reporting_it_missing(self) -> int:
+        """How many members say that this peer is declared missing."""
         authors = [author for author, report in self._reports.items() if self._index in report.missing]
-        return count_members(self._roster, authors) >= 2
+        return count_members(self._roster, authors)
+
+    @property
+    def is_reported_missing(self) -> bool:
+        """Whether two members say so, of which one is honest."""
+        return self.members_reporting_it_missing >= 2
 
     def has_parts_of(self, sender: int) -> bool:
         """Return whether this peer has a sender's parts of all the chunks that it owns."""
