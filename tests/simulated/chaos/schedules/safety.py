@@ -247,6 +247,8 @@ class SafetyWatch:
             expected.append("a ballot that no attempt")  # Each chain has its own leaders.
         if Faults.GOVERNANCE in swarm.plan.faults:
             expected.append("not admitted")  # A ban or an admission does not reach all peers at once.
+        if {Faults.GOVERNANCE, Faults.ROLLBACKS}.issubset(swarm.plan.faults):
+            expected.append("with keys that have not been replaced")  # A founder may rekey just after it has signed.
         # An honest leader may propose a faulty owner's mean before its own check of that mean has ended.
         expected += [f"a value with a mean of {owner}" for owner in swarm.owner_fault.struck]
         reasons = [event.reason for event in swarm_events(swarm, events.FrameRefused)]
