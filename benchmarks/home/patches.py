@@ -21,7 +21,6 @@ from benchmarks.shared_work import memoised, shared_work
 from swarm.chain import link_times
 from swarm.chain.run import Run
 from swarm.identity.peer_id import PeerId
-from swarm.legacy.fixed_deadlines import FixedDeadlines
 from swarm.net import audited
 from swarm.node.discovery import announcements
 from swarm.node.spot_checks import coordinator
@@ -106,7 +105,6 @@ def _patience_with_slow_messages(network: HomeNetwork) -> Generator[None]:
         patch.object(download, "STALL_LIMIT_S", real_stall_limit_s * network.scale.chunk_factor),
         # Sending needs no limit at all, because the simulated network breaks streams to dead machines.
         patch.object(audited, "SEND_LIMIT_S", None),
-        patch.object(FixedDeadlines, "send_timeout_s", None),
     ):
         yield
 

@@ -4,7 +4,7 @@ import math
 from collections.abc import Callable
 
 from swarm.charter.manifest import Deadlines
-from swarm.net.audited import SEND_LIMIT_S
+from swarm.net import audited
 from swarm.reduce.deadline_rule import DeadlineRule
 from swarm.reduce.silence import Awaited, SilenceDetector
 
@@ -14,9 +14,12 @@ _FIRST_ROUND_BYTES_PER_S = 500_000.0
 class FixedDeadlines(DeadlineRule):
     """The `DeadlineRule` under which only a broken stream or a timeout reveals a dead peer."""
 
-    send_timeout_s = SEND_LIMIT_S
     max_stall_s = math.inf
     missed_heartbeats = 8
+
+    @property
+    def send_timeout_s(self) -> float | None:
+        return audited.SEND_LIMIT_S
 
     @property
     def slowest_bps(self) -> int:

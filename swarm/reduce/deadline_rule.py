@@ -15,8 +15,6 @@ from swarm.reduce.silence import Awaited, SilenceDetector
 class DeadlineRule:
     """The waiting in a run whose charter names its slowest link. `deadline_factory.py` creates it."""
 
-    send_timeout_s: float | None = None
-    """How long sending a frame may take. A live peer may read nothing for minutes, while it is busy or waits."""
     max_stall_s = 5.0
     """How long a lane may wait for another lane that is not moving."""
     missed_heartbeats = 30
@@ -24,6 +22,11 @@ class DeadlineRule:
 
     def __init__(self, run: Run) -> None:
         self._run = run
+
+    @property
+    def send_timeout_s(self) -> float | None:
+        """How long sending a frame may take. A live peer may read nothing for minutes, while it is busy or waits."""
+        return None
 
     @property
     def slowest_bps(self) -> int:
