@@ -98,8 +98,11 @@ def masking_groups_of(group_size: int) -> dict[str, int]:
 
 
 def needs_without_governance(charter: Charter) -> str:
-    """Return the release that a new charter needs for all but its ordered log and opening key, which need 0.12."""
-    return with_needs(change_charter(charter, founders={"opening_key": ""}, governance={"ordered_log": False})).needs
+    """Return the release that a new charter needs for all but the rules that `found` always writes, which need 0.12."""
+    charter = change_charter(charter, founders={"opening_key": ""}, governance={"ordered_log": False})
+    if isinstance(charter.aggregation, SecureSum):
+        charter = change_charter(charter, aggregation={"peers_per_member": 0, "floor_steps": 0})
+    return with_needs(charter).needs
 
 
 def _found(options: RunOptions, parameters: int, corpora: Sequence[Corpus] = ()) -> Charter:

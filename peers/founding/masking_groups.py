@@ -20,13 +20,11 @@ def with_counted_members(charter: Charter) -> Charter:
     """Return the charter with secure sums in which every member counts once, however many peers it runs.
 
     Raises:
-        CharterError: The run has no secure sums in groups.
+        CharterError: The run has no secure sums.
     """
     secure_sum = charter.aggregation
     if not isinstance(secure_sum, SecureSum):
         raise CharterError("only secure sums count members, and this run has none: it needs no change")
-    if not secure_sum.group_size:
-        raise CharterError("only secure sums in groups can count members: add --mask-in-groups")
     peers_per_member = secure_sum.peers_per_member or _PEERS_PER_MEMBER
     return replace(charter, aggregation=replace(secure_sum, peers_per_member=peers_per_member))
 

@@ -397,6 +397,8 @@ def amend_charter(charter: Charter, wanted: SetOptions, revoked: Retractions = N
         charter = with_masking_groups(charter)
     if wanted.counts_members:
         charter = with_counted_members(charter)
+        if not charter.masks_in_groups:
+            raise CharterError("only secure sums in groups can count members: add --mask-in-groups")
     if wanted.votes is not None:
         charter = _with_votes(charter, has_votes=wanted.votes)
     if wanted.round_tokens is not None:
