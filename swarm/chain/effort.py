@@ -115,8 +115,8 @@ class RoundEffort:
         the same caps, so a party that can win this tie alone could also set the median with one more peer.
         """
         roster = self._roster
-        claims = {index: entry.tokens for index, entry in enumerate(roster.participants) if entry.contributes}
-        trainers = [index for index, claim in claims.items() if claim]
+        trainers = roster.trainers
+        claims = dict(zip(trainers, roster.claimed_tokens(), strict=True))
         votes = dict(zip(trainers, median_votes_of(self._run, roster.participants, trainers), strict=True))
         faster = [index for index in trainers if claims[index] > low_median]
 

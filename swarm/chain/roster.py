@@ -175,6 +175,7 @@ class Roster:
         return [self.participants[index].tokens for index in self.trainers]
 
     def parties_of(self, indices: Iterable[int]) -> list[str]:
+        """Return the party at each of these indices."""
         return [self.parties[index] for index in indices]
 
     # --- bitmaps ------------------------------------------------------------------------------------------------------

@@ -106,7 +106,7 @@ class Dropouts:
 
     @property
     def is_reported_missing(self) -> bool:
-        """Whether two members say so, of which one is honest."""
+        """Whether two members say that this peer is declared missing. One alone could be lying."""
         return self.members_reporting_it_missing >= 2
 
     def has_parts_of(self, sender: int) -> bool:
@@ -218,7 +218,10 @@ class Dropouts:
         def rank(party: str) -> tuple[bool, int, bool]:
             return bool(dispensable[party]), counts[party], party in self._disputed_before
 
-        dropped = max(sorted(counts, reverse=self._turn % 2 == 1), key=rank)  # the first one wins a tie
+        # Of equally ranked parties, `max` returns the first, so reversing the order makes them alternate.
+        is_odd_turn = self._turn % 2 == 1
+        candidates = sorted(counts, reverse=is_odd_turn)
+        dropped = max(candidates, key=rank)
         self._disputed_before.update(chain.from_iterable(pair for pair in between_parties if dropped in pair))
         return dispensable[dropped] or disputing_peers[dropped]
 
