@@ -79,7 +79,7 @@ class Setting:
 
 
 SETTINGS = (
-    Setting(is_pretrained=False, fragments=4, inner_steps=8, passes=12, held_out_tokens=4096, seeds=(1, 2, 3)),
+    Setting(is_pretrained=False, fragments=4, inner_steps=8, passes=48, held_out_tokens=4096, seeds=(1, 2, 3)),
     Setting(is_pretrained=True, fragments=1, inner_steps=3, passes=4, held_out_tokens=512, seeds=(1,)),
 )
 
