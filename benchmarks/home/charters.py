@@ -152,7 +152,7 @@ def with_our_keys(charter: Charter, seed: int, servers: int = 1, *, has_text: bo
     genesis = manifest.Genesis(peers=(server,), members=tuple(member.name for member in members))
     charter = replace(
         charter,
-        run=template.run,
+        run=replace(template.run, rests_after_plan=charter.run.rests_after_plan),
         regions=template.regions,
         founders=template.founders,
         members=members,

@@ -144,6 +144,9 @@ def found(
         _training("N", "DiLoCo's H: rounds leave a gaming GPU time for this many.", 1, rules.MAX_INNER_STEPS),
     ] = None,
     link_mbit: Annotated[float, _training("X", "The peers' uplinks, in Mbit/s.", 0.1, 1e6)] = RunOptions.link_mbit,
+    server_mbit: Annotated[
+        float | None, _training("X", "Your servers' uplinks together, in Mbit/s; 1,000 if left out.", 0.1, 1e6)
+    ] = None,
     round_seconds: Annotated[
         float | None, _training("S", "Minimum time from one round to the next.", rules.MIN_ROUND_S, rules.MAX_ROUND_S)
     ] = None,
@@ -175,6 +178,7 @@ def found(
     _refuse_nan(
         {
             "--link-mbit": link_mbit,
+            "--server-mbit": server_mbit,
             "--round-seconds": round_seconds,
             "--gpu-gb": gpu_gb,
             "--epsilon": epsilon,
@@ -207,6 +211,8 @@ def found(
         raise UsageError("--monthly-gb chooses the length of a round: leave it or --round-seconds out")
     if monthly_gb and (invited or is_own_model):
         raise UsageError("--monthly-gb is for a lone founder's run with the built-in trainer: give --round-seconds")
+    if server_mbit and (invited or is_own_model):
+        raise UsageError("--server-mbit is for a lone founder's run with the built-in trainer: leave it out")
     if epsilon and (is_own_model or corpus):
         raise UsageError("--epsilon is for the built-in trainer on the members' own text, without --corpus")
 
@@ -247,6 +253,7 @@ def found(
         inner_steps=inner_steps,
         warmup_steps=warmup_steps,
         link_mbit=link_mbit,
+        server_mbit=server_mbit or RunOptions.server_mbit,
         round_seconds=round_seconds,
         codec=codec,
         outer=outer or RunOptions.outer,

@@ -79,9 +79,20 @@ _WARMUP_STEPS_PER_PEER = 500
 _WARMUP_STEPS_PRETRAINED = 100
 """These are the steps of all peers together, because friends may train an adopted model one at a time."""
 
+# Long continuations of a pretrained model. These values follow published recipes, and have not been tried here.
+_MIN_LONG_CONTINUATION_TOKENS = 10**9
+_MAX_CONTINUATION_RATE_FACTOR = 2.1
+"""It is reached at 20 tokens a parameter, and gives 4.8e-5 for 3 B. FineMath continued Llama 3.2 3B so far at 5e-5."""
+_LONG_CONTINUATION_LENGTH = 4096
+_LONG_CONTINUATION_CLUSTER_LENGTH = 8192
+"""A PC gets less, because it must hold the activations of a whole sequence."""
 
-def peak_learning_rate(model: Model, optimizer: str = "adamw") -> float:
-    """Return the inner optimizer's peak rate, which falls with the fourth root of the model's size."""
+
+def peak_learning_rate(model: Model, optimizer: str = "adamw", tokens: int = 0) -> float:
+    """Return the inner optimizer's peak rate, which falls with the fourth root of the model's size.
+
+    In a long continuation, it also rises with the fourth root of the run's `tokens` (see `continued_tokens`).
+    """
     if model.is_adapter:
         anchor_rate = _ADAPTER_RATE
         max_rate = _MAX_ADAPTER_RATE
@@ -93,7 +104,29 @@ def peak_learning_rate(model: Model, optimizer: str = "adamw") -> float:
         max_rate = _MAX_NEW_MODEL_RATES[optimizer]
 
     scaled_rate = anchor_rate * (_ANCHOR_PARAMETERS / model.all_parameters) ** 0.25
-    return round_to_two_digits(min(max_rate, scaled_rate))
+    rate = min(max_rate, scaled_rate)
+    if is_long_continuation(model, tokens):
+        rate *= min(_MAX_CONTINUATION_RATE_FACTOR, (tokens / _long_continuation_tokens(model)) ** 0.25)
+    return round_to_two_digits(rate)
+
+
+def continued_tokens(charter: Charter, options: RunOptions) -> int:
+    """Return the planned tokens if the founder or the run's text has set them, and otherwise 0.
+
+    A plan for private text of unknown size only says what the peers could compute, which is no reason to risk more.
+    """
+    has_new_text = len(charter.data.corpora) > (1 if options.replays else 0)
+    is_known = bool(options.tokens) or (has_new_text and not options.rounds)
+    return charter.lr_decay.tokens if is_known else 0
+
+
+def is_long_continuation(model: Model, tokens: int) -> bool:
+    """Return whether all weights of a pretrained model train for so long that this is pre-training, not tuning."""
+    return bool(model.checkpoint_digest) and not model.is_adapter and tokens > _long_continuation_tokens(model)
+
+
+def _long_continuation_tokens(model: Model) -> int:
+    return max(_MIN_LONG_CONTINUATION_TOKENS, model.all_parameters)
 
 
 def round_to_two_digits(number: float) -> float:
@@ -114,8 +147,10 @@ def with_hyperparameters(charter: Charter, options: RunOptions) -> Charter:
     A value that the founder typed takes precedence, although the warm-up is always limited to a share of the run.
     """
     model = charter.model
-    length = options.sequence_length or _affordable_sequence_length(model, options)
     tokens = options.tokens or _planned_tokens(charter, options)
+    charter = replace(charter, lr_decay=RateDecay(tokens=tokens))
+    known_tokens = continued_tokens(charter, options)
+    length = options.sequence_length or _affordable_sequence_length(model, options, known_tokens)
     affordable_batch_size = _affordable_batch_size(model, options, tokens, length)
     batch_size = options.batch_size or affordable_batch_size
 
@@ -124,7 +159,7 @@ def with_hyperparameters(charter: Charter, options: RunOptions) -> Charter:
     max_warmup_steps = int(WARM_UP_SHARE * tokens / (batch_size * length))
 
     usual_inner_steps = Training().inner_steps if _is_tiny(model) else _INNER_STEPS
-    rate = peak_learning_rate(model, charter.training.recipe.optimizer)
+    rate = peak_learning_rate(model, charter.training.recipe.optimizer, known_tokens)
     training = replace(
         charter.training,
         sequence_length=length,
@@ -133,7 +168,7 @@ def with_hyperparameters(charter: Charter, options: RunOptions) -> Charter:
         inner_lr=rate if options.inner_lr is None else options.inner_lr,
         recipe=replace(charter.training.recipe, warmup_steps=min(wanted_warmup_steps, max_warmup_steps)),
     )
-    return replace(charter, training=training, lr_decay=RateDecay(tokens=tokens))
+    return replace(charter, training=training)
 
 
 def _is_tiny(model: Model) -> bool:
@@ -162,9 +197,14 @@ def _cpu_step_tokens(model: Model, options: RunOptions) -> float:
     return _CPU_STEP_S / peer_seconds(model, 1, options)
 
 
-def _affordable_sequence_length(model: Model, options: RunOptions) -> int:
-    """Return the model's usual sequence length, shortened for CPUs so that two sequences fit into a step."""
+def _affordable_sequence_length(model: Model, options: RunOptions, known_tokens: int) -> int:
+    """Return the sequence length that suits the run, shortened for CPUs so that two sequences fit into a step."""
     length = _sequence_length_for(model)
+    if is_long_continuation(model, known_tokens):  # the model would unlearn what only longer sequences need
+        has_clusters = is_for_clusters(model, options)
+        wanted_length = _LONG_CONTINUATION_CLUSTER_LENGTH if has_clusters else _LONG_CONTINUATION_LENGTH
+        context = context_of(json.loads(model.config_json or "{}"))
+        length = min(wanted_length, context or length)
     if not is_for_cpus(options):
         return length
     cpu_length = _floor_power_of_two(_cpu_step_tokens(model, options) / 2)

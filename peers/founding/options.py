@@ -85,6 +85,8 @@ class RunOptions:
     tokens: int | None = None
     monthly_gb: float | None = None
     """The most traffic that the run should cost a typical PC in a month."""
+    server_mbit: float = 1000.0
+    """The uplinks of a lone founder's servers together."""
     keeps_training: bool = False
     """Whether peers continue after the planned tokens, instead of resting."""
     warmup_steps: int | None = None
@@ -233,6 +235,11 @@ class RunOptions:
         """Whether the founder chose the model and all sizes of its training, which else follow the peers' speed."""
         has_model = bool(self.config_json or self.adopt)
         return has_model and all((self.rounds, self.inner_steps, self.batch_size, self.sequence_length))
+
+    @property
+    def is_speed_unknown(self) -> bool:
+        """Whether the founder neither gave the peers' speed nor needed to, so that no time can be predicted."""
+        return self.sets_sizes and self.tflops is None
 
     @property
     def has_outer_plugin(self) -> bool:

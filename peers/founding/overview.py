@@ -7,9 +7,10 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 
 from peers.founding import own_model, summary, throughput
-from peers.founding.hyperparameters import DAY_S
+from peers.founding.hyperparameters import DAY_S, TINY_MODEL_PARAMETERS
 from peers.founding.options import RunOptions
-from peers.founding.volunteer_costs import quote_volunteer
+from peers.founding.useful_size import predict_useful_size
+from peers.founding.volunteer_costs import describe_daily_traffic, quote_volunteer
 from peers.machine.needs import typical_needs
 from peers.machine.quote import Quote
 from peers.terminal.figures import format_count, format_duration, format_size
@@ -33,6 +34,10 @@ def training_rows(charter: Charter, options: RunOptions) -> list[Row]:
     has_clusters = throughput.is_for_clusters(charter.model, options)
     quote = quote_volunteer(charter, options) if charter.training.round_seconds and not has_clusters else None
     rows.append(("plan", _describe_plan(charter, options, quote)))
+    is_toy = charter.model.all_parameters < TINY_MODEL_PARAMETERS  # a trial needs neither forecasts nor daily figures
+    speed_up = predict_useful_size(charter, options).speed_up
+    if speed_up is not None and throughput.peers_at_once(options) > 1 and not is_toy:
+        rows.append(("speed", f"{speed_up:g} times one peer's, predicted from simulations of a tiny model"))
     rows += _end_rows(charter, options)
 
     if has_clusters:
@@ -40,6 +45,9 @@ def training_rows(charter: Charter, options: RunOptions) -> list[Row]:
     rows.append(("a PC", _describe_memory(charter)))
     if quote is not None:
         rows.append(("costs", _describe_costs(quote)))
+        # The total of a run of some days hides how hard it works the links.
+        if (quote.run_s or 0) > DAY_S and not (options.invites_members or is_toy):
+            rows.append(("traffic", describe_daily_traffic(quote, options)))
     return rows
 
 
@@ -63,7 +71,7 @@ def _end_rows(charter: Charter, options: RunOptions) -> list[Row]:
 
 def _describe_plan(charter: Charter, options: RunOptions, quote: Quote | None) -> str:
     tokens = f"{charter.lr_decay.tokens:,} tokens"
-    if summary.is_speed_unknown(options):
+    if options.is_speed_unknown:
         steps = format_count(charter.training.round_steps, "step")
         return f"{tokens}, in rounds of {steps} by each member"
 

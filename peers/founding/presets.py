@@ -27,7 +27,13 @@ from peers.founding.hyperparameters import (
 from peers.founding.masking_groups import with_wide_ranges
 from peers.founding.options import RunOptions
 from peers.founding.pacing import PRETRAINED_OUTER, usual_chunk_elements, usual_fragments, with_codec, with_pacing
-from peers.founding.throughput import is_for_clusters, peer_step_seconds, planned_step_seconds, step_seconds
+from peers.founding.throughput import (
+    is_for_clusters,
+    peer_step_seconds,
+    peers_at_once,
+    planned_step_seconds,
+    step_seconds,
+)
 from swarm.charter.manifest import MEASURED_DEADLINES, Charter, Mean, Nesterov, Quorum, SecureSum, Training, Weights
 from swarm.charter.needs import with_needs
 from swarm.charter.rules import MAX_ROUND_S
@@ -39,13 +45,17 @@ _ROUND_TRANSFERS = 4.4
 Only peers that accept connections can average chunks. If four of five peers are behind NAT, each of the others has to
 send for 3.2 times that time. The rest of the round is left for the voters' samples and for newcomers' downloads.
 """
+_SERVED_ROUND_TRANSFERS = 1.5
+"""The same if servers average all chunks. A PC then sends only its own update, with a third of the round to spare."""
+_TCP_SHARE = 0.94
+"""The share of a link's rate that is left for data."""
 FROM_SCRATCH_OUTER = Nesterov(lr=1.8, momentum=0.93, full_lr_peers=8, schedule="adaptive", state_dtype="bfloat16")
 """The upper limits of the adaptive outer step (`swarm.chain.schedule`).
 
 The rate matters in runs that are too short for momentum. From rate 2 on, a direction in which peers have converged
 would swing ever further. A momentum above 0.93 did worse with 32 simulated peers.
 """
-_MIN_INNER_STEPS = 16
+MIN_INNER_STEPS = 16
 """Momentum gains from frequent syncs, but with fewer steps, slow machines would finish none in most rounds."""
 _MUON_MOMENTUM = 0.8
 """The usual 0.95 remembers 20 steps, and would keep pushing where the last outer step has already gone."""
@@ -102,7 +112,7 @@ def _with_pc_rounds(charter: Charter, options: RunOptions) -> Charter:
     may_choose_steps = not (options.inner_steps or options.round_seconds or options.rounds or options.is_secure)
     if may_choose_steps and charter.outer == FROM_SCRATCH_OUTER and charter.model.parameters >= TINY_MODEL_PARAMETERS:
         shortest_round_s = link_round_seconds(with_codec(charter, options.codec or "int2"), options.link_mbit)
-        steps = max(_MIN_INNER_STEPS, training.fragments, int(shortest_round_s * training.fragments / step_s))
+        steps = max(MIN_INNER_STEPS, training.fragments, int(shortest_round_s * training.fragments / step_s))
         training = replace(training, inner_steps=min(training.inner_steps, steps))
 
     steps_s = max(MIN_ROUND_S, step_s * training.inner_steps / training.fragments)
@@ -145,8 +155,22 @@ def transfer_seconds(charter: Charter, link_mbit: float) -> float:
 
 
 def link_round_seconds(charter: Charter, link_mbit: float) -> float:
-    """Return the length of a round that links of this speed need."""
+    """Return the length of a round that links of this speed need if no server helps."""
     return round_to_two_digits(_ROUND_TRANSFERS * transfer_seconds(charter, link_mbit))
+
+
+def served_round_seconds(charter: Charter, options: RunOptions) -> float:
+    """Return the length of a round that the links need, given that a lone founder's servers average chunks too."""
+    unserved_s = link_round_seconds(charter, options.link_mbit)
+    if options.invites_members:  # their server reads no update
+        return unserved_s
+
+    pc_s = _SERVED_ROUND_TRANSFERS * transfer_seconds(charter, options.link_mbit)
+    # As in `swarm.reduce.cohorts`, a server should need only half a round, and counts as two more peers.
+    bytes_per_parameter = max(part_bytes(charter.reduce), result_bytes(charter.reduce))
+    peer_bytes = bytes_per_parameter * charter.model.parameters / charter.training.fragments
+    server_s = 2 * 8 * (peers_at_once(options) + 2) * peer_bytes / (_TCP_SHARE * options.server_mbit * 1e6)
+    return min(unserved_s, round_to_two_digits(max(pc_s, server_s)))
 
 
 def with_secure_sum_ranges(charter: Charter, options: RunOptions) -> Charter:

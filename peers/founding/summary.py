@@ -15,13 +15,21 @@ from msgspec.structs import asdict
 from peers.data.shards.conversations import length_warnings
 from peers.founding import clusters, expected_swarm, throughput
 from peers.founding.default_model import usual_memory_gb
-from peers.founding.hyperparameters import DAY_S, MAX_EPOCHS, TOKENS_PER_PARAMETER, epochs, peak_learning_rate
+from peers.founding.hyperparameters import (
+    DAY_S,
+    MAX_EPOCHS,
+    TOKENS_PER_PARAMETER,
+    continued_tokens,
+    epochs,
+    is_long_continuation,
+    peak_learning_rate,
+)
 from peers.founding.options import RunOptions
 from peers.founding.pacing import MAX_WAIT_SHARE
-from peers.founding.presets import link_round_seconds
+from peers.founding.presets import served_round_seconds
 from peers.founding.throughput import peer_step_seconds
-from peers.founding.useful_size import predict_useful_size
-from peers.founding.volunteer_costs import budget_warnings, quote_volunteer
+from peers.founding.useful_size import format_speed_up, predict_useful_size, speed_up_warnings
+from peers.founding.volunteer_costs import budget_warnings, describe_daily_traffic, quote_volunteer
 from peers.machine import wear
 from peers.machine.accelerator import CPU_TFLOPS, GPU_TFLOPS, MemoryMode
 from peers.machine.comparison import Fit
@@ -33,7 +41,7 @@ from peers.terminal.figures import format_count, format_duration, format_size
 from swarm.chain.run import Run
 from swarm.chain.schedule import MAX_INNER_FACTOR
 from swarm.charter.manifest import DECAY_SHARE, Charter, Corpus, Nesterov, PinnedOuter
-from swarm.charter.model import Model, text_config
+from swarm.charter.model import Model, context_of, text_config
 
 _OPTIMIZER_NAMES = {"adamw": "AdamW", "muon": "Muon; AdamW for embeddings and vectors"}
 _EXAMPLE_SWARM_SIZES = (50, 200, 1000)
@@ -67,7 +75,7 @@ def report(charter: Charter, options: RunOptions) -> tuple[dict[str, Any], list[
     fields = {
         "recipe": hyperparameters_json(charter),
         "rungs": memory_modes,
-        "enough": asdict(predict_useful_size(charter)),
+        "enough": asdict(predict_useful_size(charter, options)),
         "plan": plan_json(charter, options),
         "clusters": clusters.predict_pass(charter, options) if has_clusters else None,
         "costs": None if costs is None else asdict(costs),
@@ -75,6 +83,7 @@ def report(charter: Charter, options: RunOptions) -> tuple[dict[str, Any], list[
     }
 
     lines = format_hyperparameters(charter, options) + format_plan(charter, options)
+    lines += format_speed_up(charter, options)
     if has_clusters:
         lines += clusters.format_prediction(charter, options)
     else:
@@ -84,6 +93,8 @@ def report(charter: Charter, options: RunOptions) -> tuple[dict[str, Any], list[
             "predicted costs of a PC that is always on, which `tapestry join --monthly-gb G --hours H` limits:",
             f"  {costs.sentence}",
         ]
+        if not options.invites_members:
+            lines.append(f"  Traffic: {describe_daily_traffic(costs, options)}.")
     lines += [f"warning: {text}" for text in warnings]
     return fields, lines
 
@@ -217,7 +228,7 @@ def plan_json(charter: Charter, options: RunOptions) -> dict[str, Any]:
 def format_plan(charter: Charter, options: RunOptions) -> list[str]:
     """Return the plan as lines, with how often the text repeats, and a remedy if the tokens do not fit the days."""
     peers = expected_peers(options)
-    if is_speed_unknown(options):
+    if options.is_speed_unknown:
         lines = [f"plan for {format_count(len(charter.members), 'member')}:"]
     else:
         lines = _format_predicted_times(charter, options)
@@ -242,11 +253,6 @@ def expected_peers(options: RunOptions) -> int | None:
     if not options.peers and (options.tflops or 0) >= throughput.CLUSTER_TFLOPS:
         return throughput.USUAL_CLUSTERS
     return options.peers
-
-
-def is_speed_unknown(options: RunOptions) -> bool:
-    """Return whether the founder neither gave the peers' speed nor needed to, so that no time can be predicted."""
-    return options.sets_sizes and options.tflops is None
 
 
 def describe_last_round(charter: Charter, planned_rounds: int) -> list[str]:
@@ -274,7 +280,7 @@ def _format_predicted_times(charter: Charter, options: RunOptions) -> list[str]:
 
 def _time_advice(charter: Charter, options: RunOptions) -> list[str]:
     """Return remedies for trainers that wait much, and for tokens that do not fit into the run's days."""
-    if is_speed_unknown(options):
+    if options.is_speed_unknown:
         return []
     advice: list[str] = []
     waiting_share = throughput.waiting_share(charter, options)
@@ -337,7 +343,7 @@ def format_auxiliary_peers(charter: Charter) -> str:
 
 def hyperparameter_warnings(charter: Charter, options: RunOptions) -> list[str]:
     """Return the risks of the run's hyperparameters, each with its remedy."""
-    warnings = _learning_warnings(charter, options)
+    warnings = _learning_warnings(charter, options) + speed_up_warnings(charter, options)
     if throughput.is_for_clusters(charter.model, options):
         return warnings + clusters.round_warnings(charter, options)
 
@@ -347,7 +353,7 @@ def hyperparameter_warnings(charter: Charter, options: RunOptions) -> list[str]:
         return warnings
 
     round_s = charter.training.round_seconds
-    link_s = link_round_seconds(charter, options.link_mbit)
+    link_s = served_round_seconds(charter, options)
     if round_s < link_s:
         warnings.append(
             f"links of {options.link_mbit:g} Mbit/s need rounds of {link_s:g} s, or newcomers get little of them: "
@@ -392,9 +398,18 @@ def _learning_warnings(charter: Charter, options: RunOptions) -> list[str]:
         )
 
     rate = charter.training.inner_lr
-    safe_rate = peak_learning_rate(model)
+    safe_rate = peak_learning_rate(model, tokens=continued_tokens(charter, options))
     if model.checkpoint_digest and rate > _DANGEROUS_RATE_FACTOR * safe_rate:
         warnings.append(f"a rate of {rate:g} can wreck a pretrained model: take --inner-lr {safe_rate:g}")
+
+    length = charter.training.sequence_length
+    context = context_of(json.loads(model.config_json))
+    is_long = is_long_continuation(model, continued_tokens(charter, options))
+    if is_long and not options.sequence_length and context and context > length:
+        warnings.append(
+            f"so long a run on sequences of {length:,} tokens may weaken the model's context of {context:,}: raise "
+            "--sequence-length if the peers have the memory, because it cannot be changed later"
+        )
 
     if text_config(json.loads(model.config_json)).get("router_aux_loss_coef") and not charter.training.router_loss:
         warnings.append("the loss does not balance the experts: set output_router_logits in the model's config.json")

@@ -2,8 +2,9 @@
 
 A round's traffic and writes do not depend on its length, so longer rounds are cheaper. But they leave the run fewer
 outer steps, and that costs loss. Rounds are therefore lengthened only in runs with very many outer steps, or to meet
-the founder's budget. The rounds of a short run are also extended while its peers are slower than expected, which leaves
-it the planned number of outer steps.
+the founder's budget. A swarm that would use up its tokens in few outer steps gets shorter rounds instead, as far as the
+servers can carry them. The rounds of a short run are also extended while its peers are slower than expected, which
+leaves it the planned number of outer steps.
 """
 
 import math
@@ -12,10 +13,11 @@ from msgspec.structs import replace
 
 from peers.founding import throughput
 from peers.founding.claims import with_bounded_claims
-from peers.founding.hyperparameters import TINY_MODEL_PARAMETERS, round_to_two_digits
+from peers.founding.hyperparameters import MIN_ROUND_S, TINY_MODEL_PARAMETERS, round_to_two_digits
 from peers.founding.options import RunOptions
-from peers.founding.presets import Preset
+from peers.founding.presets import MIN_INNER_STEPS, Preset, served_round_seconds
 from peers.founding.resting import preset_with_rest
+from peers.founding.useful_size import AMPLE_OUTER_STEPS, NOTABLE_GAIN, predict_speed_up
 from peers.machine.quote import Quote, quote_typical_pc
 from peers.terminal.figures import format_count, format_size
 from swarm.charter.manifest import MAX_USUAL_ROUND_S, Charter
@@ -23,15 +25,15 @@ from swarm.charter.needs import with_needs
 from swarm.charter.rules import MAX_ROUND_S
 from swarm.errors import UsageError
 
-AMPLE_OUTER_STEPS = 4000
-"""In `tapestry bench scaling`, 120 outer steps cost 1.7 % of loss against 480, and those only 1 % against 3,840."""
+_MIN_GAMING_GPU_STEPS = 2
+"""The fewest steps of a gaming GPU in a round, so that it takes part in every round of a faster swarm."""
 _MAX_STEPS_BETWEEN_SYNCS = 128
 """Replicas drift apart between two syncs, however many outer steps the run has."""
 _BUDGET_SEARCH_FACTOR = 1.1
 
 
 def preset_for_volunteers(preset: Preset) -> Preset:
-    """Return a preset like the given one, with cheaper rounds and a rest after the plan, unless it is for clusters."""
+    """Return a preset like the given one, with fitted rounds and a rest after the plan, unless it is for clusters."""
 
     def complete(draft: Charter, options: RunOptions) -> Charter:
         charter = preset_with_rest(preset).complete(draft, options)
@@ -51,6 +53,13 @@ def quote_volunteer(charter: Charter, options: RunOptions) -> Quote:
     """Return the costs of a typical PC in the swarm that the founder expects."""
     trainers = math.ceil(throughput.peers_at_once(options))
     return quote_typical_pc(charter, trainers, throughput.tokens_per_s(charter, options))
+
+
+def describe_daily_traffic(quote: Quote, options: RunOptions) -> str:
+    """Return a day's traffic of a PC behind NAT, and of the servers if they exchange as much with every PC."""
+    of_pc = format_size(quote.daily_traffic_bytes)
+    of_servers = format_size(throughput.peers_at_once(options) * quote.daily_traffic_bytes)
+    return f"{of_pc} a day for a PC behind NAT, and about {of_servers} for the servers"
 
 
 def budget_warnings(charter: Charter, options: RunOptions) -> list[str]:
@@ -93,11 +102,36 @@ def _with_min_round_tokens(charter: Charter, options: RunOptions) -> Charter:
 
 
 def _with_longest_useful_rounds(charter: Charter, options: RunOptions) -> Charter:
-    """Return the draft with the longest rounds that cost little progress."""
+    """Return the draft with the longest rounds that cost little progress, or as near to those as it is worth going."""
     if _keeps_round_length(charter, options):
         return charter
-    useful_s = min(MAX_USUAL_ROUND_S, _longest_useful_round_s(charter, options))
-    return _with_round_seconds(charter, options, max(charter.training.round_seconds, useful_s))
+    usual_s = charter.training.round_seconds
+    useful_s = _longest_useful_round_s(charter, options)
+    if useful_s >= usual_s:
+        return _with_round_seconds(charter, options, max(usual_s, min(MAX_USUAL_ROUND_S, useful_s)))
+
+    # Shorter rounds cost every PC more traffic, so they have to make the run notably faster.
+    shortened = _with_shorter_rounds(charter, options, useful_s)
+    usual_speed_up = predict_speed_up(charter, options)
+    shortened_speed_up = predict_speed_up(shortened, options)
+    if usual_speed_up and shortened_speed_up and shortened_speed_up >= NOTABLE_GAIN * usual_speed_up:
+        return shortened
+    return charter
+
+
+def _with_shorter_rounds(charter: Charter, options: RunOptions, wanted_s: float) -> Charter:
+    """Return the draft with rounds as near to `wanted_s` as the servers, the PCs' links and their steps allow."""
+    training = charter.training
+    step_s = throughput.planned_step_seconds(charter, options)
+    steps_s = max(
+        MIN_INNER_STEPS * step_s / training.fragments, _MIN_GAMING_GPU_STEPS * throughput.step_seconds(charter)
+    )
+    shortest_s = max(MIN_ROUND_S, round_to_two_digits(steps_s), served_round_seconds(charter, options))
+    round_s = min(training.round_seconds, max(wanted_s, shortest_s))
+
+    fitting_steps = max(training.fragments, round(round_s * training.fragments / step_s))
+    training = replace(training, inner_steps=min(training.inner_steps, fitting_steps))
+    return _with_round_seconds(replace(charter, training=training), options, round_s)
 
 
 def _within_budget(charter: Charter, options: RunOptions, budget_bytes: float) -> Charter:

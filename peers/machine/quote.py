@@ -31,6 +31,8 @@ class Quote(msgspec.Struct, frozen=True, kw_only=True):
     """The traffic in both directions together."""
     written_bytes: int
     disk_bytes: int
+    daily_traffic_bytes: int = 0
+    """The traffic of 24 hours of rounds, without downloads."""
 
     @property
     def sentence(self) -> str:
@@ -101,6 +103,7 @@ def quote_costs(
         traffic_bytes=round(download_bytes + days * day.traffic_bytes),
         written_bytes=round(download_bytes + days * day.written_bytes + stop_bytes + final_bytes),
         disk_bytes=round(disk_bytes + days * day.growth_bytes),
+        daily_traffic_bytes=day.traffic_bytes,
     )
 
 

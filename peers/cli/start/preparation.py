@@ -161,6 +161,7 @@ def prepare_run(folder: Path, request: RunRequest, *, port: int, is_confirmed: b
             tokens=request.tokens,
             peers=request.peers,
             tflops=tflops,
+            server_mbit=RunOptions.link_mbit,  # the server is this PC
         )
         run = _found(new_folder, options, founder_key_path(folder), reporter)
 

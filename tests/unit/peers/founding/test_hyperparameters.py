@@ -68,6 +68,25 @@ def test_hyperparameters_depend_on_model_size_and_pretraining(
         assert inner_steps_s > 60
 
 
+@pytest.mark.parametrize(
+    ("options", "context_length", "inner_lr", "sequence_length"),
+    [
+        pytest.param({}, 131_072, 1.8e-5, 2048, id="text of unknown size"),
+        pytest.param({"tokens": 10**9}, 131_072, 1.8e-5, 2048, id="short"),
+        pytest.param({"tokens": 10**11}, 131_072, 3.4e-5, 4096, id="long"),
+        pytest.param({"tokens": 10**11, "tflops": 3200}, 131_072, 3.4e-5, 8192, id="long, on clusters"),
+        pytest.param({"tokens": 10**13}, 1024, 3.7e-5, 1024, id="both have limits"),
+    ],
+)
+def test_a_long_continuation_gets_a_higher_rate_and_longer_sequences(
+    options: dict[str, int], context_length: int, inner_lr: float, sequence_length: int
+) -> None:
+    training = choose_hyperparameters(8e9, is_pretrained=True, context_length=context_length, **options).training
+
+    assert training.inner_lr == inner_lr
+    assert training.sequence_length == sequence_length
+
+
 def test_a_short_context_gives_more_sequences_a_step() -> None:
     training = choose_hyperparameters(1e9, context_length=512).training
 

@@ -72,7 +72,7 @@ def list_warnings(parameters: float, round_seconds: float | None = None) -> list
 def test_a_founder_is_warned_of_rounds_that_are_too_short_for_the_link_and_for_a_step() -> None:
     link_warning, step_warning = list_warnings(1e9, round_seconds=10)
 
-    assert "need rounds of 300 s" in link_warning
+    assert "need rounds of 100 s" in link_warning
     assert "lower --batch-size" in step_warning
 
 

@@ -1,18 +1,20 @@
-"""Tests the prediction of how many GPUs a run can use before more of them stop helping.
+"""Tests the predictions of a swarm's speed-up, and of how many GPUs a run can use before more of them stop helping.
 
-It is the smaller of two limits. One step of all peers together should not exceed the *critical batch size*, beyond
-which larger batches teach no more. And the run should not use up its tokens in fewer than 20 outer steps.
+That number is at most the smaller of two limits. One step of all peers together should not exceed the *critical batch
+size*, beyond which larger batches teach no more. And the run should not use up its tokens in fewer than 20 outer steps.
 """
 
 import dataclasses
+import json
 
 import pytest
 from msgspec.structs import replace
 
 from peers.founding.options import RunOptions
 from peers.founding.throughput import step_seconds
-from peers.founding.useful_size import UsefulSize, predict_useful_size
+from peers.founding.useful_size import UsefulSize, fitted_speed_up, predict_useful_size, speed_up_warnings
 from swarm.charter.manifest import RateDecay
+from tests.paths import RESULTS
 from tests.unit.peers.founding.charters import make_home_run_charter
 
 BATCH_SIZE = 32
@@ -32,9 +34,8 @@ def test_the_critical_batch_size_is_the_published_one() -> None:
 
     size = predict(1e8, options)
 
-    assert size.cause == "critical_batch"
     assert size.critical_batch_tokens == 1_400_000
-    assert size.gpus == 678 // BATCH_SIZE
+    assert size.peers_by_batch == 678 // BATCH_SIZE
 
 
 @pytest.mark.parametrize("round_seconds", [1, 300])
@@ -59,15 +60,15 @@ def test_the_swarm_at_the_limit_makes_twenty_outer_steps_a_fragment(round_second
     [
         pytest.param(6e5, RunOptions(), 2, 128, "outer_steps", id="a toy model is soon trained"),
         pytest.param(135e6, RunOptions(tokens=4_000_000), 1, 1, "outer_steps", id="few tokens are soon used up"),
-        pytest.param(1e9, RunOptions(), 50, 128, "critical_batch", id="the usual public run"),
-        pytest.param(1e9, RunOptions(tokens=10**12), 129, 1000, "critical_batch", id="a long run allows large batches"),
+        pytest.param(1e9, RunOptions(), 5, 15, "outer_steps", id="the usual public run"),
+        pytest.param(1e9, RunOptions(tokens=10**12), 40, 128, "outer_steps", id="a long run has more outer steps"),
         pytest.param(
             1e9, RunOptions(tokens=10**9, batch_size=1024), 1, 1, "critical_batch", id="one batch is too large"
         ),
-        pytest.param(1e9, RunOptions(tokens=1), 1, 1, "outer_steps", id="never fewer than one GPU"),
+        pytest.param(1e9, RunOptions(tokens=1), 1, 1, "critical_batch", id="never fewer than one GPU"),
     ],
 )
-def test_smaller_of_the_two_limits_is_reported(
+def test_the_useful_size_and_its_cause_are_reported(
     parameters: float, options: RunOptions, min_gpus: int, max_gpus: int, cause: str
 ) -> None:
     size = predict(parameters, options)
@@ -78,10 +79,10 @@ def test_smaller_of_the_two_limits_is_reported(
     assert size.is_beyond_studies == (size.gpus > 128)
 
 
-def test_smaller_batches_let_more_gpus_help() -> None:
+def test_smaller_batches_let_more_peers_share_the_critical_batch() -> None:
     half_the_batch = dataclasses.replace(PUBLIC_RUN, batch_size=BATCH_SIZE // 2)
 
-    assert predict(1e9, half_the_batch).gpus > predict(1e9, PUBLIC_RUN).gpus
+    assert predict(1e9, half_the_batch).peers_by_batch > predict(1e9, PUBLIC_RUN).peers_by_batch
 
 
 def test_more_tokens_let_more_gpus_help() -> None:
@@ -97,3 +98,39 @@ def test_a_charter_without_planned_tokens_is_taken_as_compute_optimal() -> None:
     unplanned = replace(compute_optimal, lr_decay=RateDecay())
 
     assert predict_useful_size(unplanned) == predict_useful_size(compute_optimal)
+
+
+def test_the_formula_is_within_15_per_cent_of_the_simulations_that_it_is_fitted_to() -> None:
+    benchmark = json.loads((RESULTS / "scaling.json").read_text())
+    step_tokens = benchmark["training"]["batch_size"] * benchmark["training"]["sequence_length"]
+    swarms = [swarm for swarm in benchmark["results"] if "0.9" not in swarm["name"]]
+
+    assert len(swarms) == 4
+    for swarm in swarms:
+        speed_up = fitted_speed_up(swarm["peers"], swarm["outer_steps"], step_tokens, swarm["tokens"][-1])
+        assert speed_up == pytest.approx(swarm["worth"], rel=0.15)
+
+
+@pytest.mark.parametrize(
+    ("peers", "tokens", "beginnings"),
+    [
+        (1, 10**8, []),
+        (8, 10**11, []),
+        (50, 10**11, ["the plan averages too rarely", "more volunteers would add little"]),
+        (300, 10**13, ["more volunteers would add little"]),
+    ],
+)
+def test_rare_averaging_and_needless_volunteers_are_named(peers: int, tokens: int, beginnings: list[str]) -> None:
+    options = RunOptions(peers=peers, tflops=30, tokens=tokens)
+
+    warnings = speed_up_warnings(make_home_run_charter(1e9, options), options)
+
+    assert [warning.split(":")[0] for warning in warnings] == beginnings
+
+
+def test_no_speed_up_is_predicted_for_a_pretrained_model() -> None:
+    charter = make_home_run_charter(1e9, PUBLIC_RUN)
+    adopted = replace(charter, model=replace(charter.model, checkpoint_digest="a" * 64))
+
+    assert predict_useful_size(charter).speed_up is not None
+    assert predict_useful_size(adopted).speed_up is None

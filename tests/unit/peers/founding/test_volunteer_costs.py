@@ -95,6 +95,27 @@ def test_other_runs_keep_their_rounds(parameters: float, options: RunOptions) ->
     assert charter.training == make_home_run_charter(parameters, options).training
 
 
+@pytest.mark.parametrize(
+    ("change", "round_seconds"),
+    [
+        pytest.param({}, 100, id="the PCs' links set the limit"),
+        pytest.param({"server_mbit": 500}, 170, id="a slower server"),
+        pytest.param({"server_mbit": 20}, 300, id="a server at home"),
+        pytest.param({"peers": 100}, 170, id="more peers for the server"),
+        pytest.param({"tflops": 10}, 160, id="slower peers need time for their steps"),
+        pytest.param({"peers": 2, "tokens": 2 * 10**10}, 300, id="two peers would gain little"),
+        pytest.param({"tokens": 10**13}, 300, id="ample outer steps"),
+    ],
+)
+def test_fast_swarm_gets_rounds_as_short_as_its_servers_carry(change: dict[str, object], round_seconds: float) -> None:
+    options = dataclasses.replace(RunOptions(peers=50, tflops=30, tokens=10**11), **change)
+
+    charter = found(options, 1e9)
+
+    assert charter.training.round_seconds == round_seconds
+    assert not any("need rounds of" in text for text in summary.hyperparameter_warnings(charter, options))
+
+
 @pytest.mark.parametrize("monthly_gb", [20, 100])
 def test_budget_is_met_closely_and_its_price_is_named(monthly_gb: float) -> None:
     options = RunOptions(monthly_gb=monthly_gb)
