@@ -47,6 +47,7 @@ nav:
       - guides/documents.md
       - guides/corpora.md
       - guides/models.md
+      - guides/gradients.md
       - guides/frameworks.md
       - guides/rerankers.md
       - guides/plugins.md

@@ -13,8 +13,8 @@ callback hands the weights over and waits for the new Shared Base. When the peer
 Trainer. If the Trainer ends first, the callback hands over its last steps. Either way, the model then holds the Shared
 Base.
 
-The callback is for runs that average weights (`diloco`). In `gradient` mode no trainer may step alone: give the Trainer
-`optimizers=(run.wrap(model, optimizer), None)` there.
+In a run that averages gradients, the Trainer's optimizer moves no weight itself, because its gradients are taken from
+it just before its step (`swarm.diloco.gradients`).
 """
 
 import logging
@@ -143,7 +143,7 @@ class TapestryCallback(TrainerCallback):
         """Join the run, and load the Shared Base into the model.
 
         Raises:
-            UsageError: The run averages gradients, or the Trainer has more than one process.
+            UsageError: The Trainer has more than one process, or the run cannot make its optimizer's step.
             NetworkError: The node process has ended, for example because this model is not the charter's.
             ModelError: The model's adapter or frozen weights are not the charter's.
         """
@@ -152,11 +152,6 @@ class TapestryCallback(TrainerCallback):
         if self._run is None:
             self._run = join()
         run = self._run
-        if run.charter.training.mode == "gradient":
-            raise UsageError(
-                "this run averages gradients, which no callback can: give the Trainer "
-                "optimizers=(run.wrap(model, optimizer), None) instead"
-            )
 
         model: torch.nn.Module = kwargs["model"]
         optimizer = run.wrap(model, kwargs["optimizer"], local=self._local)

@@ -15,6 +15,7 @@ import msgspec
 from benchmarks.home.charters import TEXT
 from peers.founding.charter import draft_charter
 from peers.founding.families import choose_preset, with_lone_founder
+from peers.founding.gradients import draft_options
 from peers.founding.hyperparameters import with_spare_days
 from peers.founding.members import with_members
 from peers.founding.options import RunOptions
@@ -107,6 +108,8 @@ def needs_without_governance(charter: Charter) -> str:
 
 def _found(options: RunOptions, parameters: int, corpora: Sequence[Corpus] = ()) -> Charter:
     """Take the steps of `write_charter` that need no weights, on the simulation's date."""
+    preset = choose_preset(options)
+    options = draft_options(options)
     draft = draft_charter(options)
     draft = change_charter(
         draft,
@@ -114,7 +117,7 @@ def _found(options: RunOptions, parameters: int, corpora: Sequence[Corpus] = ())
         model={"parameters": parameters, "tokenizer_digest": "0" * 64},
         data={"corpora": tuple(corpora)},
     )
-    charter = choose_preset(options).complete(draft, options)
+    charter = preset.complete(draft, options)
     return with_needs(with_spare_days(charter, options))
 
 

@@ -75,6 +75,15 @@ def found(
         str | None,
         typer.Option(metavar="N", help="Tokens of all peers together, such as 20B; chosen for the run if left out."),
     ] = None,
+    mode: Annotated[
+        Literal["diloco", "gradient"],
+        typer.Option(
+            "--mode",
+            metavar="MODE",
+            help="diloco averages the weights after many steps. gradient averages every step's gradients, as DDP does, "
+            "and needs fast links and open data.",
+        ),
+    ] = "diloco",
     lora: LoraOption = None,
     lora_targets: LoraTargetsOption = None,
     chat_template: ChatTemplateOption = None,
@@ -171,7 +180,7 @@ def found(
 
     With --member the charter is a draft, which the members sign when they join. `tapestry charter new` has all rules.
     """
-    from peers.founding import members, new_run
+    from peers.founding import gradients, members, new_run
 
     # Check the options.
     arguments.require_new_file(folder)
@@ -236,6 +245,7 @@ def found(
         valid_days=valid_days,
         config_json=arguments.read_model_config(config, adopt),
         adopt=adopt,
+        mode=mode,
         lora=lora,
         lora_targets=lora_targets,
         chat_template=chat_template,
@@ -269,6 +279,8 @@ def found(
         tflops=tflops,
     )
 
+    if mode == "gradient":
+        gradients.refuse_contradictions(options)
     if invited:
         options = members.with_members(options, invited, [arguments.parse_region(text) for text in region or ()])
     if not is_own_model:

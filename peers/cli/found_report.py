@@ -42,7 +42,7 @@ def report_run(
         people: The part that describes who takes part, from one of the two functions below.
         is_own_model: Whether the founder brings a model and a training script, instead of using the built-in trainer.
     """
-    from peers.founding import members, overview, own_model, summary
+    from peers.founding import gradients, members, overview, own_model, summary
     from peers.founding.default_model import with_assumed_peers
     from peers.machine.fit import describe_traffic
     from peers.machine.needs import needs_of
@@ -58,6 +58,7 @@ def report_run(
         "charter": str(folder / "charter.toml"),
         **people.fields,
         "faults": faults_json(charter),
+        "mode": charter.training.mode,
         "parameters": charter.model.parameters,
         "adapter": msgspec.to_builtins(charter.model.adapter) if charter.model.is_adapter else None,
         "origin": charter.model.origin or None,
@@ -73,6 +74,7 @@ def report_run(
     details = [
         "; ".join((f"{headline}, {round_traffic}", *why_this_model)),
         *settings_lines,
+        *(text for _, text in gradients.overview_rows(charter)),
         *(f"warning: {text}" for text in warnings),
         *people.details,
         describe_faults(charter),
@@ -89,7 +91,7 @@ def report_run(
     advice += _advise_on_frozen_weights(charter, options.adopt)
     overview_lines = [
         headline,
-        *overview.format_rows(rows),
+        *overview.format_rows([*rows, *gradients.overview_rows(charter)]),
         *people.overview,
         *(f"warning: {text}" for text in (*all_warnings, *advice)),
         *next_step,

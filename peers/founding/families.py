@@ -6,6 +6,7 @@ A run has either a lone founder, whose server begins it, or invited members (`me
 from dataclasses import replace
 
 from peers.founding import own_model
+from peers.founding.gradients import preset_for_gradients
 from peers.founding.members import preset_for_members
 from peers.founding.options import RunOptions
 from peers.founding.presets import HOME_LINKS, Preset
@@ -35,6 +36,8 @@ def with_lone_founder(options: RunOptions, *, founder: PeerId, opening_key: Peer
 
 def choose_preset(options: RunOptions, *, is_own_model: bool = False) -> Preset:
     """Return the preset for these options. An *own model* is one that only the members' own scripts can train."""
+    if options.mode == "gradient":
+        return preset_for_gradients(choose_preset(replace(options, mode="diloco"), is_own_model=is_own_model))
     if is_own_model:
         return preset_for_members(own_model.PRESET) if options.invites_members else own_model.PRESET
     if options.invites_members:

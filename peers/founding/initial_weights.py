@@ -193,7 +193,7 @@ def _from_file(
     layout = state_dict.layout
     if layout.statistics or any(tensor.is_floating_point() for tensor in layout.constants.values()):
         if draft.training.mode == "gradient":
-            raise UsageError(f"{path} has buffers, which have no gradients: take mode diloco, or leave them out")
+            raise UsageError(f"{path} has buffers, which have no gradients: use `tapestry found --mode gradient`")
         draft = replace(draft, model=state_dict.named_in(draft.model))
 
     state = initial_state_of_tensors(state_dict.vector, draft.outer, draft.reduce, allocate, report)

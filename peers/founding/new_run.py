@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from peers.founding import families
+from peers.founding import families, gradients
 from peers.founding.charter import write_charter
 from peers.founding.options import RunOptions
 from peers.machine.scratch import hidden_beside
@@ -73,9 +73,10 @@ def _write_folder(
 ) -> Generator[tuple[Path, NewRun]]:
     """Yield a hidden folder with the server's key, the charter and the weights, and then rename it to `folder`."""
     preset = families.choose_preset(options, is_own_model=is_own_model(options.adopt))
+    draft_options = gradients.draft_options(options)
     with hidden_beside(folder, "tapestry found") as staging:
         server.save(staging / BOOTSTRAP_KEY_NAME)
-        charter, warnings = write_charter(staging / CHARTER_NAME, options, preset, report)
+        charter, warnings = write_charter(staging / CHARTER_NAME, draft_options, preset, report)
         yield staging, NewRun(charter, options, warnings)
         rename_path(staging, folder)
 

@@ -129,7 +129,7 @@ class RunOptions:
     ] = True
 
     mode: Annotated[
-        Literal["diloco", "gradient"], _inner("MODE", "diloco averages updates; gradient (deprecated), gradients.")
+        Literal["diloco", "gradient"], _inner("MODE", "diloco averages updates; gradient, gradients for --outer.")
     ] = "diloco"
     inner_steps: Annotated[int | None, _inner("N", "DiLoCo's H: steps between averages.", min=1)] = None
     target_tokens: Annotated[int, _inner("N", "End rounds by tokens.", min=0)] = 0

@@ -14,6 +14,7 @@ from peers.founding.options import RunOptions
 from peers.founding.pacing import PRETRAINED_OUTER, usual_chunk_elements, usual_fragments, with_codec
 from peers.founding.presets import Preset, link_round_seconds
 from peers.models.hub import CONFIG_NAME
+from peers.terminal.figures import format_count
 from swarm.charter.manifest import Charter, Mean, Quorum, RateDecay, Weights
 from swarm.charter.needs import with_needs
 from swarm.charter.rules import MAX_ROUND_S
@@ -106,4 +107,4 @@ def describe_due(charter: Charter) -> str:
     training = charter.training
     if training.round_seconds:
         return f"every {training.round_seconds:g} s (--round-seconds)"
-    return f"after {training.round_steps:,} steps of every peer (--inner-steps)"
+    return f"after {format_count(training.round_steps, 'step')} of every peer (--inner-steps)"

@@ -13,7 +13,7 @@ from typing import Any
 from msgspec.structs import asdict
 
 from peers.data.shards.conversations import length_warnings
-from peers.founding import clusters, expected_swarm, throughput
+from peers.founding import clusters, expected_swarm, gradients, throughput
 from peers.founding.default_model import usual_memory_gb
 from peers.founding.hyperparameters import (
     DAY_S,
@@ -40,7 +40,7 @@ from peers.machine.trainer_memory import TrainerSetup
 from peers.terminal.figures import format_count, format_duration, format_size
 from swarm.chain.run import Run
 from swarm.chain.schedule import MAX_INNER_FACTOR
-from swarm.charter.manifest import DECAY_SHARE, Charter, Corpus, Nesterov, PinnedOuter
+from swarm.charter.manifest import DECAY_SHARE, Charter, Corpus, DeclaredOuter, Nesterov, PinnedOuter
 from swarm.charter.model import Model, context_of, text_config
 
 _OPTIMIZER_NAMES = {"adamw": "AdamW", "muon": "Muon; AdamW for embeddings and vectors"}
@@ -193,6 +193,8 @@ def _round_rows(charter: Charter, options: RunOptions) -> list[_Row]:
     if isinstance(outer, Nesterov) and outer.schedule == "adaptive":
         rows.append(("DiLoCo", f"{steps}, outer rate 1 to {outer.lr:g}", "--inner-steps"))
         rows.append(("momentum", f"0 to {outer.momentum:g} by peers and length; fades in the decay", "--tokens"))
+    elif isinstance(outer, DeclaredOuter):
+        rows.append(("step", f"on the mean gradient of {steps} of each peer", "--inner-steps"))
     elif isinstance(outer, PinnedOuter):
         rows.append(("DiLoCo", f"{steps}, outer {outer.name} at rate {outer.lr:g}", "--inner-steps"))
     else:
@@ -284,7 +286,9 @@ def _time_advice(charter: Charter, options: RunOptions) -> list[str]:
         return []
     advice: list[str] = []
     waiting_share = throughput.waiting_share(charter, options)
-    if waiting_share >= MAX_WAIT_SHARE:
+    if charter.training.mode == "gradient":
+        advice += gradients.waiting_advice(charter, options)
+    elif waiting_share >= MAX_WAIT_SHARE:
         advice.append(f"trainers wait {waiting_share:.0%} of the time: longer rounds lower that share")
     if _expires_before_decay_ends(charter, options):
         days = format_count(_valid_days(charter), "day")

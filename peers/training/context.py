@@ -106,7 +106,16 @@ class TrainerContext:
         chunk_elements = self.charter.reduce.chunk_elements
         named, buffers = vector_by_config(self.model, self.charter.model)
         optimizer = SwarmOptimizer(
-            self.model, inner, self.end, self.shared, training, chunk_elements, self.ranks, named, buffers
+            self.model,
+            inner,
+            self.end,
+            self.shared,
+            training,
+            chunk_elements,
+            self.ranks,
+            named,
+            buffers,
+            declares_optimizer=self.charter.has_declared_optimizer,
         )
         optimizer.score_pieces_with = self.score
         return optimizer

@@ -58,6 +58,10 @@ def inner_optimizer(
     parameters = trained_parameters(model)
     if is_lean(model):
         return _lean_optimizer(model, training, device or probe(parameters[0].device.type), ranks)
+    if training.mode == "gradient":
+        # This optimizer never steps, and only holds the settings that the trainer declares.
+        betas = (hyperparameters.beta1, hyperparameters.beta2)
+        return torch.optim.AdamW(_decay_groups(parameters, training), lr=lr, betas=betas)
     if hyperparameters == Recipe() and states == "full":
         return torch.optim.AdamW(parameters, lr=lr, weight_decay=training.inner_weight_decay)
 

@@ -53,10 +53,10 @@ class _Entry(NamedTuple):
 def allows_compact_entries(run: Run) -> bool:
     """Return whether a run's rosters may have compact entries.
 
-    They may not if the run needs a region, a mask key or a vote from every join.
+    They may not if the run needs a region, a mask key, an optimizer's settings or a vote from every join.
     """
     charter = run.charter
-    is_plain = len(charter.regions) == 1 and run.secure is None
+    is_plain = len(charter.regions) == 1 and run.secure is None and not charter.has_declared_optimizer
     return is_plain and charter.admits_volunteers and charter.quorum.kind == "committee"
 
 

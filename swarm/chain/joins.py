@@ -96,6 +96,10 @@ def _check_figures(join: wire.Join, run: Run) -> None:
         raise ProtocolError("a join with an impossible held-out loss")
     if not 0 <= join.held_out_age <= MAX_HELD_OUT_AGE:
         raise ProtocolError("a join with a held-out loss of an impossible age")
+    if join.optimizer is not None:
+        fault = join.optimizer.find_fault() if run.charter.has_declared_optimizer else "this run takes none"
+        if fault is not None:
+            raise ProtocolError(f"a join with an invalid optimizer: {fault}")
 
 
 def participant_of(peer: PeerId, join: wire.Join) -> Participant:
@@ -133,6 +137,7 @@ def participant_of(peer: PeerId, join: wire.Join) -> Participant:
         held_out_age=join.held_out_age,
         verdicts=join.verdicts,
         leave_out=join.leave_out,
+        optimizer=join.optimizer,
     )
 
 

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 
 from swarm.charter.passport import SignedPassport
 from swarm.identity.peer_id import PeerId
+from swarm.vector.optimizer_settings import OptimizerSettings
 
 MAX_BPS = 2**43
 """The highest link rate that a join may claim. Only the division of chunks among owners depends on that claim."""
@@ -61,5 +62,7 @@ class Participant:
     """The packed verdicts of the peer's spot checks (`verdicts.py`)."""
     leave_out: str = ""
     """The member that the peer asks secure sums to do without."""
+    optimizer: OptimizerSettings | None = field(default=None, repr=False)
+    """The optimizer that the peer's trainer declares for this round's step."""
     is_surplus: bool = False
     """Whether the join has announced an update, but it is the turn of its member's other peers (`member_turns.py`)."""

@@ -3,10 +3,11 @@
 This module imports numpy, so code that `tapestry --help` loads must import it inside a function.
 """
 
-from swarm.charter.manifest import Nesterov, Outer, PinnedOuter, Reduce
+from swarm.charter.manifest import DeclaredOuter, Nesterov, Outer, PinnedOuter, Reduce
 from swarm.charter.plugins import LazyCodec, LazyOuter
 from swarm.vector.codec import BLOCK_ELEMENTS, make_codec
 from swarm.vector.codec_base import Codec
+from swarm.vector.declared_rule import DeclaredRule
 from swarm.vector.outer import AdamWRule, NesterovRule, OuterRule
 
 
@@ -28,6 +29,8 @@ def outer_rule(outer: Outer) -> OuterRule:
     """Return the outer optimizer that a charter names. Raises `ValueError` if its settings make no sense."""
     if isinstance(outer, PinnedOuter):
         return LazyOuter(outer)
+    if isinstance(outer, DeclaredOuter):
+        return DeclaredRule()
     if isinstance(outer, Nesterov):
         return NesterovRule(
             lr=outer.lr, momentum=outer.momentum, full_lr_peers=outer.full_lr_peers, state_dtype=outer.state_dtype

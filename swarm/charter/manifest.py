@@ -112,8 +112,7 @@ class RateDecay(_Part, frozen=True, kw_only=True):
 
 class Training(_Part, frozen=True, kw_only=True):
     mode: Literal["diloco", "gradient"] = "diloco"
-    """With `diloco`, peers average their weight changes. With `gradient`, they average gradients (open data only).
-    `gradient` is deprecated."""
+    """With `diloco`, peers average their weight changes. With `gradient`, they average gradients (open data only)."""
     inner_steps: int = 10
     """DiLoCo's H. A round has `inner_steps / fragments` steps, unless `round_seconds` or `target_tokens` is set."""
     target_tokens: int = 0
@@ -191,7 +190,7 @@ class Nesterov(_Part, frozen=True, kw_only=True, tag="nesterov", tag_field="kind
 
 
 class AdamW(_Part, frozen=True, kw_only=True, tag="adamw", tag_field="kind"):
-    """Outer AdamW (arXiv 1711.05101); the usual choice in `gradient` mode."""
+    """Outer AdamW (arXiv 1711.05101), with a constant rate."""
 
     lr: float = 1e-3
     beta1: float = 0.9
@@ -213,7 +212,12 @@ class PinnedOuter(_Part, frozen=True, kw_only=True, tag="plugin", tag_field="kin
     lr: float
 
 
-Outer = Nesterov | AdamW | PinnedOuter
+class DeclaredOuter(_Part, frozen=True, kw_only=True, tag="declared", tag_field="kind"):
+    """The trainers' own AdamW, Adam or SGD, in [mode `gradient`](../guides/gradients.md). They declare its settings
+    with every update, and each round's record has the median of those."""
+
+
+Outer = Nesterov | AdamW | PinnedOuter | DeclaredOuter
 
 
 Codec = CodecName
@@ -535,6 +539,11 @@ class Charter(_Part, frozen=True, kw_only=True):
     def has_unique_initial_weights(self) -> bool:
         """Whether the initial weights came from a folder or an earlier run, so that peers have to keep them."""
         return self.model.is_from_folder or bool(self.run.predecessor.run_id)
+
+    @property
+    def has_declared_optimizer(self) -> bool:
+        """Whether each round makes one step of the trainers' own optimizer on their mean gradient."""
+        return isinstance(self.outer, DeclaredOuter)
 
     @property
     def masks_in_groups(self) -> bool:

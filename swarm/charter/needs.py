@@ -25,6 +25,8 @@ _WITHDRAWALS_RELEASE = "0.11"
 """Earlier releases cannot read a member's withdrawal of data."""
 _KEY_CHANGES_RELEASE = "0.11"
 """Earlier releases cannot read recovery keys and key changes."""
+_DECLARED_OPTIMIZER_RELEASE = "0.12"
+"""Its table has no fields from which the release would follow."""
 EARLIER_MAX_PARAMETERS = 10**12
 
 
@@ -45,6 +47,9 @@ def with_needs(charter: Charter) -> Charter:
     has_masked_overlap = is_masked and not charter.training.waits
     if has_masked_overlap and serialization.is_newer(_MASKED_OVERLAP_RELEASE, release):
         release = _MASKED_OVERLAP_RELEASE
+
+    if charter.has_declared_optimizer and serialization.is_newer(_DECLARED_OPTIMIZER_RELEASE, release):
+        release = _DECLARED_OPTIMIZER_RELEASE
 
     needs = "" if release == serialization.FIRST_RELEASE else release
     return msgspec.structs.replace(charter, needs=needs)

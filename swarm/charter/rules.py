@@ -19,7 +19,8 @@ it. Signatures and expiry are checked in `signing.py`. The rules are:
  9. With several regions, a sum needs three members, unless it is masked across regions or single updates may cross.
 10. The accepted licences are distinct names.
 11. If older releases cannot read the charter, `needs` names the first release that can.
-12. Settings for the inner optimizer and its decay require the mode `diloco`, which is the only one that has one.
+12. In mode `gradient`, settings for the inner optimizer and its decay require that trainers declare the optimizer.
+    They can do so only in that mode, without secure aggregation, and not in a public run.
 13. Corpora have distinct names and digests, have licences, and use the run's tokenizer. Either all or none have a
     share (mixing weight).
 14. Each fragment (the part of the model that one round averages) has at least sixteen chunks and one inner step.
@@ -297,8 +298,11 @@ def _check_inner_optimizer(charter: manifest.Charter) -> None:
     check_number("lr_decay.tokens", decay.tokens, 0, MAX_RUN_TOKENS)
 
     is_customised = settings != manifest.Recipe() or decay != manifest.RateDecay()
-    if charter.training.mode == "gradient" and is_customised:
-        raise CharterError('training.mode "gradient" has no inner optimizer: leave out training.recipe and lr_decay')
+    if charter.training.mode == "gradient" and is_customised and not charter.has_declared_optimizer:
+        raise CharterError(
+            'training.mode "gradient" has no inner optimizer beside this outer one: leave out training.recipe and '
+            "lr_decay, or found the run with `tapestry found --mode gradient`"
+        )
 
 
 def _check_fragments(charter: manifest.Charter) -> None:
@@ -320,6 +324,10 @@ def _check_fragments(charter: manifest.Charter) -> None:
 
 def _check_outer_optimizer(charter: manifest.Charter) -> None:
     outer = charter.outer
+    if isinstance(outer, manifest.DeclaredOuter):
+        _check_declared_optimizer(charter)
+        return
+
     check_positive("outer.lr", outer.lr, MAX_RATE)
     if isinstance(outer, manifest.PinnedOuter):
         check_pinned_outer(outer)
@@ -341,6 +349,16 @@ def _check_outer_optimizer(charter: manifest.Charter) -> None:
             'outer.schedule = "adaptive" needs mode diloco, an outer.lr of 1 or more and an outer.momentum above '
             "0: change those, or leave it out"
         )
+
+
+def _check_declared_optimizer(charter: manifest.Charter) -> None:
+    training = charter.training
+    if training.mode != "gradient" or training.recipe.optimizer != "adamw":
+        raise CharterError('outer.kind "declared" needs training.mode "gradient" and training.recipe.optimizer "adamw"')
+    if isinstance(charter.aggregation, manifest.SecureSum):
+        raise CharterError('outer.kind "declared" is for open data: take aggregation.kind "mean"')
+    if charter.is_public:
+        raise CharterError('outer.kind "declared" would let strangers choose the optimizer of a public run')
 
 
 def _check_members(charter: manifest.Charter) -> None:

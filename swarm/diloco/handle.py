@@ -204,7 +204,8 @@ class Swarm:
 
         Raises:
             UsageError: This run has already wrapped a model, a pattern in `local` matches nothing, or the run cannot
-                have local parameters because it averages gradients or demands differential privacy.
+                have local parameters because it averages gradients or demands differential privacy. A run that averages
+                gradients also refuses an optimizer whose step it cannot make.
             StateError: The stored local parameters are damaged.
             NetworkError: The node process has ended, for example because this model is not the charter's.
             ModelError: Nothing keeps the models of several ranks in sync, or the model's adapter, frozen weights or
@@ -255,6 +256,11 @@ class Swarm:
             sketch = read_file(self.model_files() / SKETCH_NAME) or b""
             check_frozen(unwrap_model(model), sketch, charter.model.origin, local_parameters)
         local_keeper = self._keep_local(model, local_parameters)
+        if charter.training.mode == "gradient" and not charter.has_declared_optimizer:
+            self._warn(
+                "this run steps with the charter's outer optimizer, so your optimizer's settings and your learning "
+                "rate schedule have no effect. A run of `tapestry found --mode gradient` follows them"
+            )
 
         shared = SharedVectors(self._node.shared_fd, self._node.file_fd, self.state)
         if link is None or self._ranks.count > 1:
@@ -270,6 +276,7 @@ class Swarm:
             named,
             buffers,
             local_keeper,
+            charter.has_declared_optimizer,
         )
         self._optimizer.score_with = self._score
         self._optimizer.watch_loop()

@@ -2,7 +2,7 @@
 
 `SwarmOptimizer` decides when to make an update or to load a new Shared Base (*base*), and `LocalModel` does that work.
 In the charter's mode `diloco`, the update is the change of the weights (`inner_steps.py`). In mode `gradient`, it is
-the mean of the steps' gradients. Buffers take part too if the charter includes them (`buffers.py`).
+the mean of the steps' gradients (`gradients.py`). Buffers take part too if the charter includes them (`buffers.py`).
 
 A *rank* is one of the trainer's processes, of which there is one for each device. A *fragment* is the part of the model
 that one round averages. Shapes: N elements of the whole model, F of a fragment.
@@ -11,14 +11,14 @@ that one round averages. Shapes: N elements of the whole model, F of a fragment.
 from collections.abc import Mapping
 from contextlib import AbstractContextManager
 
-import numpy as np
 import torch
 from torch import nn
 
 from swarm.charter.manifest import Training
 from swarm.diloco.buffers import Buffers
+from swarm.diloco.gradients import GradientSum
 from swarm.diloco.inner_steps import InnerSteps, copy_from_first
-from swarm.diloco.parameters import add_gradients, drop_gathered_weights
+from swarm.diloco.parameters import drop_gathered_weights
 from swarm.diloco.ranks import Ranks
 from swarm.diloco.scoring import temporarily_load
 from swarm.errors import ModelError
@@ -76,7 +76,8 @@ class LocalModel:
         if ranks.count > 1 and training.mode == "gradient":
             raise ModelError("runs of mode `gradient` are for one device: start one rank (`join --devices 1`)")
 
-        self._gradient_sum_N = np.zeros(shared.grid.elements, np.float32) if training.mode == "gradient" else None
+        self.gradients: GradientSum | None = None
+        """The work for the next update in mode `gradient`, which the optimizer sets."""
         model_grid = Grid(shared.grid.elements, chunk_elements)
         self.fragments = Fragments(model_grid, training.fragments, training.fragment_layout)
         self.base_N = StoredVector.zeros(shared.grid, shared.bases)
@@ -93,17 +94,7 @@ class LocalModel:
     @property
     def sums_gradients(self) -> bool:
         """Whether the run is in mode `gradient`."""
-        return self._gradient_sum_N is not None
-
-    def add_gradients(self) -> None:
-        """In mode `gradient`, add the model's current gradients to the sum for the next update."""
-        if self._gradient_sum_N is not None:
-            add_gradients(self.weights, self._gradient_sum_N)
-
-    def clear_gradient_sum(self) -> None:
-        """In mode `gradient`, start a new sum."""
-        if self._gradient_sum_N is not None:
-            self._gradient_sum_N[:] = 0
+        return self.gradients is not None
 
     def fragment_steps(self, round_number: int, steps: int) -> int:
         """Return the steps in a round's update, given the `steps` since the last update of any fragment."""
@@ -124,9 +115,8 @@ class LocalModel:
         fragment = self.fragments.of_round(round_number)
         self._unsent_steps.note_update(fragment, steps)
         self._has_waited = waits
-        if self._gradient_sum_N is not None:
-            self._gradient_sum_N /= np.float32(max(1, steps))
-            update_F[:] = self._gradient_sum_N
+        if self.gradients is not None:
+            self.gradients.write_update(update_F, steps, self.base_N)
             return
 
         self.inner_steps.take_update(fragment, update_F, keeps_training=not waits)

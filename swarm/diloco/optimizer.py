@@ -13,7 +13,7 @@ a loop that has loaded weights instead of training them, and `last_steps.py` pla
 Local parameters take no part in rounds, and `local_keeper.py` only needs to hear of each base and of the end.
 `evaluation.py` scores bases on the peer's own data.
 
-In the charter's mode `gradient`, the inner optimizer makes no steps, and the update is the mean of the gradients.
+In the charter's mode `gradient`, the inner optimizer makes no steps, and `gradients.py` collects the update.
 
 A *rank* is one of the trainer's processes, of which there is one for each device. A *fragment* is the part of the model
 that one round averages. The suffix `_N` marks a vector of the whole model.
@@ -34,6 +34,7 @@ from swarm.charter.manifest import RateDecay, Reduce, Training
 from swarm.clock import process_s
 from swarm.diloco.buffers import Buffers
 from swarm.diloco.evaluation import Evaluation, Evaluations, Measurement, read_metrics
+from swarm.diloco.gradients import GradientSum
 from swarm.diloco.hyperparameters import apply_outer_step_limits
 from swarm.diloco.last_steps import TOO_SHORT, LastSteps, RoundWait
 from swarm.diloco.local_keeper import LocalKeeper
@@ -102,6 +103,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
         named: Mapping[str, torch.Tensor] | None = None,
         buffers: Buffers | None = None,
         local_keeper: LocalKeeper | None = None,
+        declares_optimizer: bool = False,
     ) -> None:
         """Introduce the model to the node, and block until the Shared Base has been loaded into it.
 
@@ -116,10 +118,12 @@ class SwarmOptimizer(torch.optim.Optimizer):
             named: The tensors that form the run's vector, including `buffers.copies`. By default, all parameters.
             buffers: The model's buffers, if the run shares or watches any.
             local_keeper: Looks after the model's local parameters, if it has any.
+            declares_optimizer: Whether the run steps its mean gradients with the settings of `inner`.
 
         Raises:
             NetworkError: The node process has ended.
             ModelError: The run's mode does not support several ranks.
+            UsageError: The run cannot make the step of `inner`.
         """
         self.inner = inner
         self.__setstate__({"defaults": dict(inner.defaults)})  # torch's constructor would make groups of its own
@@ -136,6 +140,8 @@ class SwarmOptimizer(torch.optim.Optimizer):
             chunk_elements=chunk_elements,
             ranks=ranks,
         )
+        if training.mode == "gradient":
+            self._model.gradients = GradientSum(inner, self._model.weights, declares_optimizer=declares_optimizer)
         self._weight_checks = WeightChecks(self._model, ranks)
         self._local_keeper = local_keeper
         self._evaluations = Evaluations(self._holding_base, end, ranks, self._model.fragments.count)
@@ -286,6 +292,14 @@ class SwarmOptimizer(torch.optim.Optimizer):
         """Whether gradients are added up until a round, and the inner optimizer makes no step."""
         return self._model.sums_gradients
 
+    @property
+    def global_step(self) -> int:
+        """The optimizer steps that a run of `found --mode gradient` had made before this round, or 0 in other runs.
+
+        A schedule that follows this number gives a newcomer the same learning rate as the other peers.
+        """
+        return 0 if self._model.gradients is None else self._model.gradients.global_step
+
     def evaluate_base(self, fn: Callable[[nn.Module], T]) -> T | None:
         """Call `fn` with the model while it holds the newest Shared Base, and return the result.
 
@@ -411,8 +425,8 @@ class SwarmOptimizer(torch.optim.Optimizer):
             return
         self._uncounted_steps = 0
         self._weight_checks.on_step_counted()
-        self._model.add_gradients()
-        self._pace.count_step()
+        if self._model.gradients is None or self._model.gradients.end_step():
+            self._pace.count_step()
 
         # The node may have sent `Stop` and ended during a long step. If it has ended otherwise, `poll` raises.
         with suppress(NetworkError):
@@ -539,6 +553,8 @@ class SwarmOptimizer(torch.optim.Optimizer):
         receipt = None if self.receipt is None else self.receipt(self.steps)
         message = self._pace.describe_update(self._round, self.least_tokens, receipt)
         message = replace(message, fragment_steps=fragment_steps)
+        if self._model.gradients is not None:
+            message = replace(message, optimizer=self._model.gradients.settings)
         if tokens is not None:
             message = replace(message, tokens=tokens)
         if message.steps:
@@ -562,7 +578,8 @@ class SwarmOptimizer(torch.optim.Optimizer):
     def _begin_next_update(self) -> None:
         """Count steps, tokens and gradients from zero again."""
         self._pace.reset_counts()
-        self._model.clear_gradient_sum()
+        if self._model.gradients is not None:
+            self._model.gradients.clear()
 
     # --- messages from the node ---------------------------------------------------------------------------------------
 
@@ -658,6 +675,9 @@ class SwarmOptimizer(torch.optim.Optimizer):
 
     def _begin_round(self, base: Base) -> None:
         """Adopt the round's number, schedule and planned duration from a base."""
+        if self._model.gradients is not None:
+            self._model.gradients.on_base(base, warns=self._weight_checks.is_watching)
+            base = replace(base, outer_step=None)  # it sets no limits on an inner optimizer
         self._round = base.round
         self._is_secure = base.is_secure
         self._has_held_back = False
@@ -776,9 +796,13 @@ class SwarmOptimizer(torch.optim.Optimizer):
         self._weight_checks.stop_watching()
         self._has_stepped_alone = True
 
-    def _before_direct_step(self, *_: object) -> None:
-        if not self._is_in_step:
-            self._before_inner_step()
+    def _before_direct_step(self, part: torch.optim.Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        if self._is_in_step:
+            return
+        self._before_inner_step()
+        if self._model.gradients is not None and not self.is_finished:
+            _, *closures = (*args, kwargs.get("closure"))  # the first argument is the optimizer itself
+            self._model.gradients.intercept_step(part, has_closure=any(closures))
 
     def _after_direct_step(self, *_: object) -> None:
         if self._is_in_step or not self._weight_checks.is_watching or self.is_finished:

@@ -9,20 +9,17 @@ The charter's names are those of a model with injected layers and an adapter cal
 """
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from types import MethodType
 from typing import Any
 
-import numpy as np
-import torch
 from torch import Tensor, nn
 
 from swarm.charter.model import Adapter, Model
 from swarm.diloco.local_parameters import NO_LOCAL_PARAMETERS, LocalParameters
 from swarm.diloco.model_names import ADAPTER_NAME, COMPILED, plain_name, unwrap_model
 from swarm.errors import ModelError
-from swarm.vector.flatten import TensorSpan, gather, named_parameters, schema, schema_digest
-from swarm.vector.grid import Vector
+from swarm.vector.flatten import named_parameters, schema, schema_digest
 
 LOCAL_REMEDY = "name your site's own parameters in run.wrap(..., local=[...])"
 _REMEDY = "make the adapter with swarm.lora_config(run)"
@@ -42,18 +39,6 @@ def drop_gathered_weights(model: nn.Module) -> None:
         reshard = getattr(module, "reshard", None)
         if isinstance(reshard, MethodType):
             reshard()
-
-
-def add_gradients(weights: Sequence[TensorSpan], sum_N: Vector) -> None:
-    """Add the parameters' gradients to a flat vector. A missing gradient counts as zeros."""
-    gradients: dict[str, Tensor] = {}
-    for span in weights:
-        gradient = span.whole.grad
-        gradients[span.name] = torch.zeros(span.whole.shape) if gradient is None else gradient
-
-    gradient_N = np.empty_like(sum_N)
-    gather(gradients, gradient_N)
-    sum_N += gradient_N
 
 
 def shared_parameters(model: nn.Module) -> dict[str, Tensor]:

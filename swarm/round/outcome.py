@@ -12,6 +12,7 @@ from swarm.round.votes.scorer import Scorer
 from swarm.sovereignty.privacy import Receipt
 from swarm.storage.head import Successor
 from swarm.vector.grid import Writable
+from swarm.vector.optimizer_settings import OptimizerSettings
 
 
 @dataclass
@@ -40,6 +41,8 @@ class Offer:
     """Whether a bit had flipped in the base from which the trainer took its weights."""
     rms: float | None = None
     """The largest RMS of any chunk, if it was measured while the residual was added. This saves the gate a pass."""
+    optimizer: OptimizerSettings | None = None
+    """The settings that the trainer declares for the step on its gradients."""
 
 
 @dataclass(frozen=True)

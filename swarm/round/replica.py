@@ -11,6 +11,7 @@ releases the previous one. Failed attempts and competing values therefore do not
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
+from swarm.chain.declared_step import declared_step
 from swarm.chain.position import check_opening_is_timely, newer_restart
 from swarm.chain.records import Decided, Record, Value, round_of, rules_after
 from swarm.chain.restarts import ballot_term, check_signers, check_voters_are_members, read_restarts
@@ -205,6 +206,9 @@ class Replica:
 
         `bitmaps` names the contributors to each chunk, and is empty for a round without updates.
         """
+        if run.charter.has_declared_optimizer:
+            makes_step = bitmaps and not is_rejected
+            return declared_step(run, self.head.step_settings, roster) if makes_step else self.head.step_settings
         if not run.is_adaptive:
             return None
         if is_rejected or not bitmaps:

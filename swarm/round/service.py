@@ -35,6 +35,7 @@ from swarm.round.replica import MAX_ATTEMPT
 from swarm.round.schemes.factory import summing_scheme
 from swarm.sovereignty.permit import Denied
 from swarm.storage.stored_chain import load_restarts
+from swarm.vector.optimizer_settings import MAX_SETTINGS_BYTES
 from swarm.vector.threads import Yielder
 
 _ROSTER_RACE_S = 10.0
@@ -200,14 +201,15 @@ def _has_room_in_member(ctx: Context, ballot: wire.Ballot, newcomer: Participant
 
 
 def _check_join_size(signed_join: wire.Sealed, join: wire.Join, *, is_voter: bool) -> None:
-    """Check a join's length, allowing extra for a voter's earlier vote and for the verdicts of spot checks."""
+    """Check a join's length, allowing extra for a voter's earlier vote, spot checks' verdicts and an optimizer."""
     vote_bytes = len(join.accepted.value) if is_voter and join.accepted else 0
     if not is_voter and join.accepted is not None and join.accepted.endorsements:
         raise ProtocolError("a join with endorsements, from a peer that does not vote")
     if join.accepted is not None:
         vote_bytes += 2 * MAX_ENDORSEMENT_BYTES * len(join.accepted.endorsements)  # with their authors and signatures
     verdict_bytes = len(join.verdicts or b"")
-    if len(signed_join.payload) > _MAX_JOIN_BYTES + vote_bytes + verdict_bytes:
+    optimizer_bytes = 0 if join.optimizer is None else MAX_SETTINGS_BYTES
+    if len(signed_join.payload) > _MAX_JOIN_BYTES + vote_bytes + verdict_bytes + optimizer_bytes:
         raise ProtocolError(f"a join of more than {_MAX_JOIN_BYTES} bytes, beside a voter's earlier vote")
 
 

@@ -352,7 +352,7 @@ def _step_chunk(inputs: _StepInputs, chunk: int) -> _SteppedChunk:
     base_n, *state_Vn = (vector_N.chunk(chunk) for vector_N in inputs.vectors)
     with ExitStack() as stack:
         outputs = tuple(stack.enter_context(vector_N.writing(chunk)) for vector_N in inputs.vectors)
-        checksums = run.outer_optimizer.step(
+        checksums = run.outer_optimizer.from_element(run.fragments.whole.bounds(chunk).start).step(
             base_n,
             tuple(state_Vn),
             mean,

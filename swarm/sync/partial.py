@@ -154,10 +154,9 @@ class DownloadStore:
             pieces = [vector_N.chunk(chunk).copy() for vector_N in partial.vectors]
             mean_n = run.result_codec.decode(results[offset], run.grid.length(chunk))
             peers = effective_peers[offset]
+            rule = run.outer_optimizer.from_element(run.grid.bounds(chunk).start)
             with np.errstate(all="ignore"):  # A damaged piece may hold any bits.
-                run.outer_optimizer.step(
-                    pieces[0], tuple(pieces[1:]), mean_n, outer_steps, peers=peers, scheduled=value.step
-                )
+                rule.step(pieces[0], tuple(pieces[1:]), mean_n, outer_steps, peers=peers, scheduled=value.step)
             for index, piece_n in zip(self._pieces_of(chunk), pieces, strict=True):
                 await self._put(partial, index, piece_n)
             await asyncio.sleep(0)

@@ -25,6 +25,7 @@ from swarm.errors import TapestryError
 from swarm.vector.fallback import outer as loops
 from swarm.vector.fallback.outer import Mean, Vectors
 from swarm.vector.grid import BFLOAT16, FLOAT32, DType, Vector
+from swarm.vector.optimizer_settings import OptimizerSettings
 
 _SUBNORMAL = 1e-310
 
@@ -38,7 +39,11 @@ if not TYPE_CHECKING:
 
 
 class OuterStep(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The constants of one round under an adaptive schedule (`swarm.chain.schedule`), as its record states them."""
+    """The constants of one round, as its record states them.
+
+    Most belong to an adaptive schedule (`swarm.chain.schedule`). A declared optimizer (`swarm.chain.declared_step`)
+    uses the last three, and a `fade` of 0 for a round without a step.
+    """
 
     lr: float = 1.0
     """The outer learning rate."""
@@ -58,6 +63,12 @@ class OuterStep(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     """The gain from which the next round's may rise. It is below 1 for a while after a rejected round."""
     tokens: int = 0
     """The run's tokens so far, including this round's."""
+    optimizer: OptimizerSettings | None = None
+    """The settings of the declared optimizer."""
+    optimizer_steps: int = 0
+    """Its steps since it got its algorithms and parameter groups, including this round's."""
+    global_steps: int = 0
+    """Its steps since the run began, including this round's."""
 
 
 class OuterRule(ABC):
@@ -75,6 +86,10 @@ class OuterRule(ABC):
     def zero_state(self, elements: int) -> Vectors:
         """Return the state vectors before the first step."""
         return tuple(np.zeros(elements, self.state_dtype) for _ in range(self.vectors))
+
+    def from_element(self, start: int) -> "OuterRule":
+        """Return the rule for a slice that begins at this element of the model. Most rules treat all elements alike."""
+        return self
 
     def step(
         self,
@@ -209,10 +224,9 @@ class AdamWRule(OuterRule):
         if not 0 <= lr * weight_decay < 1:
             raise ValueError(f"lr * weight_decay must be in [0, 1), got {lr * weight_decay}")
         self._lr = lr
-        self._beta1 = beta1
-        self._beta2 = beta2
+        self._betas = (beta1, beta2)
         self._eps = eps
-        self._decay_factor = 1.0 - lr * weight_decay
+        self._weight_decay = weight_decay
 
     def _apply(
         self,
@@ -223,14 +237,36 @@ class AdamWRule(OuterRule):
         peers: float,
         scheduled: OuterStep | None,
     ) -> list[int]:
-        beta1 = self._beta1
-        beta2 = self._beta2
-        root_correction2 = math.sqrt(1.0 - _power(beta2, round_number))
-        step_size = self._lr / (1.0 - _power(beta1, round_number))
-        constants = _to_float32(
-            beta1, 1.0 - beta1, beta2, 1.0 - beta2, root_correction2, self._eps, step_size, self._decay_factor
+        return step_adamw(
+            mean_N,
+            before,
+            after,
+            round_number,
+            lr=self._lr,
+            betas=self._betas,
+            eps=self._eps,
+            weight_decay=self._weight_decay,
         )
-        return loops.adamw(mean_N, before, after, constants)
+
+
+def step_adamw(
+    mean_N: Mean,
+    before: Vectors,
+    after: Vectors,
+    step_number: int,
+    *,
+    lr: float,
+    betas: tuple[float, float],
+    eps: float,
+    weight_decay: float,
+) -> list[int]:
+    """Make the step of `AdamWRule`, and return the checksums of the vectors in `after`."""
+    beta1, beta2 = betas
+    root_correction2 = math.sqrt(1.0 - _power(beta2, step_number))
+    step_size = lr / (1.0 - _power(beta1, step_number))
+    decay_factor = 1.0 - lr * weight_decay
+    constants = _to_float32(beta1, 1.0 - beta1, beta2, 1.0 - beta2, root_correction2, eps, step_size, decay_factor)
+    return loops.adamw(mean_N, before, after, constants)
 
 
 @lru_cache(64)

@@ -15,4 +15,8 @@ def test_outer_step_keeps_the_encoded_field_names_of_its_release() -> None:
         "most_inner_lag",
         "level",
         "tokens",
+        # Since 0.12. They are not written while they have their defaults.
+        "optimizer",
+        "optimizer_steps",
+        "global_steps",
     )

@@ -12,6 +12,7 @@ from swarm.charter.manifest import (
     Aggregation,
     Charter,
     Corpus,
+    DeclaredOuter,
     Mean,
     Nesterov,
     NoFloor,
@@ -314,6 +315,8 @@ def _describe_round(charter: Charter) -> str:
 
 def _describe_outer_optimizer(charter: Charter) -> str:
     outer = charter.outer
+    if isinstance(outer, DeclaredOuter):
+        return "the trainers' own optimizer, with the median of their settings"
     if isinstance(outer, PinnedOuter):
         return f"plug-in {outer.name}, lr {outer.lr:g}; version {outer.version}"
     if not isinstance(outer, Nesterov):

@@ -18,8 +18,9 @@ def planned_rates(rules: Rules, totals: Totals) -> tuple[tuple[int, float], ...]
     """Return pairs of a round and its first learning rate, up to the plan's end. The next round is among them."""
     charter = rules.charter
     training = charter.training
-    # A user's own loop may ignore the schedule, and averaged gradients have no inner steps.
-    if not (totals.tokens and charter.model.config_json and training.mode == "diloco"):
+    # A user's own loop may ignore the schedule, and so does an outer optimizer that the charter fixes for gradients.
+    has_schedule = training.mode == "diloco" or charter.has_declared_optimizer
+    if not (totals.tokens and charter.model.config_json and has_schedule):
         return ()
 
     round_tokens = totals.tokens / totals.round

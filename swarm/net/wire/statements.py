@@ -13,6 +13,7 @@ from swarm.charter.epochs import GENESIS_RULES, RulesId
 from swarm.identity.peer_id import PeerId
 from swarm.net.wire.frame import Frame, Sealed
 from swarm.sovereignty.privacy import Spent
+from swarm.vector.optimizer_settings import OptimizerSettings
 
 
 class Ballot(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -130,6 +131,8 @@ class Join(Frame, frozen=True):
     """The packed verdicts of spot checks, if the peer is a server that runs them (`swarm.chain.verdicts`)."""
     leave_out: str = ""
     """The member that secure sums should do without, because earlier ones have failed (`LeaveOneOut`)."""
+    optimizer: OptimizerSettings | None = None
+    """The settings of the trainer's optimizer, if the run applies them (`swarm.chain.declared_step`)."""
 
 
 class Name(Frame, frozen=True):

@@ -268,7 +268,13 @@ class Node:
         shared = SharedVectors.lay_out(config.shared_fd, run.fragments, config.placement, config.file_fd, self._state)
         private = None if self._private is None else self._private.link_settings(run.charter)
         return await NodeEnd.open(
-            config.control_fd, shared, charter_bytes.decode(), run.charter.model.schema_digest, self._reports, private
+            config.control_fd,
+            shared,
+            charter_bytes.decode(),
+            run.charter.model.schema_digest,
+            self._reports,
+            private,
+            declares_optimizer=run.charter.has_declared_optimizer,
         )
 
     async def _start_engine(

@@ -8,6 +8,7 @@ from swarm.round.votes.scorer import Losses
 from swarm.sovereignty.privacy import Receipt
 from swarm.storage.head import Head
 from swarm.vector.grid import Readable, Writable
+from swarm.vector.optimizer_settings import OptimizerSettings
 
 
 @dataclass(frozen=True)
@@ -25,6 +26,8 @@ class Update:
     """The privacy spent so far, if the trainer uses differential privacy."""
     fragment_steps: int | None = None
     """The steps since the last update of the same fragment, or None if the trainer does not count them."""
+    optimizer: OptimizerSettings | None = None
+    """The settings of the trainer's optimizer, if the run applies them."""
 
 
 class Trainer(Protocol):

@@ -116,6 +116,8 @@ class NodeEnd:
     on_message: Callable[[messages.FromTrainer], None]
     private: PrivacySettings | None = None
     """The settings for differential privacy, if the policy demands it."""
+    declares_optimizer: bool = False
+    """Whether updates come with the optimizer's settings. Such a run has only open data, so longer reports are safe."""
 
     def __post_init__(self) -> None:
         self._round = 0
@@ -161,10 +163,13 @@ class NodeEnd:
         schema_digest: str,
         on_message: Callable[[messages.FromTrainer], None],
         private: PrivacySettings | None = None,
+        *,
+        declares_optimizer: bool = False,
     ) -> "NodeEnd":
         """Take over the socket `control_fd`, and send the trainer the charter."""
-        control = ControlSocket(inherited_socket(control_fd), messages.MAX_REPORT_BYTES)
-        end = cls(control, shared, schema_digest, on_message, private)
+        max_report_bytes = BUDGET_BYTES if declares_optimizer else messages.MAX_REPORT_BYTES
+        control = ControlSocket(inherited_socket(control_fd), max_report_bytes)
+        end = cls(control, shared, schema_digest, on_message, private, declares_optimizer)
         end._write(messages.Begin(charter))
         return end
 
@@ -235,6 +240,7 @@ class NodeEnd:
                 message.step_s,
                 message.receipt,
                 message.fragment_steps,
+                message.optimizer,
             )
             self._update.set_result(update)
 
@@ -307,6 +313,8 @@ class NodeEnd:
         self._has_base_since_release = True
         self._is_free.clear()
         self.control.grant()  # lets the trainer send the bytes of one more report
+        if self.declares_optimizer:
+            self.control.grant(BUDGET_BYTES)
         self._write(msgspec.structs.replace(order, table=shared_N.version.table, account=self.account()))
 
     async def _share(self, base_N: Readable) -> StoredVector:

@@ -15,10 +15,11 @@ from swarm.net.wire import MAX_ROUND
 from swarm.sovereignty.privacy import Receipt
 from swarm.storage.restores import LostPrivacy
 from swarm.telemetry.scores import MAX_MAGNITUDE, MAX_NAME_CHARACTERS, MAX_PIECES, is_valid_name
+from swarm.vector.optimizer_settings import OptimizerSettings
 from swarm.vector.outer import OuterStep
 
 MAX_REPORT_BYTES = 4096
-"""The longest message that a trainer may send."""
+"""The longest message that a trainer may send, unless it declares its optimizer."""
 LAST_ROUND = "the last round is done"
 """The reason in a `Stop` that nobody has asked for."""
 _SIGNIFICANT_DIGITS = 4
@@ -75,6 +76,12 @@ class UpdateMade(Message, frozen=True):
     """The privacy that all steps so far have cost, or None without differential privacy."""
     fragment_steps: int | None = None
     """The steps since the last update of the same fragment, or None if the trainer does not count them."""
+    optimizer: OptimizerSettings | None = None
+    """The settings of the trainer's optimizer, if the run applies them."""
+
+    def __post_init__(self) -> None:
+        if self.optimizer is not None and self.optimizer.find_fault():
+            raise ValueError("the optimizer's settings are invalid")
 
 
 class HeldBack(Message, frozen=True):

@@ -174,7 +174,14 @@ class UpdateTracker:
         self._apply(states.OfferMade(round_number))
         is_spent = round_number == self._state.spent_round
         return Offer(
-            update.update_N, tokens, update.tokens_per_s, update.receipt, is_spent=is_spent, is_short=is_short, rms=rms
+            update.update_N,
+            tokens,
+            update.tokens_per_s,
+            update.receipt,
+            is_spent=is_spent,
+            is_short=is_short,
+            rms=rms,
+            optimizer=update.optimizer,
         )
 
     async def _request_update(self, head: Head) -> Update:

@@ -35,6 +35,8 @@ def make_signed_join(
     contributes, mask_key = ctx.aggregator.announce_update(ballot, offer)
     held_out, held_out_age = _held_out(ctx, score)
     spot_checker = ctx.aggregator.spot_checks
+    # In any other run, a trainer could hide private data in these settings.
+    declares_optimizer = contributes and ctx.run.charter.has_declared_optimizer
     return ctx.peer.seal(
         wire.Join(
             run_id=ctx.run.id,
@@ -62,6 +64,7 @@ def make_signed_join(
             release=stated_release(ctx.run.charter),
             verdicts=None if spot_checker is None else spot_checker.verdicts(),
             leave_out=ctx.aggregator.member_to_leave_out(),
+            optimizer=offer.optimizer if offer is not None and declares_optimizer else None,
         )
     )
 

@@ -147,7 +147,8 @@ def check_replay(sim: "Simulation", chain: list[Decided]) -> None:
             bounds = run.grid.bounds(chunk)
             mean_n = run.result_codec.decode(data, run.grid.length(chunk))
             outer_Vn = tuple(vector_N[bounds] for vector_N in outer_VN)
-            run.outer_optimizer.step(base_N[bounds], outer_Vn, mean_n, outer_steps, peers=peers, scheduled=value.step)
+            rule = run.outer_optimizer.from_element(bounds.start)
+            rule.step(base_N[bounds], outer_Vn, mean_n, outer_steps, peers=peers, scheduled=value.step)
         assert state_digest(run.grid, base_N, outer_VN) == value.state_digest, f"round {value.round} does not replay"
 
 

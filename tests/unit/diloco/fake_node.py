@@ -21,7 +21,7 @@ import numpy as np
 import torch
 from torch import nn
 
-from swarm.charter.manifest import Aggregation, Mean, Training
+from swarm.charter.manifest import Aggregation, Mean, Outer, Training
 from swarm.diloco.handle import Swarm
 from swarm.diloco.optimizer import SwarmOptimizer
 from swarm.node.training.link import TrainerEnd
@@ -126,10 +126,11 @@ class FakeNode:
         state: Path,
         aggregation: Aggregation = _PLAIN_MEAN,
         chunk_elements: int = _CHUNK_ELEMENTS,
+        outer: Outer | None = None,
     ) -> Swarm:
         """Return what `swarm.join` would give a script that this node serves."""
         charter = legacy_charter(2, elements=self.elements, chunk_elements=chunk_elements, aggregation=aggregation)
-        charter = msgspec.structs.replace(charter, training=training)
+        charter = msgspec.structs.replace(charter, training=training, outer=outer or charter.outer)
         control = self._trainer_socket
         node_process = SimpleNamespace(control=control, shared_fd=self._shared_fd, file_fd=-1, close=control.close)
         return Swarm(node_process, signed_charter(charter), state=state)

@@ -17,9 +17,8 @@ from torch.utils.data import DataLoader
 from transformers import AutoConfig, AutoModelForCausalLM, Trainer, TrainerCallback, TrainingArguments
 
 from swarm import Swarm, TapestryCallback
-from swarm.charter.manifest import RateDecay, Recipe, SecureSum, Training
+from swarm.charter.manifest import DeclaredOuter, RateDecay, Recipe, SecureSum, Training
 from swarm.diloco.token_counter import TokenCounter
-from swarm.errors import UsageError
 from swarm.node.training.messages import Base
 from swarm.storage.local_folder import PARAMETERS_NAME, local_folder
 from tests.unit.diloco.fake_node import (
@@ -131,12 +130,18 @@ def test_a_trainer_takes_the_wrapped_optimizer_without_the_callback(model, node:
     assert optimizer.is_finished
 
 
-def test_callback_refuses_a_run_in_gradient_mode(model, node: FakeNode, tmp_path: Path) -> None:
-    callback = TapestryCallback(node.join(Training(mode="gradient"), tmp_path))
-    trainer = Trainer(model=model, args=make_arguments(tmp_path), train_dataset=DATASET, callbacks=[callback])
+def test_a_callback_hands_over_a_trainers_gradients_and_its_schedule(model, node: FakeNode, tmp_path: Path) -> None:
+    run = node.join(Training(mode="gradient", inner_steps=2), tmp_path, outer=DeclaredOuter())
+    model(**{name: torch.stack([ids] * BATCH_SIZE) for name, ids in EXAMPLE.items()}).loss.backward()
+    gradient_N = torch.cat([parameter.grad.flatten() for _, parameter in sorted(model.named_parameters())]).numpy()
+    model.zero_grad()
 
-    with pytest.raises(UsageError, match="averages gradients"):
-        trainer.train()
+    with rounds_in_background(node, flatten_weights(model), rounds=2, outer_step=ignore_update) as updates:
+        train(model, run, tmp_path, max_steps=10, learning_rate=0.01, weight_decay=0.1, max_grad_norm=0)
+
+    np.testing.assert_allclose(updates, [gradient_N] * 2, atol=1e-6, err_msg="no step has moved the weights")
+    declared = [{(group.lr, group.weight_decay) for group in sent.optimizer.groups} for sent in node.update_messages]
+    assert declared == [{(0.009, 0.1), (0.009, 0.0)}, {(0.007, 0.1), (0.007, 0.0)}]
 
 
 def test_an_accelerate_loop_takes_part_in_rounds(model, node: FakeNode, run: Swarm) -> None:

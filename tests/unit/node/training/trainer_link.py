@@ -46,7 +46,9 @@ class TrainerLink:
 
 
 @asynccontextmanager
-async def open_trainer_link(privacy: PrivacySettings | None = None) -> AsyncIterator[TrainerLink]:
+async def open_trainer_link(
+    privacy: PrivacySettings | None = None, *, declares_optimizer: bool = False
+) -> AsyncIterator[TrainerLink]:
     """Yield a link on which the node is listening, and the trainer has received the charter."""
     node_socket, trainer_socket = socket.socketpair()
     shared = SharedVectors.lay_out(make_shared_fd(), Fragments(Grid(HEAD.base_N.size, chunk_elements=64)))
@@ -58,6 +60,7 @@ async def open_trainer_link(privacy: PrivacySettings | None = None) -> AsyncIter
         schema_digest="ab",
         on_message=reports.put_nowait,
         private=privacy,
+        declares_optimizer=declares_optimizer,
     )
     listening = asyncio.create_task(node.listen())
     trainer = TrainerEnd(trainer_socket)

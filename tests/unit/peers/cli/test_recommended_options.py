@@ -43,6 +43,7 @@ NEVER_PRINTED: dict[str, tuple[str, ...]] = {
     "peers.data.evaluation._require_scorable": _WITHOUT_EXAMS,
     "peers.models.lora.joining._require_joinable": _BUILDING,  # they join only two forms of the run's adapter
     "peers.founding.charter._refuse_contradictions": ("found", "bench home"),  # they offer none of those choices
+    "peers.founding.gradients.draft_options": ("start",),  # it has one mode
     # It plans three or more members with the usual faults and no corpus, and prints no summary.
     "peers.founding.members.with_members": ("bench home",),
     "peers.founding.faults.with_faults": ("bench home",),
