@@ -118,3 +118,10 @@ lab: ## lists the long experiments of tests/lab/labs.toml and their stale result
 	$(BIN)/python -m venv --clear --without-pip $(@D)
 	$(BIN)/uv pip install --quiet --python $(@D) --requirement $<
 	@touch $@
+
+# torchft is only a competitor too. It finds PyTorch and Tapestry in .venv, behind its own packages.
+.cache/torchft/.ready: tests/lab/shakespeare/requirements.txt | $(READY)
+	$(BIN)/python -m venv --clear --without-pip $(@D)
+	echo torch | $(BIN)/uv pip install --quiet --python $(@D) --requirement $< --excludes -
+	echo "import site; site.addsitedir('$$(echo "$(CURDIR)"/$(VENV)/lib/*/site-packages)')" > $$(echo $(@D)/lib/*/site-packages)/tapestry.pth
+	@touch $@

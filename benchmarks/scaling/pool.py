@@ -110,7 +110,7 @@ class Pool:
         return await self._requests[job]
 
     async def _load_or_train(self, job: Job) -> Trained:
-        path = None if self._folder is None else self._folder / f"{_key(job)}.json"
+        path = None if self._folder is None else self._folder / f"{cache_key(job)}.json"
         if path is not None:
             with suppress(OSError, msgspec.DecodeError):
                 cached = msgspec.json.decode(path.read_bytes(), type=Trained)
@@ -154,7 +154,7 @@ def _train(job: Job) -> Trained:
     return Trained(scores, after.user + after.system - before.user - before.system)
 
 
-def _key(job: Job) -> str:
+def cache_key(job: Job) -> str:
     """Return a job's key in the cache."""
     versions = [metadata.version(name) for name in ("torch", "transformers", "numpy")]
     code = [_digest(name) for name in job.sources]

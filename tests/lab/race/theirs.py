@@ -64,7 +64,7 @@ class Theirs:
         self._model = model
         recipe = replace(self._charter.training.recipe, muon_momentum=setting.muon_momentum)
         self._training = replace(self._charter.training, recipe=recipe)
-        self._groups = _Groups()
+        self._groups = Groups()
         logging.getLogger("hivemind.optim").addHandler(self._groups)
         others = [participant.first("")] if participant.rank else []
         listen = [f"/ip4/{participant.address}/tcp/0"]
@@ -85,7 +85,7 @@ class Theirs:
             averager_opts={"target_group_size": PEERS, "request_timeout": setting.matchmaking_s / 2},
             tracker_opts=_REFRESH,
             verbose=True,
-            **_options(setting),
+            **averaging_options(setting),
         )
         if setting.patched:
             # The limit of that wait. The averager's process has its own copy, which still limits the all-reduce.
@@ -114,7 +114,7 @@ class Theirs:
         return {"exchanges": len(sizes), "with_all_peers": sizes.count(PEERS), "epochs": self._optimizer.local_epoch}
 
 
-def _options(setting: Setting) -> dict[str, Any]:
+def averaging_options(setting: Setting) -> dict[str, Any]:
     codec = half = compression.Float16Compression()
     if setting.codec != "float16":
         of_8_bits = {"uniform8": compression.Uniform8BitQuantization, "blockwise8": compression.BlockwiseQuantization}
@@ -138,7 +138,7 @@ def _options(setting: Setting) -> dict[str, Any]:
     }
 
 
-class _Groups(logging.Handler):
+class Groups(logging.Handler):
     """Reads the sizes of the groups from hivemind's log."""
 
     def __init__(self) -> None:

@@ -15,7 +15,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 # `on_cpu` lies beside torchtitan's job, and `cluster` is that job's name for peers/cluster.
-OTHER_ENVIRONMENTS = re.compile("flwr|triton|wandb|torchtitan|on_cpu|cluster")
+OTHER_ENVIRONMENTS = re.compile("flwr|torchft|triton|wandb|torchtitan|on_cpu|cluster")
 WINDOWS_NAMES = re.compile(r"win32\w+|pywintypes|winerror|winreg|msvcrt|windll|WinDLL")
 
 
