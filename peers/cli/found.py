@@ -63,7 +63,10 @@ def found(
     ] = None,
     replay: Annotated[
         Path | None,
-        typer.Option(metavar="DIR[=SHARE]", help="A corpus of general text, against forgetting; its share is 25%."),
+        typer.Option(
+            metavar="DIR[=SHARE]",
+            help="General text against forgetting, mixed even into private text, at 25%.",
+        ),
     ] = None,
     open_: Annotated[
         bool, typer.Option("--open", help="Anyone with the invite may join and vote. Else you admit each machine.")
@@ -209,13 +212,13 @@ def found(
         raise UsageError("invited members make their own keys and admit nobody else: leave out --open and --identity")
     if (rounds or epsilon) and (tokens or round_seconds):
         raise UsageError("--rounds and --epsilon plan rounds of equal steps: leave out --tokens and --round-seconds")
-    if replay is not None and not corpus:
-        raise UsageError("--replay is mixed into the run's new text: give that with --corpus")
     if outer in ("nesterov", "adamw"):
         raise UsageError("--outer takes a plug-in here: leave it out, or use `tapestry charter new`")
     if outer_lr is not None and not outer:
         raise UsageError("--outer-lr is the rate of a plug-in: name one with --outer")
     is_own_model = new_run.is_own_model(adopt)
+    if replay is not None and is_own_model:
+        raise UsageError("--replay is for the built-in trainer: mix general text into your own loop's data instead")
     if monthly_gb and round_seconds:
         raise UsageError("--monthly-gb chooses the length of a round: leave it or --round-seconds out")
     if monthly_gb and (invited or is_own_model):

@@ -336,6 +336,8 @@ def _draft_corpora(options: RunOptions) -> tuple[manifest.Corpus, ...]:
     for folder in options.corpus:
         with show_reading(folder) as progress:
             corpora.append(describe_for_charter(folder, tuple(options.data_licence or ()), progress))
+    if options.replays:
+        corpora[-1] = replace(corpora[-1], replay=True)
     return with_shares(corpora, options.shares) if options.shares else tuple(corpora)
 
 

@@ -56,7 +56,8 @@ def with_shares(corpora: Sequence[Corpus], shares: Sequence[float | None]) -> tu
     unassigned_tokens = sum(corpus.tokens for corpus, share in pairs if share is None)
 
     is_invalid = rest <= 0 if unassigned_tokens else abs(rest) > _SUM_TOLERANCE
-    if pairs and is_invalid:
+    # Beside a lone replay corpus, the rest is the peers' own text.
+    if is_invalid and not all(corpus.replay for corpus in corpora):
         raise UsageError(
             f"the shares of the corpora add up to {1 - rest:.0%}: make them 100%, or less beside a --corpus without one"
         )

@@ -115,7 +115,7 @@ def continued_tokens(charter: Charter, options: RunOptions) -> int:
 
     A plan for private text of unknown size only says what the peers could compute, which is no reason to risk more.
     """
-    has_new_text = len(charter.data.corpora) > (1 if options.replays else 0)
+    has_new_text = bool(charter.data.main_corpora)
     is_known = bool(options.tokens) or (has_new_text and not options.rounds)
     return charter.lr_decay.tokens if is_known else 0
 
@@ -255,8 +255,7 @@ def _planned_tokens(charter: Charter, options: RunOptions) -> int:
     """Return as many tokens as the text is good for, but no more than the swarm can train on before the run expires."""
     model = charter.model
     tokens = possible_tokens(charter, options)
-    # With `--replay`, the last corpus is general text against forgetting, which does not decide the run's length.
-    corpora = charter.data.corpora[:-1] if options.replays else charter.data.corpora
+    corpora = charter.data.main_corpora  # Replay does not decide the run's length.
 
     if corpora:
         # A corpus's `share` is its fraction of the training mixture. Stop when the main one has been read often enough.

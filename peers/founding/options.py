@@ -69,7 +69,7 @@ class RunOptions:
     shares: Sequence[float | None] = ()
     """Each corpus's share of the mixture, or None to follow the sizes. If empty, all shards are dealt as one set."""
     replays: bool = False
-    """Whether the last corpus is general text, which does not decide the length of the run."""
+    """Whether the last corpus is the replay corpus, which is general text against forgetting."""
     peers: int | None = None
     """How many machines are expected to train at once."""
     invites_members: bool = False

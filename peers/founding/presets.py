@@ -82,7 +82,7 @@ def with_home_link_settings(draft: Charter, options: RunOptions) -> Charter:
     training = Training(waits=False, recipe=settings, bos=draft.training.bos, router_loss=draft.training.router_loss)
 
     preset_outer = PRETRAINED_OUTER if is_pretrained else FROM_SCRATCH_OUTER
-    is_public = draft.admits_volunteers and bool(draft.data.corpora)
+    is_public = draft.admits_volunteers and bool(draft.data.main_corpora)
     charter = replace(
         with_hyperparameters(replace(draft, training=training), options),
         outer=draft.outer if options.has_outer_plugin else preset_outer,

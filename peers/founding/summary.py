@@ -114,7 +114,7 @@ def hyperparameters_json(charter: Charter) -> dict[str, Any]:
         "codec": charter.reduce.codec_name,
         "days": _valid_days(charter),
         "corpora": [
-            {"name": corpus.name, "share": corpus.share, "epochs": times}
+            {"name": corpus.name, "share": corpus.share, "epochs": times, "replay": corpus.replay}
             for corpus, times in _corpora_with_epochs(charter)
         ],
     }
@@ -153,7 +153,8 @@ def format_hyperparameters(charter: Charter, options: RunOptions) -> list[str]:
         ),
     ]
     for corpus, times in _corpora_with_epochs(charter):
-        rows.append(("corpus", f"{corpus.name}: share {100 * corpus.share:.3g}%, {times:,.1f} epochs", "DIR=SHARE"))
+        kind = "replay" if corpus.replay else "corpus"
+        rows.append((kind, f"{corpus.name}: share {100 * corpus.share:.3g}%, {times:,.1f} epochs", "DIR=SHARE"))
 
     if model.origin:
         verb = "adapt" if model.is_adapter else "continue"
@@ -239,8 +240,9 @@ def format_plan(charter: Charter, options: RunOptions) -> list[str]:
 
     for corpus, times in _corpora_with_epochs(charter):
         lines.append(f"  by then, corpus {corpus.name} is read {times:,.2f} times")
-    if not charter.data.corpora:
-        peer_tokens = charter.lr_decay.tokens // (peers or throughput.REFERENCE_PEERS)
+    if not charter.data.main_corpora:
+        own_share = 1 - sum(corpus.share for corpus in charter.data.corpora)
+        peer_tokens = int(own_share * charter.lr_decay.tokens) // (peers or throughput.REFERENCE_PEERS)
         lines.append(f"  by then, each peer reads {peer_tokens:,} tokens, and repeats its own text if that is shorter")
     return lines + [f"  {advice}" for advice in _cpu_advice(charter, options)]
 
@@ -379,13 +381,16 @@ def _learning_warnings(charter: Charter, options: RunOptions) -> list[str]:
         if len(charter.data.corpora) < 2:
             warnings.append(
                 "without general text the model will forget what it knows: pack text like that of its pre-training, "
-                "and give it with --replay DIR beside --corpus"
+                "and give it with --replay DIR"
             )
         else:
             warnings.append(
                 "one corpus should be like the model's pre-training text, or it loses what it knows: name that one "
                 "with --replay"
             )
+    is_forgetful = options.replays or (model.checkpoint_digest and not model.is_adapter)
+    if is_forgetful and throughput.is_for_clusters(model, options):
+        warnings.append("--replay reaches only built-in trainers, so a cluster's job must mix in general text itself")
 
     for corpus, times in _corpora_with_epochs(charter):
         if round(times, 1) > MAX_EPOCHS:

@@ -174,7 +174,7 @@ class PeerInRun(PeerRole):
         if not self.setup.has_trainer:
             return result_bytes + state_bytes / default_interval_rounds(self.run)
 
-        has_own_text = not charter.data.corpora if self.has_own_text is None else self.has_own_text
+        has_own_text = not charter.data.main_corpora if self.has_own_text is None else self.has_own_text
         may_defer = not has_own_text and not self.is_archive and needs.placement.state == "memory"
         if may_defer and write_budget.allows_deferring(charter) and not self._votes:
             budget_rounds = write_budget.deferred_checkpoint_rounds(charter, state_bytes)

@@ -152,12 +152,13 @@ def _data_section(charter: Charter) -> list[str]:
     lines = ["## Data", ""]
     for corpus in charter.data.corpora:
         licences = ", ".join(map(as_code, corpus.licences)) or "no stated licence"
+        kind = "Replay corpus" if corpus.replay else "Corpus"
         lines.append(
-            f"- Corpus {as_code(corpus.name)}: {corpus.tokens:,} tokens under {licences}, "
+            f"- {kind} {as_code(corpus.name)}: {corpus.tokens:,} tokens under {licences}, "
             f"digest {as_code(corpus.digest)}."
         )
 
-    verb = "may also train" if charter.data.corpora else "train"
+    verb = "may also train" if charter.data.main_corpora else "train"
     material = "text" if charter.model.config_json else "data"
     return [*lines, f"- Peers {verb} on {material} of their own, which this card cannot name.", ""]
 

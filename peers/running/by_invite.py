@@ -162,5 +162,5 @@ def _check_options_suit_run(options: PeerOptions, charter: Charter) -> None:
             f"the run {charter.run.name} trains a model of its founder's own: ask for the script, which calls "
             "swarm.join(INVITE) (docs/start/own-loop.md)"
         )
-    if options.takes_corpora and not charter.data.corpora:
+    if options.takes_corpora and not charter.data.main_corpora:
         raise UsageError(f"the run {charter.run.name} brings no text of its own: give --data, a folder with your text")

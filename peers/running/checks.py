@@ -173,8 +173,8 @@ def _check_combinations(options: PeerOptions) -> list[str]:
         has_several_devices = options.devices not in (None, 1)
         built_in_only = [name for name in TRAINER_OPTIONS if not (name == "threads" and has_several_devices)]
         warnings += [f"{flag} has no effect with --trainer" for flag in _changed_flags(options, built_in_only)]
-    if options.data is not None and options.data_disk != PeerOptions.data_disk:
-        warnings.append("--data-disk has no effect with --data: it limits the run's own text")
+    if options.data is not None and not options.takes_replay and options.data_disk != PeerOptions.data_disk:
+        warnings.append("--data-disk has no effect here: only the built-in trainer reads the run's text")
 
     # Earlier releases accepted these combinations without an invite, so such command lines must still start.
     if warnings and options.invited:

@@ -65,6 +65,7 @@ def node_config(options: PeerOptions, lock_fd: int) -> NodeConfig:
         upload_bps=options.upload_bps,
         monthly_bytes=monthly_bytes(options.monthly_gb),
         corpora_bytes=round(options.data_disk * 1e9) if options.takes_corpora else 0,
+        replay_bytes=round(options.data_disk * 1e9) if options.takes_replay else 0,
     )
 
 

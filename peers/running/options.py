@@ -186,6 +186,11 @@ class PeerOptions(TrainerOptions, _FirstOptions):
         return not (self.data or self.no_trainer or self.cluster)
 
     @property
+    def takes_replay(self) -> bool:
+        """Whether the built-in trainer reads the peer's own text, into which it mixes the run's replay corpus."""
+        return self.data is not None and not (self.trainer or self.no_trainer or self.cluster)
+
+    @property
     def is_shared(self) -> bool:
         """Whether the machine's owner also uses it, so that the peer has to give way. Volunteers are assumed to."""
         if self.machine != "auto":

@@ -55,6 +55,8 @@ def summarise_run(
     text_bytes = 0
     if options.takes_corpora:
         text_bytes = min(sum(corpus.bytes for corpus in charter.data.corpora), options.data_disk * 1e9)
+    elif options.takes_replay and charter.data.replay is not None:
+        text_bytes = min(charter.data.replay.bytes, options.data_disk * 1e9)
     # The base from before the peer's own data is no need, because it is given up if the disk is tight.
     kept_base_bytes = Run(charter).state_bytes if _keeps_bases(options) else 0
     disk_bytes = needs.disk_bytes + text_bytes + kept_base_bytes

@@ -53,6 +53,11 @@ class TrainerLaunch:
         return self.data is None and self.cluster is None
 
     @property
+    def _may_read_corpora(self) -> bool:
+        """Whether the trainer is the built-in one, which reads a run's replay corpus even beside its own text."""
+        return not self.command and self.cluster is None
+
+    @property
     def is_built_in_on_gpu(self) -> bool:
         """Whether our own trainer runs on an accelerator. A user's script or job may pause its steps at will."""
         return self.options.on_accelerator and not self.command and self.cluster is None
@@ -63,10 +68,12 @@ class TrainerLaunch:
         return tuple(filter(None, (self.data, self.packed, self.cluster)))
 
     def readable(self, state: Path) -> tuple[Path, ...]:
-        """Return the paths that the trainer may read: its data or the run's corpora, and the model's files."""
+        """Return the paths that the trainer may read: its data, the run's corpora, and the model's files."""
         paths: list[Path] = []
-        if not self.cluster:
-            paths.append(self.data or state / CORPORA_NAME)
+        if self.data and not self.cluster:
+            paths.append(self.data)
+        if self._may_read_corpora:
+            paths.append(state / CORPORA_NAME)
         paths += [state / MODEL_FILES, state / FROZEN]
         if self.adopted is not None:
             paths.append(self.adopted)
@@ -81,7 +88,7 @@ class TrainerLaunch:
             The *scratch* folder, in which the sandboxed trainer writes its files.
         """
         names = [MODEL_FILES, FROZEN]
-        if self.takes_corpora:
+        if self._may_read_corpora:
             names.append(CORPORA_NAME)
         try:
             scratch = Scratch(state)

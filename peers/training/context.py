@@ -7,6 +7,7 @@ from typing import Any, TypeVar
 
 from peers.data.handover import TrainerData
 from peers.data.shards.mixture import Mixture
+from peers.data.shards.replay import ReplayText
 from peers.machine.accelerator import Device
 from peers.machine.trainer_memory import TrainerSetup
 from peers.models.packing import PackedText
@@ -39,6 +40,8 @@ class TrainerContext:
     """The peer's text, if it is already packed with the run's tokenizer."""
     provided: Mixture | None
     """The run's own text, as shards that arrive while the trainer works. Their tokenizer is in `packed`."""
+    replay: ReplayText | None
+    """The run's replay corpus, for a peer with its own text. `provided` has it as one of its corpora instead."""
     reading: Reading
     """How text is turned into this model's tokens."""
     model: Any

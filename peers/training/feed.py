@@ -105,7 +105,7 @@ class Feed:
     def _draw(self) -> None:
         try:
             for batch_BL in self._batches:
-                if not self._put(self._pin(torch.from_numpy(batch_BL))):
+                if not self._put(self.pin(torch.from_numpy(batch_BL))):
                     return
         except BaseException as error:  # noqa: BLE001 - the step raises it
             self._put(error)
@@ -118,7 +118,7 @@ class Feed:
                 return True
         return False
 
-    def _pin(self, batch_BL: Tensor) -> Tensor:
+    def pin(self, batch_BL: Tensor) -> Tensor:
         """Return the batch in pinned memory, which the device reads by itself, or unchanged if the system has none."""
         if self._may_pin:
             try:

@@ -25,6 +25,7 @@ from peers.machine.accelerator import Device, combine_devices, devices_for
 from peers.machine.device import NoMemoryError, probe
 from peers.training.feed import Feed
 from peers.training.provided_feed import ProvidedFeed
+from peers.training.replay_feed import ReplayFeed
 from swarm.charter.manifest import Training
 from swarm.diloco.ranks import ALONE, Ranks, create_ranks, report_waiting
 
@@ -145,7 +146,7 @@ _NO_TOKEN = -(2**63)
 class RankedFeed:
     """A source of tokens for several ranks: the first rank draws each batch, and every rank takes its own rows."""
 
-    def __init__(self, feed: Feed | ProvidedFeed | None, ranks: Ranks, training: Training) -> None:
+    def __init__(self, feed: Feed | ProvidedFeed | ReplayFeed | None, ranks: Ranks, training: Training) -> None:
         self._feed = feed
         self._ranks = ranks
         self._length = training.sequence_length + 1

@@ -12,6 +12,9 @@ for every step. The duration of a step does depend on the drawn examples, and is
 The charter's optimizer sees only noisy gradients, so AdamW and Muon have the same guarantee. Its state is not kept for
 a restart. Whole gradients are not clipped, since most of their norm is noise.
 
+The run's replay corpus is open, so it is neither sampled with the examples nor charged. Its gradient is mixed into the
+noisy one afterwards, which leaves the sample rate, the noise and the account exactly as they are without it.
+
 A made-up example of full length shows whether a pass fits into memory, so that no real one decides that. If other
 programs take memory later, the step is repeated on the same examples with activation checkpointing, and nothing about
 that is reported.
@@ -19,6 +22,7 @@ that is reported.
 
 from bisect import bisect_left
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 import msgspec
@@ -26,12 +30,14 @@ import numpy as np
 import torch
 
 from peers.data.handover import ReadProgress, leave_remarks
+from peers.data.masks import begins_document
 from peers.data.shards.encoding import TokenizerEncoding
+from peers.data.shards.replay import ReplayText
 from peers.machine.accelerator import Device, cpu
 from peers.machine.device import MemoryShortage, NoMemoryError, keep_within_free
 from peers.models.loss import single_sequence_loss
 from peers.privacy.account import ACCOUNT, Account, Charge, accountant_name, epsilon_of, require_opacus
-from peers.privacy.examples import ExampleReader, Examples, PoissonSampler, sample_rate
+from peers.privacy.examples import ExampleReader, Examples, PoissonSampler, Tokens, sample_rate
 from peers.privacy.gradients import PerSample, noisy_mean
 from peers.privacy.keystream import Keystream
 from peers.training.accumulation import enable_activation_checkpointing, return_freed_between_layers
@@ -46,7 +52,7 @@ from peers.training.updater import Updater
 from swarm.charter.manifest import Training
 from swarm.diloco.optimizer import SwarmOptimizer
 from swarm.diloco.ranks import ALONE
-from swarm.errors import DataError, PolicyError
+from swarm.errors import DataError, PolicyError, StateError
 from swarm.node.training.messages import Busy
 from swarm.sovereignty.policy import DpRules
 from swarm.sovereignty.privacy import MAX_STEPS, Budget, Receipt, Spent, budget_of
@@ -87,11 +93,14 @@ class PrivateSteps:
         device: Device | None = None,
         *,
         in_bf16: bool = False,
+        replay: ReplayText | None = None,
+        bos: int | None = None,
     ) -> None:
         """Check that the budget suits the examples, and prepare the sampler.
 
         Args:
             in_bf16: Whether passes use bf16. They never use fp16, whose loss scale would depend on the examples.
+            bos: The token with which the model's sequences begin, for those of the replay corpus.
 
         Raises:
             DataError: There is nothing to train on.
@@ -110,6 +119,8 @@ class PrivateSteps:
         self._training = training
         self._budget = budget
         self._account = account
+        self._replay = replay
+        self._bos = bos
         self._accountant = accountant_name()
         self._stream = Keystream()
         self._rate = sample_rate(len(examples), training.batch_size)
@@ -182,6 +193,7 @@ class PrivateSteps:
         if not self._fits:
             self.rehearse()
 
+        replayed, replay_share = self._draw_replay()
         # The charge is on disk before any example is drawn, so a crash cannot leave a step uncounted.
         self._account.charge(self._budget.noise_multiplier, self._rate)
         batch = self._sampler.draw()
@@ -195,9 +207,24 @@ class PrivateSteps:
                 expected_batch=self._training.batch_size,
                 stream=self._stream,
             )
+            gradient_N *= np.float32(1 - replay_share)
+            if replayed:
+                # Clipping protects nothing here. It gives a sequence of replay the weight of a private example.
+                replay_sum_N = self._per_sample.clipped_sum(replayed, self._budget.max_grad_norm)
+                gradient_N += replay_sum_N / np.float32(self._training.batch_size)
             self._per_sample.set_gradient(gradient_N)
 
         self._fit(compute)
+
+    def _draw_replay(self) -> tuple[list[Tokens], float]:
+        """Return a step's sequences of the replay corpus, and that corpus's share."""
+        if self._replay is None:
+            return [], 0.0
+        sequences = self._replay.draw(self._training.batch_size)
+        for sequence_T in sequences:
+            if self._bos is not None and not begins_document(sequence_T[:1]).any():  # as in `after_bos`
+                sequence_T[0] = self._bos
+        return sequences, self._replay.share
 
     def _fit(self, work: Callable[[], object]) -> None:
         """Run `work`, and repeat it with activation checkpointing if memory runs out. Raises NoMemoryError."""
@@ -279,7 +306,11 @@ def train_on_examples(context: TrainerContext, rules: DpRules) -> Readable:
 
     budget = budget_of(rules, context.charter.privacy.delta)
     account = Account(context.scratch / ACCOUNT)
-    steps = PrivateSteps(model, examples, training, budget, account, device, in_bf16=precision == "bf16")
+    in_bf16 = precision == "bf16"
+    replay = context.replay
+    steps = PrivateSteps(
+        model, examples, training, budget, account, device, in_bf16=in_bf16, replay=replay, bos=context.reading.bos
+    )
     plan = (
         f"differential privacy: a step draws about {steps.mean_batch_size:,.0f} of {len(examples):,} "
         f"{rules.unit}s, and epsilon {rules.epsilon:g} allows {steps.steps_left:,} more steps"
@@ -295,7 +326,14 @@ def train_on_examples(context: TrainerContext, rules: DpRules) -> Readable:
     lost_steps = 0 if optimizer.restore is None else steps.charge_lost(optimizer.restore.privacy)
     if lost_steps:
         context.warn(f"after the restore, {lost_steps:,} lost steps are charged to the privacy budget again")
-    evaluation_data.add_to(optimizer, _scoring_passes(context, in_bf16=precision == "bf16"))
+    evaluation_data.add_to(optimizer, _scoring_passes(context, in_bf16=in_bf16))
+
+    def keep_replay_position() -> None:
+        if replay is not None:
+            with suppress(StateError):  # Fresh noise makes every update differ, even if some text is repeated.
+                replay.keep()
+
+    optimizer.before_update = keep_replay_position
     waiter = MemoryWaiter(device, context.ranks, context.warn_of_wait)
     train_privately(optimizer, steps, updater, waiter, context.charter.training)
     return optimizer.stored_base_N

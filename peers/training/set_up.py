@@ -20,6 +20,7 @@ from peers.data.gather import DataFile, read_beginnings
 from peers.data.handover import leave_remarks
 from peers.data.shards.chat_files import has_conversations
 from peers.data.shards.mixture import Mixture
+from peers.data.shards.replay import ReplayText
 from peers.documents.remarks import Remarks
 from peers.machine import memory_plan, spare_memory
 from peers.machine.accelerator import Device, DeviceChoice
@@ -45,6 +46,7 @@ from swarm.charter import files
 from swarm.charter.manifest import Charter
 from swarm.diloco.ranks import Ranks
 from swarm.errors import DeviceError
+from swarm.node.training.link import TrainerEnd
 from swarm.node.training.messages import Warned
 from swarm.node.training.shared_vectors import SharedVectors
 from swarm.platform.processes import inherited_file
@@ -88,10 +90,13 @@ def set_up(config: TrainerConfig, connection: Connection) -> TrainerContext:
     packed = _find_packed_text(data.trained, charter)
     scratch = Path(config.scratch) if config.scratch else Path(gettempdir())
     provided = None
+    replay = None
     if config.provided:
         provided = Mixture(scratch, charter.training, options.seed)
         connection.report_busy("the trainer waits for the run's text: its first shard comes from other peers")
         packed = PackedText(connection.await_path(provided.await_first))
+    else:
+        replay = _open_replay(scratch, charter, options.seed, connection)
 
     files_folder = _find_model_files(config, charter, packed, connection)
     model_files = Path(files_folder) if files_folder else None
@@ -108,6 +113,7 @@ def set_up(config: TrainerConfig, connection: Connection) -> TrainerContext:
         data=data,
         packed=packed,
         provided=provided,
+        replay=replay,
         reading=reading,
         model=built.model,
         model_files=model_files,
@@ -193,6 +199,18 @@ def _build_model(
     connection.report_busy("the trainer builds the model")
     model = model_for(charter.model.config_json, is_sharded=is_sharded, memory_mode=mode_selector.memory_mode)
     return _BuiltModel(model=model, is_sharded=is_sharded, mode_selector=mode_selector)
+
+
+def _open_replay(scratch: Path, charter: Charter, seed: int, connection: Connection) -> ReplayText:
+    """Wait for the replay corpus, if the run has one. Steps without it would make the model forget for good."""
+    replay = ReplayText(scratch, charter.training, seed)
+
+    def wait(node: TrainerEnd) -> Path:
+        replay.await_first(node)
+        return scratch
+
+    connection.await_path(wait)
+    return replay
 
 
 def _find_packed_text(data_files: Sequence[DataFile], charter: Charter) -> PackedText | None:

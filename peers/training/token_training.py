@@ -2,6 +2,7 @@
 
 `train_on_tokens` prepares the *packed* (tokenized) text, the step, the saved optimizer state and the held-out loss. The
 text is either the peer's own, or *provided* by the run, in which case its shards are downloaded from other peers.
+The peer's own text is mixed with the run's *replay* corpus, if there is one.
 
 With several devices, each has its own process (*rank*). Only the first rank reads text, and shares it with the others.
 """
@@ -31,6 +32,7 @@ from peers.training.inner_loop import run_inner_loop
 from peers.training.own_loss import OwnLoss
 from peers.training.parallel import RankedFeed, broadcast_path, rank_and_world_size
 from peers.training.provided_feed import ProvidedFeed
+from peers.training.replay_feed import ReplayFeed
 from peers.training.sequence_scoring import Passes
 from peers.training.spot_checks import SpotChecker
 from peers.training.state.inner_state import InnerState, usable_digests
@@ -72,7 +74,8 @@ def train_on_tokens(context: TrainerContext, packed_folder: Path) -> Readable:
     warn_once = cache(context.warn)
 
     def at_base() -> None:
-        for sentence in sampler.warnings:  # the run's shards are opened one by one, in the feed's thread
+        replay_warnings = [] if context.replay is None else context.replay.warnings
+        for sentence in (*sampler.warnings, *replay_warnings):  # the run's shards are opened one by one
             warn_once(sentence)
         _compile_if_due(context, step)
 
@@ -116,12 +119,19 @@ def _run_first_rank(
     if isinstance(sampler, Mixture):
         feed = ProvidedFeed(sampler, context.device, report_wait)
     else:
-        feed = Feed(sampler.batches(), context.device, sampler.drawn, report_wait)
+        assert context.replay is not None, "the peer has text of its own"
+        feed = ReplayFeed(Feed(sampler.batches(), context.device, sampler.drawn, report_wait), context.replay)
+
+    def keep_positions(sequences: int) -> None:
+        position.keep(sequences)
+        if context.replay is not None:
+            context.replay.keep()
+
     with feed:
         checker = _make_spot_checker(context, step)
 
         def before_update() -> None:
-            save_position(position.keep, feed.taken, context.charter)
+            save_position(keep_positions, feed.taken, context.charter)
             if checker is not None:
                 checker.claim(optimizer.round, feed.taken)
 
@@ -131,7 +141,7 @@ def _run_first_rank(
         between_steps = checker.advance if checker else lambda: None
         run_inner_loop(optimizer, step, tokens, context.end, keeper, at_base, between_steps)
         with suppress(StateError):  # no update has left with the steps since the last save
-            position.keep(feed.taken)
+            keep_positions(feed.taken)
 
 
 def _make_spot_checker(context: TrainerContext, step: InnerStep) -> SpotChecker | None:
@@ -271,6 +281,8 @@ def _keep_recent_steps(context: TrainerContext, optimizer: SwarmOptimizer) -> No
     warn_once = cache(context.warn)
 
     def add(round_number: int, update_F: Readable, steps: int) -> None:
+        if context.replay is not None and context.replay.share:
+            return  # The run shares its replay corpus for the Shared Base, and not for builds.
         try:
             writer.add(round_number, update_F, steps)
         except StateError:

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 from swarm.charter.checks import check_count, check_digest, check_name, check_number, check_unique, fold_name
-from swarm.charter.manifest import Charter
+from swarm.charter.manifest import Charter, SecureSum
 from swarm.errors import CharterError
 
 MAX_LICENCES = 256
@@ -11,6 +11,8 @@ MAX_CORPORA = 64
 MAX_CORPUS_BYTES = 2**50
 MAX_LICENCE_CHARACTERS = 200
 """The limit on the combined length of a corpus's licences, which is the same as for the licence in a policy."""
+MAX_SECURE_REPLAY_SHARE = 0.5
+"""Only private text hides an update in a secure sum, and it must fill half of the planned steps."""
 
 
 def check_licences(key: str, licences: Sequence[str]) -> None:
@@ -48,3 +50,22 @@ def check_corpora(charter: Charter) -> None:
     check_unique("corpus digest", (corpus.digest for corpus in corpora))
     if corpora and not charter.model.tokenizer_digest:
         raise CharterError("data.corpora hold tokens, and model.tokenizer_digest does not say of which tokenizer")
+    _check_replay(charter)
+
+
+def _check_replay(charter: Charter) -> None:
+    """Raise `CharterError` unless at most one corpus is replay, with a share that leaves room for the peers' text."""
+    names = [corpus.name for corpus in charter.data.corpora if corpus.replay]
+    if len(names) > 1:
+        raise CharterError(f"the corpora {', '.join(names)} are all marked as replay: pack them into one")
+
+    corpus = charter.data.replay
+    if corpus is None:
+        return
+    if not 0 < corpus.share < 1:
+        raise CharterError(f"the replay corpus {corpus.name} needs a share above 0 and below 100%, such as 25%")
+    if isinstance(charter.aggregation, SecureSum) and corpus.share > MAX_SECURE_REPLAY_SHARE:
+        raise CharterError(
+            f"the replay corpus {corpus.name} has a share of {corpus.share:.1%}, but open text hides no update in a "
+            f"secure sum: give it at most {MAX_SECURE_REPLAY_SHARE:.0%}"
+        )

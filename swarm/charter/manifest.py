@@ -447,6 +447,8 @@ class Corpus(_Part, frozen=True, kw_only=True):
     """The share of every peer's sequences that comes from this corpus. If all are 0, the shards are pooled."""
     conversations: int = 0
     """The number of documents in the corpus that are conversations."""
+    replay: bool = False
+    """Whether this is general text against forgetting, which peers with data of their own mix in at its share too."""
 
 
 class Data(_Part, frozen=True, kw_only=True):
@@ -454,6 +456,16 @@ class Data(_Part, frozen=True, kw_only=True):
     """The licences under which data may train the Shared Base, spelt as in policies. An empty list allows all."""
     corpora: tuple[Corpus, ...] = ()
     """Peers without data of their own train on these corpora, which must all use the run's tokenizer."""
+
+    @property
+    def replay(self) -> Corpus | None:
+        """The replay corpus, if the run has one."""
+        return next((corpus for corpus in self.corpora if corpus.replay), None)
+
+    @property
+    def main_corpora(self) -> tuple[Corpus, ...]:
+        """The corpora that are not replay. If there are none, every peer needs data of its own."""
+        return tuple(corpus for corpus in self.corpora if not corpus.replay)
 
 
 class Region(_Part, frozen=True, kw_only=True):

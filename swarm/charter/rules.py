@@ -22,7 +22,7 @@ it. Signatures and expiry are checked in `signing.py`. The rules are:
 12. In mode `gradient`, settings for the inner optimizer and its decay require that trainers declare the optimizer.
     They can do so only in that mode, without secure aggregation, and not in a public run.
 13. Corpora have distinct names and digests, have licences, and use the run's tokenizer. Either all or none have a
-    share (mixing weight).
+    share (mixing weight). At most one is replay, with a share below 100 %, or up to 50 % under secure sums.
 14. Each fragment (the part of the model that one round averages) has at least sixteen chunks and one inner step.
     Fragments require the mode `diloco`, and so do trainers that keep stepping during a round (`waits = false`).
 15. A round is due after either `round_seconds` or `target_tokens`, never both. The quorum `committee` allows at most

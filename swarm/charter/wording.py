@@ -200,6 +200,8 @@ def _describe_corpora(old: Sequence[Corpus], new: Sequence[Corpus]) -> list[str]
     for corpus in new:
         before = old_by_digest.get(corpus.digest)
         share = f"{corpus.share:.1%} of the training" if corpus.share else "a share by its size"
+        if corpus.replay:
+            share += ", as replay, also on peers with text of their own"
         details = f"{corpus.tokens:,} tokens under {' and '.join(corpus.licences)}"
         if before is None:
             lines.append(f"the shared text {corpus.name} is added, with {details}, and gets {share}")

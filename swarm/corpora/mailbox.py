@@ -133,9 +133,14 @@ def write_mixture(scratch: Path, corpora: Sequence[Corpus]) -> None:
         write_offer(folder, ShardOffer())
 
 
+def read_shares(scratch: Path) -> dict[str, float]:
+    """Return the share of each corpus that has one, by its digest."""
+    return _read(scratch / _MIXTURE_FILE, _Mixture()).shares
+
+
 def read_mixture(scratch: Path) -> dict[Path, float]:
     """Return the folders in which the node offers shards, each with its share."""
-    shares = _read(scratch / _MIXTURE_FILE, _Mixture()).shares
+    shares = read_shares(scratch)
     if not shares:
         return {scratch: 1.0}
     return {folder_of(scratch, digest): share for digest, share in shares.items()}

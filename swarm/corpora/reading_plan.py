@@ -68,6 +68,8 @@ class ReadingPlan:
         """Rebuild the queue if the open corpora, or their share in the run's mixture of corpora, have changed."""
         opened = [corpus for corpus in corpora if corpus.digest in self._cache.folders]
         total_share = sum(corpus.share for corpus in corpora)
+        if any(corpus.replay for corpus in opened):
+            total_share = 1.0  # The rest may be the peer's own text, and all peers must deal the replay corpus alike.
         mixing_weight = sum(corpus.share for corpus in opened) / total_share if total_share else 1.0
         if (opened, mixing_weight) == self._queue_inputs:
             return

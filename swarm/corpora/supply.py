@@ -66,8 +66,8 @@ class ShardSupply:
 
     run_id: str
     caller: Caller
-    server: CorpusServer
-    """Serves this peer's shards to other peers."""
+    server: CorpusServer | None
+    """Serves this peer's shards to other peers, or None if it passes none on."""
     node: NodeView
     folder: Path
     """The folder that holds all corpora."""
@@ -205,7 +205,8 @@ class ShardSupply:
         if folder is None or not await self._fetch_files(folder, folder.common, self.node.sources()):
             return False
         self._cache.folders[corpus.digest] = folder
-        self.server.offer(folder)
+        if self.server is not None:
+            self.server.offer(folder)
         return True
 
     async def _obtain_held_out(self, progress: TrainerProgress, largest_shard_bytes: int) -> Turn | None:

@@ -6,7 +6,8 @@ corpora need a data policy, which is derived here from the charter.
 
 A new corpus is supplied once a record has added it. A removed one is stopped as soon as its amendment is in force.
 
-`make_tasks` also starts the download of the model's own files (`model_downloads.py`), which every peer needs.
+`make_tasks` also starts the download of the model's own files (`model_downloads.py`), which every peer needs,
+and the supply of the replay corpus to a trainer with data of its own (`replay.py`).
 """
 
 import asyncio
@@ -29,6 +30,7 @@ from swarm.node.engine import Engine
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.lifecycle.paths import CORPORA_NAME
 from swarm.node.model_downloads import Downloads
+from swarm.node.replay import keep_replaying
 from swarm.node.spot_checks.trainer_side import SpotCheckFiles
 from swarm.sandbox.start import SCRATCH_NAME
 from swarm.sovereignty.artefacts import DataUsed
@@ -54,7 +56,7 @@ def with_corpus_policy(config: NodeConfig, charter: Charter) -> NodeConfig:
     if not config.corpora_bytes:
         return config
     corpora = charter.data.corpora
-    if not corpora:
+    if not charter.data.main_corpora:
         raise UnlabelledDataError(
             f"{charter.run.name} provides no text of its own: give --data, a folder of text with a {POLICY_NAME}"
         )
@@ -109,7 +111,9 @@ def make_tasks(
     downloads = Downloads(config, engine, seeds, sink)
     if not config.corpora_bytes:
         engine.checked_trainer = None
-        return [downloads.run()]
+        if not config.has_trainer:
+            return [downloads.run()]
+        return [downloads.run(), keep_replaying(config, downloads, relabel)]
 
     scratch = Path(config.state) / SCRATCH_NAME
     engine.checked_trainer = SpotCheckFiles(scratch)

@@ -3,7 +3,8 @@
 A peer saves an artefact for each data set that it trains on (see `sessions.py`). Each tier adds these fields:
 
     public       id, type, label (`visibility`), permitted uses, and whether its quality was assessed
-    consortium   owner, licences (`rights`), residency, protections (`privacy`), language, and ancestors (`lineage`)
+    consortium   owner, licences (`rights`), residency, protections (`privacy`), language, ancestors (`lineage`),
+                 and the share of the run's replay corpus
     private      name (`source`), size (`provenance`), the digest of its content (`version`), and the salt
 
 The id is a salted commitment to the name and the digest. It can therefore refer to an artefact, also as an ancestor of
@@ -39,6 +40,8 @@ class DataUsed(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """The BLAKE3 of its files' names and contents, in hex. It is empty if a script or a cluster's job reads them."""
     files: int = 0
     bytes: int = 0
+    replay_share: float = 0.0
+    """Its share of the sequences if this is the run's replay corpus beside the peer's own data, and otherwise 0."""
 
     @property
     def votes(self) -> bool:
@@ -85,6 +88,8 @@ class Artefact(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     language: str = ""
     lineage: tuple[str, ...] = ()
     """The ids of the artefacts that it was made from."""
+    replay_share: float = 0.0
+    """Its share of the sequences if this is the run's replay corpus, which is not the member's to withdraw."""
 
     source: str
     """The owner's name for the data set."""
@@ -94,7 +99,7 @@ class Artefact(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     salt: bytes
 
 
-_CONSORTIUM_FIELDS = ("owner", "rights", "residency", "privacy", "language", "lineage")
+_CONSORTIUM_FIELDS = ("owner", "rights", "residency", "privacy", "language", "lineage", "replay_share")
 _PRIVATE_FIELDS = ("source", "provenance", "version", "salt")
 _HIDDEN_FIELDS = {
     Tier.PUBLIC: (*_CONSORTIUM_FIELDS, *_PRIVATE_FIELDS),
@@ -119,7 +124,9 @@ def make_artefact(data: DataUsed, restrictions: Restrictions, *, owner: str, sal
     if restrictions.residency is not None:
         residency = tuple(sorted(restrictions.residency))
 
-    if data.digest:
+    if data.replay_share:
+        provenance = f"the run's replay corpus, in {100 * data.replay_share:.3g}% of the sequences"
+    elif data.digest:
         provenance = f"{data.files} files, {data.bytes} bytes, on the owner's machine"
     else:
         provenance = "named by the owner's policy; this peer has not read it"
@@ -134,6 +141,7 @@ def make_artefact(data: DataUsed, restrictions: Restrictions, *, owner: str, sal
         residency=residency,
         privacy=tuple(sorted(restrictions.privacy)),
         language=data.language,
+        replay_share=data.replay_share,
         source=data.name,
         provenance=provenance,
         version=data.digest,

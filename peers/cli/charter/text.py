@@ -377,7 +377,8 @@ def _describe_privacy(charter: Charter) -> str:
 def _describe_corpus(corpus: Corpus) -> str:
     licences = ", ".join(corpus.licences)
     share = f"share {100 * corpus.share:.3g}%, " if corpus.share else ""
-    return f"{share}{corpus.tokens:,} tokens, {corpus.bytes / 1e6:,.1f} MB, {licences}; peers get it from each other"
+    use = "replay, which peers mix into their own text too" if corpus.replay else "peers get it from each other"
+    return f"{share}{corpus.tokens:,} tokens, {corpus.bytes / 1e6:,.1f} MB, {licences}; {use}"
 
 
 def _format_jurisdictions(codes: Sequence[str]) -> str:

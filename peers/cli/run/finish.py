@@ -116,8 +116,8 @@ async def _schedule_end(visit: Visit, steering: "Steering", rounds: int) -> Outc
         final_rounds += position.round - position.rules.finish_from + 1
 
     # If the run provides its peers' text, one more round without updates measures the final model's held-out loss.
-    curve = steering.curve() if charter.data.corpora else None
-    is_scored = bool(charter.data.corpora and scoring_rounds(charter))
+    curve = steering.curve() if charter.data.main_corpora else None
+    is_scored = bool(charter.data.main_corpora and scoring_rounds(charter))
     scoring_wait_s = 0
     if is_scored:
         final_rounds += 1

@@ -15,7 +15,7 @@ from peers.cli.run.access import InviteArgument, KeyOption, find_access
 from peers.cli.run.enacting import describe_documents, enact, open_steering
 from peers.cli.run.visit import Outcome, Visit, check_member, visit_run
 from peers.founding.claims import with_member_cap
-from peers.founding.corpora import parse_corpus_option
+from peers.founding.corpora import REPLAY_SHARE, parse_corpus_option
 from peers.founding.faults import with_faults
 from peers.founding.masking_groups import with_counted_members, with_masking_groups, with_wide_ranges
 from peers.terminal.figures import format_count, format_size
@@ -52,8 +52,8 @@ class NewCorpus:
     """Its fraction of the training mixture, or None for a fraction in proportion to its tokens."""
 
 
-def read_corpus(typed: Path) -> NewCorpus:
-    """Read the corpus of `--corpus DIR[=SHARE]`.
+def read_corpus(typed: Path, option: str = "--corpus") -> NewCorpus:
+    """Read the corpus of `--corpus DIR[=SHARE]`, or of the option `--replay`.
 
     Raises:
         UsageError: The folder is not a corpus.
@@ -62,17 +62,20 @@ def read_corpus(typed: Path) -> NewCorpus:
     from peers.data.progress import show_reading
     from peers.data.shards.sharing import describe_for_charter, open_for_serving
 
-    corpus = parse_corpus_option(typed, "--corpus")
+    is_replay = option == "--replay"
+    corpus = parse_corpus_option(typed, option, REPLAY_SHARE if is_replay else None)
     with show_reading(corpus.folder) as progress:
         entry = describe_for_charter(corpus.folder, (), progress)
-    return NewCorpus(open_for_serving(corpus.folder, [entry]), entry, corpus.share)
+    return NewCorpus(open_for_serving(corpus.folder, [entry]), replace(entry, replay=is_replay), corpus.share)
 
 
 def with_corpus(charter: Charter, text: NewCorpus) -> Charter:
     """Return the charter with a new corpus, or with a new share for one that it has. The others keep their proportions.
 
+    The replay corpus keeps its share, which peers with text of their own use too, unless a new one replaces it.
+
     Raises:
-        UsageError: The corpus has other tokens than the run, or an impossible name or share.
+        UsageError: The corpus has other tokens than the run, or an impossible name, share or role.
         PolicyError: The charter does not accept its licence.
     """
     from peers.data.shards.manifest import read_manifest
@@ -95,6 +98,16 @@ def with_corpus(charter: Charter, text: NewCorpus) -> Charter:
     is_in_run = len(others) < len(current)
     if is_in_run and text.share is None:
         return charter
+    replay = charter.data.replay
+    if replay is not None and replay.digest == entry.digest:
+        entry = replace(entry, replay=True)
+    if entry.replay:
+        others = [corpus for corpus in others if not corpus.replay]
+    if entry.replay and charter.data.main_corpora and not others:
+        raise UsageError(
+            f"{entry.name} is the only text of peers without --data, and replay alone would end them: give --replay "
+            "other text, or add a --corpus first"
+        )
     if any(corpus.name.casefold() == entry.name.casefold() for corpus in others):
         raise UsageError(
             f"the run has another corpus called {entry.name}: pack this text into a folder of another name"
@@ -109,21 +122,24 @@ def with_corpus(charter: Charter, text: NewCorpus) -> Charter:
 
 def _mix_in(entry: Corpus, share: float | None, others: list[Corpus]) -> tuple[Corpus, ...]:
     """Return all corpora with shares: the new one as typed or by its tokens, and the others scaled to fill the rest."""
-    if not others:
-        return (replace(entry, share=1.0),)
+    replay = [corpus for corpus in others if corpus.replay]
+    others = [corpus for corpus in others if not corpus.replay]
+    free_share = 1 - sum(corpus.share for corpus in replay)
+    if not others and not entry.replay:
+        return (*replay, replace(entry, share=free_share))
 
     other_tokens = sum(corpus.tokens for corpus in others)
     if not share:
-        share = entry.tokens / (other_tokens + entry.tokens)
-    if share == 1:
-        raise UsageError("--corpus: a share of 100% leaves none for the run's other text: give less")
+        share = free_share * entry.tokens / (other_tokens + entry.tokens)
+    if share >= free_share:
+        raise UsageError(f"a share of {share:.0%} for {entry.name} leaves none for the run's other text: give less")
 
     weights = [corpus.share or corpus.tokens / other_tokens for corpus in others]
     scaled = [
-        replace(corpus, share=(1 - share) * weight / sum(weights))
+        replace(corpus, share=(free_share - share) * weight / sum(weights))
         for corpus, weight in zip(others, weights, strict=True)
     ]
-    return (*scaled, replace(entry, share=share))
+    return (*scaled, *replay, replace(entry, share=share))
 
 
 async def upload_corpus(
@@ -203,6 +219,10 @@ def set_(
         list[Path] | None,
         typer.Option(metavar="DIR[=SHARE]", help="More text, packed with the run's tokenizer. Not repeatable."),
     ] = None,
+    replay: Annotated[
+        Path | None,
+        typer.Option(metavar="DIR[=SHARE]", help="Add or replace the general text that all peers mix in, at 25%."),
+    ] = None,
     tokens: Annotated[
         str | None, typer.Option(metavar="N", help="Planned tokens of the whole run, such as 30B.")
     ] = None,
@@ -255,8 +275,11 @@ def set_(
     for option, number in (("--inner-lr", inner_lr), ("--round-seconds", round_seconds)):
         if number is not None and (math.isnan(number) or number <= 0):
             raise UsageError(f"{option} takes a number above 0")
-    if corpus and len(corpus) > 1:
-        raise UsageError("give one --corpus, and the next one in a second command")
+    texts = [(path, "--corpus") for path in corpus or ()]
+    if replay is not None:
+        texts.append((replay, "--replay"))
+    if len(texts) > 1:
+        raise UsageError("give one --corpus or --replay, and the next one in a second command")
     if public and closed is not None:
         raise UsageError("give only one of --closed, --open and --public")
     wanted = SetOptions(
@@ -267,7 +290,7 @@ def set_(
         days=days,
         closed=closed,
         is_public=public,
-        text=read_corpus(corpus[0]) if corpus else None,
+        text=read_corpus(*texts[0]) if texts else None,
         faults=faults,
         masks_in_groups=mask_in_groups,
         counts_members=count_members,
@@ -279,7 +302,7 @@ def set_(
     )
     if wanted == SetOptions():
         raise UsageError(
-            "say what to change: --inner-lr, --round-seconds, --corpus, --tokens, --round-tokens, --days, "
+            "say what to change: --inner-lr, --round-seconds, --corpus, --replay, --tokens, --round-tokens, --days, "
             "--faults, --mask-in-groups, --count-members, --widen-ranges, --no-wait, --votes, --page, --ordered-log, "
             "--public or --closed"
         )
@@ -340,8 +363,8 @@ async def set_values(wanted: SetOptions, visit: Visit) -> Outcome:
         outcome.add("built-in trainers take the new rate with the base of that round; warm-up and decay still apply")
     if new.training.inner_lr > _STEEP_RISE_FACTOR * old.training.inner_lr:
         outcome.add("so steep a rise can ruin the model: watch the held-out loss; `tapestry run rollback` goes back")
-    if new.leaves_out_slow_members and not old.leaves_out_slow_members:
-        min_steps = min_update_steps(new, round_number=new.training.fragments)  # earlier rounds need fewer
+    min_steps = min_update_steps(new, round_number=new.training.fragments)  # earlier rounds need fewer
+    if min_steps > min_update_steps(old, round_number=old.training.fragments):
         outcome.add(
             f"a secure sum now takes only updates of at least {min_steps:,} steps. If members make fewer in a pass, "
             "they skip rounds: raise --round-seconds"

@@ -145,7 +145,7 @@ class Decisions:
                     last_s=session.last_s,
                     updates=len(session.rounds),
                 )
-                key = (artefact.artifact_id, new.label, new.countries, new.licences)
+                key = (artefact.artifact_id, new.label, new.countries, new.licences, artefact.replay_share)
                 earlier = data_sets.get(key)
                 if earlier is None:
                     data_sets[key] = new

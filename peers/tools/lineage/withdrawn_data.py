@@ -66,6 +66,8 @@ def identify(typed: str, states: Sequence[Path]) -> WithdrawnData:
     for contents in lists:
         if any(file_path in paths or digest in digests for file_path, digest in contents.absolute_files()):
             versions.add(contents.version)
+    # The run's replay corpus has no list of files either, but it is known to have none of the member's.
+    listed_versions.update(artefact.version for artefact in artefacts if artefact.replay_share)
     unlisted = set[str]() if kind == "dataset" else {version for _, version in known} - listed_versions
 
     sources = {source for source, version in known if version in versions or version in unlisted}
@@ -186,4 +188,6 @@ def is_shared_text(name: str, states: Sequence[Path]) -> bool:
     """Return whether a name is that of a corpus which the run itself provides to one of these peers."""
     policies = [state / CORPORA_NAME / POLICY_NAME for state in states]
     datasets = [dataset for path in policies if path.exists() for dataset in read_policy(path).datasets]
-    return any(dataset.name == name for dataset in datasets)
+    artefacts = [artefact for state in states for session in read_sessions(state) for artefact in session.data]
+    is_replay = any(artefact.replay_share and artefact.source == name for artefact in artefacts)
+    return is_replay or any(dataset.name == name for dataset in datasets)

@@ -209,7 +209,7 @@ def figures_of(
         description=charter.run.description,
         contact=charter.run.contact,
         install_from=charter.run.install_from,
-        has_text=bool(charter.data.corpora),
+        has_text=bool(charter.data.main_corpora),
         needs=machine if charter.model.config_json else None,
         costs=_predict_costs(charter, totals, trainers),
         parameters=charter.model.parameters,

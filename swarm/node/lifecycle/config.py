@@ -68,6 +68,10 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """The data sets that are only for evaluation, so that the node notices their withdrawal."""
     corpora_bytes: int = 0
     """The disk space for shards if this peer trains on the run's corpora, or 0 if it has data of its own."""
+    replay_bytes: int = 0
+    """The disk space for shards of the run's replay corpus, or 0 unless the built-in trainer reads own data."""
+    replay_data: tuple[DataUsed, ...] = ()
+    """The replay corpora that this peer has mixed into `data` since its start, which it records too."""
     dp: DpRules | None = None
     """The built-in trainer's differential privacy, if the policy demands it. Every update then needs a receipt."""
     services: tuple[Service, ...] = ()

@@ -77,6 +77,7 @@ from swarm.node.lifecycle.state_lock import StateLock
 from swarm.node.lifecycle.stopping import Stopping, leave
 from swarm.node.lifecycle.withdrawals import WithdrawalGuard
 from swarm.node.model_downloads import reset_model_offers
+from swarm.node.replay import with_replay
 from swarm.node.reporting.event_log import EventLog, print_event
 from swarm.node.reporting.ledger_exchange import EvidenceExchange
 from swarm.node.reporting.observer_service import ObserverService, PeerStatus
@@ -214,6 +215,7 @@ class Node:
 
         # Some settings depend on the charter. It may even supply the data, which the passport check must then see.
         self._config = run_files.with_corpus_policy(self._config, self._run_at_start.charter)
+        self._config = with_replay(self._config, self._run_at_start.charter)
         self._config = session.with_placement(self._config, charter, self._sink)
         reset_model_offers(self._config, charter)
         credentials.config = self._config

@@ -148,7 +148,7 @@ def begin(config: NodeConfig, ledger: Ledger, store: DiskStore, member: str, sin
         Path(config.state),
         ledger,
         policy=config.policy,
-        data=config.data,
+        data=(*config.data, *config.replay_data),
         isolation=config.restrictions.isolation,
         owner=member,
         at=unix_s(),

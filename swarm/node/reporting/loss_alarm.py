@@ -54,7 +54,7 @@ class LossAlarm:
 
     def update(self, head: Head) -> None:
         """Bring the curve up to the head and report what has changed. Call this whenever the head moves either way."""
-        if not self._run.charter.data.corpora or head.record_digest == self._last_digest:
+        if not self._run.charter.data.main_corpora or head.record_digest == self._last_digest:
             return
 
         previous = self._curve

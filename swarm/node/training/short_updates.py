@@ -2,10 +2,13 @@
 
 If two of three updates in a sum were tiny, the sum would nearly equal the third. So an update must hold at least half
 of the steps that the charter plans for it. A trainer *holds back* a shorter one, whose steps then count later.
+Anybody can repeat the training on the run's open replay corpus, so only the remaining share of each step counts.
 
 With several *fragments*, each round averages one part of the model. Its update holds all steps since that fragment's
 last update, so the steps are planned and counted for each fragment.
 """
+
+import math
 
 from swarm.charter.manifest import Charter
 
@@ -17,7 +20,9 @@ def min_update_steps(charter: Charter, round_number: int) -> int:
     training = charter.training
     # In the first pass over the fragments, only as many rounds have gone by as the round's number says.
     planned_steps = training.round_steps * min(round_number, training.fragments)
-    return (planned_steps + 1) // 2
+    replay = charter.data.replay
+    private_share = 1 if replay is None else 1 - replay.share
+    return math.ceil(planned_steps / 2 / private_share)
 
 
 class UnsentSteps:

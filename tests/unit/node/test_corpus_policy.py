@@ -2,6 +2,7 @@
 
 import asyncio
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -11,7 +12,9 @@ from swarm.charter.manifest import Charter, Corpus, Data
 from swarm.corpora import mailbox
 from swarm.errors import UnlabelledDataError
 from swarm.node.lifecycle.config import NodeConfig
+from swarm.node.replay import keep_replaying, with_replay
 from swarm.node.run_files import CorporaInForce, with_corpus_policy
+from swarm.sandbox.start import SCRATCH_NAME
 from swarm.sovereignty.dispatch import WorkRequest, check_dispatch
 from swarm.sovereignty.gate import ActivePolicy
 from swarm.sovereignty.labels import Label
@@ -85,3 +88,36 @@ def test_peer_with_data_of_its_own_keeps_its_policy(tmp_path: Path) -> None:
     config = NodeConfig(join=(), state=str(tmp_path), policy="its own")
 
     assert with_corpus_policy(config, make_charter_with(LAWS)) is config
+
+
+@in_virtual_time
+async def test_a_peer_with_its_own_text_records_each_replay_corpus_and_deletes_a_removed_one(tmp_path: Path) -> None:
+    laws = replace(LAWS, share=0.25, replay=True)
+    code = replace(CODE, share=0.1, replay=True)
+    scratch = tmp_path / SCRATCH_NAME
+    downloads = Mock(all_sources=list, lock=asyncio.Lock())
+    downloads.engine.caller.peer_id = "peer"
+    downloads.engine.run_now.charter = make_charter_with(laws)
+    own = NodeConfig(join=(), state=str(tmp_path), policy="own", replay_bytes=10**9)
+    recorded = [with_replay(own, make_charter_with(laws))]
+    replaying = asyncio.create_task(keep_replaying(recorded[0], downloads, recorded.append))
+
+    await asyncio.sleep(70)
+    assert mailbox.read_shares(scratch) == {laws.digest: 0.25}
+    assert "nobody gives corpus laws" in downloads.sink.call_args.args[0].text
+
+    (tmp_path / "corpora" / laws.digest).mkdir(exist_ok=True)
+    downloads.engine.run_now.charter = make_charter_with(code)
+    await asyncio.sleep(1)
+    assert mailbox.read_shares(scratch) == {code.digest: 0.1}
+    assert mailbox.read_offer(mailbox.folder_of(scratch, laws.digest)).is_withdrawn
+    assert not (tmp_path / "corpora" / laws.digest).exists()
+
+    downloads.engine.run_now.charter = make_charter_with()
+    await asyncio.sleep(1)
+    assert not mailbox.read_shares(scratch)
+    assert not replaying.done()
+    replaying.cancel()
+    names = [[data.name for data in config.replay_data] for config in recorded]
+    assert names == [["replay:laws"], ["replay:laws", "replay:code"]]
+    assert replace(recorded[-1], replay_data=()) == own

@@ -101,7 +101,8 @@ def test_a_torn_line_is_closed_and_an_edited_one_is_found(begin_session: BeginSe
 
 
 def test_each_audience_sees_its_own_fields(begin_session: BeginSession) -> None:
-    (artefact,) = begin_session(dataset("secret", "digest of it")).session.data
+    with_every_field = replace(dataset("secret", "digest of it"), replay_share=0.25)
+    (artefact,) = begin_session(with_every_field).session.data
 
     public = visible_fields(artefact, Tier.PUBLIC)
     consortium = visible_fields(artefact, Tier.CONSORTIUM)

@@ -23,7 +23,7 @@ from peers.running.trainer_launch import TrainerLaunch
 from peers.running.withdrawals import refuse_earlier_jobs
 from peers.tools.build.sources import read_labelled_folder
 from peers.tools.lineage.stopping import stop_using
-from peers.tools.lineage.withdrawn_data import identify
+from peers.tools.lineage.withdrawn_data import identify, is_shared_text
 from peers.training.state.files import RECENT_STEPS_FILE, STATE_FILE
 from swarm import events
 from swarm.charter.epochs import Rules
@@ -124,6 +124,19 @@ def begin_guard(data: tuple[DataUsed, ...], *statements: Withdrawal) -> Withdraw
     guard = make_guard(data, rules_stating(*statements))
     guard.begin("m0", PEER, lambda event: None)
     return guard
+
+
+def test_the_runs_replay_corpus_is_no_part_of_a_members_withdrawal() -> None:
+    _, (letters,) = start_with({"letters/a.txt": "A", "letters/b.txt": "B"})
+    replayed = replace(letters, name="replay:letters", digest="c" * 64, replay_share=0.25)
+    record_session((letters, replayed))
+
+    data = withdraw("letters/a.txt")
+
+    assert data.sources == ("letters",)
+    assert not data.may_be_in(replayed.name, replayed.digest)
+    assert is_shared_text("replay:letters", [STATE])
+    assert not is_shared_text("letters", [STATE])
 
 
 def test_data_set_stays_withdrawn_if_it_is_renamed_copied_or_edited() -> None:

@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from peers.cli.run.set_ import read_corpus, with_corpus
 from peers.data.chat import ChatTemplate
 from peers.data.chat.source import read_source
 from peers.data.locations import find_location
@@ -24,6 +25,7 @@ from peers.models.files import files_of, licence_in
 from swarm.charter import files
 from swarm.charter.manifest import Charter
 from swarm.corpora import model_files
+from swarm.errors import UsageError
 from swarm.identity.key import Identity
 from tests.command_line import tapestry
 from tests.unit.peers.models.architectures import BOS, EOS, TINY_CONFIGS, write_tiny_checkpoint
@@ -79,6 +81,7 @@ def test_packed_documents_begin_with_bos_and_decode_without_it() -> None:
         pytest.param("--corpus de --corpus en", [0.8, 0.2], 1, id="by size"),
         pytest.param("--corpus de --replay en", [0.75, 0.25], 0, id="a quarter for replay"),
         pytest.param("--corpus de --replay en=5%", [0.95, 0.05], 0, id="typed percentage"),
+        pytest.param("--replay en", [0.25], 1, id="beside the peers' own text, which repeats so short a corpus"),
         pytest.param("--corpus de/=0,7 --corpus en=30", [0.7, 0.3], 1, id="other spellings"),
     ],
 )
@@ -88,6 +91,43 @@ def test_each_corpus_has_a_share(options: str, shares: list[float], warning_coun
 
     assert [corpus.share for corpus in read_charter().data.corpora] == pytest.approx(shares)
     assert len(report["warnings"]) == warning_count
+
+
+def test_a_private_consortium_needs_no_other_corpus_than_replay() -> None:
+    members = "--member a=DE --member b=FR --member c=ES --epsilon 8"
+
+    output = tapestry("found", "run", "--name", "x", *f"{members} --adopt model --replay en".split())
+
+    assert "will forget" not in output
+    assert [(corpus.name, corpus.share, corpus.replay) for corpus in read_charter().data.corpora] == [
+        ("en", 0.25, True)
+    ]
+
+
+def test_amendments_keep_the_share_of_replay_unless_they_name_it() -> None:
+    found_run("--adopt model --replay en")
+    charter = read_charter()
+
+    def amend(option: str, typed: str) -> dict[str, tuple[float, bool]]:
+        nonlocal charter
+        charter = with_corpus(charter, read_corpus(Path(typed), option))
+        return {corpus.name: (round(corpus.share, 6), corpus.replay) for corpus in charter.data.corpora}
+
+    assert amend("--corpus", "de") == {"de": (0.75, False), "en": (0.25, True)}
+    assert amend("--corpus", "en=10%") == {"de": (0.9, False), "en": (0.1, True)}
+    with pytest.raises(UsageError, match="only text of peers without --data"):
+        amend("--replay", "de=5%")
+
+
+def test_a_run_of_an_earlier_release_adopts_replay_by_naming_one_of_its_corpora() -> None:
+    found_run("--adopt model --corpus de --corpus en=25%")
+
+    charter = with_corpus(read_charter(), read_corpus(Path("en"), "--replay"))
+
+    assert [(corpus.name, corpus.share, corpus.replay) for corpus in charter.data.corpora] == [
+        ("de", 0.75, False),
+        ("en", 0.25, True),
+    ]
 
 
 def test_the_new_text_decides_the_length_of_the_run() -> None:
@@ -130,7 +170,7 @@ def test_hyperparameters_are_printed_with_their_warnings() -> None:
         ("--adopt model --corpus other", 2, "pack their text with `tapestry corpus pack --tokenizer model`"),
         ("--adopt model --corpus de=80% --replay en=30%", 2, "add up to 110%"),
         ("--adopt model --corpus de=half", 2, "write DIR=25%"),
-        ("--adopt model --replay en", 2, "give that with --corpus"),
+        ("--adopt model --replay en=100%", 1, "below 100%"),
         ("--adopt model --sequence-length 65", 1, "give --sequence-length 64 or less"),
         ("--adopt model --inner-lr 0", 1, "--inner-lr"),
         ("--adopt model/model.safetensors", 2, "give the model's whole folder"),

@@ -17,6 +17,7 @@ import torch
 from torch import nn
 
 from peers.data.masks import NO_TARGET, ids_of, is_target
+from peers.data.shards.replay import ReplayText
 from peers.machine.accelerator import FrozenFormat
 from peers.models.lora.frozen import load_adapted
 from peers.models.loss import causal_loss, single_sequence_loss
@@ -34,6 +35,7 @@ from swarm.sovereignty.privacy import Budget
 from swarm.storage.restores import LostPrivacy
 from swarm.vector.flatten import trained_parameters
 from tests.long import LONG
+from tests.unit.peers.data.shard_turns import offer_replay
 from tests.unit.peers.models.architectures import write_tiny_checkpoint
 from tests.unit.peers.privacy.fixed_entropy import fixed_entropy
 
@@ -287,6 +289,28 @@ def test_step_that_would_exceed_the_budget_is_not_made(tmp_path: Path, model: nn
     restarted = make_private_steps(tmp_path, model, text)
     assert not restarted.can_afford_one
     assert restarted.receipt(update_steps=0).spent == receipt.spent
+
+
+def test_replay_is_added_to_an_unchanged_private_gradient_at_no_cost_in_privacy(
+    tmp_path: Path, model: nn.Module, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("peers.training.private_loop.Keystream", lambda: Keystream(fixed_entropy("both")))
+    (tmp_path / "a.txt").write_bytes(ALL_BYTES * 40)
+    examples = find_examples([tmp_path / "a.txt"], "sequence", TRAINING.sequence_length)
+    budget = Budget(unit="sequence", epsilon=EPSILON, delta=1e-6, noise_multiplier=1.0, max_grad_norm=1.0)
+    offer_replay(tmp_path)
+
+    def step(name: str, replay: ReplayText | None) -> tuple[np.ndarray, Account]:
+        PrivateSteps(model, examples, TRAINING, budget, Account(tmp_path / name), replay=replay).gradient()
+        gradient_N = torch.cat([parameter.grad.flatten() for parameter in model.parameters()])
+        return gradient_N.numpy(), Account(tmp_path / name)
+
+    private_N, account = step("alone", None)
+    mixed_N, account_with_replay = step("mixed", ReplayText(tmp_path, TRAINING, seed=1))
+
+    replay_N = PerSample(model, causal_loss).clipped_sum([np.full(TRAINING.sequence_length + 1, 7)], 1.0)
+    np.testing.assert_allclose(mixed_N, 0.75 * private_N + 0.25 * replay_N, atol=1e-6)
+    assert account_with_replay.charges == account.charges
 
 
 def test_a_step_that_fails_after_its_charge_stays_charged(

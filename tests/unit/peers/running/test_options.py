@@ -101,7 +101,7 @@ def test_anyway_starts_a_machine_that_is_too_small(machine: MembersMachine, monk
 @pytest.mark.parametrize(
     ("options", "ineffective"),
     [
-        pytest.param("--data-disk 5", "--data-disk", id="space for the run's text beside own data"),
+        pytest.param("--data-disk 5 --trainer python", "--data-disk", id="space for the run's text beside a script"),
         pytest.param(
             "--inner-state 8bit --trainer python", "--inner-state", id="built-in trainer's option for a script"
         ),
