@@ -10,6 +10,7 @@ from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from peers.data.fingerprint import CACHE_NAME, data_used
@@ -101,7 +102,7 @@ def test_a_torn_line_is_closed_and_an_edited_one_is_found(begin_session: BeginSe
 
 
 def test_each_audience_sees_its_own_fields(begin_session: BeginSession) -> None:
-    with_every_field = replace(dataset("secret", "digest of it"), replay_share=0.25)
+    with_every_field = msgspec.structs.replace(dataset("secret", "digest of it"), replay_share=0.25)
     (artefact,) = begin_session(with_every_field).session.data
 
     public = visible_fields(artefact, Tier.PUBLIC)
