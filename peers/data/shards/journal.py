@@ -10,6 +10,11 @@ before it is unchanged.
 
 The journal holds up to two positions: the newest one, and the last one in an earlier file. If packing fails on a bad
 row and the user repairs that file, the first becomes invalid, but the second still saves the work on earlier files.
+
+A position is stored after every batch, but its lists of finished shards and of remarks on finished files keep growing.
+Each addition to them is therefore appended once to a *log*, and the journal only says how much of the log belongs to a
+position. The log is synced before the journal is replaced, so nothing refers to an addition that was cut short.
+Releases before 0.12 had no log, and kept those lists in the journal.
 """
 
 from collections.abc import Generator, Sequence
@@ -19,19 +24,22 @@ from pathlib import Path
 
 import blake3
 import msgspec
+from msgspec.structs import replace
 
 from peers.data.shards.layout import can_resume, files_of, unmark_duplicated
-from peers.data.shards.manifest import TOKENIZER_FOLDER, shard_digest
+from peers.data.shards.manifest import TOKENIZER_FOLDER, ShardEntry, shard_digest
 from peers.data.shards.pieces import TextFile
 from peers.data.shards.position import PackPosition
 from peers.data.shards.writing import open_shard_name
 from peers.data.tokenizer import tokenizer_digest_of
 from peers.documents.reading import EXTRACTION_VERSION
+from peers.documents.remarks import Remark
 from peers.machine.scratch import empty_folder, hidden_name, locked
-from swarm.platform.files import remove_file, remove_tree
-from swarm.storage.disk import read_file, replace_file
+from swarm.platform.files import remove_file, remove_tree, sync_path
+from swarm.storage.disk import read_file, replace_file, write_at
 
 _JOURNAL_NAME = "journal.json"
+_LOG_NAME = "finished.jsonl"
 _CORPUS_NAME = "corpus"
 _FORMAT_VERSION = 2
 """Raise this whenever the same text gives other pieces or tokens, so that older journals are not resumed."""
@@ -41,8 +49,19 @@ class _Entry(msgspec.Struct, frozen=True):
     """An entry of the journal."""
 
     position: PackPosition = msgspec.field(name="mark")
-    input_digest: str = msgspec.field(name="read")
-    """A digest of the settings and of the files up to the position. Later files may change."""
+    """The position, without what the log holds."""
+    digest: str = msgspec.field(name="read")
+    """A digest of the settings, of the files up to the position, and of its part of the log. Later files may change."""
+    log_bytes: int = 0
+    """The length of that part of the log."""
+
+
+class _Addition(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A line of the log: what the lists of a `PackPosition` have gained since the previous line."""
+
+    shards: tuple[ShardEntry, ...] = ()
+    skipped: tuple[tuple[int, int], ...] = ()
+    remarks: tuple[tuple[Remark, dict[int, int]], ...] = ()
 
 
 class _Content(msgspec.Struct, frozen=True):
@@ -63,6 +82,11 @@ class Journal:
         """The folder of the growing corpus."""
         self._path = folder / _JOURNAL_NAME
         self._content = _Content("", ())
+        self._log_path = folder / _LOG_NAME
+        self._log_bytes = 0
+        self._log_hasher = blake3.blake3()
+        self._logged = PackPosition()
+        """The latest position whose lists the log holds."""
         self._input_digests = [_digest([_FORMAT_VERSION, metadata.version("tokenizers"), settings])]
         """A hash chain whose entry n covers the settings and the first n files."""
         for text in files:
@@ -81,11 +105,19 @@ class Journal:
             content = _Content("", ())
 
         if tokenizer_digest_of(self.corpus / TOKENIZER_FOLDER) == content.tokenizer:
+            whole_log = read_file(self._log_path) or b""
             for index, entry in enumerate(content.entries):
-                position = entry.position
-                if entry.input_digest == self._input_digest(position) and self._restore_shards(position):
+                log = whole_log[: entry.log_bytes]
+                log_hasher = blake3.blake3(log)
+                if entry.digest != self._entry_digest(entry.position, entry.log_bytes, log_hasher):
+                    continue
+                position = _with_additions(entry.position, log)
+                if self._restore_shards(position):
                     self._write(_Content(content.tokenizer, content.entries[index:]))
                     self._remove_later_files(position)
+                    self._log_bytes = entry.log_bytes
+                    self._log_hasher = log_hasher
+                    self._logged = position if log else PackPosition()
                     return position
 
         self.discard()
@@ -95,7 +127,9 @@ class Journal:
     def keep(self, position: PackPosition) -> None:
         """Store a position. The tokenizer and all tokens before the position must already be on the disk."""
         tokenizer = self._content.tokenizer or tokenizer_digest_of(self.corpus / TOKENIZER_FOLDER)
-        newest = _Entry(position, self._input_digest(position))
+        self._extend_log(position)
+        digest = self._entry_digest(position, self._log_bytes, self._log_hasher)
+        newest = _Entry(replace(position, shards=(), skipped=(), remarks=()), digest, self._log_bytes)
         in_earlier_files = [entry for entry in self._content.entries if entry.position.file < position.file]
         self._write(_Content(tokenizer, (newest, *in_earlier_files[:1])))
 
@@ -106,6 +140,23 @@ class Journal:
     def _write(self, content: _Content) -> None:
         replace_file(self._path, [msgspec.json.encode(content)], mode=0o600)
         self._content = content
+
+    def _extend_log(self, position: PackPosition) -> None:
+        """Make the log durably hold all of a position's lists. This overwrites whatever an interruption has left."""
+        addition = _addition_between(self._logged, position)
+        if addition != _Addition():
+            line = msgspec.json.encode(addition) + b"\n"
+            write_at(self._log_path, line, self._log_bytes, mode=0o600)
+            sync_path(self._log_path)
+            if not self._log_bytes:
+                sync_path(self._log_path.parent)  # the file is new
+            self._log_bytes += len(line)
+            self._log_hasher.update(line)
+        self._logged = position
+
+    def _entry_digest(self, position: PackPosition, log_bytes: int, log_hasher: blake3.blake3) -> str:
+        input_digest = self._input_digest(position)
+        return _digest([input_digest, log_hasher.hexdigest()]) if log_bytes else input_digest
 
     def _input_digest(self, position: PackPosition) -> str:
         """Return the digest of the settings and of all files of which anything is packed at this position."""
@@ -142,6 +193,30 @@ class Journal:
             needed.update(files_of(self.corpus / name))
         for path in set(self.corpus.iterdir()) - needed:
             remove_file(path)
+
+
+def _addition_between(earlier: PackPosition, later: PackPosition) -> _Addition:
+    """Return what the lists have gained from one position to a later one."""
+    new_remarks: list[tuple[Remark, dict[int, int]]] = []
+    finished_files = range(earlier.file, later.file)
+    for remark, counts in later.remarks:
+        new_counts = {file: counts[file] for file in finished_files if file in counts}
+        if new_counts:
+            new_remarks.append((remark, new_counts))
+    return _Addition(later.shards[len(earlier.shards) :], later.skipped[len(earlier.skipped) :], tuple(new_remarks))
+
+
+def _with_additions(position: PackPosition, log: bytes) -> PackPosition:
+    """Return a stored position with the lists that its part of the log holds."""
+    shards = list(position.shards)
+    skipped = list(position.skipped)
+    remarks = dict(position.remarks)
+    for addition in msgspec.json.Decoder(_Addition).decode_lines(log):
+        shards += addition.shards
+        skipped += addition.skipped
+        for remark, counts in addition.remarks:
+            remarks.setdefault(remark, {}).update(counts)
+    return replace(position, shards=tuple(shards), skipped=tuple(skipped), remarks=tuple(remarks.items()))
 
 
 @contextmanager

@@ -16,6 +16,7 @@ from functools import partial
 from itertools import count
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from peers.cli.corpus import progress
@@ -23,6 +24,8 @@ from peers.cli.long_work import ProgressReporter
 from peers.data.shards import batching, pieces, vocabulary, writing
 from peers.data.shards.journal import Journal
 from peers.data.shards.layout import ShardWriter
+from peers.data.shards.position import PackPosition
+from peers.data.tokenizer import tokenizer_digest_of
 from peers.machine.scratch import locked
 from swarm.clock import pause_s
 from tests.long import LONG
@@ -142,6 +145,7 @@ CHANGES_THAT_ALLOW_RESUMING: dict[str, Callable[[Path], object]] = {
     "half-packed file edited": lambda root: edit_keeping_size_and_time(root / "text/a2.txt"),
     "later file deleted": lambda root: (root / "text/b1.jsonl").unlink(),
     "other licence": change_licence,
+    "log damaged": lambda root: (root / ".out.new/finished.jsonl").write_text("{}\n" * 1000),
 }
 CHANGES = CHANGES_THAT_FORCE_A_NEW_START | CHANGES_THAT_ALLOW_RESUMING
 
@@ -162,6 +166,68 @@ def test_changed_input_is_noticed(change: str, data: Path, tmp_path: Path) -> No
         assert "packing begins anew" in report["stderr"]
     pack_corpus(data, tmp_path / "whole", *options)
     assert read_all_files(tmp_path / "out") == read_all_files(tmp_path / "whole")
+
+
+def keep_as_release_0_11(journal: Journal, position: PackPosition) -> None:
+    """Store a position as the releases without a log did, with all of its lists."""
+    entry = {"mark": position, "read": journal._input_digest(position)}
+    content = {"tokenizer": tokenizer_digest_of(journal.corpus / "tokenizer"), "kept": [entry]}
+    journal.corpus.with_name("journal.json").write_bytes(msgspec.json.encode(content))
+
+
+def test_packing_that_a_release_began_resumes_twice(data: Path, tmp_path: Path) -> None:
+    options = ("--tokenizer", write_tokenizer("bytes", tmp_path))
+    uninterrupted = pack_corpus(data, tmp_path / "whole", *options)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Journal, "keep", keep_as_release_0_11)
+        pack_until_ctrl_c(data, tmp_path / "out", options, batches=5)
+    pack_until_ctrl_c(data, tmp_path / "out", options, batches=1)
+
+    resumed = pack_corpus(data, tmp_path / "out", *options)
+
+    assert resumed["resumed_tokens"] > 2000  # more than one batch could give
+    assert resumed["warnings"] == uninterrupted["warnings"]
+    assert read_all_files(tmp_path / "out") == read_all_files(tmp_path / "whole")
+
+
+def test_a_kill_at_any_byte_of_the_log_keeps_the_stored_position(
+    data: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    options = ("--tokenizer", write_tokenizer("bytes", tmp_path))
+    journal_file = tmp_path / ".out.new/journal.json"
+    log_file = tmp_path / ".out.new/finished.jsonl"
+    stored: list[tuple[Journal, PackPosition, bytes, bytes]] = []
+    keep = Journal.keep
+
+    def keep_until_second_shard(journal: Journal, position: PackPosition) -> None:
+        keep(journal, position)
+        if position.shards:
+            stored.append((journal, position, journal_file.read_bytes(), log_file.read_bytes()))
+        if len(position.shards) == 2:
+            raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Journal, "keep", keep_until_second_shard)
+        invoke_pack(data, tmp_path / "out", *options)
+    (journal, position, content, short_log), (_, _, _, long_log) = stored[-2:]
+    assert len(short_log) < len(long_log)
+    monkeypatch.setattr(os, "fsync", lambda _: None)  # only to save time
+
+    for size in range(len(short_log), len(long_log) + 1):
+        journal_file.write_bytes(content)
+        log_file.write_bytes(long_log[:size])
+        assert journal.resume() == position
+
+    assert pack_corpus(data, tmp_path / "out", *options)["resumed_tokens"] == position.tokens
+
+
+def test_the_journal_does_not_grow_with_the_shards(data: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(writing, "SHARD_TOKENS", 100)
+    pack_until_ctrl_c(data, tmp_path / "out", ("--tokenizer", write_tokenizer("bytes", tmp_path)), batches=8)
+
+    assert (tmp_path / ".out.new/journal.json").stat().st_size < 1000
+    logged_shards = (tmp_path / ".out.new/finished.jsonl").read_text().count('"digest"')
+    assert 15 < logged_shards <= len(list(tmp_path.glob(".out.new/corpus/*.bin")))
 
 
 def test_a_broken_row_costs_only_its_own_file(data: Path, tmp_path: Path) -> None:
