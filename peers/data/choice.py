@@ -6,7 +6,7 @@ files that are left out, so that the user can see them before agreeing to train.
 
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -100,7 +100,12 @@ class DataSelection:
 
 
 def select_data(
-    folder: Path, policy: Path | None, *, script_sees_folder: bool = False, exams: Sequence[Path] = ()
+    folder: Path,
+    policy: Path | None,
+    *,
+    script_sees_folder: bool = False,
+    exams: Sequence[Path] = (),
+    further_endings: Collection[str] = (),
 ) -> DataSelection:
     """Read a data folder's policy, and find the files of each data set.
 
@@ -108,6 +113,7 @@ def select_data(
         policy: the policy file, if it is not the folder's own.
         script_sees_folder: whether the user's own script trains, so that the whole folder must be for training.
         exams: the files that `--exam` names. See `find_exams` for their errors.
+        further_endings: the endings that the caller can read besides the usual formats.
 
     Raises:
         UsageError: the folder or the policy file does not exist.
@@ -118,14 +124,21 @@ def select_data(
     if not folder.exists():
         raise UsageError(f"data folder {folder} does not exist")
     rules = read_policy(find_policy(folder, policy))
-    return select_by_policy(folder, rules, script_sees_folder=script_sees_folder, exams=exams)
+    return select_by_policy(
+        folder, rules, script_sees_folder=script_sees_folder, exams=exams, further_endings=further_endings
+    )
 
 
 def select_by_policy(
-    folder: Path, rules: Policy, *, script_sees_folder: bool = False, exams: Sequence[Path] = ()
+    folder: Path,
+    rules: Policy,
+    *,
+    script_sees_folder: bool = False,
+    exams: Sequence[Path] = (),
+    further_endings: Collection[str] = (),
 ) -> DataSelection:
     """Select files as `select_data` does, but under a policy that need not be stored in a file."""
-    survey = labelling.survey(folder, rules, script_sees_folder=script_sees_folder)
+    survey = labelling.survey(folder, rules, script_sees_folder=script_sees_folder, further_endings=further_endings)
     if script_sees_folder:
         _require_nothing_hidden(survey.left_out)
 

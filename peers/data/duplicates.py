@@ -90,7 +90,7 @@ class Duplicates:
             yield from self._parts_of_plain_text(file, read)
             return
         for document, ends_document in read():
-            if self._should_keep(file, blake3(document)):
+            if self.should_keep(file, blake3(document)):
                 yield document, ends_document
 
     def _parts_of_plain_text(self, file: DataFile, read: Callable[[], Parts]) -> Parts:
@@ -99,13 +99,13 @@ class Duplicates:
         If it may have to be dropped, it is read twice: first for its digest, and then for its content.
         """
         hasher = blake3()
-        may_drop = file.drop_duplicates or self._has_held_out
+        may_drop = self.may_drop(file)
         for part, ends_document in read():
             hasher.update(part)
             if not may_drop:
                 yield part, ends_document
             if ends_document:
-                should_keep = self._should_keep(file, hasher)  # this also counts a duplicate that is kept
+                should_keep = self.should_keep(file, hasher)  # this also counts a duplicate that is kept
                 if may_drop and should_keep:
                     yield from read()
 
@@ -116,8 +116,18 @@ class Duplicates:
         """
         for row in rows:
             content = (row.turns, row.answers, row.tools) if isinstance(row, Conversation) else row
-            if isinstance(row, str) or self._should_keep(file, blake3(json.dumps(content, default=str).encode())):
+            if isinstance(row, str) or self.should_keep(file, blake3(json.dumps(content, default=str).encode())):
                 yield row
+
+    def may_drop(self, file: DataFile) -> bool:
+        """Return whether a duplicate in this file may have to be dropped, and not just counted."""
+        return file.drop_duplicates or self._has_held_out
+
+    def hold_out(self, hashers: Iterable[blake3]) -> None:
+        """Enter the digests of further documents for evaluation."""
+        self._has_held_out = True
+        for hasher in hashers:
+            self._execute("INSERT OR IGNORE INTO seen VALUES (?, ?)", hasher.digest(_DIGEST_BYTES), _HELD_OUT)
 
     def save(self) -> None:
         """Write the digests seen so far to the disk."""
@@ -129,7 +139,7 @@ class Duplicates:
         for _ in documents:
             pass
 
-    def _should_keep(self, file: DataFile, hasher: blake3) -> bool:
+    def should_keep(self, file: DataFile, hasher: blake3) -> bool:
         """Remember a document's digest, count it if it is a duplicate, and return whether to train on it."""
         digest = hasher.digest(_DIGEST_BYTES)
         is_new = self._execute("INSERT OR IGNORE INTO seen VALUES (?, ?)", digest, self.file_number).rowcount

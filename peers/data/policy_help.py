@@ -10,13 +10,15 @@ from peers.data.new_policy import datasets_for_peer, format_key, format_policy
 from swarm.errors import DataError, PolicyError, TapestryError, UnlabelledDataError, UsageError
 from swarm.sovereignty.files.data_folder import (
     ABOUT_DATA,
+    MEGATRON_PAIR,
     NO_DATA_FORMAT,
+    NO_PARTNER,
     LeftOut,
     describe_left_out,
     list_folder,
     metadata_keyword,
 )
-from swarm.sovereignty.files.formats import DATA_SUFFIXES, pattern_for
+from swarm.sovereignty.files.formats import DATA_SUFFIXES, MEGATRON_SUFFIX, pattern_for
 from swarm.sovereignty.files.patterns import normalise_name
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.policy import POLICY_NAME, POLICY_VERSION, Dataset, read_policy
@@ -47,10 +49,14 @@ def data_patterns(folder: Path, *, script_sees_folder: bool = False) -> tuple[st
     listing = list_folder(folder, enter_hidden=False)
     patterns = {pattern_for(file.path.name) for file in listing.files if not metadata_keyword(file.path.name)}
     if script_sees_folder:
-        suffixes = (entry.path.suffix for entry in listing.left_out if entry.why == NO_DATA_FORMAT)
+        unknown = (entry for entry in listing.left_out if entry.why in (NO_DATA_FORMAT, MEGATRON_PAIR, NO_PARTNER))
+        suffixes = (entry.path.suffix for entry in unknown)
         patterns |= {f"**/*{normalise_name(suffix)}" for suffix in suffixes if suffix[1:].isalnum()}
     if patterns:
         return tuple(sorted(patterns))
+    # Tokens beside text were probably made from it, so they get a pattern only if they are alone.
+    if any(entry.why == MEGATRON_PAIR for entry in listing.left_out):
+        return (f"**/*{MEGATRON_SUFFIX}",)
 
     left_out = (*listing.left_out, *(LeftOut(file.path, ABOUT_DATA) for file in listing.files))
     known = " or ".join(f"*{suffix}" for suffix in DATA_SUFFIXES)

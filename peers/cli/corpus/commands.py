@@ -81,6 +81,8 @@ def pack_corpus(
 
     Conversations need --tokenizer, whose chat template they are written in.
 
+    Megatron's shards (.bin with .idx) are imported. They need the --tokenizer that made them.
+
     If the folder has no policy, a few questions in the terminal make one.
 
     After an interruption, the same command resumes.

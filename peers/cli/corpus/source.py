@@ -25,13 +25,16 @@ from peers.data.choice import DataSelection, select_by_policy, select_data
 from peers.data.gather import DataFile
 from peers.data.new_policy import datasets_for_peer, format_policy
 from peers.data.policy_help import data_patterns, suggested_policy
+from peers.data.shards.importing import is_importable
 from peers.data.shards.pack import files_to_pack
 from peers.data.shards.pieces import TextFile
 from peers.data.shards.sharing import is_licence
 from swarm.charter.checks import MAX_NAME_CHARACTERS
 from swarm.charter.countries import all_codes
 from swarm.charter.rules import UNNAMED_JURISDICTION
-from swarm.errors import StateError, UnlabelledDataError, UsageError
+from swarm.errors import DataError, StateError, UnlabelledDataError, UsageError
+from swarm.sovereignty.files.data_folder import list_folder, megatron_partner
+from swarm.sovereignty.files.formats import MEGATRON_SUFFIX
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.policy import POLICY_NAME, POLICY_VERSION, Dataset, Policy, find_policy, read_policy
 from swarm.sovereignty.uses import Use
@@ -94,7 +97,9 @@ def find_text_source(typed: Path, policy: Path | None, licence: str | None, fiel
 
 
 def _folder_source(folder: Path, policy: Path | None, licence: str | None, field: str | None) -> TextSource:
-    selection = select_labelled_files(folder, policy, licence)
+    if _names_single_shard(folder):
+        raise UsageError(f"{folder} names a single shard: give the folder that holds it, {folder.absolute().parent}")
+    selection = _account_for_indices(select_labelled_files(folder, policy, licence))
     if field is not None:
         trained = [replace(file, dataset=structs.replace(file.dataset, field=field)) for file in selection.trained]
         selection = replace(selection, trained=tuple(trained))
@@ -102,6 +107,49 @@ def _folder_source(folder: Path, policy: Path | None, licence: str | None, field
     files = files_to_pack(selection)
     held_out = tuple(map(DataFile.of, selection.evaluated))
     return TextSource(folder.absolute().name, files, selection.rules, selection.for_corpus(), held_out=held_out)
+
+
+def _names_single_shard(typed: Path) -> bool:
+    """Return whether a path is one of a shard's two files, or their name without an ending, as Megatron takes it."""
+    if typed.is_dir():
+        return False
+    paths = (Path(f"{typed}{ending}") for ending in ("", MEGATRON_SUFFIX, MEGATRON_SUFFIX.upper()))
+    return any(os.path.lexists(path) and (is_importable(path) or _is_index(path)) for path in paths)
+
+
+def _importable_endings(folder: Path) -> tuple[str, ...]:
+    """Return the ending of Megatron's tokens if the folder has an index. If not, .bin files are something else."""
+    left_out = list_folder(folder, enter_hidden=False).left_out
+    return (MEGATRON_SUFFIX,) if any(_is_index(file.path) for file in left_out) else ()
+
+
+def _is_index(path: Path) -> bool:
+    return path.suffix.lower() == ".idx" and not path.name.startswith(".")
+
+
+def _account_for_indices(selection: DataSelection) -> DataSelection:
+    """Return the selection without counting the indices of imported files as left out.
+
+    Raises:
+        DataError: Tokens are imported, and some are missing, because an index has no .bin file.
+    """
+    imported = [file.path for file in (*selection.trained, *selection.evaluated) if is_importable(file.path)]
+    if not imported:
+        return selection
+
+    for file in selection.left_out:
+        if _is_index(file.path) and megatron_partner(file.path) is None:
+            raise DataError(
+                f"{file.path} has no {file.path.stem}.bin beside it: add that, or move the index out of the folder. If "
+                "the .bin file came compressed or in parts, unpack or join it first"
+            )
+    imported_names = {path.with_suffix("") for path in imported}
+    left_out = [
+        file
+        for file in selection.left_out
+        if not (_is_index(file.path) and file.path.with_suffix("") in imported_names)
+    ]
+    return replace(selection, left_out=tuple(left_out))
 
 
 def _hub_source(address: str, policy_file: Path | None, licence: str | None, field: str | None) -> TextSource:
@@ -175,8 +223,9 @@ def select_labelled_files(folder: Path, policy: Path | None, licence: str | None
     """
     if licence is not None:
         licence = parse_open_licence(licence)
+    endings = _importable_endings(folder) if folder.is_dir() else ()
     if policy is not None or not folder.is_dir() or os.path.lexists(folder / POLICY_NAME):
-        selection = select_data(folder, policy)
+        selection = select_data(folder, policy, further_endings=endings)
         if licence:
             _check_policy_agrees(selection, licence)
         return selection
@@ -192,7 +241,7 @@ def select_labelled_files(folder: Path, policy: Path | None, licence: str | None
     # A corpus is mostly packed for a run, which takes only open text. That label is never assumed, so it must be typed.
     dataset = _new_dataset(folder, licence, default_label=None)
     new_policy = Policy(version=POLICY_VERSION, datasets=(dataset,), origin=str(folder / POLICY_NAME))
-    selection = select_by_policy(folder, new_policy)
+    selection = select_by_policy(folder, new_policy, further_endings=endings)
     try:
         _save_policy([dataset], folder)
     except StateError as error:

@@ -19,7 +19,7 @@ from peers.cli.start.publishing import obtain_text, require_open
 from peers.data.locations import save_locations
 from peers.data.shards.chat_files import ConversationsError
 from peers.data.shards.manifest import read_manifest
-from peers.data.shards.pack import PackOptions, PackReporter, pack
+from peers.data.shards.pack import PackOptions, PackReporter, TokenizerNeededError, pack
 from peers.founding import throughput
 from peers.founding.hyperparameters import epochs
 from peers.founding.new_run import NewRun, found_alone
@@ -184,6 +184,11 @@ def _pack_text(source: TextSource, tokenizer: Path | None, corpus: Path, reporte
     except ConversationsError:
         raise UsageError(
             "the text has conversations, which need a chat model: give --adopt instead of --config"
+        ) from None
+    except TokenizerNeededError:
+        raise UsageError(
+            "the folder has Megatron's tokens, which need the model whose tokenizer made them: give --adopt instead of "
+            "--config"
         ) from None
     for line in (*packed.remarks.lines, *packed.notes):
         reporter.notify(line)

@@ -1,8 +1,8 @@
 """Reads the text of a corpus in batches, and tokenizes them on all cores, for `writing.py` to store.
 
 The input is read in *pieces* (`pieces.py`), which are documents or parts of long ones. A conversation is always a
-single piece. One thread reads, while the tokenizer encodes two batches at a time. Batches come out in the text's order,
-so the result does not depend on the number of cores.
+single piece, and imported pieces are tokens already (`importing.py`). One thread reads, while the tokenizer encodes two
+batches at a time. Batches come out in the text's order, so the result does not depend on the number of cores.
 
 A batch never mixes data sets, or plain text and conversations, because those go into separate files of tokens
 (*shards*). Conversations are recognised by their `dtype`, which is `CHAT_TOKEN_TYPE`.
@@ -26,7 +26,8 @@ from peers.data import chat
 from peers.data.duplicates import Duplicates
 from peers.data.gather import DataFile, Parts
 from peers.data.shards.chat_files import ChatFile, ConversationsError, Row, encode_rows
-from peers.data.shards.encoding import Encoding
+from peers.data.shards.encoding import Encoded, Encoding, TokenizerEncoding
+from peers.data.shards.importing import ImportedFile, Importer, TokenPart
 from peers.data.shards.layout import CHAT_TOKEN_TYPE, TokenType
 from peers.data.shards.pieces import DocumentPart, OnProgress, TextFile, pieces_of
 from peers.data.shards.position import PackPosition, PackTally
@@ -42,6 +43,7 @@ _PIECE_OVERHEAD_BYTES = 16
 """This is added to each piece's size, since even the shortest row takes memory."""
 _CONCURRENT_BATCHES = 2
 """With two batches in the tokenizer, cores that have finished one can continue with the other."""
+Piece = DocumentPart | Row | TokenPart
 
 
 @dataclass(frozen=True)
@@ -58,6 +60,8 @@ class Packing:
     """The folder of the encoding's tokenizer, for its chat template, or None if tokens are bytes."""
     held_out: Sequence[DataFile] = ()
     """The files for evaluation. Copies of their documents are not packed."""
+    held_out_tokens: Sequence[ImportedFile] = ()
+    """The same, for those that hold Megatron's tokens."""
     digests: Path | str = ""
     """A file that keeps the documents' digests across interruptions."""
     chat_tally: chat.ConversationTally = field(default_factory=chat.ConversationTally)
@@ -71,6 +75,12 @@ class Packing:
         """The check of rows against the tokenizer, which also holds its chat template."""
         return chat.ModelCheck(self.tokenizer)
 
+    @cached_property
+    def importer(self) -> Importer:
+        """The reader of imported files."""
+        assert isinstance(self.encoding, TokenizerEncoding), "tokens are imported only with their tokenizer"
+        return Importer(self.encoding)
+
     @property
     def datasets(self) -> list[str]:
         """The names of the data sets, in the order in which they are packed."""
@@ -79,19 +89,20 @@ class Packing:
 
 @dataclass
 class Batch:
-    """Consecutive pieces of one data set, which are either all plain text or all rows of conversations."""
+    """Consecutive pieces of one data set, which are all plain text, all rows of conversations or all imported."""
 
     source: int
     """The index of the data set."""
     dtype: TokenType
-    pieces: list[DocumentPart | Row] = field(default_factory=list[DocumentPart | Row])
+    is_imported: bool
+    pieces: list[Piece] = field(default_factory=list[Piece])
     files_P: list[int] = field(default_factory=list[int])
     """The index of each piece's file."""
     last_file_pieces: int = 0
     """The number of pieces of the last file, in this batch and earlier ones."""
     size_bytes: int = 0
 
-    def add(self, piece: DocumentPart | Row, file_index: int, piece_number: int) -> None:
+    def add(self, piece: Piece, file_index: int, piece_number: int) -> None:
         self.pieces.append(piece)
         self.files_P.append(file_index)
         self.last_file_pieces = piece_number
@@ -125,17 +136,18 @@ def read_batches(
     batch: Batch | None = None
     for file_index, text in enumerate(packing.files[start.file :], start.file):
         source = sources[text.file.dataset]
+        is_imported = isinstance(text, ImportedFile)
         already_packed = start.pieces if file_index == start.file else 0
         duplicates.file_number = file_index
         pieces = islice(_read_pieces(text, packing, progress, duplicates), already_packed, None)
         for piece_number, piece in enumerate(pieces, already_packed + 1):
-            is_text = isinstance(piece, DocumentPart)
+            is_text = is_imported or isinstance(piece, DocumentPart)
             dtype = text_dtype if is_text else CHAT_TOKEN_TYPE
-            if batch is not None and (batch.source != source or batch.dtype != dtype):
+            if batch is not None and (batch.source, batch.dtype, batch.is_imported) != (source, dtype, is_imported):
                 yield batch
                 batch = None
             if batch is None:
-                batch = Batch(source, dtype)
+                batch = Batch(source, dtype, is_imported)
 
             batch.add(piece, file_index, piece_number)
             if batch.size_bytes >= (text_batch_bytes if is_text else chat_batch_bytes):
@@ -145,9 +157,7 @@ def read_batches(
         yield batch
 
 
-def _read_pieces(
-    text: TextFile, packing: Packing, progress: OnProgress, duplicates: Duplicates
-) -> Iterator[DocumentPart | Row]:
+def _read_pieces(text: TextFile, packing: Packing, progress: OnProgress, duplicates: Duplicates) -> Iterator[Piece]:
     """Yield a file's pieces of text or its rows of conversations, without the duplicates that must be dropped."""
 
     def parts_without_duplicates(on_progress: OnProgress, remarks: Remarks | None) -> Parts:
@@ -156,7 +166,9 @@ def _read_pieces(
         return duplicates.parts(text.file, lambda: text.parts(progress_by_reading.pop(0), remarks))
 
     try:
-        if isinstance(text, ChatFile):
+        if isinstance(text, ImportedFile):
+            yield from packing.importer.pieces(text, progress, packing.remarks, duplicates)
+        elif isinstance(text, ChatFile):
             yield from duplicates.rows(text.file, text.rows(progress, packing.remarks))
         else:
             filtered = replace(text, parts=parts_without_duplicates)
@@ -165,7 +177,9 @@ def _read_pieces(
         yield from duplicates.rows(text.file, chat_file.rows(progress, packing.remarks))
 
 
-def _text_bytes(piece: DocumentPart | Row) -> int:
+def _text_bytes(piece: Piece) -> int:
+    if isinstance(piece, TokenPart):
+        return len(piece.tokens_T)  # A token counts as one byte, because copying it is cheap.
     if isinstance(piece, DocumentPart):
         return len(piece.text)
     return piece.text_bytes if isinstance(piece, chat.Conversation) else 0
@@ -194,6 +208,8 @@ def encode_batches(batches: Iterator[Batch], packing: Packing) -> Generator[tupl
 
 
 def _encode_batch(batch: Batch, packing: Packing) -> EncodedBatch:
+    if batch.is_imported:
+        return _join_imported(cast("list[TokenPart]", batch.pieces), packing.encoding)
     if batch.dtype != CHAT_TOKEN_TYPE:
         return _encode_text(cast("list[DocumentPart]", batch.pieces), packing.encoding)
 
@@ -205,8 +221,27 @@ def _encode_batch(batch: Batch, packing: Packing) -> EncodedBatch:
 
 
 def _encode_text(pieces: Sequence[DocumentPart], encoding: Encoding) -> EncodedBatch:
-    """Encode pieces of plain text, with the BOS token, if any, before each document and the boundary token after it."""
     encoded = encoding.encode(pieces)
+    tally = PackTally(
+        text_bytes=sum(len(piece.text) for piece in pieces),
+        lost_bytes=encoded.lost_bytes,
+        unknown_tokens=encoded.unknown_tokens,
+        separators=sum(piece.separators for piece in pieces),
+        ignored_ends=sum(piece.ignored_ends for piece in pieces),
+    )
+    return _add_special_tokens(encoded, pieces, encoding, tally)
+
+
+def _join_imported(pieces: Sequence[TokenPart], encoding: Encoding) -> EncodedBatch:
+    tokens_T = np.concatenate([piece.tokens_T for piece in pieces], dtype=np.int32)
+    lengths_P = np.array([len(piece.tokens_T) for piece in pieces], np.int64)
+    return _add_special_tokens(Encoded(tokens_T, lengths_P), pieces, encoding, PackTally())
+
+
+def _add_special_tokens(
+    encoded: Encoded, pieces: Sequence[DocumentPart | TokenPart], encoding: Encoding, tally: PackTally
+) -> EncodedBatch:
+    """Return the pieces' tokens with the BOS token, if any, before each document and the boundary token after it."""
     has_bos_P = np.array([piece.begins for piece in pieces]) & (encoding.bos is not None)
     ends_document_P = np.array([piece.ends for piece in pieces])
     lengths_P = encoded.lengths_P + has_bos_P + ends_document_P  # each flag adds one token
@@ -221,14 +256,6 @@ def _encode_text(pieces: Sequence[DocumentPart], encoding: Encoding) -> EncodedB
     tokens_T[is_text_T] = encoded.tokens_T
     tokens_T[bos_offsets] = encoding.bos or 0
     tokens_T[boundary_offsets] = encoding.boundary
-
-    tally = PackTally(
-        text_bytes=sum(len(piece.text) for piece in pieces),
-        lost_bytes=encoded.lost_bytes,
-        unknown_tokens=encoded.unknown_tokens,
-        separators=sum(piece.separators for piece in pieces),
-        ignored_ends=sum(piece.ignored_ends for piece in pieces),
-    )
     return EncodedBatch(tokens_T, ends_P, ends_document_P, tally)
 
 

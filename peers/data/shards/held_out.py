@@ -7,7 +7,7 @@ marked and never scored. The marks are stored in each shard's index, because a p
 Shapes: S shards; D documents of one shard; K different documents that may be held out.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 import numpy as np
@@ -52,12 +52,15 @@ def held_out_conversations(count: int) -> NDArray[np.bool_]:
     return is_held_D
 
 
-def find_duplicated(paths: Sequence[Path], full_tokens: int) -> Iterator[NDArray[np.int64]]:
+def find_duplicated(
+    paths: Sequence[Path], full_tokens: int, on_searched: Callable[[float], None] = lambda _: None
+) -> Iterator[NDArray[np.int64]]:
     """Yield, for each shard, the indices of the documents that may be held out and occur more than once in the corpus.
 
     Args:
         paths: all shards of the corpus, in order.
         full_tokens: the size of a full shard, whose last document may continue in the next shard.
+        on_searched: called with the fraction of the shards that have been searched.
     """
     # Hash the documents that may be held out.
     hashes_K = np.unique(np.concatenate([_hash_documents(shard, _candidates(shard)) for shard in map(Shard, paths)]))
@@ -65,7 +68,8 @@ def find_duplicated(paths: Sequence[Path], full_tokens: int) -> Iterator[NDArray
     # Count how often each of them occurs in the whole corpus.
     counts_K = np.zeros(len(hashes_K), np.int64)
     if len(hashes_K):
-        for shard in map(Shard, paths):
+        for searched, shard in enumerate(map(Shard, paths)):
+            on_searched(searched / len(paths))
             hashes_D = _hash_documents(shard, np.arange(len(shard.ends_D)))
             # Look each hash up in the sorted candidates. The modulo keeps a hash beyond the last one within the array.
             slots_D = np.searchsorted(hashes_K, hashes_D) % len(hashes_K)

@@ -46,11 +46,11 @@ CHAT_TOKEN_TYPE: Final = "uint32"
 _TYPE_CODES: dict[TokenType, int] = {"uint8": 1, "uint16": 8, "int32": 4, CHAT_TOKEN_TYPE: 32}
 _TYPES_BY_CODE: dict[int, TokenType] = {code: dtype for dtype, code in _TYPE_CODES.items()}
 INDEX_SUFFIX = ".tokens.idx"
-_MAGIC = b"MMIDIDX\x00\x00"
-_HEADER = struct.Struct("<9sQBQQ")
+MAGIC = b"MMIDIDX\x00\x00"
+HEADER = struct.Struct("<9sQBQQ")
 _ENTRY_COUNT = struct.Struct("<Q")
 """The header's last field, E."""
-_VERSION = 1
+VERSION = 1
 _LENGTH_BYTES = 4
 _OFFSET_BYTES = 8
 _ENTRY_BYTES = 8
@@ -78,11 +78,11 @@ def _unfinished_sizes(dtype: TokenType, tokens: int, documents: int) -> tuple[in
 
     Until `ShardWriter.close`, the index consists of a blank header followed by the documents' lengths.
     """
-    return tokens * np.dtype(dtype).itemsize, _HEADER.size + _LENGTH_BYTES * documents
+    return tokens * np.dtype(dtype).itemsize, HEADER.size + _LENGTH_BYTES * documents
 
 
 def _document_index_offset(sequences: int) -> int:
-    return _HEADER.size + (_LENGTH_BYTES + _OFFSET_BYTES) * sequences
+    return HEADER.size + (_LENGTH_BYTES + _OFFSET_BYTES) * sequences
 
 
 def _byte_offsets(lengths_S: NDArray[np.int32], dtype: TokenType) -> NDArray[np.int64]:
@@ -143,7 +143,7 @@ class ShardWriter:
         self._index_file.write(_byte_offsets(lengths_D, self._dtype).data)
         self._index_file.write(document_index_E.data)
         with self._index_path.open("r+b") as file:
-            file.write(_HEADER.pack(_MAGIC, _VERSION, _TYPE_CODES[self._dtype], self.documents, len(document_index_E)))
+            file.write(HEADER.pack(MAGIC, VERSION, _TYPE_CODES[self._dtype], self.documents, len(document_index_E)))
         self.sync()
         self.release()
 
@@ -154,7 +154,7 @@ class ShardWriter:
                 file.close()
 
     def _read_lengths(self, documents: int) -> NDArray[np.int32]:
-        return np.fromfile(self._index_path, np.int32, documents, offset=_HEADER.size)
+        return np.fromfile(self._index_path, np.int32, documents, offset=HEADER.size)
 
 
 def mark_duplicated(path: Path, sequences: int, indices: NDArray[np.int64]) -> None:
@@ -171,7 +171,7 @@ def mark_duplicated(path: Path, sequences: int, indices: NDArray[np.int64]) -> N
         file.seek(_document_index_offset(sequences))
         file.write(entries.data)
         file.truncate()
-        file.seek(_HEADER.size - _ENTRY_COUNT.size)
+        file.seek(HEADER.size - _ENTRY_COUNT.size)
         file.write(_ENTRY_COUNT.pack(len(entries)))
 
 
@@ -239,12 +239,12 @@ class _Index:
 def _read_index(path: Path, size_bytes: int) -> _Index:
     """Parse an index file of this size. Raises OSError, or DataError if its header does not describe it."""
     with path.open("rb") as file:
-        header = file.read(_HEADER.size)
-        if len(header) < _HEADER.size or not header.startswith(_MAGIC):
+        header = file.read(HEADER.size)
+        if len(header) < HEADER.size or not header.startswith(MAGIC):
             raise DataError(f"{path} is no index of token shards")
-        _, version, code, sequences, entries = _HEADER.unpack(header)
+        _, version, code, sequences, entries = HEADER.unpack(header)
         dtype = _TYPES_BY_CODE.get(code)
-        if version != _VERSION or dtype is None:
+        if version != VERSION or dtype is None:
             raise DataError(f"{path} holds tokens of a type that is not read here (version {version}, type {code})")
         if size_bytes != _document_index_offset(sequences) + _ENTRY_BYTES * entries:
             raise DataError(f"{path} is torn: {size_bytes:,} bytes are not what {sequences:,} documents take")

@@ -21,20 +21,33 @@ from peers.data.gather import DataFile
 from peers.data.shards.batching import Packing
 from peers.data.shards.chat_files import ChatFile, ConversationsError, local_file
 from peers.data.shards.encoding import TokenizerEncoding
+from peers.data.shards.importing import ImportedFile, Importer, Sample, imported_file, is_importable
 from peers.data.shards.journal import Journal, file_identity, journal_beside
 from peers.data.shards.manifest import TOKENIZER_FOLDER, Corpus
 from peers.data.shards.pieces import TextFile
 from peers.data.shards.position import PackPosition, PackTally
-from peers.data.shards.vocabulary import MAX_VOCABULARY, copy_vocabulary, read_vocabulary, train_vocabulary
+from peers.data.shards.vocabulary import (
+    MAX_VOCABULARY,
+    copy_vocabulary,
+    read_vocabulary,
+    require_tokenizer,
+    train_vocabulary,
+)
 from peers.data.shards.writing import no_text_error, sort_by_dataset, write_manifest_and_policy, write_shards
 from peers.data.tokenizer import tokenizer_digest_of
 from peers.documents.remarks import Remarks
 from peers.terminal.figures import format_count, format_size
 from swarm.errors import DataError, StateError, UsageError
 from swarm.platform.files import rename_path
+from swarm.sovereignty.files.data_folder import format_file_count
 from swarm.sovereignty.files.formats import FileKind, Format, format_of
 from swarm.sovereignty.policy import Policy
 from swarm.storage.disk import sync_folder
+
+_IMPORT_NOTE = (
+    "imported tokens are copied as they are: unlike text, they keep any base64, and duplicates are counted only "
+    "if some must be dropped"
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -67,6 +80,13 @@ class PackResult:
     """The number of tokens that an interrupted command had already packed."""
 
 
+class TokenizerNeededError(UsageError):
+    """Tokens are to be imported into a corpus that would get a new tokenizer."""
+
+    def __init__(self, name: str) -> None:
+        super().__init__(f"{name} holds tokens: give --tokenizer MODEL, the model whose tokenizer made them")
+
+
 class PackReporter(Protocol):
     """The display on which packing reports its progress."""
 
@@ -80,10 +100,21 @@ class PackReporter(Protocol):
 
 
 def files_to_pack(selection: DataSelection) -> list[TextFile]:
-    """Return the files of a data folder that a peer would train on. Raises UsageError if they are already shards."""
-    if any(format_of(file.path.name) == Format(FileKind.TOKENS) for file in selection.trained):
-        raise UsageError("the folder is packed already: give the one with the text")
-    return [local_file(DataFile.of(file)) for file in selection.trained]
+    """Return the training files of a data folder.
+
+    Raises:
+        UsageError: they are a corpus already.
+        DataError: a file is gone, or a shard of Megatron's is incomplete.
+    """
+    files: list[TextFile] = []
+    for file in selection.trained:
+        if is_importable(file.path):
+            files.append(imported_file(DataFile.of(file)))
+        elif format_of(file.path.name) == Format(FileKind.TOKENS):
+            raise UsageError("the folder is packed already: give the one with the text")
+        else:
+            files.append(local_file(DataFile.of(file)))
+    return files
 
 
 def pack(
@@ -92,9 +123,9 @@ def pack(
     """Write a corpus to `out`, which must not exist yet. The text stays under its policy, `rules`.
 
     Raises:
-        UsageError: there is no tokenizer in the given folder, or none is given for conversations.
+        UsageError: there is no tokenizer in the given folder, or none is given for conversations or imported tokens.
         ModelError: the given tokenizer cannot be used.
-        DataError: a file cannot be read, there is no text, or the corpus cannot be written.
+        DataError: a file cannot be read, another tokenizer made it, there is no text, or the corpus cannot be written.
         StateError: another process is writing the same corpus.
     """
     files = sort_by_dataset(files)
@@ -102,6 +133,9 @@ def pack(
         for text in files:
             if isinstance(text, ChatFile):
                 raise ConversationsError(text.file.name, text.rows)
+    # This comes before the journal is opened, so that naming a wrong tokenizer does not discard interrupted work.
+    imported = [text for text in files if isinstance(text, ImportedFile)]
+    _check_imported([*imported, *_held_out_tokens(options)], options.tokenizer, reporter)
 
     with journal_beside(out, files, _journal_settings(files, options)) as journal:
         try:
@@ -113,6 +147,42 @@ def pack(
                 reporter.notify(f"the same command resumes from here; the work so far is in {journal.corpus.parent}")
             raise
     return result
+
+
+def _held_out_text(options: PackOptions) -> list[DataFile]:
+    return [file for file in options.held_out if not is_importable(Path(file.name))]
+
+
+def _held_out_tokens(options: PackOptions) -> list[ImportedFile]:
+    return [imported_file(file) for file in options.held_out if is_importable(Path(file.name))]
+
+
+def _check_imported(files: Sequence[ImportedFile], tokenizer_folder: Path | None, reporter: PackReporter) -> None:
+    """Refuse the files unless this tokenizer has made them, and show the user how it reads them."""
+    if not files:
+        return
+    if tokenizer_folder is None:
+        raise TokenizerNeededError(files[0].file.name)
+    require_tokenizer(tokenizer_folder)
+    tokenizer, boundary = read_vocabulary(tokenizer_folder)
+    importer = Importer(TokenizerEncoding(tokenizer, boundary, tokenizer.bos))
+
+    samples: list[tuple[Sample, Path]] = []
+    unchecked: list[Path] = []
+    for number, imported in enumerate(files):
+        reporter.show_activity("checking the shards against the tokenizer", number / len(files))
+        sample = importer.check_tokenizer(imported.shard)
+        if sample is None:
+            unchecked.append(imported.shard.path)
+        else:
+            samples.append((sample, imported.shard.path))
+
+    if unchecked:
+        reporter.notify(f"warning: too little text to check the tokenizer in {format_file_count(unchecked)}")
+    if samples:
+        # Some wrong tokenizers pass the check, but a person sees the mistake at once.
+        worst, path = min(samples)
+        reporter.notify(f"{path.name} reads {worst.text!r}; if that is gibberish, another tokenizer made it")
 
 
 @contextmanager
@@ -134,8 +204,8 @@ def _journal_settings(files: Sequence[TextFile], options: PackOptions) -> object
         tokenizer = tokenizer_digest_of(options.tokenizer)
     else:
         tokenizer = [options.vocabulary, *map(file_identity, files)]  # a new tokenizer depends on all files
-    evaluation_files = [file_identity(TextFile.on_disk(file)) for file in options.held_out]
-    return tokenizer, options.max_tokens, evaluation_files
+    evaluation_files = [*map(TextFile.on_disk, _held_out_text(options)), *_held_out_tokens(options)]
+    return tokenizer, options.max_tokens, [file_identity(text) for text in evaluation_files]
 
 
 def _pack(
@@ -150,7 +220,8 @@ def _pack(
         TokenizerEncoding(tokenizer, boundary, tokenizer.bos),
         options.max_tokens,
         tokenizer=tokenizer_folder,
-        held_out=options.held_out,
+        held_out=_held_out_text(options),
+        held_out_tokens=_held_out_tokens(options),
         digests=journal.corpus.with_name("digests"),
     )
 
@@ -164,7 +235,7 @@ def _pack(
     limit = f"up to {options.max_tokens:,} tokens of " if options.max_tokens else ""
     reporter.notify(f"packing {limit}{format_size(display.total_bytes)}")
     display.refresh()
-    end = write_shards(journal.corpus, packing, start, display.on_read, on_position)
+    end = write_shards(journal.corpus, packing, start, display.on_read, on_position, display.on_searched)
     if not end.shards:
         journal.discard()  # there is nothing to resume
         raise no_text_error(packing)
@@ -178,6 +249,8 @@ def _describe_differences(packing: Packing, end: PackPosition) -> list[str]:
     """Return a sentence for each way in which the finished corpus differs from its files."""
     files = packing.files
     notes = [*packing.chat_tally.lines, *end.tally.warnings(packing.encoding.separator)]
+    if any(isinstance(text, ImportedFile) for text in files):
+        notes.append(_IMPORT_NOTE)
     has_reached_limit = end.file < len(files)
     if has_reached_limit:
         later_files = len(files) - end.file - 1
@@ -236,6 +309,9 @@ class _ProgressDisplay:
     def on_packed(self, total_tokens: int) -> None:
         self._tokens = total_tokens
         self.refresh()
+
+    def on_searched(self, share: float) -> None:
+        self._reporter.show_activity("searching for duplicates of held-out documents", share)
 
     def refresh(self) -> None:
         # Packing ends with the text or at the limit on tokens, whichever comes first.

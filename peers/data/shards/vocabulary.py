@@ -24,7 +24,7 @@ MAX_VOCABULARY = 32_768
 _SAMPLE_BYTES_PER_ENTRY = 1500
 """The sample's size for each entry of the vocabulary. More text takes longer, and hardly changes the result."""
 _TYPICAL_BYTES_PER_TOKEN = 4
-_KNOWN_END_TOKENS = (END, "</s>", "<eos>", "<|end_of_text|>", "<|im_end|>")
+KNOWN_END_TOKENS = (END, "</s>", "<eos>", "<|end_of_text|>", "<|im_end|>")
 _CHUNK_BYTES = 4_096
 _MAX_FILES_ALL_SAMPLED = 1_024
 """With up to this many files, each gives at least one chunk. With more, only some of the small ones are sampled."""
@@ -43,10 +43,15 @@ def require_size(size: int | None, tokenizer: Path | None) -> None:
         raise UsageError(f"--vocabulary takes {MIN_VOCABULARY} to {MAX_VOCABULARY:,} tokens, not {size:,}")
 
 
-def copy_vocabulary(source: Path, folder: Path) -> None:
-    """Copy a tokenizer into an empty folder. Raises UsageError if `source` has none, or OSError."""
+def require_tokenizer(source: Path) -> None:
+    """Raise UsageError unless the folder has a tokenizer."""
     if TOKENIZER_NAME not in tokenizer_files(source):
         raise UsageError(f"{source} has no {TOKENIZER_NAME}: give a folder with a tokenizer as transformers writes it")
+
+
+def copy_vocabulary(source: Path, folder: Path) -> None:
+    """Copy a tokenizer into an empty folder. Raises UsageError if `source` has none, or OSError."""
+    require_tokenizer(source)
     copy_tokenizer(source, folder)
 
 
@@ -55,7 +60,7 @@ def read_vocabulary(folder: Path) -> tuple[TextTokenizer, int]:
     tokenizer = read_tokenizer(folder)
     settings_files = ("tokenizer_config.json", "special_tokens_map.json")
     configured = [token_text(read_json_object(folder / name).get("eos_token")) for name in settings_files]
-    for text in (*configured, *_KNOWN_END_TOKENS):
+    for text in (*configured, *KNOWN_END_TOKENS):
         token = None if text is None else tokenizer.tokenizer.token_to_id(text)
         if token is not None:
             return tokenizer, token

@@ -51,12 +51,14 @@ def write_shards(
     start: PackPosition,
     progress: OnProgress,
     on_position: Callable[[PackPosition], None] | None = None,
+    on_searched: Callable[[float], None] = lambda _: None,
 ) -> PackPosition:
     """Pack the text from `start` onwards, and return the final position, at which all shards are finished.
 
     Args:
         progress: called with numbers of bytes read.
         on_position: called with the position after each batch, once the tokens before it are synced to the disk.
+        on_searched: called during the last step, the search for duplicates of held-out documents, with its progress.
 
     Raises:
         DataError: a file cannot be read.
@@ -75,6 +77,8 @@ def write_shards(
         closing(_Shards(folder, start)) as shards,
         closing(encode_batches(read_batches(packing, start, progress, duplicates), packing)) as batches,
     ):
+        for imported in packing.held_out_tokens:
+            duplicates.hold_out(packing.importer.digests(imported.shard))
         for batch, encoded in batches:
             tally += encoded.tally
             packing.chat_tally.update(encoded.chat_tally)
@@ -95,7 +99,7 @@ def write_shards(
                 on_position(shards.sync(current_file, batch.last_file_pieces, tally))
 
         shards.finish()
-        tally = msgspec.structs.replace(tally, unscored=shards.mark_duplicates())
+        tally = msgspec.structs.replace(tally, unscored=shards.mark_duplicates(on_searched))
         return shards.sync(end_file, pieces=0, tally=tally)
 
 
@@ -204,13 +208,13 @@ class _Shards:
         self._finished.append(entry)
         self._writer = None
 
-    def mark_duplicates(self) -> int:
+    def mark_duplicates(self, on_searched: Callable[[float], None]) -> int:
         """Mark the held-out documents that have a duplicate, and return their number. All shards must be finished."""
         if not self._finished:
             return 0
         paths = [self._folder / entry.name for entry in self._finished]
         count = 0
-        for index, documents in enumerate(find_duplicated(paths, SHARD_TOKENS)):
+        for index, documents in enumerate(find_duplicated(paths, SHARD_TOKENS, on_searched)):
             if len(documents):
                 entry = self._finished[index]
                 mark_duplicated(paths[index], entry.documents, documents)

@@ -16,13 +16,16 @@ from dataclasses import dataclass
 from pathlib import Path, PurePath
 
 from swarm.errors import DataError, UsageError
-from swarm.sovereignty.files.formats import PACKED_SUFFIXES, Format, format_of
+from swarm.sovereignty.files.formats import MEGATRON_SUFFIX, PACKED_SUFFIXES, TOKENS_SUFFIX, Format, format_of
 from swarm.text.decoding import LFS_POINTER, lfs_pointer_size
 
 HIDDEN = "hidden"
 NO_DATA_FORMAT = "no known data format"
 NO_FILE = "no regular file"
 ABOUT_DATA = "a card or metadata"
+MEGATRON_PAIR = 'Megatron\'s tokens, which only `tapestry corpus pack` takes, if the policy has the pattern "**/*.bin"'
+NO_PARTNER = f"{NO_DATA_FORMAT}: Megatron's tokens need a .bin and an .idx file of the same name"
+_PARTNER_ENDINGS = {MEGATRON_SUFFIX: ".idx", ".idx": MEGATRON_SUFFIX}
 _MAX_NAMED_FILES = 3
 """The number of files that a message names for each cause."""
 
@@ -239,6 +242,16 @@ def _explain_unknown_file(path: Path, size_bytes: int) -> LeftOut:
             target_bytes = lfs_pointer_size(path.read_bytes())
 
     left_out = unknown_format(path, target_bytes or size_bytes)
-    if target_bytes is None:
-        return left_out
-    return LeftOut(path, LFS_POINTER, left_out.data_bytes)
+    if target_bytes is not None:
+        return LeftOut(path, LFS_POINTER, left_out.data_bytes)
+    is_our_index = path.with_suffix(MEGATRON_SUFFIX).name.endswith(TOKENS_SUFFIX)
+    if path.suffix.lower() in _PARTNER_ENDINGS and not is_our_index:
+        return LeftOut(path, MEGATRON_PAIR if megatron_partner(path) else NO_PARTNER, left_out.data_bytes)
+    return left_out
+
+
+def megatron_partner(path: Path) -> Path | None:
+    """Return the .idx file beside a .bin file or the reverse, or None. Endings may also be spelt .IDX or .Idx."""
+    ending = _PARTNER_ENDINGS[path.suffix.lower()]
+    candidates = (path.with_suffix(spelling) for spelling in (ending, ending.upper(), ending.title()))
+    return next(filter(os.path.isfile, candidates), None)

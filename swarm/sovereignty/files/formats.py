@@ -59,6 +59,8 @@ _WIKI = re.compile(r"wiki_[0-9]{2,}")
 """The names that wikiextractor gives its files. They have no ending."""
 TOKENS_SUFFIX = ".tokens.bin"
 """The ending of the shards that `tapestry corpus pack` writes."""
+MEGATRON_SUFFIX = ".bin"
+"""The ending of the tokens that `tapestry corpus pack` can import. It is too common to make a file a data file."""
 _PACKED: dict[str, Packed] = {".gz": "gz", ".zst": "zst", ".zstd": "zst", ".xz": "xz", ".bz2": "bz2"}
 
 DATA_SUFFIXES = tuple(_KINDS)

@@ -13,6 +13,7 @@ is a file name's extension, and a *card* is a file that describes a data set. Th
 6. Cards and metadata, such as `README.md`, are left out unless a pattern spells out their name.
 7. For a user's own script, files of any format are data if a pattern names their ending, such as `**/*.png`.
 8. An exclusion such as `a.mbox#7` leaves the mailbox in its data set, without its seventh mail.
+9. A command may read further endings, as packing does Megatron's `.bin`. They are data only if a pattern names them.
 """
 
 import re
@@ -75,12 +76,15 @@ def label_folder(folder: Path, policy: Policy) -> tuple[LabelledFile, ...]:
     return survey(folder, policy).labelled
 
 
-def survey(folder: Path, policy: Policy, *, script_sees_folder: bool = False) -> Survey:
+def survey(
+    folder: Path, policy: Policy, *, script_sees_folder: bool = False, further_endings: Collection[str] = ()
+) -> Survey:
     """Assign every data file below a folder to its data set, and list the files that are left out.
 
     Args:
         script_sees_folder: Whether a user's script can see the whole folder. It could then read a file such as
             `LICENSE.txt`, so that file needs a label too.
+        further_endings: Lower-case endings that the caller can read besides the usual formats (rule 9).
 
     Raises:
         UsageError: The folder does not exist.
@@ -88,7 +92,8 @@ def survey(folder: Path, policy: Policy, *, script_sees_folder: bool = False) ->
         UnlabelledDataError: A data file is covered by no data set, or by more than one.
     """
     script_endings = _named_endings(policy) if script_sees_folder else set[str]()
-    listing = list_folder(folder, enter_hidden=names_hidden_paths(policy), endings=script_endings)
+    endings = script_endings | _named_endings(policy).intersection(further_endings)
+    listing = list_folder(folder, enter_hidden=names_hidden_paths(policy), endings=endings)
     patterns = Patterns([dataset.files for dataset in policy.datasets])
     matches = patterns.assign(file.name for file in listing.files)
     hints = matches.hints()
