@@ -2,6 +2,7 @@
 
 Each setting has a *ladder* of values. The search takes the settings in turn, and moves along each ladder for as long as
 the loss falls. Unlike `benchmarks.scaling.worth.tune`, it makes only one pass, which keeps the lab within its time.
+A peer's batch comes last, because a smaller one makes all later trials slower.
 """
 
 import math
@@ -19,7 +20,8 @@ from tests.lab.shakespeare.task import Task
 
 _RATES = (0.001, 0.002, 0.004, 0.008, 0.016, 0.032)
 _MOMENTA = (0.0, 0.5, 0.8, 0.95)
-_PEER_BATCHES = (2, 4, 8, 16, 48)
+_PEER_BATCHES = (4, 8, 16, 48)
+"""At the smallest of these, Muon's step is already half the work, so a still smaller batch would be far slower."""
 
 
 @dataclass(frozen=True)
@@ -36,7 +38,7 @@ SPACES = {
     "ddp": Space(
         Alone,
         Muon(batch_size=32, rate=0.008, momentum=0.8),
-        {"rate": _RATES, "batch_size": (8, 16, 32, 64, 128), "momentum": _MOMENTA},
+        {"rate": _RATES, "batch_size": (16, 32, 64, 128), "momentum": _MOMENTA},
     ),
     # Outer momentum multiplies the weight decay, and oscillates against a high inner momentum.
     "torchft": Space(
@@ -47,14 +49,14 @@ SPACES = {
             "outer_momentum": (0.0, 0.5, 0.7, 0.8, 0.9),
             "momentum": _MOMENTA,
             "outer_lr": (0.4, 0.7, 1.0, 1.4),
-            "batch_size": _PEER_BATCHES,
             "weight_decay": (0.01, 0.03, 0.1),
+            "batch_size": _PEER_BATCHES,
         },
     ),
     "hivemind": Space(
         LocalSteps,
         LocalMuon(batch_size=8, rate=0.008, momentum=0.8),
-        {"rate": _RATES, "batch_size": _PEER_BATCHES, "momentum": _MOMENTA},
+        {"rate": _RATES, "momentum": _MOMENTA, "batch_size": _PEER_BATCHES},
     ),
 }
 
