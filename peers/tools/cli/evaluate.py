@@ -9,7 +9,7 @@ import typer
 from peers.cli.long_work import ProgressReporter, interrupt_on_signals
 from peers.cli.output import JsonFlag, print_result
 from peers.machine.scratch import temporary_folder
-from peers.tools.cli.export import MemberKey, Round, SourceOrModel, Warnings
+from peers.tools.cli.export import DeviceOption, MemberKey, Round, SourceOrModel, Warnings
 from swarm.charter.countries import code_of
 from swarm.errors import UsageError
 
@@ -65,6 +65,7 @@ def evaluate(
             help="Where round 0 is, if it is not found; also the founder's file of initial weights.",
         ),
     ] = None,
+    device: DeviceOption = "auto",
     round_number: Round = None,
     identity: MemberKey = None,
     as_json: JsonFlag = False,
@@ -93,6 +94,7 @@ def evaluate(
         from peers.tools.export import scoring
         from peers.tools.export.held_out import read_held_out
         from peers.tools.export.loading import open_model
+        from peers.tools.export.placement import Placement
         from peers.tools.export.source import BaseFetcher
 
         # Tasks come first, so that a wrong one does not cost the download of a model.
@@ -100,6 +102,7 @@ def evaluate(
         if selection is not None:
             loaded_tasks = load_tasks(selection, Path(scratch), progress.report, allows_code=allow_code)
         fetcher = BaseFetcher(scratch=Path(scratch), identity=identity, report=progress.report, warn=warn)
+        placement = Placement(device, warn)
         loaded = open_model(model, round_number, fetcher)
         window = scoring.choose_window(loaded, sequence_length, _DEFAULT_WINDOW)
 
@@ -119,11 +122,12 @@ def evaluate(
             task_context = scoring.choose_window(loaded, sequence_length, loaded.context_length or _DEFAULT_WINDOW)
             settings = PromptSettings(limit=limit, fewshot=num_fewshot, chat=chat, context=task_context)
 
-        score_model = scoring.make_scorer(loaded, held_out, loaded_tasks, settings, fetcher)
+        score_model = scoring.make_scorer(loaded, placement, held_out, loaded_tasks, settings, fetcher)
         current, initial = scoring.score_with_round_zero(loaded, score_model, initial_weights, fetcher)
 
     # Report the text first, and then the tasks.
     document: dict[str, Any] = {"run_id": None if loaded.run is None else loaded.run.id, "round": loaded.round}
+    document |= placement.json_fields
     lines: list[str] = []
     if held_out is not None:
         losses, loss_lines = scoring.loss_table(loaded, current, initial)
@@ -138,6 +142,8 @@ def evaluate(
         if lines:
             lines.append("")
         lines += task_lines
+    if placement.device.kind != "cpu":
+        lines.append(f"computed on {placement.device.name} in {placement.device.precision}")
     document["warnings"] = [*warn.messages, *document.get("warnings", ())]
     print_result(document, "\n".join(lines), as_json=as_json)
 

@@ -11,7 +11,7 @@ from collections.abc import Generator
 from contextlib import contextmanager, suppress
 from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
@@ -41,6 +41,10 @@ def _parse_round(text: str) -> "RoundChoice":
     raise typer.BadParameter(f"{text!r} is neither a round's number nor 'best'")
 
 
+DeviceOption = Annotated[
+    Literal["auto", "cpu", "cuda", "mps", "xpu"],
+    typer.Option(help="auto takes the accelerator, if there is one and the model fits."),
+]
 SourceOrModel = Annotated[
     str,
     typer.Argument(
@@ -359,6 +363,7 @@ def sample(
     seed: Annotated[
         int | None, typer.Option(min=0, max=2**63 - 1, metavar="N", help="The same seed draws the same text.")
     ] = None,
+    device: DeviceOption = "auto",
     round_number: Round = None,
     identity: MemberKey = None,
     as_json: JsonFlag = False,
@@ -380,24 +385,27 @@ def sample(
     warn = Warnings()
     with interrupt_on_signals(), ProgressReporter() as progress, temporary_folder("tapestry-sample-") as scratch:
         from peers.tools.export.loading import open_model
+        from peers.tools.export.placement import Placement
         from peers.tools.export.prompt_loop import run_prompt_loop
         from peers.tools.export.sampling import Sampling, write_text
         from peers.tools.export.source import BaseFetcher
 
         fetcher = BaseFetcher(scratch=Path(scratch), identity=identity, report=progress.report, warn=warn)
+        placement = Placement(device, warn)
         loaded = open_model(model, round_number, fetcher)
         sampling = Sampling(chat=chat, temperature=0 if greedy else temperature, max_tokens=max_tokens, seed=seed)
         if prompt is None:
             progress.report("")
-            run_prompt_loop(loaded, sampling, lambda text: _print_sample({}, text, as_json=False))
+            run_prompt_loop(loaded, placement, sampling, lambda text: _print_sample({}, text, as_json=False))
             return
         progress.report(f"writing up to {max_tokens:,} tokens")
-        result = write_text(loaded, prompt, sampling)
+        result = placement.run(loaded, lambda placed: write_text(placed, prompt, sampling))
 
     document = {
         "prompt": prompt,
         **asdict(result),
         "seed": seed,
+        **placement.json_fields,
         "run_id": None if loaded.run is None else loaded.run.id,
         "round": loaded.round,
         "warnings": warn.messages,

@@ -1,7 +1,7 @@
 """Loads the model for `tapestry sample` and `tapestry eval` from a state folder, an invite, a folder or the hub.
 
-The model computes in float32. The exception is an *adapter run*, which trains only a LoRA adapter for a frozen model:
-its weights stay in 16 bits, whether the adapter is merged into them or not.
+The model is loaded onto the CPU in float32. The exception is an *adapter run*, which trains only a LoRA adapter for a
+frozen model: its weights stay in 16 bits, whether the adapter is merged into them or not.
 """
 
 import os

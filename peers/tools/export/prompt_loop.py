@@ -3,17 +3,19 @@
 import sys
 from collections.abc import Callable, Iterator
 from dataclasses import replace
+from functools import partial
 
 from peers.cli.output import print_message
 from peers.data.chat.conversation import Turn
 from peers.tools.export.loading import LoadedModel
+from peers.tools.export.placement import Placement
 from peers.tools.export.sampling import Sampling, should_chat, write_text
 from swarm.errors import UsageError
 
 MAX_LINE_BYTES = 2**20
 
 
-def run_prompt_loop(loaded: LoadedModel, sampling: Sampling, show: Callable[[str], None]) -> None:
+def run_prompt_loop(loaded: LoadedModel, placement: Placement, sampling: Sampling, show: Callable[[str], None]) -> None:
     """Answer or continue each line of stdin until it ends. A chat model also sees the earlier turns.
 
     Raises:
@@ -27,8 +29,9 @@ def run_prompt_loop(loaded: LoadedModel, sampling: Sampling, show: Callable[[str
 
     history: list[Turn] = []
     for number, line in enumerate(_read_lines()):
+        reseeded = replace(sampling, seed=sampling.seed + number)
         try:
-            result = write_text(loaded, line, replace(sampling, seed=sampling.seed + number), history)
+            result = placement.run(loaded, partial(write_text, prompt=line, sampling=reseeded, history=history))
         except UsageError as error:  # only this line is too long
             print_message(str(error))
             continue

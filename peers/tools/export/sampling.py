@@ -78,7 +78,7 @@ def write_text(loaded: LoadedModel, prompt: str, sampling: Sampling, history: Se
     settings["eos_token_id"] = [token for token in dict.fromkeys(stops) if token is not None] or None
 
     torch.manual_seed(sampling.seed)
-    ids_1L = torch.tensor([prompt_ids])
+    ids_1L = torch.tensor([prompt_ids], device=model.device)
     try:
         output = model.generate(
             ids_1L,

@@ -16,9 +16,11 @@ import torch
 from torch.nn import functional
 
 from peers.data.masks import ids_of, is_target
+from peers.machine.device import compute_device
 from peers.models.loss import IGNORED
 from peers.tools.export.held_out import HeldOut
 from peers.tools.export.loading import LoadedModel
+from peers.tools.export.placement import Placement
 from peers.tools.export.round_zero import Unavailable, find_round_zero_loader
 from peers.tools.export.sampling import tokenizer_of
 from peers.tools.export.source import BaseFetcher
@@ -42,11 +44,12 @@ def score_text(model: torch.nn.Module, text: HeldOut, on_progress: Callable[[int
     """Return the mean loss over all scored tokens, reporting how many are done. Raises ModelError."""
     nats = 0.0
     tokens_done = 0
+    device = compute_device(model)
     with torch.no_grad():
         for window in text.windows:
             on_progress(tokens_done)
-            ids_L = ids_of(torch.tensor(window))
-            is_scored_L = is_target(torch.tensor(window[1:]))
+            ids_L = ids_of(torch.tensor(window)).to(device)
+            is_scored_L = is_target(torch.tensor(window[1:])).to(device)
             logits_LV = model(input_ids=ids_L[None], use_cache=False).logits[0]
             targets_L = ids_L[1:].masked_fill(~is_scored_L, IGNORED)
             nats += float(functional.cross_entropy(logits_LV[:-1].float(), targets_L, reduction="sum"))
@@ -100,6 +103,7 @@ def choose_window(loaded: LoadedModel, requested: int | None, default: int) -> i
 
 def make_scorer(
     loaded: LoadedModel,
+    placement: Placement,
     held_out: HeldOut | None,
     tasks: "Sequence[LoadedTasks]",
     settings: "PromptSettings | None",
@@ -111,7 +115,7 @@ def make_scorer(
         raise UsageError("the model has no chat template: leave --chat out")
     shown_remarks: set[str] = set()
 
-    def score_model(label: str) -> Scores:
+    def score_placed(placed: LoadedModel, label: str) -> Scores:
         def report(text: str) -> None:
             fetcher.report(f"{label}: {text}")
 
@@ -119,7 +123,7 @@ def make_scorer(
         if settings is not None:
             from peers.tools.eval_tasks.scoring import score_tasks
 
-            results, remarks = score_tasks(loaded.model, tokenizer, tasks, settings, report)
+            results, remarks = score_tasks(placed.model, tokenizer, tasks, settings, report)
             for remark in remarks:
                 if remark not in shown_remarks:
                     shown_remarks.add(remark)
@@ -127,8 +131,13 @@ def make_scorer(
         if held_out is None:
             return Scores(None, results)
         total = held_out.tokens
-        text_score = score_text(loaded.model, held_out, lambda done: report(f"{done:,} of {total:,} tokens scored"))
+        text_score = score_text(placed.model, held_out, lambda done: report(f"{done:,} of {total:,} tokens scored"))
         return Scores(text_score, results)
+
+    def score_model(label: str) -> Scores:
+        scores = placement.run(loaded, lambda placed: score_placed(placed, label))
+        placement.release()  # the next call is for other weights
+        return scores
 
     return score_model
 

@@ -257,6 +257,38 @@ def out_of_memory(target: Device) -> dict[str, Any]:
     return {"asked_for": batch_size, "micro_batch": micro_batch}
 
 
+def eval_and_sample(target: Device) -> dict[str, Any]:
+    """`tapestry eval` and `tapestry sample` choose the device by themselves, and its loss is that of the CPU."""
+    from typer.testing import CliRunner
+
+    from peers.cli.app import app
+    from peers.models.model import build
+    from peers.models.reading import write_tokenizer
+
+    def run(*arguments: object) -> dict[str, Any]:
+        result = CliRunner().invoke(app, [*map(str, arguments), "--json"], catch_exceptions=False)
+        assert result.exit_code == 0, result.output
+        return json.loads(result.stdout)
+
+    # Larger weights than usual make the loss depend on the computation, instead of being that of a uniform guess.
+    config = config_of(_sizes(target)[0]) | {"initializer_range": 0.05, "vocab_size": 320}
+    choice = "cpu" if target.kind == "cpu" else "auto"
+    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
+        model = Path(folder, "model")
+        build(json.dumps(config)).save_pretrained(model)
+        write_tokenizer(model, 64)
+        text = Path(folder, "text.txt")
+        text.write_text(4 * "The river runs through the town, and the town lives by the river. ", encoding="utf-8")
+
+        on_cpu = run("eval", model, "--text", text, "--device", "cpu")
+        scored = run("eval", model, "--text", text, "--device", choice)
+        written = run("sample", model, "The river", "--plain", "--temperature=1", "--max-tokens=4", "--device", choice)
+    assert scored["device"] == written["device"] == target.kind, (scored, written)
+    assert written["tokens"], written
+    assert abs(scored["loss"] / on_cpu["loss"] - 1) < _LOSS_GAP, (scored, on_cpu)
+    return {key: scored[key] for key in ("device", "precision", "loss")} | {"cpu_loss": on_cpu["loss"]}
+
+
 def rounds(target: Device) -> dict[str, Any]:
     """Two peers with the built-in trainer share all devices. With several, one has replicas and one FSDP."""
     from swarm import events
@@ -309,6 +341,7 @@ CHECKS = (
     Check(out_of_memory, 60),
     Check(memory, 90),
     Check(adapter, 90),
+    Check(eval_and_sample, 60),
     Check(link, 30),
     Check(rungs, 240),
     Check(rounds, 300, runs_on_windows=False),  # It needs a bootstrap node.

@@ -31,8 +31,8 @@ def samples(monkeypatch: pytest.MonkeyPatch) -> list[Sample]:
     """What the model has written for each typed line."""
     written: list[Sample] = []
 
-    def write_and_note(*args: Any) -> Sample:
-        written.append(write_text(*args))
+    def write_and_note(*args: Any, **options: Any) -> Sample:
+        written.append(write_text(*args, **options))
         return written[-1]
 
     monkeypatch.setattr(prompt_loop, "write_text", write_and_note)
