@@ -6,13 +6,14 @@ import msgspec
 
 from swarm import events
 from swarm.storage.scores import read_scores
-from swarm.telemetry.scores import describe_score
+from swarm.telemetry.scores import REPLAY_PREFIX, describe_score
 
 
 class HeldOutReport(msgspec.Struct, frozen=True, kw_only=True):
     """The field `held_out` of `--json`. Its figures are None until the peer has a score.
 
-    They are those of the held-out loss that reaches back furthest, or without one, of such an exam or metric.
+    They are those of the held-out loss that reaches back furthest, or without one, of such an exam or metric. The
+    loss on the replay corpus is the last choice, since it does not show what the peer gains.
     """
 
     start: float | None = None
@@ -33,9 +34,10 @@ def read_held_out(state: Path) -> HeldOutReport:
     if not scores:
         return HeldOutReport()
 
-    def precedence(score: events.BaseScored) -> tuple[bool, int, bool]:
+    def precedence(score: events.BaseScored) -> tuple[bool, bool, int, bool]:
+        is_replay = score.dataset.startswith(REPLAY_PREFIX)
         # The total, which names no data set, starts again when one is added. An older series then says more.
-        return score.kind != "loss", score.start_round, bool(score.dataset)
+        return is_replay, score.kind != "loss", score.start_round, bool(score.dataset)
 
     main = min(scores, key=precedence)
     return HeldOutReport(start=main.start, now=main.value, interval=main.interval, scores=scores)

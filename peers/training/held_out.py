@@ -1,13 +1,15 @@
 """Scores a Shared Base on text that the trainer never trains on. Scoring is skipped while it does not fit into memory.
 
-`HeldOutText` measures the loss that the peer shows, which takes at most a hundredth of a round's computing, except in
-runs with few and small steps. `make_vote_scorer` serves *quality votes*, in which peers judge a proposed Shared Base.
+`HeldOutText` measures the loss that the peer shows. `make_vote_scorer` serves *quality votes*, in which peers judge a
+proposed Shared Base.
 
 Shapes: H sequences of L tokens each, plus the token to predict; T targets in them; E examples.
 """
 
 import math
 from collections.abc import Callable, Sequence
+from contextlib import suppress
+from statistics import fmean
 from typing import Any, TypeVar
 
 import numpy as np
@@ -25,10 +27,16 @@ from peers.training.sharding import is_sharded
 from peers.training.step import InnerStep
 from swarm.diloco.evaluation import Measurement
 from swarm.diloco.ranks import Ranks
+from swarm.errors import NetworkError
+from swarm.node.training.link import TrainerEnd
+from swarm.node.training.messages import HeldOut
 from swarm.telemetry.paired import MIN_PAIRS
-from swarm.telemetry.scores import MAX_NAME_CHARACTERS
+from swarm.telemetry.scores import MAX_NAME_CHARACTERS, MAX_SERIES
 from swarm.text.escaping import printable
 
+MAX_SAMPLES = MAX_SERIES // 2 - 1
+"""The most data sets or corpora with a score. The other series are left for the total, evaluation data and exams."""
+# These two choose the sequences whose loss goes into the records, so a change would break the curves of existing runs.
 _SCORED_SHARE = 0.03
 """The share of a round's sequences that is scored. A forward pass costs a third of a step."""
 _MIN_SEQUENCES = 2
@@ -82,9 +90,12 @@ class HeldOutText:
     The comparison pairs *examples*. Each conversation is one, and so is each sequence of plain text.
     """
 
-    def __init__(self, tokens_HL: NDArray[Any], step: InnerStep, warn: Warn = lambda text: None) -> None:
+    def __init__(
+        self, tokens_HL: NDArray[Any], step: InnerStep, warn: Warn = lambda text: None, min_sequences: int = 0
+    ) -> None:
+        """Choose as many of the sequences as cost a hundredth of a round, or `min_sequences` if that is more."""
         round_sequences = step.training.round_steps * step.training.batch_size
-        tokens_HL = _choose_sequences(tokens_HL, int(_SCORED_SHARE * round_sequences))
+        tokens_HL = choose_sequences(tokens_HL, max(min_sequences, int(_SCORED_SHARE * round_sequences)))
         self._tokens_HL = tokens_HL
         self._is_target_HL: NDArray[np.bool_] = is_target(tokens_HL[:, 1:])
         self._example_T = _example_of_each_target(tokens_HL)
@@ -132,7 +143,27 @@ class HeldOutText:
         return nats_HL
 
 
-def _choose_sequences(tokens_HL: NDArray[Any], wanted: int) -> NDArray[Any]:
+def combine(measurements: Sequence[Measurement], name: str) -> Measurement:
+    """Return one measurement of the sequences of several samples."""
+    digests = " ".join(measurement.sample for measurement in measurements)
+    return Measurement(
+        name=name,
+        kind="loss",
+        values=[loss for measurement in measurements for loss in measurement.values],
+        weights=[count for measurement in measurements for count in measurement.weights],
+        sample=digest_of_sample(digests.encode()),
+    )
+
+
+def report_loss(end: TrainerEnd, round_number: int, measurement: Measurement, *, is_shared: bool) -> None:
+    """Tell the node a base's held-out loss, which it states in the records if all peers score the same text."""
+    is_finite = all(map(math.isfinite, measurement.values))
+    mean = fmean(measurement.values, measurement.weights) if is_finite else None
+    with suppress(NetworkError):  # the node may have sent `Stop` and ended
+        end.send(HeldOut(round_number, mean, is_shared=is_shared))
+
+
+def choose_sequences(tokens_HL: NDArray[Any], wanted: int) -> NDArray[Any]:
     """Return `wanted` evenly spaced sequences that have targets, or more if a paired interval needs more examples."""
     count = max(wanted, _MIN_SEQUENCES)
     while True:

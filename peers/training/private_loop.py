@@ -23,6 +23,7 @@ that is reported.
 from bisect import bisect_left
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -46,7 +47,9 @@ from peers.training.context import TrainerContext
 from peers.training.evaluation_data import EvaluationData
 from peers.training.inner_optimizer import inner_optimizer
 from peers.training.learning_rate import set_rate
+from peers.training.private_replay_text import PrivateReplayText
 from peers.training.sequence_scoring import Passes
+from peers.training.shared_loss import CorpusLoss
 from peers.training.state.files import remove_saved_state
 from peers.training.updater import Updater
 from swarm.charter.manifest import Training
@@ -253,12 +256,18 @@ class PrivateSteps:
 
 
 def train_privately(
-    optimizer: SwarmOptimizer, steps: PrivateSteps, updater: Updater, waiter: MemoryWaiter, training: Training
+    optimizer: SwarmOptimizer,
+    steps: PrivateSteps,
+    updater: Updater,
+    waiter: MemoryWaiter,
+    training: Training,
+    at_base: Callable[[], None],
 ) -> None:
     """Make private steps until the node stops. Once the budget is spent, the peer only follows the rounds.
 
     Args:
         training: The charter's settings. Every step reports their batch as its tokens, whatever was drawn.
+        at_base: Called for each new Shared Base, before its first step.
 
     Raises:
         NoMemoryError: A step does not fit, and no other program holds the memory.
@@ -275,7 +284,11 @@ def train_privately(
         return True
 
     optimizer.receipt = steps.receipt
+    round_number = optimizer.round
     while not optimizer.is_finished:
+        if optimizer.round != round_number:
+            round_number = optimizer.round
+            at_base()
         if waiter.retry_until_fits(step_if_affordable, optimizer.idle):
             waiter.has_stepped = True
             optimizer.report(tokens=training.batch_size * training.sequence_length, loss=float("nan"))
@@ -326,7 +339,9 @@ def train_on_examples(context: TrainerContext, rules: DpRules) -> Readable:
     lost_steps = 0 if optimizer.restore is None else steps.charge_lost(optimizer.restore.privacy)
     if lost_steps:
         context.warn(f"after the restore, {lost_steps:,} lost steps are charged to the privacy budget again")
-    evaluation_data.add_to(optimizer, _scoring_passes(context, in_bf16=in_bf16))
+    passes = _scoring_passes(context, in_bf16=in_bf16)
+    evaluation_data.add_to(optimizer, passes)
+    replay_loss = CorpusLoss(context, optimizer, partial(PrivateReplayText, context, passes))
 
     def keep_replay_position() -> None:
         if replay is not None:
@@ -335,7 +350,7 @@ def train_on_examples(context: TrainerContext, rules: DpRules) -> Readable:
 
     optimizer.before_update = keep_replay_position
     waiter = MemoryWaiter(device, context.ranks, context.warn_of_wait)
-    train_privately(optimizer, steps, updater, waiter, context.charter.training)
+    train_privately(optimizer, steps, updater, waiter, context.charter.training, replay_loss.follow_changes)
     return optimizer.stored_base_N
 
 

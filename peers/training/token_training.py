@@ -27,13 +27,14 @@ from peers.models.packing import PackedText
 from peers.training.context import TrainerContext
 from peers.training.evaluation_data import EvaluationData
 from peers.training.feed import Feed
-from peers.training.held_out import make_vote_scorer, vote_pieces
+from peers.training.held_out import HeldOutText, make_vote_scorer, vote_pieces
 from peers.training.inner_loop import run_inner_loop
 from peers.training.own_loss import OwnLoss
 from peers.training.parallel import RankedFeed, broadcast_path, rank_and_world_size
 from peers.training.provided_feed import ProvidedFeed
 from peers.training.replay_feed import ReplayFeed
 from peers.training.sequence_scoring import Passes
+from peers.training.shared_loss import CorpusLoss, follow_recorded_loss
 from peers.training.spot_checks import SpotChecker
 from peers.training.state.inner_state import InnerState, usable_digests
 from peers.training.state.recent_steps import RecentStepsWriter
@@ -62,13 +63,15 @@ def train_on_tokens(context: TrainerContext, packed_folder: Path) -> Readable:
     evaluation_data = EvaluationData(context)
     step = _make_step(context, packed)
     keeper = _load_optimizer_state(context, step)
-    own_loss = OwnLoss(context, step, packed)
+    own_loss = OwnLoss(context, step, packed) if context.provided is None else None
     if context.device.kind != "cpu" and step.may_compile:  # this happens while the node fetches the state
         step.report(context.run_when_memory_allows(lambda: _compile(context, step)))
     optimizer = context.join(step.inner, training)
-    own_loss.follow(optimizer)
-    if context.data.votes_on_held_out_part:
-        optimizer.score_pieces_with = _make_held_out_scorer(context, own_loss.tokens_HL)
+    if own_loss is not None:
+        own_loss.follow(optimizer)
+        if context.data.votes_on_held_out_part:
+            optimizer.score_pieces_with = _make_held_out_scorer(context, own_loss.tokens_HL)
+    corpus_loss = _follow_corpora(context, step, optimizer)
     evaluation_data.add_to(optimizer, Passes.of(step))
 
     warn_once = cache(context.warn)
@@ -77,6 +80,7 @@ def train_on_tokens(context: TrainerContext, packed_folder: Path) -> Readable:
         replay_warnings = [] if context.replay is None else context.replay.warnings
         for sentence in (*sampler.warnings, *replay_warnings):  # the run's shards are opened one by one
             warn_once(sentence)
+        corpus_loss.follow_changes()
         _compile_if_due(context, step)
 
     if context.ranks.is_first:
@@ -88,6 +92,16 @@ def train_on_tokens(context: TrainerContext, packed_folder: Path) -> Readable:
         tokens = RankedFeed(None, context.ranks, training)
         run_inner_loop(optimizer, step, tokens, context.end, keeper, at_base)
     return optimizer.stored_base_N
+
+
+def _follow_corpora(context: TrainerContext, step: InnerStep, optimizer: SwarmOptimizer) -> CorpusLoss:
+    """Score the held-out text of the run's corpora from the current base on."""
+
+    def make_text(tokens_HL: np.ndarray, sequences: int) -> HeldOutText:
+        return HeldOutText(tokens_HL, step, context.warn, min_sequences=sequences)
+
+    has_recorded_loss = follow_recorded_loss(context, step, optimizer)
+    return CorpusLoss(context, optimizer, make_text, has_recorded_loss=has_recorded_loss)
 
 
 def _open_sampler(

@@ -69,6 +69,15 @@ class Turn(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     counts their epochs by itself."""
 
 
+class ScoredShard(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The shard whose held-out sequences stand for a corpus."""
+
+    corpus: str
+    """The corpus's name."""
+    digest: str
+    path: str
+
+
 class ShardOffer(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The shards that the node has ready for the trainer."""
 
@@ -78,7 +87,8 @@ class ShardOffer(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     is_withdrawn: bool = False
     """Whether no more shards will come, because the charter no longer names the corpus."""
     held_out: str = ""
-    """The path of the shard whose held-out sequences all peers score, if it is on disk."""
+    """The path of the shard whose held-out loss goes into the records, if it is on disk."""
+    scored: tuple[ScoredShard, ...] = ()
 
 
 class TrainerProgress(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

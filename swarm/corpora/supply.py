@@ -11,7 +11,7 @@ a `TextSupply` event warns when it begins to repeat them.
 """
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random
@@ -24,7 +24,7 @@ from swarm.corpora import mailbox
 from swarm.corpora.fetching import FileFetch, fetch_contents
 from swarm.corpora.folder import CorpusFolder
 from swarm.corpora.giving import CorpusServer
-from swarm.corpora.mailbox import ShardId, ShardOffer, TrainerProgress, Turn
+from swarm.corpora.mailbox import ScoredShard, ShardId, ShardOffer, TrainerProgress, Turn
 from swarm.corpora.portions import MAX_MIXED_SHARDS
 from swarm.corpora.reading_plan import ReadingPlan
 from swarm.corpora.shard_cache import ShardCache
@@ -35,6 +35,8 @@ from swarm.storage.tokens import Claims
 
 _MAX_SOURCES = 8
 _MAX_REPORTS = 1000
+_MAX_HELD_OUT_SHARDS = 15
+"""A trainer scores no more corpora than this."""
 _POLL_EVERY_S = 2.0
 _TRY_AGAIN_S = 10.0
 _LONG_PAUSE_S = 60.0
@@ -78,8 +80,10 @@ class ShardSupply:
     sink: events.Sink
     only_corpus: str | None = None
     """The digest of the one corpus to supply, or None to supply all."""
-    held_out_corpus: str = ""
-    """The digest of the corpus that has the held-out text on which all peers score the model, or "" if none has."""
+    scored_corpora: Sequence[str] = ()
+    """The digests of the corpora whose held-out text the trainer scores. Earlier ones get disk space first."""
+    recorded_corpus: str = ""
+    """The digest of the one among them whose held-out loss goes into the records, or "" if there is none."""
 
     def __post_init__(self) -> None:
         self._cache = ShardCache(self.folder, self.limit_bytes)
@@ -155,7 +159,7 @@ class ShardSupply:
         progress = mailbox.read_progress(self.scratch)
         largest_shard_bytes = self._cache.largest_shard_bytes()
         held_out = await self._obtain_held_out(progress, largest_shard_bytes)
-        mixed_shards = self._count_mixed_shards(largest_shard_bytes, has_held_out=held_out is not None)
+        mixed_shards = self._count_mixed_shards(largest_shard_bytes, len(held_out))
 
         portions = await asyncio.to_thread(self._plan.portions, self.node.corpora(), self.node.head(), self.node.claims)
         turns = await asyncio.to_thread(self._plan.next_turns, portions, progress, mixed_shards)
@@ -163,17 +167,17 @@ class ShardSupply:
         # A portion is text from a few shards that are shuffled together, so the trainer gets all of them or none.
         incomplete_portions = {turn.portion for turn in missing if turn.portion}
         ready = tuple(turn for turn in turns if turn not in missing and turn.portion not in incomplete_portions)
-        self._offer(ShardOffer(turns=ready, at_once=mixed_shards, held_out=held_out.path if held_out else ""))
+        recorded_path = held_out[self.recorded_corpus].path if self.recorded_corpus in held_out else ""
+        scored = self._choose_scored(held_out, ready)
+        self._offer(ShardOffer(turns=ready, at_once=mixed_shards, held_out=recorded_path, scored=scored))
         self._note_progress(progress, ready)
 
-        needed = {*progress.now, *(turn.shard for turn in turns)}
-        if held_out is not None:
-            needed.add(held_out.shard)
+        needed = {*progress.now, *(turn.shard for turn in (*turns, *held_out.values()))}
         if await self._fetch_next(missing, needed):
             return 0.0
         return self._report_and_choose_pause(missing)
 
-    def _count_mixed_shards(self, largest_shard_bytes: int, *, has_held_out: bool) -> int:
+    def _count_mixed_shards(self, largest_shard_bytes: int, held_out_shards: int) -> int:
         """Return how many shards the trainer may draw from at once. Raises DataError if not even two shards fit."""
         if 2 * largest_shard_bytes > self.limit_bytes:
             scope = " for each corpus" if self.only_corpus else ""
@@ -181,8 +185,8 @@ class ShardSupply:
                 f"shards of this run take up to {largest_shard_bytes / 1e9:.2f} GB and two must fit, but --data-disk "
                 f"allows {self.limit_bytes / 1e9:g} GB{scope}: allow more"
             )
-        # They may fill half of the space that the held-out shard leaves. The other half is for their successors.
-        available_bytes = self.limit_bytes - largest_shard_bytes if has_held_out else self.limit_bytes
+        # They may fill half of the space that the held-out shards leave. The other half is for their successors.
+        available_bytes = self.limit_bytes - held_out_shards * largest_shard_bytes
         return min(MAX_MIXED_SHARDS, available_bytes // (2 * largest_shard_bytes))
 
     def _offer(self, shard_offer: ShardOffer) -> None:
@@ -209,22 +213,38 @@ class ShardSupply:
             self.server.offer(folder)
         return True
 
-    async def _obtain_held_out(self, progress: TrainerProgress, largest_shard_bytes: int) -> Turn | None:
-        """Return the shard with the run's held-out text, if it can be fetched and leaves space for two others.
+    async def _obtain_held_out(self, progress: TrainerProgress, largest_shard_bytes: int) -> dict[str, Turn]:
+        """Return each corpus's largest shard by its digest, as far as these arrive and fit into a third of the space.
 
-        It is fetched before all others, because a trainer reads the held-out text when it starts.
+        All peers score the held-out text of these shards. They are fetched before all others, so that the trainer can
+        score a corpus before it trains on it.
         """
-        folder = self._cache.folders.get(self.held_out_corpus)
-        if folder is None or 3 * largest_shard_bytes > self.limit_bytes:
-            return None
+        wanted: dict[str, Turn] = {}
+        fitting_shards = self.limit_bytes // largest_shard_bytes
+        max_shards = min(fitting_shards // 3, _MAX_HELD_OUT_SHARDS)
+        for digest in self.scored_corpora:
+            folder = self._cache.folders.get(digest)
+            if folder is not None and len(wanted) < max_shards:
+                largest_shard = max(range(len(folder.contents.shards)), key=folder.shard_bytes)
+                wanted[digest] = self._plan.make_turn(epoch=0, shard=(digest, largest_shard))
 
-        largest_shard = max(range(len(folder.contents.shards)), key=folder.shard_bytes)
-        turn = self._plan.make_turn(epoch=0, shard=(self.held_out_corpus, largest_shard))
-        if not self._cache.has(turn.shard) and turn.shard not in self._plan.unavailable:
-            was_fetched = self._cache.free_space_for(turn.shard, set(progress.now)) and await self._fetch(turn)
-            if not was_fetched:
-                self._plan.unavailable.add(turn.shard)
-        return turn if self._cache.has(turn.shard) else None
+        needed = {*progress.now, *(turn.shard for turn in wanted.values())}
+        for turn in wanted.values():
+            if not self._cache.has(turn.shard) and turn.shard not in self._plan.unavailable:
+                was_fetched = self._cache.free_space_for(turn.shard, needed) and await self._fetch(turn)
+                if not was_fetched:
+                    self._plan.unavailable.add(turn.shard)
+        return {digest: turn for digest, turn in wanted.items() if self._cache.has(turn.shard)}
+
+    def _choose_scored(self, held_out: Mapping[str, Turn], ready: Sequence[Turn]) -> tuple[ScoredShard, ...]:
+        """Return a shard to score for each corpus. Every shard holds some text out, so another one can stand in."""
+        stand_ins = {turn.shard[0]: turn for turn in ready}
+        turns = {**stand_ins, **held_out}
+        return tuple(
+            ScoredShard(corpus=self._corpus_name(digest), digest=digest, path=turns[digest].path)
+            for digest in self.scored_corpora
+            if digest in turns
+        )
 
     async def _fetch_next(self, missing: Sequence[Turn], needed: set[ShardId]) -> bool:
         """Fetch the first available shard of these turns, keeping the `needed` ones. Return whether one arrived."""

@@ -4,6 +4,8 @@ An *evaluation* is a function that returns measurements of a model. It runs for 
 between it runs at the user's interval, or else as often as its share of the trainer's time allows. It then prefers
 round numbers that are multiples of a power of two, so that members with different speeds still score the same bases.
 
+The evaluation whose loss goes into the run's records has a share of its own, because the run's alarms wait for it.
+
 A round averages one fragment of the model, and a *pass* is one round for each fragment. Intervals count whole passes.
 """
 
@@ -16,6 +18,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from swarm.chain.participant import MAX_HELD_OUT_AGE
 from swarm.clock import process_s
 from swarm.diloco.ranks import Ranks
 from swarm.errors import NetworkError
@@ -28,6 +31,8 @@ TIME_SHARE = 0.015
 """The share of a trainer's time for all evaluations without an interval. This leaves some of 2 % for the last base."""
 MAX_TIME_SHARE = 0.02
 """The same share over the whole training. The first and the last score count too, which matters in a short run."""
+RECORDED_TIME_SHARE = 0.02
+"""The share of a trainer's time for the loss in the records."""
 
 Evaluation = Callable[[nn.Module], Iterable[Measurement]]
 
@@ -38,6 +43,7 @@ class _Scheduled:
 
     evaluate: Evaluation
     every_rounds: int | None
+    is_recorded: bool = False
     round: int | None = None
     """The round of the base that it has last scored, or None if the run has gone back since."""
     duration_s: float = 0.0
@@ -62,9 +68,12 @@ class Evaluations:
         self._scheduled: list[_Scheduled] = []
         self._seen_round = -1
 
-    def add(self, evaluate: Evaluation, every_rounds: int | None, round_number: int) -> None:
-        """Add an evaluation, and run it on the current base."""
-        scheduled = _Scheduled(evaluate, every_rounds, added_s=process_s())
+    def add(
+        self, evaluate: Evaluation, every_rounds: int | None, round_number: int, *, is_recorded: bool = False
+    ) -> None:
+        """Add an evaluation, and run it on the current base. One that was added before begins anew."""
+        self._scheduled = [each for each in self._scheduled if each.evaluate != evaluate]
+        scheduled = _Scheduled(evaluate, every_rounds, is_recorded, added_s=process_s())
         self._run([scheduled], round_number)
         self._scheduled.append(scheduled)
 
@@ -86,9 +95,9 @@ class Evaluations:
         return bool(due)
 
     def run_for_last_record(self, round_number: int) -> None:
-        """Score the final model while the run's last record waits, with the evaluations that run in every round."""
+        """Score the final model for the run's last record, with the recorded evaluation and those of every round."""
         self._seen_round = round_number
-        self._run([each for each in self._scheduled if each.every_rounds == 1], round_number)
+        self._run([each for each in self._scheduled if each.is_recorded or each.every_rounds == 1], round_number)
 
     def run_all(self, round_number: int) -> None:
         """Run all evaluations that have not scored this base yet."""
@@ -111,14 +120,20 @@ class Evaluations:
             every_passes = math.ceil(scheduled.every_rounds / self._fragments)
             return _reaches_multiple(scored_pass, current_pass, every_passes)
 
-        sharers = sum(each.every_rounds is None for each in self._scheduled)
         now_s = process_s()
+        is_preferred = is_aligned(scored_pass, self._seen_round // self._fragments, current_pass)
+        if scheduled.is_recorded:
+            is_affordable = scheduled.duration_s <= RECORDED_TIME_SHARE * (now_s - scheduled.ended_s)
+            is_expiring = round_number - scheduled.round >= MAX_HELD_OUT_AGE
+            return (is_affordable and is_preferred) or is_expiring
+
+        sharers = sum(each.every_rounds is None and not each.is_recorded for each in self._scheduled)
         if scheduled.duration_s > TIME_SHARE / sharers * (now_s - scheduled.ended_s):
             return False
         # The training may end at any time, so there must be room for this score and for the last one.
         if scheduled.total_s + 2 * scheduled.duration_s > MAX_TIME_SHARE / sharers * (now_s - scheduled.added_s):
             return False
-        return is_aligned(scored_pass, self._seen_round // self._fragments, current_pass)
+        return is_preferred
 
     def _run(self, evaluations: Sequence[_Scheduled], round_number: int) -> None:
         for scheduled in evaluations:

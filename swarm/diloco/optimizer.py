@@ -359,10 +359,10 @@ class SwarmOptimizer(torch.optim.Optimizer):
 
         self.add_evaluation(measure, every)
 
-    def add_evaluation(self, evaluate: Evaluation, every: int | None = None) -> None:
+    def add_evaluation(self, evaluate: Evaluation, every: int | None = None, *, is_recorded: bool = False) -> None:
         """Like `add_metrics`, for the built-in trainer, which also knows each score's data set and sample."""
         if not self.is_finished:  # otherwise no node would take the scores
-            self._evaluations.add(evaluate, every, self.base_round)
+            self._evaluations.add(evaluate, every, self.base_round, is_recorded=is_recorded)
             self._pace.exclude_wait()
 
     def _evaluate_if_due(self) -> None:

@@ -31,6 +31,7 @@ from swarm.sovereignty.artefacts import DataUsed
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.uses import Privacy, Use
 from swarm.storage.tokens import read_claims
+from swarm.telemetry.scores import REPLAY_PREFIX
 
 _POLL_S = 0.2
 
@@ -55,7 +56,7 @@ def with_replay(config: NodeConfig, charter: Charter) -> NodeConfig:
 
 def _describe(corpus: Corpus, charter: Charter) -> DataUsed:
     return DataUsed(
-        name=f"replay:{corpus.name}",  # The peer may have a data set of the same name.
+        name=REPLAY_PREFIX + corpus.name,
         label=Label.OPEN,
         residency=charter.regions[0].jurisdictions[0],  # No rule ties open data to a jurisdiction.
         licence=" AND ".join(corpus.licences),
@@ -138,4 +139,5 @@ def _make_supply(config: NodeConfig, downloads: Downloads, corpus: Corpus) -> Sh
         scratch=mailbox.folder_of(state / SCRATCH_NAME, corpus.digest),
         limit_bytes=config.replay_bytes,
         sink=downloads.sink,
+        scored_corpora=[corpus.digest],
     )

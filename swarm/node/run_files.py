@@ -225,8 +225,10 @@ def _make_supplies(
     scratch = state / SCRATCH_NAME
     digest_by_folder = {mailbox.folder_of(scratch, digest): digest for digest in digests}
     folders = mailbox.read_mixture(scratch)
-    # The scored corpus comes from the founding charter, so that all rounds measure their held-out loss on one text.
+    # The recorded corpus comes from the founding charter, so that all records have their held-out loss on one text.
     main_corpus = max(engine.run_info.charter.data.corpora, key=lambda corpus: corpus.share, default=None)
+    recorded_digest = "" if main_corpus is None else main_corpus.digest
+    scored_digests = sorted(digests, key=lambda digest: (digest != recorded_digest, digest))
     return [
         ShardSupply(
             run_id=engine.run_info.id,
@@ -238,7 +240,8 @@ def _make_supplies(
             limit_bytes=config.corpora_bytes // len(folders),
             sink=downloads.sink,
             only_corpus=digest_by_folder.get(folder),
-            held_out_corpus="" if main_corpus is None else main_corpus.digest,
+            scored_corpora=scored_digests,
+            recorded_corpus=recorded_digest,
         )
         for folder in folders
     ]

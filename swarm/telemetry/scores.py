@@ -10,6 +10,8 @@ MAX_PIECES = 16
 """A trainer reports the means of at most this many pieces of a sample, and never the scores of more single examples."""
 MAX_MAGNITUDE = 1e30
 """A larger score counts as not finite, so that no sum of scores overflows."""
+REPLAY_PREFIX = "replay:"
+"""Begins the name of the run's replay corpus among a peer's own data sets, one of which may have the same name."""
 
 
 def is_valid_name(name: str) -> bool:

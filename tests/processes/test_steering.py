@@ -120,6 +120,7 @@ def check_adding_a_corpus(run: FoundedRun, volunteer: Peer, corpus: Path) -> Non
     progress_file = f"*/corpus-{new['digest'][:16]}/shards-trained.json"
     wait_for("steps on the new corpus", lambda: any(volunteer.state.glob(progress_file)))
     assert {data.source for data in read_sessions(volunteer.state)[-1].data} == {old["name"], new["name"]}
+    volunteer.wait_for(events.BaseScored, lambda event: event.dataset == new["name"])
 
 
 def remove_corpora(run: FoundedRun) -> None:

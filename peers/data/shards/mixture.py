@@ -4,7 +4,7 @@ A corpus's *share* is the fraction of the training sequences that come from it. 
 reads the shards (files of tokens) that the node downloads for it. The node *offers* shards, and states the shares,
 through files in the trainer's scratch folder.
 
-Shapes: B sequences of L tokens each plus the one to predict; H held-out sequences, of which h are from one corpus.
+Shapes: B sequences of L tokens each plus the one to predict; H held-out sequences.
 """
 
 from collections import deque
@@ -74,15 +74,8 @@ class Mixture:
         named = self._read_named()
         return [named.include(self.origins.popleft()) for _ in range(sequences)]
 
-    def held_out(self) -> NDArray[np.int64]:
-        """Return [H, L+1] tokens on which no peer trains, from each corpus in about its share. Raises DataError."""
-        parts = [(corpus.held_out(), share) for corpus, share in self._shares.items()]
-        # The corpus with the fewest sequences for its share limits the total.
-        total = min((len(part_hL) / share for part_hL, share in parts if len(part_hL)), default=0)
-        return np.concatenate([part_hL[: max(1, round(total * share))] for part_hL, share in parts])
-
     def shared_held_out(self) -> NDArray[np.int64]:
-        """Return the [H, L+1] tokens that all peers score. H is 0 if the node offers none. Raises DataError."""
+        """Return the [H, L+1] tokens for the loss in the records. H is 0 if none are offered. Raises DataError."""
         return np.concatenate([corpus.shared_held_out() for corpus in self._shares])
 
     def keep(self, sequences: int) -> None:

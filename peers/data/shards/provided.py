@@ -28,7 +28,7 @@ from numpy.typing import NDArray
 
 from peers.data.shards.layout import Shard, files_of
 from peers.data.shards.resuming import POSITION_FILE, CorpusPosition
-from peers.data.shards.sampler import PackedSampler, TooShortError
+from peers.data.shards.sampler import PackedSampler, TooShortError, held_out_by_position
 from peers.data.shards.text import shard_path
 from swarm.charter.manifest import Training
 from swarm.corpora import mailbox
@@ -153,14 +153,10 @@ class ProvidedText:
             self._note_finished(turns)
             Event().wait(_POLL_INTERVAL_S)  # give the node time to see the note
 
-    def held_out(self) -> NDArray[np.int64]:
-        """Return [H, L+1] tokens of the next shards on which no peer trains. Raises DataError."""
-        return self._held_out_of([shard_path(Path(turn.path)) for turn in self._next_turns()])
-
     def shared_held_out(self) -> NDArray[np.int64]:
-        """Return the [H, L+1] tokens that all peers score. H is 0 if the node offers none. Raises DataError."""
+        """Return the [H, L+1] tokens for the loss in the records. H is 0 if none are offered. Raises DataError."""
         path = mailbox.read_offer(self._scratch).held_out
-        return self._held_out_of([shard_path(Path(path))] if path else [])
+        return held_out_by_position([shard_path(Path(path))] if path else [], self._training.sequence_length)
 
     def keep(self, sequences: int) -> None:
         """Store the position for a restart.
@@ -172,13 +168,6 @@ class ProvidedText:
             position, sampler = current
             with self._position_lock:
                 position.keep(sampler.drawn)
-
-    def _held_out_of(self, paths: Sequence[Path]) -> NDArray[np.int64]:
-        training = self._training
-        try:
-            return PackedSampler(paths, training.batch_size, training.sequence_length, self._seed).held_out()
-        except TooShortError:
-            return np.empty((0, training.sequence_length + 1), np.int64)
 
     def _has_enough_text(self, paths: Sequence[Path]) -> bool:
         """Return whether the shards have conversations, or text for more than two sequences."""

@@ -216,6 +216,7 @@ class Node:
         # Some settings depend on the charter. It may even supply the data, which the passport check must then see.
         self._config = run_files.with_corpus_policy(self._config, self._run_at_start.charter)
         self._config = with_replay(self._config, self._run_at_start.charter)
+        self._scores.follow_corpora(self._config)
         self._config = session.with_placement(self._config, charter, self._sink)
         reset_model_offers(self._config, charter)
         credentials.config = self._config
@@ -622,6 +623,7 @@ class Node:
         """Record the run's changed corpora as this peer's data, before it trains on them."""
         session.begin(config, self._ledger, store, passport.member, self._sink)
         gate.set_policy(session.policy_of(config))
+        self._scores.follow_corpora(config)
 
     def _sink(self, event: events.AnyEvent) -> None:
         """Log an event, and pass it to everything that derives figures from events."""

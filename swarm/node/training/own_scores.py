@@ -10,7 +10,7 @@ from swarm.node.training.messages import Measured
 from swarm.sovereignty.uses import Privacy
 from swarm.sovereignty.withdrawn import count_withdrawals
 from swarm.storage.scores import Point, Series, read_scores, write_scores
-from swarm.telemetry.scores import MAX_SERIES, title_of
+from swarm.telemetry.scores import MAX_SERIES, REPLAY_PREFIX, title_of
 
 
 def _key_of(series: Series) -> tuple[str, str, str]:
@@ -25,14 +25,20 @@ class OwnScores:
         self._state = Path(config.state)
         self._sink = sink
         self._datasets = frozenset(data.name for data in (*config.data, *config.held_out_data))
+        self._corpora: frozenset[str] | None = None
+        """The names of the run's corpora that this peer trains on, or None until the charter is known."""
         self._withdrawals = count_withdrawals(self._state)
         self._skipped_rounds = range(0)
         """Rounds that the last switch of chains has jumped over. A late score of one is of the abandoned chain."""
 
-        stored = read_scores(self._state)
-        self._series = {_key_of(series): series for series in stored if not self._is_of_removed_data(series)}
-        if len(self._series) < len(stored):
-            self._save()
+        self._series = {_key_of(series): series for series in read_scores(self._state)}
+        self._forget_removed_data()
+
+    def follow_corpora(self, config: NodeConfig) -> None:
+        """Take note of the run's corpora in a config that the charter has completed, and forget all others."""
+        corpora = config.data if config.corpora_bytes else config.replay_data
+        self._corpora = frozenset(corpus.name for corpus in corpora)
+        self._forget_removed_data()
 
     def record(self, message: Measured) -> None:
         """Store and report a score of the trainer."""
@@ -52,6 +58,8 @@ class OwnScores:
             points=(Point(message.round, message.pieces),),
         )
         key = _key_of(series)
+        if self._config.corpora_bytes:
+            self._rename_predecessor(series)
         earlier = self._series.get(key)
         if earlier is not None and series.has_same_sample(earlier):
             series = series.after(earlier)
@@ -76,17 +84,32 @@ class OwnScores:
             self._series = {key: series for key, series in shortened.items() if series is not None}
             self._save()
 
+    def _rename_predecessor(self, series: Series) -> None:
+        """Keep a corpus's history when others come or go. While it is the only one, it is scored as the total."""
+        for key, other in list(self._series.items()):
+            if series.sample and series.has_same_sample(other) and bool(series.dataset) != bool(other.dataset):
+                self._series[_key_of(series)] = self._series.pop(key)
+
+    def _forget_removed_data(self) -> None:
+        kept = {key: series for key, series in self._series.items() if not self._is_of_removed_data(series)}
+        if len(kept) < len(self._series):
+            self._series = kept
+            self._save()
+
     def _is_acceptable(self, message: Measured) -> bool:
         """Return whether the node may know a score. No privacy budget accounts for one on protected examples."""
         if self._config.dp is None:
             return True
         unprotected = {data.name for data in self._config.held_out_data if data.privacy is not Privacy.DP}
-        return message.dataset in unprotected
+        return message.dataset in unprotected.union(self._corpora or ())
 
     def _is_of_removed_data(self, series: Series) -> bool:
         """Return whether a series may rest on data that is gone, so that today's policy cannot decide about it."""
         if not series.dataset and series.withdrawals != self._withdrawals:
             return True
+        may_be_corpus = self._config.corpora_bytes or series.dataset.startswith(REPLAY_PREFIX)
+        if series.dataset and may_be_corpus and (self._corpora is None or series.dataset in self._corpora):
+            return False
         needed = {series.dataset} if series.dataset else series.possible_datasets
         # A start without a trainer names no data, although its owner has removed none.
         return self._config.has_trainer and not needed <= self._datasets

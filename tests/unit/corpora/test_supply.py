@@ -75,7 +75,8 @@ class TrainingPeer:
             scratch=self.mailbox,
             limit_bytes=disk_shards * (SHARD_BYTES + INDEX_BYTES),
             sink=self.events.append,
-            held_out_corpus=corpus.digest if holds_out else "",
+            scored_corpora=[corpus.digest] if holds_out else [],
+            recorded_corpus=corpus.digest,
         )
 
     async def start_source(self) -> None:
@@ -160,6 +161,9 @@ async def test_the_shard_with_the_held_out_text_stays_if_two_others_fit(corpus: 
             assert 0 in peer.stored_shards()
         else:
             assert held_out_name == ""
+        offer = mailbox.read_offer(peer.mailbox)
+        [scored] = offer.scored
+        assert scored.path == (offer.held_out or offer.turns[-1].path), "without space, another shard stands in"
         assert len(peer.stored_shards()) <= disk_shards
         assert not peer.notes()
 

@@ -99,6 +99,22 @@ def test_a_late_member_soon_scores_the_same_rounds_as_the_others(trainer: Virtua
     assert trainer.scored_rounds == [3, 32, 40, 48, 56]
 
 
+@pytest.mark.parametrize(("cost_s", "interval"), [(0.1, 1), (0.5, 4), (1.5, 8), (100.0, 32)])
+def test_the_recorded_loss_takes_two_percent_of_the_time_but_never_expires(
+    trainer: VirtualTrainer, cost_s: float, interval: int
+) -> None:
+    def evaluate(_: nn.Module) -> list[Measurement]:
+        trainer.spend(cost_s)
+        return [Measurement(name="loss", values=[1.0])]
+
+    trainer.evaluations.add(evaluate, None, 0, is_recorded=True)
+
+    trainer.train(range(1, 67))
+    trainer.evaluations.run_for_last_record(67)
+
+    assert trainer.scored_rounds == [*range(0, 67, interval), 67]
+
+
 def test_a_given_interval_is_rounded_up_to_whole_passes(monkeypatch: pytest.MonkeyPatch) -> None:
     trainer = VirtualTrainer(monkeypatch, fragments=3)
     trainer.add(lambda: {"loss": 1.0}, cost_s=100.0, every=5)

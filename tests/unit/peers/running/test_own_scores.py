@@ -35,7 +35,11 @@ class ScoringNode:
 
     def __init__(self, state: Path, **settings: Any) -> None:
         self.emitted: list[Any] = []
-        self.scores = OwnScores(NodeConfig(join=(), state=str(state), **settings), self.emitted.append)
+        self.config = NodeConfig(join=(), state=str(state), **settings)
+        self.scores = OwnScores(self.config, self.emitted.append)
+
+    def follow_charter(self, **settings: Any) -> None:
+        self.scores.follow_corpora(msgspec.structs.replace(self.config, **settings))
 
     def record(self, round_number: int, pieces: Sequence[float], **fields: Any) -> None:
         fields = {"name": "manuals", "kind": "loss", "examples": len(pieces), "weights": (1,) * len(pieces)} | fields
@@ -138,17 +142,52 @@ def test_removing_a_dataset_ends_each_series_that_may_rest_on_it(tmp_path: Path)
     assert [series.name for series in read_scores(tmp_path)] == ["kept"]
 
 
-def test_under_differential_privacy_only_unprotected_evaluation_data_is_scored(tmp_path: Path) -> None:
+def test_a_corpus_keeps_its_history_through_an_amendment_and_a_restart(tmp_path: Path) -> None:
+    node = ScoringNode(tmp_path, corpora_bytes=1)
+    node.follow_charter(data=(dataset("first"),))
+    node.record(0, PIECES, name="total", sample="a")
+
+    node.follow_charter(data=(dataset("first"), dataset("later")))
+    node.record(4, PIECES, name="first", dataset="first", sample="a")
+    node.record(4, PIECES, name="later", dataset="later", sample="b")
+    node.record(4, PIECES, name="total", sample="ab")
+    ScoringNode(tmp_path, corpora_bytes=1).follow_charter(data=(dataset("first"), dataset("later")))
+    starts = {score.name: score.start_round for score in read_held_out(tmp_path).scores}
+    assert starts == {"first": 0, "later": 4, "total": 4}
+
+    node.follow_charter(data=(dataset("first"),))
+    node.record(8, PIECES, name="total", sample="a")
+    [series] = read_scores(tmp_path)
+    assert [point.round for point in series.points] == [0, 4, 8]
+
+
+def test_the_loss_on_replay_lasts_as_long_as_its_corpus_and_is_never_the_summary(tmp_path: Path) -> None:
+    own_data = (dataset("manuals"),)
+    node = ScoringNode(tmp_path, data=own_data)
+    node.record(0, PIECES + 1, name="replay:web", dataset="replay:web")
+    node.record(4, PIECES, dataset="manuals")
+
+    restarted = ScoringNode(tmp_path, data=own_data)
+    restarted.follow_charter(replay_data=(dataset("replay:web"),))
+    report = read_held_out(tmp_path)
+    assert (len(report.scores), report.now) == (2, PIECES.mean())
+
+    restarted.follow_charter(replay_data=())
+    assert [series.name for series in read_scores(tmp_path)] == ["manuals"]
+
+
+def test_under_differential_privacy_only_unprotected_data_is_scored(tmp_path: Path) -> None:
     node = ScoringNode(
         tmp_path,
         dp=DpRules(epsilon=8.0, noise_multiplier=1.0, max_grad_norm=1.0),
         data=(dataset("trained", Privacy.DP),),
         held_out_data=(dataset("public"), dataset("protected", Privacy.DP)),
     )
-    for name in ("", "trained", "protected", "public"):
+    node.follow_charter(replay_data=(dataset("replay:web"),))
+    for name in ("", "trained", "protected", "public", "replay:web"):
         node.record(0, PIECES, dataset=name)
 
-    assert [score.dataset for score in node.emitted] == ["public"]
+    assert [score.dataset for score in node.emitted] == ["public", "replay:web"]
 
 
 @pytest.mark.parametrize(
