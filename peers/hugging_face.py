@@ -97,15 +97,17 @@ class TapestryCallback(TrainerCallback):
     amend the run's rate. Under secure aggregation, a restarted Trainer does not train on its earlier batches again.
     """
 
-    def __init__(self, run: Swarm | None = None, *, local: Iterable[str] = ()) -> None:
+    def __init__(self, run: Swarm | None = None, *, local: Iterable[str] = (), outer_momentum: bool = True) -> None:
         """Create the callback. It joins the run only when training begins.
 
         Args:
             run: This script's connection to a run, which is closed when training ends. By default it is
                 `swarm.join()`, which connects to the peer of `tapestry join --trainer`.
             local: Patterns for the parameters that stay on this machine, as for `run.wrap`.
+            outer_momentum: Whether the Trainer asks for outer momentum, as for `run.wrap`.
         """
         self._run = run
+        self._outer_momentum = outer_momentum
         self._local = read_patterns(local)
         self._optimizer: SwarmOptimizer | None = None
         self._metrics: list[Callable[[SwarmOptimizer], None]] = []
@@ -154,7 +156,7 @@ class TapestryCallback(TrainerCallback):
         run = self._run
 
         model: torch.nn.Module = kwargs["model"]
-        optimizer = run.wrap(model, kwargs["optimizer"], local=self._local)
+        optimizer = run.wrap(model, kwargs["optimizer"], local=self._local, outer_momentum=self._outer_momentum)
         self._optimizer = optimizer
         if optimizer.is_finished:
             _log.warning("this peer has already finished with round %d: nothing is left to train", self.final_round)

@@ -1,7 +1,7 @@
 """Chooses the settings of a run whose members bring their own model and loop (`found --adopt FILE.safetensors`).
 
 Nothing is known of such a model's speed, rate or data. So rounds begin after a fixed time instead of a number of steps,
-and the outer step is the plain mean, which suits trained and untrained weights alike.
+and the outer step is the plain mean until the loops themselves ask for momentum (`swarm.diloco.momentum_request`).
 """
 
 from typing import Any
@@ -15,7 +15,7 @@ from peers.founding.pacing import PRETRAINED_OUTER, usual_chunk_elements, usual_
 from peers.founding.presets import Preset, link_round_seconds
 from peers.models.hub import CONFIG_NAME
 from peers.terminal.figures import format_count
-from swarm.charter.manifest import Charter, Mean, Quorum, RateDecay, Weights
+from swarm.charter.manifest import Charter, Mean, Model, Nesterov, Quorum, RateDecay, Weights
 from swarm.charter.needs import with_needs
 from swarm.charter.rules import MAX_ROUND_S
 from swarm.errors import UsageError
@@ -24,6 +24,13 @@ _MIN_ROUND_S = 5.0
 """This leaves a CPU time for some steps of a small network."""
 _DEFAULT_RATE = 1e-3
 """The default of torch's AdamW."""
+OWN_LOOP_OUTER = Nesterov(lr=1.0, momentum=0.7, schedule="on_request", state_dtype="bfloat16")
+
+
+def _usual_outer(model: Model, options: RunOptions) -> Nesterov:
+    # Momentum would overshoot BatchNorm's statistics, so that variances could become negative. It would also multiply
+    # the noise of differential privacy.
+    return PRETRAINED_OUTER if model.statistics or options.epsilon else OWN_LOOP_OUTER
 
 
 def _complete(draft: Charter, options: RunOptions) -> Charter:
@@ -51,11 +58,12 @@ def _complete(draft: Charter, options: RunOptions) -> Charter:
         inner_lr=options.inner_lr or _DEFAULT_RATE,
         recipe=replace(draft.training.recipe, warmup_steps=options.warmup_steps or 0),
     )
+    model = read_state_dict(file).named_in(draft.model)
     charter = replace(
         draft,
-        model=read_state_dict(file).named_in(draft.model),
+        model=model,
         lr_decay=RateDecay(tokens=options.tokens or 0),
-        outer=draft.outer if options.has_outer_plugin else PRETRAINED_OUTER,  # by default, the plain mean
+        outer=draft.outer if options.has_outer_plugin else _usual_outer(model, options),
         reduce=replace(draft.reduce, chunk_elements=usual_chunk_elements(draft.model.parameters), verified=True),
         aggregation=Mean(guarded=True),  # Owners limit outlying updates.
         weights=Weights(policy="tokens"),

@@ -38,6 +38,7 @@ from swarm.charter.manifest import Charter
 from swarm.charter.signing import run_id
 from swarm.charter.sizes import fragments_of
 from swarm.clock import process_s
+from swarm.diloco.hyperparameters import for_real_batch
 from swarm.diloco.token_estimate import RunTokenEstimate
 from swarm.errors import NetworkError
 from swarm.node.training import messages
@@ -391,7 +392,8 @@ class Gateway:
             weights.train(rates)
         else:
             scaled_rates = [rate * outer.inner_lr_factor for rate in rates]
-            weights.train(scaled_rates, outer.weight_decay_share, outer.max_inner_lag)
+            limits = for_real_batch(outer, training, step_tokens)
+            weights.train(scaled_rates, limits.weight_decay_share, limits.max_inner_lag)
 
     def _steps_left(self, weights: JobWeights) -> int:
         """Return the number of steps for which the job may get rates now."""

@@ -31,6 +31,7 @@ _AUXILIARY = 1 << 2
 _PART_TIME = 1 << 3
 _LEAVES = 1 << 4
 _HAS_HELD_OUT = 1 << 5
+_WANTS_MOMENTUM = 1 << 6
 
 _cached_peer_id_of = lru_cache(2 * wire.MAX_PEERS)(peer_id_of)
 """Encoding a peer id in base58 takes longer than reading all the rest of an entry."""
@@ -64,9 +65,9 @@ def may_be_compact(participant: Participant) -> bool:
     """Return whether a participant's join may be replaced by a compact entry.
 
     Only a volunteer's may. It must also state no spent privacy budget, because its author needs to read that back from
-    the records (`swarm.node.training.spending`).
+    the records (`swarm.node.training.spending`). Nor has a compact entry room for a checksum of batches.
     """
-    return participant.member == OPEN_MEMBER and not participant.adds_noise
+    return participant.member == OPEN_MEMBER and not participant.adds_noise and not participant.first_batches
 
 
 def pack_entries(participants: Iterable[Participant]) -> bytes:
@@ -82,6 +83,7 @@ def _pack_entry(participant: Participant) -> bytes:
         _PART_TIME: participant.is_part_time,
         _LEAVES: participant.leaves,
         _HAS_HELD_OUT: participant.held_out is not None,
+        _WANTS_MOMENTUM: participant.wants_momentum,
     }
     return _ENTRY.pack(
         public_key_of(participant.peer),
@@ -111,7 +113,7 @@ def unpack_entries(data: bytes, run: Run) -> list[Participant]:
     participants: list[Participant] = []
     for entry in _raw_entries(data):
         peer = _cached_peer_id_of(entry.public_key)
-        if not _is_possible(entry):
+        if not _is_possible(entry, run):
             raise ProtocolError(f"a compact entry of {peer} that no join can have")
         if run.genesis_members.get(peer, OPEN_MEMBER) != OPEN_MEMBER or is_banned(peer, run.rules):
             raise ProtocolError(f"a compact entry of {peer}, which may not take part as a volunteer")
@@ -132,15 +134,17 @@ def unpack_entries(data: bytes, run: Run) -> list[Participant]:
                 leaves=bool(entry.flags & _LEAVES),
                 held_out=entry.held_out if entry.flags & _HAS_HELD_OUT else None,
                 held_out_age=entry.held_out_age,
+                wants_momentum=bool(entry.flags & _WANTS_MOMENTUM),
                 is_compact=True,
             )
         )
     return participants
 
 
-def _is_possible(entry: _Entry) -> bool:
+def _is_possible(entry: _Entry, run: Run) -> bool:
     """Return whether a valid join could have produced this entry."""
-    has_unknown_flags = entry.flags >= 2 * _HAS_HELD_OUT
+    highest_flag = _WANTS_MOMENTUM if run.charter.has_momentum_on_request else _HAS_HELD_OUT
+    has_unknown_flags = entry.flags >= 2 * highest_flag
     if has_unknown_flags or (entry.flags & _AUXILIARY and entry.flags & _CONTRIBUTES):
         return False
     floats = (entry.up_bps, entry.down_bps, entry.reduce_s, entry.tokens_per_s, entry.held_out)

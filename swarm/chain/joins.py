@@ -96,6 +96,8 @@ def _check_figures(join: wire.Join, run: Run) -> None:
         raise ProtocolError("a join with an impossible held-out loss")
     if not 0 <= join.held_out_age <= MAX_HELD_OUT_AGE:
         raise ProtocolError("a join with a held-out loss of an impossible age")
+    if join.wants_momentum and not run.charter.has_momentum_on_request:
+        raise ProtocolError("a join that asks for outer momentum, in a run that takes no such requests")
     if join.optimizer is not None:
         fault = join.optimizer.find_fault() if run.charter.has_declared_optimizer else "this run takes none"
         if fault is not None:
@@ -138,6 +140,8 @@ def participant_of(peer: PeerId, join: wire.Join) -> Participant:
         verdicts=join.verdicts,
         leave_out=join.leave_out,
         optimizer=join.optimizer,
+        wants_momentum=join.wants_momentum,
+        first_batches=join.first_batches,
     )
 
 

@@ -64,5 +64,9 @@ class Participant:
     """The member that the peer asks secure sums to do without."""
     optimizer: OptimizerSettings | None = field(default=None, repr=False)
     """The optimizer that the peer's trainer declares for this round's step."""
+    wants_momentum: bool = False
+    """Whether the peer's loop asks for outer momentum, and lowers its own momentum in return."""
+    first_batches: int = 0
+    """The checksum of its loop's first batches, or 0 if it states none."""
     is_surplus: bool = False
     """Whether the join has announced an update, but it is the turn of its member's other peers (`member_turns.py`)."""

@@ -174,6 +174,12 @@ class Roster:
         """Return the tokens that each of the `trainers` claims."""
         return [self.participants[index].tokens for index in self.trainers]
 
+    def share_asking_for_momentum(self) -> float:
+        """Return the share of the `trainers`' weight that asks for outer momentum."""
+        total_weight = sum(self.weights[index] for index in self.trainers)
+        asking_weight = sum(self.weights[index] for index in self.trainers if self.participants[index].wants_momentum)
+        return asking_weight / total_weight if total_weight else 0.0
+
     def parties_of(self, indices: Iterable[int]) -> list[str]:
         """Return the party at each of these indices."""
         return [self.parties[index] for index in indices]

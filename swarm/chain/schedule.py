@@ -1,4 +1,4 @@
-"""Computes the adaptive outer schedule, which gives a run the momentum that suits its number of peers and its length.
+"""Computes the outer schedules, which give a run the momentum that suits its number of peers and its length.
 
 A mean of many noisy updates is less noisy than a single one, but goes no further. Momentum turns the lower noise into
 progress, because it multiplies a persistent update by its *gain*, 1 + weight / (1 - momentum). A lone peer and a very
@@ -7,6 +7,9 @@ short run get no momentum.
 In Nesterov's method the weight equals the momentum. If the run is long enough, the same gain comes instead from a
 higher momentum with a lower weight, as in quasi-hyperbolic momentum (arXiv 1810.06801). That has a longer *memory*,
 1 / (1 - momentum) outer steps, so it averages out more noise, and oscillates less against the trainers' own momentum.
+
+Nothing is known about the recipes of users' own loops, and some of them lose by momentum. Their runs therefore have the
+schedule `on_request`, which takes the plain mean unless most loops ask for more (`swarm.diloco.momentum_request`).
 
 Every record states its `OuterStep`, and voters recompute it from the previous record. The formulas use only +, -, x, /
 and square roots, which give the same bits on every CPU. Peers with different constants would refuse each other's
@@ -48,6 +51,8 @@ _LAG_SHARE = 1 / 3
 """The most that the inner momentum may lag, as a share of the steps between two syncs. With more, it oscillates against
 the outer momentum and diverges."""
 _MAX_TOKENS = 2**62
+_MIN_ASKING_SHARE = 2 / 3
+"""The share of a round's weight that must ask for momentum. The rest may keep their high inner momentum."""
 
 
 def next_step(
@@ -64,8 +69,8 @@ def next_step(
     outer = run.charter.outer
     rule = run.outer_optimizer
     assert isinstance(outer, Nesterov) and isinstance(rule, NesterovRule), "no other rule has a schedule"
-    if not any(tokens):  # such updates contain only residuals, and the base must not coast on momentum
-        return replace(before or OuterStep(), fade=0.0)
+    if not any(tokens):
+        return step_without_tokens(before)
 
     fragments = run.fragments.count
     round_tokens = limit_round_tokens(run.charter, sum(tokens))
@@ -98,6 +103,29 @@ def next_step(
         level=level,
         tokens=total_tokens,
     )
+
+
+def requested_step(run: Run, before: OuterStep | None, peers: float, asking_share: float) -> OuterStep:
+    """Return the outer step of a round with tokens, in a run that has momentum on request.
+
+    Args:
+        before: The step in the previous record, or None before the first outer step.
+        peers: The effective number of peers in the round's fullest mean.
+        asking_share: The share of the trainers' weight that asks for momentum.
+    """
+    outer = run.charter.outer
+    assert isinstance(outer, Nesterov), "no other rule has a schedule"
+    wanted_gain = 1.0
+    if asking_share >= _MIN_ASKING_SHARE:
+        # With Adam, a gain of sqrt(P) goes as far as data-parallel training at the loops' own rate. A gain of P would
+        # bring back all the noise of a lone peer. This is their geometric mean.
+        root = math.sqrt(max(1.0, peers))
+        wanted_gain = min(root * math.sqrt(root), 1 / (1 - outer.momentum))
+
+    level = _move_level(1.0 if before is None else before.level, wanted_gain, run.fragments.count)
+    gain = max(1.0, min(wanted_gain, level))
+    momentum = 1 - 1 / gain
+    return OuterStep(momentum=momentum, momentum_weight=momentum, weight_decay_share=1 / gain, level=level)
 
 
 def _useful_gain(peers: float, outer_steps: float) -> float:
@@ -136,6 +164,11 @@ def _steps_between_syncs(run: Run, tokens: Sequence[int]) -> float:
     # With one fragment and a trainer that does not wait, a result arrives only shortly before the next averaging. That
     # is as unstable as having far fewer steps.
     return max(1, steps) * 0.25
+
+
+def step_without_tokens(before: OuterStep | None) -> OuterStep:
+    """Return the step of a round whose updates contain only residuals, in which the base must not coast on momentum."""
+    return replace(before or OuterStep(), fade=0.0)
 
 
 def step_without_results(before: OuterStep | None, *, is_rejected: bool) -> OuterStep | None:

@@ -184,9 +184,10 @@ class Nesterov(_Part, frozen=True, kw_only=True, tag="nesterov", tag_field="kind
     interpolated linearly in between. 0 turns this scaling off."""
     state_dtype: Literal["float32", "bfloat16"] = "float32"
     """How the momentum is held, stored and sent. The step computes in float32 either way."""
-    schedule: Literal["constant", "adaptive"] = "constant"
+    schedule: Literal["constant", "adaptive", "on_request"] = "constant"
     """With `adaptive`, `lr` and `momentum` are upper limits. The actual values, the inner rate and the weight decay
-    depend on the number of peers and the run's length, and momentum fades with `lr_decay`."""
+    depend on the number of peers and the run's length, and momentum fades with `lr_decay`. With `on_request`, a round
+    takes the plain mean unless most [loops ask for momentum](../start/own-loop.md#outer-momentum)."""
 
 
 class AdamW(_Part, frozen=True, kw_only=True, tag="adamw", tag_field="kind"):
@@ -556,6 +557,11 @@ class Charter(_Part, frozen=True, kw_only=True):
     def has_declared_optimizer(self) -> bool:
         """Whether each round makes one step of the trainers' own optimizer on their mean gradient."""
         return isinstance(self.outer, DeclaredOuter)
+
+    @property
+    def has_momentum_on_request(self) -> bool:
+        """Whether a round has outer momentum only if its trainers ask for it."""
+        return isinstance(self.outer, Nesterov) and self.outer.schedule == "on_request"
 
     @property
     def masks_in_groups(self) -> bool:

@@ -25,8 +25,8 @@ _WITHDRAWALS_RELEASE = "0.11"
 """Earlier releases cannot read a member's withdrawal of data."""
 _KEY_CHANGES_RELEASE = "0.11"
 """Earlier releases cannot read recovery keys and key changes."""
-_DECLARED_OPTIMIZER_RELEASE = "0.12"
-"""Its table has no fields from which the release would follow."""
+_DECLARATIONS_RELEASE = "0.12"
+"""Earlier releases cannot read a join that declares an optimizer, a wish for momentum or its first batches."""
 EARLIER_MAX_PARAMETERS = 10**12
 
 
@@ -48,8 +48,9 @@ def with_needs(charter: Charter) -> Charter:
     if has_masked_overlap and serialization.is_newer(_MASKED_OVERLAP_RELEASE, release):
         release = _MASKED_OVERLAP_RELEASE
 
-    if charter.has_declared_optimizer and serialization.is_newer(_DECLARED_OPTIMIZER_RELEASE, release):
-        release = _DECLARED_OPTIMIZER_RELEASE
+    has_declarations = charter.has_declared_optimizer or charter.has_momentum_on_request
+    if has_declarations and serialization.is_newer(_DECLARATIONS_RELEASE, release):
+        release = _DECLARATIONS_RELEASE
 
     needs = "" if release == serialization.FIRST_RELEASE else release
     return msgspec.structs.replace(charter, needs=needs)
@@ -72,6 +73,12 @@ def carries_withdrawals(charter: Charter) -> bool:
 def replaces_keys(charter: Charter) -> bool:
     """Return whether every peer of a run can read a member's recovery key, and a change of its key."""
     return not serialization.is_newer(_KEY_CHANGES_RELEASE, charter.needs or serialization.FIRST_RELEASE)
+
+
+def compares_batches(charter: Charter) -> bool:
+    """Return whether a run's joins may state a checksum of their first batches, which no border or mask must hide."""
+    is_readable = not serialization.is_newer(_DECLARATIONS_RELEASE, charter.needs or serialization.FIRST_RELEASE)
+    return is_readable and len(charter.regions) == 1 and not isinstance(charter.aggregation, SecureSum)
 
 
 def check_needs(charter: Charter) -> None:

@@ -344,11 +344,13 @@ def _check_outer_optimizer(charter: manifest.Charter) -> None:
     if outer.state_dtype == "bfloat16" and outer.momentum > _MAX_BFLOAT16_MOMENTUM:
         raise CharterError('outer.momentum above 0.99 needs outer.state_dtype = "float32": change either')
     can_adapt = charter.training.mode == "diloco" and outer.lr >= 1 and outer.momentum > 0
-    if outer.schedule == "adaptive" and not can_adapt:
+    if outer.schedule != "constant" and not can_adapt:
         raise CharterError(
-            'outer.schedule = "adaptive" needs mode diloco, an outer.lr of 1 or more and an outer.momentum above '
-            "0: change those, or leave it out"
+            f'outer.schedule = "{outer.schedule}" needs mode diloco, an outer.lr of 1 or more and an outer.momentum '
+            "above 0: change those, or leave it out"
         )
+    if charter.has_momentum_on_request and outer.lr != 1:
+        raise CharterError('outer.schedule = "on_request" begins with the plain mean, so outer.lr must be 1')
 
 
 def _check_declared_optimizer(charter: manifest.Charter) -> None:

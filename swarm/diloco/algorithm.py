@@ -24,12 +24,13 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from fractions import Fraction
 from functools import partial
+from itertools import compress
 
 import numpy as np
 import torch
 
 from swarm.chain.run import Run
-from swarm.chain.schedule import next_step
+from swarm.chain.schedule import next_step, requested_step
 from swarm.charter.manifest import Training
 from swarm.diloco.trial import flatten_models, trial_run
 from swarm.identity.peer_id import PeerId
@@ -63,6 +64,8 @@ class Replica:
         """The tokens of the inner steps since its last offer."""
         self.scale = 1.0
         """The factor for its pseudo-gradients, which is above 1 if it makes far fewer steps than other peers."""
+        self.wants_momentum = False
+        """Whether it asks for outer momentum, if the run has that on request."""
         self.start_N = self.weights()
         """The weights from which the next pseudo-gradient is measured."""
         self.residual_N = np.zeros_like(self.start_N)
@@ -85,6 +88,8 @@ class _MeanInFlight:
     reduced: "Reduced"
     tokens: list[int]
     """The tokens of each contributor."""
+    asking_share: float
+    """The share of their weight that asks for outer momentum."""
 
 
 @dataclass(kw_only=True)
@@ -182,7 +187,8 @@ class DiLoCo:
             replica.tokens = 0
 
         # 6. The outer step happens at once, or during the next round's inner steps.
-        self._in_flight = _MeanInFlight(number, reduced, tokens)
+        asking_weights = compress(weights, (replica.wants_momentum for replica in contributors))
+        self._in_flight = _MeanInFlight(number, reduced, tokens, sum(asking_weights) / sum(weights))
         if not self.delay_steps:
             self.outer_step()
 
@@ -234,9 +240,12 @@ class DiLoCo:
         number = self._in_flight.round
         reduced = self._in_flight.reduced
         tokens = self._in_flight.tokens
+        asking_share = self._in_flight.asking_share
         self._in_flight = None
         if self.run.is_adaptive:  # more peers and a longer run get more momentum (chain/schedule.py)
             self.step = next_step(self.run, self.step, number, max(reduced.peers), tokens)
+        elif self.run.charter.has_momentum_on_request:
+            self.step = requested_step(self.run, self.step, max(reduced.peers), asking_share)
 
         # Nesterov momentum (vector/outer.py):  m = momentum * m + g;  base -= lr * (g + fade * weight * m)
         fragments = self.run.fragments

@@ -189,6 +189,7 @@ class Swarm:
         optimizer: "torch.optim.Optimizer | Sequence[torch.optim.Optimizer]",
         *,
         local: Iterable[str] = (),
+        outer_momentum: bool = True,
     ) -> "SwarmOptimizer":
         """Return an optimizer that also takes part in rounds. When this returns, `model` holds the Shared Base.
 
@@ -201,6 +202,8 @@ class Swarm:
             local: Patterns for the parameters and buffers that stay on this machine, such as `["head", "*.norm"]`.
                 Each names a tensor or a whole module. They are trained as usual, and no Shared Base changes them.
                 The state folder keeps their values, which this call loads after a restart.
+            outer_momentum: Whether the loop asks for outer momentum while that would help, and lowers its optimizer's
+                momentum and weight decay in return. It applies to runs of `swarm.start` and `found --adopt FILE`.
 
         Raises:
             UsageError: This run has already wrapped a model, a pattern in `local` matches nothing, or the run cannot
@@ -215,6 +218,7 @@ class Swarm:
         from swarm.diloco.layout import Layout
         from swarm.diloco.local_parameters import LocalParameters, read_patterns
         from swarm.diloco.model_names import unwrap_model
+        from swarm.diloco.momentum_request import MomentumRequest
         from swarm.diloco.optimizer import SwarmOptimizer
         from swarm.diloco.optimizer_list import combine_optimizers
         from swarm.diloco.parameters import is_synchronised
@@ -279,7 +283,8 @@ class Swarm:
             charter.has_declared_optimizer,
         )
         self._optimizer.score_with = self._score
-        self._optimizer.watch_loop()
+        momentum_request = MomentumRequest(is_declined=not outer_momentum, tell=self._warn)
+        self._optimizer.watch_loop(self.run_id, momentum_request if charter.has_momentum_on_request else None)
         atexit.register(self._warn_if_unfinished)
         return self._optimizer
 

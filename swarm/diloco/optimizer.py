@@ -34,11 +34,13 @@ from swarm.charter.manifest import RateDecay, Reduce, Training
 from swarm.clock import process_s
 from swarm.diloco.buffers import Buffers
 from swarm.diloco.evaluation import Evaluation, Evaluations, Measurement, read_metrics
+from swarm.diloco.first_batches import FirstBatches
 from swarm.diloco.gradients import GradientSum
-from swarm.diloco.hyperparameters import apply_outer_step_limits
+from swarm.diloco.hyperparameters import apply_outer_step_limits, for_real_batch
 from swarm.diloco.last_steps import TOO_SHORT, LastSteps, RoundWait
 from swarm.diloco.local_keeper import LocalKeeper
 from swarm.diloco.local_model import LocalModel
+from swarm.diloco.momentum_request import MomentumRequest
 from swarm.diloco.optimizer_list import hookable_parts
 from swarm.diloco.pace import StepPace
 from swarm.diloco.parameters import drop_gathered_weights, shared_parameters
@@ -199,6 +201,9 @@ class SwarmOptimizer(torch.optim.Optimizer):
         """The direct steps since the last `count_step`."""
         self._has_stepped_alone = False
         """Whether the loop has made a step since this peer finished."""
+        self._momentum_request: MomentumRequest | None = None
+        """Set for a user's own loop, if the run has outer momentum on request."""
+        self._first_batches: FirstBatches | None = None
 
         # What `finish` needs in order to hand over the last steps.
         self._account = Account()
@@ -399,6 +404,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
             loss = self._inner_step(closure)
         finally:
             self._is_in_step = False
+            self._lift_limits_between_steps()
 
         self._weight_checks.after_step()
         self.count_step()
@@ -427,6 +433,10 @@ class SwarmOptimizer(torch.optim.Optimizer):
         self._weight_checks.on_step_counted()
         if self._model.gradients is None or self._model.gradients.end_step():
             self._pace.count_step()
+        if self._momentum_request is not None:
+            self._momentum_request.on_step(self.param_groups)
+        if self._first_batches is not None:
+            self._first_batches.on_step()
 
         # The node may have sent `Stop` and ended during a long step. If it has ended otherwise, `poll` raises.
         with suppress(NetworkError):
@@ -555,6 +565,10 @@ class SwarmOptimizer(torch.optim.Optimizer):
         message = replace(message, fragment_steps=fragment_steps)
         if self._model.gradients is not None:
             message = replace(message, optimizer=self._model.gradients.settings)
+        if self._momentum_request is not None:
+            message = replace(message, wants_momentum=self._momentum_request.on_update(fragment_steps))
+        if self._first_batches is not None:
+            message = replace(message, first_batches=self._first_batches.checksum)
         if tokens is not None:
             message = replace(message, tokens=tokens)
         if message.steps:
@@ -632,6 +646,8 @@ class SwarmOptimizer(torch.optim.Optimizer):
         if self._sent_s is not None:
             self._last_round_trip_s = process_s() - self._sent_s
             self._sent_s = None
+            if self._momentum_request is not None:
+                self._momentum_request.delay_steps = self.steps
 
         self._load_base(base)
         if base.round < self._round:
@@ -688,7 +704,8 @@ class SwarmOptimizer(torch.optim.Optimizer):
         self.inner_lr = base.inner_lr or self._training.inner_lr
         if base.outer_step is not None:
             self.inner_lr *= base.outer_step.inner_lr_factor
-        apply_outer_step_limits(self.param_groups, base.outer_step)
+        if not self._hooks:  # The built-in trainer may step its optimizer during the backward pass.
+            self._apply_limits()
 
         self._run_tokens.on_base(base.round, base.tokens)
         self._pace.begin_round(base.seconds, base.since_s)
@@ -781,18 +798,25 @@ class SwarmOptimizer(torch.optim.Optimizer):
 
     # --- watching a user's own loop -----------------------------------------------------------------------------------
 
-    def watch_loop(self) -> None:
+    def watch_loop(self, run_id: str, momentum_request: MomentumRequest | None) -> None:
         """Start watching a user's loop, which may load weights, or step the inner optimizers directly."""
+        self._momentum_request = momentum_request
+        if self._ranks.is_first:
+            self._first_batches = FirstBatches(self._model.module, run_id)
         stepped = (parameter for group in self.param_groups for parameter in group["params"])
         self._weight_checks.watch(stepped)
         for part in hookable_parts(self.inner):
             self._hooks.append(part.register_step_pre_hook(self._before_direct_step))
             self._hooks.append(part.register_step_post_hook(self._after_direct_step))
+        self._lift_limits_between_steps()
 
     def release_loop(self) -> None:
         """Remove all hooks when the loop leaves the run, so that it can continue to train alone without warnings."""
         for hook in self._hooks:
             hook.remove()
+        if self._first_batches is not None:
+            self._first_batches.close()
+        apply_outer_step_limits(self.param_groups, None)
         self._weight_checks.stop_watching()
         self._has_stepped_alone = True
 
@@ -807,6 +831,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
     def _after_direct_step(self, *_: object) -> None:
         if self._is_in_step or not self._weight_checks.is_watching or self.is_finished:
             return
+        self._lift_limits_between_steps()
         self._weight_checks.after_step()
         self._uncounted_steps += 1
         if self._uncounted_steps == _UNCOUNTED_STEPS_WARNING:
@@ -822,7 +847,21 @@ class SwarmOptimizer(torch.optim.Optimizer):
             return
 
         self._weight_checks.before_step()
-        apply_outer_step_limits(self.param_groups, self.outer_step)
+        self._apply_limits()
+
+    def _apply_limits(self) -> None:
+        step = self.outer_step
+        if self._momentum_request is not None:
+            self._momentum_request.apply_limits(self.param_groups, step)
+            return
+        if step is not None:
+            step = for_real_batch(step, self._training, self._pace.largest_step_tokens)
+        apply_outer_step_limits(self.param_groups, step)
+
+    def _lift_limits_between_steps(self) -> None:
+        """Give a user's optimizers their own values back, if hooks will apply the limits again before the next step."""
+        if self._hooks:
+            apply_outer_step_limits(self.param_groups, None)
 
     def _warn_of_step_alone(self) -> None:
         if self.is_interrupted:

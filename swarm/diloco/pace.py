@@ -99,6 +99,10 @@ class StepPace:
         self._planned_s = 0.0
         """The time from the round's start until its update is due. A `STEP_COUNT` round does not use it."""
 
+    @property
+    def largest_step_tokens(self) -> int:
+        return self._timer.largest_step_tokens
+
     def begin_round(self, planned_s: float | None, since_s: float | None) -> None:
         """Begin a round as the node has planned it.
 

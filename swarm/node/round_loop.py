@@ -18,6 +18,7 @@ from swarm.net.tasks import first_of
 from swarm.node.chain_switch import ChainSwitch
 from swarm.node.chain_sync import ChainSync
 from swarm.node.discovery.presence import Presence
+from swarm.node.reporting.batch_alarm import BatchAlarm
 from swarm.node.reporting.loss_alarm import CURVE_NAME, LossAlarm
 from swarm.node.reporting.token_alarm import TokenAlarm
 from swarm.node.resting import RestWatch
@@ -63,6 +64,7 @@ class RoundLoop:
         curve_file = store.folder / CURVE_NAME if isinstance(store, DiskStore) else None
         self._alarm = LossAlarm(self.ctx.run.genesis, self.ctx.replica.archive, self.ctx.sink, curve_file)
         self._token_alarm = TokenAlarm(self.ctx.me, self.ctx.sink)
+        self._batch_alarm = BatchAlarm(self.ctx.me, self.ctx.sink)
         self.rest = RestWatch(self.ctx)
 
     async def assist(self, on_round_end: Callable[[], None]) -> None:
@@ -177,6 +179,9 @@ class RoundLoop:
         self._alarm.update(ctx.head)  # This cannot wait for the next round, because this may be the last one.
         self._report_standings()
         self._report_limited_tokens()
+        last = ctx.replica.archive.committed(ctx.head.round)
+        if last is not None and outcome.offer is not None:
+            self._batch_alarm.observe(last.roster, outcome.offer.first_batches)
         return outcome.offer
 
     def _report_limited_tokens(self) -> None:

@@ -43,6 +43,10 @@ class Offer:
     """The largest RMS of any chunk, if it was measured while the residual was added. This saves the gate a pass."""
     optimizer: OptimizerSettings | None = None
     """The settings that the trainer declares for the step on its gradients."""
+    wants_momentum: bool = False
+    """Whether the trainer asks for outer momentum."""
+    first_batches: int = 0
+    """The checksum of the trainer's first batches, or 0 if there is none."""
 
 
 @dataclass(frozen=True)

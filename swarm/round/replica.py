@@ -17,7 +17,7 @@ from swarm.chain.records import Decided, Record, Value, round_of, rules_after
 from swarm.chain.restarts import ballot_term, check_signers, check_voters_are_members, read_restarts
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
-from swarm.chain.schedule import next_step, step_without_results
+from swarm.chain.schedule import next_step, requested_step, step_without_results, step_without_tokens
 from swarm.chain.voter_set import VoterSet
 from swarm.charter.log import apply_in_order
 from swarm.clock import monotonic_s
@@ -209,15 +209,20 @@ class Replica:
         if run.charter.has_declared_optimizer:
             makes_step = bitmaps and not is_rejected
             return declared_step(run, self.head.step_settings, roster) if makes_step else self.head.step_settings
-        if not run.is_adaptive:
+        if not (run.is_adaptive or run.charter.has_momentum_on_request):
             return None
         if is_rejected or not bitmaps:
             return step_without_results(self.head.step_settings, is_rejected=is_rejected)
+        if not roster.trainers:
+            return step_without_tokens(self.head.step_settings)
+
+        peers = max(roster.effective_peers(bitmaps))
+        if run.charter.has_momentum_on_request:
+            return requested_step(run, self.head.step_settings, peers, roster.share_asking_for_momentum())
 
         # Count tokens as the trainers' learning rate decay does, so that the momentum fades at the same pace.
         parties = roster.parties_of(roster.trainers)
         tokens = limit_claims(run.genesis.charter, roster.claimed_tokens(), parties)
-        peers = max(roster.effective_peers(bitmaps))
         return next_step(run, self.head.step_settings, self.round, peers, tokens, parties)
 
     async def compute(

@@ -325,6 +325,8 @@ def _describe_outer_optimizer(charter: Charter) -> str:
     text = f"Nesterov, lr {outer.lr:g}, momentum {outer.momentum:g}"
     if outer.schedule == "adaptive":
         text += "; both are upper limits, and adapt to the number of peers and the run's length"
+    elif outer.schedule == "on_request":
+        text += "; the momentum is an upper limit, and applies only while most loops ask for it"
     elif outer.full_lr_peers:
         text += f"; the lr is 1 for a single peer, and reaches that value at {outer.full_lr_peers} peers"
     return text

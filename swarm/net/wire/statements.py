@@ -133,6 +133,10 @@ class Join(Frame, frozen=True):
     """The member that secure sums should do without, because earlier ones have failed (`LeaveOneOut`)."""
     optimizer: OptimizerSettings | None = None
     """The settings of the trainer's optimizer, if the run applies them (`swarm.chain.declared_step`)."""
+    wants_momentum: bool = False
+    """Whether the trainer asks for outer momentum, if the run has it on request (`swarm.chain.schedule`)."""
+    first_batches: int = 0
+    """A checksum of the first batches of a user's own loop (`swarm.diloco.first_batches`), or 0 if there is none."""
 
 
 class Name(Frame, frozen=True):

@@ -28,6 +28,10 @@ class Update:
     """The steps since the last update of the same fragment, or None if the trainer does not count them."""
     optimizer: OptimizerSettings | None = None
     """The settings of the trainer's optimizer, if the run applies them."""
+    wants_momentum: bool = False
+    """Whether the trainer asks for outer momentum."""
+    first_batches: int = 0
+    """The checksum of the trainer's first batches, or 0 if there is none."""
 
 
 class Trainer(Protocol):

@@ -127,6 +127,8 @@ class NodeEnd:
         """The answer to the latest `Score` request."""
         self._score_number = 0
         """The number of the latest `Score` request. Answers to earlier ones are ignored."""
+        self._first_batches = 0
+        """The checksum of the trainer's first batches. It never changes, so that it cannot carry data out."""
         self._has_measured = False
         """Whether the trainer scores bases on its own data."""
         self.has_last_scores = asyncio.Event()
@@ -230,6 +232,7 @@ class NodeEnd:
             self._unpin_older_bases()
 
     def _on_update(self, message: messages.UpdateMade) -> None:
+        self._first_batches = self._first_batches or message.first_batches
         if not self._unanswered_releases:
             self._is_free.set()
         if self._update is not None and not self._update.done():
@@ -241,6 +244,8 @@ class NodeEnd:
                 message.receipt,
                 message.fragment_steps,
                 message.optimizer,
+                message.wants_momentum,
+                self._first_batches,
             )
             self._update.set_result(update)
 

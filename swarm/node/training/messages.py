@@ -78,6 +78,10 @@ class UpdateMade(Message, frozen=True):
     """The steps since the last update of the same fragment, or None if the trainer does not count them."""
     optimizer: OptimizerSettings | None = None
     """The settings of the trainer's optimizer, if the run applies them."""
+    wants_momentum: bool = False
+    """Whether the trainer asks for outer momentum."""
+    first_batches: Annotated[int, msgspec.Meta(ge=0, lt=2**32)] = 0
+    """The checksum of the first batches of a user's own loop, or 0 if there is none."""
 
     def __post_init__(self) -> None:
         if self.optimizer is not None and self.optimizer.find_fault():

@@ -182,6 +182,8 @@ class UpdateTracker:
             is_short=is_short,
             rms=rms,
             optimizer=update.optimizer,
+            wants_momentum=update.wants_momentum,
+            first_batches=update.first_batches,
         )
 
     async def _request_update(self, head: Head) -> Update:

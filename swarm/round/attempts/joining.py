@@ -13,6 +13,7 @@ from swarm.chain.endorsements import check_vote_endorsements
 from swarm.chain.participant import MAX_HELD_OUT, MAX_HELD_OUT_AGE
 from swarm.chain.records import DIGEST_BYTES, Value
 from swarm.chain.voting.rule import VotedValue
+from swarm.charter.needs import compares_batches
 from swarm.compat.charters import stated_release
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
@@ -27,6 +28,10 @@ from swarm.round.schemes.factory import summing_scheme
 from swarm.round.timing.deadlines import Phase
 from swarm.round.timing.handover import is_scoring
 
+# Joins state the checksum of their batches only in some rounds, because such a join cannot become a compact entry.
+_FIRST_BATCHES_ROUND = 2
+_BATCHES_EVERY_ROUNDS = 8
+
 
 def make_signed_join(
     ctx: Context, ballot: wire.Ballot, offer: Offer | None, score: HeldOutScore | None = None
@@ -37,6 +42,7 @@ def make_signed_join(
     spot_checker = ctx.aggregator.spot_checks
     # In any other run, a trainer could hide private data in these settings.
     declares_optimizer = contributes and ctx.run.charter.has_declared_optimizer
+    may_ask_for_momentum = contributes and ctx.run.charter.has_momentum_on_request
     return ctx.peer.seal(
         wire.Join(
             run_id=ctx.run.id,
@@ -65,8 +71,20 @@ def make_signed_join(
             verdicts=None if spot_checker is None else spot_checker.verdicts(),
             leave_out=ctx.aggregator.member_to_leave_out(),
             optimizer=offer.optimizer if offer is not None and declares_optimizer else None,
+            wants_momentum=offer is not None and may_ask_for_momentum and offer.wants_momentum,
+            first_batches=_first_batches(ctx, offer) if contributes else 0,
         )
     )
+
+
+def _first_batches(ctx: Context, offer: Offer | None) -> int:
+    """Return the checksum of the trainer's first batches if a join may state it, and otherwise 0.
+
+    It is derived from the data, so it goes only to peers that may also read this peer's unprotected update.
+    """
+    if offer is None or offer.receipt is not None or not compares_batches(ctx.run.charter):
+        return 0
+    return offer.first_batches if ctx.round % _BATCHES_EVERY_ROUNDS == _FIRST_BATCHES_ROUND else 0
 
 
 def _is_spent(ctx: Context) -> bool:

@@ -213,6 +213,26 @@ def test_each_groups_own_weight_decay_is_scaled_and_put_back() -> None:
         assert [group.get("weight_decay") for group in groups] == [0.2 * share, 0.0, None]
 
 
+@pytest.mark.parametrize("written", [{}, {"limited_weight_decay": 0.05, "limited_momentum": 0.5}], ids=["0.10", "0.11"])
+def test_an_optimizer_that_an_earlier_release_saved_gets_its_own_values_back(written: dict[str, float]) -> None:
+    group = {"weight_decay": 0.05, "betas": (0.5, 0.99), "initial_weight_decay": 0.2, "initial_momentum": 0.9} | written
+
+    apply_outer_step_limits([group], None)
+
+    assert group == {"weight_decay": 0.2, "betas": (0.9, 0.99)}
+
+
+def test_limits_leave_unused_settings_and_the_loops_own_keys_alone() -> None:
+    groups = [{"weight_decay": 0.1, "initial_weight_decay": 0.2, "momentum": None}, {"betas": (None, 0.99)}]
+    before = [dict(group) for group in groups]
+
+    apply_outer_step_limits(groups, OuterStep(weight_decay_share=0.5, max_inner_lag=1.0))
+    assert groups[0]["weight_decay"] == 0.05
+    apply_outer_step_limits(groups, None)
+
+    assert groups == before
+
+
 def error_growth(step: OuterStep, momentum: float, *, sync_steps: int, delay_steps: int, is_nesterov: bool) -> float:
     """Return the largest factor by which an error grows between two averagings of a weight. Below 1 is stable.
 

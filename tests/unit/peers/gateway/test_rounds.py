@@ -51,6 +51,7 @@ from swarm.node.training.messages import (
     UpdateMade,
     Warned,
 )
+from swarm.vector.outer import OuterStep
 from tests.processes.commands import wait_for
 from tests.processes.credentials import TINY_MODEL
 from tests.unit.peers.gateway.scripted_node import (
@@ -311,6 +312,19 @@ def test_a_single_fragment_is_never_in_the_gateways_memory(tmp_path: Path, monke
 
         _, peak_bytes = tracemalloc.get_traced_memory()
         assert peak_bytes < node.base_N.nbytes / 4
+
+
+def test_a_job_with_larger_batches_than_planned_gets_less_momentum(tmp_path: Path) -> None:
+    training = replace(TRAINING, batch_size=1, sequence_length=TOKENS_PER_STEP // 2)
+    job = CountingJob()
+    (group,) = job.optimizer.param_groups
+    job.engine._own_settings[0]["betas"] = (0.9, 0.99)
+
+    with ScriptedNode(tmp_path, TENSORS, training) as node, job.running(tmp_path):
+        play_round(node)
+        play_round(node, outer_step=OuterStep(max_inner_lag=2.0))
+
+    assert group["betas"] == (0.5, 0.99), "half as many steps allow a lag of one step"
 
 
 def test_the_job_has_the_runs_warm_up_and_an_amended_rate(tmp_path: Path) -> None:
