@@ -24,6 +24,7 @@ from peers.founding.throughput import (
     REFERENCE_PEERS,
     is_for_clusters,
     is_for_cpus,
+    optimizer_tokens,
     peer_seconds,
     possible_tokens,
     tokens_per_s,
@@ -64,6 +65,9 @@ _MAX_CLUSTER_STEP_TOKENS = 2**22
 _CPU_STEP_S = 5.0
 """A CPU's step is limited to this time, since Ctrl+C and every round wait for a whole step."""
 _MIN_CPU_SEQUENCE_LENGTH = 128
+_MAX_OPTIMIZER_SHARE = 1 / 3
+"""A tiny model's batch grows until the optimizer takes at most this share of a step."""
+_MIN_TINY_INNER_STEPS = 3
 
 # Learning rates at `_ANCHOR_PARAMETERS`, and their upper limits for smaller models.
 _ANCHOR_PARAMETERS = 1e9
@@ -151,14 +155,14 @@ def with_hyperparameters(charter: Charter, options: RunOptions) -> Charter:
     charter = replace(charter, lr_decay=RateDecay(tokens=tokens))
     known_tokens = continued_tokens(charter, options)
     length = options.sequence_length or _affordable_sequence_length(model, options, known_tokens)
-    affordable_batch_size = _affordable_batch_size(model, options, tokens, length)
+    affordable_batch_size = _affordable_batch_size(charter, options, tokens, length)
     batch_size = options.batch_size or affordable_batch_size
 
     usual_warmup_steps = _usual_warmup_steps(model)
     wanted_warmup_steps = usual_warmup_steps if options.warmup_steps is None else options.warmup_steps
     max_warmup_steps = int(WARM_UP_SHARE * tokens / (batch_size * length))
 
-    usual_inner_steps = Training().inner_steps if _is_tiny(model) else _INNER_STEPS
+    usual_inner_steps = _usual_inner_steps(model, options, batch_size)
     rate = peak_learning_rate(model, charter.training.recipe.optimizer, known_tokens)
     training = replace(
         charter.training,
@@ -182,6 +186,16 @@ def with_reachable_tokens(charter: Charter, options: RunOptions) -> Charter:
     run_s = charter.run.expires - charter.run.created
     reachable_tokens = max(1, int(tokens_per_s(charter, options) * run_s))
     return replace(charter, lr_decay=RateDecay(tokens=min(charter.lr_decay.tokens, reachable_tokens)))
+
+
+def _usual_inner_steps(model: Model, options: RunOptions, batch_size: int) -> int:
+    if not _is_tiny(model):
+        return _INNER_STEPS
+    usual = Training()
+    if options.batch_size or batch_size <= usual.batch_size:
+        return usual.inner_steps
+    # The batch has grown for the optimizer's sake, which must not leave a short run with fewer outer steps.
+    return max(_MIN_TINY_INNER_STEPS, usual.inner_steps * usual.batch_size // batch_size)
 
 
 def _usual_warmup_steps(model: Model) -> int:
@@ -211,15 +225,28 @@ def _affordable_sequence_length(model: Model, options: RunOptions, known_tokens:
     return min(length, max(_MIN_CPU_SEQUENCE_LENGTH, cpu_length))
 
 
-def _affordable_batch_size(model: Model, options: RunOptions, run_tokens: int, sequence_length: int) -> int:
+def _affordable_batch_size(charter: Charter, options: RunOptions, run_tokens: int, sequence_length: int) -> int:
     """Return the model's usual batch size, reduced for CPUs to what fits into a step."""
+    model = charter.model
     if _is_tiny(model):
-        batch_size = Training().batch_size
+        batch_size = _tiny_batch_size(charter, run_tokens, sequence_length)
     else:
         batch_size = _batch_size_for(model, options, run_tokens, sequence_length)
     if not is_for_cpus(options):
         return batch_size
-    return min(batch_size, _floor_power_of_two(_cpu_step_tokens(model, options) / sequence_length))
+    # If the optimizer alone takes longer than a step should, a smaller batch would hardly shorten the step.
+    max_step_tokens = max(_cpu_step_tokens(model, options), optimizer_tokens(charter))
+    return min(batch_size, _floor_power_of_two(max_step_tokens / sequence_length))
+
+
+def _tiny_batch_size(charter: Charter, run_tokens: int, sequence_length: int) -> int:
+    """Return the default batch size, doubled while the optimizer would take much of a step and enough steps remain."""
+    wanted_tokens = optimizer_tokens(charter) * (1 - _MAX_OPTIMIZER_SHARE) / _MAX_OPTIMIZER_SHARE
+    max_batch_size = min(MAX_BATCH_SEQUENCES, run_tokens / (_MIN_STEPS * sequence_length))
+    batch_size = Training().batch_size
+    while batch_size * sequence_length < wanted_tokens and 2 * batch_size <= max_batch_size:
+        batch_size *= 2
+    return batch_size
 
 
 def _batch_size_for(model: Model, options: RunOptions, run_tokens: int, sequence_length: int) -> int:

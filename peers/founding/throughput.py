@@ -9,6 +9,7 @@ LoRA adapter, which cost compute but no traffic. Nothing here does I/O.
 """
 
 import json
+from functools import partial
 
 from peers.founding.options import RunOptions
 from peers.machine.accelerator import GPU_TFLOPS
@@ -36,6 +37,8 @@ NODE_CORES = 8
 _NODE_SPEED_UP = 4.0
 """Plans assume that a node keeps half of its `NODE_CORES` busy."""
 
+_MUON_TOKENS_PER_WIDTH = 3
+"""Muon makes about 23 x width operations for each weight, and a token makes 6. Muon's products run a little faster."""
 MIN_STEP_S = 0.05
 """The step of a tiny model takes this long on any device, because its overhead outweighs its arithmetic."""
 SYNC_HEADROOM = 1.25
@@ -78,18 +81,32 @@ def step_seconds(charter: Charter) -> float:
     return gpu_seconds(charter.model.all_parameters, charter.training.batch_size * charter.training.sequence_length)
 
 
+def _config_size(model: Model, *names: str) -> int:
+    """Return the first positive integer under these keys of the config, or 0. Architectures differ in their names."""
+    config = text_config(json.loads(model.config_json or "{}"))
+    for name in names:
+        value = config.get(name)
+        if isinstance(value, int) and value > 0:
+            return value
+    return 0
+
+
+def optimizer_tokens(charter: Charter) -> float:
+    """Return the number of tokens whose gradients take as long as one step of the inner optimizer.
+
+    Only Muon's step counts, and only on whole matrices. AdamW's is short, and so is Muon's on an adapter's thin ones.
+    """
+    model = charter.model
+    if charter.training.recipe.optimizer != "muon" or model.is_adapter:
+        return 0.0
+    width = _config_size(model, "hidden_size", "n_embd", "d_model")
+    embedding_share = _config_size(model, "vocab_size") * width / model.all_parameters  # these are left to AdamW
+    return _MUON_TOKENS_PER_WIDTH * width * max(0.0, 1 - embedding_share)
+
+
 def active_parameters(model: Model) -> int:
     """Return the parameters that compute one token, leaving out the skipped experts as far as the config shows them."""
-    config = text_config(json.loads(model.config_json or "{}"))
-
-    def size(*names: str) -> int:
-        """Return the first positive integer under these keys, or 0. Architectures differ in their names."""
-        for name in names:
-            value = config.get(name)
-            if isinstance(value, int) and value > 0:
-                return value
-        return 0
-
+    size = partial(_config_size, model)
     active_experts = size("num_experts_per_tok")
     experts = size("num_experts", "num_local_experts", "n_routed_experts")
     expert_layers = size("num_hidden_layers") - size("first_k_dense_replace")
@@ -112,7 +129,10 @@ def peer_seconds(model: Model, tokens: float, options: RunOptions) -> float:
 def peer_step_seconds(charter: Charter, options: RunOptions) -> float:
     """Return an expected peer's time for one inner step."""
     training = charter.training
-    return peer_seconds(charter.model, training.batch_size * training.sequence_length, options)
+    tokens: float = training.batch_size * training.sequence_length
+    if is_for_cpus(options):  # a GPU's batches are so large that its stated speed covers the optimizer
+        tokens += optimizer_tokens(charter)
+    return peer_seconds(charter.model, tokens, options)
 
 
 def planned_step_seconds(charter: Charter, options: RunOptions) -> float:

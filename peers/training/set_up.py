@@ -34,6 +34,7 @@ from peers.models.reading import Reading, read_as
 from peers.models.scoring import MAX_SCORED_BYTES
 from peers.models.weights import adopted_buffers
 from peers.training.attempts import POLL_INTERVAL_S
+from peers.training.compiled_loss import TINY_PARAMETERS
 from peers.training.config import TrainerConfig
 from peers.training.connection import Connection
 from peers.training.context import TrainerContext, idle_in_set_up
@@ -46,6 +47,7 @@ from swarm.charter import files
 from swarm.charter.manifest import Charter
 from swarm.diloco.ranks import Ranks
 from swarm.errors import DeviceError
+from swarm.node.lifecycle.heap import keep_freed_chunks
 from swarm.node.training.link import TrainerEnd
 from swarm.node.training.messages import Warned
 from swarm.node.training.shared_vectors import SharedVectors
@@ -83,6 +85,8 @@ def set_up(config: TrainerConfig, connection: Connection) -> TrainerContext:
 
     device = _start_device(options.found_kind, connection)
     device, setup = _adapt_to_device(charter, options, device, connection.ranks)
+    if device.kind == "cpu" and charter.model.all_parameters < TINY_PARAMETERS:
+        keep_freed_chunks()  # or glibc would return the activations' pages after every step, and fault them in again
     built = _build_model(charter, setup, device, Path(config.state), connection)
     gc.freeze()  # no collection needs to visit the imports and the model
     gc.enable()

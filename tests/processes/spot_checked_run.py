@@ -18,8 +18,9 @@ def found_spot_checked_run(folder: Path, stack: ExitStack, text: str) -> Founded
     # So small a model would usually be a single chunk, and the server sees updates only for chunks that it owns.
     small_chunks = patch("peers.founding.presets.usual_chunk_elements", return_value=16_384)
     wider_model = patch.dict(TINY_MODEL, hidden_size=64, intermediate_size=512)
+    sizes = ("--tokens", "1B", "--sequence-length", 64, "--batch-size", 4)
     with small_chunks, wider_model:
-        return FoundedRun(folder, stack, "--corpus", folder / "packed", "--tokens", "1B", "--sequence-length", 64)
+        return FoundedRun(folder, stack, "--corpus", folder / "packed", *sizes)
 
 
 def start_spot_checked_run(folder: Path, stack: ExitStack, text: str) -> list[Peer]:

@@ -12,13 +12,15 @@ DAY_S = 86_400
 RUN_DAYS = 90
 
 
-def make_home_run_charter(parameters: float, options: RunOptions, preset: Preset = HOME_LINKS) -> Charter:
+def make_home_run_charter(
+    parameters: float, options: RunOptions, preset: Preset = HOME_LINKS, config_json: str = "{}"
+) -> Charter:
     """Return the checked charter of a 90-day run of one member and a new model, given what the founder typed."""
     draft = samples.charter()
     draft = replace(
         draft,
         run=replace(draft.run, expires=draft.run.created + RUN_DAYS * DAY_S),
-        model=replace(draft.model, parameters=int(parameters), config_json="{}"),
+        model=replace(draft.model, parameters=int(parameters), config_json=config_json),
         reduce=Reduce(),
         members=draft.members[:1],
         genesis=Genesis(peers=draft.genesis.peers[:1]),
