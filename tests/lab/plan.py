@@ -12,7 +12,7 @@ from dataclasses import replace
 from pathlib import Path
 from statistics import fmean
 
-from benchmarks.harness import to_json
+from benchmarks.harness import make_out_folder, print_progress, save, show
 from benchmarks.home import day, report
 from benchmarks.home.play import play
 from peers.founding.options import RunOptions
@@ -46,15 +46,16 @@ def draw_hosts(setup: day.Setup) -> list[day.Host]:
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.lab.plan", description=__doc__)
-    parser.add_argument("--out", type=Path, required=True, help="write the result to this file")
+    parser.add_argument("--out", type=Path, required=True, help="write the result and its plot into this folder")
     options = parser.parse_args()
+    make_out_folder(options.out)
 
     links = {"up_mbit": 20.0, "down_mbit": 100.0, "server_mbit": 1000.0, "nat_share": 0.8, "night_share": 0.8}
     setup = day.Setup(peers=PEERS, days=0.06, seed=0, servers=1, **links)
     charter = lone_founders_charter(OPTIONS, 10**9)
-    document = play(charter, setup, lambda text: print(text, file=sys.stderr, flush=True), hosts=draw_hosts(setup))
-    options.out.write_text(to_json(document) + "\n", encoding="utf-8")
-    print(report.title(document))
+    document = play(charter, setup, print_progress, hosts=draw_hosts(setup))
+    save(options.out, "home", document, report.plot(document))
+    show(document, report.lines(document), as_json=False)
     return 1 if document.forks or document.errors else 0
 
 
