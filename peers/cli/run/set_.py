@@ -105,7 +105,7 @@ def with_corpus(charter: Charter, text: NewCorpus) -> Charter:
         others = [corpus for corpus in others if not corpus.replay]
     if entry.replay and charter.data.main_corpora and not others:
         raise UsageError(
-            f"{entry.name} is the only text of peers without --data, and replay alone would end them: give --replay "
+            f"{entry.name} is the only text of peers that bring none, and replay alone would end them: give --replay "
             "other text, or add a --corpus first"
         )
     if any(corpus.name.casefold() == entry.name.casefold() for corpus in others):

@@ -115,7 +115,7 @@ def test_amendments_keep_the_share_of_replay_unless_they_name_it() -> None:
 
     assert amend("--corpus", "de") == {"de": (0.75, False), "en": (0.25, True)}
     assert amend("--corpus", "en=10%") == {"de": (0.9, False), "en": (0.1, True)}
-    with pytest.raises(UsageError, match="only text of peers without --data"):
+    with pytest.raises(UsageError, match="only text of peers that bring none"):
         amend("--replay", "de=5%")
 
 
