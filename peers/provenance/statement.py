@@ -125,6 +125,8 @@ class DataSource(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     privacy: tuple[str, ...] = ()
     language: str = ""
     lineage: tuple[str, ...] = ()
+    replay_share: float = 0.0
+    """Its share of the sequences if this is the run's replay corpus, and not the member's own data."""
 
 
 class PrivacySpent(_Part, frozen=True, kw_only=True):

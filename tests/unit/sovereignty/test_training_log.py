@@ -14,6 +14,7 @@ import msgspec
 import pytest
 
 from peers.data.fingerprint import CACHE_NAME, data_used
+from peers.provenance.statement import source_of
 from swarm.identity.peer_id import PeerId
 from swarm.sovereignty import sessions as trained
 from swarm.sovereignty.artefacts import Artefact, DataUsed, has_valid_id, visible_fields
@@ -113,8 +114,9 @@ def test_each_audience_sees_its_own_fields(begin_session: BeginSession) -> None:
     assert set(private) == set(Artefact.__struct_fields__)
     assert "secret" not in str(consortium)
     assert "digest of it" not in str(consortium)
-    assert consortium["residency"] == ("DE",)
+    assert consortium["residency"] == ["DE"]
     assert "residency" not in public
+    assert source_of(artefact, Tier.CONSORTIUM).replay_share == 0.25
 
 
 def test_fingerprints_follow_content_and_are_cached(tmp_path: Path) -> None:
