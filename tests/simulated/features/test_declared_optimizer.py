@@ -1,7 +1,7 @@
 """Tests that a run of `found --mode gradient` makes the steps of a plain data-parallel loop, with its optimizer."""
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
 import numpy as np
@@ -17,7 +17,8 @@ from swarm.storage.head import Head
 from swarm.vector.flatten import gather, named_parameters, scatter, tensor_spans
 from tests import simulation
 from tests.charters import lone_founders_charter, shrink_charter
-from tests.simulated.swarm_helpers import finish_and_check, round_context
+from tests.simulated.steering import roll_back
+from tests.simulated.swarm_helpers import finish_and_check, round_context, start_peers
 from tests.simulation import FakeTrainer, Simulation, initial_weights
 
 CHUNKS = 3
@@ -27,6 +28,7 @@ STEPS = 12
 BATCH_SIZE = 64
 TRAINERS = (1, 2, 3, 4)
 MakeOptimizer = Callable[[nn.Module], torch.optim.Optimizer]
+History = Callable[[Simulation], Awaitable[None]]
 
 
 def make_model() -> nn.Module:
@@ -85,17 +87,37 @@ class LoopTrainer(FakeTrainer):
         return Update(update_N, tokens=1, optimizer=self._settings)
 
 
-async def train_in_swarm(codec: str, *, has_churn: bool) -> tuple[np.ndarray, list[list[int]]]:
-    """Return the final base, and the trainers of each step. With churn, one trainer is killed and one comes late."""
+async def start_all(sim: Simulation) -> None:
+    await start_peers(sim, TRAINERS)
+
+
+async def kill_one_and_add_one(sim: Simulation) -> None:
+    await start_peers(sim, TRAINERS[:-1])
+    await sim.until_round(4)
+    sim.kill(2)
+    await sim.start(TRAINERS[-1])
+
+
+async def roll_back_midway(sim: Simulation) -> None:
+    for number in TRAINERS:
+        await sim.start(number, training_s=lambda: 10.0)  # so that the run outlasts the founder's command
+    await sim.until_round(7)
+    restart = await roll_back(sim, 6, or_earlier=True)
+    assert restart.round > 1, "the optimizer has a state to restore"
+
+
+async def start_one_ten_times_slower(sim: Simulation) -> None:
+    for number in TRAINERS[:-1]:
+        await sim.start(number, training_s=lambda: 1.0)
+    await sim.start(TRAINERS[-1], training_s=lambda: 10.0)
+
+
+async def train_in_swarm(codec: str, history: History) -> tuple[np.ndarray, list[list[int]]]:
+    """Return the final base, and the trainers of each step. `history` starts the trainers, and may disturb the run."""
     options = RunOptions(name="gradients", config_json="{}", mode="gradient", is_open=True, codec=codec)
     sim = Simulation(shrink_charter(lone_founders_charter(options), CHUNKS, CHUNK_ELEMENTS), rounds=STEPS)
     await sim.start(0, trains=False)
-    for number in TRAINERS[:-1] if has_churn else TRAINERS:
-        await sim.start(number)
-    if has_churn:
-        await sim.until_round(4)
-        sim.kill(2)
-        await sim.start(TRAINERS[-1])
+    await history(sim)
     await sim.until_round(STEPS)
 
     number_of = {peer.id: peer.number for peer in sim.peers.values()}
@@ -105,8 +127,12 @@ async def train_in_swarm(codec: str, *, has_churn: bool) -> tuple[np.ndarray, li
         for decided in records
         if not decided.value.keeps_base
     ]
-    base_N = round_context(sim, 1).head.base_N[:].copy()
-    await finish_and_check(sim)
+    head = round_context(sim, 1).head
+    base_N = head.base_N[:].copy()
+    if head.voter_set.term:  # the invariants would take the votes of the abandoned rounds for a fork
+        await sim.finish()
+    else:
+        await finish_and_check(sim)
     assert not sim.errors
     return base_N, trainers_by_step
 
@@ -137,7 +163,7 @@ def test_four_peers_make_the_steps_of_one_loop_with_all_their_batches(
 ) -> None:
     monkeypatch.setattr(simulation, "FakeTrainer", partial(LoopTrainer, make_optimizer))
 
-    base_N, trainers_by_step = run_virtual(train_in_swarm(codec, has_churn=False))
+    base_N, trainers_by_step = run_virtual(train_in_swarm(codec, start_all))
 
     assert trainers_by_step[-STEPS // 2 :] == [list(TRAINERS)] * (STEPS // 2)
     assert relative_error(base_N, train_with_torch(make_optimizer, trainers_by_step)) < max_error
@@ -146,10 +172,20 @@ def test_four_peers_make_the_steps_of_one_loop_with_all_their_batches(
 def test_steps_go_on_with_the_batches_of_those_who_are_there(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(simulation, "FakeTrainer", partial(LoopTrainer, make_adamw))
 
-    base_N, trainers_by_step = run_virtual(train_in_swarm("float32", has_churn=True))
+    base_N, trainers_by_step = run_virtual(train_in_swarm("float32", kill_one_and_add_one))
 
     assert [1, 2, 3] in trainers_by_step
     assert trainers_by_step[-1] == [1, 3, 4]
+    assert relative_error(base_N, train_with_torch(make_adamw, trainers_by_step)) < 1e-5
+
+
+@pytest.mark.parametrize("history", [roll_back_midway, start_one_ten_times_slower])
+def test_no_step_has_a_gradient_or_a_moment_of_other_weights(history: History, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(simulation, "FakeTrainer", partial(LoopTrainer, make_adamw))
+
+    base_N, trainers_by_step = run_virtual(train_in_swarm("float32", history))
+
+    assert len(trainers_by_step) > STEPS // 2
     assert relative_error(base_N, train_with_torch(make_adamw, trainers_by_step)) < 1e-5
 
 
