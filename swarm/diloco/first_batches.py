@@ -51,7 +51,8 @@ class FirstBatches:
             hook.remove()
 
     def _on_inputs(self, module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        if torch.compiler.is_compiling() or torch.jit.is_tracing():  # Reading values would break the graph.
+        # Reading values would break a graph.
+        if torch.compiler.is_compiling() or torch.jit.is_tracing():  # pyright: ignore[reportPrivateImportUsage]
             return
         if id(self) != self._original_id:  # This is a copy of the model, such as a moving average.
             self.close()
