@@ -206,7 +206,7 @@ def _build_model(
 
 
 def _open_replay(scratch: Path, charter: Charter, seed: int, connection: Connection) -> ReplayText:
-    """Wait for the replay corpus, if the run has one. Steps without it would make the model forget for good."""
+    """Wait a while for the replay corpus, if the run has one, because steps without it make the model forget."""
     replay = ReplayText(scratch, charter.training, seed)
 
     def wait(node: TrainerEnd) -> Path:

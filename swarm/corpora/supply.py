@@ -214,10 +214,10 @@ class ShardSupply:
         return True
 
     async def _obtain_held_out(self, progress: TrainerProgress, largest_shard_bytes: int) -> dict[str, Turn]:
-        """Return each corpus's largest shard by its digest, as far as these arrive and fit into a third of the space.
+        """Return each corpus's largest shard by its digest, as far as these are available and fit a third of the space.
 
-        All peers score the held-out text of these shards. They are fetched before all others, so that the trainer can
-        score a corpus before it trains on it.
+        All peers score the held-out text of these shards. Each call fetches only the first missing one, so that the
+        trainer's first step does not wait for all of them.
         """
         wanted: dict[str, Turn] = {}
         fitting_shards = self.limit_bytes // largest_shard_bytes
@@ -228,13 +228,18 @@ class ShardSupply:
                 largest_shard = max(range(len(folder.contents.shards)), key=folder.shard_bytes)
                 wanted[digest] = self._plan.make_turn(epoch=0, shard=(digest, largest_shard))
 
-        needed = {*progress.now, *(turn.shard for turn in wanted.values())}
+        offered = () if self._last_offer is None else self._last_offer.turns
+        needed = {*progress.now, *(turn.shard for turn in (*offered, *wanted.values()))}
         for turn in wanted.values():
             if not self._cache.has(turn.shard) and turn.shard not in self._plan.unavailable:
-                was_fetched = self._cache.free_space_for(turn.shard, needed) and await self._fetch(turn)
-                if not was_fetched:
-                    self._plan.unavailable.add(turn.shard)
-        return {digest: turn for digest, turn in wanted.items() if self._cache.has(turn.shard)}
+                if self._cache.free_space_for(turn.shard, needed) and await self._fetch(turn):
+                    break
+                self._plan.unavailable.add(turn.shard)
+        return {
+            digest: turn
+            for digest, turn in wanted.items()
+            if self._cache.has(turn.shard) or turn.shard not in self._plan.unavailable
+        }
 
     def _choose_scored(self, held_out: Mapping[str, Turn], ready: Sequence[Turn]) -> tuple[ScoredShard, ...]:
         """Return a shard to score for each corpus. Every shard holds some text out, so another one can stand in."""
@@ -243,7 +248,7 @@ class ShardSupply:
         return tuple(
             ScoredShard(corpus=self._corpus_name(digest), digest=digest, path=turns[digest].path)
             for digest in self.scored_corpora
-            if digest in turns
+            if digest in turns and self._cache.has(turns[digest].shard)
         )
 
     async def _fetch_next(self, missing: Sequence[Turn], needed: set[ShardId]) -> bool:

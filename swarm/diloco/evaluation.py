@@ -33,6 +33,8 @@ MAX_TIME_SHARE = 0.02
 """The same share over the whole training. The first and the last score count too, which matters in a short run."""
 RECORDED_TIME_SHARE = 0.02
 """The share of a trainer's time for the loss in the records."""
+MAX_RECORDED_GAP_PASSES = 4
+"""That loss is scored at least this often, whatever it costs, because an alarm may need seven scores."""
 
 Evaluation = Callable[[nn.Module], Iterable[Measurement]]
 
@@ -125,7 +127,8 @@ class Evaluations:
         if scheduled.is_recorded:
             is_affordable = scheduled.duration_s <= RECORDED_TIME_SHARE * (now_s - scheduled.ended_s)
             is_expiring = round_number - scheduled.round >= MAX_HELD_OUT_AGE
-            return (is_affordable and is_preferred) or is_expiring
+            is_overdue = _reaches_multiple(scored_pass, current_pass, MAX_RECORDED_GAP_PASSES)
+            return (is_affordable and is_preferred) or is_overdue or is_expiring
 
         sharers = sum(each.every_rounds is None and not each.is_recorded for each in self._scheduled)
         if scheduled.duration_s > TIME_SHARE / sharers * (now_s - scheduled.ended_s):

@@ -75,9 +75,9 @@ def begin_session(
     append_private_line(folder / TRAINED_NAME, line)
     ledger.note(line, f"{POLICY_ENTRY}{policy}")
 
-    versions = {artefact.source: artefact.version for artefact in artefacts}
+    in_use = {(artefact.source, artefact.version) for artefact in artefacts}
     previous_data = earlier_sessions[-1].data if earlier_sessions else ()
-    withdrawn = tuple(old.source for old in previous_data if versions.get(old.source) != old.version)
+    withdrawn = tuple(old.source for old in previous_data if (old.source, old.version) not in in_use)
     return SessionStart(session, withdrawn)
 
 

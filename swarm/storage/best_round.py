@@ -22,6 +22,7 @@ from swarm.storage.past_rounds import record_reader, restorable_rounds
 from swarm.storage.round_ranking import Curve, CurvesByMember, choose_round, last_common_round, scored_rounds
 from swarm.storage.scoreboard import read_scoreboard
 from swarm.storage.scores import Series, read_scores
+from swarm.telemetry.scores import REPLAY_PREFIX
 
 BEST_ROUND_NAME = "best-round.json"
 _THIS_PEER = ""
@@ -92,7 +93,8 @@ def read_ranking(state: Path, head_round: int) -> Ranking:
     shared: dict[str, list[SharedScore]] = defaultdict(list)
     for entry in read_scoreboard_with(state, previous):
         shared[entry.member] += entry.scores
-    own = {_THIS_PEER: read_scores(state)}
+    # The loss on the replay corpus is usually lowest before any training, and says nothing about the gain.
+    own = {_THIS_PEER: [series for series in read_scores(state) if not series.dataset.startswith(REPLAY_PREFIX)]}
     curves, common_round = _choose_source(_curves_of(shared, head_round), _curves_of(own, head_round))
     by_scoreboard = _THIS_PEER not in curves
 

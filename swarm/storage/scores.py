@@ -39,6 +39,8 @@ class Series(msgspec.Struct, frozen=True, kw_only=True):
     kind: events.ScoreKind = "loss"
     language: str = ""
     dataset: str = ""
+    is_corpus: bool = False
+    """Whether `dataset` is one of the run's corpora. A private data set may have had the same name."""
     higher_is_better: bool = False
     sample: str = ""
     """A digest of the examples, if the trainer knows one."""

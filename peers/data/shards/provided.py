@@ -16,6 +16,7 @@ It reads none of these from a corpus that the run has removed, even if their fil
 Shapes: B sequences of L tokens each plus the one to predict; H held-out sequences.
 """
 
+import math
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
@@ -31,6 +32,7 @@ from peers.data.shards.resuming import POSITION_FILE, CorpusPosition
 from peers.data.shards.sampler import PackedSampler, TooShortError, held_out_by_position
 from peers.data.shards.text import shard_path
 from swarm.charter.manifest import Training
+from swarm.clock import process_s
 from swarm.corpora import mailbox
 from swarm.corpora.mailbox import NamedCorpora, Portion, ShardId, TrainerProgress, Turn
 from swarm.errors import DataError, NetworkError, StateError
@@ -86,15 +88,18 @@ class ProvidedText:
         self._position_lock = Lock()
         """Both the thread that draws batches and the one that trains store the position."""
 
-    def await_first(self, end: TrainerEnd) -> Path | None:
+    def await_first(self, end: TrainerEnd, limit_s: float = math.inf) -> Path | None:
         """Wait for the first shard, and return the folder of its corpus, or None if the run withdraws the text.
 
         Args:
             end: the trainer's end of its connection to the node.
+            limit_s: how long to wait.
 
         Raises:
             NetworkError: the node ended before there was any text.
+            TimeoutError: no shard came within the limit.
         """
+        deadline_s = process_s() + limit_s
         while True:
             offer = mailbox.read_offer(self._scratch)
             if offer.turns:
@@ -103,6 +108,8 @@ class ProvidedText:
                 return None
             if end.has_message(_POLL_INTERVAL_S):
                 raise NetworkError("the node ended before there was any text")
+            if process_s() >= deadline_s:
+                raise TimeoutError
 
     @property
     def has_shard(self) -> bool:

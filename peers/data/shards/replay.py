@@ -20,7 +20,10 @@ from peers.data.shards.provided import NoShardError, ProvidedText
 from swarm.charter.manifest import Training
 from swarm.corpora import mailbox
 from swarm.node.training.link import TrainerEnd
-from swarm.node.training.messages import Busy
+from swarm.node.training.messages import Busy, Warned
+
+_PATIENCE_S = 60.0
+"""The longest wait for the first shard, so that a run survives the loss of its only server with the corpus."""
 
 
 class ReplayText:
@@ -43,15 +46,19 @@ class ReplayText:
         return [] if self._corpus is None else self._corpus.warnings
 
     def await_first(self, end: TrainerEnd) -> None:
-        """Wait until a shard is here, or the run removes the corpus. Raises NetworkError if the node ends first."""
-        if self._corpus is not None:
-            end.send(Busy("the trainer waits for the run's replay corpus: its first shard comes from a server"))
-            self._corpus.await_first(end)
+        """Wait for the first shard, and warn if it is late. Raises NetworkError if the node ends first."""
+        if self._corpus is None:
+            return
+        end.send(Busy("the trainer waits for the run's replay corpus: its first shard comes from a server"))
+        try:
+            self._corpus.await_first(end, _PATIENCE_S)
+        except TimeoutError:
+            end.send(Warned("the run's replay corpus has not arrived yet: this peer trains without it until it does"))
 
     def draw(self, step_sequences: int) -> list[NDArray[np.int64]]:
         """Return the corpus's share of a step with this many sequences, each [L+1]. Raises DataError.
 
-        The result is empty while a corpus that an amendment has added is still on its way.
+        The result is empty while the corpus's first shard is still on its way.
         """
         self._follow_node()
         if self._corpus is None:

@@ -13,7 +13,6 @@ from swarm.sovereignty.score_rules import ScoreSource, ScoreTitle
 from swarm.sovereignty.sessions import read_sessions
 from swarm.sovereignty.withdrawn import count_withdrawals
 from swarm.storage.scores import Series, read_scores
-from swarm.telemetry.scores import REPLAY_PREFIX
 
 
 class ScoreRelease:
@@ -89,8 +88,8 @@ class ScoreRelease:
     def _current_series(self) -> list[Series]:
         """Return the stored series, except those that end before a withdrawal or that are no longer measured."""
         stored = [series for series in read_scores(self._state) if series.withdrawals == self._withdrawals]
-        # Every member scores the replay corpus for itself, and a rise there does not mean that this one loses out.
-        stored = [series for series in stored if not series.dataset.startswith(REPLAY_PREFIX)]
+        # Every member scores the run's corpora for itself, and a rise on one does not mean that this member loses out.
+        stored = [series for series in stored if not series.is_corpus]
         if self._has_measured_all:
             return [series for series in stored if _source_of(series.latest) in self._measured]
         return stored

@@ -10,7 +10,7 @@ from swarm.node.training.messages import Measured
 from swarm.sovereignty.uses import Privacy
 from swarm.sovereignty.withdrawn import count_withdrawals
 from swarm.storage.scores import Point, Series, read_scores, write_scores
-from swarm.telemetry.scores import MAX_SERIES, REPLAY_PREFIX, title_of
+from swarm.telemetry.scores import MAX_SERIES, title_of
 
 
 def _key_of(series: Series) -> tuple[str, str, str]:
@@ -49,6 +49,7 @@ class OwnScores:
             kind=message.kind,
             language=message.language,
             dataset=message.dataset,
+            is_corpus=message.dataset in (self._corpora or ()),
             higher_is_better=message.higher_is_better,
             sample=message.sample,
             possible_datasets=frozenset() if message.dataset else self._datasets,
@@ -107,12 +108,12 @@ class OwnScores:
         """Return whether a series may rest on data that is gone, so that today's policy cannot decide about it."""
         if not series.dataset and series.withdrawals != self._withdrawals:
             return True
-        may_be_corpus = self._config.corpora_bytes or series.dataset.startswith(REPLAY_PREFIX)
-        if series.dataset and may_be_corpus and (self._corpora is None or series.dataset in self._corpora):
+        if not self._config.has_trainer:  # Such a start names no data, although its owner has removed none.
             return False
+        if series.is_corpus:
+            return self._corpora is not None and series.dataset not in self._corpora
         needed = {series.dataset} if series.dataset else series.possible_datasets
-        # A start without a trainer names no data, although its owner has removed none.
-        return self._config.has_trainer and not needed <= self._datasets
+        return not needed <= self._datasets
 
     def _save(self) -> None:
         with suppress(StateError):  # The rounds report a full disk, and the next score saves all series again.

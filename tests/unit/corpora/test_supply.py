@@ -14,6 +14,7 @@ import pytest
 from msgspec.structs import replace
 
 from swarm import events
+from swarm.chain.run import Run
 from swarm.corpora import mailbox, shard_cache
 from swarm.corpora.folder import CorpusFolder
 from swarm.corpora.giving import CorpusServer
@@ -170,6 +171,29 @@ async def test_the_shard_with_the_held_out_text_stays_if_two_others_fit(corpus: 
         untrained = [number for number in peer.offered_shards() if number not in trained]
         trained.append(untrained[0])
         peer.report_progress(done=trained)
+
+
+@in_virtual_time
+async def test_training_does_not_wait_for_every_held_out_shard(corpus: CorpusFolder, tmp_path: Path) -> None:
+    others = [make_random_corpus(tmp_path / f"other-{seed}", *[SHARD_BYTES] * SHARDS, seed=seed) for seed in (2, 3, 4)]
+    peer = TrainingPeer(corpus)
+    peer.corpora += [replace(peer.corpora[0], name=other.path.name, digest=other.digest) for other in others]
+    charter = peer.swarm.run.charter
+    peer.swarm.run = Run(replace(charter, data=replace(charter.data, corpora=tuple(peer.corpora))))
+    peer.sources.append(await peer.swarm.add_source(1, corpus, *others))
+    peer.supply.caller = peer.swarm.caller()  # The run has a new id.
+    peer.supply.scored_corpora = [each.digest for each in peer.corpora]
+
+    await peer.fetch_one_shard()
+    await peer.fetch_one_shard()
+    first_offer = mailbox.read_offer(peer.mailbox)
+    await peer.fetch_until_idle()
+    scored = mailbox.read_offer(peer.mailbox).scored
+
+    assert first_offer.turns
+    assert first_offer.held_out
+    assert len(first_offer.scored) < len(scored) == 4
+    assert set(first_offer.scored) < set(scored), "no other shard stands in for one that is on its way"
 
 
 @in_virtual_time

@@ -99,8 +99,8 @@ def test_a_late_member_soon_scores_the_same_rounds_as_the_others(trainer: Virtua
     assert trainer.scored_rounds == [3, 32, 40, 48, 56]
 
 
-@pytest.mark.parametrize(("cost_s", "interval"), [(0.1, 1), (0.5, 4), (1.5, 8), (100.0, 32)])
-def test_the_recorded_loss_takes_two_percent_of_the_time_but_never_expires(
+@pytest.mark.parametrize(("cost_s", "interval"), [(0.1, 1), (0.5, 4), (100.0, 4)])
+def test_the_recorded_loss_takes_two_percent_of_the_time_but_never_lags_far(
     trainer: VirtualTrainer, cost_s: float, interval: int
 ) -> None:
     def evaluate(_: nn.Module) -> list[Measurement]:

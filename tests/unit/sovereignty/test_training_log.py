@@ -84,6 +84,13 @@ def test_a_data_set_keeps_its_id_while_its_content_does(begin_session: BeginSess
     assert not read_trail(tmp_path).faults
 
 
+def test_two_versions_with_one_name_are_no_withdrawal(begin_session: BeginSession) -> None:
+    versions = (dataset("replay:web"), dataset("replay:web", digest="d2"))
+    begin_session(*versions)
+
+    assert begin_session(*versions).withdrawn == ()
+
+
 def test_a_torn_line_is_closed_and_an_edited_one_is_found(begin_session: BeginSession, tmp_path: Path) -> None:
     log = tmp_path / TRAINED_NAME
     begin_session(dataset("a"))

@@ -95,10 +95,12 @@ def test_best_round_outlasts_pruning_although_scores_are_late(peer: StoringPeer,
     assert len(peer.store.snapshots()) <= KEPT_SNAPSHOTS + 3
 
 
-def test_own_scores_decide_without_a_scoreboard(peer: StoringPeer) -> None:
+def test_own_scores_other_than_replay_decide_without_a_scoreboard(peer: StoringPeer) -> None:
     def score() -> None:
         points = tuple(Point(number, (1 / loss,)) for number, loss in losses_until(peer.round - 5).items())
-        write_scores(peer.state, [Series(name="f1", kind="metric", higher_is_better=True, weights=(1,), points=points)])
+        metric = Series(name="f1", kind="metric", higher_is_better=True, weights=(1,), points=points)
+        replay_loss = Series(name="replay:web", dataset="replay:web", weights=(1,), points=points)
+        write_scores(peer.state, [metric, replay_loss])
 
     peer.train(ROUNDS, score)
 

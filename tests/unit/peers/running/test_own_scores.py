@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import msgspec
 import numpy as np
@@ -12,11 +13,13 @@ from peers.running.own_scores import HeldOutReport, read_held_out
 from swarm import events
 from swarm.errors import ModelError
 from swarm.node.lifecycle.config import NodeConfig
+from swarm.node.reporting.score_release import ScoreRelease
 from swarm.node.training.messages import Measured, read_report
 from swarm.node.training.own_scores import OwnScores
 from swarm.sovereignty.artefacts import DataUsed
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.policy import DpRules
+from swarm.sovereignty.score_rules import ScoreRules
 from swarm.sovereignty.uses import Privacy
 from swarm.storage.scores import MAX_POINTS, SCORES_NAME, read_scores
 from swarm.telemetry.paired import paired_interval
@@ -161,9 +164,32 @@ def test_a_corpus_keeps_its_history_through_an_amendment_and_a_restart(tmp_path:
     assert [point.round for point in series.points] == [0, 4, 8]
 
 
+def test_a_private_data_set_does_not_pass_for_a_corpus_of_the_same_name(tmp_path: Path) -> None:
+    ScoringNode(tmp_path, data=(dataset("de"),)).record(0, PIECES, dataset="de")
+
+    ScoringNode(tmp_path, corpora_bytes=1).follow_charter(data=(dataset("de"),))
+
+    assert not read_scores(tmp_path)
+
+
+def test_only_the_total_of_several_corpora_is_put_to_the_gate(tmp_path: Path) -> None:
+    node = ScoringNode(tmp_path, corpora_bytes=1)
+    node.follow_charter(data=(dataset("de"), dataset("en")))
+    for name in ("de", "en", ""):
+        node.record(0, PIECES, dataset=name)
+    gate = Mock(check_scores=lambda sources, round_number: [ScoreRules().check(source) for source in sources])
+    withheld: list[Any] = []
+
+    released = ScoreRelease(node.config, withheld.append).release(gate)
+
+    assert [score.name for score in released] == ["held-out loss"]
+    assert not withheld
+
+
 def test_the_loss_on_replay_lasts_as_long_as_its_corpus_and_is_never_the_summary(tmp_path: Path) -> None:
     own_data = (dataset("manuals"),)
     node = ScoringNode(tmp_path, data=own_data)
+    node.follow_charter(replay_data=(dataset("replay:web"),))
     node.record(0, PIECES + 1, name="replay:web", dataset="replay:web")
     node.record(4, PIECES, dataset="manuals")
 

@@ -5,6 +5,7 @@ Every token of the replay corpus is a seven, and the peer's own sequence number 
 
 from itertools import count
 from pathlib import Path
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -64,6 +65,22 @@ def test_steps_follow_amendments_and_do_not_wait_for_a_new_corpus(tmp_path: Path
         assert first_tokens(feed, 8).count(7) == 2
         mailbox.write_mixture(tmp_path, [])
         assert 7 not in first_tokens(feed, 8)
+
+
+def test_a_start_without_a_source_warns_and_takes_replay_up_later(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("peers.data.shards.replay._PATIENCE_S", 0.0)
+    mailbox.write_mixture(tmp_path, [REPLAY])
+    replay = ReplayText(tmp_path, TRAINING, seed=1)
+    node = Mock(has_message=lambda _: False)
+
+    replay.await_first(node)
+
+    assert "trains without it" in node.send.call_args.args[0].text
+    assert not replay.draw(8)
+    offer_replay(tmp_path)
+    assert len(replay.draw(8)) == 2
 
 
 def test_a_restart_continues_with_other_sequences(tmp_path: Path) -> None:
