@@ -17,6 +17,7 @@ from peers.cli.long_work import ProgressReporter, interrupt_on_signals
 from peers.cli.output import JsonFlag, print_result
 from peers.founding import corpora, expected_swarm
 from peers.founding.options import ChatTemplateOption, LoraOption, LoraTargetsOption, RunOptions, option
+from peers.founding.throughput import CLUSTER_TFLOPS
 from swarm.charter import rules
 from swarm.charter.checks import check_unique, fold_name
 from swarm.charter.manifest import Codec
@@ -225,6 +226,9 @@ def found(
         raise UsageError("--monthly-gb is for a lone founder's run with the built-in trainer: give --round-seconds")
     if server_mbit and (invited or is_own_model):
         raise UsageError("--server-mbit is for a lone founder's run with the built-in trainer: leave it out")
+    has_clusters = (tflops or 0) >= CLUSTER_TFLOPS and not lora
+    if server_mbit and (has_clusters or mode == "gradient"):
+        raise UsageError("--server-mbit has no effect with the --tflops of a cluster or --mode gradient: leave it out")
     if epsilon and (is_own_model or corpus):
         raise UsageError("--epsilon is for the built-in trainer on the members' own text, without --corpus")
 

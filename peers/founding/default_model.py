@@ -119,7 +119,7 @@ def with_default_model(charter: Charter, options: RunOptions) -> Charter:
     for draft in drafts:
         run = with_home_link_settings(draft, options)
         setups = [pc.with_memory_mode("float32")]
-        if run.model.parameters >= _MIN_PARAMETERS_FOR_LEAN:
+        if options.allows_lean and run.model.parameters >= _MIN_PARAMETERS_FOR_LEAN:
             setups.append(pc.with_memory_mode("lean"))
         if any(setup.fit(run) is Fit.GOOD and setup.needs(run).placement == IN_MEMORY for setup in setups):
             return draft

@@ -61,6 +61,7 @@ def draft_options(options: RunOptions) -> RunOptions:
         mode="diloco",
         inner_steps=options.inner_steps or 1,
         inner_optimizer="adamw",
+        allows_lean=False,
         codec=options.codec or "int8",
         votes=bool(options.votes),  # scoring every step would cost more than training it
     )
@@ -101,7 +102,8 @@ def preset_for_gradients(preset: Preset) -> Preset:
 def _warmup_steps(charter: Charter, options: RunOptions) -> int:
     """Return the warm-up in each peer's steps, unless rounds stay timed, in which case it counts those of all peers."""
     warmup_steps = charter.training.recipe.warmup_steps
-    if options.round_seconds or not charter.training.round_seconds:
+    is_own_model = not charter.model.config_json  # its founder cannot state a number of peers
+    if is_own_model or options.round_seconds or not charter.training.round_seconds:
         return warmup_steps
     return math.ceil(warmup_steps / throughput.peers_at_once(options))
 

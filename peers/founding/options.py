@@ -66,6 +66,8 @@ class RunOptions:
     """The config of a new model. Without it and `adopt`, the model is the largest that fits into `gpu_gb`."""
     gpu_gb: float = 8.0
     """The memory of the smallest card that should be able to take part."""
+    allows_lean: bool = True
+    """Whether the run's trainers can fall back on the memory mode "lean", which lets that card hold a larger model."""
     shares: Sequence[float | None] = ()
     """Each corpus's share of the mixture, or None to follow the sizes. If empty, all shards are dealt as one set."""
     replays: bool = False

@@ -162,15 +162,25 @@ def link_round_seconds(charter: Charter, link_mbit: float) -> float:
 def served_round_seconds(charter: Charter, options: RunOptions) -> float:
     """Return the length of a round that the links need, given that a lone founder's servers average chunks too."""
     unserved_s = link_round_seconds(charter, options.link_mbit)
-    if options.invites_members:  # their server reads no update
+    if not plans_with_servers(charter, options):
         return unserved_s
 
     pc_s = _SERVED_ROUND_TRANSFERS * transfer_seconds(charter, options.link_mbit)
+    server_s = server_megabits(charter, options) / options.server_mbit
+    return min(unserved_s, round_to_two_digits(max(pc_s, server_s)))
+
+
+def plans_with_servers(charter: Charter, options: RunOptions) -> bool:
+    """Return whether `--server-mbit` applies to a run of PCs. The server of invited members reads no update."""
+    return charter.training.mode == "diloco" and not options.invites_members
+
+
+def server_megabits(charter: Charter, options: RunOptions) -> float:
+    """Return how much the servers' uplinks must be able to send in one round."""
     # As in `swarm.reduce.cohorts`, a server should need only half a round, and counts as two more peers.
     bytes_per_parameter = max(part_bytes(charter.reduce), result_bytes(charter.reduce))
     peer_bytes = bytes_per_parameter * charter.model.parameters / charter.training.fragments
-    server_s = 2 * 8 * (peers_at_once(options) + 2) * peer_bytes / (_TCP_SHARE * options.server_mbit * 1e6)
-    return min(unserved_s, round_to_two_digits(max(pc_s, server_s)))
+    return 2 * 8 * (peers_at_once(options) + 2) * peer_bytes / (_TCP_SHARE * 1e6)
 
 
 def with_secure_sum_ranges(charter: Charter, options: RunOptions) -> Charter:

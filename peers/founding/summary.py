@@ -23,10 +23,11 @@ from peers.founding.hyperparameters import (
     epochs,
     is_long_continuation,
     peak_learning_rate,
+    round_to_two_digits,
 )
 from peers.founding.options import RunOptions
 from peers.founding.pacing import MAX_WAIT_SHARE
-from peers.founding.presets import served_round_seconds
+from peers.founding.presets import link_round_seconds, plans_with_servers, served_round_seconds, server_megabits
 from peers.founding.throughput import peer_step_seconds
 from peers.founding.useful_size import format_speed_up, predict_useful_size, speed_up_warnings
 from peers.founding.volunteer_costs import budget_warnings, describe_daily_traffic, quote_volunteer
@@ -358,18 +359,32 @@ def hyperparameter_warnings(charter: Charter, options: RunOptions) -> list[str]:
     if charter.training.due != "seconds":
         return warnings
 
-    round_s = charter.training.round_seconds
-    link_s = served_round_seconds(charter, options)
-    if round_s < link_s:
-        warnings.append(
-            f"links of {options.link_mbit:g} Mbit/s need rounds of {link_s:g} s, or newcomers get little of them: "
-            "raise --round-seconds, or take a smaller model"
-        )
-    if round_s < peer_step_seconds(charter, options):
+    warnings += _link_warnings(charter, options)
+    if charter.training.round_seconds < peer_step_seconds(charter, options):
         warnings.append(
             f"{_describe_peer(options)}'s step takes longer than a round: raise --round-seconds, or lower --batch-size"
         )
     return warnings
+
+
+def _link_warnings(charter: Charter, options: RunOptions) -> list[str]:
+    """Return a warning if timed rounds are too short for the links, or depend on the servers' uplinks."""
+    round_s = charter.training.round_seconds
+    if round_s >= link_round_seconds(charter, options.link_mbit):
+        return []
+
+    served_s = served_round_seconds(charter, options)
+    if round_s >= served_s:
+        needed_mbit = round_to_two_digits(server_megabits(charter, options) / round_s)
+        return [f"rounds need a server uplink of about {needed_mbit:,g} Mbit/s: if yours is slower, give --server-mbit"]
+
+    links = f"links of {options.link_mbit:g} Mbit/s"
+    if plans_with_servers(charter, options):
+        links += f" and servers with {options.server_mbit:,g} Mbit/s (--server-mbit)"
+    return [
+        f"{links} need rounds of {served_s:g} s, or newcomers get little of them: "
+        "raise --round-seconds, or take a smaller model"
+    ]
 
 
 def _learning_warnings(charter: Charter, options: RunOptions) -> list[str]:

@@ -50,8 +50,10 @@ class GradientSum:
         """The optimizer's settings at the last step, or None if the charter fixes the optimizer."""
         self._has_gradients = False
         """Whether the step under way has added any."""
-        self._was_intercepted = False
-        """Whether the loop has called an optimizer's own `step` in the step under way."""
+        self._intercepted: set[int] = set()
+        """The ids of the parameters whose optimizer the loop has stepped itself, in the step under way."""
+        self._hidden: list[tuple[Tensor, Tensor]] = []
+        """Parameters and their gradients, while the loop's own call of `step` must not see those."""
 
         self.global_step = 0
         """The optimizer steps in the newest base."""
@@ -66,7 +68,7 @@ class GradientSum:
                 _log.warning("this run averages gradients, so what your optimizer's hooks do to the weights is lost")
 
     def intercept_step(self, optimizer: torch.optim.Optimizer, *, has_closure: bool) -> None:
-        """Take the gradients away from an optimizer that the loop is about to step itself, so that it moves nothing.
+        """Add the gradients of an optimizer that the loop steps itself, and hide them so that it moves nothing.
 
         Raises:
             UsageError: The step has a closure, so its gradients do not exist yet.
@@ -75,31 +77,44 @@ class GradientSum:
             raise UsageError(
                 "this run averages gradients: give the closure to the step of the optimizer that run.wrap has returned"
             )
-        self._was_intercepted = True
+        stepped = _parameter_ids(optimizer)
+        self._intercepted |= stepped
         # A GradScaler leaves it to a fused optimizer to unscale the gradients, and to skip an overflow.
         if not getattr(optimizer, "found_inf", False):
             scale = getattr(optimizer, "grad_scale", None)
-            self._add(optimizer, 1.0 if scale is None else float(scale))
-        optimizer.zero_grad(set_to_none=True)
+            self._add(stepped, 1.0 if scale is None else float(scale))
+
+        for group in optimizer.param_groups:
+            for parameter in group["params"]:
+                if parameter.grad is not None:
+                    self._hidden.append((parameter, parameter.grad))
+                    parameter.grad = None
+
+    def restore_gradients(self) -> None:
+        """Give back what `intercept_step` has hidden, because a loop may read its gradients after a step."""
+        for parameter, gradient in self._hidden:
+            parameter.grad = gradient
+        self._hidden.clear()
 
     def end_step(self) -> bool:
         """Add the gradients of a step, and return whether it had any. One without would only dilute the mean."""
-        if not self._was_intercepted:
-            self._add(self._inner, scale=1.0)
+        if self.settings is None:  # the charter's optimizer steps all parameters, whichever the loop's has
+            self._add({id(span.whole) for span in self._weights} - self._intercepted, scale=1.0)
+        elif not self._intercepted:
+            self._add(_parameter_ids(self._inner), scale=1.0)
         had_gradients = self._has_gradients
         self._has_gradients = False
-        self._was_intercepted = False
+        self._intercepted.clear()
         return had_gradients
 
-    def _add(self, optimizer: torch.optim.Optimizer, scale: float) -> None:
-        """Add the gradients of an optimizer's parameters. Those of other parameters are never cleared by the loop."""
+    def _add(self, parameter_ids: set[int], scale: float) -> None:
+        """Add the gradients of the given parameters."""
         if self.settings is not None:
             self.settings = declare(self._inner, self._weights)
 
-        stepped = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
         for span in self._weights:
             gradient = span.whole.grad
-            if gradient is not None and id(span.whole) in stepped:
+            if gradient is not None and id(span.whole) in parameter_ids:
                 gradient_n = _flat_values(gradient.to_dense())
                 gradient_n /= np.float32(scale)
                 self._sum_N[span.start : span.stop] += gradient_n
@@ -154,6 +169,10 @@ class GradientSum:
             "size, and pass that to optimizer.report",
             self._late_steps,
         )
+
+
+def _parameter_ids(optimizer: torch.optim.Optimizer) -> set[int]:
+    return {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
 
 
 def _flat_values(tensor: Tensor) -> Vector:

@@ -829,6 +829,8 @@ class SwarmOptimizer(torch.optim.Optimizer):
             self._model.gradients.intercept_step(part, has_closure=any(closures))
 
     def _after_direct_step(self, *_: object) -> None:
+        if self._model.gradients is not None:
+            self._model.gradients.restore_gradients()
         if self._is_in_step or not self._weight_checks.is_watching or self.is_finished:
             return
         self._lift_limits_between_steps()

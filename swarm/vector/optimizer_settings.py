@@ -12,8 +12,11 @@ import msgspec
 
 MAX_GROUPS = 64
 MAX_SPANS = 400
+FEW_GROUPS = 8
+MAX_SPANS_OF_FEW_GROUPS = 900
+"""Few groups leave room for more spans. A layer of Qwen2 makes ten if its biases and norms have no weight decay."""
 MAX_SETTINGS_BYTES = 16 * 1024
-"""Settings within the two limits above are never longer than this, as JSON or as msgpack."""
+"""Settings within the limits above are never longer than this, as JSON or as msgpack."""
 _MAX_RATE = 10.0
 _MIN_EPS = 1e-30
 _MAX_START = 2**48
@@ -67,8 +70,9 @@ class OptimizerSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True)
         """Return why no step can be made with these settings, or None if they are valid."""
         if len(self.groups) > MAX_GROUPS:
             return f"it has more than {MAX_GROUPS} parameter groups"
-        if len(self.span_starts) > MAX_SPANS:
-            return f"its parameter groups alternate more than {MAX_SPANS} times among the sorted parameters"
+        max_spans = MAX_SPANS_OF_FEW_GROUPS if len(self.groups) <= FEW_GROUPS else MAX_SPANS
+        if len(self.span_starts) > max_spans:
+            return f"its parameter groups alternate more than {max_spans} times among the sorted parameters"
 
         starts = self.span_starts
         are_in_order = starts[:1] == (0,) and all(start < stop for start, stop in pairwise((*starts, _MAX_START)))

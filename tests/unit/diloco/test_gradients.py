@@ -20,7 +20,15 @@ from swarm.errors import UsageError
 from swarm.node.training.messages import Account, Base, UpdateMade
 from swarm.vector.declared_rule import DeclaredRule
 from swarm.vector.flatten import gather, named_parameters, tensor_spans
-from swarm.vector.optimizer_settings import MAX_GROUPS, MAX_SETTINGS_BYTES, MAX_SPANS, OptimizerSettings, ParameterGroup
+from swarm.vector.optimizer_settings import (
+    FEW_GROUPS,
+    MAX_GROUPS,
+    MAX_SETTINGS_BYTES,
+    MAX_SPANS,
+    MAX_SPANS_OF_FEW_GROUPS,
+    OptimizerSettings,
+    ParameterGroup,
+)
 from swarm.vector.outer import OuterStep
 from swarm.versioning import serialization
 from tests.async_tests import in_real_time
@@ -119,6 +127,30 @@ def test_a_grad_scaler_sends_unscaled_gradients_and_skips_an_overflow(
     assert node.update_messages[0].optimizer.groups[0].lr == 0.0005
 
 
+@pytest.mark.parametrize("steps_directly", [False, True])
+def test_a_fixed_optimizer_gets_every_gradient_and_the_loop_keeps_them(
+    model: nn.Module, node: FakeNode, tmp_path: Path, steps_directly: bool
+) -> None:
+    parameters = list(named_parameters(model).values())
+    inner = torch.optim.SGD(parameters[:1], lr=0.1)
+
+    with (
+        rounds_in_background(node, flatten_weights(model), rounds=1, outer_step=ignore_update) as updates,
+        node.join(TRAINING, tmp_path) as run,
+    ):
+        optimizer = run.wrap(model, inner)
+        model(INPUTS).sum().backward()
+        if steps_directly:
+            inner.step()
+        gradient_N = torch.cat([parameter.grad.flatten() for parameter in parameters])
+        if steps_directly:
+            optimizer.count_step()
+        else:
+            optimizer.step()
+
+    np.testing.assert_array_equal(updates[0], gradient_N)
+
+
 def test_a_lone_peer_with_batch_norm_trains_like_a_plain_loop() -> None:
     def make_model() -> nn.Module:
         torch.manual_seed(0)
@@ -174,11 +206,12 @@ def test_no_single_trainer_changes_the_step(
     assert agreed_settings(declared, [1] * len(declared), last) == agreed
 
 
+@pytest.mark.parametrize(("groups", "spans"), [(MAX_GROUPS, MAX_SPANS), (FEW_GROUPS, MAX_SPANS_OF_FEW_GROUPS)])
 @in_real_time
-async def test_the_largest_settings_fit_into_their_messages_in_every_round() -> None:
+async def test_the_largest_settings_fit_into_their_messages_in_every_round(groups: int, spans: int) -> None:
     group = ParameterGroup("nesterov", *[1.234567e-05] * 5)
-    starts = tuple(index * 2_000_000_000 for index in range(MAX_SPANS))
-    settings = OptimizerSettings((group,) * MAX_GROUPS, starts, tuple(index % MAX_GROUPS for index in range(MAX_SPANS)))
+    starts = tuple(index * 10**12 // spans for index in range(spans))
+    settings = OptimizerSettings((group,) * groups, starts, tuple(index % groups for index in range(spans)))
     report = UpdateMade(round=1, tokens=10**9, loss=1.234, steps=1, optimizer=settings)
 
     assert len(serialization.to_msgpack(settings)) < MAX_SETTINGS_BYTES

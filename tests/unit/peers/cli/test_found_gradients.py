@@ -27,10 +27,11 @@ def found(folder: Path, *options: object) -> Charter:
 def test_a_model_with_batch_norm_gets_a_round_for_each_step(tmp_path: Path) -> None:
     save_model(nn.Sequential(nn.Linear(4, 3), nn.BatchNorm1d(3)), tmp_path / "net.safetensors")
 
-    charter = found(tmp_path, "--adopt", tmp_path / "net.safetensors", "--open")
+    charter = found(tmp_path, "--adopt", tmp_path / "net.safetensors", "--open", "--warmup-steps", 100)
 
     assert (charter.training.due, charter.training.round_steps) == ("steps", 1)
     assert charter.model.statistics == 6
+    assert charter.training.recipe.warmup_steps == 100
 
 
 @pytest.mark.parametrize(
@@ -58,6 +59,7 @@ def test_the_built_in_trainer_gets_adamw_with_a_schedule(
     [
         ("--member a=DE --member b=DE --member c=DE --secure", "open data only"),
         ("--member a=DE --member b=FR --member c=ES", "--region all=DE,FR,ES"),
+        ("--server-mbit 50", "--server-mbit has no effect"),
         ("--public", "trainers choose the optimizer"),
         ("--inner-optimizer muon", "AdamW, Adam or SGD"),
     ],

@@ -6,8 +6,11 @@ import msgspec
 import pytest
 
 from peers.founding.default_model import SHAPES, llama_config, usual_memory_gb, with_default_model
+from peers.founding.families import choose_preset
+from peers.founding.gradients import draft_options
 from peers.founding.options import RunOptions
 from peers.founding.presets import with_home_link_settings
+from peers.machine.comparison import Fit
 from peers.machine.fit import hypothetical_peer
 from peers.models.initial_state import initial_state
 from swarm.charter.countries import all_codes
@@ -48,6 +51,16 @@ def test_default_model_fills_the_gpu_of_a_gaming_pc(vocabulary_size: int, gpu_gb
     # The PC needs neither the slowest way of saving GPU memory, nor its disk for the node's vectors.
     assert needs.memory_mode != "streamed"
     assert needs.placement == IN_MEMORY
+
+
+@pytest.mark.parametrize("gpu_gb", [8, 12, 24])
+def test_default_model_of_a_run_that_averages_gradients_fits_in_float32(gpu_gb: int) -> None:
+    options = RunOptions(mode="gradient", gpu_gb=gpu_gb)
+
+    draft = with_default_model(make_draft(32_000), draft_options(options))
+    charter = choose_preset(options).complete(draft, draft_options(options))
+
+    assert hypothetical_peer(gpu_gb, usual_memory_gb(gpu_gb)).fit(charter) is Fit.GOOD
 
 
 def test_parameters_are_counted_as_transformers_makes_them() -> None:

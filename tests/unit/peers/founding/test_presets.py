@@ -76,6 +76,12 @@ def test_a_founder_is_warned_of_rounds_that_are_too_short_for_the_link_and_for_a
     assert "lower --batch-size" in step_warning
 
 
+def test_a_founder_is_told_the_uplink_that_short_rounds_need_of_the_server() -> None:
+    (warning,) = list_warnings(1e9, round_seconds=100)
+
+    assert "uplink of about 78 Mbit/s" in warning
+
+
 def test_a_founder_is_warned_of_a_model_that_is_too_large_for_the_cards() -> None:
     assert "too much for --gpu-gb 8" in list_warnings(3e9, round_seconds=10)[1]
 

@@ -113,7 +113,9 @@ def test_fast_swarm_gets_rounds_as_short_as_its_servers_carry(change: dict[str, 
     charter = found(options, 1e9)
 
     assert charter.training.round_seconds == round_seconds
-    assert not any("need rounds of" in text for text in summary.hyperparameter_warnings(charter, options))
+    warnings = "\n".join(summary.hyperparameter_warnings(charter, options))
+    assert "need rounds of" not in warnings
+    assert ("give --server-mbit" in warnings) == (round_seconds < 300)
 
 
 @pytest.mark.parametrize("monthly_gb", [20, 100])
