@@ -30,9 +30,11 @@ _members = partial(option, "Several members")
 _page = partial(option, "Public page")
 _costs = partial(option, "Costs for volunteers")
 
+_TRAINING_PANEL = "Training settings (chosen from the model, if left out)"
+
 
 def _training(metavar: str, text: str, minimum: float | None = None, maximum: float | None = None) -> Any:
-    return option("Training settings (chosen from the model, if left out)", metavar, text, min=minimum, max=maximum)
+    return option(_TRAINING_PANEL, metavar, text, min=minimum, max=maximum)
 
 
 def found(
@@ -83,6 +85,7 @@ def found(
         Literal["diloco", "gradient"],
         typer.Option(
             "--mode",
+            rich_help_panel=_TRAINING_PANEL,
             metavar="MODE",
             help="diloco averages the weights after many steps. gradient averages every step's gradients, as DDP does, "
             "and needs fast links and open data.",

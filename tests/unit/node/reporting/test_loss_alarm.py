@@ -39,7 +39,7 @@ class Chain:
 def run_peer(chain: Any, file: Path | None, first_round: int, last_round: int) -> list[events.AnyEvent]:
     """Start an alarm, move its head through these rounds, and return its events."""
     seen: list[events.AnyEvent] = []
-    run: Any = SimpleNamespace(charter=SimpleNamespace(data=SimpleNamespace(corpora=("text",))))
+    run: Any = SimpleNamespace(charter=SimpleNamespace(data=SimpleNamespace(main_corpora=("text",))))
     alarm = LossAlarm(run, chain, seen.append, file)
     for number in range(first_round, last_round + 1):
         head: Any = SimpleNamespace(
