@@ -175,6 +175,11 @@ def variants_of(charter: Charter) -> dict[str, Charter]:
     }
 
 
+def control_of(charter: Charter) -> dict[str, Charter]:
+    """Return a nearly exact mean, whose difference from the exact one shows how much of any difference is chance."""
+    return {"float16": replace(charter, aggregation=Mean(), reduce=replace(charter.reduce, codec="float16"))}
+
+
 def train(setting: Setting, charter: Charter, languages: Sequence[Language], seed: int) -> study.Outcome:
     """Train with one member for each language, and return the Shared Base's bits per token in each."""
     model = load_model(setting, seed)
@@ -199,11 +204,14 @@ def _bits_per_token(model: Any, tokens_T: Batch) -> float:
     return nats / len(tokens_BL) / math.log(2)
 
 
-def _compare(setting: Setting, optimizer: Optimizer, languages: Sequence[Language]) -> dict[str, Any]:
+def _compare(
+    setting: Setting, optimizer: Optimizer, languages: Sequence[Language], *, is_control: bool
+) -> dict[str, Any]:
     """Train every variant with each seed, and return the outcomes with the settings."""
     founded = founded_charter(setting, optimizer)
     outcomes: dict[str, list[study.Outcome]] = {}
-    for name, charter in variants_of(founded).items():
+    variants = control_of(founded) if is_control else variants_of(founded)
+    for name, charter in variants.items():
         for seed in setting.seeds:
             outcome = train(setting, charter, languages, seed)
             outcomes.setdefault(name, []).append(outcome)
@@ -223,6 +231,7 @@ def _compare(setting: Setting, optimizer: Optimizer, languages: Sequence[Languag
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--out", type=Path, required=True)
+    parser.add_argument("--control", action="store_true", help="train only the new model, with means in float16")
     options = parser.parse_args()
     machine = fingerprint()
     torch.set_num_threads(1)
@@ -232,9 +241,11 @@ def main() -> None:
 
     comparisons: list[dict[str, Any]] = []
     for setting in SETTINGS:
+        if options.control and setting.is_pretrained:
+            continue
         languages = tokenize(setting, paragraphs)
         for optimizer in ("adamw", "muon"):
-            comparisons.append(_compare(setting, optimizer, languages))
+            comparisons.append(_compare(setting, optimizer, languages, is_control=options.control))
             # Write after each comparison, so that an interrupted lab leaves what it has measured.
             document = {
                 "machine": machine,
