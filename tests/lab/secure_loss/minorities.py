@@ -177,7 +177,7 @@ def variants_of(charter: Charter) -> dict[str, Charter]:
 
 def control_of(charter: Charter) -> dict[str, Charter]:
     """Return a nearly exact mean, whose difference from the exact one shows how much of any difference is chance."""
-    return {"float16": replace(charter, aggregation=Mean(), reduce=replace(charter.reduce, codec="float16"))}
+    return {"bfloat16": replace(charter, aggregation=Mean(), reduce=replace(charter.reduce, codec="bfloat16"))}
 
 
 def train(setting: Setting, charter: Charter, languages: Sequence[Language], seed: int) -> study.Outcome:
@@ -231,7 +231,7 @@ def _compare(
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--out", type=Path, required=True)
-    parser.add_argument("--control", action="store_true", help="train only the new model, with means in float16")
+    parser.add_argument("--control", action="store_true", help="train only the new model, with means in bfloat16")
     options = parser.parse_args()
     machine = fingerprint()
     torch.set_num_threads(1)
