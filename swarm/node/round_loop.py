@@ -100,7 +100,11 @@ class RoundLoop:
                 await self.best_base.update(ctx.head.round)
             if self.kept_bases is not None:
                 await self.kept_bases.update(ctx.head)
+            was_resting = ctx.peer.is_resting
             await self.rest.update(may_rest=may_rest)
+            # Checkpoints are due by rounds, so deferred writes would stay in memory for the whole rest.
+            if ctx.peer.is_resting and not was_resting and not self.checkpoints.is_saved(ctx.head):
+                self.checkpoints.queue_head(ctx.head)
             await training.begin()
             try:
                 submitted = await self._advance(training, trainer.pause)

@@ -139,7 +139,7 @@ def _remedy(checkpoints: Sequence[int]) -> str:
     if not checkpoints:
         return "give the folder of a peer that has the model"
     rounds = " or ".join(map(str, checkpoints[:_SUGGESTED_CHECKPOINTS]))
-    return f"take round {rounds}, or another peer's folder"
+    return f"take round {rounds}, or the folder of a peer that votes, such as the run's server"
 
 
 def write_base(verified: VerifiedBase, folder: Path) -> str:

@@ -13,6 +13,7 @@ from swarm.chain.run import Run
 from swarm.errors import StateError
 from swarm.storage import write_budget
 from swarm.storage.resume import resume
+from tests.governing import change_charter
 from tests.simulated.chaos.interrupt import say_goodbye
 from tests.simulated.features.helpers import SHORT_ROUND_S, small_public_charter
 from tests.simulated.swarm_helpers import (
@@ -23,7 +24,7 @@ from tests.simulated.swarm_helpers import (
     start_timed_run,
     wait_until,
 )
-from tests.simulation import SimPeer, Simulation
+from tests.simulation import UPDATE_TOKENS, SimPeer, Simulation
 
 CHARTER = small_public_charter(chunks=2)
 STATE_BYTES = Run(CHARTER).state_bytes
@@ -84,6 +85,22 @@ def test_a_non_voter_still_writes_checkpoints_within_the_reduced_budget(monkeypa
 
         newest, previous = volunteer.store.snapshots()[:2]
         assert newest - previous == interval_rounds
+        await finish_and_check(sim)
+
+    run_virtual(main())
+
+
+def test_a_non_voter_saves_the_model_when_the_run_begins_to_rest() -> None:
+    async def main() -> None:
+        charter = change_charter(CHARTER, run={"rests_after_plan": True}, lr_decay={"tokens": 5 * UPDATE_TOKENS})
+        sim = await start_timed_run(trainers=1, behind_nat=[1], rounds=1, charter=charter)
+        volunteer = sim.peers[1]
+        await wait_until(lambda: volunteer.events_of(events.RestBegan))
+        rest_round = sim.committed(1)
+        await asyncio.sleep(1)
+        sim.kill(1)
+
+        assert await round_on_disk(sim, volunteer) == rest_round
         await finish_and_check(sim)
 
     run_virtual(main())
