@@ -152,16 +152,19 @@ def minority_losses() -> Rows:
     with and without the [common floor of their ranges](../../explanations/protocol.md#ranges). A language's change in
     held-out loss is its mean over the seeds, and positive is worse.
 
-    With Muon, the floor misses the target in Greek and Russian, and the mean was better without it. Single seeds then
-    differ by up to two per cent in both directions, so three of them cannot tell a cost of the floor from chance.
+    With the floor, the languages are as good as with exact averaging on average, but the worst one misses the target.
+    With AdamW, they scatter by 0.6 % in both directions, which nearly exact means in bfloat16 do not. With Muon, even
+    those miss the target by as much, so three seeds cannot tell a cost of secure sums from chance.
 
-    The new model is pythia-14m's architecture with two narrower layers and a vocabulary of 4,096. It makes 96 steps of
-    64 tokens at each member, and each of its four fragments is averaged 12 times. These runs are so short that they
+    The new model is pythia-14m's architecture with two narrower layers and a vocabulary of 4,096. It makes 384 steps of
+    64 tokens at each member, and each of its four fragments is averaged 48 times. These runs are so short that they
     show only the beginning of a training. Masks cancel exactly and are left out, nobody drops out, and residuals are
     kept in float32. The pretrained pythia-14m makes only 12 steps in four rounds, with one seed.
     """
     name = "minorities.json"
     document = read(name)
+    control_name = "minorities-control.json"
+    controls = {control["training"]["recipe"]["optimizer"]: control for control in read(control_name)["comparisons"]}
     header = ("model", "optimizer", "sums", "bits per token", "mean change", "worst language", "its seeds", "clipped")
     yield *header, f"target of {_MAX_SECURE_INCREASE_PERCENT} %"
     for comparison in document["comparisons"]:
@@ -170,12 +173,15 @@ def minority_losses() -> Rows:
         exact = comparison["exact"]
         yield model, optimizer, "exact", f"{mean(_losses_by_seed(exact)):.3f}", "", "", "", "", ""
 
-        for variant in ("without_floor", "with_floor"):
-            outcomes = comparison[variant]
+        variants = {variant: comparison[variant] for variant in ("without_floor", "with_floor")}
+        if model == "new":
+            variants = {"bfloat16": controls[comparison["training"]["recipe"]["optimizer"]]["bfloat16"]} | variants
+        for variant, outcomes in variants.items():
             changes = dict(zip(document["languages"], _changes_by_language(outcomes, exact), strict=True))
             mean_changes = {language: mean(by_seed) for language, by_seed in changes.items()}
             worst = max(mean_changes, key=mean_changes.__getitem__)
             worst_change, worst_by_seed = _format_changes(changes[worst])
+            clipped_shares = [outcome["clipped_share"] for outcome in outcomes]
             yield (
                 model,
                 optimizer,
@@ -184,10 +190,11 @@ def minority_losses() -> Rows:
                 f"{mean(mean_changes.values()):+z.2f} %",
                 f"{worst_change} ({worst})",
                 worst_by_seed,
-                format_percent(mean(outcome["clipped_share"] for outcome in outcomes), decimals=2),
+                "" if None in clipped_shares else format_percent(mean(clipped_shares), decimals=2),
                 format_verdict(mean_changes[worst] <= _MAX_SECURE_INCREASE_PERCENT),
             )
     yield Source(name)
+    yield Source(control_name)
 
 
 @table("Overlap against waiting under secure sums", "Simulated")
