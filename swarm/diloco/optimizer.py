@@ -798,7 +798,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
 
     # --- watching a user's own loop -----------------------------------------------------------------------------------
 
-    def watch_loop(self, run_id: str, momentum_request: MomentumRequest | None) -> None:
+    def watch_loop(self, run_id: str = "", momentum_request: MomentumRequest | None = None) -> None:
         """Start watching a user's loop, which may load weights, or step the inner optimizers directly."""
         self._momentum_request = momentum_request
         if self._ranks.is_first:
