@@ -364,7 +364,8 @@ async def set_values(wanted: SetOptions, visit: Visit) -> Outcome:
     if new.training.inner_lr > _STEEP_RISE_FACTOR * old.training.inner_lr:
         outcome.add("so steep a rise can ruin the model: watch the held-out loss; `tapestry run rollback` goes back")
     min_steps = min_update_steps(new, round_number=new.training.fragments)  # earlier rounds need fewer
-    if min_steps > min_update_steps(old, round_number=old.training.fragments):
+    old_min_steps = min_update_steps(old, round_number=old.training.fragments) if old.leaves_out_slow_members else 0
+    if new.leaves_out_slow_members and min_steps > old_min_steps:
         outcome.add(
             f"a secure sum now takes only updates of at least {min_steps:,} steps. If members make fewer in a pass, "
             "they skip rounds: raise --round-seconds"
