@@ -215,3 +215,30 @@ def secure_overlap_losses() -> Rows:
             changes = changes_percent(overlap, waiting)
             yield swarm["members"], label, f"{mean(waiting):.3f}", f"{mean(overlap):.3f}", *_format_changes(changes)
     yield Source(name)
+
+
+@table("Outer momentum for own loops", "Simulated")
+def own_loop_losses() -> Rows:
+    """A character model of 64,000 parameters learns Shakespeare on four peers, with AdamW and a cosine decay, unless
+    the row says otherwise. Release 0.11 gave own loops the plain mean, and they now get
+    [outer momentum](../../start/own-loop.md#outer-momentum) on request. Losses are in nats, as means of three seeds.
+
+    Each peer makes 500 steps, or 300 with the pretrained and the convolutional model, in rounds of 20. Results arrive
+    two steps late. The pretrained model is the same small one, after 1,500 steps on this manual. Clusters' jobs have
+    the adaptive schedule in both columns, but their inner momentum now follows their real batch.
+    """
+    name = "momentum.json"
+    comparisons = read(name)["comparisons"]
+    yield "case", "0.11", "now", "change", "by seed"
+    for comparison in comparisons:
+        before = comparison["losses"]["0.11"]
+        now = comparison["losses"]["default"]
+        changes = changes_percent(now, before)
+        yield comparison["name"], f"{mean(before):.3f}", f"{mean(now):.3f}", *_format_changes(changes)
+
+    (old_text,) = (comparison["other_text_losses"] for comparison in comparisons if comparison["case"]["is_pretrained"])
+    yield (
+        f"On its old text, the pretrained model ends at {mean(old_text['default']):.3f}, against "
+        f"{mean(old_text['0.11']):.3f} with the plain mean."
+    )
+    yield Source(name)
