@@ -7,6 +7,7 @@ Shape letters: T tokens of a language, B sequences of a batch, L tokens of a seq
 """
 
 import argparse
+import dataclasses
 import gc
 import json
 import math
@@ -78,10 +79,26 @@ class Setting:
     seeds: tuple[int, ...]
 
 
-SETTINGS = (
-    Setting(is_pretrained=False, fragments=4, inner_steps=8, passes=48, held_out_tokens=4096, seeds=(1, 2, 3)),
-    Setting(is_pretrained=True, fragments=1, inner_steps=3, passes=4, held_out_tokens=512, seeds=(1,)),
-)
+NEW = Setting(is_pretrained=False, fragments=4, inner_steps=8, passes=48, held_out_tokens=4096, seeds=(1, 2, 3))
+PRETRAINED = Setting(is_pretrained=True, fragments=1, inner_steps=3, passes=4, held_out_tokens=512, seeds=(1,))
+
+
+@dataclass(frozen=True)
+class Experiment:
+    """The trainings behind one result file. Each variant is trained in each setting, with each optimizer."""
+
+    settings: tuple[Setting, ...]
+    optimizers: tuple[Optimizer, ...]
+    variants: tuple[str, ...]
+
+
+EXPERIMENTS = {
+    "main": Experiment((NEW, PRETRAINED), ("adamw", "muon"), ("exact", "without_floor", "with_floor")),
+    # A nearly exact mean shows how much of any difference is chance.
+    "control": Experiment((NEW,), ("adamw", "muon"), ("bfloat16",)),
+    # The worst of 16 languages always looks worse than it is. Further seeds show whether it stays the worst.
+    "replication": Experiment((dataclasses.replace(NEW, seeds=(4, 5, 6)),), ("adamw",), ("exact", "with_floor")),
+}
 
 
 @dataclass(frozen=True)
@@ -166,18 +183,14 @@ def founded_charter(setting: Setting, optimizer: Optimizer) -> Charter:
 
 
 def variants_of(charter: Charter) -> dict[str, Charter]:
-    """Return the charters to compare: exact averaging, and secure sums without and with the ranges' common floor."""
+    """Return the charters to compare: two plain means, and secure sums without and with the ranges' common floor."""
     assert isinstance(charter.aggregation, SecureSum)
     return {
         "exact": replace(charter, aggregation=Mean(), reduce=replace(charter.reduce, codec="float32")),
+        "bfloat16": replace(charter, aggregation=Mean(), reduce=replace(charter.reduce, codec="bfloat16")),
         "without_floor": replace(charter, aggregation=replace(charter.aggregation, floor_steps=0)),
         "with_floor": charter,
     }
-
-
-def control_of(charter: Charter) -> dict[str, Charter]:
-    """Return a nearly exact mean, whose difference from the exact one shows how much of any difference is chance."""
-    return {"bfloat16": replace(charter, aggregation=Mean(), reduce=replace(charter.reduce, codec="bfloat16"))}
 
 
 def train(setting: Setting, charter: Charter, languages: Sequence[Language], seed: int) -> study.Outcome:
@@ -205,15 +218,15 @@ def _bits_per_token(model: Any, tokens_T: Batch) -> float:
 
 
 def _compare(
-    setting: Setting, optimizer: Optimizer, languages: Sequence[Language], *, is_control: bool
+    setting: Setting, optimizer: Optimizer, languages: Sequence[Language], variants: Sequence[str]
 ) -> dict[str, Any]:
-    """Train every variant with each seed, and return the outcomes with the settings."""
+    """Train these variants with each seed, and return the outcomes with the settings."""
     founded = founded_charter(setting, optimizer)
     outcomes: dict[str, list[study.Outcome]] = {}
-    variants = control_of(founded) if is_control else variants_of(founded)
-    for name, charter in variants.items():
+    charters = variants_of(founded)
+    for name in variants:
         for seed in setting.seeds:
-            outcome = train(setting, charter, languages, seed)
+            outcome = train(setting, charters[name], languages, seed)
             outcomes.setdefault(name, []).append(outcome)
             print_progress(f"{optimizer}, {name}, seed {seed}: {mean(outcome.bits_by_language):.4f} bits per token")
             gc.collect()  # The trainers are part of a cycle, and take gigabytes.
@@ -231,8 +244,9 @@ def _compare(
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--out", type=Path, required=True)
-    parser.add_argument("--control", action="store_true", help="train only the new model, with means in bfloat16")
+    parser.add_argument("--experiment", choices=EXPERIMENTS, default="main")
     options = parser.parse_args()
+    experiment = EXPERIMENTS[options.experiment]
     machine = fingerprint()
     torch.set_num_threads(1)
     tune_allocator(_REUSED_BYTES, 2 * _REUSED_BYTES)
@@ -240,12 +254,10 @@ def main() -> None:
         paragraphs = read_guide(Path(folder))
 
     comparisons: list[dict[str, Any]] = []
-    for setting in SETTINGS:
-        if options.control and setting.is_pretrained:
-            continue
+    for setting in experiment.settings:
         languages = tokenize(setting, paragraphs)
-        for optimizer in ("adamw", "muon"):
-            comparisons.append(_compare(setting, optimizer, languages, is_control=options.control))
+        for optimizer in experiment.optimizers:
+            comparisons.append(_compare(setting, optimizer, languages, experiment.variants))
             # Write after each comparison, so that an interrupted lab leaves what it has measured.
             document = {
                 "machine": machine,
