@@ -348,7 +348,7 @@ def _draft_model(options: RunOptions) -> manifest.Model:
     tokenizer_digest = ""
     if not config_json and options.adopt is None:
         # This config only carries the vocabulary until `with_default_model` has chosen a shape.
-        config_json = json.dumps(default_model.llama_config(default_model.SHAPES[-1], 1))
+        config_json = json.dumps(default_model.SHAPES[-1].config(1))
 
     if corpora:
         from peers.data.shards.manifest import TOKENIZER_FOLDER, read_manifest

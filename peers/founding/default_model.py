@@ -1,4 +1,4 @@
-"""Chooses the model of a run whose founder names none: the largest Llama that a gaming PC holds with ease.
+"""Chooses the model of a run whose founder names none: the largest Qwen 3 that a gaming PC holds with ease.
 
 That PC has a GPU of `--gpu-gb`, and gives 5/8 of the main memory that is usual beside such a card. The whole model must
 fit on the GPU, either in float32 or in the more compact memory mode "lean", and the node's vectors must fit in memory.
@@ -38,6 +38,7 @@ _ASSUMED_PEERS = 8
 PLANNED_SEQUENCE_LENGTH = 2048
 """The sequence length of planned runs."""
 _PLANNED_RUN_S = 90 * 86_400
+_HEAD_WIDTH = 64
 _LLAMA_2_VOCABULARY = 32_000
 _WIDTHS = range(128, 16_384, 32)
 _MAX_LAYERS = 1000
@@ -45,8 +46,8 @@ _MAX_LAYERS = 1000
 
 
 @dataclass(frozen=True)
-class Shape:
-    """The sizes of a Llama with tied embeddings and heads of 64 elements."""
+class Llama:
+    """The sizes of a Llama with tied embeddings."""
 
     width: int
     inner_width: int
@@ -54,49 +55,68 @@ class Shape:
 
     def parameters(self, vocabulary: int) -> int:
         """Return the number of parameters for a vocabulary of this size."""
-        attention = 4 * self.width**2
         feed_forward = 3 * self.width * self.inner_width
         norms = 2 * self.width
-        return vocabulary * self.width + self.layers * (attention + feed_forward + norms) + self.width
+        layer = self._attention_parameters() + feed_forward + norms
+        return vocabulary * self.width + self.layers * layer + self.width
+
+    def config(self, sequence_length: int) -> dict[str, object]:
+        """Return a config for transformers, with a token for each byte."""
+        heads = self.width // _HEAD_WIDTH
+        return {
+            "model_type": "llama",
+            "vocab_size": 256,
+            "hidden_size": self.width,
+            "intermediate_size": self.inner_width,
+            "num_hidden_layers": self.layers,
+            "num_attention_heads": heads,
+            "num_key_value_heads": heads,
+            "max_position_embeddings": sequence_length,
+            "tie_word_embeddings": True,
+            "bos_token_id": None,
+            "eos_token_id": None,
+            "pad_token_id": None,
+        }
+
+    def _attention_parameters(self) -> int:
+        return 4 * self.width**2
+
+
+class Qwen3(Llama):
+    """A Llama with QK-norm, in which two heads share their keys and values.
+
+    QK-norm bounds the attention's logits, whose growth is a common cause of divergence. Grouped keys halve the memory
+    that generating text takes for each token. `make lab NAME=architecture` compares the two models.
+    """
+
+    def config(self, sequence_length: int) -> dict[str, object]:
+        key_value_heads = self.width // _HEAD_WIDTH // 2
+        differences = {"model_type": "qwen3", "head_dim": _HEAD_WIDTH, "num_key_value_heads": key_value_heads}
+        return super().config(sequence_length) | differences
+
+    def _attention_parameters(self) -> int:
+        projections = 3 * self.width**2  # those of keys and values are half as wide
+        return projections + 2 * _HEAD_WIDTH
 
 
 SHAPES = (
-    Shape(3072, 8192, 28),
-    Shape(2048, 5632, 32),
-    Shape(2048, 5632, 20),
-    Shape(1536, 4096, 24),
-    Shape(1280, 3456, 24),
-    Shape(1024, 2816, 24),
-    Shape(1024, 2816, 20),
-    Shape(1024, 2816, 16),
-    Shape(768, 2048, 12),
-    Shape(640, 1728, 12),
-    Shape(512, 1408, 12),
-    Shape(512, 1408, 8),
-    Shape(384, 1024, 8),
-    Shape(256, 688, 6),
-    Shape(128, 344, 3),
+    Qwen3(3072, 9216, 28),
+    Qwen3(2048, 6144, 32),
+    Qwen3(2048, 6144, 20),
+    Qwen3(1536, 4608, 24),
+    Qwen3(1280, 3840, 24),
+    Qwen3(1024, 3072, 24),
+    Qwen3(1024, 3072, 20),
+    Qwen3(1024, 3072, 16),
+    Qwen3(768, 2304, 12),
+    Qwen3(640, 1920, 12),
+    Qwen3(512, 1536, 12),
+    Qwen3(512, 1536, 8),
+    Qwen3(384, 1152, 8),
+    Qwen3(256, 768, 6),
+    Qwen3(128, 384, 3),
 )
 """The candidates for the default model, the largest first."""
-
-
-def llama_config(shape: Shape, sequence_length: int) -> dict[str, object]:
-    """Return a config for transformers, with a token for each byte."""
-    heads = shape.width // 64
-    return {
-        "model_type": "llama",
-        "vocab_size": 256,
-        "hidden_size": shape.width,
-        "intermediate_size": shape.inner_width,
-        "num_hidden_layers": shape.layers,
-        "num_attention_heads": heads,
-        "num_key_value_heads": heads,
-        "max_position_embeddings": sequence_length,
-        "tie_word_embeddings": True,
-        "bos_token_id": None,
-        "eos_token_id": None,
-        "pad_token_id": None,
-    }
 
 
 def with_default_model(charter: Charter, options: RunOptions) -> Charter:
@@ -107,7 +127,7 @@ def with_default_model(charter: Charter, options: RunOptions) -> Charter:
     drafts: list[Charter] = []
     for shape in SHAPES:
         parameters = shape.parameters(token_settings["vocab_size"])
-        config = llama_config(shape, options.sequence_length or usual_sequence_length(parameters)) | token_settings
+        config = shape.config(options.sequence_length or usual_sequence_length(parameters)) | token_settings
         model = msgspec.structs.replace(charter.model, config_json=json.dumps(config), parameters=parameters)
         drafts.append(msgspec.structs.replace(charter, model=model))
 
@@ -189,11 +209,11 @@ def planned_llama_runs(optimizer: Optimizer = "adamw") -> tuple[Charter, ...]:
     runs: list[Charter] = []
     for width in _WIDTHS:
         # Llama 2 7B has a width of 4,096, an inner width of 11,008 (43/16 of that), and 32 layers.
-        shape = Shape(width, inner_width=width * 43 // 16, layers=round(width / 128))
-        config = llama_config(shape, PLANNED_SEQUENCE_LENGTH) | {
+        shape = Llama(width, inner_width=width * 43 // 16, layers=round(width / 128))
+        config = shape.config(PLANNED_SEQUENCE_LENGTH) | {
             "vocab_size": _LLAMA_2_VOCABULARY,
             "tie_word_embeddings": False,
         }
-        output_layer = _LLAMA_2_VOCABULARY * width  # `Shape` assumes that it is tied to the embeddings.
+        output_layer = _LLAMA_2_VOCABULARY * width  # `Llama` assumes that it is tied to the embeddings.
         runs.append(planned_run(json.dumps(config), shape.parameters(_LLAMA_2_VOCABULARY) + output_layer, optimizer))
     return tuple(runs)

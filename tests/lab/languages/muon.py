@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from benchmarks.harness import fingerprint
 from benchmarks.home.charters import founded_charter
-from peers.founding.default_model import SHAPES, llama_config
+from peers.founding.default_model import SHAPES
 from peers.founding.options import RunOptions
 from peers.machine.accelerator import cpu
 from peers.models.model import build, load_vector
@@ -51,7 +51,7 @@ def updates(training: manifest.Training, cache: Path) -> Vector:
 
 
 def _train(training: manifest.Training, cache: Path) -> Vector:
-    config = json.dumps(llama_config(SHAPES[-1], SEQUENCE_LENGTH))
+    config = json.dumps(SHAPES[-1].config(SEQUENCE_LENGTH))
     with_adamw = replace(training, recipe=replace(training.recipe, optimizer="adamw"))
     steps = [
         InnerStep(build(config, 0), peer_training, cpu())

@@ -1,11 +1,11 @@
-"""Tests the model that a run gets if its founder chooses none: the largest Llama that a gaming PC can train."""
+"""Tests the model that a run gets if its founder chooses none: the largest that a gaming PC can train."""
 
 import json
 
 import msgspec
 import pytest
 
-from peers.founding.default_model import SHAPES, llama_config, usual_memory_gb, with_default_model
+from peers.founding.default_model import SHAPES, usual_memory_gb, with_default_model
 from peers.founding.families import choose_preset
 from peers.founding.gradients import draft_options
 from peers.founding.options import RunOptions
@@ -27,7 +27,7 @@ FREE_MEMORY_SHARE = 5 / 8
 
 def make_draft(vocabulary_size: int) -> Charter:
     """Return an unfinished charter whose tokenizer is already known."""
-    config = llama_config(SMALLEST_SHAPE, sequence_length=1)
+    config = SMALLEST_SHAPE.config(sequence_length=1)
     config |= {"vocab_size": vocabulary_size, "bos_token_id": END_TOKEN_ID, "eos_token_id": END_TOKEN_ID}
     charter = samples.charter()
     model = msgspec.structs.replace(charter.model, config_json=json.dumps(config))
@@ -65,7 +65,7 @@ def test_default_model_of_a_run_that_averages_gradients_fits_in_float32(gpu_gb: 
 
 def test_parameters_are_counted_as_transformers_makes_them() -> None:
     charter = samples.charter()
-    config_json = json.dumps(llama_config(SMALLEST_SHAPE, sequence_length=64))
+    config_json = json.dumps(SMALLEST_SHAPE.config(sequence_length=64))
     seed = 0
 
     state = initial_state(config_json, seed, charter.outer, charter.reduce)

@@ -4,18 +4,18 @@ import json
 
 import pytest
 
-from peers.founding.default_model import Shape, llama_config
+from peers.founding.default_model import Llama
 from peers.founding.options import RunOptions
 from peers.founding.throughput import peer_step_seconds
 from swarm.charter.manifest import Charter
 from tests.unit.peers.founding.charters import make_home_run_charter
 
-TINY = Shape(width=128, inner_width=344, layers=4)
-SMALL = Shape(width=512, inner_width=1408, layers=8)
+TINY = Llama(width=128, inner_width=344, layers=4)
+SMALL = Llama(width=512, inner_width=1408, layers=8)
 
 
-def found(shape: Shape, context: int, options: RunOptions) -> Charter:
-    config_json = json.dumps(llama_config(shape, context))
+def found(shape: Llama, context: int, options: RunOptions) -> Charter:
+    config_json = json.dumps(shape.config(context))
     return make_home_run_charter(shape.parameters(256), options, config_json=config_json)
 
 

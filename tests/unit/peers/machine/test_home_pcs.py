@@ -13,7 +13,7 @@ from unittest.mock import patch
 
 import pytest
 
-from peers.founding.default_model import Shape, llama_config, planned_run
+from peers.founding.default_model import Llama, planned_run
 from peers.machine import drivers
 from peers.machine.comparison import Fit
 from peers.machine.device import is_out_of_memory
@@ -28,8 +28,8 @@ from tests.unit.peers.machine.fake_machine import write_file
 
 GB = 10**9
 VOCABULARY = 32_768
-SHAPE = Shape(width=1280, inner_width=3456, layers=24)
-CONFIG_JSON = json.dumps(llama_config(SHAPE, 2048) | {"vocab_size": VOCABULARY})
+SHAPE = Llama(width=1280, inner_width=3456, layers=24)
+CONFIG_JSON = json.dumps(SHAPE.config(2048) | {"vocab_size": VOCABULARY})
 RUN = planned_run(CONFIG_JSON, SHAPE.parameters(VOCABULARY), "muon")
 """The charter of a run that trains a Llama of about half a billion parameters."""
 
